@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
 use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::conn::EndReason;
-use super::sessions::Sessions;
+use crate::client::conn::EndReason;
+use crate::state::registry::Registry;
 
 /// How often a draining node checks for remaining clients.
 const REMAINING_CLIENTS_INTERVAL: Duration = Duration::from_millis(100);
@@ -17,32 +19,53 @@ const MAX_SHUTDOWN_SECONDS: usize = 10;
 /// Load balancers need some time to notice that the node accepts no clients.
 const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(5);
 const MAX_STEPS_PER_SECOND: usize = 10;
+/// How often [`Drain::stop`] repeats its request to end all connections.
+const STOP_INTERVAL: Duration = Duration::from_millis(10);
 
-impl Sessions {
+/// Knows whether this node accepts clients, and disconnects them when it does not.
+pub struct Drain {
+    registry: Arc<Registry>,
+    /// Tracks each connection from its CONNECT until it has ended and its session is updated. A
+    /// shutdown closes the tracker, and waits for these connections.
+    connections: TaskTracker,
+    /// Whether an administrator has taken the node out of service.
+    draining: watch::Sender<bool>,
+}
+
+impl Drain {
+    pub(crate) fn new(registry: &Arc<Registry>) -> Arc<Self> {
+        Arc::new(Self {
+            registry: Arc::clone(registry),
+            connections: TaskTracker::new(),
+            draining: watch::Sender::new(false),
+        })
+    }
+
     /// At shutdown, disconnects the clients in steps, so that they do not all connect to the other
     /// nodes at once. MQTT 5 clients get DISCONNECT 0x8B. If `per_second` is 0, this does nothing,
-    /// and [`Self::stop`] disconnects all of them at once.
+    /// and `Sessions::stop` disconnects all of them at once.
     pub async fn move_clients(&self, per_second: usize) {
         if per_second > 0 {
-            let per_second = per_second.max(self.connected().div_ceil(MAX_SHUTDOWN_SECONDS));
+            let per_second =
+                per_second.max(self.registry.connected().div_ceil(MAX_SHUTDOWN_SECONDS));
             self.disconnect_in_steps(per_second, ReasonCode::ServerShuttingDown).await;
         }
     }
 
     /// Whether the node refuses new clients, and disconnects those that are connected.
     pub fn is_draining(&self) -> bool {
-        *self.context.draining.borrow()
+        *self.draining.borrow()
     }
 
     /// Send `true` to drain the node, and `false` to accept clients again.
     pub fn draining(&self) -> &watch::Sender<bool> {
-        &self.context.draining
+        &self.draining
     }
 
     /// Disconnects the clients in steps whenever the node is draining, until the task is aborted.
     /// If `per_second` is 0, all clients are disconnected at once.
-    pub async fn drain_when_requested(self, per_second: usize) {
-        let mut draining = self.context.draining.subscribe();
+    pub async fn drain_when_requested(self: Arc<Self>, per_second: usize) {
+        let mut draining = self.draining.subscribe();
         while draining.wait_for(|draining| *draining).await.is_ok() {
             tracing::info!("draining this node: refusing new clients and closing connections");
             tokio::select! {
@@ -65,13 +88,46 @@ impl Sessions {
 
     async fn disconnect_in_steps(&self, per_second: usize, reason: ReasonCode) {
         let (step_size, pause) = step_size_and_pause(per_second);
-        let mut clients = Vec::with_capacity(self.connected());
-        self.context.registry.each_connection(|conn| clients.push(Arc::downgrade(conn)));
+        let mut clients = Vec::with_capacity(self.registry.connected());
+        self.registry.each_connection(|conn| clients.push(Arc::downgrade(conn)));
         for step in clients.chunks(step_size) {
             for conn in step.iter().filter_map(Weak::upgrade) {
                 conn.end(EndReason::Server(reason));
             }
             tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Whether the node is shutting down, and rejects new clients.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.connections.is_closed()
+    }
+
+    /// A shutdown waits until the returned token is dropped.
+    pub(crate) fn token(&self) -> TaskTrackerToken {
+        self.connections.token()
+    }
+
+    /// Rejects new clients, disconnects all others, and waits for them, up to `timeout`.
+    pub(crate) async fn stop(&self, timeout: Duration) {
+        let connections = &self.connections;
+        connections.close();
+        let all_ended = async {
+            loop {
+                let end = EndReason::Server(ReasonCode::ServerShuttingDown);
+                self.registry.each_connection(|conn| conn.end(end));
+                // Repeat until all connections have ended, because a client whose handshake was in
+                // progress may be registered later.
+                if tokio::time::timeout(STOP_INTERVAL, connections.wait()).await.is_ok() {
+                    break;
+                }
+            }
+        };
+        if tokio::time::timeout(timeout, all_ended).await.is_err() {
+            tracing::warn!(
+                connections = connections.len(),
+                "closing connections that did not end in time"
+            );
         }
     }
 }

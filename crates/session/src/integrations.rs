@@ -3,19 +3,25 @@
 
 use std::sync::Arc;
 
+use sluice_delivery::SessionHandles;
 use sluice_mqtt::{
     ClientId, ProtocolVersion, QoS, RetainHandling, SubscriptionOptions, TopicFilter,
 };
-use sluice_routing::SubscriptionRow;
+use sluice_routing::{SubscriptionRow, Subscriptions};
 use sluice_storage::{
-    AppendOutcome, Durability, DurableQueues, INTEGRATION_PREFIX, Publisher, QueueKey, QueueState,
-    Row, StorageError, Table, pending_append,
+    Durability, DurableQueues, INTEGRATION_PREFIX, NodeId, Publisher, QueueKey, QueueState, Row,
+    StorageError, Table,
 };
 use sluice_telemetry::clock;
 
-use super::ownership;
-use super::rows::{NEVER, SessionRow};
-use super::sessions::Sessions;
+use crate::admin::commands::SessionCommands;
+use crate::claim::protocol::Claims;
+use crate::dependencies::Dependencies;
+use crate::engine::Engine;
+use crate::row::claim::Claim;
+use crate::row::format::{NEVER, SessionRow};
+use crate::state::registry::{Registry, all_clients};
+use crate::state::tables::TableWriter;
 
 /// The open queue of an integration.
 #[derive(Clone, Debug)]
@@ -47,63 +53,92 @@ fn unavailable() -> StorageError {
     StorageError::Unavailable("cannot store the integration's session".into())
 }
 
-impl Sessions {
-    pub fn queues(&self) -> &Arc<dyn DurableQueues> {
-        &self.context.queues
+/// Creates, changes and deletes the sessions of integrations.
+pub struct IntegrationSessions {
+    node: NodeId,
+    registry: Arc<Registry>,
+    engine: Arc<dyn Engine>,
+    claims: Arc<Claims>,
+    commands: Arc<SessionCommands>,
+    tables: TableWriter,
+    queues: Arc<dyn DurableQueues>,
+    session_handles: Arc<SessionHandles>,
+    subscriptions: Arc<Subscriptions>,
+    buffer_bytes: usize,
+}
+
+impl IntegrationSessions {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        registry: &Arc<Registry>,
+        engine: &Arc<dyn Engine>,
+        claims: &Arc<Claims>,
+        commands: &Arc<SessionCommands>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: dependencies.node.clone(),
+            registry: Arc::clone(registry),
+            engine: Arc::clone(engine),
+            claims: Arc::clone(claims),
+            commands: Arc::clone(commands),
+            tables: TableWriter::new(dependencies),
+            queues: Arc::clone(&dependencies.queues),
+            session_handles: Arc::clone(&dependencies.session_handles),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
+            buffer_bytes: dependencies.config.integration_buffer_bytes,
+        })
     }
 
-    /// Waits while the dispatcher lags behind the log. Does not wait for a cluster overload to end,
-    /// because a remote broker may drop messages while its bridge is paused. Cancel safe: yes.
-    pub async fn wait_for_routing(&self) {
-        self.context.wait_for_routing().await;
+    /// How many bytes of messages an integration may read ahead from its queue.
+    pub fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
+    }
+
+    pub fn queues(&self) -> &Arc<dyn DurableQueues> {
+        &self.queues
     }
 
     /// Whether this node runs the integration. In a cluster, exactly one node does.
-    pub fn runs_integration(&self, id: &str) -> bool {
-        let Some(directory) = &self.context.directory else { return true };
-        let client_id = integration_client(id);
-        directory.get(&client_id).is_some_and(|row| directory.owns(&client_id, &row))
+    pub fn runs(&self, id: &str) -> bool {
+        self.engine.owns(&integration_client(id))
     }
 
     /// The IDs of all integrations that have a session.
-    pub fn integration_sessions(&self) -> Vec<String> {
+    pub fn ids(&self) -> Vec<String> {
         // Client IDs are sorted, so those of integrations form one range that starts at the prefix.
-        let clients = super::registry::all_clients(|after, max| {
-            self.clients_after(after.max(INTEGRATION_PREFIX), max)
-        });
+        let clients =
+            all_clients(|after, max| self.engine.clients_after(after.max(INTEGRATION_PREFIX), max));
         let ids =
             clients.map_while(|id| Some(id.as_str().strip_prefix(INTEGRATION_PREFIX)?.into()));
         ids.collect()
     }
 
     /// The incarnation of the integration's session, or 0 if it has no session.
-    pub fn integration_incarnation(&self, id: &str) -> u64 {
-        let handle = self.context.session_handles.by_client(integration_client(id).as_str());
+    pub fn incarnation(&self, id: &str) -> u64 {
+        let handle = self.session_handles.by_client(integration_client(id).as_str());
         handle.map_or(0, |handle| handle.snapshot().incarnation)
     }
 
     /// Opens the integration's queue on this node, and creates its session if necessary. In a
     /// cluster, this takes over the queue from the node that used it before.
-    pub async fn open_integration(&self, id: &str) -> Result<IntegrationQueue, StorageError> {
+    pub async fn open(&self, id: &str) -> Result<IntegrationQueue, StorageError> {
         let client_id = integration_client(id);
-        let mut locked = self.context.registry.lock(&client_id).await;
+        let mut locked = self.registry.lock(&client_id).await;
         // Reuse a claim that is still valid, because a new one can time out under high load.
-        let is_claimed = locked.session().as_ref().is_some_and(|session| {
-            let directory = self.context.directory.as_ref();
-            directory.is_none_or(|directory| directory.holds_claim(&client_id, session.epoch))
-        });
+        let is_claimed = locked
+            .session()
+            .as_ref()
+            .is_some_and(|session| self.engine.holds_claim(&client_id, session.epoch));
         if !is_claimed {
-            let node = &self.context.node.0;
+            let node = &self.node.0;
             let offline_since_ms = Some(clock::wall_ms());
             let clean_start = false;
             // The claim assigns the incarnation and the epoch, so both start as 0.
-            let mut row =
+            let row =
                 SessionRow::new(0, 0, node, ProtocolVersion::V5, NEVER, offline_since_ms, None)
-                    .with_application(true)
-                    .claiming(clean_start);
-            // A cluster stores client details with each claim. For an integration, they are empty.
-            row.client = self.context.is_cluster().then(Box::default);
-            ownership::claim_offline(&self.context, &client_id, &mut locked, row)
+                    .with_application(true);
+            self.claims
+                .claim_offline(&client_id, &mut locked, Claim::new(row, clean_start))
                 .await
                 .map_err(|_| unavailable())?;
         }
@@ -111,7 +146,7 @@ impl Sessions {
         let incarnation = session.incarnation;
         let epoch = session.epoch;
         let key = QueueKey::Application(client_id.clone());
-        let state = self.context.queues.open_with_epoch(&key, incarnation, epoch).await?;
+        let state = self.queues.open_with_epoch(&key, incarnation, epoch).await?;
         let publisher = Publisher { client_id, incarnation, epoch };
         Ok(IntegrationQueue { key, incarnation, state, publisher })
     }
@@ -120,52 +155,38 @@ impl Sessions {
     /// matching messages that are published after this function has returned. `definition` is the
     /// row with the integration's settings, if they have changed. It is stored atomically with the
     /// filters.
-    pub async fn set_integration_filters(
+    pub async fn set_filters(
         &self,
         id: &str,
         filters: &[TopicFilter],
         definition: Option<Row>,
     ) -> Result<(), StorageError> {
-        let context = &self.context;
         let client_id = integration_client(id);
-        let handle =
-            context.session_handles.by_client(client_id.as_str()).ok_or_else(unavailable)?;
+        let handle = self.session_handles.by_client(client_id.as_str()).ok_or_else(unavailable)?;
         let incarnation = handle.snapshot().incarnation;
-        let current = context.subscriptions.filters(handle.id());
+        let current = self.subscriptions.filters(handle.id());
         let added = filters.iter().filter(|filter| !current.contains(filter)).map(|filter| {
             let row = SubscriptionRow { options: SUBSCRIPTION_OPTIONS, incarnation, since: None };
             let key = SubscriptionRow::key(&client_id, filter);
             Row { table: Table::Subscriptions, key, value: Some(row.encode()) }
         });
-        let removed = current.iter().filter(|filter| !filters.contains(filter)).map(|filter| {
-            match context.directory {
-                Some(_) => SubscriptionRow::deletion(&client_id, filter, incarnation),
-                None => {
-                    let key = SubscriptionRow::key(&client_id, filter);
-                    Row { table: Table::Subscriptions, key, value: None }
-                }
-            }
-        });
+        let removed = current
+            .iter()
+            .filter(|filter| !filters.contains(filter))
+            .map(|filter| self.engine.subscription_deletion(&client_id, filter, incarnation));
         let rows: Vec<Row> = added.chain(removed).chain(definition).collect();
         if rows.is_empty() {
             return Ok(());
         }
-        let (callback, mut pending) = pending_append();
-        // In the log, these rows must not come between a retained PUBLISH and its table row.
-        context.retained.with_exclusive_order_lock(|| {
-            context.tables.put(rows, Durability::Durable, callback, 0);
-        });
-        match tokio::time::timeout(context.config.append_timeout, pending.outcome()).await {
-            Ok(AppendOutcome::Stored(_)) => Ok(()),
-            Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => {
-                Err(StorageError::Unavailable("the change could not be stored".into()))
-            }
+        match self.tables.put_ordered(rows, Durability::Durable).await {
+            Some(_) => Ok(()),
+            None => Err(StorageError::Unavailable("the change could not be stored".into())),
         }
     }
 
     /// Deletes the session of an integration, with its queue.
-    pub async fn remove_integration(&self, id: &str) {
+    pub async fn remove(&self, id: &str) {
         // If this fails, the node deletes the session at its next start.
-        self.remove_session(integration_client(id).as_str(), None).await.ok();
+        self.commands.remove_session(integration_client(id).as_str(), None).await.ok();
     }
 }

@@ -5,11 +5,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_routing::SharedSubscription;
+use sluice_routing::{SharedSubscription, Subscriptions};
 use sluice_storage::{ApplicationTopics, QueueKey, StorageError, TopicOwner};
 use tokio::time::Instant;
 
-use super::sessions::Sessions;
+use crate::dependencies::Dependencies;
+use crate::directory::Directory;
+use crate::state::tables::TableWriter;
 
 /// How often one node of the cluster searches for such topics.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
@@ -20,9 +22,9 @@ const GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Topics without an owner, and when they were first found. The map needs no limit of its own,
 /// because it holds only topics that the latest search has found.
 #[derive(Debug, Default)]
-struct OrphanTopics(HashMap<String, Instant>);
+struct Candidates(HashMap<String, Instant>);
 
-impl OrphanTopics {
+impl Candidates {
     /// Records the orphans that the latest search has `found`, and forgets all others. Returns the
     /// topics that have been without an owner for the whole grace period.
     fn expired(&mut self, found: Vec<String>, now: Instant) -> Vec<String> {
@@ -35,27 +37,39 @@ impl OrphanTopics {
     }
 }
 
-impl Sessions {
+/// Finds and deletes the topics without an owner. Only a cluster has topics.
+pub struct OrphanTopics {
+    directory: Arc<Directory>,
+    subscriptions: Arc<Subscriptions>,
+    tables: TableWriter,
+}
+
+impl OrphanTopics {
+    pub(crate) fn new(dependencies: &Dependencies, directory: &Arc<Directory>) -> Arc<Self> {
+        Arc::new(Self {
+            directory: Arc::clone(directory),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
+            tables: TableWriter::new(dependencies),
+        })
+    }
+
     /// Returns the topics that belong to no session and no group. A session's claim is stored in
     /// the log before its topic is created. This function therefore lists the topics first, and
     /// then catches up with the log. If no session owns a listed topic at that point, none ever
     /// will.
-    async fn orphan_topics(
-        &self,
-        topics: &dyn ApplicationTopics,
-    ) -> Result<Vec<String>, StorageError> {
+    async fn find(&self, topics: &dyn ApplicationTopics) -> Result<Vec<String>, StorageError> {
         let unavailable = || StorageError::Unavailable("the log is not responding".into());
-        let directory = self.context.directory.as_ref().ok_or_else(unavailable)?;
+        let directory = &self.directory;
         let listed = topics.list().await?;
         // To catch up with the log, store a row that has no effect. When this node has read it
         // back, it has also read all earlier rows. No shared subscription has the ID "none".
         let no_op = SharedSubscription::tombstone("none");
-        self.context.put_durably(no_op).await.ok_or_else(unavailable)?;
+        self.tables.put_durably(no_op).await.ok_or_else(unavailable)?;
         let session_topic = |client_id| {
             let incarnation = directory.get(&client_id)?.incarnation;
             Some((QueueKey::Application(client_id), Some(incarnation)))
         };
-        let groups = self.context.subscriptions.groups().into_iter();
+        let groups = self.subscriptions.groups().into_iter();
         let group_topic = |filter: &str| (QueueKey::ApplicationGroup(Arc::from(filter)), None);
         let owned: Vec<TopicOwner> = directory
             .clients()
@@ -67,29 +81,28 @@ impl Sessions {
 
     /// Deletes all topics that have no owner, without waiting for the grace period, and returns
     /// their names.
-    pub async fn remove_orphan_topics(
+    pub async fn remove_now(
         &self,
         topics: &dyn ApplicationTopics,
     ) -> Result<Vec<String>, StorageError> {
-        let orphans = self.orphan_topics(topics).await?;
+        let orphans = self.find(topics).await?;
         remove(topics, &orphans).await?;
         Ok(orphans)
     }
 
     /// Deletes topics without an owner periodically, on one node of the cluster, until the task is
     /// aborted.
-    pub async fn remove_orphans_periodically(self, topics: Arc<dyn ApplicationTopics>) {
-        let mut orphans = OrphanTopics::default();
+    pub async fn remove_periodically(self: Arc<Self>, topics: Arc<dyn ApplicationTopics>) {
+        let mut orphans = Candidates::default();
         loop {
             tokio::time::sleep(SEARCH_INTERVAL).await;
-            let is_responsible = self.context.directory.as_ref().is_some_and(|directory| {
-                directory.peers.members().table_writer() == Some(&**directory.peers.node())
-            });
+            let peers = self.directory.peers();
+            let is_responsible = peers.members().table_writer() == Some(&**peers.node());
             if !is_responsible {
-                orphans = OrphanTopics::default();
+                orphans = Candidates::default();
                 continue;
             }
-            let result = match self.orphan_topics(&*topics).await {
+            let result = match self.find(&*topics).await {
                 Ok(found) => remove(&*topics, &orphans.expired(found, Instant::now())).await,
                 Err(error) => Err(error),
             };
@@ -115,7 +128,7 @@ mod tests {
     /// APP-1: a topic is deleted only if it has had no owner for the whole grace period.
     #[test]
     fn a_topic_without_an_owner_is_deleted_after_the_grace_period() {
-        let mut orphans = OrphanTopics::default();
+        let mut orphans = Candidates::default();
         let started = Instant::now();
         let mut expired = |topics: &[&str], after: Duration| {
             let topics = topics.iter().map(|topic| (*topic).to_owned()).collect();

@@ -1,10 +1,15 @@
 //! Readiness: whether a load balancer should send clients to this node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
+use sluice_routing::QueueWriter;
+use sluice_storage::PublishLog;
 use tokio::time::Instant;
+
+use crate::dependencies::Dependencies;
 
 /// The node is not ready while the delivery delay exceeds this.
 const MAX_DELIVERY_DELAY: Duration = Duration::from_secs(10);
@@ -56,13 +61,32 @@ impl Rejections {
     }
 }
 
-/// Returns the reason if the node is not ready. `delivery_delay` is the age of the oldest message
-/// that waits to be routed or to be stored in its queues.
-pub(crate) fn problem(delivery_delay: Duration, rejections: &Rejections) -> Option<String> {
-    if delivery_delay > MAX_DELIVERY_DELAY {
-        return Some(format!("deliveries are {} s late", delivery_delay.as_secs()));
+/// Checks whether this node can serve more clients.
+pub(crate) struct Readiness {
+    log: Arc<dyn PublishLog>,
+    queue_writer: Arc<QueueWriter>,
+    rejections: Arc<Rejections>,
+}
+
+impl Readiness {
+    pub(crate) fn new(dependencies: &Dependencies, rejections: &Arc<Rejections>) -> Self {
+        Self {
+            log: Arc::clone(&dependencies.log),
+            queue_writer: Arc::clone(&dependencies.queue_writer),
+            rejections: Arc::clone(rejections),
+        }
     }
-    rejections.problem()
+
+    /// Returns the reason if the node is not ready.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let (_, lag_ms) = self.log.lag();
+        // The age of the oldest message that waits to be routed or to be stored in its queues.
+        let delivery_delay = Duration::from_millis(lag_ms).max(self.queue_writer.age());
+        if delivery_delay > MAX_DELIVERY_DELAY {
+            return Some(format!("deliveries are {} s late", delivery_delay.as_secs()));
+        }
+        self.rejections.problem()
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,170 @@
+//! Creates the components of this crate and connects them, once at startup. This is also where the
+//! engine is chosen.
+
+use std::sync::Arc;
+
+use sluice_events::history::History;
+use sluice_events::system_topics::SystemTopics;
+use sluice_routing::LiveMessages;
+
+use crate::admin::commands::SessionCommands;
+use crate::admin::shares::Shares;
+use crate::admin::views::SessionViews;
+use crate::claim::cluster::ClusterClaims;
+use crate::claim::connect::Connector;
+use crate::claim::ownership::Ownership;
+use crate::claim::protocol::Claims;
+use crate::claim::single_node::SingleNodeClaims;
+use crate::claim::store::ClaimStore;
+use crate::config::Config;
+use crate::connection::checks::ConnectionChecks;
+use crate::connection::handshake::Handshakes;
+use crate::connection::task::Connections;
+use crate::dependencies::Dependencies;
+use crate::directory::Directory;
+use crate::drain::Drain;
+use crate::engine::Engine;
+use crate::engine::cluster::Cluster;
+use crate::engine::single_node::SingleNode;
+use crate::integrations::IntegrationSessions;
+use crate::lifecycle::groups::GroupMembers;
+use crate::lifecycle::loading::Loader;
+use crate::lifecycle::transitions::Lifecycle;
+use crate::lifecycle::wall_clock::ClockCheck;
+use crate::lifecycle::wills::Wills;
+use crate::orphan_topics::OrphanTopics;
+use crate::publish::flow::{FlowControl, LogMonitor};
+use crate::publish::inbound::Publishing;
+use crate::publish::server::ServerPublisher;
+use crate::readiness::{Readiness, Rejections};
+use crate::retained::RetainedMessages;
+use crate::state::events::Events;
+use crate::state::registry::Registry;
+use crate::subscribe::handler::Subscribing;
+
+/// The components that `Sessions` starts or hands out. No component has access to this struct.
+pub(crate) struct Components {
+    pub(crate) config: Config,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) drain: Arc<Drain>,
+    pub(crate) members: Arc<GroupMembers>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) publishing: Arc<Publishing>,
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) loader: Loader,
+    pub(crate) readiness: Readiness,
+    pub(crate) checks: Arc<ConnectionChecks>,
+    pub(crate) log_monitor: Arc<LogMonitor>,
+    pub(crate) clock_check: Arc<ClockCheck>,
+    pub(crate) ownership: Option<Arc<Ownership>>,
+    pub(crate) views: Arc<SessionViews>,
+    pub(crate) commands: Arc<SessionCommands>,
+    pub(crate) shares: Arc<Shares>,
+    pub(crate) retained: Arc<RetainedMessages>,
+    pub(crate) publisher: Arc<ServerPublisher>,
+    pub(crate) integrations: Arc<IntegrationSessions>,
+    pub(crate) orphan_topics: Option<Arc<OrphanTopics>>,
+    pub(crate) history: Arc<History>,
+    pub(crate) system_topics: Arc<SystemTopics>,
+    pub(crate) live_messages: Arc<LiveMessages>,
+    #[cfg(test)]
+    pub(crate) flow: Arc<FlowControl>,
+    #[cfg(test)]
+    pub(crate) subscribing: Arc<Subscribing>,
+    #[cfg(test)]
+    pub(crate) directory: Option<Arc<Directory>>,
+}
+
+/// The components that are built differently for a single node and for a cluster.
+struct EngineParts {
+    engine: Arc<dyn Engine>,
+    store: Arc<dyn ClaimStore>,
+    lifecycle: Arc<Lifecycle>,
+    directory: Option<Arc<Directory>>,
+}
+
+fn choose_engine(
+    deps: &Dependencies,
+    registry: &Arc<Registry>,
+    members: &Arc<GroupMembers>,
+    wills: &Arc<Wills>,
+    events: &Arc<Events>,
+    drain: &Arc<Drain>,
+) -> EngineParts {
+    let new_lifecycle =
+        |engine| Lifecycle::new(deps, registry, engine, members, wills, events, drain);
+    match &deps.peers {
+        None => {
+            let single_node = SingleNode::new(deps, registry, drain);
+            let engine = Arc::clone(&single_node) as Arc<dyn Engine>;
+            let lifecycle = new_lifecycle(&engine);
+            let store = SingleNodeClaims::new(deps, single_node, &lifecycle, members);
+            EngineParts { engine, store, lifecycle, directory: None }
+        }
+        Some(peers) => {
+            let directory = Arc::new(Directory::new(Arc::clone(peers), &deps.config));
+            let engine: Arc<dyn Engine> = Cluster::new(deps, registry, &directory);
+            let lifecycle = new_lifecycle(&engine);
+            let store = ClusterClaims::new(deps, &directory, members);
+            EngineParts { engine, store, lifecycle, directory: Some(directory) }
+        }
+    }
+}
+
+pub(crate) fn assemble(deps: &Dependencies) -> Components {
+    let registry = Arc::new(Registry::default());
+    let rejections = Arc::new(Rejections::default());
+    let events = Events::new(deps);
+    let drain = Drain::new(&registry);
+    let flow = FlowControl::new(deps);
+    let publisher = ServerPublisher::new(deps, &flow);
+    let wills = Wills::new(deps, &publisher, &drain);
+    let members = GroupMembers::new(deps, &registry);
+    let EngineParts { engine, store, lifecycle, directory } =
+        choose_engine(deps, &registry, &members, &wills, &events, &drain);
+
+    let claims = Claims::new(deps, &store, &engine, &registry, &lifecycle, &members);
+    let connector =
+        Connector::new(deps, &claims, &engine, &registry, &lifecycle, &members, &rejections);
+    let handshakes = Handshakes::new(deps, &drain, &events, connector);
+    let publishing = Publishing::new(deps, &flow, directory.clone());
+    let subscribing = Subscribing::new(deps, &registry, &engine, &members);
+    let connections =
+        Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
+    let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);
+    Components {
+        config: deps.config.clone(),
+        loader: Loader::new(deps, &registry, &engine, &lifecycle),
+        readiness: Readiness::new(deps, &rejections),
+        checks: ConnectionChecks::new(deps, &registry, &flow),
+        log_monitor: LogMonitor::new(deps, &flow),
+        clock_check: ClockCheck::new(deps, &registry, &engine),
+        ownership: directory.as_ref().map(|directory| {
+            Ownership::new(deps, directory, &registry, &lifecycle, &members, &claims, &events)
+        }),
+        views: SessionViews::new(deps, &registry, &engine),
+        shares: Shares::new(deps),
+        retained: RetainedMessages::new(deps),
+        integrations: IntegrationSessions::new(deps, &registry, &engine, &claims, &commands),
+        orphan_topics: directory.as_ref().map(|directory| OrphanTopics::new(deps, directory)),
+        history: Arc::clone(&deps.history),
+        system_topics: Arc::clone(&deps.system_topics),
+        live_messages: Arc::clone(&deps.live_messages),
+        registry,
+        engine,
+        drain,
+        members,
+        lifecycle,
+        publishing,
+        connections,
+        commands,
+        publisher,
+        #[cfg(test)]
+        flow,
+        #[cfg(test)]
+        subscribing,
+        #[cfg(test)]
+        directory,
+    }
+}

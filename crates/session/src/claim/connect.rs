@@ -1,0 +1,325 @@
+//! Claims the session of a client for its new connection (docs/decisions/018).
+//!
+//! A *claim* is the session's row with the new connection as its owner. It is stored before the
+//! client's older connection is closed, and before CONNACK is sent. This module contains the steps
+//! of a CONNECT before and after [`Claims::claim_session`], which stores the claim.
+
+use std::sync::Arc;
+
+use sluice_delivery::{DeliveryConfig, Outbox, SessionSnapshot};
+use sluice_mqtt::codec::{Connack, Packet};
+use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
+use sluice_security::Security;
+use sluice_storage::{DurableQueues, NodeId, QueueKey, QueueState, StorageError};
+use sluice_telemetry::{Throttle, clock, metrics};
+use tokio::time::timeout_at;
+
+use super::order::ClaimOrder;
+use super::protocol::{Claims, StoredClaim};
+use super::store::{ClaimError, ClaimStore};
+use crate::client::conn::{Conn, EndReason};
+use crate::client::permissions::end_if_not_permitted;
+use crate::client::request::ConnectRequest;
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+use crate::engine::Engine;
+use crate::lifecycle::groups::GroupMembers;
+use crate::lifecycle::panic::EndOnPanic;
+use crate::lifecycle::transitions::Lifecycle;
+use crate::lifecycle::wills::inherit_wills;
+use crate::limits::{Permits, SessionLimits};
+use crate::readiness::Rejections;
+use crate::state::counter::SessionLimit;
+use crate::state::deadlines::Deadlines;
+use crate::state::registry::{Locked, Registry};
+use crate::state::session::Session;
+
+/// Throttles the log lines about rejected clients.
+static QUEUE_LOG: Throttle = Throttle::per_minute();
+
+/// The connection that has taken over a session.
+struct NewOwner {
+    conn: Arc<Conn>,
+    /// The state that the dispatcher needs to deliver messages to the session.
+    snapshot: SessionSnapshot,
+    session_present: bool,
+    end_on_panic: EndOnPanic,
+}
+
+/// Turns a validated CONNECT into a connection that owns its session.
+pub(crate) struct Connector {
+    config: Config,
+    node: NodeId,
+    order: ClaimOrder,
+    store: Arc<dyn ClaimStore>,
+    engine: Arc<dyn Engine>,
+    registry: Arc<Registry>,
+    lifecycle: Arc<Lifecycle>,
+    members: Arc<GroupMembers>,
+    rejections: Arc<Rejections>,
+    claims: Arc<Claims>,
+    session_limits: SessionLimits,
+    delivery: Arc<DeliveryConfig>,
+    queues: Arc<dyn DurableQueues>,
+    security: Arc<Security>,
+}
+
+impl Connector {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        claims: &Arc<Claims>,
+        engine: &Arc<dyn Engine>,
+        registry: &Arc<Registry>,
+        lifecycle: &Arc<Lifecycle>,
+        members: &Arc<GroupMembers>,
+        rejections: &Arc<Rejections>,
+    ) -> Self {
+        Self {
+            config: dependencies.config.clone(),
+            node: dependencies.node.clone(),
+            order: ClaimOrder::default(),
+            store: Arc::clone(claims.store()),
+            engine: Arc::clone(engine),
+            registry: Arc::clone(registry),
+            lifecycle: Arc::clone(lifecycle),
+            members: Arc::clone(members),
+            rejections: Arc::clone(rejections),
+            claims: Arc::clone(claims),
+            session_limits: SessionLimits::new(dependencies, engine),
+            delivery: Arc::clone(&dependencies.delivery),
+            queues: Arc::clone(&dependencies.queues),
+            security: Arc::clone(&dependencies.security),
+        }
+    }
+
+    /// Claims the session after all earlier claims of the same client. If this succeeds, CONNACK is
+    /// in the outbox of the new connection.
+    pub(crate) async fn claim(
+        &self,
+        request: ConnectRequest,
+        connack: Connack,
+    ) -> Result<Arc<Conn>, ReasonCode> {
+        let client_id = request.client_id.clone();
+        let deadlines = Deadlines::from_now(&self.config);
+        let claimed = match timeout_at(deadlines.claim, self.order.lock(&client_id)).await {
+            Ok(_guard) => self.claim_exclusively(request, connack, deadlines).await,
+            Err(_) => Err(ReasonCode::ServerUnavailable),
+        };
+        // The readiness check fails if several clients in a row are rejected with Server
+        // unavailable.
+        match &claimed {
+            Ok(_) => self.rejections.reset(),
+            Err(ReasonCode::ServerUnavailable) => self.rejections.record(&client_id),
+            Err(_) => {}
+        }
+        claimed
+    }
+
+    /// Claims the session while no other claim of the client runs on this node. The steps have the
+    /// same numbers as in the crate documentation, "Steps of a CONNECT".
+    async fn claim_exclusively(
+        &self,
+        request: ConnectRequest,
+        connack: Connack,
+        deadlines: Deadlines,
+    ) -> Result<Arc<Conn>, ReasonCode> {
+        // Step 8: lock the session, and check the limits on the number of sessions.
+        let mut locked = self.lock(&request, deadlines).await?;
+        let permits = self.session_limits.acquire(&request, locked.session().as_ref())?;
+
+        // Step 9: store the claim. If this succeeds, the older connection can no longer append.
+        let claim = request.claim(&self.node.0);
+        let claim = self.store.add_client_details(claim, &|| request.client_details());
+        let claim = self
+            .claims
+            .claim_session(&request.client_id, &mut locked, claim, deadlines)
+            .await
+            .map_err(ClaimError::reject)?;
+
+        // Step 10: give the session to the new connection, and close the older one.
+        let owner = self.take_over(&mut locked, &request, claim, permits);
+
+        // Step 11: put CONNACK into the outbox, and then start delivering messages.
+        self.start_delivery(&mut locked, &request, owner, connack).await
+    }
+
+    /// Replaces the old session, closes its connection, and publishes the Wills that are due.
+    fn take_over(
+        &self,
+        locked: &mut Locked<'_>,
+        request: &ConnectRequest,
+        StoredClaim { mut old, row, has_durable_row }: StoredClaim,
+        permits: Permits,
+    ) -> NewOwner {
+        let client_id = &request.client_id;
+        if let Some(old) = &mut old {
+            self.store.set_will_permissions(old, request);
+        }
+        let incarnation = row.incarnation;
+        let resumed = old.as_ref().filter(|old| old.incarnation == incarnation);
+        let session_present = resumed.is_some();
+        let inbound_state = resumed.map(|old| Arc::clone(&old.inbound_state)).unwrap_or_default();
+        inbound_state.set_appending_epoch(row.epoch);
+
+        let application = row.is_application();
+        if application != request.application && request.expiry_s > 0 {
+            let text =
+                "client type changed; the existing session keeps its type until a clean start";
+            tracing::info!(%client_id, application, "{text}");
+        }
+        let application_permit = application.then(|| {
+            permits.application.unwrap_or_else(|| {
+                Arc::new(self.registry.counter(SessionLimit::Applications).acquire())
+            })
+        });
+        let outbox = Outbox::new(
+            request.settings.clone(),
+            Arc::clone(&self.delivery),
+            Arc::clone(&self.queues),
+        );
+        // A resumed session keeps its queue even if its new expiry interval is 0, because the
+        // queued messages must still be delivered.
+        let persistent = request.expiry_s > 0 || session_present;
+        let conn =
+            Conn::new(request, &row, persistent, Arc::clone(&outbox), Arc::clone(&inbound_state));
+        let conn = Arc::new(conn);
+        let end_on_panic = EndOnPanic::new(&self.lifecycle, &conn);
+        let session = locked.session().insert(Session {
+            conn: Some(Arc::clone(&conn)),
+            grant: request.grant.clone(),
+            inbound_state,
+            has_durable_row,
+            ..Session::new(row, permits.session, application_permit)
+        });
+        session.update_memory_use(client_id);
+        if old.as_ref().is_some_and(|old| inherit_wills(session, old)) {
+            self.engine.store(client_id, session);
+        }
+        self.lifecycle.displace(client_id, old, session_present);
+        self.lifecycle.publish_wills_now(client_id, session);
+        let snapshot =
+            SessionSnapshot { incarnation, persistent, application, outbox: Some(outbox) };
+        NewOwner { conn, snapshot, session_present, end_on_panic }
+    }
+
+    /// Puts CONNACK into the outbox, and connects the outbox to the dispatcher and to the session's
+    /// queue.
+    async fn start_delivery(
+        &self,
+        locked: &mut Locked<'_>,
+        request: &ConnectRequest,
+        NewOwner { conn, snapshot, session_present, end_on_panic: _end_on_panic }: NewOwner,
+        mut connack: Connack,
+    ) -> Result<Arc<Conn>, ReasonCode> {
+        let client_id = &request.client_id;
+        let incarnation = conn.incarnation;
+        let epoch = conn.epoch;
+        let queue = snapshot.persistent.then(|| QueueKey::of(client_id, snapshot.application));
+        let remote_queue = queue.as_ref().filter(|_| self.engine.has_remote_queues());
+        let Ok(opened) = self.open_before_connack(remote_queue, incarnation, epoch).await else {
+            self.abandon_claim(client_id, locked);
+            return Err(ReasonCode::ServerUnavailable);
+        };
+
+        if request.will.is_some() {
+            metrics::LAST_WILL_CLIENTS.inc();
+        }
+        self.registry.add_connection(&conn);
+        self.members.update_group_gauge(&conn);
+        // Set Session Present (MQTT-3.2.2-2), except in MQTT 3.1, which has no such flag.
+        connack.session_present =
+            session_present && request.settings.version != ProtocolVersion::V31;
+        // CONNACK must be in the outbox before routing adds messages to it.
+        conn.outbox.control(&Packet::Connack(Box::new(connack)));
+        self.store.attach_to_routing(client_id, snapshot);
+        self.members.client_connected(client_id);
+        if let Some(queue) = queue {
+            self.attach_queue(&conn, queue, incarnation, opened).await;
+        }
+        if self.engine.is_superseded(client_id, epoch) {
+            // Another node has claimed the session before this connection was registered.
+            conn.end(EndReason::TakenOver);
+        }
+        // Permission changes are applied only to registered connections, so this one has missed any
+        // change during its handshake. This check must follow `add_connection`.
+        end_if_not_permitted(&self.security, &conn, &self.security.enabled_providers());
+        Ok(conn)
+    }
+
+    /// Gives the older connection time to handle the packets that it has received, and then locks
+    /// the session. Fails if another identity (user or certificate) owns the session.
+    async fn lock<'a>(
+        &'a self,
+        request: &ConnectRequest,
+        deadlines: Deadlines,
+    ) -> Result<Locked<'a>, ReasonCode> {
+        let locked = self.registry.lock_after_read(&request.client_id, request.owner(), deadlines);
+        let locked = timeout_at(deadlines.claim, locked).await;
+        let mut locked = locked.map_err(|_| ReasonCode::ServerUnavailable)?;
+        let session = locked.session().as_ref();
+        if session.is_some_and(|old| old.belongs_to_another_user(request.owner())) {
+            return Err(ReasonCode::NotAuthorized);
+        }
+        Ok(locked)
+    }
+
+    /// In a cluster, opens the session's queue before CONNACK. The queue is on another server, so
+    /// opening it can fail, and CONNACK must then refuse the client. The previous connection has
+    /// finished its changes to the queue by now.
+    ///
+    /// The queue is opened only once: opening it again would treat all messages with reserved
+    /// packet IDs as already sent. Returns `None` if `queue` is `None`.
+    async fn open_before_connack(
+        &self,
+        queue: Option<&QueueKey>,
+        incarnation: u64,
+        epoch: u64,
+    ) -> Result<Option<QueueState>, StorageError> {
+        let Some(queue) = queue else { return Ok(None) };
+        let opened = self.queues.open_with_epoch(queue, incarnation, epoch).await;
+        if let Err(error) = &opened
+            && !matches!(error, StorageError::Fenced)
+            && let Some(suppressed) = QUEUE_LOG.ready()
+        {
+            tracing::warn!(%queue, %error, suppressed, "rejecting client: cannot open its queue");
+        }
+        opened.map(Some)
+    }
+
+    /// Marks the session as offline when the client is refused after its claim was stored. The
+    /// connection was never accepted, so the Will of this CONNECT is discarded.
+    fn abandon_claim(&self, client_id: &ClientId, locked: &mut Locked<'_>) {
+        if let Some(session) = locked.session() {
+            session.conn = None;
+            session.will = None;
+            session.offline_since_ms = Some(clock::steady_ms());
+        }
+        let row_changed = true;
+        self.lifecycle.handle_offline_session(client_id, locked, row_changed);
+    }
+
+    /// Attaches the queue to the outbox, which delivers its messages from now on. `opened` is the
+    /// state of the queue if [`Self::open_before_connack`] has already opened it.
+    async fn attach_queue(
+        &self,
+        conn: &Conn,
+        queue: QueueKey,
+        incarnation: u64,
+        opened: Option<QueueState>,
+    ) {
+        let state = match opened {
+            Some(state) => Ok(state),
+            None => self.queues.open_with_epoch(&queue, incarnation, conn.epoch).await,
+        };
+        match state {
+            Ok(state) => conn.outbox.attach_queue(queue, &state),
+            // A newer connection has opened the queue.
+            Err(StorageError::Fenced) => conn.end(EndReason::TakenOver),
+            Err(error) => {
+                let client = &conn.client_id;
+                tracing::warn!(%client, %error, "closing connection: cannot open its queue");
+                conn.end(EndReason::StorageFailed);
+            }
+        }
+    }
+}

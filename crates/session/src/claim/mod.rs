@@ -1,0 +1,16 @@
+//! Makes this node, and one of its connections, the owner of a session (docs/decisions/018). A
+//! *claim* is the table row that a new connection stores for this purpose.
+//!
+//! * `store`: the steps that depend on the engine; `single_node` and `cluster` implement them
+//! * `protocol`: runs these steps, for clients and integrations
+//! * `order`: orders the claims of one client ID
+//! * `connect`: the steps of a CONNECT before and after its claim is stored
+//! * `ownership`: in a cluster, follows the claims and failures of other nodes
+
+pub(crate) mod cluster;
+pub(crate) mod connect;
+mod order;
+pub(crate) mod ownership;
+pub(crate) mod protocol;
+pub(crate) mod single_node;
+pub(crate) mod store;

@@ -1,0 +1,336 @@
+//! Handles changes of session ownership in the background, outside of any CONNECT on this node.
+//! This node gives up sessions that other nodes have claimed, takes over sessions of nodes that
+//! have left the cluster, and finishes its own claims that were stored after their callers stopped
+//! waiting. It also executes commands from other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery::SessionHandles;
+use sluice_limits::WILL_GRACE_MS;
+use sluice_mqtt::ClientId;
+use sluice_telemetry::{clock, task};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
+
+use super::protocol::Claims;
+use crate::dependencies::Dependencies;
+use crate::directory::{Directory, PendingWork};
+use crate::lifecycle::groups::GroupMembers;
+use crate::lifecycle::transitions::Lifecycle;
+use crate::row::format::{SessionCommand, SessionRow};
+use crate::state::events::Events;
+use crate::state::registry::{Locked, Registry};
+use crate::state::tables::TableWriter;
+
+/// The pause between attempts to do the [`Postponed`] work.
+const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The work for sessions that were locked. A lock may be held until Redis recovers, and other
+/// sessions must not wait for it. The first three fields correspond to those of [`PendingWork`],
+/// and each contains a session at most once.
+#[derive(Default)]
+struct Postponed {
+    clients: BTreeSet<ClientId>,
+    abandoned_claims: BTreeSet<ClientId>,
+    commands: Commands,
+    /// The tasks that wait for a lock to execute a command, by the epoch of the connection and by
+    /// whether the command is a removal.
+    command_tasks: BTreeMap<(u64, bool), JoinHandle<()>>,
+}
+
+type Commands = BTreeMap<ClientId, (u64, SessionCommand)>;
+
+impl Postponed {
+    fn is_empty(&self) -> bool {
+        self.clients.is_empty() && self.abandoned_claims.is_empty() && self.commands.is_empty()
+    }
+
+    /// Whether postponed work may still add this session to the registry, or replace it.
+    fn may_change(&self, client_id: &ClientId) -> bool {
+        self.clients.contains(client_id) || self.abandoned_claims.contains(client_id)
+    }
+
+    fn move_to(&mut self, work: &mut PendingWork) {
+        work.clients.append(&mut self.clients);
+        work.abandoned_claims.append(&mut self.abandoned_claims);
+        for (client_id, command) in std::mem::take(&mut self.commands) {
+            add_command(&mut work.commands, client_id, command);
+        }
+    }
+}
+
+/// Keeps the command with the newest epoch. A removal also disconnects the client, so it takes
+/// precedence within an epoch.
+fn add_command(commands: &mut Commands, client_id: ClientId, new: (u64, SessionCommand)) {
+    let rank = |(epoch, command): (u64, SessionCommand)| (epoch, command == SessionCommand::Remove);
+    let kept = commands.entry(client_id).or_insert(new);
+    if rank(new) > rank(*kept) {
+        *kept = new;
+    }
+}
+
+/// Keeps the registry in line with the directory.
+pub(crate) struct Ownership {
+    directory: Arc<Directory>,
+    registry: Arc<Registry>,
+    lifecycle: Arc<Lifecycle>,
+    members: Arc<GroupMembers>,
+    claims: Arc<Claims>,
+    events: Arc<Events>,
+    tables: TableWriter,
+    session_handles: Arc<SessionHandles>,
+}
+
+impl Ownership {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        directory: &Arc<Directory>,
+        registry: &Arc<Registry>,
+        lifecycle: &Arc<Lifecycle>,
+        members: &Arc<GroupMembers>,
+        claims: &Arc<Claims>,
+        events: &Arc<Events>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            directory: Arc::clone(directory),
+            registry: Arc::clone(registry),
+            lifecycle: Arc::clone(lifecycle),
+            members: Arc::clone(members),
+            claims: Arc::clone(claims),
+            events: Arc::clone(events),
+            tables: TableWriter::new(dependencies),
+            session_handles: Arc::clone(&dependencies.session_handles),
+        })
+    }
+
+    /// Applies session and membership changes until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut member_updates = self.directory.peers().watch();
+        let mut members = Arc::clone(&member_updates.borrow_and_update());
+        let mut postponed = Postponed::default();
+        let mut retry_at = Instant::now();
+        // Nodes may have joined, left or failed while this one was replaying the log.
+        if self.directory.has_changed_since_load(&members) {
+            for client_id in self.directory.clients() {
+                self.reconcile(&client_id, &mut postponed).await;
+            }
+        }
+        loop {
+            tokio::select! {
+                biased;
+                () = self.directory.work_added() => {}
+                changed = member_updates.changed() => if changed.is_err() { return },
+                () = sleep_until(retry_at), if !postponed.is_empty() => {}
+            }
+            let mut work = self.directory.take_work();
+            let is_retry_due = Instant::now() >= retry_at;
+            if is_retry_due {
+                postponed.move_to(&mut work);
+            }
+            let deletions = std::mem::take(&mut work.subscription_deletions);
+            self.tables.put_in_parts(deletions, "subscriptions of a session that has ended");
+            for client_id in &work.clients {
+                self.reconcile(client_id, &mut postponed).await;
+            }
+            for client_id in &work.abandoned_claims {
+                self.finish_abandoned(client_id, &mut postponed).await;
+            }
+            for (client_id, (epoch, command)) in &work.commands {
+                self.execute_command(client_id, *epoch, *command, &mut postponed).await;
+            }
+            let latest = Arc::clone(&member_updates.borrow_and_update());
+            let previous = std::mem::replace(&mut members, latest);
+            // When this node claims a session, the client's previous node records the end of the
+            // old connection in the history. If that node fails before it reads the claim, record
+            // the event here. This check runs after every heartbeat, because each heartbeat
+            // replaces the member list.
+            if !Arc::ptr_eq(&previous, &members) {
+                for lost in self.directory.take_lost_connections(&members) {
+                    self.events.record_lost_connection(
+                        &lost.client_id,
+                        &lost.row,
+                        lost.displaced_ms,
+                    );
+                }
+            }
+            // A node has joined, left or failed, so any session may have a new owner.
+            if previous.last_change() != members.last_change() {
+                for client_id in self.directory.clients() {
+                    self.reconcile(&client_id, &mut postponed).await;
+                }
+            }
+            if is_retry_due {
+                retry_at = Instant::now() + LOCKED_RETRY_PAUSE;
+            }
+        }
+    }
+
+    /// Updates this node's state of a session to match the log. If the session is locked, adds it
+    /// to `postponed` instead.
+    async fn reconcile(&self, client_id: &ClientId, postponed: &mut Postponed) {
+        // Let other tasks run during a pass over all sessions.
+        tokio::task::coop::consume_budget().await;
+        let Some(mut locked) = self.registry.try_lock(client_id) else {
+            postponed.clients.insert(client_id.clone());
+            return;
+        };
+        // A session that this node has ended must not be restored from its last row.
+        let row = self.directory.get_unless_ending(client_id);
+        let epoch = row.as_ref().map(|row| row.epoch);
+        if locked.session().as_ref().is_some_and(|session| Some(session.epoch) != epoch) {
+            self.lifecycle.leave_to_other_node(client_id, &mut locked);
+        }
+        let Some(row) = row else { return };
+        if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
+            let connected = self.directory.is_connected_elsewhere(&row);
+            handle.set_connected_remotely(connected);
+            if connected {
+                self.members.client_connected(client_id);
+            }
+        }
+        let owned = self.directory.owns(client_id, &row);
+        match locked.session() {
+            Some(session) if session.conn.is_none() && !owned => {
+                self.lifecycle.leave_to_other_node(client_id, &mut locked);
+            }
+            Some(_) => {}
+            // This cannot race with a local claim: a claim in progress holds the session's lock,
+            // and a failed claim leaves the session in the registry.
+            None if owned => self.take_over(client_id, row, &mut locked),
+            None => {}
+        }
+    }
+
+    /// Takes over a session from a node that has left the cluster, failed or restarted. If the
+    /// client was still connected to that node, marks it as offline.
+    fn take_over(&self, client_id: &ClientId, mut row: SessionRow, locked: &mut Locked<'_>) {
+        let was_connected = row.offline_since_ms.is_none();
+        if was_connected {
+            self.events.record_lost_connection(client_id, &row, clock::wall_ms());
+            // If the previous owner has been restarted, its clients may reconnect soon. An offline
+            // time in the future delays their Wills by the grace period.
+            let has_restarted = self.directory.peers().members().is_alive(&row.node);
+            let grace_ms = if has_restarted { WILL_GRACE_MS } else { 0 };
+            row.offline_since_ms = Some(clock::wall_ms() + grace_ms);
+            row = row.with_grace_period(has_restarted);
+        }
+        // Cap the offline time, because the clock of the previous owner may have been ahead.
+        let latest_ms = clock::wall_ms() + WILL_GRACE_MS;
+        row.offline_since_ms = row.offline_since_ms.map(|since_ms| since_ms.min(latest_ms));
+        row.apply_pending_removal();
+        *locked.session() = Some(self.lifecycle.session_of_other_node(client_id, row));
+        self.lifecycle.handle_offline_session(client_id, locked, was_connected);
+        self.members.client_disconnected(client_id);
+    }
+
+    /// Finishes a claim that was stored after its caller stopped waiting. If the session is locked,
+    /// adds it to `postponed` instead.
+    async fn finish_abandoned(&self, client_id: &ClientId, postponed: &mut Postponed) {
+        let Some(mut locked) = self.registry.try_lock(client_id) else {
+            postponed.abandoned_claims.insert(client_id.clone());
+            return;
+        };
+        self.claims.finish_abandoned(&self.directory, client_id, &mut locked).await;
+    }
+
+    /// Executes a command from another node. If the session is locked, or earlier work for it is
+    /// postponed, the command runs later: in a task that waits for the lock if the connection is
+    /// still open, and otherwise with the other postponed work.
+    async fn execute_command(
+        self: &Arc<Self>,
+        client_id: &ClientId,
+        epoch: u64,
+        command: SessionCommand,
+        postponed: &mut Postponed,
+    ) {
+        tokio::task::coop::consume_budget().await;
+        let locked = self.registry.try_lock(client_id);
+        if let Some(mut locked) = locked.filter(|_| !postponed.may_change(client_id)) {
+            return self.execute_locked(client_id, epoch, command, &mut locked);
+        }
+        if self.registry.connection(epoch).is_none() {
+            return add_command(&mut postponed.commands, client_id.clone(), (epoch, command));
+        }
+        // A client that pipelines SUBSCRIBEs would hold the lock at every retry, so spawn a task
+        // that waits for the lock. Ending the connection without the lock would let the client
+        // resume its session before the removal.
+        postponed.command_tasks.retain(|_, handle| !handle.is_finished());
+        let key = (epoch, command == SessionCommand::Remove);
+        postponed.command_tasks.entry(key).or_insert_with(|| {
+            let (ownership, client_id) = (Arc::clone(self), client_id.clone());
+            task::spawn("session command", async move {
+                let mut locked = ownership.registry.lock(&client_id).await;
+                ownership.execute_locked(&client_id, epoch, command, &mut locked);
+            })
+        });
+    }
+
+    /// Executes a command, unless the session has been claimed since.
+    fn execute_locked(
+        &self,
+        client_id: &ClientId,
+        epoch: u64,
+        command: SessionCommand,
+        locked: &mut Locked<'_>,
+    ) {
+        let Some(session) = locked.session().as_ref().filter(|session| session.epoch == epoch)
+        else {
+            return;
+        };
+        match command {
+            SessionCommand::Disconnect => {
+                session.disconnect();
+            }
+            SessionCommand::Remove => self.lifecycle.remove(client_id, locked),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::ProtocolVersion;
+    use sluice_storage_testing::cluster::Cluster;
+
+    use super::*;
+    use crate::row::format::NEVER;
+    use crate::testing::Node;
+
+    /// The row of a client that was connected to the node `restarted`. That node did not execute
+    /// the command to remove the session.
+    fn row_with_pending_removal() -> SessionRow {
+        let mut row = SessionRow::new(1, 1, "restarted", ProtocolVersion::V5, NEVER, None, None);
+        row.command = Some(SessionCommand::Remove);
+        row
+    }
+
+    fn assert_ends_before_the_grace_period(locked: &mut Locked<'_>) {
+        let Some(session) = locked.session() else { return };
+        let end_ms = session.expires_at_ms().expect("the session expires");
+        assert!(end_ms < clock::steady_ms() + WILL_GRACE_MS / 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pending_removal_ends_a_session_as_soon_as_it_is_taken_over() {
+        let cluster = Cluster::new(1);
+        let storage = cluster.start("restarted").await;
+        let (node, client_id) = (Node::in_cluster(&storage.stores()), ClientId::new("c"));
+        let ownership = node.components().ownership.as_ref().expect("a cluster node");
+        assert!(ownership.directory.peers().members().is_alive("restarted"));
+        let mut locked = ownership.registry.lock(&client_id).await;
+        ownership.take_over(&client_id, row_with_pending_removal(), &mut locked);
+        assert_ends_before_the_grace_period(&mut locked);
+    }
+
+    /// A restarted node can be the new owner of its own sessions. It then loads them at startup.
+    #[tokio::test(start_paused = true)]
+    async fn a_pending_removal_ends_a_loaded_session_at_once() {
+        let (node, client_id) = (Node::new(1 << 20), ClientId::new("c"));
+        let row = row_with_pending_removal().row(&client_id);
+        TableWriter::new(&node.dependencies).put_durably(row).await.expect("the row is stored");
+        let node = node.crash(Duration::from_millis(WILL_GRACE_MS));
+        let mut locked = node.components().registry.lock(&client_id).await;
+        assert_ends_before_the_grace_period(&mut locked);
+    }
+}

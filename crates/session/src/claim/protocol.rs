@@ -1,0 +1,362 @@
+//! The protocol that makes this node the owner of a session (docs/decisions/018). Clients and
+//! integrations both use [`Claims::claim_session`]. [`ClaimStore`] contains the steps that differ
+//! between a single node and a cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery::SessionSnapshot;
+use sluice_mqtt::ClientId;
+use sluice_telemetry::clock;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::store::{ClaimError, ClaimOutcome, ClaimStore};
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+use crate::directory::{ClaimResult, Directory};
+use crate::engine::Engine;
+use crate::lifecycle::groups::{GroupMembers, finish_return, has_returned_messages};
+use crate::lifecycle::transitions::Lifecycle;
+use crate::lifecycle::wills::inherit_wills;
+use crate::row::claim::{Claim, wills_after_claim};
+use crate::row::format::{ClientDetails, SessionRow};
+use crate::row::will::has_space;
+use crate::state::deadlines::Deadlines;
+use crate::state::registry::{Locked, Registry};
+use crate::state::session::Session;
+
+/// How often to check whether the client has disconnected from another node.
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// No connection has this epoch. While a claim is being stored, this is the only epoch that may
+/// append to the log, which blocks the session's older connection.
+const NO_EPOCH: u64 = u64::MAX;
+
+/// A claim that has taken effect.
+pub(crate) struct StoredClaim {
+    /// The client's previous session, which is no longer in the registry.
+    pub(crate) old: Option<Session>,
+    pub(crate) row: SessionRow,
+    /// See [`Session::has_durable_row`].
+    pub(crate) has_durable_row: bool,
+}
+
+/// Claims sessions for this node.
+pub(crate) struct Claims {
+    config: Config,
+    store: Arc<dyn ClaimStore>,
+    engine: Arc<dyn Engine>,
+    registry: Arc<Registry>,
+    lifecycle: Arc<Lifecycle>,
+    members: Arc<GroupMembers>,
+}
+
+impl Claims {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        store: &Arc<dyn ClaimStore>,
+        engine: &Arc<dyn Engine>,
+        registry: &Arc<Registry>,
+        lifecycle: &Arc<Lifecycle>,
+        members: &Arc<GroupMembers>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            config: dependencies.config.clone(),
+            store: Arc::clone(store),
+            engine: Arc::clone(engine),
+            registry: Arc::clone(registry),
+            lifecycle: Arc::clone(lifecycle),
+            members: Arc::clone(members),
+        })
+    }
+
+    pub(super) fn store(&self) -> &Arc<dyn ClaimStore> {
+        &self.store
+    }
+
+    /// Claims a session. If this succeeds, the caller must put the new session into `locked`, and
+    /// pass the old one to [`Lifecycle::displace`].
+    pub(crate) async fn claim_session(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        claim: Claim,
+        deadlines: Deadlines,
+    ) -> Result<StoredClaim, ClaimError> {
+        let identity = claim.owner().cloned();
+        let has_connection = claim.has_connection();
+
+        // Stop the older connection from appending, so that none of its records follows the claim.
+        if let Some(old) = locked.session() {
+            old.inbound_state.set_appending_epoch(NO_EPOCH);
+        }
+
+        // Store the claim. If that fails, the older connection may continue.
+        let result = match self.store_claim(client_id, locked, claim, deadlines).await {
+            Ok(result) => result,
+            Err(error) => {
+                if let Some(old) = locked.session() {
+                    old.inbound_state.set_appending_epoch(old.epoch);
+                    // The session survives the failed claim, so it must return messages to its
+                    // shared groups again when it ends. In a cluster, its queue stays closed to new
+                    // group messages until the next claim (see "Fences" in docs/decisions/010), but
+                    // may still hold messages of groups that had no other member.
+                    old.group_messages_returned = false;
+                }
+                return Err(self.store.handle_failure(client_id, locked, identity.as_ref(), error));
+            }
+        };
+
+        // The claim has taken effect and cannot be undone. A failure now leaves the client offline.
+        if let Some(limit) = result.exceeded_limit {
+            self.complete_offline(client_id, locked, result);
+            return Err(ClaimError::Limit(limit));
+        }
+
+        self.return_missed_group_messages(client_id, locked, &result, deadlines.claim).await;
+
+        // Wait until the new connection can use the session's queue.
+        if has_connection && result.resumes() {
+            let ready =
+                self.store.prepare_resume(client_id, locked.session().as_ref(), &result.after);
+            if timeout_at(deadlines.claim, ready).await.is_err() {
+                self.complete_offline(client_id, locked, result);
+                return Err(ClaimError::Unavailable);
+            }
+        }
+
+        Ok(self.take_previous(client_id, locked, result))
+    }
+
+    /// Stores the claim, and returns its result.
+    ///
+    /// In a cluster, a claim has no effect if the log contains an earlier claim that this node did
+    /// not know of. This function then retries, but only until the deadline, so that the claim of a
+    /// refused CONNECT never displaces a newer connection.
+    async fn store_claim(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        mut claim: Claim,
+        deadlines: Deadlines,
+    ) -> Result<ClaimResult, ClaimError> {
+        let deadline = deadlines.claim;
+        let _claiming = self.store.begin_claim(client_id);
+        loop {
+            let current = self.current_row(client_id, locked, deadlines.disconnect).await;
+            if Instant::now() >= deadline {
+                return Err(ClaimError::Unavailable);
+            }
+
+            // If the claim does not resume the session, the session's unacknowledged messages must
+            // go back to their shared groups first, because a crash after the claim would lose
+            // them.
+            if let Some(row) = &current
+                && !claim.would_resume(row)
+                && self.store.must_return_messages(client_id, locked.session().as_ref(), row)
+            {
+                if let Some(preliminary) = self.store.preliminary_claim(&claim) {
+                    match self.try_claim(client_id, locked, preliminary, current, deadline).await? {
+                        ClaimOutcome::Applied(result) if result.exceeded_limit.is_some() => {
+                            return Ok(result);
+                        }
+                        ClaimOutcome::Applied(result) => {
+                            self.complete_preliminary(client_id, locked, result)
+                        }
+                        ClaimOutcome::Outdated(_) => continue,
+                    }
+                }
+                if let Some(old) = locked.session() {
+                    // The client must not acknowledge messages that are returned to the group.
+                    self.lifecycle.close_connection(client_id, old);
+                    timeout_at(deadline, self.members.return_messages(client_id, old)).await?;
+                }
+                // The session has changed, so read its row again.
+                continue;
+            }
+
+            // An earlier CONNECT may have timed out while it was returning messages to shared
+            // groups. Wait until they have been returned.
+            if let Some(old) = locked.session() {
+                timeout_at(deadline, finish_return(old)).await?;
+            }
+            match self.try_claim(client_id, locked, claim, current, deadline).await? {
+                ClaimOutcome::Applied(result) => return Ok(result),
+                ClaimOutcome::Outdated(outdated) => claim = outdated,
+            }
+        }
+    }
+
+    /// Returns the row that a claim would replace.
+    ///
+    /// In a cluster, first waits until the client is no longer connected to another node, or until
+    /// the deadline. The client may have just sent a DISCONNECT to that node, which determines what
+    /// happens to the Will and the session (MQTT-3.14.4-3).
+    async fn current_row(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        deadline: Instant,
+    ) -> Option<SessionRow> {
+        loop {
+            let row = self.store.current_row(client_id, locked.session().as_ref())?;
+            if !self.engine.is_connected_elsewhere(&row) || Instant::now() >= deadline {
+                return Some(row);
+            }
+            sleep(DISCONNECT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes one attempt to replace the row `current`.
+    async fn try_claim(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        claim: Claim,
+        current: Option<SessionRow>,
+        deadline: Instant,
+    ) -> Result<ClaimOutcome, ClaimError> {
+        let has_too_many_wills = |row: &SessionRow| !has_space(&row.pending_wills);
+        if claim.has_will() && current.as_ref().is_some_and(has_too_many_wills) {
+            return Err(ClaimError::Unavailable);
+        }
+        let claim = claim.expecting(current.as_ref().map(|current| current.epoch));
+        self.store.try_claim(client_id, locked.session().as_ref(), claim, current, deadline).await
+    }
+
+    /// Claims a session that has no connection, such as that of an integration, and creates it if
+    /// necessary. The claim must have an offline time.
+    pub(crate) async fn claim_offline(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        claim: Claim,
+    ) -> Result<(), ClaimError> {
+        // Without a connection, the client details are empty.
+        let claim = self.store.add_client_details(claim, &ClientDetails::default);
+        let deadlines = Deadlines::from_now(&self.config);
+        let claimed = self.claim_session(client_id, locked, claim, deadlines).await?;
+        let snapshot = SessionSnapshot {
+            incarnation: claimed.row.incarnation,
+            persistent: true,
+            application: claimed.row.is_application(),
+            outbox: None,
+        };
+        self.store.attach_to_routing(client_id, snapshot);
+        self.insert_offline_session(client_id, locked, claimed);
+        Ok(())
+    }
+
+    /// In a cluster, handles a claim that was stored after its caller stopped waiting for it.
+    pub(crate) async fn finish_abandoned(
+        &self,
+        directory: &Directory,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+    ) {
+        let Some(result) = directory.take_abandoned_claim(client_id) else { return };
+        let deadline = Instant::now() + self.config.claim_timeout;
+        self.return_missed_group_messages(client_id, locked, &result, deadline).await;
+        self.complete_offline(client_id, locked, result);
+    }
+
+    /// In a cluster, a session can join a shared group too late for [`Self::store_claim`] to
+    /// notice. If the claim has ended such a session, this moves its messages back to the group,
+    /// before the new session uses the queue. Messages that are not moved in time are counted as
+    /// lost.
+    async fn return_missed_group_messages(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        result: &ClaimResult,
+        deadline: Instant,
+    ) {
+        let Some(ended) = result.before.as_ref().filter(|_| result.was_member) else { return };
+        if has_returned_messages(locked.session().as_ref(), ended) {
+            return;
+        }
+        let epoch = result.after.epoch;
+        let returned = self.members.return_messages_of_ended_session(client_id, ended, epoch);
+        drop(timeout_at(deadline, returned).await);
+    }
+
+    /// Removes the replaced session from the registry, and returns it with the claim. If the
+    /// registry does not have that session, or has it with an outdated epoch, the session is
+    /// rebuilt from its row instead.
+    fn take_previous(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        ClaimResult { before, after, has_durable_row, .. }: ClaimResult,
+    ) -> StoredClaim {
+        let local_epoch = locked.session().as_ref().map(|session| session.epoch);
+        let old = if local_epoch == before.as_ref().map(|row| row.epoch) {
+            locked.session().take()
+        } else {
+            self.lifecycle.leave_to_other_node(client_id, locked);
+            before.map(|row| self.lifecycle.session_of_other_node(client_id, row))
+        };
+        StoredClaim { old, row: after, has_durable_row }
+    }
+
+    /// Completes a claim that has only moved the session to this node (see
+    /// [`ClaimStore::preliminary_claim`]). The session is about to end, so its Will is published.
+    fn complete_preliminary(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        mut result: ClaimResult,
+    ) {
+        if let Some(before) = &result.before {
+            let resumes = false;
+            result.after.pending_wills = wills_after_claim(before, resumes, clock::wall_ms());
+        }
+        self.complete_offline(client_id, locked, result);
+        if let Some(session) = locked.session()
+            && !session.pending_wills.is_empty()
+        {
+            self.engine.store(client_id, session);
+        }
+    }
+
+    /// Completes a stored claim without a connection, for example because the CONNECT has failed.
+    /// The session then belongs to this node, and its client is offline. If the claim exceeds the
+    /// limit on sessions or on APPLICATION clients, the session ends, along with any session that
+    /// existed before the claim.
+    fn complete_offline(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        mut result: ClaimResult,
+    ) {
+        if result.exceeded_limit.is_some() {
+            result.after.expiry_s = 0;
+        }
+        let claimed = self.take_previous(client_id, locked, result);
+        self.insert_offline_session(client_id, locked, claimed);
+    }
+
+    /// Replaces the old session with the claimed one, whose client is offline.
+    fn insert_offline_session(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        StoredClaim { old, mut row, .. }: StoredClaim,
+    ) {
+        let resumes = old.as_ref().is_some_and(|old| old.incarnation == row.incarnation);
+        row.offline_since_ms = Some(clock::wall_ms());
+        // The client has not received CONNACK, so its Will was not accepted.
+        row.will = None;
+        let mut session = self.registry.existing_session(row);
+        if let Some(old) = &old {
+            inherit_wills(&mut session, old);
+            if resumes {
+                session.inbound_state = Arc::clone(&old.inbound_state);
+            }
+        }
+        *locked.session() = Some(session);
+        self.lifecycle.displace(client_id, old, resumes);
+        self.lifecycle.handle_offline_session(client_id, locked, true);
+        self.members.client_disconnected(client_id);
+    }
+}

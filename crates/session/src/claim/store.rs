@@ -1,0 +1,128 @@
+//! The steps of a claim that differ between a single node and a cluster (docs/decisions/018).
+//! `protocol` and `connect` run them.
+
+use std::sync::Arc;
+
+use sluice_delivery::SessionSnapshot;
+use sluice_mqtt::{ClientId, ReasonCode};
+use sluice_storage::{AppendOutcome, PendingAppend};
+use sluice_telemetry::fail_point;
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout_at};
+
+use crate::client::request::ConnectRequest;
+use crate::directory::{ClaimInProgress, ClaimResult};
+use crate::engine::BoxFuture;
+use crate::row::claim::Claim;
+use crate::row::format::{ClientDetails, SessionRow};
+use crate::state::counter::SessionLimit;
+use crate::state::registry::Locked;
+use crate::state::session::Session;
+
+/// Why a claim has failed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ClaimError {
+    /// Storage has failed, the deadline has passed, or too many Wills wait to be stored.
+    Unavailable,
+    /// The session belongs to another identity.
+    AnotherUser,
+    Limit(SessionLimit),
+}
+
+impl ClaimError {
+    /// Returns the reason code for CONNACK. An exceeded limit is counted in the metrics.
+    pub(crate) fn reject(self) -> ReasonCode {
+        match self {
+            Self::Unavailable => ReasonCode::ServerUnavailable,
+            Self::AnotherUser => ReasonCode::NotAuthorized,
+            Self::Limit(limit) => limit.reject(),
+        }
+    }
+}
+
+impl From<Elapsed> for ClaimError {
+    fn from(_: Elapsed) -> Self {
+        Self::Unavailable
+    }
+}
+
+/// The outcome of a claim that was stored.
+pub(crate) enum ClaimOutcome {
+    Applied(ClaimResult),
+    /// In a cluster: another claim came first, so this one had no effect. It can be retried.
+    Outdated(Claim),
+}
+
+/// Reads the rows of sessions, and stores claims for them. The methods are in the order in which a
+/// CONNECT uses them.
+pub(crate) trait ClaimStore: Send + Sync {
+    /// Adds the details of the client to a claim, if other nodes need them.
+    fn add_client_details(&self, claim: Claim, details: &dyn Fn() -> ClientDetails) -> Claim;
+
+    /// See `Directory::begin_claim`.
+    fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> Option<ClaimInProgress<'a>>;
+
+    /// Returns the row that a claim would replace. `session` is the locked session.
+    fn current_row(&self, client_id: &ClientId, session: Option<&Session>) -> Option<SessionRow>;
+
+    /// Whether the session with the row `current` has to return messages to its shared groups
+    /// before it ends. `session` is the locked session.
+    fn must_return_messages(
+        &self,
+        client_id: &ClientId,
+        session: Option<&Session>,
+        current: &SessionRow,
+    ) -> bool;
+
+    /// Creates a claim that only moves the session to this node, so that this node can return the
+    /// session's messages to their shared groups. `None` on a single node, which owns all sessions.
+    fn preliminary_claim(&self, claim: &Claim) -> Option<Claim>;
+
+    /// Stores and evaluates a claim that expects to replace the row `current`. `session` is the
+    /// locked session. If this fails, the claim may still be stored later.
+    fn try_claim<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        session: Option<&'a Session>,
+        claim: Claim,
+        current: Option<SessionRow>,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<ClaimOutcome, ClaimError>>;
+
+    /// Cleans up after a failed claim, and returns the error to report.
+    fn handle_failure(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        identity: Option<&Arc<str>>,
+        error: ClaimError,
+    ) -> ClaimError;
+
+    /// Waits until the queue of a resumed session contains all messages that precede the claim, and
+    /// the nodes that owned the session before can no longer move messages out of the queue. Then
+    /// brings the locked `session` up to date. On a single node, this returns at once.
+    fn prepare_resume<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        session: Option<&'a Session>,
+        row: &'a SessionRow,
+    ) -> BoxFuture<'a, ()>;
+
+    /// Chooses the permissions against which the Will of the replaced session `old` is checked.
+    fn set_will_permissions(&self, old: &mut Session, request: &ConnectRequest);
+
+    /// Updates the session's handle, so that the dispatcher delivers to the claimed session.
+    fn attach_to_routing(&self, client_id: &ClientId, snapshot: SessionSnapshot);
+}
+
+/// Waits for the append of a claim. After the deadline, the append counts as in doubt.
+pub(super) async fn wait_for_claim(
+    pending: &mut PendingAppend,
+    deadline: Instant,
+) -> AppendOutcome {
+    let outcome = timeout_at(deadline, pending.outcome()).await.unwrap_or(AppendOutcome::InDoubt);
+    if let AppendOutcome::Stored(_) = outcome {
+        fail_point::hit("claim.stored");
+    }
+    outcome
+}

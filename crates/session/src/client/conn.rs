@@ -1,0 +1,456 @@
+//! A connection as other tasks see it: its client, its state, and functions to end it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sluice_delivery::{Outbox, OutboxOwner, Socket};
+use sluice_mqtt::codec::{DecodeError, Disconnect};
+use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
+use sluice_security::Grant;
+use sluice_telemetry::{CountGuard, clock, metrics, task};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+use tokio::task::coop::has_budget_remaining;
+use tokio::time::Instant;
+
+use super::inbound_state::InboundState;
+use super::incoming::PeerInfo;
+use super::read_buffer::ReadBuffer;
+use super::replays::Replays;
+use super::request::ConnectRequest;
+use crate::row::format::SessionRow;
+
+/// An active connection becomes idle when its client has sent nothing for this long.
+const IDLE_AFTER_MS: u64 = 10_000;
+
+/// Why a connection ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndReason {
+    /// The socket was closed or failed.
+    Closed,
+    /// The client sent DISCONNECT 0x00, which deletes the Will (MQTT-3.1.2-10). The value is the
+    /// packet's Session Expiry Interval, if it has one.
+    Disconnect(Option<u32>),
+    /// The client sent DISCONNECT with another reason code, which keeps the Will. The value is as
+    /// in `Disconnect`.
+    DisconnectWithWill(Option<u32>),
+    /// The client violated the protocol.
+    ProtocolError(DecodeError),
+    /// Another connection has taken over the session (MQTT-3.1.4-3).
+    TakenOver,
+    /// The client sent nothing for one and a half times the keep alive (MQTT-3.1.2-22).
+    KeepAlive,
+    /// An administrator or this node ended the connection, with this reason code.
+    Server(ReasonCode),
+    /// Storing a message or an MQTT 3.x UNSUBSCRIBE failed or is unconfirmed, or the session's
+    /// queue could not be opened.
+    StorageFailed,
+}
+
+impl EndReason {
+    /// Converts the client's DISCONNECT packet into an `EndReason`.
+    pub(crate) fn of_disconnect(packet: &Disconnect) -> EndReason {
+        if packet.reason == ReasonCode::Success {
+            EndReason::Disconnect(packet.session_expiry_s)
+        } else {
+            EndReason::DisconnectWithWill(packet.session_expiry_s)
+        }
+    }
+
+    /// Returns the reason code that a v5 client receives (MQTT-4.13.1-1), or `None` if no
+    /// DISCONNECT is sent.
+    pub(crate) fn reason(self) -> Option<ReasonCode> {
+        match self {
+            EndReason::Closed | EndReason::Disconnect(_) | EndReason::DisconnectWithWill(_) => None,
+            EndReason::ProtocolError(error) => Some(error.reason),
+            EndReason::TakenOver => Some(ReasonCode::SessionTakenOver),
+            EndReason::KeepAlive => Some(ReasonCode::KeepAliveTimeout),
+            EndReason::Server(reason) => Some(reason),
+            EndReason::StorageFailed => Some(ReasonCode::UnspecifiedError),
+        }
+    }
+}
+
+/// The text in log lines.
+impl fmt::Display for EndReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            EndReason::Closed => f.write_str("connection closed without DISCONNECT"),
+            EndReason::Disconnect(_) => f.write_str("client sent DISCONNECT"),
+            EndReason::DisconnectWithWill(_) => f.write_str("client sent DISCONNECT with Will"),
+            EndReason::ProtocolError(error) => error.fmt(f),
+            EndReason::TakenOver => f.write_str("session taken over by another connection"),
+            EndReason::KeepAlive => f.write_str("keep alive expired"),
+            EndReason::Server(reason) => f.write_str(reason.text()),
+            EndReason::StorageFailed => {
+                f.write_str("packet could not be stored, or queue could not be opened")
+            }
+        }
+    }
+}
+
+/// A connection that has claimed its session. It is shared by its session task, the registry and
+/// the keep-alive check.
+pub(crate) struct Conn {
+    pub(crate) client_id: ClientId,
+    /// The incarnation of the connection's session.
+    pub(crate) incarnation: u64,
+    /// The number of this connection. Later connections of a client have higher numbers.
+    pub(crate) epoch: u64,
+    pub(crate) version: ProtocolVersion,
+    /// The Session Expiry Interval that CONNECT has set, after the configured limit was applied.
+    pub(crate) expiry_s: u32,
+    /// Whether the session has a queue: the client has requested a persistent session, or has
+    /// resumed an existing one.
+    pub(crate) persistent: bool,
+    pub(crate) outbox: Arc<Outbox>,
+    /// QoS 2 exchanges of the session.
+    pub(crate) inbound_state: Arc<InboundState>,
+    /// The replays of retained messages for new subscriptions.
+    pub(crate) replays: Replays,
+    pub(crate) peer: PeerInfo,
+    /// The client's permissions. `None` for an anonymous client, which can use all topics except
+    /// the client events under `$SYS`.
+    pub(crate) grant: Option<Arc<Grant>>,
+    /// The user name in CONNECT, unless `grant` has the same one. An anonymous client has no grant,
+    /// and SCRAM has its own user name. This name is used only to check whether the client is
+    /// blocked.
+    pub(crate) unverified_username: Option<Box<str>>,
+    /// The authentication method in CONNECT.
+    pub(crate) method: Option<Box<str>>,
+    /// The wall-clock time at which the client connected.
+    pub(crate) connected_ms: u64,
+    /// Present if the session belongs to an APPLICATION client.
+    pub(crate) application: Option<Box<ApplicationGauges>>,
+    /// 0 disables the keep alive.
+    keep_alive_s: u16,
+    started: Instant,
+    /// When the last complete packet was received, in milliseconds since `started`.
+    last_packet_ms: AtomicU64,
+    /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
+    read_paused: AtomicBool,
+    /// The client has recently published or acknowledged a message, or has sent PINGREQs at short
+    /// intervals. An active connection *hibernates* (waits for its socket without a session task)
+    /// only while the log thread polls the sockets for new packets (docs/decisions/031).
+    is_active: AtomicBool,
+    /// Set by [`Self::prevent_polling`].
+    is_polling_prevented: AtomicBool,
+    /// When the oldest unconfirmed append began, in milliseconds since `started`, plus one. 0 means
+    /// that there is none.
+    oldest_append_ms: AtomicU64,
+    /// How many times newer connections from the same client have asked this one to process the
+    /// packets that it has received.
+    read_requests: AtomicU32,
+    /// The number of the newest read request that is complete.
+    completed_read_requests: AtomicU32,
+    /// The reason that was passed to [`Self::end`]. Only the first reason is kept.
+    end_reason: Mutex<Option<Box<EndReason>>>,
+    /// Notified when `read_requests`, `completed_read_requests` or `end_reason` changes.
+    changed: Notify,
+    /// Wakes the session task while it waits for the socket. Waiting for `changed` instead would
+    /// make every idle connection larger.
+    reader_waker: Mutex<Option<Waker>>,
+}
+
+/// Counts a connected, persistent APPLICATION client and its shared groups in the metrics.
+#[derive(Debug)]
+pub(crate) struct ApplicationGauges {
+    _connected: CountGuard,
+    groups: Mutex<Vec<CountGuard>>,
+}
+
+impl ApplicationGauges {
+    fn connected() -> Self {
+        let _connected = CountGuard::new(&metrics::ACTIVE_APP_PROCESSORS);
+        Self { _connected, groups: Mutex::default() }
+    }
+
+    /// Sets the number of shared groups that the client has joined.
+    pub(crate) fn set_groups(&self, groups: usize) {
+        let count_group = || CountGuard::new(&metrics::ACTIVE_SHARED_APP_PROCESSORS);
+        self.groups.lock().resize_with(groups, count_group);
+    }
+}
+
+impl OutboxOwner for Conn {
+    /// Ends the session task after the outbox was closed. The task could otherwise keep waiting for
+    /// a client that does not close its socket. This is not called if the socket fails while the
+    /// outbox is open: the task then notices the failure after it has read the remaining packets,
+    /// such as a DISCONNECT.
+    fn write_side_ended(&self) {
+        self.end(EndReason::Closed);
+    }
+}
+
+impl Conn {
+    pub(crate) fn new(
+        request: &ConnectRequest,
+        row: &SessionRow,
+        persistent: bool,
+        outbox: Arc<Outbox>,
+        inbound_state: Arc<InboundState>,
+    ) -> Self {
+        Self {
+            client_id: request.client_id.clone(),
+            incarnation: row.incarnation,
+            epoch: row.epoch,
+            version: request.settings.version,
+            expiry_s: request.expiry_s,
+            persistent,
+            outbox,
+            inbound_state,
+            replays: Replays::default(),
+            peer: request.peer.clone(),
+            grant: request.grant.clone(),
+            unverified_username: request.unverified_username.clone(),
+            method: request.method.as_deref().map(Box::from),
+            connected_ms: clock::wall_ms(),
+            application: row.is_application().then(|| Box::new(ApplicationGauges::connected())),
+            keep_alive_s: request.keep_alive_s,
+            started: Instant::now(),
+            last_packet_ms: AtomicU64::new(0),
+            read_paused: AtomicBool::new(false),
+            is_active: AtomicBool::new(false),
+            is_polling_prevented: AtomicBool::new(false),
+            oldest_append_ms: AtomicU64::new(0),
+            read_requests: AtomicU32::new(0),
+            completed_read_requests: AtomicU32::new(0),
+            end_reason: Mutex::new(None),
+            changed: Notify::new(),
+            reader_waker: Mutex::new(None),
+        }
+    }
+
+    /// The keep alive in seconds, or 0 if it is disabled.
+    pub(crate) fn keep_alive_s(&self) -> u64 {
+        self.keep_alive_s.into()
+    }
+
+    /// Tells the session task to end. Only the first reason counts.
+    pub(crate) fn end(&self, end: EndReason) {
+        self.end_reason.lock().get_or_insert_with(|| Box::new(end));
+        self.changed.notify_waiters();
+        self.wake_reader();
+    }
+
+    #[inline]
+    pub(crate) fn set_reader_waker(&self, waker: &Waker) {
+        self.reader_waker.lock().get_or_insert_with(|| waker.clone()).clone_from(waker);
+    }
+
+    fn wake_reader(&self) {
+        let waker = self.reader_waker.lock().take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_ended(&self) -> bool {
+        self.end_reason.lock().is_some()
+    }
+
+    #[inline]
+    pub(crate) fn end_reason(&self) -> Option<EndReason> {
+        self.end_reason.lock().as_deref().copied()
+    }
+
+    /// Waits until another task ends the connection. Cancel safe: yes.
+    pub(crate) async fn ended(&self) -> EndReason {
+        self.wait_for(|| self.end_reason()).await
+    }
+
+    /// Waits until `state` returns a value. Cancel safe: yes.
+    async fn wait_for<T>(&self, state: impl Fn() -> Option<T>) -> T {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if let Some(value) = state() {
+                return value;
+            }
+            changed.await;
+        }
+    }
+
+    /// Asks the session task to process all packets that its socket has already received, because
+    /// they may include a DISCONNECT. Returns the number of the request, for `wait_for_read`. The
+    /// caller must hold the session's lock. Otherwise, the connection could end and call
+    /// [`Self::complete_all_read_requests`] just before this request, which would then never
+    /// complete.
+    pub(crate) fn request_read(&self) -> u32 {
+        let request = self.read_requests.fetch_add(1, Ordering::SeqCst) + 1;
+        self.changed.notify_waiters();
+        self.wake_reader();
+        request
+    }
+
+    /// Waits until a newer connection has called [`Self::request_read`], and that request is not
+    /// complete. Cancel safe: yes.
+    pub(crate) async fn takeover_requested(&self) {
+        self.wait_for(|| self.has_pending_read_request().then_some(())).await;
+    }
+
+    #[inline]
+    fn has_pending_read_request(&self) -> bool {
+        self.completed_read_requests.load(Ordering::SeqCst)
+            < self.read_requests.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the request is complete. Cancel safe: yes.
+    pub(crate) async fn wait_for_read(&self, request: u32) {
+        let is_completed = || self.completed_read_requests.load(Ordering::SeqCst) >= request;
+        self.wait_for(|| is_completed().then_some(())).await;
+    }
+
+    /// Completes all read requests. Call this after the end of the connection has been applied
+    /// to the session.
+    pub(crate) fn complete_all_read_requests(&self) {
+        self.complete_read_requests(self.read_requests.load(Ordering::SeqCst));
+    }
+
+    #[inline]
+    fn complete_read_requests(&self, up_to: u32) {
+        if self.completed_read_requests.fetch_max(up_to, Ordering::SeqCst) < up_to {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Reads once, unless the connection has to end, and returns the number of bytes. `packet_len`
+    /// is the length of the current packet, or 0 if it is not known yet.
+    pub(crate) fn poll_read(
+        &self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuffer,
+        read: &mut (impl AsyncRead + Unpin),
+        packet_len: usize,
+    ) -> Poll<Result<usize, EndReason>> {
+        // Register the waker first, so that any change after the checks below wakes the task.
+        self.set_reader_waker(cx.waker());
+        if let Some(end) = self.end_reason() {
+            return Poll::Ready(Err(end));
+        }
+        // Load the counter first, because a read can only complete requests that precede it.
+        let read_requests = self.read_requests.load(Ordering::SeqCst);
+        let filled = buffer.poll_fill(cx, read, packet_len);
+        // `Pending` means that all received data has been read, unless the task has exhausted its
+        // Tokio budget: then the socket was not read at all.
+        if filled.is_pending() && has_budget_remaining() {
+            self.complete_read_requests(read_requests);
+        }
+        let Ok(bytes @ 1..) = ready!(filled) else { return Poll::Ready(Err(EndReason::Closed)) };
+        metrics::RECEIVED_BYTES.add(bytes as u64);
+        Poll::Ready(Ok(bytes))
+    }
+
+    /// A complete packet has arrived. Partial packets do not reset the keep-alive timer (KAL-2).
+    pub(crate) fn packet_received(&self) {
+        self.last_packet_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Milliseconds since the last complete packet.
+    pub(crate) fn silence_ms(&self) -> u64 {
+        let now_ms = self.started.elapsed().as_millis() as u64;
+        now_ms.saturating_sub(self.last_packet_ms.load(Ordering::Relaxed))
+    }
+
+    #[inline]
+    pub(crate) fn set_active(&self) {
+        self.is_active.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes an active connection keep its session task until the next keep-alive check, so that
+    /// the log thread does not poll its socket.
+    #[inline]
+    pub(crate) fn prevent_polling(&self) {
+        self.is_polling_prevented.store(true, Ordering::Relaxed);
+    }
+
+    /// Undoes [`Self::prevent_polling`], and makes the connection idle if its client has been
+    /// silent for long enough.
+    pub(crate) fn update_activity(&self) {
+        self.is_polling_prevented.store(false, Ordering::Relaxed);
+        if self.is_active.load(Ordering::Relaxed) && self.silence_ms() >= IDLE_AFTER_MS {
+            self.is_active.store(false, Ordering::Relaxed);
+            self.wake_reader();
+        }
+    }
+
+    /// Whether neither the client nor another task needs the session task.
+    #[inline]
+    pub(crate) fn can_hibernate(&self, log_is_polling: bool) -> bool {
+        let can_be_polled = log_is_polling && !self.is_polling_prevented.load(Ordering::Relaxed);
+        (can_be_polled || !self.is_active.load(Ordering::Relaxed))
+            && !self.is_ended()
+            && !self.has_pending_read_request()
+    }
+
+    /// Marks the connection as paused, which suspends its keep-alive timer (IN-5).
+    pub(crate) fn mark_paused(&self) -> ReadPause<'_> {
+        self.read_paused.store(true, Ordering::Relaxed);
+        ReadPause(self)
+    }
+
+    /// Returns the number of QoS 1 and 2 messages that the client has not acknowledged, or `None`
+    /// if they are in the session's queue.
+    pub(crate) fn messages_in_memory(&self) -> Option<u64> {
+        let status = self.outbox.status();
+        (!self.persistent).then(|| status.delayed as u64 + u64::from(status.in_flight))
+    }
+
+    pub(crate) fn is_read_paused(&self) -> bool {
+        self.read_paused.load(Ordering::Acquire)
+    }
+
+    /// Sets the time at which the oldest unconfirmed append began.
+    pub(crate) fn set_oldest_append(&self, oldest: Option<Instant>) {
+        let since_ms = |time: Instant| time.duration_since(self.started).as_millis() as u64 + 1;
+        self.oldest_append_ms.store(oldest.map_or(0, since_ms), Ordering::Relaxed);
+    }
+
+    /// Whether an append has been unconfirmed for at least `timeout` (IN-7).
+    pub(crate) fn is_append_overdue(&self, timeout: Duration) -> bool {
+        let since_ms = self.oldest_append_ms.load(Ordering::Relaxed);
+        let now_ms = self.started.elapsed().as_millis() as u64 + 1;
+        since_ms > 0 && u128::from(now_ms.saturating_sub(since_ms)) >= timeout.as_millis()
+    }
+
+    /// Whether the client has been silent for more than 1.5 times its keep alive (MQTT-3.1.2-22).
+    pub(crate) fn is_keep_alive_expired(&self) -> bool {
+        self.keep_alive_s > 0
+            && !self.is_read_paused()
+            && self.silence_ms() > self.keep_alive_s() * 1500
+    }
+}
+
+/// Ends the pause of a connection when it is dropped.
+#[must_use]
+pub(crate) struct ReadPause<'a>(&'a Conn);
+
+impl Drop for ReadPause<'_> {
+    fn drop(&mut self) {
+        // No packet could arrive during the pause. Restart the keep-alive timer first, or a
+        // concurrent check could find it expired.
+        self.0.packet_received();
+        self.0.read_paused.store(false, Ordering::Release);
+    }
+}
+
+/// Starts to write the outbox to the client. If `socket` is given, the outbox writes to it
+/// directly, and starts a writer task only when it needs one, for example because the socket is
+/// full. Otherwise, a permanent writer task writes to `write`.
+pub(crate) fn start_writing<W>(conn: &Arc<Conn>, write: W, socket: Option<Arc<dyn Socket>>)
+where
+    W: AsyncWrite + Unpin + Send + 'static,
+{
+    let outbox = Arc::clone(&conn.outbox);
+    let owner = Arc::downgrade(conn);
+    match socket {
+        Some(socket) => outbox.attach_socket(socket, owner),
+        None => drop(task::spawn("writer", sluice_delivery::write(outbox, write, owner))),
+    }
+}

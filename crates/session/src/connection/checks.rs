@@ -1,0 +1,92 @@
+//! Checks all connections of this node: periodically, and when permissions change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_mqtt::ReasonCode;
+use sluice_routing::RateLimits;
+use sluice_security::Security;
+use sluice_telemetry::{clock, metrics};
+use tokio::time::Instant;
+
+use crate::client::conn::EndReason;
+use crate::client::permissions::{end_if_not_permitted, has_lost_permissions};
+use crate::dependencies::Dependencies;
+use crate::publish::flow::FlowControl;
+use crate::state::counter::SessionLimit;
+use crate::state::registry::Registry;
+
+/// How often connections are checked. The interval is short enough to enforce a keep alive of one
+/// second.
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Ends the connections that may not stay open.
+pub(crate) struct ConnectionChecks {
+    registry: Arc<Registry>,
+    flow: Arc<FlowControl>,
+    security: Arc<Security>,
+    limits: Arc<RateLimits>,
+    append_timeout: Duration,
+}
+
+impl ConnectionChecks {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        registry: &Arc<Registry>,
+        flow: &Arc<FlowControl>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            registry: Arc::clone(registry),
+            flow: Arc::clone(flow),
+            security: Arc::clone(&dependencies.security),
+            limits: Arc::clone(&dependencies.limits),
+            append_timeout: dependencies.config.append_timeout,
+        })
+    }
+
+    /// Ends connections whose keep alive has expired (MQTT-3.1.2-22), whose messages have waited
+    /// too long for the log (IN-7), or that have lost their permissions. Marks silent connections
+    /// as idle, so that they can wait without a session task. Also updates gauges, and cleans up
+    /// the rate limiters.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            let started = Instant::now();
+            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+            if started.elapsed() > 2 * CONNECTION_CHECK_INTERVAL {
+                // The process was suspended. Skip this round, so that session tasks can first read
+                // the packets that have arrived meanwhile.
+                continue;
+            }
+            let now_ms = clock::wall_ms();
+            let providers = self.security.enabled_providers();
+            self.registry.each_connection(|conn| {
+                if conn.is_keep_alive_expired() {
+                    conn.end(EndReason::KeepAlive);
+                } else if conn.is_append_overdue(self.append_timeout) {
+                    conn.end(EndReason::StorageFailed);
+                } else if has_lost_permissions(conn, &providers, now_ms) {
+                    // `apply_permission_changes` is not notified when a token expires, so check
+                    // here.
+                    conn.end(EndReason::Server(ReasonCode::NotAuthorized));
+                } else {
+                    conn.update_activity();
+                }
+            });
+            metrics::ALL_CLIENT_SESSIONS
+                .set(self.registry.counter(SessionLimit::Sessions).count() as i64);
+            self.flow.budget().update_metric();
+            self.limits.sweep();
+        }
+    }
+
+    /// Ends connections that have lost their permissions (see [`has_lost_permissions`]), and
+    /// connections of newly blocked clients.
+    pub(crate) async fn apply_permission_changes(self: Arc<Self>) {
+        let mut changes = self.security.permission_changes();
+        while changes.changed().await.is_ok() {
+            let providers = self.security.enabled_providers();
+            self.registry
+                .each_connection(|conn| end_if_not_permitted(&self.security, conn, &providers));
+        }
+    }
+}

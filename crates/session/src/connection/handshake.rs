@@ -1,0 +1,531 @@
+//! The handshake of a connection, from its first byte to CONNACK.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use sluice_delivery::{DeliveryConfig, OutboxSettings, ReceivePermissions};
+use sluice_events::history::{ClientEvent, ClientEventKind};
+use sluice_mqtt::codec::{
+    self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
+    Peer, Will, connack_v3_code, encode_within,
+};
+use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode, is_reserved};
+use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security};
+use sluice_storage::is_integration;
+use sluice_telemetry::{Direction, DropReason, RejectReason, Throttle, clock, metrics};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout_at;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::authentication::{Authenticated, Refusal, authenticate, peer_identity};
+use super::handshake_stream::{HandshakeStream, NoPacket};
+use super::large_packets::reason_string;
+use crate::claim::connect::Connector;
+use crate::client::conn::Conn;
+use crate::client::incoming::{Evicted, IncomingConnection, PeerInfo};
+use crate::client::read_buffer::ReadBuffer;
+use crate::client::request::ConnectRequest;
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+use crate::drain::Drain;
+use crate::row::format::NEVER;
+use crate::row::will::WillRow;
+use crate::state::events::Events;
+
+static LONG_CLIENT_ID_LOG: Throttle = Throttle::per_minute();
+static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
+
+/// Accepts or refuses new clients.
+pub(crate) struct Handshakes {
+    config: Config,
+    delivery: Arc<DeliveryConfig>,
+    security: Arc<Security>,
+    drain: Arc<Drain>,
+    events: Arc<Events>,
+    connector: Connector,
+}
+
+impl Handshakes {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        drain: &Arc<Drain>,
+        events: &Arc<Events>,
+        connector: Connector,
+    ) -> Self {
+        Self {
+            config: dependencies.config.clone(),
+            delivery: Arc::clone(&dependencies.delivery),
+            security: Arc::clone(&dependencies.security),
+            drain: Arc::clone(drain),
+            events: Arc::clone(events),
+            connector,
+        }
+    }
+
+    /// Accepts a client. When this returns a connection, CONNACK is in its outbox. Returns `None`
+    /// if the client was rejected and its connection closed. A shutdown waits until the returned
+    /// token is dropped.
+    pub(super) async fn accept<R, W>(
+        &self,
+        stream: &mut HandshakeStream<R, W>,
+        incoming: IncomingConnection,
+    ) -> Option<(Arc<Conn>, TaskTrackerToken)>
+    where
+        R: AsyncRead + Unpin,
+        W: AsyncWrite + Unpin,
+    {
+        let IncomingConnection { peer, connect_by, mut evicted, .. } = incoming;
+        let connect = tokio::select! {
+            biased;
+            // The listener has evicted this connection, because `listener.max_handshakes` is
+            // reached.
+            () = &mut evicted => Err(ReadConnectError::from(RejectReason::Evicted)),
+            connect = timeout_at(connect_by, read_connect(stream)) => {
+                connect.unwrap_or(Err(RejectReason::Timeout.into()))
+            }
+        };
+        let connack = match connect {
+            Ok(connect) => {
+                let version = connect.version;
+                let maximum_packet_size = connect.properties.maximum_packet_size;
+                let client_id = ClientId::new(&connect.client_id);
+                let username = connect.username.as_deref().map(Into::into);
+                let address = peer.address.map(|address| address.ip());
+                match self.answer(stream, connect, peer, evicted).await {
+                    Ok(accepted) => return Some(accepted),
+                    Err(Refusal { reason, detail }) => {
+                        let detail = detail.unwrap_or_else(|| reason.text().to_owned());
+                        self.events.record_event(ClientEvent {
+                            mqtt_version: Some(version.level()),
+                            username,
+                            address,
+                            reason: Some(detail.into()),
+                            reason_code: Some(reason.byte()),
+                            ..self.events.event(ClientEventKind::Refused, &client_id)
+                        });
+                        Some(ErrorConnack { version, reason, maximum_packet_size })
+                    }
+                }
+            }
+            Err(ReadConnectError { reason, connack }) => {
+                drop(evicted);
+                peer.listener.connection_rejected(reason);
+                tracing::debug!(%peer, reason = reason.text(), "connection rejected before CONNECT");
+                connack
+            }
+        };
+        metrics::CONNECTION_REFUSED.inc();
+        let connack = connack.map(|connack| connack.encode(stream.max_bytes()));
+        stream.close(connack).await;
+        None
+    }
+
+    /// Answers a CONNECT. The first failed step determines the reason code in CONNACK. The steps
+    /// have the same numbers as in the crate documentation, "Steps of a CONNECT".
+    async fn answer<R, W>(
+        &self,
+        stream: &mut HandshakeStream<R, W>,
+        mut connect: Box<Connect>,
+        peer: PeerInfo,
+        evicted: Evicted,
+    ) -> Result<(Arc<Conn>, TaskTrackerToken), Refusal>
+    where
+        R: AsyncRead + Unpin,
+        W: AsyncWrite + Unpin,
+    {
+        // Step 5: check the limits of this node. From here on, a shutdown waits for this
+        // connection.
+        let tracker_token = self.drain.token();
+        check_client_id_size(&self.config, &connect, &peer)?;
+        check_early_packets(&self.config, &stream.buffer, &connect, stream.max_packet_bytes)?;
+        self.check_limits(&connect)?;
+
+        // Step 6: authenticate the client.
+        let will = connect.will.take();
+        let client_id = requested_or_generated_id(&connect);
+        let identity = peer_identity(&peer);
+        let attempt = connect_attempt(&client_id, &connect, &identity);
+        let authenticated =
+            authenticate(&self.security, &connect, &attempt, stream, evicted).await?;
+        check_will_permission(&client_id, will.as_ref(), &authenticated)?;
+
+        // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
+        let request = self.connect_request(&connect, &client_id, will, peer, &authenticated);
+        let connack =
+            connack(&self.config, &connect, &request, authenticated, stream.max_packet_bytes);
+
+        // Steps 8 to 11: claim the session, and put CONNACK into the outbox.
+        let claimed = self.connector.claim(request, connack).await;
+        if let Err(ReasonCode::NotAuthorized) = &claimed {
+            self.security.record_session_owner_mismatch(&attempt);
+        }
+        Ok((claimed?, tracker_token))
+    }
+
+    /// Checks the CONNECT against this node's limits and state, which the codec cannot do.
+    fn check_limits(&self, connect: &Connect) -> Result<(), ReasonCode> {
+        if self.drain.is_stopping() {
+            // CONNACK has no reason code for a shutdown (MQTT 5 table 3-1).
+            return Err(ReasonCode::ServerUnavailable);
+        }
+        if self.drain.is_draining() {
+            return Err(ReasonCode::UseAnotherServer);
+        }
+        let v31 = connect.version == ProtocolVersion::V31;
+        if v31 && connect.client_id.chars().count() > self.config.v31_max_client_id_chars {
+            return Err(ReasonCode::ClientIdentifierNotValid);
+        }
+        // Client IDs that start with `$integration/` are reserved.
+        if is_integration(&connect.client_id) {
+            return Err(ReasonCode::ClientIdentifierNotValid);
+        }
+        if let Some(Will { topic, .. }) = &connect.will {
+            if is_reserved(topic) {
+                log_refused_will(
+                    &connect.client_id,
+                    topic,
+                    "topics that start with $ are reserved",
+                );
+                return Err(ReasonCode::TopicNameInvalid);
+            }
+            if self.config.has_too_many_levels(topic) {
+                let reason = "it has more levels than MQTT_TOPIC_MAX_SEGMENTS_COUNT";
+                log_refused_will(&connect.client_id, topic, reason);
+                return Err(ReasonCode::TopicNameInvalid);
+            }
+        }
+        Ok(())
+    }
+
+    fn connect_request(
+        &self,
+        connect: &Connect,
+        client_id: &ClientId,
+        will: Option<Will>,
+        peer: PeerInfo,
+        Authenticated { grant, method, .. }: &Authenticated,
+    ) -> ConnectRequest {
+        let expiry_s = effective_expiry(&self.config, connect);
+        let client_type = grant.as_ref().map(|grant| grant.client_type());
+        let granted_username = grant.as_ref().and_then(|grant| grant.username());
+        let username = connect.username.as_deref();
+        ConnectRequest {
+            client_id: client_id.clone(),
+            clean_start: connect.clean_start,
+            expiry_s,
+            keep_alive_s: effective_keep_alive(&self.config, connect),
+            application: expiry_s > 0 && client_type == Some(ClientType::Application),
+            settings: outbox_settings(&self.delivery, client_id.clone(), connect, grant.as_ref()),
+            will: will.map(|will| Box::new(WillRow::new(will))),
+            peer,
+            grant: grant.clone(),
+            unverified_username: username.filter(|_| username != granted_username).map(Box::from),
+            method: method.clone(),
+        }
+    }
+}
+
+fn connect_attempt<'a>(
+    client_id: &'a ClientId,
+    connect: &'a Connect,
+    peer: &'a PeerIdentity,
+) -> ConnectAttempt<'a> {
+    ConnectAttempt {
+        client_id: client_id.as_str(),
+        username: connect.username.as_deref(),
+        password: connect.password.as_deref(),
+        peer,
+    }
+}
+
+/// A client must be allowed to publish to the topic of its Will.
+fn check_will_permission(
+    client_id: &ClientId,
+    will: Option<&Will>,
+    client: &Authenticated,
+) -> Result<(), ReasonCode> {
+    if let (Some(grant), Some(will)) = (&client.grant, will)
+        && !grant.may_publish(&will.topic)
+    {
+        metrics::AUTHORIZATION_PUBLISH.inc();
+        log_refused_will(client_id.as_str(), &will.topic, "the client's topic rules deny it");
+        return Err(ReasonCode::NotAuthorized);
+    }
+    Ok(())
+}
+
+/// Logs a warning, because this refusal is hard to diagnose. An MQTT 3.x CONNACK cannot carry the
+/// reason, and a Mosquitto bridge sets a Will by default, so its operator may not know of the Will.
+fn log_refused_will(client_id: &str, topic: &str, reason: &str) {
+    if let Some(suppressed) = REFUSED_WILL_LOG.ready() {
+        tracing::warn!(
+            client_id,
+            topic,
+            reason,
+            suppressed,
+            "rejecting client: the Will topic is not allowed; change the topic or the \
+             client's topic rules (for a Mosquitto bridge, see notification_topic)"
+        );
+    }
+}
+
+/// Returns the CONNACK that accepts the client. It contains the session expiry and the keep alive
+/// only if they differ from the values in CONNECT.
+fn connack(
+    config: &Config,
+    connect: &Connect,
+    request: &ConnectRequest,
+    Authenticated { method, data, .. }: Authenticated,
+    max_packet_bytes: u32,
+) -> Connack {
+    let requested_expiry_s = connect.properties.session_expiry_s.unwrap_or(0);
+    Connack {
+        // `claim` sets this flag.
+        session_present: false,
+        code: ReasonCode::Success.byte(),
+        properties: ConnackProperties {
+            session_expiry_s: Some(request.expiry_s).filter(|s| *s != requested_expiry_s),
+            receive_maximum: Some(config.receive_maximum),
+            maximum_packet_size: Some(max_packet_bytes),
+            assigned_client_id: connect.client_id.is_empty().then(|| request.client_id.to_string()),
+            topic_alias_maximum: Some(config.topic_alias_max).filter(|max| *max > 0),
+            server_keep_alive_s: Some(request.keep_alive_s).filter(|s| *s != connect.keep_alive_s),
+            response_information: response_information(config, connect),
+            shared_subscription_available: (!config.shared_subscriptions).then_some(false),
+            authentication_method: method,
+            authentication_data: data,
+            ..ConnackProperties::default()
+        },
+    }
+}
+
+/// The client sent no valid CONNECT.
+struct ReadConnectError {
+    reason: RejectReason,
+    /// The response, or `None` if the connection is closed without one.
+    connack: Option<ErrorConnack>,
+}
+
+impl From<RejectReason> for ReadConnectError {
+    fn from(reason: RejectReason) -> Self {
+        Self { reason, connack: None }
+    }
+}
+
+async fn read_connect<R, W>(
+    stream: &mut HandshakeStream<R, W>,
+) -> Result<Box<Connect>, ReadConnectError>
+where
+    R: AsyncRead + Unpin,
+    W: AsyncWrite + Unpin,
+{
+    let malformed = |unread: &[u8], error| ReadConnectError {
+        reason: RejectReason::InvalidConnect,
+        connack: connack_for_malformed(unread, error),
+    };
+    let length = match stream.next_packet(None).await {
+        Ok(length) => length,
+        Err(NoPacket::Closed) => return Err(RejectReason::Closed.into()),
+        Err(NoPacket::Malformed(error)) => return Err(malformed(stream.buffer.unread(), error)),
+    };
+    let unread = stream.buffer.unread();
+    let packet = codec::decode(&unread[..length], None, Peer::Client);
+    let packet = packet.map_err(|error| malformed(unread, error))?;
+    let Packet::Connect(mut connect) = packet else {
+        return Err(RejectReason::InvalidConnect.into());
+    };
+    stream.buffer.consume(length);
+    // Release unused memory: thousands of clients can be waiting for authentication or storage at
+    // the same time.
+    connect.properties.user_properties = Vec::new();
+    stream.buffer.shrink();
+    Ok(connect)
+}
+
+/// Returns the response to a malformed CONNECT. A v5 client receives the reason code. A v3.x client
+/// receives a response only if MQTT 3.x has a return code for the error. If the packet is not a
+/// CONNECT, there is no response.
+fn connack_for_malformed(unread: &[u8], error: DecodeError) -> Option<ErrorConnack> {
+    tracing::debug!(%error, "malformed CONNECT");
+    let level = codec::peek_protocol_level(unread)?;
+    // Convert the MQTT 3.x return codes 1 and 2 into the equivalent reason codes.
+    let reason = match error.connack_v3 {
+        None if level < 5 => return None,
+        Some(1) => ReasonCode::UnsupportedProtocolVersion,
+        Some(2) => ReasonCode::ClientIdentifierNotValid,
+        Some(_) | None => error.reason,
+    };
+    let version = if level >= 5 { ProtocolVersion::V5 } else { ProtocolVersion::V311 };
+    Some(ErrorConnack { version, reason, maximum_packet_size: None })
+}
+
+/// Every stored message and subscription contains a copy of its client's ID, and most limits do not
+/// count these copies.
+fn check_client_id_size(
+    config: &Config,
+    connect: &Connect,
+    peer: &PeerInfo,
+) -> Result<(), Refusal> {
+    let (bytes, limit) = (connect.client_id.len(), config.max_client_id_bytes);
+    if bytes <= limit {
+        return Ok(());
+    }
+    if let Some(suppressed) = LONG_CLIENT_ID_LOG.ready() {
+        tracing::warn!(
+            %peer,
+            bytes,
+            limit,
+            suppressed,
+            "rejecting client: the client ID is too long; shorten the ID or increase \
+             MQTT_MAX_CLIENT_ID_BYTES"
+        );
+    }
+    let detail =
+        format!("the client ID has {bytes} bytes, but MQTT_MAX_CLIENT_ID_BYTES is {limit}");
+    Err(Refusal { reason: ReasonCode::ClientIdentifierNotValid, detail: Some(detail) })
+}
+
+/// Rejects a client that sent too many packets without waiting for CONNACK (MET-3).
+/// Only the packets that were read together with the CONNECT are counted.
+fn check_early_packets(
+    config: &Config,
+    buffer: &ReadBuffer,
+    connect: &Connect,
+    max_packet_bytes: u32,
+) -> Result<(), ReasonCode> {
+    let mut rest = buffer.unread();
+    let mut packets = 0;
+    let next_frame =
+        |rest| codec::frame_length(rest, Some(connect.version), Peer::Client, max_packet_bytes);
+    // A malformed packet ends the connection later, when it is decoded.
+    while let Ok(Some(frame)) = next_frame(rest)
+        && let Some(following) = rest.get(frame.total..)
+    {
+        packets += 1;
+        rest = following;
+    }
+    if packets <= config.pre_connect_packets {
+        return Ok(());
+    }
+    sluice_telemetry::record_dropped(
+        DropReason::QuotaExceeded,
+        Direction::Inbound,
+        &connect.client_id,
+        "",
+        packets as u64,
+    );
+    Err(ReasonCode::QuotaExceeded)
+}
+
+/// Returns the client ID in CONNECT. If that is empty, generates one from 128 random bits.
+fn requested_or_generated_id(connect: &Connect) -> ClientId {
+    if !connect.client_id.is_empty() {
+        return ClientId::new(&connect.client_id);
+    }
+    // `RandomState` gets its keys from the operating system.
+    let bits = || RandomState::new().hash_one(clock::wall_ms());
+    ClientId::new(&format!("auto-{:016x}{:016x}", bits(), bits()))
+}
+
+/// Returns the Session Expiry Interval. A v5 client gets the interval that it requested, up to the
+/// limit. For a v3.x client, the interval follows from the clean session flag.
+fn effective_expiry(config: &Config, connect: &Connect) -> u32 {
+    if connect.version.is_v5() {
+        return config.capped_expiry_s(connect.properties.session_expiry_s.unwrap_or(0));
+    }
+    if connect.clean_start { 0 } else { config.v3_session_ttl_secs.unwrap_or(NEVER) }
+}
+
+/// Returns the keep alive to use. The configured maximum applies only to v5 clients that request a
+/// longer keep alive, or none (MQTT-3.2.2-21).
+fn effective_keep_alive(config: &Config, connect: &Connect) -> u16 {
+    match config.max_keep_alive_secs {
+        Some(max) if connect.version.is_v5() => match connect.keep_alive_s {
+            0 => max,
+            requested => requested.min(max),
+        },
+        Some(_) | None => connect.keep_alive_s,
+    }
+}
+
+fn response_information(config: &Config, connect: &Connect) -> Option<String> {
+    let is_requested = connect.properties.request_response_information == Some(true);
+    config.response_info.as_ref().filter(|_| is_requested).map(|info| info.to_string())
+}
+
+fn outbox_settings(
+    delivery: &DeliveryConfig,
+    client_id: ClientId,
+    connect: &Connect,
+    grant: Option<&Arc<Grant>>,
+) -> OutboxSettings {
+    let requested = &connect.properties;
+    let default_receive_maximum =
+        if connect.version.is_v5() { u16::MAX } else { delivery.v3_receive_maximum };
+    OutboxSettings {
+        client_id,
+        version: connect.version,
+        receive_maximum: requested.receive_maximum.unwrap_or(default_receive_maximum),
+        maximum_packet_size: requested.maximum_packet_size,
+        topic_alias_maximum: requested.topic_alias_maximum.unwrap_or(0),
+        problem_information: requested.request_problem_information.unwrap_or(true),
+        permissions: grant.map(|grant| {
+            let grant = Arc::clone(grant);
+            Arc::new(move |topic: &str| grant.may_receive(topic)) as ReceivePermissions
+        }),
+    }
+}
+
+/// A CONNACK that rejects the client.
+#[derive(Clone, Copy, Debug)]
+struct ErrorConnack {
+    version: ProtocolVersion,
+    reason: ReasonCode,
+    maximum_packet_size: Option<u32>,
+}
+
+impl ErrorConnack {
+    /// Encodes the packet for the client's protocol version. Returns no bytes if the packet exceeds
+    /// the client's Maximum Packet Size. `max_bytes` is the broker's limit for a CONNECT.
+    fn encode(self, max_bytes: u32) -> Vec<u8> {
+        let Self { version, reason, maximum_packet_size } = self;
+        let code = if version.is_v5() { reason.byte() } else { connack_v3_code(reason) };
+        let reason_string =
+            version.is_v5().then(|| reason_string(reason, reason.text(), max_bytes));
+        let properties = ConnackProperties { reason_string, ..ConnackProperties::default() };
+        let connack = Connack { session_present: false, code, properties };
+        let limits = EncodeLimits {
+            maximum_packet_size: maximum_packet_size.unwrap_or(MAX_PACKET_SIZE),
+            problem_information: true,
+        };
+        let mut bytes = Vec::new();
+        let packet = Packet::Connack(Box::new(connack));
+        match encode_within(&packet, version, limits, &mut bytes) {
+            Ok(()) => bytes,
+            Err(_) => Vec::new(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A CONNECT with one empty user property, followed by a PINGREQ.
+    const PACKETS: &[u8] = b"\x10\x13\0\x04MQTT\x05\x02\0\0\x05\x26\0\0\0\0\0\x01c\xC0\0";
+
+    #[tokio::test]
+    async fn an_unauthenticated_client_holds_no_unused_memory() {
+        let mut stream = HandshakeStream {
+            read: PACKETS,
+            write: tokio::io::sink(),
+            buffer: ReadBuffer::default(),
+            max_packet_bytes: 1024,
+        };
+        let Ok(connect) = read_connect(&mut stream).await else { panic!("CONNECT rejected") };
+        assert_eq!(connect.properties.user_properties.capacity(), 0);
+        assert_eq!(stream.buffer.unread().len(), 2);
+        stream.close(Some(Vec::new())).await;
+        assert!(stream.buffer.unread().is_empty());
+    }
+}

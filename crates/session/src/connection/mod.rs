@@ -1,0 +1,15 @@
+//! Serves a connection, from its first byte to its end.
+//!
+//! * `handshake_stream`: the stream before the outbox takes over writing
+//! * `authentication`: authenticates a client, at CONNECT and later
+//! * `large_packets`: the memory for packets that are larger than one read
+//! * `handshake`: reads, checks and answers CONNECT
+//! * `task`: reads and handles all later packets
+//! * `checks`: ends connections that are silent or have lost their permissions
+
+mod authentication;
+pub(crate) mod checks;
+pub(crate) mod handshake;
+mod handshake_stream;
+mod large_packets;
+pub(crate) mod task;

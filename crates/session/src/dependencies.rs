@@ -1,0 +1,50 @@
+//! The parts of the broker from which the components of this crate are assembled.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery::{DeliveryConfig, SessionHandles};
+use sluice_events::history::History;
+use sluice_events::system_topics::SystemTopics;
+use sluice_routing::{
+    Deduplicator, GroupRedelivery, LiveMessages, Progress, QueueWriter, RateLimits, RetainedTable,
+    Subscriptions,
+};
+use sluice_security::Security;
+use sluice_storage::{DurableQueues, NodeId, Peers, PublishLog, TableStore};
+
+use crate::config::Config;
+
+/// The components of the broker that sessions use. Each component of this crate takes the ones that
+/// it needs when it is created.
+#[derive(Clone)]
+pub struct Dependencies {
+    pub config: Config,
+    pub delivery: Arc<DeliveryConfig>,
+    pub node: NodeId,
+    pub log: Arc<dyn PublishLog>,
+    pub tables: Arc<dyn TableStore>,
+    pub queues: Arc<dyn DurableQueues>,
+    pub session_handles: Arc<SessionHandles>,
+    pub subscriptions: Arc<Subscriptions>,
+    pub retained: Arc<RetainedTable>,
+    pub dedup: Arc<Deduplicator>,
+    pub progress: Arc<Progress>,
+    pub queue_writer: Arc<QueueWriter>,
+    pub security: Arc<Security>,
+    pub limits: Arc<RateLimits>,
+    /// The live message feed for administrators.
+    pub live_messages: Arc<LiveMessages>,
+    pub history: Arc<History>,
+    pub system_topics: Arc<SystemTopics>,
+    /// How often expired retained messages are deleted.
+    pub retained_expiry_period: Duration,
+    /// How long a message without a Message Expiry Interval can stay in any queue.
+    pub max_message_ttl: Duration,
+    /// The other nodes of a cluster, or `None` on a single node.
+    pub peers: Option<Arc<Peers>>,
+    /// Moves messages between shared groups and their members.
+    pub groups: GroupRedelivery,
+    /// A retained replay fills the session's durable queue only up to this many messages.
+    pub refill_limit: u64,
+}

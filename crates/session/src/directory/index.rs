@@ -1,0 +1,291 @@
+//! Indexes all sessions of the cluster by client ID, and counts them.
+//!
+//! Claims are counted in the order of the log. All nodes therefore agree on which claims exceed
+//! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, no matter how many claims are in
+//! progress. A claim that exceeds a limit is not counted, and the claiming node then ends the
+//! session.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use sluice_mqtt::{ByClientId, ClientId, HasClientId};
+
+use crate::config::Config;
+use crate::row::format::SessionRow;
+use crate::state::counter::{SessionLimit, session_bytes};
+
+/// A session. Its row stays encoded to save memory: the bytes are shared with the sessions table,
+/// and most sessions are offline or on other nodes, so their rows are rarely read.
+#[derive(Debug)]
+struct IndexEntry {
+    client_id: ClientId,
+    row: Bytes,
+    /// The position of the row in the log.
+    position: u64,
+    epoch: u64,
+    application: bool,
+    /// `false` if the session exceeds a limit and is about to be removed.
+    is_counted: bool,
+    /// This node has ended the session, but has not read that from the log yet.
+    is_ending: bool,
+}
+
+impl IndexEntry {
+    fn decode(&self) -> Option<SessionRow> {
+        SessionRow::decode(&self.row).ok()
+    }
+
+    fn bytes(&self) -> u64 {
+        session_bytes(self.client_id.as_str().len() + self.row.len())
+    }
+}
+
+impl HasClientId for Box<IndexEntry> {
+    fn client_id(&self) -> &ClientId {
+        &self.client_id
+    }
+}
+
+#[derive(Debug, Default)]
+struct LimitedCount {
+    current: u64,
+    limit: Option<u64>,
+}
+
+impl LimitedCount {
+    fn is_full(&self) -> bool {
+        self.limit.is_some_and(|limit| self.current >= limit)
+    }
+}
+
+/// The sessions of the cluster, sorted by client ID. There is one entry for each session, and for
+/// each new session whose claim is in progress.
+#[derive(Debug, Default)]
+pub(super) struct SessionIndex {
+    entries: BTreeSet<ByClientId<Box<IndexEntry>>>,
+    sessions: LimitedCount,
+    applications: LimitedCount,
+    /// The estimated memory of all sessions, including those that exceed a limit.
+    bytes: u64,
+}
+
+impl SessionIndex {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            sessions: LimitedCount { current: 0, limit: config.sessions_limit },
+            applications: LimitedCount { current: 0, limit: config.application_clients_limit },
+            ..Self::default()
+        }
+    }
+
+    fn entry(&self, client_id: &ClientId) -> Option<&IndexEntry> {
+        self.entries.get(client_id.as_str()).map(|entry| &*entry.0)
+    }
+
+    pub(super) fn get(&self, client_id: &ClientId) -> Option<SessionRow> {
+        self.entry(client_id)?.decode()
+    }
+
+    /// Returns the position of the row in the log, and the encoded row.
+    pub(super) fn row(&self, client_id: &ClientId) -> Option<(u64, Bytes)> {
+        self.entry(client_id).map(|entry| (entry.position, entry.row.clone()))
+    }
+
+    pub(super) fn epoch(&self, client_id: &ClientId) -> Option<u64> {
+        self.entry(client_id).map(|entry| entry.epoch)
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.sessions.current
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn bytes_of(&self, client_id: &ClientId) -> u64 {
+        self.entry(client_id).map_or(0, IndexEntry::bytes)
+    }
+
+    /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
+    pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
+        let range = self.entries.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        range.take(max).map(|entry| entry.0.client_id.clone()).collect()
+    }
+
+    pub(super) fn is_full(&self, limit: SessionLimit) -> bool {
+        match limit {
+            SessionLimit::Sessions => self.sessions.is_full(),
+            SessionLimit::Applications => self.applications.is_full(),
+        }
+    }
+
+    /// Applies a claim. Returns the session's previous row, and the limit that the claim exceeds,
+    /// if any.
+    pub(super) fn claim(
+        &mut self,
+        client_id: &ClientId,
+        session: &SessionRow,
+        (position, row): (u64, Bytes),
+    ) -> (Option<SessionRow>, Option<SessionLimit>) {
+        let before = self.take(client_id);
+        let counted = before.as_ref().filter(|before| before.is_counted);
+        let application = session.is_application();
+        let exceeded_limit = if counted.is_none() && self.sessions.is_full() {
+            Some(SessionLimit::Sessions)
+        } else if application
+            && !counted.is_some_and(|before| before.application)
+            && self.applications.is_full()
+        {
+            Some(SessionLimit::Applications)
+        } else {
+            None
+        };
+        self.put(client_id, session, (position, row), exceeded_limit.is_none());
+        (before.and_then(|before| before.decode()), exceeded_limit)
+    }
+
+    /// Adds a stored session. It is counted even if it exceeds a limit, which may have been lowered
+    /// since the session was created.
+    pub(super) fn load(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
+        self.take(client_id);
+        self.put(client_id, session, row, true);
+    }
+
+    /// Applies an update to a session's row that is not a new claim.
+    pub(super) fn update(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
+        let before = self.take(client_id);
+        self.put(client_id, session, row, before.as_ref().is_none_or(|before| before.is_counted));
+        if let Some(before) = before.filter(|before| before.is_ending) {
+            self.set_ending(client_id, before.epoch);
+        }
+    }
+
+    /// Records that this node has ended the session with this epoch. A new claim resets this.
+    pub(super) fn set_ending(&mut self, client_id: &ClientId, epoch: u64) {
+        if let Some(mut entry) = self.entries.take(client_id.as_str()) {
+            entry.0.is_ending |= entry.0.epoch == epoch;
+            self.entries.insert(entry);
+        }
+    }
+
+    pub(super) fn is_ending(&self, client_id: &ClientId) -> bool {
+        self.entry(client_id).is_some_and(|entry| entry.is_ending)
+    }
+
+    pub(super) fn remove(&mut self, client_id: &ClientId) -> Option<SessionRow> {
+        self.take(client_id)?.decode()
+    }
+
+    fn take(&mut self, client_id: &ClientId) -> Option<IndexEntry> {
+        let ByClientId(entry) = self.entries.take(client_id.as_str())?;
+        self.bytes -= entry.bytes();
+        let counted = u64::from(entry.is_counted);
+        self.sessions.current -= counted;
+        self.applications.current -= if entry.application { counted } else { 0 };
+        Some(*entry)
+    }
+
+    fn put(
+        &mut self,
+        client_id: &ClientId,
+        session: &SessionRow,
+        (position, row): (u64, Bytes),
+        is_counted: bool,
+    ) {
+        let epoch = session.epoch;
+        let application = session.is_application();
+        let counted = u64::from(is_counted);
+        self.sessions.current += counted;
+        self.applications.current += if application { counted } else { 0 };
+        let client_id = client_id.clone();
+        let entry = IndexEntry {
+            client_id,
+            row,
+            position,
+            epoch,
+            application,
+            is_counted,
+            is_ending: false,
+        };
+        self.bytes += entry.bytes();
+        self.entries.insert(ByClientId(Box::new(entry)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::ProtocolVersion;
+
+    use super::*;
+
+    fn row(epoch: u64, application: bool) -> SessionRow {
+        let row = SessionRow::new(epoch, epoch, "a", ProtocolVersion::V5, 60, None, None);
+        row.with_application(application)
+    }
+
+    fn claim(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<SessionLimit> {
+        let value = row.row(&id(name)).value.expect("not a tombstone");
+        index.claim(&id(name), &row, (row.epoch, value)).1
+    }
+
+    fn limited(sessions: u64, applications: u64) -> SessionIndex {
+        let mut index = SessionIndex::default();
+        index.sessions.limit = Some(sessions);
+        index.applications.limit = Some(applications);
+        index
+    }
+
+    fn id(text: &str) -> ClientId {
+        ClientId::new(text)
+    }
+
+    /// QTA-5: claims are accepted in the order of the log until the limit is reached. Rejected
+    /// claims are not counted, existing sessions can be claimed again, and a new claim is accepted
+    /// once a session has ended.
+    #[test]
+    fn the_first_claims_in_the_log_are_accepted() {
+        let mut index = limited(2, 9);
+        let exceeded_limit: Vec<Option<SessionLimit>> = ["a", "b", "c", "d"]
+            .iter()
+            .zip(1..)
+            .map(|(name, position)| claim(&mut index, name, row(position, false)))
+            .collect();
+        let too_many = Some(SessionLimit::Sessions);
+        assert_eq!(exceeded_limit, [None, None, too_many, too_many]);
+        assert_eq!(claim(&mut index, "a", row(5, false)), None, "its session exists");
+        // An update to the row of a rejected claim does not make it count.
+        let updated_row = row(3, false);
+        index.update(
+            &id("c"),
+            &updated_row,
+            (3, updated_row.row(&id("c")).value.expect("not a tombstone")),
+        );
+        assert!(index.remove(&id("b")).is_some() && !index.is_full(SessionLimit::Sessions));
+        let session = row(6, false);
+        let found = index.claim(
+            &id("c"),
+            &session,
+            (6, session.row(&id("c")).value.expect("not a tombstone")),
+        );
+        assert_eq!(found, (Some(row(3, false)), None), "another session has ended");
+        assert!(index.remove(&id("d")).is_some() && index.is_full(SessionLimit::Sessions));
+    }
+
+    /// An APPLICATION session counts towards both limits, even if it replaces a DEVICE session.
+    #[test]
+    fn applications_are_counted_among_the_sessions() {
+        let mut index = limited(3, 1);
+        assert_eq!(claim(&mut index, "a", row(1, true)), None);
+        assert_eq!(claim(&mut index, "b", row(2, false)), None);
+        assert_eq!(claim(&mut index, "b", row(3, true)), Some(SessionLimit::Applications));
+        assert_eq!(claim(&mut index, "a", row(4, true)), None, "it is already counted");
+        assert_eq!(claim(&mut index, "a", row(5, false)), None);
+        assert_eq!(claim(&mut index, "b", row(6, true)), None, "client a is a DEVICE client now");
+        let stored = row(7, true);
+        index.load(&id("c"), &stored, (7, stored.row(&id("c")).value.expect("not a tombstone")));
+        assert_eq!(index.applications.current, 2, "stored sessions are kept");
+        assert_eq!(index.sessions.current, 3);
+    }
+}

@@ -1,0 +1,309 @@
+//! Tracks which node owns each session in the cluster (docs/decisions/008). Every node derives this
+//! from the same log, so all nodes agree once they have read the same position.
+//!
+//! A session's *epoch* is the log offset of its latest claim, so it can be compared with other
+//! offsets, such as the one at which a node joined the cluster.
+
+mod displaced;
+mod index;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sluice_mqtt::ClientId;
+use sluice_storage::cluster::Members;
+use sluice_storage::{Peers, Position, Row};
+use tokio::sync::Notify;
+
+use self::displaced::{DisplacedConnection, DisplacedConnections};
+use self::index::SessionIndex;
+use crate::config::Config;
+use crate::row::format::{SessionCommand, SessionRow};
+use crate::state::counter::SessionLimit;
+use crate::state::registry::all_clients;
+
+/// The result of one of this node's claims, once the claim has taken effect. Also used on a single
+/// node.
+#[derive(Debug)]
+pub(crate) struct ClaimResult {
+    /// The session's row before the claim.
+    pub(crate) before: Option<SessionRow>,
+    /// The session's row after the claim.
+    pub(crate) after: SessionRow,
+    /// The session now has a durable row. In a cluster, this is always the case.
+    pub(crate) has_durable_row: bool,
+    /// In a cluster: the claim has ended a session that was a member of shared groups.
+    pub(crate) was_member: bool,
+    /// In a cluster: the limit that the claim exceeds. The claim has to be withdrawn.
+    pub(crate) exceeded_limit: Option<SessionLimit>,
+}
+
+impl ClaimResult {
+    /// Whether the claim has resumed the previous session.
+    pub(crate) fn resumes(&self) -> bool {
+        self.before.as_ref().is_some_and(|old| old.incarnation == self.after.incarnation)
+    }
+}
+
+/// This node's view of all sessions in the cluster. Its size is bounded by the number of sessions.
+#[derive(Debug)]
+pub(crate) struct Directory {
+    peers: Arc<Peers>,
+    /// The position of the last membership change before this node loaded its sessions.
+    last_change_at_load: u64,
+    index: Mutex<SessionIndex>,
+    /// Results of this node's claims that their connections have not fetched yet: at most one for
+    /// each client.
+    claim_results: Mutex<HashMap<ClientId, ClaimResult, ahash::RandomState>>,
+    /// The clients whose sessions this node is claiming.
+    claiming: Mutex<BTreeSet<ClientId>>,
+    displaced: DisplacedConnections,
+    /// Node names. Sessions share them to save memory.
+    node_names: Mutex<BTreeSet<Arc<str>>>,
+    pending_work: Mutex<PendingWork>,
+    work_added: Notify,
+}
+
+/// The guard that [`Directory::begin_claim`] returns.
+pub(crate) struct ClaimInProgress<'a> {
+    directory: &'a Directory,
+    client_id: &'a ClientId,
+}
+
+impl Drop for ClaimInProgress<'_> {
+    fn drop(&mut self) {
+        let Self { directory, client_id } = self;
+        directory.claiming.lock().remove(*client_id);
+        if directory.claim_results.lock().contains_key(*client_id) {
+            directory.add_work(|work| work.abandoned_claims.insert((*client_id).clone()));
+        }
+    }
+}
+
+/// Work for the task in `claim::ownership`, mostly from the thread that reads the log. Sets and
+/// maps hold each session only once.
+#[derive(Debug, Default)]
+pub(crate) struct PendingWork {
+    /// Sessions whose local state this node has to reconcile with their rows in the log.
+    pub(crate) clients: BTreeSet<ClientId>,
+    /// Sessions for which a claim of this node took effect, but its caller has stopped waiting.
+    pub(crate) abandoned_claims: BTreeSet<ClientId>,
+    /// Commands from other nodes for this node's sessions, with the session's epoch.
+    pub(crate) commands: BTreeMap<ClientId, (u64, SessionCommand)>,
+    /// Rows that delete subscriptions of ended sessions.
+    pub(crate) subscription_deletions: Vec<Row>,
+}
+
+impl Directory {
+    pub(crate) fn new(peers: Arc<Peers>, config: &Config) -> Self {
+        Self {
+            last_change_at_load: peers.members().last_change(),
+            peers,
+            index: Mutex::new(SessionIndex::new(config)),
+            claim_results: Mutex::default(),
+            claiming: Mutex::default(),
+            displaced: DisplacedConnections::default(),
+            node_names: Mutex::default(),
+            pending_work: Mutex::default(),
+            work_added: Notify::new(),
+        }
+    }
+
+    pub(crate) fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    /// Whether a node has joined, left or failed since this one loaded its sessions.
+    pub(crate) fn has_changed_since_load(&self, members: &Members) -> bool {
+        members.last_change() != self.last_change_at_load
+    }
+
+    /// See [`SessionIndex::load`].
+    pub(crate) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (u64, Bytes)) {
+        self.index.lock().load(client_id, row, stored);
+    }
+
+    /// See [`SessionIndex::claim`].
+    pub(crate) fn apply_claim(
+        &self,
+        client_id: &ClientId,
+        row: &SessionRow,
+        encoded: Bytes,
+    ) -> (Option<SessionRow>, Option<SessionLimit>) {
+        self.index.lock().claim(client_id, row, (row.epoch, encoded))
+    }
+
+    /// See [`SessionIndex::update`].
+    pub(crate) fn update(&self, client_id: &ClientId, row: &SessionRow, stored: (u64, Bytes)) {
+        self.index.lock().update(client_id, row, stored);
+    }
+
+    /// See [`SessionIndex::set_ending`].
+    pub(crate) fn set_ending(&self, client_id: &ClientId, epoch: u64) {
+        self.index.lock().set_ending(client_id, epoch);
+    }
+
+    pub(crate) fn remove(&self, client_id: &ClientId) -> Option<SessionRow> {
+        self.index.lock().remove(client_id)
+    }
+
+    /// Returns the position of the session's row in the log, and the encoded row.
+    pub(crate) fn encoded_row(&self, client_id: &ClientId) -> Option<(u64, Bytes)> {
+        self.index.lock().row(client_id)
+    }
+
+    /// Like [`Self::get`], but returns `None` if this node has ended the session.
+    pub(crate) fn get_unless_ending(&self, client_id: &ClientId) -> Option<SessionRow> {
+        let index = self.index.lock();
+        index.get(client_id).filter(|_| !index.is_ending(client_id))
+    }
+
+    pub(crate) fn get(&self, client_id: &ClientId) -> Option<SessionRow> {
+        self.index.lock().get(client_id)
+    }
+
+    /// Returns the epoch of the session, as of the last log record read.
+    pub(crate) fn epoch(&self, client_id: &ClientId) -> Option<u64> {
+        self.index.lock().epoch(client_id)
+    }
+
+    /// Whether the session belongs to an identity other than `identity`.
+    pub(crate) fn belongs_to_another_user(
+        &self,
+        client_id: &ClientId,
+        identity: Option<&Arc<str>>,
+    ) -> bool {
+        self.get(client_id).is_some_and(|row| row.belongs_to_another_user(identity))
+    }
+
+    /// Whether the limit is reached, as of the last log record read.
+    pub(crate) fn is_full(&self, limit: SessionLimit) -> bool {
+        self.index.lock().is_full(limit)
+    }
+
+    /// Returns the memory used by all sessions.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.index.lock().bytes()
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.index.lock().count()
+    }
+
+    /// Returns the memory used by one session, or 0 if it does not exist.
+    pub(crate) fn bytes_of(&self, client_id: &ClientId) -> u64 {
+        self.index.lock().bytes_of(client_id)
+    }
+
+    /// Iterates over all clients. The index is locked for one page of clients at a time.
+    pub(crate) fn clients(&self) -> impl Iterator<Item = ClientId> {
+        all_clients(|after, max| self.clients_after(after, max))
+    }
+
+    /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
+    pub(crate) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
+        self.index.lock().clients_after(after, max)
+    }
+
+    /// Whether this node owns the session, as of the last log record read.
+    pub(crate) fn owns(&self, client_id: &ClientId, row: &SessionRow) -> bool {
+        self.peers.owns(client_id.as_str(), &row.node, row.epoch)
+    }
+
+    /// Whether this process wrote the session's latest claim, and that claim has this epoch.
+    pub(crate) fn holds_claim(&self, client_id: &ClientId, epoch: u64) -> bool {
+        let (node, members) = (self.peers.node(), self.peers.members());
+        let this_run = members.get(node).filter(|member| member.run == self.peers.run());
+        this_run.is_some_and(|member| member.left_at.is_none() && member.joined <= epoch)
+            && self.get(client_id).is_some_and(|row| row.epoch == epoch && *row.node == **node)
+    }
+
+    /// Call this before a claim is stored. If the returned guard is dropped before the claim's
+    /// result is taken, the claim is abandoned: `Claims::finish_abandoned` handles it, even if
+    /// it is only stored afterwards.
+    pub(crate) fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> ClaimInProgress<'a> {
+        self.claiming.lock().insert(client_id.clone());
+        ClaimInProgress { directory: self, client_id }
+    }
+
+    /// Records the result of one of this node's claims.
+    pub(crate) fn add_claim_result(&self, client_id: &ClientId, result: ClaimResult) {
+        self.claim_results.lock().insert(client_id.clone(), result);
+        if !self.claiming.lock().contains(client_id) {
+            self.add_work(|work| work.abandoned_claims.insert(client_id.clone()));
+        }
+    }
+
+    /// Takes the result of a claim that nobody waits for any more. Returns `None` if there is a
+    /// newer claim.
+    pub(crate) fn take_abandoned_claim(&self, client_id: &ClientId) -> Option<ClaimResult> {
+        let result = self.claim_results.lock().remove(client_id)?;
+        (self.epoch(client_id) == Some(result.after.epoch)).then_some(result)
+    }
+
+    /// Takes the result of the claim at `position`. Returns `None` if the claim had no effect. If
+    /// the client was connected to another node, adds that connection to `displaced`.
+    pub(crate) fn take_claim_result(
+        &self,
+        client_id: &ClientId,
+        position: Position,
+    ) -> Option<ClaimResult> {
+        let mut results = self.claim_results.lock();
+        let result = results.get(client_id)?;
+        if result.after.epoch != position.offset {
+            return None;
+        }
+        let result = results.remove(client_id)?;
+        drop(results);
+        if let Some(before) = &result.before
+            && before.offline_since_ms.is_none()
+            && *before.node != **self.peers.node()
+        {
+            self.displaced.add(client_id, before, position.offset);
+        }
+        Some(result)
+    }
+
+    /// Returns the shared copy of a node's name.
+    pub(crate) fn node_name(&self, node: &str) -> Arc<str> {
+        let mut names = self.node_names.lock();
+        names.get(node).cloned().unwrap_or_else(|| {
+            let name: Arc<str> = Arc::from(node);
+            names.insert(Arc::clone(&name));
+            name
+        })
+    }
+
+    /// See [`DisplacedConnections::take_lost`].
+    pub(crate) fn take_lost_connections(&self, members: &Members) -> Vec<DisplacedConnection> {
+        self.displaced.take_lost(members)
+    }
+
+    /// Waits until work is added. Cancel safe: yes.
+    pub(crate) async fn work_added(&self) {
+        self.work_added.notified().await;
+    }
+
+    pub(crate) fn take_work(&self) -> PendingWork {
+        std::mem::take(&mut *self.pending_work.lock())
+    }
+
+    /// Adds work for the task in `claim::ownership`.
+    pub(crate) fn add_work<T>(&self, add: impl FnOnce(&mut PendingWork) -> T) {
+        add(&mut self.pending_work.lock());
+        self.work_added.notify_one();
+    }
+
+    /// Whether the client is connected to another node that is alive.
+    pub(crate) fn is_connected_elsewhere(&self, row: &SessionRow) -> bool {
+        if row.offline_since_ms.is_some() || *row.node == **self.peers.node() {
+            return false;
+        }
+        let members = self.peers.members();
+        let node = members.get(&row.node);
+        // If the node joined after the claim, it has restarted, and the connection is gone.
+        node.is_some_and(|node| node.left_at.is_none() && node.joined <= row.epoch)
+    }
+}

@@ -1,0 +1,201 @@
+//! In a cluster, applies session rows to the [`Directory`] (this node's view of all sessions) and
+//! to the dispatcher's session handles. The thread that reads the log calls the observer in log
+//! order.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use sluice_delivery::{SessionHandle, SessionHandles, SessionSnapshot};
+use sluice_mqtt::{ClientId, TopicFilter};
+use sluice_routing::{GroupRedelivery, SubscriptionRow, Subscriptions};
+use sluice_storage::{DurableQueues, Position, QueueKey, Row, Table, TableObserver, TableStore};
+
+use crate::client::conn::EndReason;
+use crate::dependencies::Dependencies;
+use crate::directory::{ClaimResult, Directory};
+use crate::row::format::SessionRow;
+use crate::state::registry::Registry;
+
+/// Weak, because the [`RowObserver`] owns storage handles, and storage owns its observers.
+struct WeakObserver(Weak<RowObserver>);
+
+impl TableObserver for WeakObserver {
+    fn current_value(&self, key: &[u8]) -> Option<(u64, Bytes)> {
+        let observer = self.0.upgrade()?;
+        observer.directory.encoded_row(&ClientId::new(&String::from_utf8_lossy(key)))
+    }
+
+    fn apply(&self, position: Position, row: &Row) {
+        debug_assert_eq!(row.table, Table::Sessions);
+        if let Some(observer) = self.0.upgrade() {
+            observer.apply(position, row);
+        }
+    }
+}
+
+/// Observes the sessions table.
+pub(super) struct RowObserver {
+    directory: Arc<Directory>,
+    registry: Arc<Registry>,
+    session_handles: Arc<SessionHandles>,
+    subscriptions: Arc<Subscriptions>,
+    queues: Arc<dyn DurableQueues>,
+    groups: GroupRedelivery,
+}
+
+impl RowObserver {
+    pub(super) fn new(
+        dependencies: &Dependencies,
+        directory: &Arc<Directory>,
+        registry: &Arc<Registry>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            directory: Arc::clone(directory),
+            registry: Arc::clone(registry),
+            session_handles: Arc::clone(&dependencies.session_handles),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
+            queues: Arc::clone(&dependencies.queues),
+            groups: dependencies.groups.clone(),
+        })
+    }
+
+    pub(super) fn register(self: &Arc<Self>, tables: &dyn TableStore) {
+        tables.observe(Table::Sessions, Arc::new(WeakObserver(Arc::downgrade(self))));
+    }
+
+    /// Loads a stored row at startup, before clients can connect. `stored` contains the row's log
+    /// offset and its encoded value.
+    pub(super) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (u64, Bytes)) {
+        let handle = self.session_handles.ensure(client_id);
+        handle.set(SessionSnapshot {
+            incarnation: row.incarnation,
+            persistent: row.has_queue(),
+            application: row.is_application(),
+            outbox: None,
+        });
+        handle.set_claim(&self.directory.node_name(&row.node), row.epoch);
+        handle.set_connected_remotely(self.directory.is_connected_elsewhere(row));
+        self.directory.load(client_id, row, stored);
+    }
+
+    /// A connection has claimed the session. The connection's epoch is the log offset of the claim.
+    fn session_claimed(&self, client_id: &ClientId, new_row: SessionRow, encoded: Bytes) {
+        let (before, exceeded_limit) = self.directory.apply_claim(client_id, &new_row, encoded);
+        let is_local = *new_row.node == **self.directory.peers().node();
+        let is_new_handle = self.session_handles.by_client(client_id.as_str()).is_none();
+        let handle = self.session_handles.ensure(client_id);
+        let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
+        let mut was_member = false;
+        if let Some(old) = before.as_ref().filter(|_| !resumed) {
+            was_member = old.has_left_group() || self.subscriptions.count_shared(handle.id()) > 0;
+            if was_member && !handle.is_persistent() && self.directory.owns(client_id, old) {
+                self.groups.member_replaced(old.incarnation);
+            }
+            match is_local {
+                true => self.discard_subscriptions(client_id, &handle, old.incarnation),
+                false => self.subscriptions.remove_all(handle.id()),
+            }
+        }
+        // A resumed session keeps its queue even if its expiry interval is now 0.
+        let persistent = new_row.expiry_s > 0 || resumed;
+        if handle.is_persistent() != persistent {
+            self.subscriptions.increase_version();
+        }
+        handle.set(SessionSnapshot {
+            incarnation: new_row.incarnation,
+            persistent,
+            application: new_row.is_application(),
+            outbox: handle.snapshot().outbox.filter(|_| is_local),
+        });
+        // For an existing handle, the dispatcher records the owning node when it reaches the claim
+        // in the log.
+        if is_new_handle {
+            handle.set_claim(&self.directory.node_name(&new_row.node), new_row.epoch);
+            handle.set_remote(!is_local);
+        }
+        handle.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
+        if is_local {
+            let result = ClaimResult {
+                before,
+                after: new_row,
+                has_durable_row: true,
+                was_member,
+                exceeded_limit,
+            };
+            self.directory.add_claim_result(client_id, result);
+            return;
+        }
+        // Another node has claimed the session, so close its connection to this node. The task in
+        // `claim::ownership` then removes the local state of the session.
+        if let Some(conn) = before.and_then(|old| self.registry.connection(old.epoch)) {
+            conn.end(EndReason::TakenOver);
+        }
+        self.directory.add_work(|work| work.clients.insert(client_id.clone()));
+    }
+
+    /// The node that owns the session has updated its row, or another node has sent the owner an
+    /// administrator's command (disconnect or remove). `stored` is as in [`Self::load`].
+    fn row_updated(&self, client_id: &ClientId, new_row: &SessionRow, stored: (u64, Bytes)) {
+        if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
+            handle.set_connected_remotely(self.directory.is_connected_elsewhere(new_row));
+        }
+        if let Some(command) = new_row.command.filter(|_| self.directory.owns(client_id, new_row)) {
+            self.directory
+                .add_work(|work| work.commands.insert(client_id.clone(), (new_row.epoch, command)));
+        }
+        self.directory.update(client_id, new_row, stored);
+    }
+
+    fn session_ended(&self, client_id: &ClientId) {
+        let Some(old) = self.directory.remove(client_id) else { return };
+        let is_local = self.directory.owns(client_id, &old);
+        if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
+            match is_local {
+                true => self.discard_subscriptions(client_id, &handle, old.incarnation),
+                false => self.subscriptions.remove_all(handle.id()),
+            }
+            handle.set(SessionSnapshot::default());
+            self.session_handles.remove(&handle);
+        }
+        if is_local {
+            let queue = QueueKey::of(client_id, old.is_application());
+            self.queues.remove(&queue, old.incarnation);
+        }
+        self.directory.add_work(|work| work.clients.insert(client_id.clone()));
+    }
+
+    /// Removes the subscriptions of an ended session. The task in `claim::ownership` deletes their
+    /// rows.
+    fn discard_subscriptions(
+        &self,
+        client_id: &ClientId,
+        handle: &SessionHandle,
+        incarnation: u64,
+    ) {
+        let filters = self.subscriptions.filters(handle.id());
+        self.subscriptions.remove_all(handle.id());
+        let deletion =
+            |filter: &TopicFilter| SubscriptionRow::deletion(client_id, filter, incarnation);
+        self.directory
+            .add_work(|work| work.subscription_deletions.extend(filters.iter().map(deletion)));
+    }
+
+    fn apply(&self, position: Position, row: &Row) {
+        let client_id = ClientId::new(&String::from_utf8_lossy(&row.key));
+        let Some(value) = &row.value else { return self.session_ended(&client_id) };
+        match SessionRow::decode(value) {
+            Ok(new_row) if self.directory.epoch(&client_id) == Some(new_row.epoch) => {
+                let stored = (position.offset, value.clone());
+                self.row_updated(&client_id, &new_row, stored);
+            }
+            Ok(new_row) => self.session_claimed(&client_id, new_row, value.clone()),
+            Err(error) => {
+                tracing::error!(
+                    %client_id,
+                    %error,
+                    "skipping a session record that cannot be decoded"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,419 @@
+//! Manages offline sessions: publishes their Wills, returns their unacknowledged messages to shared
+//! groups, and ends the sessions when they expire.
+//!
+//! ```text
+//! connected ──disconnected──▶ offline ──expired──▶ ended
+//!                              │   ▲
+//!                     Will due ▼   │ Will stored
+//!                          Will pending
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery::SessionHandles;
+use sluice_events::history::ClientEventKind;
+use sluice_mqtt::codec::{Disconnect, Packet};
+use sluice_mqtt::{ClientId, ReasonCode};
+use sluice_storage::{NodeId, Position, Row, StorageError, is_integration};
+use sluice_telemetry::{clock, metrics, task};
+use tokio::runtime::Handle;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::groups::GroupMembers;
+use super::timers::Timers;
+use super::wills::{Wills, make_will_pending};
+use crate::client::conn::{Conn, EndReason};
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+use crate::drain::Drain;
+use crate::engine::Engine;
+use crate::publish::inbound::Inbound;
+use crate::row::format::SessionRow;
+use crate::state::data::SessionData;
+use crate::state::events::Events;
+use crate::state::registry::{Locked, Registry};
+use crate::state::session::Session;
+
+/// Applies the events in the life of a session, and owns the timers of offline sessions.
+pub(crate) struct Lifecycle {
+    config: Config,
+    node: NodeId,
+    registry: Arc<Registry>,
+    engine: Arc<dyn Engine>,
+    members: Arc<GroupMembers>,
+    wills: Arc<Wills>,
+    events: Arc<Events>,
+    drain: Arc<Drain>,
+    data: SessionData,
+    session_handles: Arc<SessionHandles>,
+    timers: Timers,
+}
+
+impl Lifecycle {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        registry: &Arc<Registry>,
+        engine: &Arc<dyn Engine>,
+        members: &Arc<GroupMembers>,
+        wills: &Arc<Wills>,
+        events: &Arc<Events>,
+        drain: &Arc<Drain>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            config: dependencies.config.clone(),
+            node: dependencies.node.clone(),
+            registry: Arc::clone(registry),
+            engine: Arc::clone(engine),
+            members: Arc::clone(members),
+            wills: Arc::clone(wills),
+            events: Arc::clone(events),
+            drain: Arc::clone(drain),
+            data: SessionData::new(dependencies),
+            session_handles: Arc::clone(&dependencies.session_handles),
+            timers: Timers::default(),
+        })
+    }
+
+    /// Loads one session. If its client was connected when the process ended, the client counts as
+    /// offline after `will_grace`. In that case, returns the updated row for the caller to store. A
+    /// session that another node owns is not added to the registry, and its row is not updated.
+    pub(super) fn load_session(
+        &self,
+        client_id: &ClientId,
+        (position, value): (Position, &[u8]),
+        will_grace: Duration,
+    ) -> Result<Option<Row>, StorageError> {
+        let mut row = SessionRow::decode(value)?;
+        if !self.engine.load(client_id, &row, position, value) {
+            return Ok(None);
+        }
+        let was_connected = row.offline_since_ms.is_none();
+        if was_connected {
+            self.events.record_lost_connection(client_id, &row, clock::wall_ms());
+            row = row.with_grace_period(true);
+        }
+        // A client that was connected counts as offline only after `will_grace`. A stored
+        // disconnect time is capped at the end of that period, so that the session does not expire
+        // late if the clock was set back.
+        let latest_ms = clock::wall_ms() + will_grace.as_millis() as u64;
+        row.offline_since_ms = Some(row.offline_since_ms.unwrap_or(latest_ms).min(latest_ms));
+        row.apply_pending_removal();
+        if row.will.is_some() {
+            metrics::LAST_WILL_CLIENTS.inc();
+        }
+        if row.has_left_group() {
+            self.members.track_former_member(client_id);
+            self.members.client_disconnected(client_id);
+        }
+        let mut session = self.registry.existing_session(row);
+        session.update_memory_use(client_id);
+        let due_ms = session.due_ms();
+        self.timers.set(&mut session.timer_ms, due_ms, client_id);
+        // Store the disconnect time, so that another restart does not extend the session.
+        let updated_row = was_connected.then(|| session.row(&self.node.0).row(client_id));
+        self.registry.load(client_id.clone(), session);
+        Ok(updated_row)
+    }
+
+    /// Updates the session after its connection has ended. If a newer connection owns the session,
+    /// the session is left unchanged (TKO-2).
+    pub(crate) async fn disconnected(self: &Arc<Self>, conn: &Arc<Conn>, end: EndReason) {
+        // Collect the unacknowledged messages from shared groups first, while the client is still a
+        // member.
+        let returned = self.members.close_and_collect_unacknowledged(conn);
+        self.go_offline(conn, end).await;
+        // A newer CONNECT may be waiting for this connection to process its last packets.
+        conn.complete_all_read_requests();
+        if let Some(returned) = returned {
+            self.members.store_returned(returned).await;
+            conn.outbox.forget_group_messages();
+        }
+    }
+
+    async fn go_offline(self: &Arc<Self>, conn: &Arc<Conn>, end: EndReason) {
+        let client_id = &conn.client_id;
+        self.registry.remove_connection(conn);
+        if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
+            handle.detach(&conn.outbox);
+        }
+        let mut locked = self.registry.lock(client_id).await;
+        if !locked.is_current(conn) {
+            return;
+        }
+        if self.engine.is_superseded(client_id, conn.epoch) {
+            return self.leave_to_other_node(client_id, &mut locked);
+        }
+        let Some(session) = locked.session() else { return };
+        session.conn = None;
+        session.offline_since_ms = Some(clock::steady_ms());
+        if let EndReason::Disconnect(_) = end
+            && session.will.take().is_some()
+        {
+            metrics::LAST_WILL_CLIENTS.dec();
+        }
+        if let EndReason::Disconnect(Some(expiry_s)) | EndReason::DisconnectWithWill(Some(expiry_s)) =
+            end
+            && session.expiry_s > 0
+        {
+            // The Session Expiry Interval in DISCONNECT replaces the one in CONNECT (SES-2). An
+            // interval of 0 is kept, so that a session that an administrator has removed still
+            // ends.
+            session.expiry_s = self.config.capped_expiry_s(expiry_s);
+        }
+        self.handle_offline_session(client_id, &mut locked, true);
+        self.members.client_disconnected(client_id);
+    }
+
+    /// Publishes Wills and ends sessions when their timers expire.
+    pub(crate) async fn run_timers(self: Arc<Self>) {
+        loop {
+            let client_id = self.timers.next().await;
+            self.timer_due(&client_id).await;
+        }
+    }
+
+    /// Called when a session's timer fires.
+    pub(crate) async fn timer_due(self: &Arc<Self>, client_id: &ClientId) {
+        let mut locked = self.registry.lock(client_id).await;
+        if let Some(session) = locked.session()
+            && self.engine.is_superseded(client_id, session.epoch)
+        {
+            // A newer claim has cancelled the Will or made it pending, or the session has ended.
+            // The task in `claim::ownership` will remove or replace this node's copy of the
+            // session.
+            return;
+        }
+        self.handle_offline_session(client_id, &mut locked, false);
+    }
+
+    /// Does whatever is due for an offline session: publishes its Will, ends the session, or sets
+    /// its next timer. Set `row_changed` if the session's row has to be stored.
+    pub(crate) fn handle_offline_session(
+        self: &Arc<Self>,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        mut row_changed: bool,
+    ) {
+        let Some(session) = locked.session() else { return };
+        if session.conn.is_some() {
+            return;
+        }
+        if row_changed && !session.pending_wills.is_empty() {
+            // Store the row without waiting for the pending Wills of earlier connections.
+            // Otherwise, a crash in the meantime would restore a Will that a DISCONNECT has
+            // cancelled.
+            self.engine.store(client_id, session);
+        }
+        if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
+            make_will_pending(session);
+            row_changed = true;
+        }
+        self.publish_wills(client_id, session);
+        if !session.pending_wills.is_empty() {
+            // `will_stored` calls this function again. Until then, the row must contain the Will.
+            return self.timers.set(&mut session.timer_ms, None, client_id);
+        }
+        if !session.has_expired() {
+            let due_ms = session.due_ms();
+            self.timers.set(&mut session.timer_ms, due_ms, client_id);
+            if row_changed {
+                self.engine.store(client_id, session);
+            }
+            return;
+        }
+        if self.members.must_return_messages(client_id, session) {
+            if row_changed {
+                self.engine.store(client_id, session);
+            }
+            return self.return_messages_and_end(client_id);
+        }
+        if session.expiry_s > 0 {
+            metrics::SESSIONS_EXPIRED.inc();
+            self.events.record(ClientEventKind::SessionExpired, client_id);
+        }
+        if let Some(mut session) = locked.session().take() {
+            self.timers.set(&mut session.timer_ms, None, client_id);
+            self.engine.end(client_id, &session);
+        }
+    }
+
+    /// Appends all pending Wills of a session that was taken over, so that they precede the
+    /// messages of its new connection (WIL-1).
+    pub(crate) fn publish_wills_now(self: &Arc<Self>, client_id: &ClientId, session: &mut Session) {
+        self.wills.retry_now(session);
+        self.publish_wills(client_id, session);
+    }
+
+    /// Publishes the pending Wills of the session, unless this node is already doing so.
+    fn publish_wills(self: &Arc<Self>, client_id: &ClientId, session: &mut Session) {
+        for pending in &session.pending_wills {
+            let epoch = pending.epoch;
+            if session.is_publishing_will(epoch) {
+                continue;
+            }
+            let (in_progress, stored) = self.wills.publish(client_id, pending);
+            session.wills_in_progress.push(in_progress);
+            let lifecycle = Arc::clone(self);
+            let client_id = client_id.clone();
+            // A shutdown waits until this token is dropped.
+            let tracker_token = self.drain.token();
+            task::spawn("will", async move {
+                if stored.await {
+                    lifecycle.will_stored(&client_id, epoch).await;
+                }
+                drop(tracker_token);
+            });
+        }
+    }
+
+    /// Removes a Will from the session once it is stored in the log, and ends the session if it has
+    /// expired.
+    async fn will_stored(self: &Arc<Self>, client_id: &ClientId, epoch: u64) {
+        let mut locked = self.registry.lock(client_id).await;
+        let Some(session) = locked.session() else { return };
+        session.wills_in_progress.retain(|in_progress| in_progress.epoch != epoch);
+        let count_before = session.pending_wills.len();
+        session.pending_wills.retain(|pending| pending.epoch != epoch);
+        if session.pending_wills.len() == count_before {
+            // Meanwhile, the session moved to another node and back, and that node published the
+            // Will.
+            return;
+        }
+        match session.conn {
+            Some(_) => self.engine.store(client_id, session),
+            None => self.handle_offline_session(client_id, &mut locked, true),
+        }
+    }
+
+    /// Moves an expired session's messages back to their shared groups, and then ends the session.
+    fn return_messages_and_end(self: &Arc<Self>, client_id: &ClientId) {
+        let lifecycle = Arc::clone(self);
+        let client_id = client_id.clone();
+        task::spawn("session end", async move {
+            let mut locked = lifecycle.registry.lock(&client_id).await;
+            let Some(session) = locked.session() else { return };
+            if session.conn.is_some() || !session.has_expired() {
+                return;
+            }
+            if !session.group_messages_returned {
+                lifecycle.members.return_messages(&client_id, session).await;
+            }
+            lifecycle.handle_offline_session(&client_id, &mut locked, false);
+        });
+    }
+
+    /// Marks a session as offline after a failed take-over: the old connection was closed, and then
+    /// the new connection's claim failed.
+    pub(crate) fn mark_offline_after_failed_claim(
+        self: &Arc<Self>,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+    ) {
+        let is_offline = |session: &&mut Session| session.conn.is_none();
+        if let Some(session) = locked.session().as_mut().filter(is_offline) {
+            session.offline_since_ms.get_or_insert_with(clock::steady_ms);
+            self.handle_offline_session(client_id, locked, true);
+        }
+    }
+
+    /// Ends the session at an administrator's request. If the client is connected, this disconnects
+    /// it, and the session ends with the connection. Otherwise, the session expires at once.
+    pub(crate) fn remove(self: &Arc<Self>, client_id: &ClientId, locked: &mut Locked<'_>) {
+        let Some(session) = locked.session() else { return };
+        if !is_integration(client_id.as_str()) {
+            self.events.record(ClientEventKind::SessionRemoved, client_id);
+        }
+        session.expiry_s = 0;
+        // After a restart, `offline_since_ms` can be the end of the grace period for reconnecting.
+        // Such a time in the future would delay the end of the session.
+        session.offline_since_ms = session.offline_since_ms.map(|ms| ms.min(clock::steady_ms()));
+        if !session.disconnect() {
+            self.handle_offline_session(client_id, locked, false);
+        }
+    }
+
+    /// Closes the session's connection to this node, if there is one, because a newer connection
+    /// takes over.
+    pub(crate) fn close_connection(&self, client_id: &ClientId, session: &mut Session) {
+        let Some(conn) = session.conn.take() else { return };
+        let disconnect = Packet::Disconnect(Disconnect::new(ReasonCode::SessionTakenOver));
+        conn.end(EndReason::TakenOver);
+        if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
+            handle.detach(&conn.outbox);
+        }
+        conn.outbox.close(session.version.is_v5().then_some(&disconnect));
+        self.registry.remove_connection(&conn);
+        metrics::TAKEOVERS.inc();
+    }
+
+    /// Cleans up the previous session `old` after a claim: cancels its timer, and closes its
+    /// connection. The old session's Will is not published here, because the claim has already
+    /// cancelled it or queued it in `pending_wills`. Unless the claim `resumes` the session, the
+    /// session's data is deleted.
+    pub(crate) fn displace(&self, client_id: &ClientId, old: Option<Session>, resumes: bool) {
+        let Some(mut old) = old else { return };
+        self.timers.set(&mut old.timer_ms, None, client_id);
+        self.close_connection(client_id, &mut old);
+        if old.will.is_some() {
+            metrics::LAST_WILL_CLIENTS.dec();
+        }
+        if !resumes {
+            self.data.delete(client_id, &old);
+        }
+    }
+
+    /// Removes a session from this node because another node owns it now.
+    pub(crate) fn leave_to_other_node(&self, client_id: &ClientId, locked: &mut Locked<'_>) {
+        // The other node continues the session, so its data must not be deleted.
+        let resumes = true;
+        self.displace(client_id, locked.session().take(), resumes);
+        self.members.forget(client_id);
+    }
+
+    /// Uses a row from the log to rebuild a session that another node owned.
+    pub(crate) fn session_of_other_node(&self, client_id: &ClientId, row: SessionRow) -> Session {
+        if row.will.is_some() {
+            metrics::LAST_WILL_CLIENTS.inc();
+        }
+        if row.has_left_group() {
+            self.members.track_former_member(client_id);
+        }
+        let session = self.registry.existing_session(row);
+        self.data.add_open_exchanges(client_id, &session);
+        session
+    }
+
+    /// Ends the connection after a panic. Otherwise, the session would stay connected, keep
+    /// counting towards the session limits, and never publish its Will. The cleanup runs in a new
+    /// task, because it is asynchronous, and because a second panic during unwinding would abort
+    /// the process.
+    pub(crate) fn end_after_panic(
+        self: &Arc<Self>,
+        conn: &Arc<Conn>,
+        inbound: Option<Box<Inbound>>,
+        tracker_token: TaskTrackerToken,
+    ) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        let lifecycle = Arc::clone(self);
+        let conn = Arc::clone(conn);
+        task::spawn_on(&runtime, "session cleanup", async move {
+            let end = conn.end_reason().unwrap_or(EndReason::Server(ReasonCode::UnspecifiedError));
+            lifecycle.events.log_disconnect(&conn, end);
+            conn.end(end);
+            conn.outbox.close(None);
+            lifecycle.disconnected(&conn, end).await;
+            metrics::CLIENT_DISCONNECTS.inc();
+            // This comes last, because the panic may have left the batch in `inbound` inconsistent.
+            if let Some(mut inbound) = inbound {
+                inbound.abandon();
+            }
+            drop(tracker_token);
+        });
+    }
+
+    /// A shutdown waits until the returned token is dropped.
+    pub(super) fn tracker_token(&self) -> TaskTrackerToken {
+        self.drain.token()
+    }
+}

@@ -1,0 +1,172 @@
+//! Publishes Wills.
+//!
+//! A Will is *pending* from the decision to publish it until it is stored in the log. During that
+//! time, the session's row contains the Will, and the session does not end. Therefore, neither a
+//! storage failure nor a crash can lose it (WIL-9). If it is published more than once, the
+//! dispatcher drops all copies but the first (WIL-1).
+
+use std::convert::identity;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sluice_mqtt::ClientId;
+use sluice_routing::RetainedTable;
+use sluice_storage::{PendingAppend, Publisher};
+use sluice_telemetry::{Direction, DropReason, metrics};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::dependencies::Dependencies;
+use crate::drain::Drain;
+use crate::publish::server::{ServerPublisher, all_stored};
+use crate::row::will::{PendingWill, WillRow};
+use crate::state::session::Session;
+use crate::state::will_in_progress::{WillInProgress, WillRetry};
+
+/// Pause before a Will that could not be stored is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Makes the session's Will pending, or drops it if the client may no longer publish it.
+pub(crate) fn make_will_pending(session: &mut Session) {
+    let Some(will) = session.will.take() else { return };
+    metrics::LAST_WILL_CLIENTS.dec();
+    if !is_allowed(session, &will) {
+        return count_denied();
+    }
+    let incarnation = session.incarnation;
+    let epoch = session.epoch;
+    session.pending_wills.push(PendingWill { incarnation, epoch, will });
+}
+
+/// Whether the client may still publish this Will. Its authorization rules may have changed since
+/// its CONNECT, or its credential may have been deleted.
+fn is_allowed(session: &Session, will: &WillRow) -> bool {
+    session.grant.as_ref().is_none_or(|grant| grant.may_publish_will(will.topic()))
+}
+
+fn count_denied() {
+    metrics::AUTHORIZATION_PUBLISH.inc();
+    sluice_telemetry::dropped(DropReason::NotAuthorized, Direction::Inbound, 1);
+}
+
+/// Called when `session` replaces `old`. `session` already contains the pending Wills of `old`;
+/// this function copies `wills_in_progress`, the list of those that are being published. If the
+/// Will of `old` has become pending but the client may no longer publish it, removes that Will and
+/// returns `true`: the session's row must then be stored again.
+pub(crate) fn inherit_wills(session: &mut Session, old: &Session) -> bool {
+    session.wills_in_progress.clone_from(&old.wills_in_progress);
+    if old.will.as_ref().is_none_or(|will| is_allowed(old, will)) {
+        return false;
+    }
+    let count = session.pending_wills.len();
+    session.pending_wills.retain(|pending| pending.epoch != old.epoch);
+    let is_removed = session.pending_wills.len() < count;
+    if is_removed {
+        count_denied();
+    }
+    is_removed
+}
+
+/// Appends pending Wills to the log, and retries until they are stored.
+pub(crate) struct Wills {
+    publisher: Arc<ServerPublisher>,
+    drain: Arc<Drain>,
+    retained: Arc<RetainedTable>,
+}
+
+impl Wills {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        publisher: &Arc<ServerPublisher>,
+        drain: &Arc<Drain>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            publisher: Arc::clone(publisher),
+            drain: Arc::clone(drain),
+            retained: Arc::clone(&dependencies.retained),
+        })
+    }
+
+    /// Retries the session's failed Wills at once, so that they precede the messages of a new
+    /// connection (WIL-1).
+    ///
+    /// The task that publishes the Will then skips its own retry, which would append a second copy.
+    /// The dispatcher would not deliver that copy, but the copy could still replace a newer
+    /// retained message, or undo a deletion.
+    pub(crate) fn retry_now(&self, session: &Session) {
+        for will in &session.wills_in_progress {
+            let mut retry = will.retry.lock();
+            if matches!(*retry, WillRetry::Needed) {
+                *retry = WillRetry::Appended(self.publisher.append_batch(
+                    &will.batch,
+                    will.is_retained,
+                    identity,
+                ));
+                will.retried_early.notify_one();
+            }
+        }
+    }
+
+    /// Returns the appends of the next attempt, which is made after a pause, or by
+    /// [`Self::retry_now`].
+    async fn next_attempt(&self, will: &WillInProgress) -> Vec<PendingAppend> {
+        *will.retry.lock() = WillRetry::Needed;
+        drop(timeout(RETRY_DELAY, will.retried_early.notified()).await);
+        // Hold the lock during the append, so that the Will precedes a new connection's messages.
+        let mut retry = will.retry.lock();
+        match std::mem::replace(&mut *retry, WillRetry::NotNeeded) {
+            WillRetry::Appended(appends) => appends,
+            WillRetry::NotNeeded | WillRetry::Needed => {
+                self.publisher.append_batch(&will.batch, will.is_retained, identity)
+            }
+        }
+    }
+
+    /// Publishes a Will through the log, like any message (IN-1). This function appends it at once,
+    /// so that it precedes all messages of a newer connection.
+    ///
+    /// The returned future waits until the Will is stored, and retries if storage fails. It returns
+    /// `false` if the node shuts down first. The session's row then keeps the Will for the next
+    /// start. If the throughput quota is exhausted, the Will is dropped and the future returns
+    /// `true`.
+    pub(crate) fn publish(
+        self: &Arc<Self>,
+        client_id: &ClientId,
+        pending: &PendingWill,
+    ) -> (Arc<WillInProgress>, impl Future<Output = bool> + Send + use<>) {
+        let PendingWill { incarnation, epoch, will } = pending;
+        let incarnation = *incarnation;
+        let epoch = *epoch;
+        let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch };
+        let batch = will.batch(Arc::new(publisher));
+        let mut appends = Vec::new();
+        let mut is_retained = false;
+        if self.publisher.try_charge_quota(&batch) {
+            is_retained = will.admit_retained(&self.retained, &batch);
+            metrics::WILLS_PUBLISHED.inc();
+            appends = self.publisher.append_batch(&batch, is_retained, identity);
+        }
+        let retry = Mutex::new(WillRetry::NotNeeded);
+        let in_progress = Arc::new(WillInProgress {
+            epoch,
+            batch,
+            is_retained,
+            retry,
+            retried_early: Notify::new(),
+        });
+        let will = Arc::clone(&in_progress);
+        let wills = Arc::clone(self);
+        let stored = async move {
+            while !all_stored(&mut appends).await {
+                if wills.drain.is_stopping() {
+                    return false;
+                }
+                tracing::warn!("cannot store a Will; will retry");
+                appends = wills.next_attempt(&will).await;
+            }
+            true
+        };
+        (in_progress, stored)
+    }
+}

@@ -1,0 +1,819 @@
+//! Handles PUBLISH and PUBREL: resolves the topic alias, checks permissions and limits, adds the
+//! message to a batch for the log, and acknowledges it when it is stored.
+//!
+//! Each QoS 1 or 2 PUBLISH ends in one of three ways: it is acknowledged after it is stored
+//! durably, it is rejected with a reason code, or the connection ends.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
+
+use sluice_delivery::OutgoingAck;
+use sluice_limits::quota::Charge;
+use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
+use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
+use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
+use sluice_routing::{RateLimits, RetainedTable, Subscriptions};
+use sluice_storage::{
+    AppendCallback, AppendSource, Batch, BatchBuilder, Durability, MessageKind, MessageRef,
+    MessageView, PublishLog, Publisher, Row, TableStore, retained_row,
+};
+use sluice_telemetry::{CountGuard, Direction, DropReason, clock, metrics};
+
+use super::ack_window::{AckWindow, Acks, Append, PendingTotals, release_retained};
+use super::flow::FlowControl;
+use super::limiter::{LimitDecision, PublishLimiter};
+use super::overload::{BatchPermit, PublishAllowance};
+use super::ownership_check::OwnershipCheck;
+use crate::client::conn::{Conn, EndReason};
+use crate::client::inbound_state::ExchangeState;
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+use crate::directory::Directory;
+
+const ALIAS_OUT_OF_RANGE: DecodeError =
+    DecodeError::protocol("topic alias above the announced maximum (MQTT-3.3.2-9)")
+        .with_reason(ReasonCode::TopicAliasInvalid);
+const ALIAS_UNKNOWN: DecodeError = DecodeError::protocol("unknown topic alias (MQTT-3.3.2-7)");
+const RECEIVE_MAXIMUM: DecodeError = DecodeError::protocol(
+    "more unacknowledged messages than the broker's Receive Maximum (MQTT-3.3.4-7)",
+)
+.with_reason(ReasonCode::ReceiveMaximumExceeded);
+const DENIED_V3: DecodeError =
+    DecodeError::protocol("PUBLISH denied by topic rules; MQTT 3.x has no reason code for this")
+        .with_reason(ReasonCode::NotAuthorized);
+const INVALID_TOPIC_V3: DecodeError =
+    DecodeError::protocol("invalid or reserved topic name; MQTT 3.x has no reason code for this")
+        .with_reason(ReasonCode::TopicNameInvalid);
+const RETAINED_LIMIT_V3: DecodeError =
+    DecodeError::protocol("mqtt.retain-msg limit reached; MQTT 3.x has no reason code for this")
+        .with_reason(ReasonCode::QuotaExceeded);
+const RATE_LIMIT_V3: DecodeError =
+    DecodeError::protocol("rate limit exceeded; MQTT 3.x has no reason code for this")
+        .with_reason(ReasonCode::QuotaExceeded);
+
+type PacketIdSet = HashSet<PacketId, ahash::RandomState>;
+
+/// The state that the [`Inbound`] of every connection shares.
+pub(crate) struct Publishing {
+    config: Config,
+    flow: Arc<FlowControl>,
+    log: Arc<dyn PublishLog>,
+    tables: Arc<dyn TableStore>,
+    retained: Arc<RetainedTable>,
+    subscriptions: Arc<Subscriptions>,
+    limits: Arc<RateLimits>,
+    /// Present if other nodes can append messages of the same client.
+    directory: Option<Arc<Directory>>,
+}
+
+impl Publishing {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        flow: &Arc<FlowControl>,
+        directory: Option<Arc<Directory>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            config: dependencies.config.clone(),
+            flow: Arc::clone(flow),
+            log: Arc::clone(&dependencies.log),
+            tables: Arc::clone(&dependencies.tables),
+            retained: Arc::clone(&dependencies.retained),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
+            limits: Arc::clone(&dependencies.limits),
+            directory,
+        })
+    }
+
+    /// Lets the log thread read the sockets of a listener (docs/decisions/031).
+    pub(crate) fn set_append_source(&self, source: Weak<dyn AppendSource>) {
+        // Charging a message to the throughput quota means counting its subscribers, which can take
+        // too long for the log thread.
+        if self.limits.throughput.is_none() {
+            self.log.set_source(source);
+        }
+    }
+}
+
+/// Receives the messages of one connection. Owned by its session task.
+pub(crate) struct Inbound {
+    shared: Arc<Publishing>,
+    conn: Arc<Conn>,
+    publisher: Arc<Publisher>,
+    window: Arc<AckWindow>,
+    /// Topic aliases that the client has defined on this connection (PRP-5).
+    aliases: Vec<Option<Box<str>>>,
+    /// Total length of the topics looked up by alias since the last [`PublishResult::Yield`].
+    resolved_bytes: usize,
+    /// `None` while there is nothing to append or acknowledge, to save memory.
+    current: Option<Box<CurrentRead>>,
+    /// Cached totals of the messages awaiting storage. They are an upper bound: some of these
+    /// messages may have been stored since.
+    pending: PendingTotals,
+    limiter: PublishLimiter,
+    /// The client has sent a PUBLISH on this connection.
+    has_published: bool,
+    /// Limits how much the client may publish while a cluster node is overloaded.
+    pub(crate) allowance: PublishAllowance,
+    /// Whether each new QoS 2 message is preceded in the log by a PUBREL for its packet ID. Set for
+    /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
+    /// ID from an earlier connection.
+    prepends_pubrel: bool,
+    /// How many more PUBRELs this connection may store for rejected QoS 2 retransmissions. Such a
+    /// PUBREL frees the packet ID, in case another node has stored the original PUBLISH. The number
+    /// is limited, because any client can set DUP, and rate limits do not apply to these PUBRELs.
+    releases_left: u16,
+    /// The packet IDs whose QoS 2 message has been repeated on this connection, and was not skipped
+    /// as a duplicate. Allocated on first use.
+    repeated_ids: Option<Box<PacketIdSet>>,
+}
+
+/// The result of a PUBLISH.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PublishResult {
+    /// The message was added to the batch, rejected, or acknowledged as a duplicate.
+    Done,
+    /// Call [`Inbound::wait_for_quota`], then pass in the same packet again.
+    WaitForQuota,
+    /// Let other tasks run, then pass in the same packet again.
+    Yield,
+}
+
+/// What happens to a repeated QoS 2 message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DuplicateAction {
+    Store,
+    /// The message is acknowledged without being stored again.
+    Skip,
+}
+
+/// The messages from the current socket read and their acknowledgements, until the messages are
+/// appended to the log.
+#[derive(Debug, Default)]
+struct CurrentRead {
+    batch: Option<BatchBuilder>,
+    acks: Acks,
+    /// `acks` contains a PUBREC for a retransmitted message whose first copy may be in the log.
+    has_repeats: bool,
+    /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
+    needs_sync: bool,
+    /// The batch contains a QoS 2 message or a PUBREL. That includes a PUBREL that Sluice stores on
+    /// the client's behalf.
+    has_qos2: bool,
+    /// The indexes of the retained messages in the batch.
+    retained: Vec<usize>,
+    /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
+    /// is passed to the log. A batch that never gets there therefore changes nothing.
+    staged: Vec<(PacketId, ExchangeState)>,
+    /// Number of PUBLISH packets in the batch, which may also contain PUBRELs.
+    publishes: u64,
+    /// Number of QoS 0 messages. They are counted as dropped if the batch is not stored, because
+    /// the client does not resend them.
+    qos0_messages: u64,
+    /// Number of QoS 1 and 2 messages that count towards the broker's Receive Maximum: all except
+    /// repeated QoS 2 messages.
+    exchanges: usize,
+    /// The amount charged to the quota for the batch.
+    charge: Charge,
+    permit: Option<BatchPermit>,
+}
+
+impl Inbound {
+    pub(crate) fn get_or_create<'a>(
+        inbound: &'a mut Option<Box<Self>>,
+        shared: &Arc<Publishing>,
+        conn: &Arc<Conn>,
+    ) -> &'a mut Self {
+        inbound.get_or_insert_with(|| Box::new(Self::new(shared, conn)))
+    }
+
+    fn new(shared: &Arc<Publishing>, conn: &Arc<Conn>) -> Self {
+        let incarnation = conn.incarnation;
+        let epoch = conn.epoch;
+        // The incarnation of a session is the epoch of its first connection.
+        let resumed = incarnation != epoch;
+        let resends = if resumed { shared.config.receive_maximum } else { 0 };
+        let window = AckWindow::new(
+            conn,
+            shared.flow.budget(),
+            &shared.retained,
+            shared.limits.throughput.clone(),
+        );
+        let may_have_moved = resumed && shared.directory.is_some();
+        Self {
+            limiter: PublishLimiter::new(&shared.limits, &conn.client_id, resends),
+            prepends_pubrel: may_have_moved,
+            releases_left: if may_have_moved { resends } else { 0 },
+            shared: Arc::clone(shared),
+            conn: Arc::clone(conn),
+            publisher: Arc::new(Publisher {
+                client_id: conn.client_id.clone(),
+                incarnation,
+                epoch,
+            }),
+            aliases: Vec::new(),
+            resolved_bytes: 0,
+            current: None,
+            pending: window.pending(),
+            window,
+            has_published: false,
+            allowance: PublishAllowance::new(),
+            repeated_ids: None,
+        }
+    }
+
+    /// Adds a PUBLISH to the batch, rejects it, or acknowledges it as a duplicate.
+    pub(crate) fn publish(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
+        self.has_published = true;
+        let result = self.check_and_add(publish)?;
+        if result == PublishResult::Done {
+            self.allowance.count_publish(self.shared.flow.overload(), publish.payload.len());
+        }
+        Ok(result)
+    }
+
+    fn check_and_add(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
+        let resolved = self.resolve_alias(publish)?;
+        if let Some(topic) = &resolved {
+            // A short alias can stand for a long topic, so the size of a read does not limit the
+            // work of checking topics. Neither does the size of a batch, if messages are refused.
+            if self.resolved_bytes >= BATCH_BYTES {
+                self.resolved_bytes = 0;
+                return Ok(PublishResult::Yield);
+            }
+            self.resolved_bytes += topic.len();
+        }
+        let topic = resolved.as_deref().unwrap_or(publish.topic);
+        let exchange = match publish.packet_id {
+            Some(id) if publish.qos == QoS::ExactlyOnce => self.exchange_state(id),
+            Some(_) | None => None,
+        };
+        if let Some(id) = publish.packet_id {
+            if let Some(state) = exchange
+                && self.record_repeat(id, state, publish.retain) == DuplicateAction::Skip
+            {
+                // A repeated message before PUBREL is acknowledged without checking limits
+                // (QOS-1).
+                self.acknowledge_duplicate(id);
+                return Ok(PublishResult::Done);
+            }
+            self.current().exchanges += usize::from(exchange.is_none());
+            if self.conn.version.is_v5() && self.exceeds_receive_maximum() {
+                return Err(RECEIVE_MAXIMUM);
+            }
+        }
+        if self.prepends_pubrel && publish.dup && publish.qos == QoS::ExactlyOnce {
+            // Another node may have stored the first copy, even if this node has no record of it.
+            self.current().has_repeats = true;
+        }
+        if self.is_denied(topic) {
+            return self.reject(topic, publish, ReasonCode::NotAuthorized);
+        }
+        if self.is_invalid_topic(topic) {
+            return self.reject(topic, publish, ReasonCode::TopicNameInvalid);
+        }
+        let charge = match self.check_limits(topic, publish, exchange.is_some()) {
+            LimitDecision::Allowed(charge) => charge,
+            LimitDecision::Rejected => return self.reject_over_limit(topic, publish),
+            LimitDecision::Wait => {
+                // The packet is counted again when it is passed in after the wait.
+                let counted = publish.packet_id.is_some() && exchange.is_none();
+                self.current().exchanges -= usize::from(counted);
+                return Ok(PublishResult::WaitForQuota);
+            }
+        };
+        if self.exceeds_retained_limit(topic, publish) {
+            self.refund(charge);
+            return self.reject(topic, publish, ReasonCode::QuotaExceeded);
+        }
+        self.current().charge = self.current().charge.and(charge);
+        self.add_to_batch(topic, publish, exchange);
+        Ok(PublishResult::Done)
+    }
+
+    /// Records that a QoS 2 message was repeated, and decides whether to store it again. Rate
+    /// limits do not apply to repeats, so a connection stores at most one repeat of each message,
+    /// unless the message is in doubt.
+    fn record_repeat(
+        &mut self,
+        id: PacketId,
+        state: ExchangeState,
+        retain: bool,
+    ) -> DuplicateAction {
+        // If the first copy is in the log, a duplicate is stored only if it has the RETAIN flag. In
+        // that case, the client may have just resent an earlier QoS 1 message, which replaced the
+        // retained message with an older value. Storing the duplicate restores the newer value.
+        let is_stored = matches!(state, ExchangeState::Received | ExchangeState::Releasing);
+        if is_stored && !retain {
+            return DuplicateAction::Skip;
+        }
+        let is_first_repeat = self.repeated_ids.get_or_insert_default().insert(id);
+        if is_first_repeat || state == ExchangeState::InDoubt {
+            DuplicateAction::Store
+        } else {
+            DuplicateAction::Skip
+        }
+    }
+
+    fn acknowledge_duplicate(&mut self, id: PacketId) {
+        let current = self.current();
+        current.acks.push(OutgoingAck { kind: AckKind::Pubrec, id, reason: ReasonCode::Success });
+        current.has_repeats = true;
+    }
+
+    /// Returns the topic of the packet's alias, or `None` if the packet contains its topic. A
+    /// packet with both a topic and an alias defines that alias.
+    fn resolve_alias(&mut self, publish: &Publish<'_>) -> Result<Option<Box<str>>, DecodeError> {
+        let Some(alias) = publish.topic_alias else { return Ok(None) };
+        if alias > self.shared.config.topic_alias_max {
+            return Err(ALIAS_OUT_OF_RANGE);
+        }
+        let index = usize::from(alias) - 1;
+        if !publish.topic.is_empty() {
+            self.aliases.resize(self.aliases.len().max(index + 1), None);
+            self.aliases[index] = Some(publish.topic.into());
+            return Ok(None);
+        }
+        let known = self.aliases.get(index).cloned().flatten();
+        known.map(Some).ok_or(ALIAS_UNKNOWN)
+    }
+
+    fn exchange_state(&self, id: PacketId) -> Option<ExchangeState> {
+        let staged = self.current.as_ref().map_or(&[][..], |current| &current.staged);
+        let newest = staged.iter().rev().find(|(staged, _)| *staged == id);
+        newest.map(|(_, state)| *state).or_else(|| self.conn.inbound_state.exchanges().get(id))
+    }
+
+    /// Whether the client's permissions forbid this topic.
+    fn is_denied(&self, topic: &str) -> bool {
+        let denied = self.conn.grant.as_ref().is_some_and(|grant| !grant.may_publish(topic));
+        if denied {
+            metrics::AUTHORIZATION_PUBLISH.inc();
+        }
+        denied
+    }
+
+    /// Whether this node rejects all messages with this topic.
+    fn is_invalid_topic(&self, topic: &str) -> bool {
+        let has_too_many_levels = self.shared.config.has_too_many_levels(topic);
+        is_reserved(topic) || has_too_many_levels || check_topic_name(topic).is_err()
+    }
+
+    fn check_limits(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+        is_repeated: bool,
+    ) -> LimitDecision {
+        let shared = &self.shared;
+        let publisher = &self.publisher.client_id;
+        let subscriptions = &shared.subscriptions;
+        self.limiter.check(&shared.limits, subscriptions, publisher, (topic, publish), is_repeated)
+    }
+
+    /// Waits for quota for the packet that returned [`PublishResult::WaitForQuota`]. The wait is
+    /// limited by the quota's timeout, and meanwhile the keep alive does not expire (IN-5). Cancel
+    /// safe: yes.
+    pub(crate) async fn wait_for_quota(&mut self) -> Result<(), EndReason> {
+        let _pause = self.conn.mark_paused();
+        tokio::select! {
+            biased;
+            end = self.conn.ended() => Err(end),
+            () = self.limiter.wait_for_quota(&self.shared.limits) => Ok(()),
+        }
+    }
+
+    fn refund(&self, charge: Charge) {
+        if let Some(quota) = &self.shared.limits.throughput {
+            quota.refund(charge);
+        }
+    }
+
+    /// Whether the message does not fit into the table of retained messages. If it fits, this
+    /// reserves space for it.
+    fn exceeds_retained_limit(&self, topic: &str, publish: &Publish<'_>) -> bool {
+        let is_retained = publish.retain && !publish.payload.is_empty();
+        let bytes = publish.payload.len() + publish.properties.len();
+        is_retained && !self.shared.retained.admit(&self.publisher.client_id, topic, bytes)
+    }
+
+    /// LIM-2, QUO-5: rejects a message that exceeds a rate limit. QoS 1 and 2 messages of v5
+    /// clients get a reason code. MQTT 3.x has none, so the connection ends, even at QoS 0.
+    fn reject_over_limit(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+    ) -> Result<PublishResult, DecodeError> {
+        self.count_dropped(DropReason::RateLimits, topic, 1);
+        if !self.conn.version.is_v5() {
+            return Err(RATE_LIMIT_V3);
+        }
+        if let Some(id) = publish.packet_id {
+            let kind = ack_of(publish.qos);
+            let reason = ReasonCode::QuotaExceeded;
+            self.current().acks.push(OutgoingAck { kind, id, reason });
+        }
+        Ok(PublishResult::Done)
+    }
+
+    /// Rejects a message because of its topic, or because of the limit on retained messages. An
+    /// MQTT 3.x client is disconnected, unless the message has QoS 0. A repeated QoS 2 message
+    /// whose first copy was accepted is acknowledged instead.
+    fn reject(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+        reason: ReasonCode,
+    ) -> Result<PublishResult, DecodeError> {
+        let qos2_id = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce);
+        let exchange = qos2_id.and_then(|id| self.exchange_state(id));
+        if let Some(id) = qos2_id
+            && exchange.is_some_and(|state| state != ExchangeState::InDoubt)
+        {
+            // The first copy was accepted. After an error, the client would reuse the packet ID
+            // without a PUBREL, and its next message would be dropped as a duplicate.
+            self.acknowledge_duplicate(id);
+            return Ok(PublishResult::Done);
+        }
+        let (drop_reason, v3_error) = match reason {
+            ReasonCode::QuotaExceeded => (DropReason::QuotaExceeded, RETAINED_LIMIT_V3),
+            ReasonCode::NotAuthorized => (DropReason::NotAuthorized, DENIED_V3),
+            _ => (DropReason::DeliveryFailed, INVALID_TOPIC_V3),
+        };
+        self.count_dropped(drop_reason, topic, 1);
+        let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
+        if !self.conn.version.is_v5() {
+            return Err(v3_error);
+        }
+        if exchange == Some(ExchangeState::InDoubt) {
+            // The first copy may be in the log. The client sends no PUBREL after an error, so store
+            // one on its behalf. If that append fails, the exchange stays in doubt, and the client
+            // is disconnected.
+            self.add_release_to_batch(id);
+        } else if qos2_id.is_some() && publish.dup && self.releases_left > 0 {
+            // Another node may have stored the first copy after this connection claimed the
+            // session, or may still store it. Free the packet ID for the client's next message.
+            self.releases_left -= 1;
+            self.add_release_to_batch(id);
+        }
+        let kind = ack_of(publish.qos);
+        self.current().acks.push(OutgoingAck { kind, id, reason });
+        Ok(PublishResult::Done)
+    }
+
+    fn count_dropped(&self, reason: DropReason, topic: &str, count: u64) {
+        let client = self.publisher.client_id.as_str();
+        sluice_telemetry::record_dropped(reason, Direction::Inbound, client, topic, count);
+    }
+
+    fn add_to_batch(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+        exchange: Option<ExchangeState>,
+    ) {
+        let repeated = exchange.is_some();
+        let current = self.current.get_or_insert_default();
+        let batch = current.batch.get_or_insert_with(|| {
+            let bytes = topic.len() + publish.properties.len() + publish.payload.len();
+            BatchBuilder::with_capacity(Arc::clone(&self.publisher), clock::wall_ms(), bytes)
+        });
+        // The client may consider an in-doubt exchange finished, and reuse its packet ID. A
+        // retransmission must have DUP (MQTT-3.3.1-1), so a message without it is new.
+        let is_new = publish.qos == QoS::ExactlyOnce
+            && !publish.dup
+            && matches!(exchange, None | Some(ExchangeState::InDoubt));
+        if let Some(id) = publish.packet_id.filter(|_| self.prepends_pubrel && is_new) {
+            // A PUBLISH of an earlier connection may have reached the log late and marked this ID
+            // as in use. Release the ID, so that the new message is not dropped as a duplicate.
+            batch.push_release(id);
+        }
+        if publish.retain {
+            current.retained.push(batch.len());
+        }
+        batch.push(&MessageView {
+            kind: MessageKind::Publish,
+            qos: publish.qos,
+            retain: publish.retain,
+            packet_id: publish.packet_id,
+            expiry_s: publish.expiry_s,
+            topic,
+            properties: &publish.properties,
+            payload: publish.payload,
+        });
+        current.publishes += 1;
+        let client = &self.publisher.client_id;
+        tracing::trace!(step = 4, %client, topic, qos = publish.qos.bits(), "admitted");
+        let Some(id) = publish.packet_id else {
+            current.qos0_messages += 1;
+            return;
+        };
+        current.needs_sync = true;
+        if publish.qos == QoS::ExactlyOnce {
+            let state = if repeated { ExchangeState::Repeated } else { ExchangeState::Received };
+            current.staged.push((id, state));
+            current.has_qos2 = true;
+        }
+        let kind = ack_of(publish.qos);
+        let reason = ReasonCode::Success;
+        current.acks.push(OutgoingAck { kind, id, reason });
+        if publish.qos == QoS::ExactlyOnce
+            && !repeated
+            && let Some(repeated_ids) = &mut self.repeated_ids
+        {
+            // The packet ID now belongs to a new message.
+            repeated_ids.remove(&id);
+        }
+    }
+
+    /// Handles PUBREL, which is stored in the log like the PUBLISH (docs/decisions/015).
+    pub(crate) fn release(&mut self, id: PacketId) {
+        let state = self.exchange_state(id);
+        let reason = match state {
+            None if self.conn.version.is_v5() => ReasonCode::PacketIdentifierNotFound,
+            None | Some(_) => ReasonCode::Success,
+        };
+        if matches!(
+            state,
+            Some(ExchangeState::Received | ExchangeState::InDoubt | ExchangeState::Repeated)
+        ) {
+            self.current().staged.push((id, ExchangeState::Releasing));
+            self.add_release_to_batch(id);
+        }
+        self.current().acks.push(OutgoingAck { kind: AckKind::Pubcomp, id, reason });
+    }
+
+    /// Adds a PUBREL record, after which the dispatcher accepts a new message with this packet ID.
+    fn add_release_to_batch(&mut self, id: PacketId) {
+        let current = self.current.get_or_insert_default();
+        let batch = current.batch.get_or_insert_with(|| {
+            BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
+        });
+        batch.push_release(id);
+        current.needs_sync = true;
+        current.has_qos2 = true;
+    }
+
+    /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it must
+    /// wait for a [`BatchPermit`], or does not fit into the node's memory budget for messages
+    /// awaiting storage. Fails if a newer connection owns the session.
+    pub(crate) fn try_flush(&mut self) -> Result<bool, EndReason> {
+        if let Some(weight) = self.required_permit_weight() {
+            let Some(permit) = self.shared.flow.overload().try_acquire(weight) else {
+                return Ok(false);
+            };
+            self.current().permit = Some(permit);
+        }
+        let bytes = self.batch().map(BatchBuilder::bytes);
+        let has_memory = bytes.is_none_or(|bytes| self.shared.flow.budget().try_take(bytes));
+        if has_memory {
+            self.append(bytes.unwrap_or(0))?;
+        }
+        Ok(has_memory)
+    }
+
+    /// Appends the batch, and waits first if necessary. Cancel safe: yes, the batch is kept.
+    pub(crate) async fn flush(&mut self) -> Result<(), EndReason> {
+        if self.try_flush()? {
+            return Ok(());
+        }
+        let conn = Arc::clone(&self.conn);
+        let _pause = conn.mark_paused();
+        let _counted = CountGuard::new(&metrics::PAUSED_READERS);
+        if let Some(weight) = self.required_permit_weight() {
+            tokio::select! {
+                biased;
+                permit = self.shared.flow.wait_for_batch_permit(weight) => {
+                    self.current().permit = Some(permit);
+                }
+                // The take-over would discard the batch, so append it without a permit.
+                () = conn.takeover_requested(), if self.allowance.can_extend() => {
+                    self.allowance.extend_for_takeover();
+                }
+            }
+        }
+        let bytes = self.batch().map_or(0, BatchBuilder::bytes);
+        self.shared.flow.budget().take(bytes).await;
+        self.append(bytes)
+    }
+
+    /// If the batch needs a [`BatchPermit`] and has none yet, returns its *weight*: the number of
+    /// bytes that the permit must cover.
+    fn required_permit_weight(&self) -> Option<u32> {
+        let current = self.current.as_ref()?;
+        if self.shared.directory.is_none() || current.permit.is_some() {
+            return None;
+        }
+        self.allowance.required_permit_weight(current.batch.as_ref()?)
+    }
+
+    /// Appends the batch, for which `bytes` were taken from the budget. Fails if a newer connection
+    /// owns the session.
+    fn append(&mut self, bytes: usize) -> Result<(), EndReason> {
+        if self.current.is_none() {
+            return Ok(());
+        }
+        let conn = Arc::clone(&self.conn);
+        let Some(_owner) = conn.inbound_state.lock_for_append(conn.epoch) else {
+            self.shared.flow.budget().release(bytes);
+            return Err(EndReason::TakenOver);
+        };
+        let Some(mut current) = self.current.take() else { return Ok(()) };
+        match current.batch.take() {
+            Some(batch) => self.append_batch(batch, *current, bytes),
+            // There is nothing to append, but these acknowledgements must wait for earlier ones.
+            None => {
+                let CurrentRead { acks, exchanges, .. } = *current;
+                self.window.push(Append { acks, exchanges, ..Append::default() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Submits the batch to the log, without waiting for the outcome. `bytes` is its size.
+    fn append_batch(&mut self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
+        self.allowance.start_cooldown_if_large(&batch);
+        let batch = batch.finish();
+        metrics::PUBLISHED_TOTAL.add(current.publishes);
+        self.update_qos2_exchanges(&current.staged);
+        let durability =
+            if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
+        let retained = std::mem::take(&mut current.retained);
+        let callback = self.callback_for(&current);
+        // The `AckWindow` holds back the acknowledgements until this append completes.
+        let append_id = self.hold_acks(&batch, current, &retained, bytes);
+        if retained.is_empty() {
+            self.shared.log.append(batch, durability, callback, append_id);
+        } else {
+            self.append_with_retained(batch, &retained, durability, callback, append_id);
+        }
+    }
+
+    fn callback_for(&self, current: &CurrentRead) -> Arc<dyn AppendCallback> {
+        if current.has_qos2
+            && let Some(directory) = &self.shared.directory
+        {
+            return Arc::new(OwnershipCheck::new(directory, &self.conn, &self.window));
+        }
+        Arc::clone(&self.window) as Arc<dyn AppendCallback>
+    }
+
+    fn update_qos2_exchanges(&self, staged: &[(PacketId, ExchangeState)]) {
+        if !staged.is_empty() {
+            let mut exchanges = self.conn.inbound_state.exchanges();
+            staged.iter().for_each(|(id, state)| exchanges.set(*id, *state));
+        }
+    }
+
+    /// Adds the acknowledgements of a batch to the window, and returns the ID of its append.
+    fn hold_acks(
+        &self,
+        batch: &Arc<Batch>,
+        current: CurrentRead,
+        retained: &[usize],
+        bytes: usize,
+    ) -> u64 {
+        // Some storage engines store the table rows of retained messages separately from the batch.
+        let has_separate_rows =
+            !retained.is_empty() && !self.shared.log.supports_append_and_retain();
+        let append_id = self.window.push(Append {
+            acks: current.acks,
+            has_repeats: current.has_repeats,
+            messages: batch.len(),
+            publishes: current.publishes,
+            qos0_messages: current.qos0_messages,
+            bytes,
+            exchanges: current.exchanges,
+            // Separate rows are a second append, which reports its outcome under the same ID.
+            pending_outcomes: if has_separate_rows { 2 } else { 1 },
+            retained: messages_at(batch, retained).collect(),
+            charge: current.charge,
+            permit: current.permit,
+        });
+        let client = &self.publisher.client_id;
+        let messages = batch.len();
+        tracing::trace!(step = 5, %client, append_id, messages, bytes, "appended to the log");
+        append_id
+    }
+
+    /// Appends a batch, and stores its retained messages. `retained` contains their indexes.
+    fn append_with_retained(
+        &self,
+        batch: Arc<Batch>,
+        retained: &[usize],
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        let shared = &self.shared;
+        if shared.log.supports_append_and_retain() {
+            let indexes: Vec<u32> = retained.iter().map(|index| *index as u32).collect();
+            return shared.log.append_and_retain(batch, &indexes, callback, append_id);
+        }
+        let rows: Vec<Row> =
+            messages_at(&batch, retained).map(|message| retained_row(&message)).collect();
+        // The lock keeps subscriptions from entering the log between the batch and its rows.
+        shared.retained.with_shared_order_lock(|| {
+            shared.log.append(batch, durability, Arc::clone(&callback), append_id);
+            match durability {
+                Durability::Durable => shared.tables.put(rows, durability, callback, append_id),
+                Durability::Unsynced => shared.tables.put_and_sync_later(rows, callback, append_id),
+            }
+        });
+    }
+
+    /// Discards the messages that have not been appended to the log. They are unacknowledged, so
+    /// the client resends those with QoS 1 or 2.
+    pub(crate) fn abandon(&mut self) {
+        let waiting = self.limiter.abandon();
+        let charged = self.current.as_ref().map_or(waiting, |current| current.charge.and(waiting));
+        self.refund(charged);
+        let Some(mut current) = self.current.take() else { return };
+        if current.qos0_messages > 0 {
+            self.count_dropped(DropReason::SessionEnded, "", current.qos0_messages);
+        }
+        if let Some(batch) = current.batch.take() {
+            let batch = batch.finish();
+            for index in current.retained {
+                release_retained(&self.shared.retained, &batch.view(index));
+            }
+        }
+    }
+
+    /// Whether to stop reading because routing is lagging, or a node is overloaded (IN-8). Clients
+    /// that only subscribe are never paused: their acknowledgements reduce the backlog.
+    pub(crate) fn must_wait_for_routing(&self) -> bool {
+        (self.has_published && self.shared.flow.is_lagging())
+            || self.allowance.must_pause(self.shared.flow.overload())
+    }
+
+    /// Records that the client has acknowledged a message that it received.
+    pub(crate) fn count_ack(&mut self) {
+        self.allowance.count_ack(self.shared.flow.overload());
+    }
+
+    /// Whether reading has to pause, because the messages of this connection that await storage
+    /// have reached `listener.read_ahead` or `listener.read_ahead_bytes` (IN-4).
+    pub(crate) fn read_ahead_is_full(&mut self) -> bool {
+        self.refresh_pending();
+        self.batch_fills_read_ahead()
+    }
+
+    /// Whether the batch has to be appended before further messages are added.
+    pub(crate) fn batch_is_full(&self) -> bool {
+        self.batch()
+            .is_some_and(|batch| batch.bytes() >= BATCH_BYTES || batch.len() >= BATCH_MESSAGES)
+    }
+
+    /// Like [`Self::read_ahead_is_full`], but uses the cached totals, which needs no lock. Called
+    /// for each packet.
+    pub(crate) fn batch_fills_read_ahead(&self) -> bool {
+        let config = &self.shared.config;
+        let mut messages = self.pending.messages;
+        let mut bytes = self.pending.bytes;
+        if let Some(batch) = self.batch() {
+            messages += batch.len();
+            bytes += batch.bytes();
+        }
+        messages >= config.read_ahead_messages || bytes >= config.read_ahead_bytes
+    }
+
+    /// Updates the cached totals of the messages awaiting storage.
+    pub(crate) fn refresh_pending(&mut self) {
+        self.pending = self.window.pending();
+    }
+
+    /// Whether the client has exceeded the broker's Receive Maximum (RM-3). The cached total is an
+    /// upper bound, so it is refreshed only if it exceeds the maximum.
+    fn exceeds_receive_maximum(&mut self) -> bool {
+        let maximum = usize::from(self.shared.config.receive_maximum);
+        let current = self.current().exchanges;
+        if self.pending.exchanges + current <= maximum {
+            return false;
+        }
+        self.refresh_pending();
+        self.pending.exchanges + current > maximum
+    }
+
+    fn current(&mut self) -> &mut CurrentRead {
+        self.current.get_or_insert_default()
+    }
+
+    fn batch(&self) -> Option<&BatchBuilder> {
+        self.current.as_ref()?.batch.as_ref()
+    }
+
+    pub(crate) fn window(&self) -> &Arc<AckWindow> {
+        &self.window
+    }
+}
+
+fn messages_at(batch: &Arc<Batch>, indexes: &[usize]) -> impl Iterator<Item = MessageRef> {
+    indexes.iter().map(|index| MessageRef::new(Arc::clone(batch), *index))
+}
+
+fn ack_of(qos: QoS) -> AckKind {
+    match qos {
+        QoS::ExactlyOnce => AckKind::Pubrec,
+        QoS::AtLeastOnce | QoS::AtMostOnce => AckKind::Puback,
+    }
+}

@@ -1,0 +1,238 @@
+//! Publishes messages that come from no connection: Wills, and the messages of administrators and
+//! integrations.
+
+use std::sync::Arc;
+
+use sluice_mqtt::{ClientId, QoS, check_topic_name, is_reserved};
+use sluice_routing::{RateLimits, RetainedTable, Subscriptions};
+use sluice_storage::{
+    AppendCallback, AppendOutcome, Batch, BatchBuilder, Durability, MessageKind, MessageRef,
+    MessageView, PendingAppend, PublishLog, Publisher, TableStore, pending_append,
+    retained_rows_for_put,
+};
+use sluice_telemetry::{Direction, DropReason, clock, metrics};
+
+use super::flow::FlowControl;
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+
+/// The client ID under which administrators publish messages.
+const ADMINISTRATION_CLIENT_ID: &str = "sluice-administration";
+
+/// A message from an administrator or an integration rather than from an MQTT client.
+#[derive(Clone, Debug)]
+pub struct ServerMessage {
+    pub topic: String,
+    pub payload: Vec<u8>,
+    pub qos: QoS,
+    pub retain: bool,
+    pub expiry_s: Option<u32>,
+    /// As in [`sluice_mqtt::codec::Publish::properties`].
+    pub properties: Vec<u8>,
+}
+
+/// Why a [`ServerMessage`] was not published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PublishError {
+    #[error(
+        "topic is not a valid topic name: it must not be empty, contain + or #, begin with $, or \
+         have too many levels"
+    )]
+    InvalidTopic,
+    #[error("the limit for retained messages is reached")]
+    RetainedLimit,
+    #[error("the throughput quota is reached")]
+    QuotaExceeded,
+    #[error("storage did not confirm the message; it may or may not be delivered")]
+    NotConfirmed,
+}
+
+/// Space in the table of retained messages is reserved before a message is appended. This callback
+/// releases that space if the append fails or is in doubt, even if the caller has stopped waiting.
+struct ReleaseOnFailure {
+    table: Arc<RetainedTable>,
+    topic: String,
+    callback: Arc<dyn AppendCallback>,
+}
+
+impl AppendCallback for ReleaseOnFailure {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
+        match outcome {
+            AppendOutcome::Stored(_) => {}
+            AppendOutcome::NotStored | AppendOutcome::InDoubt => self.table.abandon(&self.topic),
+        }
+        self.callback.on_complete(append_id, outcome);
+    }
+}
+
+/// Appends single messages to the log, as if a client had published them.
+pub struct ServerPublisher {
+    config: Config,
+    flow: Arc<FlowControl>,
+    log: Arc<dyn PublishLog>,
+    tables: Arc<dyn TableStore>,
+    retained: Arc<RetainedTable>,
+    subscriptions: Arc<Subscriptions>,
+    limits: Arc<RateLimits>,
+}
+
+impl ServerPublisher {
+    pub(crate) fn new(dependencies: &Dependencies, flow: &Arc<FlowControl>) -> Arc<Self> {
+        Arc::new(Self {
+            config: dependencies.config.clone(),
+            flow: Arc::clone(flow),
+            log: Arc::clone(&dependencies.log),
+            tables: Arc::clone(&dependencies.tables),
+            retained: Arc::clone(&dependencies.retained),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
+            limits: Arc::clone(&dependencies.limits),
+        })
+    }
+
+    /// Publishes an administrator's message and waits until it is stored. Returns whether it has
+    /// subscribers.
+    pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
+        let topic = message.topic.clone();
+        let client_id = ClientId::new(ADMINISTRATION_CLIENT_ID);
+        let publisher = Publisher { client_id, incarnation: 0, epoch: 0 };
+        self.append(Arc::new(publisher), &message)?.await?;
+        let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
+        Ok(subscription_count > 0)
+    }
+
+    /// Returns the reason why a message can never be published, if any: it is too large for the
+    /// log, or it needs more tokens than the throughput quota provides in a whole period.
+    pub fn permanent_refusal(
+        &self,
+        publisher: &ClientId,
+        message: &ServerMessage,
+    ) -> Option<DropReason> {
+        let ServerMessage { topic, payload, qos, properties, .. } = message;
+        if topic.len() + properties.len() + payload.len() > self.log.max_message_bytes() {
+            return Some(DropReason::PacketTooLarge);
+        }
+        let windows = self.config.total_rate.windows.as_ref()?.windows();
+        let cost = 1 + self.subscriptions.fan_out(topic, *qos, publisher);
+        windows.iter().any(|window| cost > window.limit).then_some(DropReason::RateLimits)
+    }
+
+    /// Appends a message to the log at once, as if a client had published it. The returned future
+    /// waits until it is stored.
+    pub fn append(
+        &self,
+        publisher: Arc<Publisher>,
+        message: &ServerMessage,
+    ) -> Result<impl Future<Output = Result<(), PublishError>> + Send + use<>, PublishError> {
+        let ServerMessage { topic, payload, qos, retain, expiry_s, properties } = message;
+        if check_topic_name(topic).is_err()
+            || is_reserved(topic)
+            || self.config.has_too_many_levels(topic)
+        {
+            return Err(PublishError::InvalidTopic);
+        }
+        let client_id = publisher.client_id.clone();
+        let mut batch = BatchBuilder::new(publisher, clock::wall_ms());
+        batch.push(&MessageView {
+            kind: MessageKind::Publish,
+            qos: *qos,
+            retain: *retain,
+            packet_id: None,
+            expiry_s: *expiry_s,
+            topic,
+            properties,
+            payload,
+        });
+        let batch = batch.finish();
+        let bytes = payload.len() + properties.len();
+        // A retained message without a payload is a deletion.
+        let needs_retained_space = *retain && !payload.is_empty();
+        if needs_retained_space && !self.retained.admit(&client_id, topic, bytes) {
+            return Err(PublishError::RetainedLimit);
+        }
+        // The message is charged to the quota and appended in the same way as a Will.
+        if !self.try_charge_quota(&batch) {
+            if needs_retained_space {
+                self.retained.abandon(topic);
+            }
+            return Err(PublishError::QuotaExceeded);
+        }
+        let mut appends = self.append_batch(&batch, *retain, |callback| {
+            if !needs_retained_space {
+                return callback;
+            }
+            let table = Arc::clone(&self.retained);
+            Arc::new(ReleaseOnFailure { table, topic: topic.clone(), callback })
+        });
+        let timeout = self.config.append_timeout;
+        Ok(async move {
+            match tokio::time::timeout(timeout, all_stored(&mut appends)).await {
+                Ok(true) => Ok(()),
+                Ok(false) | Err(_) => Err(PublishError::NotConfirmed),
+            }
+        })
+    }
+
+    /// Waits while the dispatcher lags behind the log. Does not wait for a cluster overload to end,
+    /// because a remote broker may drop messages while its bridge is paused. Cancel safe: yes.
+    pub async fn wait_for_routing(&self) {
+        self.flow.wait_for_routing().await;
+    }
+
+    /// Charges a Will, or a message from an administrator or an integration, to the throughput
+    /// quota, like any other message (QUO-2). If the quota is exhausted, counts the message as
+    /// dropped and returns `false`.
+    pub(crate) fn try_charge_quota(&self, batch: &Batch) -> bool {
+        let Some(quota) = &self.limits.throughput else { return true };
+        let view = batch.view(0);
+        let publisher = &batch.publisher().client_id;
+        let cost = 1 + self.subscriptions.fan_out(view.topic, view.qos, publisher);
+        let charged = quota.take_now(cost).is_some();
+        if !charged {
+            metrics::LIMITED_BY_QUOTA.inc();
+            let reason = DropReason::RateLimits;
+            let client = publisher.as_str();
+            sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
+        }
+        charged
+    }
+
+    /// Appends a message and, if it is retained, its row in the table of retained messages. To
+    /// learn whether that row was stored, the caller can wrap the row's callback with
+    /// `wrap_row_callback`.
+    pub(crate) fn append_batch(
+        &self,
+        batch: &Arc<Batch>,
+        is_retained: bool,
+        wrap_row_callback: impl FnOnce(Arc<dyn AppendCallback>) -> Arc<dyn AppendCallback>,
+    ) -> Vec<PendingAppend> {
+        let (callback, pending) = pending_append();
+        let mut appends = vec![pending];
+        let batch = Arc::clone(batch);
+        if !is_retained {
+            self.log.append(batch, Durability::Durable, callback, 0);
+            return appends;
+        }
+        if self.log.supports_append_and_retain() {
+            let retained_indices = [0];
+            self.log.append_and_retain(batch, &retained_indices, wrap_row_callback(callback), 0);
+            return appends;
+        }
+        let rows = retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), 0));
+        let (row_callback, pending) = pending_append();
+        self.retained.with_shared_order_lock(|| {
+            self.log.append(batch, Durability::Durable, callback, 0);
+            self.tables.put(rows, Durability::Durable, wrap_row_callback(row_callback), 0);
+        });
+        appends.push(pending);
+        appends
+    }
+}
+
+/// Waits for all appends, even after one has failed, and returns whether all were stored.
+pub(crate) async fn all_stored(appends: &mut [PendingAppend]) -> bool {
+    let mut all_stored = true;
+    for pending in appends {
+        all_stored &= matches!(pending.outcome().await, AppendOutcome::Stored(_));
+    }
+    all_stored
+}

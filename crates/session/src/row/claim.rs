@@ -1,0 +1,144 @@
+//! The rules of a claim: whether it takes effect, whether it resumes the session, and which Wills
+//! it makes due. A single node and a cluster use the same rules.
+
+use std::sync::Arc;
+
+use sluice_mqtt::ClientId;
+use sluice_storage::Row;
+use sluice_telemetry::clock;
+
+use super::format::{ClaimFields, ClientDetails, SessionRow};
+use super::will::PendingWill;
+
+/// The epoch that a claim expects if its node knows of no session for the client (see
+/// [`Claim::expecting`]).
+const NO_SESSION: u64 = u64::MAX;
+
+/// The row with which a connection asks to become the owner of its session.
+#[derive(Clone, Debug)]
+pub(crate) struct Claim(pub(super) SessionRow);
+
+impl Claim {
+    /// Turns a row into a claim. [`Self::evaluate`] sets its epoch and its incarnation.
+    pub(crate) fn new(mut row: SessionRow, clean_start: bool) -> Self {
+        (row.incarnation, row.epoch) = (0, 0);
+        row.claim = Some(ClaimFields { clean_start, at_ms: clock::wall_ms() });
+        Self(row)
+    }
+
+    pub(crate) fn with_client(self, client: ClientDetails) -> Self {
+        Self(SessionRow { client: Some(Box::new(client)), ..self.0 })
+    }
+
+    /// The identity that will own the session.
+    pub(crate) fn owner(&self) -> Option<&Arc<str>> {
+        self.0.owner.as_ref()
+    }
+
+    pub(crate) fn has_connection(&self) -> bool {
+        self.0.offline_since_ms.is_none()
+    }
+
+    pub(crate) fn has_will(&self) -> bool {
+        self.0.will.is_some()
+    }
+
+    pub(crate) fn row(&self, client_id: &ClientId) -> Row {
+        self.0.row(client_id)
+    }
+
+    /// Whether this claim would resume the session `known`.
+    pub(crate) fn would_resume(&self, known: &SessionRow) -> bool {
+        let clean_start = self.0.claim.is_some_and(|claim| claim.clean_start);
+        // A session with an expiry interval of 0 cannot be resumed by a new connection, but it can
+        // move to another node before it ends.
+        !clean_start && (known.expiry_s > 0 || is_transfer_only(&self.0))
+    }
+
+    /// Turns the claim into one that only moves the existing session to the claiming node, without
+    /// connecting the client. The session keeps the expiry interval that it has when the claim is
+    /// evaluated: a DISCONNECT may change it until then.
+    pub(crate) fn transfer_only(self) -> Self {
+        let claim = self.0.claim.map(|claim| ClaimFields { clean_start: false, ..claim });
+        let offline_since_ms = Some(clock::wall_ms());
+        Self(SessionRow { claim, offline_since_ms, expiry_s: 0, will: None, ..self.0 })
+    }
+
+    /// Makes the claim conditional: it takes effect only if the session has no claim newer than
+    /// `epoch`. `None` means that this node knows of no session. Claims written by earlier builds
+    /// are unconditional.
+    pub(crate) fn expecting(mut self, epoch: Option<u64>) -> Self {
+        self.0.epoch = epoch.unwrap_or(NO_SESSION);
+        self
+    }
+
+    /// Whether the session has a claim that the claiming node did not know of. This can happen if a
+    /// claim is stored late: for example, that node refused the CONNECT after a timeout, and the
+    /// client has reconnected since. An unconditional claim (epoch 0) is never outdated.
+    fn is_outdated(&self, known: &SessionRow) -> bool {
+        self.0.epoch == NO_SESSION || (1..known.epoch).contains(&self.0.epoch)
+    }
+
+    /// Applies this claim to the previous row `before`, and returns the session's new row. Used
+    /// both on a single node and in a cluster. Returns `None` if the claim has no effect: the
+    /// session belongs to another identity, or has a claim that the claiming node did not know of.
+    ///
+    /// This does not check whether the session has expired, because the clocks of the nodes may
+    /// differ. The node that owns the session deletes it when it expires.
+    pub(crate) fn evaluate(self, before: Option<&SessionRow>, epoch: u64) -> Option<SessionRow> {
+        if let Some(before) = before
+            && (before.belongs_to_another_user(self.owner()) || self.is_outdated(before))
+        {
+            return None;
+        }
+        let resumes = before.is_some_and(|before| self.would_resume(before));
+        let Self(mut row) = self;
+        let claim = row.claim.take()?;
+        (row.incarnation, row.epoch) = (epoch, epoch);
+        let Some(before) = before else { return Some(row) };
+        if resumes {
+            row.incarnation = before.incarnation;
+            if is_transfer_only(&row) {
+                row.expiry_s = before.expiry_s;
+            }
+            // The client type determines where the messages of the session are stored.
+            row = row.with_application(before.is_application());
+            row = row.with_left_group(before.has_left_group());
+        }
+        Some(row.with_pending_wills(wills_after_claim(before, resumes, claim.at_ms)))
+    }
+}
+
+fn is_transfer_only(row: &SessionRow) -> bool {
+    row.offline_since_ms.is_some() && row.expiry_s == 0
+}
+
+/// Returns the Wills that are to be published when another connection claims the session.
+///
+/// A Will is published in three cases: the session ends, the Will's delay is over, or the Will
+/// has no delay and the claim displaces its connection. The Will is cancelled if the client
+/// resumes the session before the delay is over (MQTT-3.1.3-9). After a node restarts, its
+/// clients have a grace period in which reconnecting cancels their Wills, even with a clean
+/// start.
+pub(crate) fn wills_after_claim(row: &SessionRow, resumes: bool, now_ms: u64) -> Vec<PendingWill> {
+    let mut pending_wills = row.pending_wills.clone();
+    let Some(will) = &row.will else { return pending_wills };
+    let is_due = match row.offline_since_ms {
+        None => will.delay_s == 0 || !resumes,
+        Some(since_ms) if row.has_grace_period() && now_ms < since_ms => false,
+        Some(since_ms) => {
+            // `now_ms` and `since_ms` can come from the clocks of different nodes, but the
+            // disconnect always precedes the claim.
+            let now_ms = now_ms.max(since_ms);
+            let delay_ms = u64::from(will.delay_s) * 1000;
+            let due_ms =
+                since_ms.saturating_add(delay_ms).min(row.expires_at_ms().unwrap_or(u64::MAX));
+            due_ms <= now_ms || !resumes
+        }
+    };
+    if is_due {
+        let SessionRow { incarnation, epoch, .. } = *row;
+        pending_wills.push(PendingWill { incarnation, epoch, will: will.clone() });
+    }
+    pending_wills
+}

@@ -1,0 +1,225 @@
+//! The row of a session, and its encoding.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize};
+use sluice_mqtt::{ClientId, ProtocolVersion};
+use sluice_routing::{decode_row, encode_row};
+use sluice_storage::{Row, StorageError, Table};
+use sluice_telemetry::clock;
+
+use super::will::{PendingWill, WillRow};
+
+/// A session with this Session Expiry Interval never expires (MQTT 5 section 3.1.2.11.2).
+pub(crate) const NEVER: u32 = u32::MAX;
+
+/// The stored form of a session, or a claim for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SessionRow {
+    pub(crate) incarnation: u64,
+    /// The epoch of the newest connection. In a claim that has not been evaluated yet, this is the
+    /// epoch that the claim expects to replace (possibly `claim::NO_SESSION`), or 0 if the claim is
+    /// unconditional.
+    pub(crate) epoch: u64,
+    /// The node that the client is or was connected to.
+    pub(crate) node: String,
+    /// The protocol level in the low four bits, and flags such as [`APPLICATION`] in the high four.
+    pub(super) version: u8,
+    /// Session Expiry Interval in seconds. With 0, the session ends with its connection.
+    pub(crate) expiry_s: u32,
+    /// When the connection ended, in milliseconds of wall-clock time, or `None` while the client is
+    /// connected. With the flag [`GRACE_PERIOD`], it is the end of that period instead.
+    pub(crate) offline_since_ms: Option<u64>,
+    pub(crate) will: Option<Box<WillRow>>,
+    /// Wills of earlier connections that are not stored in the log yet. Their number is limited by
+    /// `will::MAX_PENDING_WILLS`.
+    pub(crate) pending_wills: Vec<PendingWill>,
+    /// Present if this row is a claim that has not been evaluated yet. Only a cluster stores such
+    /// rows. Their effect depends on the rows before them in the log.
+    pub(super) claim: Option<ClaimFields>,
+    /// In a cluster: details of the client for the other nodes.
+    pub(crate) client: Option<Box<ClientDetails>>,
+    /// In a cluster: a command that an administrator has sent from another node.
+    pub(crate) command: Option<SessionCommand>,
+    /// The authenticated identity, such as a user name, that owns the session. This field must stay
+    /// the last one, because rows written by earlier builds do not have it.
+    #[serde(deserialize_with = "missing_as_none")]
+    pub(crate) owner: Option<Arc<str>>,
+}
+
+/// Reads the last field, which is missing in rows of earlier builds.
+fn missing_as_none<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Arc<str>>, D::Error> {
+    Ok(Option::deserialize(from).unwrap_or_default())
+}
+
+/// Details of a connected client.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClientDetails {
+    pub(crate) connected_ms: u64,
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) keep_alive_s: u16,
+    /// The client authenticated as an APPLICATION client. A session that it has resumed may still
+    /// be a DEVICE session.
+    pub(crate) application: bool,
+    pub(crate) username: Option<String>,
+    pub(crate) provider: Option<String>,
+}
+
+/// A command for the node that owns a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SessionCommand {
+    /// End the connection.
+    Disconnect,
+    /// End the session.
+    Remove,
+}
+
+/// The CONNECT's Clean Start flag and wall-clock time, which determine the effect of its claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ClaimFields {
+    pub(super) clean_start: bool,
+    pub(super) at_ms: u64,
+}
+
+/// Flag in the field `version`: the session was created for an APPLICATION client.
+const APPLICATION: u8 = 0x80;
+
+/// Flag in the field `version`: the connection was lost when its node restarted, and
+/// `offline_since_ms` is the end of the grace period for reconnecting.
+const GRACE_PERIOD: u8 = 0x40;
+
+/// Flag in the field `version`: the client has unsubscribed from a shared group. The flag stays
+/// until the session ends, because in a cluster, a message of the group can arrive arbitrarily
+/// late.
+const LEFT_GROUP: u8 = 0x20;
+
+/// Flag in the field `version`, in a cluster: the session has a queue, although its expiry interval
+/// has changed to 0 since the claim.
+const KEEPS_QUEUE: u8 = 0x10;
+
+impl SessionRow {
+    pub(crate) fn new(
+        incarnation: u64,
+        epoch: u64,
+        node: &str,
+        version: ProtocolVersion,
+        expiry_s: u32,
+        offline_since_ms: Option<u64>,
+        will: Option<Box<WillRow>>,
+    ) -> Self {
+        let node = node.to_owned();
+        let version = version.level();
+        Self {
+            incarnation,
+            epoch,
+            node,
+            version,
+            expiry_s,
+            offline_since_ms,
+            will,
+            pending_wills: Vec::new(),
+            claim: None,
+            client: None,
+            command: None,
+            owner: None,
+        }
+    }
+
+    pub(crate) fn owned_by(self, owner: Option<Arc<str>>) -> Self {
+        Self { owner, ..self }
+    }
+
+    pub(crate) fn with_pending_wills(self, pending_wills: Vec<PendingWill>) -> Self {
+        Self { pending_wills, ..self }
+    }
+
+    /// When the session expires if the client does not reconnect. `None` if the client is
+    /// connected, or if the session never expires.
+    pub(crate) fn expires_at_ms(&self) -> Option<u64> {
+        let since_ms = self.offline_since_ms.filter(|_| self.expiry_s != NEVER)?;
+        Some(since_ms.saturating_add(u64::from(self.expiry_s) * 1000))
+    }
+
+    /// Makes an offline session expire now, without a grace period, if its node stopped before
+    /// executing [`SessionCommand::Remove`].
+    pub(crate) fn apply_pending_removal(&mut self) {
+        if self.command == Some(SessionCommand::Remove) {
+            self.expiry_s = 0;
+            self.offline_since_ms = self.offline_since_ms.map(|ms| ms.min(clock::wall_ms()));
+        }
+    }
+
+    /// Whether the session belongs to an identity other than `identity`.
+    pub(crate) fn belongs_to_another_user(&self, identity: Option<&Arc<str>>) -> bool {
+        self.owner.is_some() && self.owner.as_ref() != identity
+    }
+
+    pub(crate) fn version(&self) -> ProtocolVersion {
+        let level = self.version & !(APPLICATION | GRACE_PERIOD | LEFT_GROUP | KEEPS_QUEUE);
+        ProtocolVersion::from_level(level).unwrap_or(ProtocolVersion::V311)
+    }
+
+    /// Sets whether the session was created for an APPLICATION client. This determines where its
+    /// messages are stored, and never changes until the session ends.
+    pub(crate) fn with_application(mut self, application: bool) -> Self {
+        self.version &= !APPLICATION;
+        self.version |= if application { APPLICATION } else { 0 };
+        self
+    }
+
+    pub(crate) fn is_application(&self) -> bool {
+        self.version & APPLICATION != 0
+    }
+
+    /// Sets whether `offline_since_ms` is the end of a grace period (see [`GRACE_PERIOD`]).
+    pub(crate) fn with_grace_period(mut self, has_grace_period: bool) -> Self {
+        self.version &= !GRACE_PERIOD;
+        self.version |= if has_grace_period { GRACE_PERIOD } else { 0 };
+        self
+    }
+
+    pub(crate) fn has_grace_period(&self) -> bool {
+        self.version & GRACE_PERIOD != 0
+    }
+
+    pub(crate) fn with_left_group(mut self, has_left_group: bool) -> Self {
+        self.version &= !LEFT_GROUP;
+        self.version |= if has_left_group { LEFT_GROUP } else { 0 };
+        self
+    }
+
+    pub(crate) fn has_left_group(&self) -> bool {
+        self.version & LEFT_GROUP != 0
+    }
+
+    /// In a cluster: whether the session has a durable queue. If incarnation and epoch differ, the
+    /// session was resumed. A resumed session keeps its queue, even if its expiry interval is now
+    /// 0.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.expiry_s > 0 || self.incarnation != self.epoch || self.version & KEEPS_QUEUE != 0
+    }
+
+    /// Records that the session has a queue, whatever its expiry interval.
+    pub(super) fn keep_queue(&mut self) {
+        self.version |= KEEPS_QUEUE;
+    }
+
+    pub(crate) fn row(&self, client_id: &ClientId) -> Row {
+        Row { table: Table::Sessions, key: session_key(client_id), value: Some(encode_row(self)) }
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
+        decode_row(value, "session")
+    }
+}
+
+/// Returns the row that deletes a session.
+pub(crate) fn tombstone(client_id: &ClientId) -> Row {
+    Row { table: Table::Sessions, key: session_key(client_id), value: None }
+}
+
+pub(super) fn session_key(client_id: &ClientId) -> Bytes {
+    Bytes::copy_from_slice(client_id.as_str().as_bytes())
+}

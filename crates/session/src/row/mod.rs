@@ -1,0 +1,17 @@
+//! The rows of the sessions table, which contain everything about a session that has to survive a
+//! restart or a move to another node. This module stores nothing itself.
+//!
+//! * `will`: Wills, as a row contains them
+//! * `format`: the row of a session, and its encoding
+//! * `claim`: the rules by which a new connection replaces that row
+//! * `updates`: the effect of a row that is read from the log of a cluster
+//! * `offline`: rows for imports and backups
+
+pub(crate) mod claim;
+pub(crate) mod format;
+pub(crate) mod offline;
+pub(crate) mod updates;
+pub(crate) mod will;
+
+#[cfg(test)]
+mod tests;

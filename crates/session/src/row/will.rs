@@ -1,0 +1,107 @@
+//! Wills, as a session's row contains them.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use sluice_mqtt::QoS;
+use sluice_routing::RetainedTable;
+use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageView, Publisher};
+use sluice_telemetry::{Direction, DropReason, clock};
+
+/// A session with this many pending Wills cannot be taken over. Otherwise, every take-over would
+/// add one while storage is unavailable.
+pub(crate) const MAX_PENDING_WILLS: usize = 16;
+
+/// If a session's pending Wills exceed this size in total, a CONNECT with a Will is refused. The
+/// session's row can therefore exceed this size by at most two Wills: that of the replaced
+/// connection, and that of the new one. This keeps the row small enough for a Kafka record.
+const MAX_PENDING_BYTES: usize = 128 << 10;
+
+/// The Will of a session, until it is published or cancelled.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WillRow {
+    pub(crate) delay_s: u32,
+    pub(super) topic: String,
+    pub(super) payload: Vec<u8>,
+    pub(super) qos: u8,
+    pub(super) retain: bool,
+    pub(super) expiry_s: Option<u32>,
+    pub(super) properties: Vec<u8>,
+}
+
+impl WillRow {
+    pub(crate) fn new(will: sluice_mqtt::codec::Will) -> Self {
+        Self {
+            delay_s: will.delay_s,
+            topic: will.topic,
+            payload: will.payload,
+            qos: will.qos.bits(),
+            retain: will.retain,
+            expiry_s: will.expiry_s,
+            properties: will.properties,
+        }
+    }
+
+    pub(crate) fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.topic.len() + self.payload.len() + self.properties.len()
+    }
+
+    /// Returns a batch with the Will. Its expiry counts from now, the time of its publication
+    /// (MQTT 5 section 3.1.3.2.4).
+    pub(crate) fn batch(&self, publisher: Arc<Publisher>) -> Arc<Batch> {
+        let mut builder = BatchBuilder::new(publisher, clock::wall_ms());
+        builder.push(&MessageView {
+            kind: MessageKind::Will,
+            qos: QoS::from_bits(self.qos).unwrap_or(QoS::AtMostOnce),
+            retain: self.retain,
+            packet_id: None,
+            expiry_s: self.expiry_s,
+            topic: &self.topic,
+            properties: &self.properties,
+            payload: &self.payload,
+        });
+        builder.finish()
+    }
+
+    /// Whether the Will must update the table of retained messages. If so, this reserves the space
+    /// that it needs. If the limit of retained messages is reached, the Will still goes to current
+    /// subscribers, but is not retained. This counts as a dropped message.
+    pub(crate) fn admit_retained(&self, table: &RetainedTable, batch: &Batch) -> bool {
+        if !self.retain {
+            return false;
+        }
+        let bytes = self.payload.len() + self.properties.len();
+        let client_id = &batch.publisher().client_id;
+        if self.payload.is_empty() || table.admit(client_id, &self.topic, bytes) {
+            return true;
+        }
+        sluice_telemetry::record_dropped(
+            DropReason::QuotaExceeded,
+            Direction::Inbound,
+            client_id.as_str(),
+            &self.topic,
+            1,
+        );
+        false
+    }
+}
+
+/// A Will that is to be published. The session's row contains it until it is stored in the log, so
+/// that a crash cannot lose it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PendingWill {
+    pub(crate) incarnation: u64,
+    /// The epoch of the connection that set the Will.
+    pub(crate) epoch: u64,
+    pub(crate) will: Box<WillRow>,
+}
+
+/// Whether a session with these pending Wills accepts a connection that has a Will.
+pub(crate) fn has_space(pending_wills: &[PendingWill]) -> bool {
+    let bytes = |pending: &PendingWill| size_of::<WillRow>() + pending.will.bytes();
+    pending_wills.iter().map(bytes).sum::<usize>() <= MAX_PENDING_BYTES
+}

@@ -1,0 +1,18 @@
+//! The sessions of this node, and access to what other crates keep for them.
+//!
+//! * `counter`: counts sessions and their memory
+//! * `will_in_progress`, `session`: the state of one session
+//! * `deadlines`: how long a CONNECT may wait
+//! * `registry`: all sessions and connections of this node, and their locks
+//! * `data`: the subscriptions, queue and QoS 2 exchanges of a session
+//! * `tables`: writes table rows
+//! * `events`: records client events
+
+pub(crate) mod counter;
+pub(crate) mod data;
+pub(crate) mod deadlines;
+pub(crate) mod events;
+pub(crate) mod registry;
+pub(crate) mod session;
+pub(crate) mod tables;
+pub(crate) mod will_in_progress;

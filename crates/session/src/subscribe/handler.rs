@@ -1,0 +1,396 @@
+//! Handles SUBSCRIBE and UNSUBSCRIBE. Changed subscriptions are stored and in effect before the
+//! client receives an answer (docs/decisions/002).
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use sluice_delivery::{SessionHandle, SessionHandles};
+use sluice_mqtt::codec::{
+    DecodeError, Packet, Suback, Subscribe, SubscribeFilter, Unsuback, Unsubscribe,
+};
+use sluice_mqtt::{
+    ClientId, ProtocolVersion, QoS, ReasonCode, RetainHandling, TopicFilter, is_client_event,
+};
+use sluice_routing::{
+    GroupRedelivery, GroupReservation, SubscriptionRow, Subscriptions, subscription_bytes,
+};
+use sluice_storage::{Durability, NodeId, Row, Table};
+use sluice_telemetry::metrics;
+
+use super::pipelined::SubscriptionChange;
+use super::retained_replay::Replayer;
+use crate::client::conn::{Conn, EndReason};
+use crate::config::{Config, TopicRestriction};
+use crate::dependencies::Dependencies;
+use crate::engine::Engine;
+use crate::lifecycle::groups::GroupMembers;
+use crate::limits::SessionLimits;
+use crate::state::registry::{Locked, Registry};
+use crate::state::tables::TableWriter;
+
+/// Pending replays of retained messages on one connection, in addition to one per subscription.
+/// They accumulate if a client repeats a SUBSCRIBE. Above this, the SUBACK contains 0x97
+/// (v3: 0x80).
+const PENDING_REPLAYS: usize = 4096;
+
+/// Ends the connection of a v5 client that uses shared subscriptions although CONNACK announced
+/// that they are not available (SHR-14).
+const SHARES_DISABLED: DecodeError = DecodeError::protocol("shared subscriptions are disabled")
+    .with_reason(ReasonCode::SharedSubscriptionsNotSupported);
+
+/// The filters that the current packets have added or deleted so far.
+type HandledFilters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
+
+/// How many more subscriptions the client may add, and how much more memory they may use.
+struct Allowance {
+    subscriptions: usize,
+    /// Subscriptions whose filter contains the `+` wildcard.
+    plus_filters: usize,
+    shared_filters: usize,
+    bytes: u64,
+    /// Whether a subscription may start a replay of retained messages. `false` while too many of
+    /// the client's earlier replays are waiting.
+    may_replay: bool,
+}
+
+impl Allowance {
+    /// Returns the allowance that remains after one subscription, or `None` if a limit is reached.
+    fn after(&self, filter: &TopicFilter) -> Option<Self> {
+        let subscriptions = self.subscriptions.checked_sub(1)?;
+        let bytes = self.bytes.checked_sub(subscription_bytes(filter))?;
+        let plus_filters = self.plus_filters.checked_sub(filter.plain().contains('+').into())?;
+        let shared_filters = self.shared_filters.checked_sub(filter.is_shared().into())?;
+        Some(Self { subscriptions, plus_filters, shared_filters, bytes, ..*self })
+    }
+}
+
+/// The state that the [`SubscribeHandler`] of every connection shares.
+pub(crate) struct Subscribing {
+    config: Config,
+    node: NodeId,
+    registry: Arc<Registry>,
+    engine: Arc<dyn Engine>,
+    members: Arc<GroupMembers>,
+    session_limits: SessionLimits,
+    replayer: Arc<Replayer>,
+    tables: TableWriter,
+    session_handles: Arc<SessionHandles>,
+    subscriptions: Arc<Subscriptions>,
+    groups: GroupRedelivery,
+}
+
+impl Subscribing {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        registry: &Arc<Registry>,
+        engine: &Arc<dyn Engine>,
+        members: &Arc<GroupMembers>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            config: dependencies.config.clone(),
+            node: dependencies.node.clone(),
+            registry: Arc::clone(registry),
+            engine: Arc::clone(engine),
+            members: Arc::clone(members),
+            session_limits: SessionLimits::new(dependencies, engine),
+            replayer: Replayer::new(dependencies),
+            tables: TableWriter::new(dependencies),
+            session_handles: Arc::clone(&dependencies.session_handles),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
+            groups: dependencies.groups.clone(),
+        })
+    }
+
+    pub(crate) fn handler<'a>(&'a self, conn: &'a Arc<Conn>) -> SubscribeHandler<'a> {
+        SubscribeHandler { shared: self, conn }
+    }
+}
+
+/// Handles SUBSCRIBE and UNSUBSCRIBE for one connection.
+pub(crate) struct SubscribeHandler<'a> {
+    shared: &'a Subscribing,
+    conn: &'a Arc<Conn>,
+}
+
+impl SubscribeHandler<'_> {
+    fn client_id(&self) -> &ClientId {
+        &self.conn.client_id
+    }
+
+    fn durability(&self) -> Durability {
+        self.shared.engine.subscription_durability(self.conn)
+    }
+
+    /// Locks the session while its subscriptions change. A row from this connection therefore
+    /// cannot follow the claim of a newer connection to this node, and the session cannot end while
+    /// a row is being stored. The lock is held no longer than the timeout of one append.
+    async fn lock(&self) -> Result<Locked<'_>, EndReason> {
+        let locked = self.shared.registry.lock(self.client_id()).await;
+        if locked.is_current(self.conn) { Ok(locked) } else { Err(EndReason::TakenOver) }
+    }
+
+    /// Stores the subscriptions in one write, answers each packet with a SUBACK, and starts to send
+    /// retained messages. No filter may occur in two of the packets.
+    pub(crate) async fn subscribe(&self, packets: &[Subscribe]) -> Result<(), EndReason> {
+        let _locked = self.lock().await?;
+        let is_v5 = self.conn.version == ProtocolVersion::V5;
+        let forbids_shares = is_v5 && !self.shared.config.shared_subscriptions;
+        let is_allowed = |packet: &&Subscribe| {
+            !(forbids_shares && packet.filters().flatten().any(TopicFilter::is_shared))
+        };
+        let handle = self.shared.session_handles.ensure(self.client_id());
+        let mut answers = Vec::with_capacity(packets.len());
+        let mut rows = Vec::new();
+        let mut new_filters = HashSet::default();
+        let mut allowance = self.allowance(&handle);
+        let mut new_groups = self.shared.groups.reserve_new_groups(handle.id());
+        for packet in packets.iter().take_while(is_allowed) {
+            let mut codes = Vec::with_capacity(packet.filters.len());
+            let mut retained_filters = Vec::new();
+            for requested in &packet.filters {
+                let checked = self.check(
+                    requested,
+                    &handle,
+                    &mut new_filters,
+                    &mut allowance,
+                    &mut new_groups,
+                );
+                codes.push(match checked {
+                    Ok(filter) => {
+                        rows.push(self.row(requested, filter, &handle));
+                        retained_filters.extend(self.retained_filter(requested, filter, &handle));
+                        granted_code(requested.options.qos)
+                    }
+                    Err(reason) if is_v5 => reason,
+                    // MQTT 3.x has only one failure code, 0x80.
+                    Err(_) => ReasonCode::UnspecifiedError,
+                });
+            }
+            let retained = (!retained_filters.is_empty())
+                .then(|| (retained_filters, self.conn.outbox.begin_retained_replay()));
+            answers
+                .push((Suback { packet_id: packet.packet_id, codes, properties: None }, retained));
+        }
+        let is_stored = rows.is_empty() || self.put(rows).await;
+        drop(new_groups);
+        self.shared.members.update_group_gauge(self.conn);
+        let all_are_allowed = answers.len() == packets.len();
+        for (mut suback, retained) in answers {
+            if !is_stored {
+                for code in suback.codes.iter_mut().filter(|code| !code.is_error()) {
+                    *code = ReasonCode::UnspecifiedError;
+                }
+            }
+            self.conn.outbox.control(&Packet::Suback(suback));
+            if let Some((filters, sender)) = retained.filter(|_| is_stored) {
+                self.shared.replayer.replay(self.conn, handle.id(), filters, sender);
+            }
+        }
+        if all_are_allowed { Ok(()) } else { Err(EndReason::ProtocolError(SHARES_DISABLED)) }
+    }
+
+    fn allowance(&self, handle: &SessionHandle) -> Allowance {
+        let config = &self.shared.config;
+        let subscriptions = &self.shared.subscriptions;
+        let count = subscriptions.count(handle.id());
+        let max_count = config.max_subscriptions_per_client.unwrap_or(usize::MAX);
+        let max_plus_filters = config.max_plus_filters.unwrap_or(usize::MAX);
+        let max_shared = config.max_shared_filters.unwrap_or(usize::MAX);
+        let max_bytes = config.sessions_max_bytes.map_or(u64::MAX, |max| max.per_client);
+        let free_bytes = max_bytes.saturating_sub(subscriptions.bytes_of(handle.id()));
+        Allowance {
+            subscriptions: max_count.saturating_sub(count),
+            plus_filters: max_plus_filters
+                .saturating_sub(subscriptions.count_plus_filters(handle.id())),
+            shared_filters: max_shared.saturating_sub(subscriptions.count_shared(handle.id())),
+            bytes: free_bytes.min(self.shared.session_limits.free_bytes()),
+            // If too many replays are waiting, subscriptions that need a replay are refused.
+            // Pausing reads instead could deadlock, because a replay may be waiting for the
+            // client's acknowledgements.
+            may_replay: self.conn.replays.len() <= count + PENDING_REPLAYS,
+        }
+    }
+
+    /// Returns the filter if the client may subscribe to it, or else the reason code for SUBACK.
+    /// Deducts a new subscription from `allowance`, and adds a new shared group to `new_groups`.
+    fn check<'f>(
+        &self,
+        requested: &'f SubscribeFilter,
+        handle: &SessionHandle,
+        new_filters: &mut HandledFilters<'f>,
+        allowance: &mut Allowance,
+        new_groups: &mut GroupReservation<'_>,
+    ) -> Result<&'f TopicFilter, ReasonCode> {
+        let filter = requested.filter.as_ref().map_err(|_| ReasonCode::TopicFilterInvalid)?;
+        // An anonymous client has no grant (set of permissions). It may subscribe to anything
+        // except the connect and disconnect events under `$SYS`.
+        let is_allowed = match &self.conn.grant {
+            Some(grant) => grant.may_subscribe(filter.plain()),
+            None => !is_client_event(filter.plain()),
+        };
+        if !is_allowed {
+            metrics::AUTHORIZATION_SUBSCRIBE.inc();
+            return Err(ReasonCode::NotAuthorized);
+        }
+        match self.shared.config.restriction_of(filter) {
+            Some(TopicRestriction::TooManyLevels | TopicRestriction::RootWildcard) => {
+                return Err(ReasonCode::TopicFilterInvalid);
+            }
+            Some(TopicRestriction::SharedSubscription) => {
+                return Err(ReasonCode::SharedSubscriptionsNotSupported);
+            }
+            None => {}
+        }
+        if filter.is_shared() {
+            self.check_share(filter)?;
+            if self.shared.subscriptions.collides_with_group(filter) {
+                return Err(ReasonCode::TopicFilterInvalid);
+            }
+        }
+        if !allowance.may_replay && self.retained_filter(requested, filter, handle).is_some() {
+            return Err(ReasonCode::QuotaExceeded);
+        }
+        // A filter that occurs twice in one packet is one subscription.
+        let is_new = self.shared.subscriptions.get(handle.id(), filter).is_none();
+        if is_new && !new_filters.contains(filter) {
+            let remaining = allowance.after(filter).ok_or(ReasonCode::QuotaExceeded)?;
+            if !new_groups.try_add(filter) {
+                return Err(ReasonCode::QuotaExceeded);
+            }
+            *allowance = remaining;
+            new_filters.insert(filter);
+        }
+        Ok(filter)
+    }
+
+    /// If `mqtt.shared-subscriptions.app-without-entity` is `false`, APPLICATION clients may use
+    /// only shared subscriptions that an administrator has created (SHR-4).
+    fn check_share(&self, filter: &TopicFilter) -> Result<(), ReasonCode> {
+        let config = &self.shared.config;
+        let needs_registration =
+            self.conn.application.is_some() && !config.allow_unregistered_app_shares;
+        if needs_registration && self.shared.subscriptions.shared().find(filter).is_none() {
+            return Err(ReasonCode::TopicFilterInvalid);
+        }
+        Ok(())
+    }
+
+    fn row(
+        &self,
+        requested: &SubscribeFilter,
+        filter: &TopicFilter,
+        handle: &SessionHandle,
+    ) -> Row {
+        // A replaced subscription keeps its start offset, so that no message is missed
+        // (MQTT-3.8.4-4).
+        let since = self.shared.subscriptions.get(handle.id(), filter).map(|entry| entry.since);
+        let row = SubscriptionRow {
+            options: requested.options,
+            incarnation: self.conn.incarnation,
+            since,
+        };
+        Row {
+            table: Table::Subscriptions,
+            key: SubscriptionRow::key(self.client_id(), filter),
+            value: Some(row.encode()),
+        }
+    }
+
+    /// Returns the filter if the client must receive retained messages for it (MQTT-3.3.1-9, -10,
+    /// -11). Shared subscriptions never receive them (MQTT 5, section 4.8.2).
+    fn retained_filter(
+        &self,
+        requested: &SubscribeFilter,
+        filter: &TopicFilter,
+        handle: &SessionHandle,
+    ) -> Option<TopicFilter> {
+        let exists = || self.shared.subscriptions.get(handle.id(), filter).is_some();
+        let is_required = !filter.is_shared()
+            && match requested.options.retain_handling {
+                RetainHandling::SendAtSubscribe => true,
+                RetainHandling::SendIfNew => !exists(),
+                RetainHandling::DoNotSend => false,
+            };
+        is_required.then(|| filter.clone())
+    }
+
+    /// Stores the rows. Returns `false` if they are not stored, if the outcome is in doubt, or if a
+    /// connection to another node has claimed the session meanwhile.
+    async fn put(&self, rows: Vec<Row>) -> bool {
+        let rows = self.shared.engine.fence_subscriptions(rows, self.conn.epoch);
+        // In the log, a subscription must not come between a retained PUBLISH and its table row: it
+        // would be too late to receive the message live, and its replay would miss the row.
+        let stored = self.shared.tables.put_ordered(rows, self.durability()).await;
+        stored.is_some() && self.owns_session()
+    }
+
+    /// Returns `false` if this cluster node has read a newer claim of the session from the log.
+    fn owns_session(&self) -> bool {
+        !self.shared.engine.is_superseded(self.client_id(), self.conn.epoch)
+    }
+
+    fn deletion(&self, filter: &TopicFilter) -> Row {
+        self.shared.engine.subscription_deletion(self.client_id(), filter, self.conn.incarnation)
+    }
+
+    /// Deletes the subscriptions in one write, and answers each packet with an UNSUBACK.
+    pub(crate) async fn unsubscribe(&self, packets: &[Unsubscribe]) -> Result<(), EndReason> {
+        let mut locked = self.lock().await?;
+        let handle = self.shared.session_handles.ensure(self.client_id());
+        let mut rows = Vec::new();
+        let mut deleted = HandledFilters::default();
+        let mut codes = Vec::new();
+        for filter in packets.iter().flat_map(|packet| &packet.filters) {
+            codes.push(match filter {
+                Err(_) => ReasonCode::TopicFilterInvalid,
+                Ok(filter) if self.shared.subscriptions.get(handle.id(), filter).is_none() => {
+                    ReasonCode::NoSubscriptionExisted
+                }
+                Ok(filter) if !deleted.insert(filter) => ReasonCode::NoSubscriptionExisted,
+                Ok(filter) => {
+                    rows.push(self.deletion(filter));
+                    ReasonCode::Success
+                }
+            });
+        }
+        if deleted.iter().any(|filter| filter.is_shared())
+            && self.durability() == Durability::Durable
+            && let Some(session) = locked.session()
+        {
+            // `has_left_group` records that the client may still hold messages of the shared group.
+            // One write stores the flag and the deletions, so a crash cannot separate them.
+            session.has_left_group = true;
+            rows.insert(0, session.row(&self.shared.node.0).row(self.client_id()));
+            self.shared.members.track_former_member(self.client_id());
+        }
+        if !rows.is_empty() && !self.put(rows).await {
+            if !self.conn.version.is_v5() {
+                // An MQTT 3.x UNSUBACK has no reason codes, so it would report success.
+                return Err(if self.owns_session() {
+                    EndReason::StorageFailed
+                } else {
+                    EndReason::TakenOver
+                });
+            }
+            for code in codes.iter_mut().filter(|code| **code == ReasonCode::Success) {
+                *code = ReasonCode::UnspecifiedError;
+            }
+        }
+        self.shared.members.update_group_gauge(self.conn);
+        let mut remaining_codes = codes.into_iter();
+        for packet in packets {
+            let codes = remaining_codes.by_ref().take(packet.filters.len()).collect();
+            let unsuback = Unsuback { packet_id: packet.packet_id, codes, properties: None };
+            self.conn.outbox.control(&Packet::Unsuback(unsuback));
+        }
+        Ok(())
+    }
+}
+
+fn granted_code(qos: QoS) -> ReasonCode {
+    match qos {
+        QoS::AtMostOnce => ReasonCode::Success,
+        QoS::AtLeastOnce => ReasonCode::GrantedQoS1,
+        QoS::ExactlyOnce => ReasonCode::GrantedQoS2,
+    }
+}

@@ -1,0 +1,173 @@
+//! A node with in-memory storage, for tests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery as delivery;
+use sluice_events::system_topics::SystemTopics;
+use sluice_limits::DataLimit;
+use sluice_mqtt::{ClientId, TopicFilter};
+use sluice_routing::{ClusterRouting, Dispatcher, GroupRedelivery, RetainedTable};
+use sluice_security::{self as security, Security};
+use sluice_storage::{NodeId, PublishLog, Stores};
+use sluice_storage_testing::{Memory, MemoryConfig};
+use tokio::task::JoinHandle;
+
+use crate::assembly::Components;
+use crate::config::{Config, TotalRate};
+use crate::dependencies::Dependencies;
+use crate::sessions::Sessions;
+
+pub(crate) const MAX_RETAINED: u64 = 100;
+
+pub(crate) fn config(inbound_budget_bytes: usize) -> Config {
+    Config {
+        claim_timeout: Duration::from_secs(5),
+        disconnect_wait: Duration::from_millis(500),
+        pre_connect_packets: 100,
+        read_ahead_messages: 100,
+        read_ahead_bytes: 1 << 16,
+        inbound_budget_bytes,
+        integration_buffer_bytes: 32 << 20,
+        append_timeout: Duration::from_secs(5),
+        dispatch_lag_max_bytes: 1 << 30,
+        dispatch_lag_max_age: Duration::from_secs(60),
+        receive_maximum: 100,
+        max_keep_alive_secs: None,
+        max_topic_segments: None,
+        topic_alias_max: 0,
+        allow_root_wildcard: true,
+        shared_subscriptions: true,
+        allow_unregistered_app_shares: true,
+        max_subscriptions_per_client: None,
+        max_plus_filters: None,
+        max_shared_filters: None,
+        sessions_limit: None,
+        sessions_max_bytes: None,
+        application_clients_limit: None,
+        max_session_expiry_secs: None,
+        v3_session_ttl_secs: None,
+        max_client_id_bytes: 1024,
+        v31_max_client_id_chars: 23,
+        response_info: None,
+        incoming_rate: None,
+        total_rate: TotalRate::default(),
+        new_sessions_until_ms: None,
+        disconnects_logged_per_minute: None,
+    }
+}
+
+fn delivery() -> delivery::DeliveryConfig {
+    delivery::DeliveryConfig {
+        write_buffer_high_bytes: 1 << 16,
+        write_buffer_low_bytes: 1 << 15,
+        v3_receive_maximum: 100,
+        delayed_messages: 100,
+        delayed_bytes: 1 << 20,
+        delayed_memory: delivery::DelayedMemory::new(1 << 20),
+        backlog_memory: delivery::BacklogMemory::new(usize::MAX),
+        delayed_ttl: Duration::from_secs(60),
+        topic_alias_max: 0,
+        topic_alias_min_bytes: 0,
+        outgoing_rate: None,
+    }
+}
+
+/// A node with in-memory storage.
+pub struct Node {
+    pub memory: Memory,
+    pub sessions: Sessions,
+    pub(crate) dependencies: Dependencies,
+    pub(crate) dispatcher: JoinHandle<()>,
+}
+
+impl Node {
+    pub fn new(inbound_budget_bytes: usize) -> Self {
+        Self::with(config(inbound_budget_bytes))
+    }
+
+    pub(crate) fn with(config: Config) -> Self {
+        Self::with_storage(Memory::new(MemoryConfig::default()), config, Duration::ZERO)
+    }
+
+    pub(crate) fn with_storage(memory: Memory, config: Config, will_grace: Duration) -> Self {
+        Self::with_log(memory, config, will_grace, |log| log)
+    }
+
+    /// `wrap_log` can observe what is appended to the log.
+    pub(crate) fn with_log(
+        memory: Memory,
+        config: Config,
+        will_grace: Duration,
+        wrap_log: impl FnOnce(Arc<dyn PublishLog>) -> Arc<dyn PublishLog>,
+    ) -> Self {
+        let mut stores = memory.stores();
+        stores.log = wrap_log(stores.log);
+        Self::with_stores(memory, &stores, config, will_grace)
+    }
+
+    pub(crate) fn with_stores(
+        memory: Memory,
+        stores: &Stores,
+        config: Config,
+        will_grace: Duration,
+    ) -> Self {
+        let name = stores.peers.as_ref().map_or("n", |peers| &**peers.node());
+        let mut dispatcher = Dispatcher::for_test(stores);
+        dispatcher.cluster = stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers)));
+        dispatcher.replay_end = stores.log.end(0).offset;
+        let max_count = DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED };
+        dispatcher.retained = Arc::new(RetainedTable::new(Some(max_count), None));
+        let security = Security::new(security::Config::default(), Arc::clone(&stores.tables));
+        let dependencies = Dependencies {
+            config,
+            delivery: Arc::new(delivery()),
+            node: NodeId(Arc::from(name)),
+            log: Arc::clone(&stores.log),
+            tables: Arc::clone(&stores.tables),
+            queues: Arc::clone(&stores.queues),
+            session_handles: Arc::clone(&dispatcher.session_handles),
+            subscriptions: Arc::clone(&dispatcher.subscriptions),
+            retained: Arc::clone(&dispatcher.retained),
+            dedup: Arc::clone(&dispatcher.dedup),
+            progress: Arc::clone(&dispatcher.progress),
+            queue_writer: Arc::clone(&dispatcher.queue_writer),
+            security,
+            live_messages: Arc::clone(&dispatcher.live_messages),
+            history: Arc::default(),
+            system_topics: Arc::new(SystemTopics::new(dispatcher.clone())),
+            limits: Arc::clone(&dispatcher.limits),
+            retained_expiry_period: Duration::from_secs(60),
+            max_message_ttl: Duration::from_secs(60),
+            peers: stores.peers.clone(),
+            groups: GroupRedelivery::new(dispatcher.clone()),
+            refill_limit: dispatcher.refill_limit,
+        };
+        let sessions = Sessions::new(dependencies.clone());
+        sessions.load(will_grace).expect("the store loads");
+        let (committed, consumer) = stores.log.consumer(0);
+        let dispatcher = dispatcher.start(consumer, committed.decided);
+        Self { memory, sessions, dependencies, dispatcher }
+    }
+
+    pub(crate) fn components(&self) -> &Components {
+        self.sessions.components()
+    }
+
+    /// Returns the filters of the client's subscriptions. The client must have a session.
+    pub fn filters(&self, client_id: &ClientId) -> Vec<TopicFilter> {
+        let handle = self.dependencies.session_handles.by_client(client_id.as_str());
+        self.dependencies.subscriptions.filters(handle.expect("a session").id())
+    }
+
+    /// Locks the client's session until the result is dropped.
+    pub async fn lock_session<'a>(&'a self, client_id: &ClientId) -> impl Sized + use<'a> {
+        self.components().registry.lock(client_id).await
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.dispatcher.abort();
+    }
+}
