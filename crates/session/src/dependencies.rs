@@ -7,11 +7,11 @@ use sluice_delivery::{DeliveryConfig, SessionHandles};
 use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
 use sluice_routing::{
-    Deduplicator, GroupRedelivery, LiveMessages, Progress, QueueWriter, RateLimits, RetainedTable,
-    Subscriptions,
+    Deduplicator, GroupQuota, GroupRedelivery, LiveMessages, Progress, QueueWriter, RateLimits,
+    RetainedTable, Subscriptions,
 };
 use sluice_security::Security;
-use sluice_storage::{DurableQueues, NodeId, Peers, PublishLog, TableStore};
+use sluice_storage::{NodeId, Peers, PublishLog, QueueHandles, TableStore};
 
 use crate::config::Config;
 
@@ -24,7 +24,7 @@ pub struct Dependencies {
     pub node: NodeId,
     pub log: Arc<dyn PublishLog>,
     pub tables: Arc<dyn TableStore>,
-    pub queues: Arc<dyn DurableQueues>,
+    pub queues: QueueHandles,
     pub session_handles: Arc<SessionHandles>,
     pub subscriptions: Arc<Subscriptions>,
     pub retained: Arc<RetainedTable>,
@@ -45,6 +45,7 @@ pub struct Dependencies {
     pub peers: Option<Arc<Peers>>,
     /// Moves messages between shared groups and their members.
     pub groups: GroupRedelivery,
+    pub group_quota: Arc<GroupQuota>,
     /// A retained replay fills the session's durable queue only up to this many messages.
     pub refill_limit: u64,
 }

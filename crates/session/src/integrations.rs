@@ -9,8 +9,8 @@ use sluice_mqtt::{
 };
 use sluice_routing::{SubscriptionRow, Subscriptions};
 use sluice_storage::{
-    Durability, DurableQueues, INTEGRATION_PREFIX, NodeId, Publisher, QueueKey, QueueState, Row,
-    StorageError, Table,
+    Durability, Epoch, INTEGRATION_PREFIX, Incarnation, IntegrationQueues, NodeId, Publisher,
+    QueueKey, QueueState, Row, StorageError, Table,
 };
 use sluice_telemetry::clock;
 
@@ -27,7 +27,7 @@ use crate::state::tables::TableWriter;
 #[derive(Clone, Debug)]
 pub struct IntegrationQueue {
     pub key: QueueKey,
-    pub incarnation: u64,
+    pub incarnation: Incarnation,
     pub state: QueueState,
     /// The identity under which the integration publishes the messages that it receives from its
     /// target (the external system).
@@ -61,7 +61,7 @@ pub struct IntegrationSessions {
     claims: Arc<Claims>,
     commands: Arc<SessionCommands>,
     tables: TableWriter,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn IntegrationQueues>,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     buffer_bytes: usize,
@@ -82,7 +82,7 @@ impl IntegrationSessions {
             claims: Arc::clone(claims),
             commands: Arc::clone(commands),
             tables: TableWriter::new(dependencies),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.integration),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             buffer_bytes: dependencies.config.integration_buffer_bytes,
@@ -94,7 +94,7 @@ impl IntegrationSessions {
         self.buffer_bytes
     }
 
-    pub fn queues(&self) -> &Arc<dyn DurableQueues> {
+    pub fn queues(&self) -> &Arc<dyn IntegrationQueues> {
         &self.queues
     }
 
@@ -113,10 +113,10 @@ impl IntegrationSessions {
         ids.collect()
     }
 
-    /// The incarnation of the integration's session, or 0 if it has no session.
-    pub fn incarnation(&self, id: &str) -> u64 {
+    /// The incarnation of the integration's session, or [`Incarnation::NONE`] if it has no session.
+    pub fn incarnation(&self, id: &str) -> Incarnation {
         let handle = self.session_handles.by_client(integration_client(id).as_str());
-        handle.map_or(0, |handle| handle.snapshot().incarnation)
+        handle.map_or(Incarnation::NONE, |handle| handle.snapshot().incarnation)
     }
 
     /// Opens the integration's queue on this node, and creates its session if necessary. In a
@@ -133,10 +133,17 @@ impl IntegrationSessions {
             let node = &self.node.0;
             let offline_since_ms = Some(clock::wall_ms());
             let clean_start = false;
-            // The claim assigns the incarnation and the epoch, so both start as 0.
-            let row =
-                SessionRow::new(0, 0, node, ProtocolVersion::V5, NEVER, offline_since_ms, None)
-                    .with_application(true);
+            // The claim assigns the incarnation and the epoch.
+            let row = SessionRow::new(
+                Incarnation::NONE,
+                Epoch::NONE,
+                node,
+                ProtocolVersion::V5,
+                NEVER,
+                offline_since_ms,
+                None,
+            )
+            .with_application(true);
             self.claims
                 .claim_offline(&client_id, &mut locked, Claim::new(row, clean_start))
                 .await

@@ -7,9 +7,9 @@ use sluice_delivery as delivery;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::{ClusterRouting, Dispatcher, GroupRedelivery, RetainedTable};
+use sluice_routing::{self as routing, Routing};
 use sluice_security::{self as security, Security};
-use sluice_storage::{NodeId, PublishLog, Stores};
+use sluice_storage::{Committed, NodeId, PublishLog, Stores};
 use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::task::JoinHandle;
 
@@ -113,11 +113,12 @@ impl Node {
         will_grace: Duration,
     ) -> Self {
         let name = stores.peers.as_ref().map_or("n", |peers| &**peers.node());
-        let mut dispatcher = Dispatcher::for_test(stores);
-        dispatcher.cluster = stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers)));
-        dispatcher.replay_end = stores.log.end(0).offset;
-        let max_count = DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED };
-        dispatcher.retained = Arc::new(RetainedTable::new(Some(max_count), None));
+        let retained_max_count = Some(DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED });
+        let routing_config = routing::Config { retained_max_count, ..routing::Config::for_test() };
+        let (routing, dispatcher) =
+            Routing::new(&routing_config, stores, &Committed::default(), Arc::default(), 100)
+                .expect("there is no state to decode");
+        let system_topics = SystemTopics::new(Arc::clone(&routing.subscriptions), routing.unlogged);
         let security = Security::new(security::Config::default(), Arc::clone(&stores.tables));
         let dependencies = Dependencies {
             config,
@@ -125,23 +126,24 @@ impl Node {
             node: NodeId(Arc::from(name)),
             log: Arc::clone(&stores.log),
             tables: Arc::clone(&stores.tables),
-            queues: Arc::clone(&stores.queues),
-            session_handles: Arc::clone(&dispatcher.session_handles),
-            subscriptions: Arc::clone(&dispatcher.subscriptions),
-            retained: Arc::clone(&dispatcher.retained),
-            dedup: Arc::clone(&dispatcher.dedup),
-            progress: Arc::clone(&dispatcher.progress),
-            queue_writer: Arc::clone(&dispatcher.queue_writer),
+            queues: stores.queues.clone(),
+            session_handles: routing.session_handles,
+            subscriptions: routing.subscriptions,
+            retained: routing.retained,
+            dedup: routing.dedup,
+            progress: routing.progress,
+            queue_writer: routing.queue_writer,
             security,
-            live_messages: Arc::clone(&dispatcher.live_messages),
+            live_messages: routing.live_messages,
             history: Arc::default(),
-            system_topics: Arc::new(SystemTopics::new(dispatcher.clone())),
-            limits: Arc::clone(&dispatcher.limits),
+            system_topics: Arc::new(system_topics),
+            limits: routing.limits,
             retained_expiry_period: Duration::from_secs(60),
             max_message_ttl: Duration::from_secs(60),
             peers: stores.peers.clone(),
-            groups: GroupRedelivery::new(dispatcher.clone()),
-            refill_limit: dispatcher.refill_limit,
+            groups: routing.groups,
+            group_quota: routing.group_quota,
+            refill_limit: routing.refill_limit,
         };
         let sessions = Sessions::new(dependencies.clone());
         sessions.load(will_grace).expect("the store loads");

@@ -9,14 +9,17 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use sluice_mqtt::{ClientId, QoS, matches};
-use sluice_routing::Dispatcher;
-use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
+use sluice_routing::{Subscriptions, UnloggedSender};
+use sluice_storage::{
+    Batch, BatchBuilder, Epoch, Incarnation, MessageKind, MessageRef, MessageView, Publisher,
+};
 use sluice_telemetry::clock;
 
 use crate::history::ClientEvent;
 
 pub struct SystemTopics {
-    dispatcher: Dispatcher,
+    subscriptions: Arc<Subscriptions>,
+    sender: Arc<UnloggedSender>,
     publisher: Arc<Publisher>,
     /// When this node started.
     started_ms: u64,
@@ -28,11 +31,16 @@ pub struct SystemTopics {
 pub type SystemMessage = (String, String);
 
 impl SystemTopics {
-    pub fn new(dispatcher: Dispatcher) -> Self {
+    pub fn new(subscriptions: Arc<Subscriptions>, sender: Arc<UnloggedSender>) -> Self {
         // No client has an empty ID, so none is mistaken for the publisher of these messages.
-        let publisher = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
+        let publisher = Publisher {
+            client_id: ClientId::new(""),
+            incarnation: Incarnation::NONE,
+            epoch: Epoch::NONE,
+        };
         Self {
-            dispatcher,
+            subscriptions,
+            sender,
             publisher: Arc::new(publisher),
             started_ms: clock::wall_ms(),
             state: RwLock::default(),
@@ -56,7 +64,7 @@ impl SystemTopics {
         // Store the state before sending it, so that a new subscriber gets either the stored
         // messages or the live ones.
         *self.state.write() = Some(Arc::clone(&batch));
-        self.dispatcher.send_unlogged(batch);
+        self.sender.send(batch);
     }
 
     /// Publishes connect and disconnect events, which may come from any node. Skips events from
@@ -66,12 +74,12 @@ impl SystemTopics {
         let new_events = events.filter(|event| event.time >= self.started_ms);
         let message = |event: &ClientEvent| -> Option<SystemMessage> {
             let topic = client_events::topic(event)?;
-            let (_, subscription_count) = self.dispatcher.subscriptions.matching(&topic, 0);
+            let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
             (subscription_count > 0).then(|| (topic, client_events::payload(event)))
         };
         let messages: Vec<SystemMessage> = new_events.filter_map(message).collect();
         if !messages.is_empty() {
-            self.dispatcher.send_unlogged(self.batch(&messages, false));
+            self.sender.send(self.batch(&messages, false));
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
-use sluice_storage::is_integration;
+use sluice_storage::{Epoch, is_integration};
 
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
@@ -130,7 +130,7 @@ impl SessionCommands {
     ) -> Result<(), SessionError> {
         loop {
             let row = self.engine.shared_row(client_id);
-            let is_requested = |row: &SessionRow| session_id.is_none_or(|id| id == row.epoch);
+            let is_requested = |row: &SessionRow| session_id.is_none_or(|id| id == row.epoch.get());
             let row = row.filter(is_requested).ok_or(SessionError::NotFound)?;
             if command == SessionCommand::Disconnect && !self.engine.is_connected_elsewhere(&row) {
                 return Err(SessionError::NotFound);
@@ -150,9 +150,9 @@ impl SessionCommands {
             };
             // If a newer claim precedes the command in the log, the command had no effect, and is
             // sent again. In a cluster, an epoch is the log offset of its claim.
-            if latest
-                .is_none_or(|latest| latest.epoch == row.epoch || latest.epoch > command_offset)
-            {
+            if latest.is_none_or(|latest| {
+                latest.epoch == row.epoch || latest.epoch.claim_offset() > command_offset
+            }) {
                 return Ok(());
             }
         }
@@ -160,7 +160,7 @@ impl SessionCommands {
 
     /// Waits until the session is deleted, and the deletion is stored durably. Otherwise, the
     /// session would reappear after a restart. Returns early if the client has connected again.
-    async fn wait_until_removed(&self, client_id: &ClientId, epoch: u64) {
+    async fn wait_until_removed(&self, client_id: &ClientId, epoch: Epoch) {
         loop {
             let mut locked = self.registry.lock(client_id).await;
             match locked.session() {
@@ -184,5 +184,5 @@ impl SessionCommands {
 
 /// Whether the session has this `SessionView::session_id`. `None` matches any session.
 fn matches_id(session: &Session, session_id: Option<u64>) -> bool {
-    session_id.is_none_or(|id| id == session.epoch)
+    session_id.is_none_or(|id| id == session.epoch.get())
 }

@@ -10,7 +10,7 @@ use sluice_delivery::SessionHandles;
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{Policy, SharedSubscription, Subscriptions};
 use sluice_security::ClientType;
-use sluice_storage::{DurableQueues, QueueKey};
+use sluice_storage::{QueueInspector, QueueKey};
 use sluice_telemetry::clock;
 
 use crate::dependencies::Dependencies;
@@ -120,7 +120,7 @@ impl ShareDraft {
 pub struct Shares {
     subscriptions: Arc<Subscriptions>,
     session_handles: Arc<SessionHandles>,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn QueueInspector>,
     tables: TableWriter,
 }
 
@@ -129,7 +129,7 @@ impl Shares {
         Arc::new(Self {
             subscriptions: Arc::clone(&dependencies.subscriptions),
             session_handles: Arc::clone(&dependencies.session_handles),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.inspect),
             tables: TableWriter::new(dependencies),
         })
     }
@@ -147,7 +147,7 @@ impl Shares {
     /// the next message.
     pub async fn save(&self, draft: ShareDraft) -> Result<Arc<SharedSubscription>, ShareError> {
         let shares = self.subscriptions.shared();
-        let _guard = shares.writes.lock().await;
+        let _guard = shares.lock_writes().await;
         let mut share = draft.validate()?;
         let existing = shares.get(&share.id);
         if let Some(id) = draft.id.as_deref().filter(|id| !id.is_empty()) {
@@ -177,7 +177,7 @@ impl Shares {
     /// Deletes a share. Fails if any group that it applies to has members.
     pub async fn delete(&self, id: &str) -> Result<(), ShareError> {
         let shares = self.subscriptions.shared();
-        let _guard = shares.writes.lock().await;
+        let _guard = shares.lock_writes().await;
         let share = shares.get(id).ok_or(ShareError::NotFound)?;
         let groups = self.subscriptions.groups();
         let members: usize = groups

@@ -8,7 +8,7 @@ use sluice_limits::RateWindows;
 use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
 use sluice_routing::Subscriptions;
 use sluice_security::{ClientType, Grant};
-use sluice_storage::{DurableQueues, NodeId, QueueKey, QueueSummary, is_integration};
+use sluice_storage::{NodeId, QueueInspector, QueueKey, QueueSummary, is_integration};
 use sluice_telemetry::clock;
 
 use crate::client::conn::Conn;
@@ -90,7 +90,7 @@ pub struct SessionViews {
     engine: Arc<dyn Engine>,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn QueueInspector>,
     incoming_rate: Option<RateWindows>,
     outgoing_rate: Option<RateWindows>,
 }
@@ -107,7 +107,7 @@ impl SessionViews {
             engine: Arc::clone(engine),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.inspect),
             incoming_rate: dependencies.config.incoming_rate.clone(),
             outgoing_rate: dependencies.delivery.outgoing_rate.clone(),
         })
@@ -171,7 +171,7 @@ impl SessionViews {
         };
         Some(SessionView {
             client_id: client_id.clone(),
-            session_id: row.epoch,
+            session_id: row.epoch.get(),
             node: Arc::from(&*row.node),
             connected,
             version: row.version().level(),
@@ -214,7 +214,7 @@ impl SessionViews {
         };
         SessionView {
             client_id: client_id.clone(),
-            session_id: session.epoch,
+            session_id: session.epoch.get(),
             node: Arc::clone(&self.node.0),
             connected: conn.is_some(),
             version: session.version.level(),

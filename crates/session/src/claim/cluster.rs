@@ -133,8 +133,7 @@ impl ClaimStore for ClusterClaims {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let queue = QueueKey::of(client_id, row.is_application());
-            // The epoch is the offset of the claim in the log.
-            self.progress.wait_routed(row.epoch + 1).await;
+            self.progress.wait_routed(row.epoch.claim_offset().next()).await;
             self.queue_writer.wait_stored(&queue).await;
             self.groups.fence_earlier_owners(&queue, row.incarnation, row.epoch).await;
             // This node may have taken over the session before its dispatcher reached the client's

@@ -10,7 +10,9 @@ use sluice_delivery::{DeliveryConfig, Outbox, SessionSnapshot};
 use sluice_mqtt::codec::{Connack, Packet};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_security::Security;
-use sluice_storage::{DurableQueues, NodeId, QueueKey, QueueState, StorageError};
+use sluice_storage::{
+    Epoch, Incarnation, NodeId, QueueKey, QueueState, SessionQueues, StorageError,
+};
 use sluice_telemetry::{Throttle, clock, metrics};
 use tokio::time::timeout_at;
 
@@ -60,7 +62,7 @@ pub(crate) struct Connector {
     claims: Arc<Claims>,
     session_limits: SessionLimits,
     delivery: Arc<DeliveryConfig>,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn SessionQueues>,
     security: Arc<Security>,
 }
 
@@ -87,7 +89,7 @@ impl Connector {
             claims: Arc::clone(claims),
             session_limits: SessionLimits::new(dependencies, engine),
             delivery: Arc::clone(&dependencies.delivery),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.session),
             security: Arc::clone(&dependencies.security),
         }
     }
@@ -272,8 +274,8 @@ impl Connector {
     async fn open_before_connack(
         &self,
         queue: Option<&QueueKey>,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
     ) -> Result<Option<QueueState>, StorageError> {
         let Some(queue) = queue else { return Ok(None) };
         let opened = self.queues.open_with_epoch(queue, incarnation, epoch).await;
@@ -304,7 +306,7 @@ impl Connector {
         &self,
         conn: &Conn,
         queue: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         opened: Option<QueueState>,
     ) {
         let state = match opened {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use sluice_delivery::SessionHandles;
 use sluice_limits::WILL_GRACE_MS;
 use sluice_mqtt::ClientId;
+use sluice_storage::Epoch;
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -37,10 +38,10 @@ struct Postponed {
     commands: Commands,
     /// The tasks that wait for a lock to execute a command, by the epoch of the connection and by
     /// whether the command is a removal.
-    command_tasks: BTreeMap<(u64, bool), JoinHandle<()>>,
+    command_tasks: BTreeMap<(Epoch, bool), JoinHandle<()>>,
 }
 
-type Commands = BTreeMap<ClientId, (u64, SessionCommand)>;
+type Commands = BTreeMap<ClientId, (Epoch, SessionCommand)>;
 
 impl Postponed {
     fn is_empty(&self) -> bool {
@@ -63,8 +64,9 @@ impl Postponed {
 
 /// Keeps the command with the newest epoch. A removal also disconnects the client, so it takes
 /// precedence within an epoch.
-fn add_command(commands: &mut Commands, client_id: ClientId, new: (u64, SessionCommand)) {
-    let rank = |(epoch, command): (u64, SessionCommand)| (epoch, command == SessionCommand::Remove);
+fn add_command(commands: &mut Commands, client_id: ClientId, new: (Epoch, SessionCommand)) {
+    let rank =
+        |(epoch, command): (Epoch, SessionCommand)| (epoch, command == SessionCommand::Remove);
     let kept = commands.entry(client_id).or_insert(new);
     if rank(new) > rank(*kept) {
         *kept = new;
@@ -241,7 +243,7 @@ impl Ownership {
     async fn execute_command(
         self: &Arc<Self>,
         client_id: &ClientId,
-        epoch: u64,
+        epoch: Epoch,
         command: SessionCommand,
         postponed: &mut Postponed,
     ) {
@@ -271,7 +273,7 @@ impl Ownership {
     fn execute_locked(
         &self,
         client_id: &ClientId,
-        epoch: u64,
+        epoch: Epoch,
         command: SessionCommand,
         locked: &mut Locked<'_>,
     ) {
@@ -291,6 +293,7 @@ impl Ownership {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::ProtocolVersion;
+    use sluice_storage::Incarnation;
     use sluice_storage_testing::cluster::Cluster;
 
     use super::*;
@@ -300,7 +303,15 @@ mod tests {
     /// The row of a client that was connected to the node `restarted`. That node did not execute
     /// the command to remove the session.
     fn row_with_pending_removal() -> SessionRow {
-        let mut row = SessionRow::new(1, 1, "restarted", ProtocolVersion::V5, NEVER, None, None);
+        let mut row = SessionRow::new(
+            Incarnation::new(1),
+            Epoch::new(1),
+            "restarted",
+            ProtocolVersion::V5,
+            NEVER,
+            None,
+            None,
+        );
         row.command = Some(SessionCommand::Remove);
         row
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::ClientId;
+use sluice_storage::Epoch;
 use sluice_telemetry::clock;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -30,7 +31,7 @@ const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// No connection has this epoch. While a claim is being stored, this is the only epoch that may
 /// append to the log, which blocks the session's older connection.
-const NO_EPOCH: u64 = u64::MAX;
+const NO_EPOCH: Epoch = Epoch::MAX;
 
 /// A claim that has taken effect.
 pub(crate) struct StoredClaim {

@@ -62,7 +62,7 @@ impl SingleNodeClaims {
         let after = claim.evaluate(before.as_ref(), self.engine.next_epoch());
         let after = after.ok_or(ClaimError::AnotherUser)?;
         // The incarnation of a session is the epoch of its first connection.
-        let is_resumed = after.incarnation != after.epoch;
+        let is_resumed = after.incarnation.first_epoch() != after.epoch;
         // A new session that ends with its connection and has no Wills needs no durable row.
         let has_durable_row = after.expiry_s > 0
             || is_resumed

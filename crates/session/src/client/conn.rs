@@ -11,6 +11,7 @@ use sluice_delivery::{Outbox, OutboxOwner, Socket};
 use sluice_mqtt::codec::{DecodeError, Disconnect};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_security::Grant;
+use sluice_storage::{Epoch, Incarnation};
 use sluice_telemetry::{CountGuard, clock, metrics, task};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
@@ -98,9 +99,9 @@ impl fmt::Display for EndReason {
 pub(crate) struct Conn {
     pub(crate) client_id: ClientId,
     /// The incarnation of the connection's session.
-    pub(crate) incarnation: u64,
+    pub(crate) incarnation: Incarnation,
     /// The number of this connection. Later connections of a client have higher numbers.
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     pub(crate) version: ProtocolVersion,
     /// The Session Expiry Interval that CONNECT has set, after the configured limit was applied.
     pub(crate) expiry_s: u32,

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::PacketId;
+use sluice_storage::Epoch;
 
 /// The state of a QoS 2 exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,20 +36,20 @@ pub(crate) enum ExchangeState {
 /// original is durable.
 #[derive(Debug, Default)]
 pub(crate) struct InboundState {
-    appending_epoch: Mutex<u64>,
+    appending_epoch: Mutex<Epoch>,
     open: Mutex<OpenExchanges>,
 }
 
 impl InboundState {
     /// Allows only the connection with this epoch to append from now on.
-    pub(crate) fn set_appending_epoch(&self, epoch: u64) {
+    pub(crate) fn set_appending_epoch(&self, epoch: Epoch) {
         *self.appending_epoch.lock() = epoch;
     }
 
     /// Returns a guard to hold during an append, so that no other connection can take over
     /// meanwhile. Returns `None` if the connection with this epoch may not append. Lock order: take
     /// this lock before any other.
-    pub(crate) fn lock_for_append(&self, epoch: u64) -> Option<MutexGuard<'_, u64>> {
+    pub(crate) fn lock_for_append(&self, epoch: Epoch) -> Option<MutexGuard<'_, Epoch>> {
         let appending = self.appending_epoch.lock();
         (*appending == epoch).then_some(appending)
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_delivery::RetainedSender;
 use sluice_mqtt::TopicFilter;
+use sluice_storage::LogOffset;
 
 /// The replay requests of one connection. The value is `None` while no request is waiting and no
 /// replay task runs for the connection.
@@ -26,7 +27,7 @@ pub(crate) struct ReplayRequest {
     /// The end of the log when the request was made. Once the dispatcher has reached this offset,
     /// every retained message that was published before the subscription took effect is in the
     /// table of retained messages.
-    pub(crate) log_end: u64,
+    pub(crate) log_end: LogOffset,
 }
 
 impl Replays {

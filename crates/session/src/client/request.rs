@@ -5,6 +5,7 @@ use std::sync::Arc;
 use sluice_delivery::OutboxSettings;
 use sluice_mqtt::ClientId;
 use sluice_security::{ClientType, Grant};
+use sluice_storage::{Epoch, Incarnation};
 use sluice_telemetry::clock;
 
 use super::incoming::PeerInfo;
@@ -44,9 +45,17 @@ impl ConnectRequest {
         let version = self.settings.version;
         let will = self.will.clone();
         // The epoch and the incarnation are set when the claim is evaluated.
-        let row = SessionRow::new(0, 0, node, version, self.expiry_s, None, will)
-            .owned_by(self.owner().cloned())
-            .with_application(self.application);
+        let row = SessionRow::new(
+            Incarnation::NONE,
+            Epoch::NONE,
+            node,
+            version,
+            self.expiry_s,
+            None,
+            will,
+        )
+        .owned_by(self.owner().cloned())
+        .with_application(self.application);
         Claim::new(row, self.clean_start)
     }
 

@@ -5,6 +5,7 @@
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
+use sluice_storage::LogOffset;
 use sluice_storage::cluster::Members;
 use sluice_telemetry::clock;
 
@@ -18,7 +19,7 @@ pub(crate) struct DisplacedConnection {
     /// The wall-clock time of the take-over.
     pub(crate) displaced_ms: u64,
     /// The position of the claim in the log.
-    claim_offset: u64,
+    claim_offset: LogOffset,
 }
 
 /// Client connections on other nodes whose sessions this node has claimed. Each is kept until its
@@ -28,7 +29,7 @@ pub(crate) struct DisplacedConnections(Mutex<Vec<DisplacedConnection>>);
 
 impl DisplacedConnections {
     /// `before` was the session's row before the claim at position `claim_offset`.
-    pub(crate) fn add(&self, client_id: &ClientId, before: &SessionRow, claim_offset: u64) {
+    pub(crate) fn add(&self, client_id: &ClientId, before: &SessionRow, claim_offset: LogOffset) {
         let client_id = client_id.clone();
         let row = before.clone();
         let displaced_ms = clock::wall_ms();
@@ -43,7 +44,7 @@ impl DisplacedConnections {
             let node = members.get(&connection.row.node);
             let has_read_claim = node.is_some_and(|node| node.commit > connection.claim_offset);
             let is_lost = node.is_none_or(|node| {
-                let was_restarted = node.joined > connection.row.epoch;
+                let was_restarted = node.joined > connection.row.epoch.claim_offset();
                 was_restarted || (node.failed && !has_read_claim)
             });
             if is_lost {
@@ -60,19 +61,21 @@ impl DisplacedConnections {
 mod tests {
     use sluice_mqtt::ProtocolVersion;
     use sluice_storage::cluster::MembershipRecord;
+    use sluice_storage::{Epoch, Incarnation, RunId};
 
     use super::*;
 
     /// ADM-1: a connection is lost if its node fails before it has read the claim.
     #[test]
     fn a_connection_is_lost_if_its_node_fails_before_reading_the_claim() {
-        let joined = |node: &str| MembershipRecord::Joined { node: node.into(), commit: 0 };
+        let joined =
+            |node: &str| MembershipRecord::Joined { node: node.into(), commit: LogOffset::ZERO };
         let heartbeat = |commit| MembershipRecord::Heartbeat {
             node: "old".into(),
-            commit,
-            tables_written_below: 0,
+            commit: LogOffset::new(commit),
+            tables_written_below: LogOffset::ZERO,
         };
-        let failed = MembershipRecord::Failed { node: "old".into(), run: 2 };
+        let failed = MembershipRecord::Failed { node: "old".into(), run: RunId::new(2) };
         let left = MembershipRecord::Left { node: "old".into() };
         // Node "new" joins at position 1, node "old" at 2, and the client connects to "old" at 10.
         // The claim is at position 20. `run` identifies the process that writes `record`.
@@ -84,16 +87,24 @@ mod tests {
             (2, heartbeat(21), false),
         ] {
             let mut members = Members::default();
-            members.apply(1, 1, &joined("new"));
-            members.apply(2, 2, &joined("old"));
+            members.apply(LogOffset::new(1), RunId::new(1), &joined("new"));
+            members.apply(LogOffset::new(2), RunId::new(2), &joined("old"));
             let displaced = DisplacedConnections::default();
-            let row = SessionRow::new(10, 10, "old", ProtocolVersion::V5, 0, None, None);
-            displaced.add(&ClientId::new("client"), &row, 20);
+            let row = SessionRow::new(
+                Incarnation::new(10),
+                Epoch::new(10),
+                "old",
+                ProtocolVersion::V5,
+                0,
+                None,
+                None,
+            );
+            displaced.add(&ClientId::new("client"), &row, LogOffset::new(20));
             assert!(displaced.take_lost(&members).is_empty());
-            members.apply(30, run, &record);
+            members.apply(LogOffset::new(30), RunId::new(run), &record);
             assert_eq!(displaced.take_lost(&members).len(), usize::from(is_lost), "{record:?}");
             let can_still_be_lost = record == heartbeat(20);
-            members.apply(31, 1, &failed);
+            members.apply(LogOffset::new(31), RunId::new(1), &failed);
             let lost_later = displaced.take_lost(&members).len();
             assert_eq!(lost_later, usize::from(can_still_be_lost), "{record:?}");
         }

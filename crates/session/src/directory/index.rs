@@ -10,6 +10,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use sluice_mqtt::{ByClientId, ClientId, HasClientId};
+use sluice_storage::{Epoch, LogOffset};
 
 use crate::config::Config;
 use crate::row::format::SessionRow;
@@ -22,8 +23,8 @@ struct IndexEntry {
     client_id: ClientId,
     row: Bytes,
     /// The position of the row in the log.
-    position: u64,
-    epoch: u64,
+    position: LogOffset,
+    epoch: Epoch,
     application: bool,
     /// `false` if the session exceeds a limit and is about to be removed.
     is_counted: bool,
@@ -88,11 +89,11 @@ impl SessionIndex {
     }
 
     /// Returns the position of the row in the log, and the encoded row.
-    pub(super) fn row(&self, client_id: &ClientId) -> Option<(u64, Bytes)> {
+    pub(super) fn row(&self, client_id: &ClientId) -> Option<(LogOffset, Bytes)> {
         self.entry(client_id).map(|entry| (entry.position, entry.row.clone()))
     }
 
-    pub(super) fn epoch(&self, client_id: &ClientId) -> Option<u64> {
+    pub(super) fn epoch(&self, client_id: &ClientId) -> Option<Epoch> {
         self.entry(client_id).map(|entry| entry.epoch)
     }
 
@@ -127,7 +128,7 @@ impl SessionIndex {
         &mut self,
         client_id: &ClientId,
         session: &SessionRow,
-        (position, row): (u64, Bytes),
+        (position, row): (LogOffset, Bytes),
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
         let before = self.take(client_id);
         let counted = before.as_ref().filter(|before| before.is_counted);
@@ -148,13 +149,23 @@ impl SessionIndex {
 
     /// Adds a stored session. It is counted even if it exceeds a limit, which may have been lowered
     /// since the session was created.
-    pub(super) fn load(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
+    pub(super) fn load(
+        &mut self,
+        client_id: &ClientId,
+        session: &SessionRow,
+        row: (LogOffset, Bytes),
+    ) {
         self.take(client_id);
         self.put(client_id, session, row, true);
     }
 
     /// Applies an update to a session's row that is not a new claim.
-    pub(super) fn update(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
+    pub(super) fn update(
+        &mut self,
+        client_id: &ClientId,
+        session: &SessionRow,
+        row: (LogOffset, Bytes),
+    ) {
         let before = self.take(client_id);
         self.put(client_id, session, row, before.as_ref().is_none_or(|before| before.is_counted));
         if let Some(before) = before.filter(|before| before.is_ending) {
@@ -163,7 +174,7 @@ impl SessionIndex {
     }
 
     /// Records that this node has ended the session with this epoch. A new claim resets this.
-    pub(super) fn set_ending(&mut self, client_id: &ClientId, epoch: u64) {
+    pub(super) fn set_ending(&mut self, client_id: &ClientId, epoch: Epoch) {
         if let Some(mut entry) = self.entries.take(client_id.as_str()) {
             entry.0.is_ending |= entry.0.epoch == epoch;
             self.entries.insert(entry);
@@ -191,7 +202,7 @@ impl SessionIndex {
         &mut self,
         client_id: &ClientId,
         session: &SessionRow,
-        (position, row): (u64, Bytes),
+        (position, row): (LogOffset, Bytes),
         is_counted: bool,
     ) {
         let epoch = session.epoch;
@@ -217,17 +228,19 @@ impl SessionIndex {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::ProtocolVersion;
+    use sluice_storage::Incarnation;
 
     use super::*;
 
     fn row(epoch: u64, application: bool) -> SessionRow {
-        let row = SessionRow::new(epoch, epoch, "a", ProtocolVersion::V5, 60, None, None);
+        let (incarnation, epoch) = (Incarnation::new(epoch), Epoch::new(epoch));
+        let row = SessionRow::new(incarnation, epoch, "a", ProtocolVersion::V5, 60, None, None);
         row.with_application(application)
     }
 
     fn claim(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<SessionLimit> {
         let value = row.row(&id(name)).value.expect("not a tombstone");
-        index.claim(&id(name), &row, (row.epoch, value)).1
+        index.claim(&id(name), &row, (row.epoch.claim_offset(), value)).1
     }
 
     fn limited(sessions: u64, applications: u64) -> SessionIndex {
@@ -260,14 +273,14 @@ mod tests {
         index.update(
             &id("c"),
             &updated_row,
-            (3, updated_row.row(&id("c")).value.expect("not a tombstone")),
+            (LogOffset::new(3), updated_row.row(&id("c")).value.expect("not a tombstone")),
         );
         assert!(index.remove(&id("b")).is_some() && !index.is_full(SessionLimit::Sessions));
         let session = row(6, false);
         let found = index.claim(
             &id("c"),
             &session,
-            (6, session.row(&id("c")).value.expect("not a tombstone")),
+            (LogOffset::new(6), session.row(&id("c")).value.expect("not a tombstone")),
         );
         assert_eq!(found, (Some(row(3, false)), None), "another session has ended");
         assert!(index.remove(&id("d")).is_some() && index.is_full(SessionLimit::Sessions));
@@ -284,7 +297,11 @@ mod tests {
         assert_eq!(claim(&mut index, "a", row(5, false)), None);
         assert_eq!(claim(&mut index, "b", row(6, true)), None, "client a is a DEVICE client now");
         let stored = row(7, true);
-        index.load(&id("c"), &stored, (7, stored.row(&id("c")).value.expect("not a tombstone")));
+        index.load(
+            &id("c"),
+            &stored,
+            (LogOffset::new(7), stored.row(&id("c")).value.expect("not a tombstone")),
+        );
         assert_eq!(index.applications.current, 2, "stored sessions are kept");
         assert_eq!(index.sessions.current, 3);
     }

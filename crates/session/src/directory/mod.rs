@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_storage::cluster::Members;
-use sluice_storage::{Peers, Position, Row};
+use sluice_storage::{Epoch, LogOffset, Peers, Position, Row};
 use tokio::sync::Notify;
 
 use self::displaced::{DisplacedConnection, DisplacedConnections};
@@ -52,7 +52,7 @@ impl ClaimResult {
 pub(crate) struct Directory {
     peers: Arc<Peers>,
     /// The position of the last membership change before this node loaded its sessions.
-    last_change_at_load: u64,
+    last_change_at_load: LogOffset,
     index: Mutex<SessionIndex>,
     /// Results of this node's claims that their connections have not fetched yet: at most one for
     /// each client.
@@ -91,7 +91,7 @@ pub(crate) struct PendingWork {
     /// Sessions for which a claim of this node took effect, but its caller has stopped waiting.
     pub(crate) abandoned_claims: BTreeSet<ClientId>,
     /// Commands from other nodes for this node's sessions, with the session's epoch.
-    pub(crate) commands: BTreeMap<ClientId, (u64, SessionCommand)>,
+    pub(crate) commands: BTreeMap<ClientId, (Epoch, SessionCommand)>,
     /// Rows that delete subscriptions of ended sessions.
     pub(crate) subscription_deletions: Vec<Row>,
 }
@@ -121,7 +121,7 @@ impl Directory {
     }
 
     /// See [`SessionIndex::load`].
-    pub(crate) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (u64, Bytes)) {
+    pub(crate) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (LogOffset, Bytes)) {
         self.index.lock().load(client_id, row, stored);
     }
 
@@ -132,16 +132,21 @@ impl Directory {
         row: &SessionRow,
         encoded: Bytes,
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
-        self.index.lock().claim(client_id, row, (row.epoch, encoded))
+        self.index.lock().claim(client_id, row, (row.epoch.claim_offset(), encoded))
     }
 
     /// See [`SessionIndex::update`].
-    pub(crate) fn update(&self, client_id: &ClientId, row: &SessionRow, stored: (u64, Bytes)) {
+    pub(crate) fn update(
+        &self,
+        client_id: &ClientId,
+        row: &SessionRow,
+        stored: (LogOffset, Bytes),
+    ) {
         self.index.lock().update(client_id, row, stored);
     }
 
     /// See [`SessionIndex::set_ending`].
-    pub(crate) fn set_ending(&self, client_id: &ClientId, epoch: u64) {
+    pub(crate) fn set_ending(&self, client_id: &ClientId, epoch: Epoch) {
         self.index.lock().set_ending(client_id, epoch);
     }
 
@@ -150,7 +155,7 @@ impl Directory {
     }
 
     /// Returns the position of the session's row in the log, and the encoded row.
-    pub(crate) fn encoded_row(&self, client_id: &ClientId) -> Option<(u64, Bytes)> {
+    pub(crate) fn encoded_row(&self, client_id: &ClientId) -> Option<(LogOffset, Bytes)> {
         self.index.lock().row(client_id)
     }
 
@@ -165,7 +170,7 @@ impl Directory {
     }
 
     /// Returns the epoch of the session, as of the last log record read.
-    pub(crate) fn epoch(&self, client_id: &ClientId) -> Option<u64> {
+    pub(crate) fn epoch(&self, client_id: &ClientId) -> Option<Epoch> {
         self.index.lock().epoch(client_id)
     }
 
@@ -213,10 +218,11 @@ impl Directory {
     }
 
     /// Whether this process wrote the session's latest claim, and that claim has this epoch.
-    pub(crate) fn holds_claim(&self, client_id: &ClientId, epoch: u64) -> bool {
+    pub(crate) fn holds_claim(&self, client_id: &ClientId, epoch: Epoch) -> bool {
         let (node, members) = (self.peers.node(), self.peers.members());
         let this_run = members.get(node).filter(|member| member.run == self.peers.run());
-        this_run.is_some_and(|member| member.left_at.is_none() && member.joined <= epoch)
+        this_run
+            .is_some_and(|member| member.left_at.is_none() && member.joined <= epoch.claim_offset())
             && self.get(client_id).is_some_and(|row| row.epoch == epoch && *row.node == **node)
     }
 
@@ -252,7 +258,7 @@ impl Directory {
     ) -> Option<ClaimResult> {
         let mut results = self.claim_results.lock();
         let result = results.get(client_id)?;
-        if result.after.epoch != position.offset {
+        if result.after.epoch.claim_offset() != position.offset {
             return None;
         }
         let result = results.remove(client_id)?;
@@ -304,6 +310,6 @@ impl Directory {
         let members = self.peers.members();
         let node = members.get(&row.node);
         // If the node joined after the claim, it has restarted, and the connection is gone.
-        node.is_some_and(|node| node.left_at.is_none() && node.joined <= row.epoch)
+        node.is_some_and(|node| node.left_at.is_none() && node.joined <= row.epoch.claim_offset())
     }
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{Deduplicator, SubscriptionRow, Subscriptions};
-use sluice_storage::{Durability, NodeId, Position, Resolver, Row, Table, TableStore};
+use sluice_storage::{
+    Durability, Epoch, Incarnation, NodeId, Position, Resolver, Row, Table, TableStore,
+};
 
 use super::observer::RowObserver;
 use super::unstored::{UnstoredRow, UnstoredSessions};
@@ -66,14 +68,15 @@ impl Cluster {
             // In a cluster, an epoch is the log offset of its claim. Compare the offsets, because
             // at startup the directory (this node's view of all sessions) also contains claims that
             // follow the row.
-            let is_late = newer_claim(&row).is_some_and(|claimed_at| claimed_at < position.offset);
+            let is_late =
+                newer_claim(&row).is_some_and(|epoch| epoch.claim_offset() < position.offset);
             if is_late { None } else { resolve(position, before, row) }
         };
         Resolver { resolve: Arc::new(resolve), needs_previous }
     }
 
     /// Tells all nodes of a cluster that the session has ended.
-    fn store_end(&self, client_id: &ClientId, epoch: u64) {
+    fn store_end(&self, client_id: &ClientId, epoch: Epoch) {
         let retry_info = UnstoredRow { epoch, is_end: true };
         let callback = self.unstored.callback(client_id, retry_info);
         self.tables.put_with_callback(vec![end_row(client_id, epoch)], callback);
@@ -113,7 +116,7 @@ impl Engine for Cluster {
         self.observer.register(tables);
     }
 
-    fn handle_unowned_exchanges(&self, _: &Deduplicator, _: &ClientId, _: u64) {
+    fn handle_unowned_exchanges(&self, _: &Deduplicator, _: &ClientId, _: Incarnation) {
         // Every node keeps them, because the client may resume its session on any node.
     }
 
@@ -167,11 +170,11 @@ impl Engine for Cluster {
         self.directory.get(client_id).is_some_and(|row| self.directory.owns(client_id, &row))
     }
 
-    fn holds_claim(&self, client_id: &ClientId, epoch: u64) -> bool {
+    fn holds_claim(&self, client_id: &ClientId, epoch: Epoch) -> bool {
         self.directory.holds_claim(client_id, epoch)
     }
 
-    fn is_superseded(&self, client_id: &ClientId, epoch: u64) -> bool {
+    fn is_superseded(&self, client_id: &ClientId, epoch: Epoch) -> bool {
         self.directory.epoch(client_id) != Some(epoch)
     }
 
@@ -193,7 +196,7 @@ impl Engine for Cluster {
         self.data.close_exchanges(client_id, session);
     }
 
-    fn session_deletion(&self, client_id: &ClientId, epoch: u64) -> Row {
+    fn session_deletion(&self, client_id: &ClientId, epoch: Epoch) -> Row {
         end_row(client_id, epoch)
     }
 
@@ -207,7 +210,7 @@ impl Engine for Cluster {
         &self,
         client_id: &ClientId,
         filter: &TopicFilter,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Row {
         SubscriptionRow::deletion(client_id, filter, incarnation)
     }
@@ -217,7 +220,7 @@ impl Engine for Cluster {
         Durability::Durable
     }
 
-    fn fence_subscriptions(&self, rows: Vec<Row>, epoch: u64) -> Vec<Row> {
+    fn fence_subscriptions(&self, rows: Vec<Row>, epoch: Epoch) -> Vec<Row> {
         // Add the connection's epoch to each subscription row, so that the nodes can ignore a
         // row that follows a newer claim in the log.
         let with_epoch = |row: Row| {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::Deduplicator;
-use sluice_storage::{Durability, Position, Row, TableStore};
+use sluice_storage::{Durability, Epoch, Incarnation, Position, Row, TableStore};
 
 use crate::client::conn::Conn;
 use crate::row::format::SessionRow;
@@ -46,7 +46,12 @@ pub(crate) trait Engine: Send + Sync {
 
     /// Handles open QoS 2 exchanges in the log that belong to no session of this node. `key`
     /// identifies the client in `dedup`.
-    fn handle_unowned_exchanges(&self, dedup: &Deduplicator, key: &ClientId, incarnation: u64);
+    fn handle_unowned_exchanges(
+        &self,
+        dedup: &Deduplicator,
+        key: &ClientId,
+        incarnation: Incarnation,
+    );
 
     /// Whether no other node is running.
     fn is_only_node(&self) -> bool;
@@ -87,11 +92,11 @@ pub(crate) trait Engine: Send + Sync {
     fn owns(&self, client_id: &ClientId) -> bool;
 
     /// Whether this process may keep using the claim of a session in the registry.
-    fn holds_claim(&self, client_id: &ClientId, epoch: u64) -> bool;
+    fn holds_claim(&self, client_id: &ClientId, epoch: Epoch) -> bool;
 
     /// Whether the log shows that a session in the registry was claimed again, or has ended, since
     /// the claim with this epoch. On a single node, the session's lock prevents this.
-    fn is_superseded(&self, client_id: &ClientId, epoch: u64) -> bool;
+    fn is_superseded(&self, client_id: &ClientId, epoch: Epoch) -> bool;
 
     /// Whether the client is connected to another node that is alive.
     fn is_connected_elsewhere(&self, row: &SessionRow) -> bool;
@@ -105,7 +110,7 @@ pub(crate) trait Engine: Send + Sync {
     fn end(&self, client_id: &ClientId, session: &Session);
 
     /// Returns the row that deletes the session with this epoch.
-    fn session_deletion(&self, client_id: &ClientId, epoch: u64) -> Row;
+    fn session_deletion(&self, client_id: &ClientId, epoch: Epoch) -> Row;
 
     /// Retries failed writes of session rows, until the task is aborted.
     fn retry_failed_writes(self: Arc<Self>) -> BoxFuture<'static, ()>;
@@ -115,7 +120,7 @@ pub(crate) trait Engine: Send + Sync {
         &self,
         client_id: &ClientId,
         filter: &TopicFilter,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Row;
 
     /// How the subscriptions of a connection are stored.
@@ -123,7 +128,7 @@ pub(crate) trait Engine: Send + Sync {
 
     /// Prepares the rows of a SUBSCRIBE or UNSUBSCRIBE, so that they cannot affect a connection
     /// newer than `epoch`.
-    fn fence_subscriptions(&self, rows: Vec<Row>, epoch: u64) -> Vec<Row>;
+    fn fence_subscriptions(&self, rows: Vec<Row>, epoch: Epoch) -> Vec<Row>;
 
     /// Whether the queues are on another server. Opening one can then fail, and this node does not
     /// know the depth of those that it has not opened.

@@ -8,7 +8,10 @@ use bytes::Bytes;
 use sluice_delivery::{SessionHandle, SessionHandles, SessionSnapshot};
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{GroupRedelivery, SubscriptionRow, Subscriptions};
-use sluice_storage::{DurableQueues, Position, QueueKey, Row, Table, TableObserver, TableStore};
+use sluice_storage::{
+    Incarnation, LogOffset, Position, QueueKey, QueueLifecycle, Row, Table, TableObserver,
+    TableStore,
+};
 
 use crate::client::conn::EndReason;
 use crate::dependencies::Dependencies;
@@ -20,7 +23,7 @@ use crate::state::registry::Registry;
 struct WeakObserver(Weak<RowObserver>);
 
 impl TableObserver for WeakObserver {
-    fn current_value(&self, key: &[u8]) -> Option<(u64, Bytes)> {
+    fn current_value(&self, key: &[u8]) -> Option<(LogOffset, Bytes)> {
         let observer = self.0.upgrade()?;
         observer.directory.encoded_row(&ClientId::new(&String::from_utf8_lossy(key)))
     }
@@ -39,7 +42,7 @@ pub(super) struct RowObserver {
     registry: Arc<Registry>,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn QueueLifecycle>,
     groups: GroupRedelivery,
 }
 
@@ -54,7 +57,7 @@ impl RowObserver {
             registry: Arc::clone(registry),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.session) as _,
             groups: dependencies.groups.clone(),
         })
     }
@@ -65,7 +68,7 @@ impl RowObserver {
 
     /// Loads a stored row at startup, before clients can connect. `stored` contains the row's log
     /// offset and its encoded value.
-    pub(super) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (u64, Bytes)) {
+    pub(super) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (LogOffset, Bytes)) {
         let handle = self.session_handles.ensure(client_id);
         handle.set(SessionSnapshot {
             incarnation: row.incarnation,
@@ -73,7 +76,7 @@ impl RowObserver {
             application: row.is_application(),
             outbox: None,
         });
-        handle.set_claim(&self.directory.node_name(&row.node), row.epoch);
+        handle.set_claim(&self.directory.node_name(&row.node), row.epoch.claim_offset());
         handle.set_connected_remotely(self.directory.is_connected_elsewhere(row));
         self.directory.load(client_id, row, stored);
     }
@@ -110,7 +113,8 @@ impl RowObserver {
         // For an existing handle, the dispatcher records the owning node when it reaches the claim
         // in the log.
         if is_new_handle {
-            handle.set_claim(&self.directory.node_name(&new_row.node), new_row.epoch);
+            handle
+                .set_claim(&self.directory.node_name(&new_row.node), new_row.epoch.claim_offset());
             handle.set_remote(!is_local);
         }
         handle.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
@@ -135,7 +139,7 @@ impl RowObserver {
 
     /// The node that owns the session has updated its row, or another node has sent the owner an
     /// administrator's command (disconnect or remove). `stored` is as in [`Self::load`].
-    fn row_updated(&self, client_id: &ClientId, new_row: &SessionRow, stored: (u64, Bytes)) {
+    fn row_updated(&self, client_id: &ClientId, new_row: &SessionRow, stored: (LogOffset, Bytes)) {
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
             handle.set_connected_remotely(self.directory.is_connected_elsewhere(new_row));
         }
@@ -170,7 +174,7 @@ impl RowObserver {
         &self,
         client_id: &ClientId,
         handle: &SessionHandle,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) {
         let filters = self.subscriptions.filters(handle.id());
         self.subscriptions.remove_all(handle.id());

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -11,7 +11,8 @@ use sluice_delivery::{SessionHandles, SessionSnapshot};
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{Deduplicator, SubscriptionRow, Subscriptions};
 use sluice_storage::{
-    AppendOutcome, Durability, NodeId, Position, PublishLog, Row, Table, TableStore,
+    AppendOutcome, AtomicEpoch, Durability, Epoch, Incarnation, NodeId, Position, PublishLog, Row,
+    Table, TableStore,
 };
 
 use super::unstored::{UnstoredRow, UnstoredSessions};
@@ -44,7 +45,7 @@ pub(crate) struct SingleNode {
     /// holds the clients for which that write is waiting to be retried, so that only one task per
     /// client retries it.
     rows_to_restore: Mutex<BTreeSet<ClientId>>,
-    last_epoch: AtomicU64,
+    last_epoch: AtomicEpoch,
 }
 
 impl SingleNode {
@@ -64,19 +65,19 @@ impl SingleNode {
             subscriptions: Arc::clone(&dependencies.subscriptions),
             unstored: Arc::default(),
             rows_to_restore: Mutex::default(),
-            last_epoch: AtomicU64::default(),
+            last_epoch: AtomicEpoch::default(),
         })
     }
 
     /// Returns a number above every epoch and incarnation so far, including those from before a
     /// restart. The end offset of the log is such a number, because every connection appends at
     /// least its claim to the log.
-    pub(crate) fn next_epoch(&self) -> u64 {
-        let end = self.log.end(0).offset;
-        let next = |last: u64| Some(end.max(last + 1));
+    pub(crate) fn next_epoch(&self) -> Epoch {
+        let end = Epoch::at(self.log.end(0).offset);
+        let next = |last: Epoch| Some(end.max(last.next()));
         let last = self.last_epoch.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         // `fetch_update` returns the previous value, so compute the new one again.
-        end.max(last.unwrap_or_else(|last| last) + 1)
+        end.max(last.unwrap_or_else(|last| last).next())
     }
 
     /// Deletes the subscription rows of a session that a claim has ended. If this write fails, the
@@ -143,8 +144,9 @@ impl Engine for SingleNode {
         // - The client is offline. Its DISCONNECT, or an administrator who removed the session, may
         //   have set the interval to 0.
         // - The client has unsubscribed from a shared group (`has_left_group`).
-        let may_have_queue =
-            row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
+        let may_have_queue = row.incarnation.first_epoch() != row.epoch
+            || row.offline_since_ms.is_some()
+            || row.has_left_group();
         self.session_handles.ensure(client_id).set(SessionSnapshot {
             incarnation: row.incarnation,
             persistent: row.expiry_s > 0 || may_have_queue,
@@ -152,13 +154,18 @@ impl Engine for SingleNode {
             outbox: None,
         });
         // New epochs must be higher than those of earlier runs.
-        self.last_epoch.fetch_max(row.epoch.max(row.incarnation), Ordering::Relaxed);
+        self.last_epoch.fetch_max(row.epoch.max(row.incarnation.first_epoch()), Ordering::Relaxed);
         true
     }
 
     fn finish_loading(&self, _: &dyn TableStore) {}
 
-    fn handle_unowned_exchanges(&self, dedup: &Deduplicator, key: &ClientId, incarnation: u64) {
+    fn handle_unowned_exchanges(
+        &self,
+        dedup: &Deduplicator,
+        key: &ClientId,
+        incarnation: Incarnation,
+    ) {
         // Their session has ended.
         dedup.remove_session(key, incarnation);
     }
@@ -204,11 +211,11 @@ impl Engine for SingleNode {
         true
     }
 
-    fn holds_claim(&self, _: &ClientId, _: u64) -> bool {
+    fn holds_claim(&self, _: &ClientId, _: Epoch) -> bool {
         true
     }
 
-    fn is_superseded(&self, _: &ClientId, _: u64) -> bool {
+    fn is_superseded(&self, _: &ClientId, _: Epoch) -> bool {
         false
     }
 
@@ -235,7 +242,7 @@ impl Engine for SingleNode {
         }
     }
 
-    fn session_deletion(&self, client_id: &ClientId, _: u64) -> Row {
+    fn session_deletion(&self, client_id: &ClientId, _: Epoch) -> Row {
         tombstone(client_id)
     }
 
@@ -245,7 +252,12 @@ impl Engine for SingleNode {
         })
     }
 
-    fn subscription_deletion(&self, client_id: &ClientId, filter: &TopicFilter, _: u64) -> Row {
+    fn subscription_deletion(
+        &self,
+        client_id: &ClientId,
+        filter: &TopicFilter,
+        _: Incarnation,
+    ) -> Row {
         Row {
             table: Table::Subscriptions,
             key: SubscriptionRow::key(client_id, filter),
@@ -257,7 +269,7 @@ impl Engine for SingleNode {
         if conn.persistent { Durability::Durable } else { Durability::Unsynced }
     }
 
-    fn fence_subscriptions(&self, rows: Vec<Row>, _: u64) -> Vec<Row> {
+    fn fence_subscriptions(&self, rows: Vec<Row>, _: Epoch) -> Vec<Row> {
         // The caller holds the session's lock, so no newer claim can precede the rows.
         rows
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
-use sluice_storage::{AppendCallback, AppendOutcome};
+use sluice_storage::{AppendCallback, AppendOutcome, Epoch};
 use sluice_telemetry::Throttle;
 use tokio::sync::Notify;
 
@@ -21,7 +21,7 @@ static FAILED_WRITE_LOG: Throttle = Throttle::per_minute();
 /// A row that could not be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UnstoredRow {
-    pub(super) epoch: u64,
+    pub(super) epoch: Epoch,
     /// Whether the row deletes the session.
     pub(super) is_end: bool,
 }
@@ -90,9 +90,5 @@ impl AppendCallback for SessionRowCallback {
         }
         self.unstored.rows.lock().insert(self.client_id.clone(), self.row);
         self.unstored.added.notify_one();
-    }
-
-    fn may_run_in_parallel(&self) -> bool {
-        true
     }
 }

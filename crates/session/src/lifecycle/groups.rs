@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use sluice_delivery::SessionHandles;
 use sluice_mqtt::ClientId;
 use sluice_routing::{GroupRedelivery, MemberQueue, Progress, ReturnedCopies, Subscriptions};
-use sluice_storage::{DurableQueues, PublishLog, QueueKey, StorageError};
+use sluice_storage::{Epoch, PublishLog, QueueInspector, QueueKey, StorageError};
 use sluice_telemetry::task;
 use tokio::time::Instant;
 
@@ -64,7 +64,7 @@ pub(crate) struct GroupMembers {
     groups: GroupRedelivery,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn QueueInspector>,
     log: Arc<dyn PublishLog>,
     progress: Arc<Progress>,
     is_cluster: bool,
@@ -79,7 +79,7 @@ impl GroupMembers {
             groups: dependencies.groups.clone(),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.inspect),
             log: Arc::clone(&dependencies.log),
             progress: Arc::clone(&dependencies.progress),
             is_cluster: dependencies.peers.is_some(),
@@ -295,7 +295,7 @@ impl GroupMembers {
         &self,
         client_id: &ClientId,
         ended: &SessionRow,
-        epoch: u64,
+        epoch: Epoch,
     ) {
         if ended.has_queue() {
             let queue = QueueKey::of(client_id, ended.is_application());

@@ -15,7 +15,7 @@ use sluice_delivery::SessionHandles;
 use sluice_events::history::ClientEventKind;
 use sluice_mqtt::codec::{Disconnect, Packet};
 use sluice_mqtt::{ClientId, ReasonCode};
-use sluice_storage::{NodeId, Position, Row, StorageError, is_integration};
+use sluice_storage::{Epoch, NodeId, Position, Row, StorageError, is_integration};
 use sluice_telemetry::{clock, metrics, task};
 use tokio::runtime::Handle;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -269,7 +269,7 @@ impl Lifecycle {
 
     /// Removes a Will from the session once it is stored in the log, and ends the session if it has
     /// expired.
-    async fn will_stored(self: &Arc<Self>, client_id: &ClientId, epoch: u64) {
+    async fn will_stored(self: &Arc<Self>, client_id: &ClientId, epoch: Epoch) {
         let mut locked = self.registry.lock(client_id).await;
         let Some(session) = locked.session() else { return };
         session.wills_in_progress.retain(|in_progress| in_progress.epoch != epoch);

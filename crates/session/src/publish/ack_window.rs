@@ -336,14 +336,6 @@ impl AppendCallback for AckWindow {
             self.conn.set_oldest_append(inner.oldest_unconfirmed());
         }
     }
-
-    /// Two connections of a client share their QoS 2 state, so their appends must not complete at
-    /// the same time. The log ensures this even though this method returns `true`: the claim of the
-    /// newer connection lies between their appends, and the claim's callback never runs in parallel
-    /// with other callbacks.
-    fn may_run_in_parallel(&self) -> bool {
-        true
-    }
 }
 
 /// Releases the table's reservation for this retained message. Deletions have no reservation.

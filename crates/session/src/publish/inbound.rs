@@ -190,7 +190,7 @@ impl Inbound {
         let incarnation = conn.incarnation;
         let epoch = conn.epoch;
         // The incarnation of a session is the epoch of its first connection.
-        let resumed = incarnation != epoch;
+        let resumed = incarnation.first_epoch() != epoch;
         let resends = if resumed { shared.config.receive_maximum } else { 0 };
         let window = AckWindow::new(
             conn,
@@ -673,8 +673,7 @@ impl Inbound {
         bytes: usize,
     ) -> u64 {
         // Some storage engines store the table rows of retained messages separately from the batch.
-        let has_separate_rows =
-            !retained.is_empty() && !self.shared.log.supports_append_and_retain();
+        let has_separate_rows = !retained.is_empty() && self.shared.log.retaining().is_none();
         let append_id = self.window.push(Append {
             acks: current.acks,
             has_repeats: current.has_repeats,
@@ -705,9 +704,9 @@ impl Inbound {
         append_id: u64,
     ) {
         let shared = &self.shared;
-        if shared.log.supports_append_and_retain() {
+        if let Some(log) = shared.log.retaining() {
             let indexes: Vec<u32> = retained.iter().map(|index| *index as u32).collect();
-            return shared.log.append_and_retain(batch, &indexes, callback, append_id);
+            return log.append_and_retain(batch, &indexes, callback, append_id);
         }
         let rows: Vec<Row> =
             messages_at(&batch, retained).map(|message| retained_row(&message)).collect();

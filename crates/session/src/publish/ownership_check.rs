@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
-use sluice_storage::{AppendCallback, AppendOutcome};
+use sluice_storage::{AppendCallback, AppendOutcome, Epoch};
 
 use super::ack_window::AckWindow;
 use crate::client::conn::{Conn, EndReason};
@@ -33,7 +33,7 @@ impl OwnershipCheck {
     }
 
     /// The epoch of the session's newest claim that this node has read.
-    fn newest_epoch(&self) -> Option<u64> {
+    fn newest_epoch(&self) -> Option<Epoch> {
         self.directory.upgrade()?.epoch(&self.conn.client_id)
     }
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use sluice_mqtt::{ClientId, QoS, check_topic_name, is_reserved};
 use sluice_routing::{RateLimits, RetainedTable, Subscriptions};
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Batch, BatchBuilder, Durability, MessageKind, MessageRef,
-    MessageView, PendingAppend, PublishLog, Publisher, TableStore, pending_append,
-    retained_rows_for_put,
+    AppendCallback, AppendOutcome, Batch, BatchBuilder, Durability, Epoch, Incarnation,
+    MessageKind, MessageRef, MessageView, PendingAppend, PublishLog, Publisher, TableStore,
+    pending_append, retained_rows_for_put,
 };
 use sluice_telemetry::{Direction, DropReason, clock, metrics};
 
@@ -94,7 +94,7 @@ impl ServerPublisher {
     pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
         let topic = message.topic.clone();
         let client_id = ClientId::new(ADMINISTRATION_CLIENT_ID);
-        let publisher = Publisher { client_id, incarnation: 0, epoch: 0 };
+        let publisher = Publisher { client_id, incarnation: Incarnation::NONE, epoch: Epoch::NONE };
         self.append(Arc::new(publisher), &message)?.await?;
         let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
         Ok(subscription_count > 0)
@@ -212,9 +212,9 @@ impl ServerPublisher {
             self.log.append(batch, Durability::Durable, callback, 0);
             return appends;
         }
-        if self.log.supports_append_and_retain() {
+        if let Some(log) = self.log.retaining() {
             let retained_indices = [0];
-            self.log.append_and_retain(batch, &retained_indices, wrap_row_callback(callback), 0);
+            log.append_and_retain(batch, &retained_indices, wrap_row_callback(callback), 0);
             return appends;
         }
         let rows = retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), 0));

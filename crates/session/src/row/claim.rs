@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
-use sluice_storage::Row;
+use sluice_storage::{Epoch, Incarnation, Row};
 use sluice_telemetry::clock;
 
 use super::format::{ClaimFields, ClientDetails, SessionRow};
@@ -12,7 +12,7 @@ use super::will::PendingWill;
 
 /// The epoch that a claim expects if its node knows of no session for the client (see
 /// [`Claim::expecting`]).
-const NO_SESSION: u64 = u64::MAX;
+const NO_SESSION: Epoch = Epoch::MAX;
 
 /// The row with which a connection asks to become the owner of its session.
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ pub(crate) struct Claim(pub(super) SessionRow);
 impl Claim {
     /// Turns a row into a claim. [`Self::evaluate`] sets its epoch and its incarnation.
     pub(crate) fn new(mut row: SessionRow, clean_start: bool) -> Self {
-        (row.incarnation, row.epoch) = (0, 0);
+        (row.incarnation, row.epoch) = (Incarnation::NONE, Epoch::NONE);
         row.claim = Some(ClaimFields { clean_start, at_ms: clock::wall_ms() });
         Self(row)
     }
@@ -67,7 +67,7 @@ impl Claim {
     /// Makes the claim conditional: it takes effect only if the session has no claim newer than
     /// `epoch`. `None` means that this node knows of no session. Claims written by earlier builds
     /// are unconditional.
-    pub(crate) fn expecting(mut self, epoch: Option<u64>) -> Self {
+    pub(crate) fn expecting(mut self, epoch: Option<Epoch>) -> Self {
         self.0.epoch = epoch.unwrap_or(NO_SESSION);
         self
     }
@@ -76,7 +76,7 @@ impl Claim {
     /// claim is stored late: for example, that node refused the CONNECT after a timeout, and the
     /// client has reconnected since. An unconditional claim (epoch 0) is never outdated.
     fn is_outdated(&self, known: &SessionRow) -> bool {
-        self.0.epoch == NO_SESSION || (1..known.epoch).contains(&self.0.epoch)
+        self.0.epoch == NO_SESSION || self.0.epoch.is_before(known.epoch)
     }
 
     /// Applies this claim to the previous row `before`, and returns the session's new row. Used
@@ -85,7 +85,7 @@ impl Claim {
     ///
     /// This does not check whether the session has expired, because the clocks of the nodes may
     /// differ. The node that owns the session deletes it when it expires.
-    pub(crate) fn evaluate(self, before: Option<&SessionRow>, epoch: u64) -> Option<SessionRow> {
+    pub(crate) fn evaluate(self, before: Option<&SessionRow>, epoch: Epoch) -> Option<SessionRow> {
         if let Some(before) = before
             && (before.belongs_to_another_user(self.owner()) || self.is_outdated(before))
         {
@@ -94,7 +94,7 @@ impl Claim {
         let resumes = before.is_some_and(|before| self.would_resume(before));
         let Self(mut row) = self;
         let claim = row.claim.take()?;
-        (row.incarnation, row.epoch) = (epoch, epoch);
+        (row.incarnation, row.epoch) = (Incarnation::starting_with(epoch), epoch);
         let Some(before) = before else { return Some(row) };
         if resumes {
             row.incarnation = before.incarnation;

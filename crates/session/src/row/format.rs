@@ -6,8 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use sluice_mqtt::{ClientId, ProtocolVersion};
-use sluice_routing::{decode_row, encode_row};
-use sluice_storage::{Row, StorageError, Table};
+use sluice_storage::{Epoch, Incarnation, Row, StorageError, Table, decode_row, encode_row};
 use sluice_telemetry::clock;
 
 use super::will::{PendingWill, WillRow};
@@ -18,11 +17,11 @@ pub(crate) const NEVER: u32 = u32::MAX;
 /// The stored form of a session, or a claim for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SessionRow {
-    pub(crate) incarnation: u64,
+    pub(crate) incarnation: Incarnation,
     /// The epoch of the newest connection. In a claim that has not been evaluated yet, this is the
     /// epoch that the claim expects to replace (possibly `claim::NO_SESSION`), or 0 if the claim is
     /// unconditional.
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     /// The node that the client is or was connected to.
     pub(crate) node: String,
     /// The protocol level in the low four bits, and flags such as [`APPLICATION`] in the high four.
@@ -101,8 +100,8 @@ const KEEPS_QUEUE: u8 = 0x10;
 
 impl SessionRow {
     pub(crate) fn new(
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
         node: &str,
         version: ProtocolVersion,
         expiry_s: u32,
@@ -198,7 +197,9 @@ impl SessionRow {
     /// session was resumed. A resumed session keeps its queue, even if its expiry interval is now
     /// 0.
     pub(crate) fn has_queue(&self) -> bool {
-        self.expiry_s > 0 || self.incarnation != self.epoch || self.version & KEEPS_QUEUE != 0
+        self.expiry_s > 0
+            || self.incarnation.first_epoch() != self.epoch
+            || self.version & KEEPS_QUEUE != 0
     }
 
     /// Records that the session has a queue, whatever its expiry interval.

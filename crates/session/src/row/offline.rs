@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, ProtocolVersion};
-use sluice_storage::{NodeId, Row, StorageError};
+use sluice_storage::{Incarnation, NodeId, Row, StorageError};
 use sluice_telemetry::clock;
 
 use super::format::{NEVER, SessionRow};
@@ -13,7 +13,7 @@ use super::format::{NEVER, SessionRow};
 #[derive(Clone, Debug)]
 pub struct OfflineSession {
     /// Must be higher than the incarnation of any earlier session of the client.
-    pub incarnation: u64,
+    pub incarnation: Incarnation,
     /// The Session Expiry Interval in seconds, or `None` if the session never expires.
     pub expiry_s: Option<u32>,
     /// When the client disconnected, in milliseconds since the Unix epoch.
@@ -48,7 +48,7 @@ impl OfflineSession {
         let version = ProtocolVersion::V311;
         let expiry_s = expiry_s.unwrap_or(NEVER);
         let since_ms = Some(offline_since_ms);
-        let epoch = incarnation;
+        let epoch = incarnation.first_epoch();
         SessionRow::new(incarnation, epoch, &node.0, version, expiry_s, since_ms, None)
             .owned_by(owner)
             .with_application(application)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, ProtocolVersion};
-use sluice_storage::{Position, Row};
+use sluice_storage::{Epoch, Incarnation, LogOffset, Position, Row};
 use sluice_telemetry::clock;
 
 use super::claim::Claim;
@@ -13,7 +13,7 @@ use super::will::{PendingWill, WillRow};
 
 fn claim(clean_start: bool, node: &str, expiry_s: u32) -> Row {
     let version = ProtocolVersion::V5;
-    let row = SessionRow::new(0, 0, node, version, expiry_s, None, None);
+    let row = SessionRow::new(Incarnation::NONE, Epoch::NONE, node, version, expiry_s, None, None);
     let client = ClientDetails {
         connected_ms: 1,
         address: None,
@@ -27,7 +27,7 @@ fn claim(clean_start: bool, node: &str, expiry_s: u32) -> Row {
 }
 
 fn at(offset: u64) -> Position {
-    Position { partition: 0, offset }
+    Position { partition: 0, offset: LogOffset::new(offset) }
 }
 
 fn resolved(before: Option<&Row>, position: u64, row: Row) -> Option<Row> {
@@ -45,12 +45,13 @@ fn read(row: &Row) -> SessionRow {
 fn a_transfer_keeps_a_session_whose_expiry_has_changed_meanwhile() {
     let client_id = ClientId::new("c");
     let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
-    let transfer = Claim(read(&claim(true, "b", 300))).transfer_only().expecting(Some(10));
+    let transfer =
+        Claim(read(&claim(true, "b", 300))).transfer_only().expecting(Some(Epoch::new(10)));
     for expiry_s in [0, 60, 90] {
         let offline = SessionRow { offline_since_ms: Some(5), expiry_s, ..read(&first) };
         let moved = resolved(Some(&offline.row(&client_id)), 20, transfer.row(&client_id));
         let moved = read(&moved.expect("the claim is valid"));
-        assert_eq!((moved.incarnation, &*moved.node, moved.expiry_s), (10, "b", expiry_s));
+        assert_eq!((moved.incarnation.get(), &*moved.node, moved.expiry_s), (10, "b", expiry_s));
     }
 }
 
@@ -59,13 +60,13 @@ fn a_transfer_keeps_a_session_whose_expiry_has_changed_meanwhile() {
 #[test]
 fn a_claim_resumes_the_existing_session() {
     let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
-    assert_eq!((read(&first).incarnation, read(&first).epoch), (10, 10));
+    assert_eq!((read(&first).incarnation.get(), read(&first).epoch.get()), (10, 10));
     let second = resolved(Some(&first), 20, claim(false, "b", 60)).expect("the claim is valid");
-    assert_eq!((read(&second).incarnation, read(&second).epoch), (10, 20));
+    assert_eq!((read(&second).incarnation.get(), read(&second).epoch.get()), (10, 20));
     let clean = resolved(Some(&second), 30, claim(true, "a", 0)).expect("the claim is valid");
-    assert_eq!((read(&clean).incarnation, read(&clean).epoch), (30, 30));
+    assert_eq!((read(&clean).incarnation.get(), read(&clean).epoch.get()), (30, 30));
     let next = resolved(Some(&clean), 40, claim(false, "a", 60)).expect("the claim is valid");
-    assert_eq!(read(&next).incarnation, 40, "the session ended with its connection");
+    assert_eq!(read(&next).incarnation.get(), 40, "the session ended with its connection");
 }
 
 /// SHR-5: the flag `LEFT_GROUP` stays set until the client starts a new session.
@@ -88,7 +89,15 @@ fn a_session_remembers_that_it_has_left_a_group() {
 fn a_disconnect_with_an_expiry_of_0_keeps_the_queue() {
     for expiry_s in [0, 60] {
         let mut row = resolved(None, 10, claim(false, "a", expiry_s)).expect("a valid claim");
-        let ending = SessionRow::new(10, 10, "a", ProtocolVersion::V5, 0, Some(5), None);
+        let ending = SessionRow::new(
+            Incarnation::new(10),
+            Epoch::new(10),
+            "a",
+            ProtocolVersion::V5,
+            0,
+            Some(5),
+            None,
+        );
         for position in [11, 12] {
             let update = ending.row(&ClientId::new("c"));
             row = resolved(Some(&row), position, update).expect("it has the newest epoch");
@@ -111,7 +120,7 @@ fn a_claim_treats_a_session_that_seems_expired_as_existing() {
         let row = read(&claim(false, "b", 60)).owned_by(Some(owner.into()));
         resolved(Some(&offline), 20, row.row(&ClientId::new("c")))
     };
-    assert_eq!(read(&claim_by("me").expect("the claim is valid")).incarnation, 10);
+    assert_eq!(read(&claim_by("me").expect("the claim is valid")).incarnation.get(), 10);
     assert_eq!(claim_by("you"), None);
 }
 
@@ -135,8 +144,8 @@ fn a_claim_cannot_take_a_session_of_another_identity() {
 /// know of. That connection may have received a DISCONNECT, or may be newer than the claim.
 #[test]
 fn a_claim_displaces_only_known_connections() {
-    let expecting = |node: &str, epoch| {
-        let row = Claim(read(&claim(false, node, 60))).expecting(epoch);
+    let expecting = |node: &str, epoch: Option<u64>| {
+        let row = Claim(read(&claim(false, node, 60))).expecting(epoch.map(Epoch::new));
         row.row(&ClientId::new("c"))
     };
     let first = resolved(None, 10, expecting("a", None)).expect("there is no connection");
@@ -170,11 +179,11 @@ fn late_rows_of_an_earlier_connection_are_ignored() {
     assert_eq!(read(&updated).client, read(&first).client, "it is the same client");
     let second = resolved(Some(&updated), 20, claim(false, "b", 60)).expect("the claim is valid");
     assert_eq!(resolved(Some(&second), 21, offline), None);
-    assert_eq!(resolved(Some(&second), 22, end_row(&client, 10)), None);
-    let end =
-        resolved(Some(&second), 23, end_row(&client, 20)).expect("it belongs to the newest claim");
+    assert_eq!(resolved(Some(&second), 22, end_row(&client, Epoch::new(10))), None);
+    let end = resolved(Some(&second), 23, end_row(&client, Epoch::new(20)))
+        .expect("it belongs to the newest claim");
     assert_eq!(end.value, None);
-    assert_eq!(resolved(None, 24, end_row(&client, 20)), None);
+    assert_eq!(resolved(None, 24, end_row(&client, Epoch::new(20))), None);
 }
 
 /// MQTT-3.14.4-3, SHR-5: the row of an UNSUBSCRIBE is in doubt, and reaches the log after the
@@ -205,7 +214,7 @@ fn a_late_row_does_not_undo_a_disconnect() {
 fn a_command_applies_to_one_connection() {
     let client = ClientId::new("c");
     let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
-    let remove = |epoch| command_row(&client, epoch, SessionCommand::Remove);
+    let remove = |epoch| command_row(&client, Epoch::new(epoch), SessionCommand::Remove);
     assert_eq!(resolved(Some(&first), 11, remove(9)), None);
     assert_eq!(resolved(None, 11, remove(10)), None);
     let commanded = resolved(Some(&first), 11, remove(10)).expect("it belongs to the newest claim");
@@ -246,14 +255,14 @@ fn a_claim_keeps_the_will_of_the_displaced_connection() {
             LongOffline => Some(1),
             InGracePeriod => Some(clock::wall_ms() + 60_000),
         };
-        SessionRow::new(10, 10, "a", version, NEVER, since_ms, will)
+        SessionRow::new(Incarnation::new(10), Epoch::new(10), "a", version, NEVER, since_ms, will)
             .with_grace_period(matches!(state, InGracePeriod))
             .row(&ClientId::new("c"))
     };
     let pending_wills = |before: Row, clean_start| {
         let new_row = resolved(Some(&before), 20, claim(clean_start, "b", NEVER));
         let wills = read(&new_row.expect("the claim is valid")).pending_wills;
-        assert!(wills.iter().all(|will| (will.incarnation, will.epoch) == (10, 10)));
+        assert!(wills.iter().all(|will| (will.incarnation.get(), will.epoch.get()) == (10, 10)));
         wills.len()
     };
     assert_eq!(pending_wills(with_will(0, Connected), false), 1, "the client was connected");
@@ -282,10 +291,22 @@ fn a_session_row_survives_encoding() {
     };
     let version = ProtocolVersion::V5;
     let will = Box::new(will);
-    let pending_wills = vec![PendingWill { incarnation: 1, epoch: 2, will: will.clone() }];
-    let row = SessionRow::new(3, 4, "n", version, NEVER, Some(8), Some(will))
-        .with_grace_period(true)
-        .with_pending_wills(pending_wills);
+    let pending_wills = vec![PendingWill {
+        incarnation: Incarnation::new(1),
+        epoch: Epoch::new(2),
+        will: will.clone(),
+    }];
+    let row = SessionRow::new(
+        Incarnation::new(3),
+        Epoch::new(4),
+        "n",
+        version,
+        NEVER,
+        Some(8),
+        Some(will),
+    )
+    .with_grace_period(true)
+    .with_pending_wills(pending_wills);
     let stored = row.row(&ClientId::new("c")).value.expect("not a tombstone");
     assert_eq!(SessionRow::decode(&stored).expect("the row is valid"), row);
     assert_eq!(row.version(), version);

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_mqtt::ClientId;
-use sluice_routing::encode_row;
-use sluice_storage::{Position, ResolvedRow, Row, Table};
+use sluice_storage::{Epoch, Position, ResolvedRow, Row, Table, encode_row};
 
 use super::claim::Claim;
 use super::format::{SessionCommand, SessionRow, session_key};
@@ -17,19 +16,19 @@ const COMMAND: u8 = 0xFE;
 
 /// Returns the row that ends a session. It has no effect if the session has a claim newer than
 /// `epoch`.
-pub(crate) fn end_row(client_id: &ClientId, epoch: u64) -> Row {
-    let value = Bytes::from([&[ENDED], &epoch.to_le_bytes()[..]].concat());
+pub(crate) fn end_row(client_id: &ClientId, epoch: Epoch) -> Row {
+    let value = Bytes::from([&[ENDED], &epoch.get().to_le_bytes()[..]].concat());
     Row { table: Table::Sessions, key: session_key(client_id), value: Some(value) }
 }
 
 /// Returns the row with a command for the session's node. It has no effect if the session has a
 /// claim newer than `epoch`.
-pub(crate) fn command_row(client_id: &ClientId, epoch: u64, command: SessionCommand) -> Row {
+pub(crate) fn command_row(client_id: &ClientId, epoch: Epoch, command: SessionCommand) -> Row {
     let code = match command {
         SessionCommand::Disconnect => 0,
         SessionCommand::Remove => 1,
     };
-    let value = Bytes::from([&[COMMAND, code], &epoch.to_le_bytes()[..]].concat());
+    let value = Bytes::from([&[COMMAND, code], &epoch.get().to_le_bytes()[..]].concat());
     Row { table: Table::Sessions, key: session_key(client_id), value: Some(value) }
 }
 
@@ -38,7 +37,7 @@ pub(crate) fn command_row(client_id: &ClientId, epoch: u64, command: SessionComm
 /// epoch.
 fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
     let (&code, epoch) = value.split_first()?;
-    let epoch = u64::from_le_bytes(epoch.try_into().ok()?);
+    let epoch = Epoch::new(u64::from_le_bytes(epoch.try_into().ok()?));
     let command = if code == 0 { SessionCommand::Disconnect } else { SessionCommand::Remove };
     let known = known.filter(|known| known.epoch == epoch)?;
     Some(SessionRow { command: Some(command), ..known })
@@ -57,7 +56,7 @@ pub(crate) fn resolve_row(
     let known = before.and_then(|value| SessionRow::decode(value).ok());
     let Some(value) = &row.value else { return Some(ResolvedRow { row, claimant: None }) };
     if let Some((&ENDED, epoch)) = value.split_first() {
-        let epoch = u64::from_le_bytes(epoch.try_into().ok()?);
+        let epoch = Epoch::new(u64::from_le_bytes(epoch.try_into().ok()?));
         known.filter(|known| known.epoch == epoch)?;
         return Some(ResolvedRow { row: Row { value: None, ..row }, claimant: None });
     }
@@ -90,7 +89,7 @@ pub(crate) fn resolve_row(
         let row = Row { value: Some(encode_row(&new_row)), ..row };
         return Some(ResolvedRow { row, claimant: None });
     }
-    let new_row = Claim(new_row).evaluate(known.as_ref(), position.offset)?;
+    let new_row = Claim(new_row).evaluate(known.as_ref(), Epoch::at(position.offset))?;
     let claimant = Some(Arc::from(&*new_row.node));
     Some(ResolvedRow { row: Row { value: Some(encode_row(&new_row)), ..row }, claimant })
 }

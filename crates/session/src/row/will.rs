@@ -5,7 +5,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::QoS;
 use sluice_routing::RetainedTable;
-use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageView, Publisher};
+use sluice_storage::{
+    Batch, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
+};
 use sluice_telemetry::{Direction, DropReason, clock};
 
 /// A session with this many pending Wills cannot be taken over. Otherwise, every take-over would
@@ -94,9 +96,9 @@ impl WillRow {
 /// that a crash cannot lose it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingWill {
-    pub(crate) incarnation: u64,
+    pub(crate) incarnation: Incarnation,
     /// The epoch of the connection that set the Will.
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     pub(crate) will: Box<WillRow>,
 }
 

@@ -7,7 +7,7 @@ use sluice_delivery::SessionHandles;
 use sluice_mqtt::ClientId;
 use sluice_routing::{Deduplicator, Subscriptions};
 use sluice_storage::{
-    BatchBuilder, Durability, DurableQueues, PublishLog, Publisher, WarnOnFailure,
+    BatchBuilder, Durability, PublishLog, Publisher, QueueLifecycle, WarnOnFailure,
 };
 use sluice_telemetry::clock;
 
@@ -20,7 +20,7 @@ pub(crate) struct SessionData {
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     dedup: Arc<Deduplicator>,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn QueueLifecycle>,
     log: Arc<dyn PublishLog>,
 }
 
@@ -30,7 +30,7 @@ impl SessionData {
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             dedup: Arc::clone(&dependencies.dedup),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.session) as _,
             log: Arc::clone(&dependencies.log),
         }
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
+use sluice_storage::Epoch;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::timeout_at;
 
@@ -51,7 +52,7 @@ pub(crate) fn all_clients(
 pub(crate) struct Registry {
     entries: [Mutex<BTreeMap<ClientId, Arc<SessionEntry>>>; SHARDS],
     /// All connections, by their epochs.
-    connections: [Mutex<BTreeMap<u64, Arc<Conn>>>; SHARDS],
+    connections: [Mutex<BTreeMap<Epoch, Arc<Conn>>>; SHARDS],
     hasher: ahash::RandomState,
     /// The number of `connections`, which can be read without locking them.
     connected: AtomicUsize,
@@ -76,6 +77,10 @@ impl Default for Registry {
 impl Registry {
     fn shard(&self, client_id: &ClientId) -> &Mutex<BTreeMap<ClientId, Arc<SessionEntry>>> {
         &self.entries[self.hasher.hash_one(client_id) as usize % SHARDS]
+    }
+
+    fn connection_shard(&self, epoch: Epoch) -> &Mutex<BTreeMap<Epoch, Arc<Conn>>> {
+        &self.connections[epoch.get() as usize % SHARDS]
     }
 
     /// Returns the client's entry, or creates one.
@@ -186,19 +191,19 @@ impl Registry {
     }
 
     pub(crate) fn add_connection(&self, conn: &Arc<Conn>) {
-        self.connections[conn.epoch as usize % SHARDS].lock().insert(conn.epoch, Arc::clone(conn));
+        self.connection_shard(conn.epoch).lock().insert(conn.epoch, Arc::clone(conn));
         self.connected.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn remove_connection(&self, conn: &Arc<Conn>) {
-        if self.connections[conn.epoch as usize % SHARDS].lock().remove(&conn.epoch).is_some() {
+        if self.connection_shard(conn.epoch).lock().remove(&conn.epoch).is_some() {
             self.connected.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     /// Returns the connection with this epoch.
-    pub(crate) fn connection(&self, epoch: u64) -> Option<Arc<Conn>> {
-        self.connections[epoch as usize % SHARDS].lock().get(&epoch).cloned()
+    pub(crate) fn connection(&self, epoch: Epoch) -> Option<Arc<Conn>> {
+        self.connection_shard(epoch).lock().get(&epoch).cloned()
     }
 
     /// Visits every connection.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_security::Grant;
-use sluice_storage::{NodeId, QueueKey, Row};
+use sluice_storage::{Epoch, Incarnation, NodeId, QueueKey, Row};
 use sluice_telemetry::clock;
 use thin_vec::ThinVec;
 use tokio::task::JoinHandle;
@@ -24,9 +24,9 @@ pub(crate) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
 /// The state of a session, protected by its lock.
 pub(crate) struct Session {
     /// Distinguishes the session from earlier ones of the same client. A clean start changes it.
-    pub(crate) incarnation: u64,
+    pub(crate) incarnation: Incarnation,
     /// The epoch of its newest connection.
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     pub(crate) version: ProtocolVersion,
     pub(crate) expiry_s: u32,
     /// The current connection.
@@ -163,7 +163,7 @@ impl Session {
     }
 
     /// Whether a task of this node is publishing the Will of the connection with this epoch.
-    pub(crate) fn is_publishing_will(&self, epoch: u64) -> bool {
+    pub(crate) fn is_publishing_will(&self, epoch: Epoch) -> bool {
         self.wills_in_progress.iter().any(|will| will.epoch == epoch)
     }
 

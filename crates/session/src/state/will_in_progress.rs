@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_storage::{Batch, PendingAppend};
+use sluice_storage::{Batch, Epoch, PendingAppend};
 use tokio::sync::Notify;
 
 /// A pending Will that a task of this node is publishing.
 pub(crate) struct WillInProgress {
     /// The epoch of the Will's connection.
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     pub(crate) batch: Arc<Batch>,
     pub(crate) is_retained: bool,
     pub(crate) retry: Mutex<WillRetry>,

@@ -12,7 +12,7 @@ use sluice_mqtt::{
     ClientId, ProtocolVersion, QoS, ReasonCode, RetainHandling, TopicFilter, is_client_event,
 };
 use sluice_routing::{
-    GroupRedelivery, GroupReservation, SubscriptionRow, Subscriptions, subscription_bytes,
+    GroupQuota, GroupReservation, SubscriptionRow, Subscriptions, subscription_bytes,
 };
 use sluice_storage::{Durability, NodeId, Row, Table};
 use sluice_telemetry::metrics;
@@ -76,7 +76,7 @@ pub(crate) struct Subscribing {
     tables: TableWriter,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
-    groups: GroupRedelivery,
+    group_quota: Arc<GroupQuota>,
 }
 
 impl Subscribing {
@@ -97,7 +97,7 @@ impl Subscribing {
             tables: TableWriter::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
-            groups: dependencies.groups.clone(),
+            group_quota: Arc::clone(&dependencies.group_quota),
         })
     }
 
@@ -143,7 +143,7 @@ impl SubscribeHandler<'_> {
         let mut rows = Vec::new();
         let mut new_filters = HashSet::default();
         let mut allowance = self.allowance(&handle);
-        let mut new_groups = self.shared.groups.reserve_new_groups(handle.id());
+        let mut new_groups = self.shared.group_quota.reserve(handle.id());
         for packet in packets.iter().take_while(is_allowed) {
             let mut codes = Vec::with_capacity(packet.filters.len());
             let mut retained_filters = Vec::new();

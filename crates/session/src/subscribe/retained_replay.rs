@@ -17,8 +17,8 @@ use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions, TopicFilter};
 use sluice_routing::{Progress, RateLimits, RetainedTable, Subscriptions};
 use sluice_storage::{
-    AddressedCopy, AppendOutcome, Batch, BatchBuilder, CopyOrigin, DurableQueues, MessageRef,
-    PendingAppend, PublishLog, QueueKey, pending_append,
+    AddressedCopy, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin, MessageRef,
+    PendingAppend, PublishLog, QueueInspector, QueueKey, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped, task};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -52,7 +52,7 @@ pub(super) struct Replayer {
     subscriptions: Arc<Subscriptions>,
     log: Arc<dyn PublishLog>,
     progress: Arc<Progress>,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn QueueInspector>,
     limits: Arc<RateLimits>,
     refill_limit: u64,
 }
@@ -66,7 +66,7 @@ impl Replayer {
             subscriptions: Arc::clone(&dependencies.subscriptions),
             log: Arc::clone(&dependencies.log),
             progress: Arc::clone(&dependencies.progress),
-            queues: Arc::clone(&dependencies.queues),
+            queues: Arc::clone(&dependencies.queues.inspect),
             limits: Arc::clone(&dependencies.limits),
             refill_limit: dependencies.refill_limit,
         })
@@ -380,11 +380,12 @@ impl ReplayTask {
         let (callback, pending) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
         let (batch, copies) = (Arc::clone(&record.batch), Arc::clone(&record.copies));
+        let addressed = AddressedRecord::new(to, self.conn.incarnation, batch, copies);
         // When the dispatcher reaches the copy in the log, it checks that the original is still the
         // topic's retained message. The copy must therefore not be written between a newer retained
         // PUBLISH and the table row that stores it.
         self.shared.retained.with_exclusive_order_lock(|| {
-            self.shared.log.append_addressed(to, self.conn.incarnation, batch, copies, callback, 0);
+            self.shared.log.append_addressed(addressed, callback, 0);
         });
         (record, pending)
     }

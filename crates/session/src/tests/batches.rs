@@ -1,15 +1,15 @@
 //! Tests the conditions under which a session appends its batch of messages to the log (IN-6).
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, Committed, Durability,
-    LogConsumer, MessageKind, MessageRef, MessageView, Position, PublishLog, Publisher, QueueKey,
-    retained_row,
+    AddressedRecord, AppendCallback, AppendOutcome, AppendSource, Batch, BatchBuilder, Committed,
+    Durability, Epoch, Incarnation, LogConsumer, MessageKind, MessageRef, MessageView, Position,
+    PublishLog, Publisher, RetainingLog, retained_row,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::clock;
@@ -56,24 +56,32 @@ impl PublishLog for RecordingLog {
 
     fn append_addressed(
         &self,
-        to: QueueKey,
-        incarnation: u64,
-        batch: Arc<Batch>,
-        copies: Arc<[AddressedCopy]>,
+        record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
+        let batch = record.batch();
         self.sizes.lock().push((batch.len(), batch.body().len()));
         if batch.body().len() > BATCH_BYTES + MAX_MESSAGE_BYTES {
             callback.on_complete(append_id, AppendOutcome::NotStored);
             return;
         }
-        self.log.append_addressed(to, incarnation, batch, copies, callback, append_id);
+        self.log.append_addressed(record, callback, append_id);
     }
 
     fn max_message_bytes(&self) -> usize {
         MAX_MESSAGE_BYTES
     }
+
+    fn retaining(&self) -> Option<&dyn RetainingLog> {
+        None
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    fn set_source(&self, _: Weak<dyn AppendSource>) {}
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         self.log.consumer(partition)
@@ -207,7 +215,11 @@ async fn a_repeated_retained_message_is_stored_once_per_connection() {
 /// Loads a retained message of the given size for each topic. They all have the same publisher and
 /// time of receipt, as after an import.
 fn load_retained(node: &Node, messages: &[(&str, usize)]) {
-    let publisher = Arc::new(Publisher { client_id: ClientId::new("p"), incarnation: 0, epoch: 0 });
+    let publisher = Arc::new(Publisher {
+        client_id: ClientId::new("p"),
+        incarnation: Incarnation::NONE,
+        epoch: Epoch::NONE,
+    });
     let now_ms = clock::wall_ms();
     for &(topic, bytes) in messages {
         let mut batch = BatchBuilder::new(Arc::clone(&publisher), now_ms);

@@ -1,15 +1,15 @@
 //! Tests of session claims that are slow, that are unconfirmed but may still be stored, or that
 //! panic.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_security::{Block, BlockType};
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
-    QueueKey,
+    AddressedRecord, AppendCallback, AppendSource, Batch, Committed, Durability, LogConsumer,
+    Position, PublishLog, RetainingLog,
 };
 use sluice_storage_testing::contract::RecordedRows;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -176,15 +176,26 @@ impl PublishLog for PanickingLog {
 
     fn append_addressed(
         &self,
-        to: QueueKey,
-        incarnation: u64,
-        batch: Arc<Batch>,
-        copies: Arc<[AddressedCopy]>,
+        record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        self.log.append_addressed(to, incarnation, batch, copies, callback, append_id);
+        self.log.append_addressed(record, callback, append_id);
     }
+
+    fn max_message_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn retaining(&self) -> Option<&dyn RetainingLog> {
+        None
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    fn set_source(&self, _: Weak<dyn AppendSource>) {}
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         self.log.consumer(partition)

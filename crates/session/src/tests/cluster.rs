@@ -322,7 +322,8 @@ async fn admit_late_publish(node: &Node) {
     let (components, client_id) = (node.components(), ClientId::new("p"));
     let mut locked = components.registry.lock(&client_id).await;
     let incarnation = locked.session().as_ref().expect("the session is persistent").incarnation;
-    let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch: incarnation };
+    let publisher =
+        Publisher { client_id: client_id.clone(), incarnation, epoch: incarnation.first_epoch() };
     assert!(node.dependencies.dedup.admit_publish(&publisher, PacketId::new(7).expect("not zero")));
 }
 

@@ -1,12 +1,12 @@
 //! Tests how sessions return messages to their shared groups when the log is slow.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
-    QueueKey,
+    AddressedCopy, AddressedRecord, AppendCallback, AppendSource, Batch, Committed, Durability,
+    LogConsumer, Position, PublishLog, QueueKey, RetainingLog,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
@@ -64,20 +64,32 @@ impl PublishLog for SlowCopies {
 
     fn append_addressed(
         &self,
-        to: QueueKey,
-        incarnation: u64,
-        batch: Arc<Batch>,
-        copies: Arc<[AddressedCopy]>,
+        record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let delay = if copies.iter().any(self.is_slow) { self.delay } else { Duration::ZERO };
+        let delay =
+            if record.copies().iter().any(self.is_slow) { self.delay } else { Duration::ZERO };
         let log = Arc::clone(&self.log);
         task::spawn("slow copy", async move {
             tokio::time::sleep(delay).await;
-            log.append_addressed(to, incarnation, batch, copies, callback, append_id);
+            log.append_addressed(record, callback, append_id);
         });
     }
+
+    fn max_message_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn retaining(&self) -> Option<&dyn RetainingLog> {
+        None
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    fn set_source(&self, _: Weak<dyn AppendSource>) {}
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         self.log.consumer(partition)
@@ -287,7 +299,7 @@ async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
     publisher.expect(PUBACK).await;
     tokio::time::sleep(delay * 2).await;
     let unused = QueueKey::DeviceGroup("$share/h/t".into());
-    assert_eq!(node.dependencies.queues.depth(&unused), 1);
+    assert_eq!(node.dependencies.queues.inspect.depth(&unused), 1);
     let _new = node.connect_with(5, &CLEAN_START).await;
     let _busy = node.connect(5, b'b').await;
 
@@ -298,7 +310,7 @@ async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
         publisher.expect(PUBACK).await;
         tokio::time::sleep(delay * 2 / 5).await;
     }
-    assert_eq!(node.dependencies.queues.depth(&unused), 0);
+    assert_eq!(node.dependencies.queues.inspect.depth(&unused), 0);
 }
 
 /// Offline members return their messages one after another, and each waits for the slow log. The

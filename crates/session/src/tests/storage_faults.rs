@@ -6,7 +6,9 @@ use std::time::Duration;
 use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion, QoS};
 use sluice_routing::RetainedTable;
-use sluice_storage::{AddressedCopy, CopyOrigin, QueueKey, pending_append};
+use sluice_storage::{
+    AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Incarnation, QueueKey, pending_append,
+};
 use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
@@ -87,9 +89,10 @@ async fn a_qos2_exchange_survives_a_restart_if_the_client_id_is_long() {
     // The second exchange belongs to a session that has ended.
     let dedup = &node.dependencies.dedup;
     for (client_id, incarnation) in
-        [(client_id, incarnation), (ClientId::new(&"e".repeat(100)), 99)]
+        [(client_id, incarnation), (ClientId::new(&"e".repeat(100)), Incarnation::new(99))]
     {
-        let publisher = sluice_storage::Publisher { client_id, incarnation, epoch: incarnation };
+        let publisher =
+            sluice_storage::Publisher { client_id, incarnation, epoch: incarnation.first_epoch() };
         assert!(dedup.admit_publish(&publisher, sluice_mqtt::PacketId::new(7).unwrap()));
     }
     node.sessions.restore_qos2_exchanges().await;
@@ -619,7 +622,8 @@ async fn an_outdated_retained_message_is_not_delivered() {
         let copies = Arc::from([copy]);
         let (to, batch) = (QueueKey::Device(client_id.clone()), Arc::clone(value.batch()));
         let (callback, mut pending) = pending_append();
-        node.dependencies.log.append_addressed(to, incarnation, batch, copies, callback, 0);
+        let record = AddressedRecord::new(to, incarnation, batch, copies);
+        node.dependencies.log.append_addressed(record, callback, 0);
         pending.outcome().await;
     }
     let retained = subscriber.expect(PUBLISH_QOS1 | RETAIN).await;
@@ -661,7 +665,15 @@ async fn an_administrator_replaces_a_retained_message_from_another_node() {
     for last_epoch in [1000, 1] {
         let node = Node::new(1 << 20);
         // The node generates epochs above those of the sessions that it has loaded.
-        let row = SessionRow::new(1, last_epoch, "n", ProtocolVersion::V5, 60, Some(0), None);
+        let row = SessionRow::new(
+            Incarnation::new(1),
+            Epoch::new(last_epoch),
+            "n",
+            ProtocolVersion::V5,
+            60,
+            Some(0),
+            None,
+        );
         node.components().engine.load(&ClientId::new("c"), &row, Position::default(), &[]);
         let message = ServerMessage {
             topic: "t".into(),

@@ -143,7 +143,7 @@ async fn an_empty_retained_will_names_its_publisher() {
     let message = retained_message(value).expect("the row decodes");
     let publisher = message.batch().publisher();
     assert_eq!(publisher.client_id.as_str(), "w");
-    assert_ne!(publisher.epoch, 0, "the epoch is needed to detect a late deletion");
+    assert_ne!(publisher.epoch.get(), 0, "the epoch is needed to detect a late deletion");
     assert!(message.view().payload.is_empty());
     assert_eq!((&deletion.key, &deletion.value), (&will.key, &None));
 }
