@@ -1,347 +1,560 @@
-//! The in-memory store for retained messages: one value per topic, sorted by topic.
-//!
-//! The sort key is the topic, with U+0000 in place of `/`. This character sorts before all others,
-//! and cannot occur in a topic (MQTT-4.7.3-2). So a topic is directly followed by all topics below
-//! it: `a`, `a/b`, `a/c`, then `a!`. When a key does not match a wildcard filter, the search
-//! continues at the next key that could match. For example, `+/status` needs a few seeks for each
-//! distinct first level, and does not read the topics in between.
-//!
-//! Values are read page by page. A page reads a limited number of keys, even if none matches, so
-//! that the store is never locked for long. Between two pages, the reader has only a
-//! [`RetainedCursor`], and the store may change. Later pages contain new values only if these are
-//! after the cursor. The subscriber does not miss new values before the cursor, because normal
-//! routing delivers them.
-//!
-//! This module uses neither Tokio nor a clock, and takes no locks.
+//! The retained messages in memory. They are updated from the rows of `Table::Retained` in the log.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Where the next page begins: at this key, or at the next one that exists.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RetainedCursor(String);
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use sluice_limits::DataLimit;
+use sluice_mqtt::ClientId;
+use sluice_storage::{
+    MessageRef, Position, Row, StorageError, Table, TableObserver, retained_message,
+};
+use sluice_telemetry::{clock, metrics};
+use tokio::time::Instant;
 
-impl RetainedCursor {
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
+use super::retained::{Retained, RetainedCursor};
 
-impl From<String> for RetainedCursor {
-    /// Any string is a valid cursor, so this cannot fail.
-    fn from(text: String) -> Self {
-        Self(text)
-    }
-}
+/// How many messages are read per lock acquisition. Limited so that writers do not have to wait for
+/// long.
+pub(super) const PAGE: usize = 256;
+/// How many expired messages are collected per lock acquisition.
+const EXPIRE_PAGE: usize = 1024;
 
+/// All retained messages. A message that would exceed the configured limits is refused with reason
+/// code 0x97 (Quota exceeded).
 #[derive(Debug)]
-struct Entry<V> {
-    value: V,
-    /// The size of the value and its topic.
+pub struct RetainedTable {
+    messages: RwLock<Retained<EncodedMessage>>,
+    pending: Mutex<PendingRetained>,
+    publishers: Mutex<Publishers>,
+    /// Orders appends to the log. See [`Self::with_shared_order_lock`] and
+    /// [`Self::with_exclusive_order_lock`].
+    log_order: RwLock<()>,
+    max_count: Option<DataLimit>,
+    max_bytes: Option<DataLimit>,
+}
+
+/// An encoded message. It is decoded when it is read, because a decoded one needs almost twice the
+/// memory.
+type EncodedMessage = Arc<[u8]>;
+
+fn decode(value: &EncodedMessage) -> Result<MessageRef, StorageError> {
+    retained_message(&Bytes::from_owner(Arc::clone(value)))
+}
+
+/// The number and size of each publisher's retained messages, keyed by a hash of its client ID.
+#[derive(Debug, Default)]
+struct Publishers(HashMap<u64, RetainedUsage, ahash::RandomState>);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct RetainedUsage {
+    count: u64,
     bytes: u64,
-    expires_at_ms: Option<u64>,
 }
 
-/// One value per topic, with its size and expiry. Memory use depends on the number of topics, not
-/// on the number of updates (RET-14).
-#[derive(Debug)]
-pub struct Retained<V> {
-    by_key: BTreeMap<Arc<str>, Entry<V>>,
-    /// The expiry time and key of each value that expires, earliest first. [`Self::next_expired`]
-    /// removes entries from this set, but leaves their values in `by_key`.
-    expiries: BTreeSet<(u64, Arc<str>)>,
-    bytes: u64,
+impl RetainedUsage {
+    fn of(message: &MessageRef) -> Self {
+        let view = message.view();
+        let bytes = view.topic.len() + view.properties.len() + view.payload.len();
+        Self { count: 1, bytes: bytes as u64 }
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self { count: self.count + other.count, bytes: self.bytes + other.bytes }
+    }
+
+    fn minus(self, other: Self) -> Self {
+        Self { count: self.count - other.count, bytes: self.bytes - other.bytes }
+    }
 }
 
-/// Reading a page stops when its budget is used up, so that it never takes long. The budget is the
-/// number of requested values plus this constant. Each key that is examined costs 1, and long keys
-/// cost more.
-const EXTRA_BUDGET: usize = 256;
-/// Comparing this many bytes of a key with the filter costs 1.
-const BYTES_PER_COST: usize = 64;
-
-fn key_of(topic: &str) -> String {
-    topic.replace('/', "\0")
-}
-
-fn topic_of(key: &str) -> String {
-    key.replace('\0', "/")
-}
-
-impl<V> Retained<V> {
-    pub fn new() -> Self {
-        Self { by_key: BTreeMap::new(), expiries: BTreeSet::new(), bytes: 0 }
+impl Publishers {
+    fn hash(&self, client_id: &ClientId) -> u64 {
+        self.0.hasher().hash_one(client_id)
     }
 
-    pub fn len(&self) -> usize {
-        self.by_key.len()
+    fn usage(&self, client_id: &ClientId) -> RetainedUsage {
+        self.0.get(&self.hash(client_id)).copied().unwrap_or_default()
     }
 
-    /// The total size of all topics and values.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    fn add(&mut self, message: &MessageRef) {
+        let publisher = self.hash(&message.batch().publisher().client_id);
+        self.replace(publisher, RetainedUsage::default(), RetainedUsage::of(message));
     }
 
-    /// Sets the value of a topic, and returns the old one. `bytes` is the size of the value without
-    /// the topic.
-    pub fn set(
-        &mut self,
-        topic: &str,
-        value: V,
-        bytes: u64,
-        expires_at_ms: Option<u64>,
-    ) -> Option<V> {
-        let key = key_of(topic);
-        let bytes = bytes + topic.len() as u64;
-        let old = self.by_key.get_key_value(key.as_str());
-        let (old_bytes, old_expiry) =
-            old.map_or((0, None), |(_, old)| (old.bytes, old.expires_at_ms));
-        let key: Arc<str> = old.map_or_else(|| Arc::from(key), |(key, _)| Arc::clone(key));
-        self.bytes = self.bytes - old_bytes + bytes;
-        if old_expiry != expires_at_ms {
-            self.remove_expiry(old_expiry, &key);
-            self.expiries.extend(expires_at_ms.map(|expires_ms| (expires_ms, Arc::clone(&key))));
-        }
-        let old = self.by_key.insert(key, Entry { value, bytes, expires_at_ms });
-        old.map(|stored| stored.value)
+    fn remove(&mut self, value: &EncodedMessage) {
+        let Ok(message) = decode(value) else { return };
+        let publisher = self.hash(&message.batch().publisher().client_id);
+        self.replace(publisher, RetainedUsage::of(&message), RetainedUsage::default());
     }
 
-    pub fn remove(&mut self, topic: &str) -> Option<V> {
-        let (key, stored) = self.by_key.remove_entry(key_of(topic).as_str())?;
-        self.bytes -= stored.bytes;
-        self.remove_expiry(stored.expires_at_ms, &key);
-        Some(stored.value)
-    }
-
-    fn remove_expiry(&mut self, expires_ms: Option<u64>, key: &Arc<str>) {
-        if let Some(expires_ms) = expires_ms {
-            self.expiries.remove(&(expires_ms, Arc::clone(key)));
+    /// Subtracts `old` from a publisher's usage, and adds `new`.
+    fn replace(&mut self, publisher: u64, old: RetainedUsage, new: RetainedUsage) {
+        let usage = self.0.entry(publisher).or_default();
+        *usage = usage.plus(new).minus(old);
+        if *usage == RetainedUsage::default() {
+            self.0.remove(&publisher);
         }
     }
+}
 
-    /// Returns the value of a topic, unless it has expired.
-    pub fn get(&self, topic: &str, now_ms: u64) -> Option<&V> {
-        let stored = self.by_key.get(key_of(topic).as_str())?;
-        stored.is_valid(now_ms).then_some(&stored.value)
-    }
+/// The messages that were admitted, but are not in the table yet. They already count towards the
+/// limits. Their number cannot exceed the number of messages that publishers may have in flight.
+#[derive(Debug, Default)]
+struct PendingRetained {
+    topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
+    /// How much the table will grow when these messages are stored, in total and by publisher.
+    growth: RetainedUsage,
+    publishers: Publishers,
+}
 
-    /// The size of a topic and its value, even if it has expired.
-    pub fn bytes_of(&self, topic: &str) -> Option<u64> {
-        self.by_key.get(key_of(topic).as_str()).map(|stored| stored.bytes)
-    }
+#[derive(Debug, Default)]
+struct PendingTopic {
+    /// The number of pending messages for this topic.
+    count: u32,
+    /// The size of the largest pending message. Sizes are not added up, because each message
+    /// replaces the previous one.
+    max_bytes: u64,
+    growth: RetainedUsage,
+    /// The hashed client ID of the first pending message's publisher. `growth` counts towards that
+    /// publisher's limits.
+    publisher: u64,
+}
 
-    /// Returns the topics of up to `max` expired values, earliest first, without removing them.
-    /// Each value is returned only once. Skips the topics for which `keep` returns `true`.
-    pub fn next_expired(
-        &mut self,
-        now_ms: u64,
-        max: usize,
-        keep: impl Fn(&str) -> bool,
-    ) -> Vec<String> {
-        let expired = self.expiries.iter().take_while(|(expires_ms, _)| *expires_ms <= now_ms);
-        let page: Vec<(u64, Arc<str>)> =
-            expired.filter(|(_, key)| !keep(&topic_of(key))).take(max).cloned().collect();
-        for expiry in &page {
-            self.expiries.remove(expiry);
+impl PendingRetained {
+    /// `stored_bytes` is the size of the topic's message in the table.
+    fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored_bytes: Option<u64>) {
+        if !self.topics.contains_key(topic) {
+            let publisher = self.publishers.hash(publisher);
+            self.topics.insert(topic.into(), PendingTopic { publisher, ..PendingTopic::default() });
         }
-        page.iter().map(|(_, key)| topic_of(key)).collect()
+        let Some(pending) = self.topics.get_mut(topic) else { return };
+        pending.count += 1;
+        pending.max_bytes = pending.max_bytes.max(bytes);
+        self.update_growth(topic, stored_bytes);
     }
 
-    /// Calls `visit` for up to `max` values that match a filter without `$share`, beginning at
-    /// `from`. A `max` of 0 is treated as 1. Returns where the next page begins, or `None` at the
-    /// end. A page may be empty although more values follow.
+    /// Removes a pending message once it is stored, or known not to be stored.
+    fn remove(&mut self, topic: &str, stored_bytes: Option<u64>) {
+        let Some(pending) = self.topics.get_mut(topic) else { return };
+        pending.count -= 1;
+        if pending.count > 0 {
+            return self.update_growth(topic, stored_bytes);
+        }
+        self.growth = self.growth.minus(pending.growth);
+        self.publishers.replace(pending.publisher, pending.growth, RetainedUsage::default());
+        self.topics.remove(topic);
+    }
+
+    /// `stored_bytes` is the size of the topic's message in the table.
+    fn update_growth(&mut self, topic: &str, stored_bytes: Option<u64>) {
+        let Some(pending) = self.topics.get_mut(topic) else { return };
+        let growth = RetainedUsage {
+            count: stored_bytes.is_none().into(),
+            bytes: pending.max_bytes.saturating_sub(stored_bytes.unwrap_or(0)),
+        };
+        self.growth = self.growth.plus(growth).minus(pending.growth);
+        self.publishers.replace(pending.publisher, pending.growth, growth);
+        pending.growth = growth;
+    }
+
+    fn max_bytes(&self, topic: &str) -> Option<u64> {
+        self.topics.get(topic).map(|pending| pending.max_bytes)
+    }
+}
+
+impl RetainedTable {
+    pub fn new(max_count: Option<DataLimit>, max_bytes: Option<DataLimit>) -> Self {
+        Self {
+            messages: RwLock::new(Retained::new()),
+            pending: Mutex::default(),
+            publishers: Mutex::default(),
+            log_order: RwLock::default(),
+            max_count,
+            max_bytes,
+        }
+    }
+
+    /// Whether the limits allow a message whose payload and properties have this size. If so, this
+    /// reserves space for it, and the caller must either store it or call [`Self::abandon`].
+    pub fn admit(&self, publisher: &ClientId, topic: &str, bytes: usize) -> bool {
+        let messages = self.messages.read();
+        let mut pending = self.pending.lock();
+        let stored_bytes = messages.bytes_of(topic);
+        // The size already counted for this topic. A message that is not larger is always accepted.
+        let counted = stored_bytes.max(pending.max_bytes(topic));
+        let publisher_usage =
+            self.publishers.lock().usage(publisher).plus(pending.publishers.usage(publisher));
+        let count = messages.len() as u64 + pending.growth.count;
+        let is_full =
+            |max: DataLimit| count >= max.total || publisher_usage.count >= max.per_client;
+        if counted.is_none() && self.max_count.is_some_and(is_full) {
+            return false;
+        }
+        let bytes = (topic.len() + bytes) as u64;
+        let added = bytes.saturating_sub(counted.unwrap_or(0));
+        let total = messages.bytes() + pending.growth.bytes + added;
+        let exceeds_limit =
+            |max: DataLimit| total > max.total || publisher_usage.bytes + added > max.per_client;
+        if added > 0 && self.max_bytes.is_some_and(exceeds_limit) {
+            return false;
+        }
+        pending.add(publisher, topic, bytes, stored_bytes);
+        true
+    }
+
+    /// Releases the reservation for an admitted message that was not stored.
+    pub fn abandon(&self, topic: &str) {
+        let messages = self.messages.read();
+        self.pending.lock().remove(topic, messages.bytes_of(topic));
+    }
+
+    /// Runs `append`, which writes a retained PUBLISH and then its row in the table. Nothing that
+    /// is written through [`Self::with_exclusive_order_lock`] comes between the two in the log.
+    pub fn with_shared_order_lock<T>(&self, append: impl FnOnce() -> T) -> T {
+        let _order = self.log_order.read();
+        append()
+    }
+
+    /// Runs `append`, which writes records that must not come between a retained PUBLISH and its
+    /// row: subscriptions, copies of retained messages, and deletions. So if a retained PUBLISH
+    /// precedes such a record in the log, its row also precedes that record.
+    pub fn with_exclusive_order_lock<T>(&self, append: impl FnOnce() -> T) -> T {
+        let _order = self.log_order.write();
+        append()
+    }
+
+    /// Decodes the value of a stored row, and adds the message to the table.
+    pub fn load(&self, value: &[u8]) -> Result<(), StorageError> {
+        let value = EncodedMessage::from(value);
+        let message = decode(&value)?;
+        self.insert(value, &message);
+        Ok(())
+    }
+
+    /// Adds `value`, which encodes `message`, and releases the space that [`Self::admit`] may have
+    /// reserved for it.
+    fn insert(&self, value: EncodedMessage, message: &MessageRef) {
+        let view = message.view();
+        let bytes = (view.payload.len() + view.properties.len()) as u64;
+        let mut messages = self.messages.write();
+        let old = messages.set(view.topic, value, bytes, message.expires_at_ms());
+        self.pending.lock().remove(view.topic, messages.bytes_of(view.topic));
+        let mut publishers = self.publishers.lock();
+        publishers.add(message);
+        if let Some(old) = old {
+            publishers.remove(&old);
+        }
+        update_metrics(&messages);
+    }
+
+    fn remove(&self, topic: &str) {
+        let mut messages = self.messages.write();
+        if let Some(old) = messages.remove(topic) {
+            self.publishers.lock().remove(&old);
+            self.pending.lock().update_growth(topic, None);
+        }
+        update_metrics(&messages);
+    }
+
+    /// Returns the retained message of a topic.
+    pub fn get(&self, topic: &str) -> Option<MessageRef> {
+        let value = self.messages.read().get(topic, clock::wall_ms()).cloned()?;
+        decode(&value).ok()
+    }
+
+    /// Like [`Self::get`], but also returns an expired message until its deletion is applied.
+    pub(super) fn get_including_expired(&self, topic: &str) -> Option<MessageRef> {
+        let value = self.messages.read().get(topic, 0).cloned()?;
+        decode(&value).ok()
+    }
+
+    /// Returns one page of the messages that match a non-shared filter, and where the next page
+    /// begins. Without a filter, all messages match.
     pub fn page(
         &self,
-        filter: &str,
+        filter: Option<&str>,
         from: Option<&RetainedCursor>,
-        max: usize,
-        now_ms: u64,
-        mut visit: impl FnMut(&str, &V),
-    ) -> Option<RetainedCursor> {
-        let key_filter = KeyFilter::new(filter);
-        if key_filter.first_wildcard.is_none() {
-            if let Some(value) = self.get(filter, now_ms) {
-                visit(filter, value);
-            }
-            return None;
-        }
-        // No key before `target` can match.
-        let mut target = from.map_or_else(|| key_filter.start(), |cursor| cursor.0.clone());
-        let mut keys = self.entries_from(&target);
-        let mut values_left = max.max(1);
-        let mut budget = max.saturating_add(EXTRA_BUDGET);
-        while budget > 0 {
-            // The next key is often the right one, and reading it is cheaper than a seek.
-            let mut next = keys.next();
-            if next.is_some_and(|(key, _)| **key < *target) {
-                keys = self.entries_from(&target);
-                next = keys.next();
-            }
-            let (key, stored) = next?;
-            budget = budget.saturating_sub(1 + key.len().min(filter.len()) / BYTES_PER_COST);
-            match key_filter.compare(key) {
-                KeyMatch::Match if values_left == 0 => {
-                    return Some(RetainedCursor(String::from(&**key)));
-                }
-                KeyMatch::Match => {
-                    target.clear();
-                    if stored.is_valid(now_ms) {
-                        values_left -= 1;
-                        visit(&topic_of(key), &stored.value);
-                    }
-                }
-                KeyMatch::Seek(to) => target = to,
-                KeyMatch::End => return None,
-            }
-        }
-        // The budget is used up.
-        let (key, _) = keys.next()?;
-        Some(RetainedCursor(if **key < *target { target } else { String::from(&**key) }))
+    ) -> (Vec<MessageRef>, Option<RetainedCursor>) {
+        let started = Instant::now();
+        let mut values = Vec::new();
+        let messages = self.messages.read();
+        let visit = |_: &str, value: &EncodedMessage| values.push(Arc::clone(value));
+        let next = match filter {
+            Some(filter) => messages.page(filter, from, PAGE, clock::wall_ms(), visit),
+            None => messages.page_of_all(from, PAGE, clock::wall_ms(), visit),
+        };
+        drop(messages);
+        // Decoding cannot fail, because each message was decoded before it was inserted.
+        let page = values.iter().filter_map(|value| decode(value).ok()).collect();
+        metrics::RETAINED_LOOKUP.observe(started.elapsed());
+        (page, next)
     }
 
-    /// Like [`Self::page`], but for all topics. No filter matches them all, because `#` excludes
-    /// topics that begin with `$`.
-    pub fn page_of_all(
-        &self,
-        from: Option<&RetainedCursor>,
-        max: usize,
-        now_ms: u64,
-        mut visit: impl FnMut(&str, &V),
-    ) -> Option<RetainedCursor> {
-        let mut entries = self.entries_from(from.map_or("", RetainedCursor::as_str));
-        for (key, stored) in entries.by_ref().take(max.max(1)) {
-            if stored.is_valid(now_ms) {
-                visit(&topic_of(key), &stored.value);
-            }
-        }
-        entries.next().map(|(key, _)| RetainedCursor(String::from(&**key)))
-    }
-
-    fn entries_from(
-        &self,
-        key: &str,
-    ) -> std::collections::btree_map::Range<'_, Arc<str>, Entry<V>> {
-        self.by_key.range::<str, _>((Bound::Included(key), Bound::Unbounded))
+    /// Returns the rows that delete the next `EXPIRE_PAGE` expired messages. The messages stay in
+    /// memory until the rows are applied, so that the dispatcher sees the same table in a replay.
+    /// Each row is returned only once, because a repeated one could delete a newer message that
+    /// another node has stored.
+    ///
+    /// Call this and append the rows within one call of [`Self::with_exclusive_order_lock`]. An
+    /// expired message is kept while a new message for its topic is pending. Otherwise, the
+    /// deletion would follow the new message in the log, and delete it as well.
+    pub fn next_expiry_rows(&self) -> Vec<Row> {
+        let mut messages = self.messages.write();
+        let pending = self.pending.lock();
+        let keep = |topic: &str| pending.topics.contains_key(topic);
+        let expired = messages.next_expired(clock::wall_ms(), EXPIRE_PAGE, keep);
+        drop(pending);
+        drop(messages);
+        let row = |topic: String| Row {
+            table: Table::Retained,
+            key: Bytes::from(topic.into_bytes()),
+            value: None,
+        };
+        expired.into_iter().map(row).collect()
     }
 }
 
-impl<V> Entry<V> {
-    fn is_valid(&self, now_ms: u64) -> bool {
-        self.expires_at_ms.is_none_or(|expires_ms| now_ms < expires_ms)
-    }
+fn update_metrics(messages: &Retained<EncodedMessage>) {
+    metrics::RETAINED_MESSAGES.set(messages.len() as i64);
+    metrics::RETAINED_BYTES.set(messages.bytes() as i64);
+    metrics::RETAIN_TRIE_SIZE.set(messages.len() as i64);
 }
 
-/// The result of comparing a key with a filter.
-#[derive(Debug, PartialEq, Eq)]
-enum KeyMatch {
-    Match,
-    /// No match. The search continues at the given key, because no key before it can match.
-    Seek(String),
-    /// No match. No later key can match either.
-    End,
-}
-
-/// A filter, prepared for comparing it with keys.
-struct KeyFilter {
-    /// With U+0000 between the levels.
-    filter: String,
-    /// The position of the first wildcard.
-    first_wildcard: Option<usize>,
-}
-
-/// Appending this character to a key gives a string that sorts after the key and all keys below it.
-const AFTER_LEVEL: char = '\u{1}';
-
-impl KeyFilter {
-    fn new(filter: &str) -> Self {
-        let first_wildcard = filter.bytes().position(|byte| byte == b'+' || byte == b'#');
-        Self { filter: key_of(filter), first_wildcard }
-    }
-
-    /// The first key that could match.
-    fn start(&self) -> String {
-        let mut start = String::new();
-        push_literals(&mut start, &self.filter);
-        start
-    }
-
-    fn compare(&self, key: &str) -> KeyMatch {
-        // A wildcard in the first level does not match topics that begin with `$` (MQTT-4.7.2-1).
-        // `%` is the next character after `$`.
-        if self.first_wildcard == Some(0) && key.starts_with('$') {
-            return KeyMatch::Seek(String::from("%"));
-        }
-        // The end of the last level that was compared with `+`. When the following levels have no
-        // more matches, the search continues after this level.
-        let mut last_plus = None;
-        // The start of the key's next level. It is beyond the end when no level is left.
-        let mut offset = 0;
-        let mut filter = Some(&*self.filter);
-        while let Some(rest) = filter {
-            let (level, remainder) = split_level(rest);
-            if level == "#" {
-                return KeyMatch::Match;
+impl TableObserver for RetainedTable {
+    fn apply(&self, _position: Position, row: &Row) {
+        let Some(value) = &row.value else {
+            if let Ok(topic) = std::str::from_utf8(&row.key) {
+                self.remove(topic);
             }
-            if offset > key.len() {
-                // The key has too few levels. Matching keys can only be below it.
-                let mut to = format!("{key}\0");
-                push_literals(&mut to, rest);
-                return KeyMatch::Seek(to);
-            }
-            let (key_level, _) = split_level(&key[offset..]);
-            let end = offset + key_level.len();
-            if level == "+" {
-                last_plus = Some(end);
-            } else if key_level < level {
-                let mut to = String::from(&key[..offset]);
-                push_literals(&mut to, rest);
-                return KeyMatch::Seek(to);
-            } else if key_level > level {
-                return after_last_plus(key, last_plus);
-            }
-            offset = end + 1;
-            filter = remainder;
-        }
-        if offset > key.len() { KeyMatch::Match } else { after_last_plus(key, last_plus) }
-    }
-}
-
-/// Skips all keys that have the same levels as `key` up to and including the one that the last `+`
-/// matched. Ends the search if no `+` has matched.
-fn after_last_plus(key: &str, last_plus: Option<usize>) -> KeyMatch {
-    last_plus.map_or(KeyMatch::End, |end| {
-        let mut to = String::from(&key[..end]);
-        to.push(AFTER_LEVEL);
-        KeyMatch::Seek(to)
-    })
-}
-
-fn split_level(text: &str) -> (&str, Option<&str>) {
-    match text.split_once('\0') {
-        Some((level, remainder)) => (level, Some(remainder)),
-        None => (text, None),
-    }
-}
-
-/// Appends the levels of a filter before its first wildcard. The result is at or before the first
-/// key that can match.
-fn push_literals(to: &mut String, filter: &str) {
-    let mut levels = Some(filter);
-    let mut first = true;
-    while let Some(rest) = levels {
-        let (level, remainder) = split_level(rest);
-        if level == "#" {
             return;
+        };
+        let value = EncodedMessage::from(&value[..]);
+        match decode(&value) {
+            Ok(message) if message.view().payload.is_empty() => self.remove(message.view().topic),
+            Ok(message) => self.insert(value, &message),
+            Err(error) => {
+                tracing::error!(%error, "skipping a retained message that cannot be decoded");
+            }
         }
-        if !first {
-            to.push('\0');
+    }
+
+    /// Ignores a message if the topic's current message is from a later connection of the same
+    /// client. A row without a value always takes effect, because it does not name the publisher.
+    fn accept(&self, position: Position, row: &Row) -> bool {
+        let Some(Ok(message)) = row.value.as_ref().map(retained_message) else {
+            self.apply(position, row);
+            return true;
+        };
+        let topic = message.view().topic;
+        let publisher = message.batch().publisher();
+        let is_later = |known: &EncodedMessage| {
+            decode(known).is_ok_and(|known| publisher.is_before(known.batch().publisher()))
+        };
+        // Time 0 makes the lookup include expired messages, which a late message must not replace
+        // either.
+        let is_late = self.messages.read().get(topic, 0).is_some_and(is_later);
+        match is_late {
+            // A deletion has not reserved any space.
+            true if message.view().payload.is_empty() => {}
+            true => self.abandon(topic),
+            false => self.apply(position, row),
         }
-        if level == "+" {
-            return;
+        !is_late
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::{ClientId, QoS};
+    use sluice_storage::{
+        Batch, BatchBuilder, MessageKind, MessageView, Publisher, pending_append, retained_row,
+        retained_row_with_publisher,
+    };
+    use sluice_storage_testing::cluster::Cluster;
+
+    use super::*;
+
+    fn batch(
+        kind: MessageKind,
+        client: &str,
+        epoch: u64,
+        topic: &str,
+        payload: &str,
+    ) -> Arc<Batch> {
+        let publisher = Publisher { client_id: ClientId::new(client), incarnation: 1, epoch };
+        let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
+        builder.push(&MessageView {
+            kind,
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            packet_id: None,
+            expiry_s: None,
+            topic,
+            properties: &[],
+            payload: payload.as_bytes(),
+        });
+        builder.finish()
+    }
+
+    /// The row of a retained PUBLISH. With an empty payload, it deletes the topic's message.
+    fn row(client: &str, epoch: u64, topic: &str, payload: &str) -> Row {
+        retained_row(&MessageRef::new(
+            batch(MessageKind::Publish, client, epoch, topic, payload),
+            0,
+        ))
+    }
+
+    /// RET-18, CLU-1.
+    #[tokio::test(start_paused = true)]
+    async fn a_late_deletion_does_not_remove_a_message_of_a_later_connection() {
+        let cluster = Cluster::new(1);
+        let node = cluster.start("a").await;
+        let stores = node.stores();
+        let table = Arc::new(RetainedTable::new(None, None));
+        stores.tables.observe(Table::Retained, Arc::<RetainedTable>::clone(&table));
+        let (_, mut consumer) = stores.log.consumer(0);
+        // Each message, and whether the topic has a retained message afterwards.
+        for (kind, client, epoch, payload, is_retained) in [
+            (MessageKind::Publish, "p", 2, "online", true),
+            (MessageKind::Will, "p", 1, "", true),
+            (MessageKind::Publish, "p", 1, "", true),
+            (MessageKind::Will, "p", 2, "", false),
+            (MessageKind::Publish, "p", 3, "online", true),
+            (MessageKind::Will, "q", 1, "", false),
+        ] {
+            let (callback, _pending) = pending_append();
+            stores.log.append_and_retain(
+                batch(kind, client, epoch, "t", payload),
+                &[0],
+                callback,
+                0,
+            );
+            loop {
+                let read = consumer.next().await.expect("the log is readable");
+                consumer.routed(read.end);
+                if !read.items.is_empty() {
+                    break;
+                }
+            }
+            assert_eq!(
+                table.get("t").is_some(),
+                is_retained,
+                "{kind:?} of {client}, epoch {epoch}"
+            );
         }
-        to.push_str(level);
-        first = false;
-        levels = remainder;
+    }
+
+    /// RET-18, CLU-1.
+    #[test]
+    fn a_late_message_does_not_replace_one_of_a_later_connection() {
+        let table = RetainedTable::new(None, None);
+        let accept = |row: Row| table.accept(Position::default(), &row);
+        assert!(accept(row("p", 2, "t", "new")));
+        assert!(!accept(row("p", 1, "t", "late")));
+        assert_eq!(table.get("t").expect("it is retained").view().payload, b"new");
+        assert!(accept(row("p", 2, "t", "newer")));
+        assert!(accept(row("q", 1, "t", "from another client")));
+        assert!(accept(row("p", 1, "t", "")));
+        assert!(table.get("t").is_none());
+    }
+
+    /// MEM-8.
+    #[test]
+    fn a_deletion_does_not_release_the_space_of_a_pending_message() {
+        let table = RetainedTable::new(None, None);
+        table.apply(Position::default(), &row("p", 2, "t", "online"));
+        assert!(table.admit(&ClientId::new("q"), "t", 1));
+        for (epoch, is_accepted) in [(1, false), (2, true)] {
+            let will = MessageRef::new(batch(MessageKind::Will, "p", epoch, "t", ""), 0);
+            assert_eq!(
+                table.accept(Position::default(), &retained_row_with_publisher(&will)),
+                is_accepted
+            );
+            assert_eq!(table.pending.lock().max_bytes("t"), Some(2));
+        }
+    }
+
+    /// MEM-8: several messages for one topic can be pending, because a cluster updates the table
+    /// only after it has acknowledged a message.
+    #[test]
+    fn a_topic_counts_once_while_its_messages_are_pending() {
+        let limit = Some(DataLimit { total: 10, per_client: 10 });
+        let table = RetainedTable::new(limit, limit);
+        let admit = |topic: &str, bytes| table.admit(&ClientId::new("p"), topic, bytes);
+        // The topic name counts towards the size, so these two messages use all 10 bytes.
+        assert_eq!([admit("a", 5), admit("b", 3)], [true, true]);
+        assert_eq!([admit("a", 5), admit("a", 6), admit("c", 1)], [true, false, false]);
+        let set = |topic, payload| table.apply(Position::default(), &row("p", 1, topic, payload));
+        set("a", "55555");
+        set("b", "333");
+        assert!(admit("a", 1));
+        assert!(!admit("c", 1), "the second message for topic a is still pending");
+        set("a", "55555");
+        set("a", "1");
+        assert_eq!([admit("c", 3), admit("d", 1)], [true, false]);
+        set("a", "");
+        table.abandon("c");
+        assert!(admit("d", 5));
+    }
+
+    /// MEM-8: a publisher cannot exceed its limits by sending many messages at once.
+    #[test]
+    fn pending_messages_count_towards_the_limits_of_their_publisher() {
+        let limit = |per_client| Some(DataLimit { total: 100, per_client });
+        for table in [RetainedTable::new(limit(2), None), RetainedTable::new(None, limit(4))] {
+            let admit = |client: &str, topic: &str| table.admit(&ClientId::new(client), topic, 1);
+            assert_eq!([admit("a", "1"), admit("a", "2"), admit("a", "3")], [true, true, false]);
+            assert!(admit("b", "3"));
+            table.apply(Position::default(), &row("a", 1, "1", "v"));
+            assert!(!admit("a", "4"));
+            table.abandon("2");
+            assert!(admit("a", "4"));
+        }
+    }
+
+    /// MEM-8: messages that were replaced or deleted do not count.
+    #[test]
+    fn each_publisher_has_its_own_limit() {
+        let table = RetainedTable::new(Some(DataLimit { total: 4, per_client: 2 }), None);
+        let set = |client, topic, payload| {
+            table.apply(Position::default(), &row(client, 1, topic, payload));
+        };
+        let is_admitted = |client: &str, topic: &str| {
+            let is_admitted = table.admit(&ClientId::new(client), topic, 1);
+            if is_admitted {
+                table.abandon(topic);
+            }
+            is_admitted
+        };
+        set("a", "1", "v");
+        set("a", "2", "v");
+        assert_eq!(
+            [is_admitted("a", "3"), is_admitted("a", "2"), is_admitted("b", "3")],
+            [false, true, true]
+        );
+        set("b", "2", "v");
+        assert!(is_admitted("a", "3"), "client b has replaced a message of client a");
+        set("a", "3", "v");
+        assert!(!is_admitted("a", "4"));
+        set("b", "1", "");
+        assert!(is_admitted("a", "4"), "client b has deleted a message of client a");
+        set("a", "3", "");
+        assert_eq!(table.publishers.lock().0.len(), 1);
+    }
+
+    /// MEM-8: the table must use well below `RETAINED_MESSAGE_BYTES` per message, because that
+    /// estimate also covers the storage engine and the allocator.
+    #[test]
+    fn a_small_message_uses_little_memory() {
+        const MESSAGES: i64 = 10_000;
+        let table = RetainedTable::new(None, None);
+        let retain = |n| {
+            table.apply(Position::default(), &row("p", 1, &format!("dev/{n}/state"), "0123456789"));
+        };
+        let used = allocation_counter::measure(|| (0..MESSAGES).for_each(retain)).bytes_current;
+        // About 220 bytes. A decoded message needs about 170 more.
+        assert!(used / MESSAGES < 300, "{} bytes per message", used / MESSAGES);
     }
 }

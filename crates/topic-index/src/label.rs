@@ -29,6 +29,7 @@ impl Label {
 impl Deref for Label {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         match self {
             Label::Short { length, bytes } => &bytes[..usize::from(*length)],
@@ -38,6 +39,7 @@ impl Deref for Label {
 }
 
 /// Returns the end of the level that contains `offset`.
+#[inline]
 pub(super) fn level_end(text: &[u8], offset: usize) -> usize {
     text[offset..]
         .iter()
@@ -46,6 +48,7 @@ pub(super) fn level_end(text: &[u8], offset: usize) -> usize {
 }
 
 /// Returns the level that begins at `offset`.
+#[inline]
 pub(super) fn level_at(text: &[u8], offset: usize) -> &[u8] {
     &text[offset..level_end(text, offset)]
 }

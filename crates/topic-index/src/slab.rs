@@ -30,22 +30,22 @@ struct SlabChunk<T> {
 
 /// An ID is reused after [`Self::remove`].
 #[derive(Debug)]
-pub(super) struct Slab<T> {
+pub struct Slab<T> {
     chunks: Vec<SlabChunk<T>>,
     non_full_chunks: BTreeSet<usize>,
     len: usize,
 }
 
 impl<T> Slab<T> {
-    pub(super) fn new() -> Self {
+    pub fn new() -> Self {
         Self { chunks: Vec::new(), non_full_chunks: BTreeSet::new(), len: 0 }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn insert(&mut self, value: T) -> u32 {
+    pub fn insert(&mut self, value: T) -> u32 {
         let chunk_index = match self.non_full_chunks.first() {
             Some(&chunk_index) => chunk_index,
             None => {
@@ -81,7 +81,7 @@ impl<T> Slab<T> {
         id
     }
 
-    pub(super) fn remove(&mut self, id: u32) -> T {
+    pub fn remove(&mut self, id: u32) -> T {
         let (chunk_index, slot) = split(id);
         let chunk = &mut self.chunks[chunk_index];
         let entry = std::mem::replace(&mut chunk.entries[slot], SlabEntry::Free(chunk.first_free));
@@ -108,14 +108,14 @@ impl<T> Slab<T> {
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.chunks.iter().flat_map(|chunk| &chunk.entries).filter_map(|entry| match entry {
             SlabEntry::Used(value) => Some(value),
             SlabEntry::Free(_) => None,
         })
     }
 
-    pub(super) fn get(&self, id: u32) -> Option<&T> {
+    pub fn get(&self, id: u32) -> Option<&T> {
         let (chunk_index, slot) = split(id);
         match self.chunks.get(chunk_index)?.entries.get(slot)? {
             SlabEntry::Used(value) => Some(value),
@@ -133,6 +133,7 @@ impl<T> Slab<T> {
 }
 
 /// Returns the index of the chunk, and the position in it.
+#[inline]
 fn split(id: u32) -> (usize, usize) {
     (id as usize / CHUNK, id as usize % CHUNK)
 }

@@ -13,7 +13,7 @@ struct IdEntry {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct IdTable {
+pub struct IdTable {
     shards: [HashTable<IdEntry>; SHARDS],
 }
 
@@ -21,12 +21,14 @@ pub(super) struct IdTable {
 const SHARDS: usize = 32;
 
 /// The highest bits select the shard.
+#[inline]
 fn shard(hash: u32) -> usize {
     (hash >> (u32::BITS - SHARDS.ilog2())) as usize
 }
 
 /// Expands a hash to 64 bits. Hashbrown selects the bucket by the lowest bits, and uses the highest
 /// ones as a tag to skip entries that cannot match.
+#[inline]
 fn spread(hash: u32) -> u64 {
     // Fibonacci hashing: the factor is 2^64 divided by the golden ratio.
     u64::from(hash).wrapping_mul(0x9E37_79B9_7F4A_7C15)
@@ -34,14 +36,14 @@ fn spread(hash: u32) -> u64 {
 
 impl IdTable {
     /// `matches` is given an ID, and must check whether its key is the wanted one.
-    pub(super) fn find(&self, hash: u32, mut matches: impl FnMut(u32) -> bool) -> Option<u32> {
+    pub fn find(&self, hash: u32, mut matches: impl FnMut(u32) -> bool) -> Option<u32> {
         let shard = &self.shards[shard(hash)];
         let entry = shard.find(spread(hash), |entry| entry.hash == hash && matches(entry.id))?;
         Some(entry.id)
     }
 
     /// The key must not be in the table.
-    pub(super) fn insert(&mut self, hash: u32, id: u32) {
+    pub fn insert(&mut self, hash: u32, id: u32) {
         let shard = &mut self.shards[shard(hash)];
         shard.insert_unique(spread(hash), IdEntry { hash, id }, |entry| spread(entry.hash));
     }
@@ -52,7 +54,7 @@ impl IdTable {
         found.expect("the table contains the id").id = new;
     }
 
-    pub(super) fn remove(&mut self, hash: u32, id: u32) {
+    pub fn remove(&mut self, hash: u32, id: u32) {
         let shard = &mut self.shards[shard(hash)];
         let entry = shard.entry(spread(hash), |entry| entry.id == id, |entry| spread(entry.hash));
         if let Entry::Occupied(entry) = entry {

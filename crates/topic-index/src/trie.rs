@@ -47,7 +47,7 @@ struct TrieNode<K, E> {
 /// Subscriptions by filter and subscriber. `K` identifies a subscriber (a session or a shared
 /// group), and `E` is the data of a subscription.
 ///
-/// Filters must be valid, without `$share/…` (see [`sluice_mqtt::TopicFilter::plain`]).
+/// Filters must be valid, without `$share/…` (see `sluice_mqtt::TopicFilter::plain`).
 #[derive(Debug)]
 pub struct Trie<K, E> {
     exact: Slab<ExactFilter<K, E>>,
@@ -395,6 +395,7 @@ impl<K, E> TrieNode<K, E> {
     }
 }
 
+#[inline]
 fn is_exact(filter: &str) -> bool {
     !filter.bytes().any(|byte| byte == b'+' || byte == b'#')
 }
@@ -408,6 +409,7 @@ enum LabelMatch {
     Until(usize),
 }
 
+#[inline]
 fn match_label(label: &[u8], topic: &[u8], mut offset: usize) -> LabelMatch {
     let mut from = 0;
     while from <= label.len() {
@@ -439,10 +441,12 @@ struct NodesToVisit {
 impl NodesToVisit {
     const INLINE: usize = 16;
 
+    #[inline]
     fn new() -> Self {
         Self { inline: [(NIL, 0); Self::INLINE], used: 0, overflow: Vec::new() }
     }
 
+    #[inline]
     fn push(&mut self, branch: (u32, usize)) {
         if self.used < Self::INLINE {
             self.inline[self.used] = branch;
@@ -452,6 +456,7 @@ impl NodesToVisit {
         }
     }
 
+    #[inline]
     fn pop(&mut self) -> Option<(u32, usize)> {
         if let Some(branch) = self.overflow.pop() {
             return Some(branch);

@@ -15,7 +15,7 @@ pub struct Subscriber<K, E> {
 
 /// Most filters have one subscriber, which needs no allocation.
 #[derive(Debug)]
-pub(super) enum Subscribers<K, E> {
+pub enum Subscribers<K, E> {
     None,
     One(Subscriber<K, E>),
     Few(Vec<Subscriber<K, E>>),
@@ -29,13 +29,13 @@ const MAX_UNINDEXED_LEN: usize = 32;
 
 /// A list with a hash table of positions by key.
 #[derive(Debug)]
-pub(super) struct IndexedList<K, E> {
+pub struct IndexedList<K, E> {
     list: Vec<Subscriber<K, E>>,
     positions: HashMap<K, u32, RandomState>,
 }
 
 impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
-    pub(super) fn as_slice(&self) -> &[Subscriber<K, E>] {
+    pub fn as_slice(&self) -> &[Subscriber<K, E>] {
         match self {
             Subscribers::None => &[],
             Subscribers::One(subscriber) => std::slice::from_ref(subscriber),
@@ -44,11 +44,11 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         matches!(self, Subscribers::None)
     }
 
-    pub(super) fn get(&self, key: &K) -> Option<&E> {
+    pub fn get(&self, key: &K) -> Option<&E> {
         if let Subscribers::Many(indexed) = self {
             let position = *indexed.positions.get(key)?;
             return Some(&indexed.list[position as usize].entry);
@@ -60,7 +60,7 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
     }
 
     /// Adds or replaces a subscriber. Returns the old entry.
-    pub(super) fn insert(&mut self, key: K, entry: E) -> Option<E> {
+    pub fn insert(&mut self, key: K, entry: E) -> Option<E> {
         match self {
             Subscribers::None => {
                 *self = Subscribers::One(Subscriber { key, entry });
@@ -90,7 +90,7 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
     }
 
     /// Removes a subscriber. The order of the others may change.
-    pub(super) fn remove(&mut self, key: &K) -> Option<E> {
+    pub fn remove(&mut self, key: &K) -> Option<E> {
         let removed = match self {
             Subscribers::None => return None,
             Subscribers::One(subscriber) if subscriber.key != *key => return None,
