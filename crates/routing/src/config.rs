@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sluice_limits::{DataLimit, RateWindows};
 
-use super::Policy;
+use crate::subscriptions::shared_group::Policy;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -28,4 +28,21 @@ pub struct Config {
     pub retained_max_bytes: Option<DataLimit>,
     /// Rate limit for copies that are stored in DEVICE queues (DEV-7).
     pub device_persisted_rate: Option<RateWindows>,
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Config {
+    /// Round robin among all connected members, and no limits.
+    pub fn for_test() -> Self {
+        Self {
+            shared_skip_non_writable: false,
+            shared_skip_non_writable_apps: false,
+            shared_policy: Policy::RoundRobin,
+            shared_unacknowledged_bytes: usize::MAX,
+            retained_expiry_period: Duration::from_secs(60),
+            retained_max_count: None,
+            retained_max_bytes: None,
+            device_persisted_rate: None,
+        }
+    }
 }

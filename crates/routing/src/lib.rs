@@ -1,11 +1,38 @@
-//! Finds the recipients of each message in the log.
+//! Finds the recipients of each message in the log, and delivers their copies.
 //!
-//! Sessions add and remove subscriptions, and the dispatcher matches batches from the log against
-//! them. This crate also chooses the next member of a shared group and finds the retained messages
-//! for a new subscription. It never waits for a slow client. The module `trie` uses neither Tokio
-//! nor a clock (INV-8).
+//! ```text
+//! log ─▶ dispatcher ─▶ matching ─▶ copies ─▶ output ─▶ queues and outboxes
+//! ```
 //!
-//! Start with `dispatcher`, then read `matching` and `deliver`. These terms are used throughout:
+//! Matching does no I/O. The output stores or sends the copies, and never waits for a slow client.
+//! The [`Dispatcher`] drives both, and neither calls it. [`Routing::new`] builds the pipeline, and
+//! chooses the output of a single node or that of a cluster.
+//!
+//! # Modules
+//!
+//! Each module uses only those before it. Start with `dispatcher`, `matching` and `output`.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `parallel` | runs jobs on all worker threads |
+//! | `progress`, `replay` | the dispatcher's position, and the end of the log at startup |
+//! | `ownership` | which sessions and groups this node serves |
+//! | `rate_limits` | the configured rate limits |
+//! | `live_messages` | the administrators who watch messages |
+//! | `retained` | the retained messages |
+//! | `dedup` | open QoS 2 exchanges and published Wills |
+//! | `subscriptions` | subscriptions, and the members of shared groups |
+//! | `config` | the settings |
+//! | `addressed` | the log records that routing itself writes |
+//! | `groups` | the backlogs of shared groups, and the state of their members |
+//! | `moves` | moves the messages of groups between queues |
+//! | `matching` | turns messages into copies |
+//! | `output` | stores or sends copies |
+//! | `unlogged` | sends `$SYS` messages, without the log |
+//! | `dispatcher` | reads the log, drives matching and the output, and commits |
+//! | `assembly` | builds all of these at startup |
+//!
+//! # Terms
 //!
 //! * A *copy* is one message for one recipient.
 //! * An *addressed copy* is written to the log for one specific queue, so it needs no matching.
@@ -16,98 +43,101 @@
 //! * A *decision* records in the log which member gets a message, or that a rate limit refused a
 //!   copy, so that a replay has the same result.
 //! * A *pick* is a decision that assigns a group's message to a member or to the backlog.
-//! * A `group: u64` is the hash of a shared group's filter, and identifies the group.
+//! * A `GroupId` is the hash of a shared group's filter, and identifies the group.
 //! * A group's *coordinator* is the cluster node that picks its members and delivers its backlog.
 //!
 //! Labels such as DEV-7 and SHR-1 refer to `docs/requirements.md`.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | dispatcher | 1 | routes all messages in log order |
+//! | dispatcher helper | 1 per worker thread during a large batch | adds copies of messages to queues and outboxes (docs/decisions/027) |
+//! | queue writer | in a cluster, 1 per Redis master and 1 for APPLICATION clients, while messages wait | writes messages to their queues |
+//!
+//! While matching is slow, it also runs on Tokio's blocking threads.
+//!
+//! # Steps of a PUBLISH
+//!
+//! The table follows a QoS 1 message to a connected subscriber with a persistent session, on a
+//! single node. The numbers appear as `step=N` in the trace log.
+//!
+//! | step | code | runs in | what happens | otherwise |
+//! |---|---|---|---|---|
+//! | 1 | `crates/server/src/listener/mod.rs` `accept_loop` | listener | The publisher connects. | |
+//! | 2 | `crates/server/src/session/session_task.rs` `run` | publisher's session task | The task reads from the socket once. | |
+//! | 3 | `crates/server/src/session/session_task.rs` `handle_buffered`, `decode` | publisher's session task | It decodes every complete packet and passes each PUBLISH to `inbound`. | A malformed packet causes a DISCONNECT with the reason. |
+//! | 4 | `crates/server/src/session/inbound/mod.rs` `publish` | publisher's session task | It checks the Receive Maximum (MQTT 5 only), permissions, topic name and rate limits, and adds the message to this read's batch. | Exceeding the Receive Maximum causes DISCONNECT 0x93. Failing another check causes a PUBACK with the reason (3.x: a disconnect). |
+//! | 5 | `crates/server/src/session/inbound/mod.rs` `try_flush`, `append`, `append_batch` | publisher's session task | It passes the batch and a callback to the log. | Reading pauses while too much data is waiting to be stored. |
+//! | 6 | `crates/storage-embedded/src/wal/writer.rs` `write_frames`, `write_and_sync` | log thread | The thread writes the batches of all connections, syncs once, and invokes each callback. | *Not stored* causes PUBACK 0x80 (3.x: a disconnect). *In doubt* causes a disconnect. |
+//! | 7 | `crates/server/src/session/inbound/ack_window.rs` `on_complete`, `send_completed` | log thread | The PUBACKs enter the publisher's outbox in packet order, and are written as in step 11. | |
+//! | 8 | `crates/routing/src/dispatcher/task.rs` `run`, `route_batches`, `route_batch`; `crates/routing/src/matching/parallel.rs` `match_batch`; `crates/routing/src/matching/matcher.rs` `match_messages`, `add_matches`, `route` | dispatcher | The dispatcher reads the batch from the log and finds the recipients of each message. | A message without recipients is counted as `No subscribers`. |
+//! | 9 | `crates/routing/src/output/local.rs` `deliver`, `enqueue`; `crates/routing/src/output/store.rs` `append`, `offer_stored`, `offer_stored_in_order`; `crates/storage-embedded/src/durable_queues.rs` `append` | dispatcher | It stores a copy in the subscriber's queue, then offers the copy to the outbox. | If the session has ended, the copy is counted as `Session ended`. |
+//! | 10 | `crates/delivery/src/queue_delivery.rs` `offer_queued`, `send_if_possible`; `crates/delivery/src/write_state.rs` `send` | dispatcher | It encodes the PUBLISH into the outbox if the copy is next in the queue, its packet ID is reserved, and the client can take it. | The copy stays in the queue, and the writer task sends it later. |
+//! | 11 | `crates/delivery/src/outbox.rs` `flush`; `crates/delivery/src/socket.rs` `write_now` | dispatcher | On plain TCP, it immediately writes as much as the socket accepts. | The writer task writes the rest, and all data on other transports (`write_all` in `crates/delivery/src/writer.rs`). |
+//! | 12 | `crates/delivery/src/client_acks.rs` `acknowledge`; `crates/storage-embedded/src/durable_queues.rs` `ack` | subscriber's session task | The subscriber's PUBACK removes the copy from the queue and frees credit. | Without a PUBACK, Sluice resends the message with DUP after the next CONNECT. |
+//!
+//! Steps 5 and 8 use the log through the traits `PublishLog` and `LogConsumer`. In the embedded
+//! engine, `publish_log.rs` submits the batch to the log thread. Once it is stored, `applier.rs`
+//! puts it into the dispatcher's buffer (`consumer_buffer.rs`).
+//!
+//! After every batch, the dispatcher commits its position, although shared subscriptions can
+//! postpone this (docs/decisions/010). The embedded engine stores the commit at the next
+//! checkpoint. After a crash, the dispatcher replays the log from the stored position, and queues
+//! ignore messages that they already contain.
+//!
+//! Some steps vary:
+//!
+//! * For QoS 0, or a session that ends with its connection, no durable queue is involved. Step 9
+//!   calls `offer_unqueued`, which passes the copy straight to the outbox.
+//! * In a cluster, step 6 happens in `crates/storage-cluster/src/kafka/writer.rs` and does not
+//!   appear in the trace log. In step 9, `crates/routing/src/output/cluster.rs` hands the copy to
+//!   the queue writer, which writes it to Redis.
+//! * On a single node under steady load, steps 2 to 5 and 12 of plain TCP connections run on the
+//!   log thread (docs/decisions/031).
+//! * With many publishers or subscribers, steps 8 to 11 run on several threads
+//!   (docs/decisions/027).
 
-mod addressed_append;
-mod addressed_copies;
-mod admission;
-mod cluster;
-mod commits;
+mod addressed;
+mod assembly;
 mod config;
-mod decisions;
 mod dedup;
-mod deliver;
-mod denied_topics;
 mod dispatcher;
-mod fan_out;
-mod group_backlogs;
-#[cfg(test)]
-mod group_crash_tests;
-mod group_quota;
-mod group_redelivery;
-mod group_state;
-mod held_messages;
-mod id_table;
-mod index;
-mod label;
+mod groups;
 mod live_messages;
-mod matched_copies;
 mod matching;
-mod member_pacing;
+mod moves;
+mod output;
+mod ownership;
 mod parallel;
-mod parallel_matching;
 mod progress;
-mod queue_fences;
-mod queue_writer;
 mod rate_limits;
-mod recent_moves;
-mod recent_resumptions;
-mod replaced_members;
+mod replay;
 mod retained;
-mod retained_table;
-mod rows;
-mod shared_group;
-mod shared_subscriptions;
-mod slab;
-mod stored_state;
-mod subscribers;
 mod subscriptions;
-mod trie;
-mod unacknowledged_without_queue;
 mod unlogged;
 
-pub use cluster::ClusterRouting;
+pub use assembly::Routing;
 pub use config::Config;
-pub use dedup::Deduplicator;
-pub use dispatcher::Dispatcher;
-pub use group_backlogs::GroupBacklogs;
-pub use group_quota::GroupReservation;
-pub use group_redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
-pub use group_state::GroupState;
-pub use index::SubscriptionIndex;
+pub use dedup::deduplicator::Deduplicator;
+pub use dispatcher::stored_state::{backlogs_in_dispatcher_state, dispatcher_state_with_backlogs};
+pub use dispatcher::task::Dispatcher;
+pub use groups::backlogs::GroupBacklogs;
+pub use groups::quota::{GroupQuota, GroupReservation};
 pub use live_messages::{LiveMessage, LiveMessages, LiveSubscription};
+pub use moves::redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
+pub use output::queue_writer::QueueWriter;
 pub use progress::Progress;
-pub use queue_writer::QueueWriter;
 pub use rate_limits::RateLimits;
-pub use retained::{Retained, RetainedCursor};
-pub use retained_table::RetainedTable;
-pub use rows::{SubscriptionRow, decode_row, encode_row};
-pub use shared_group::{
-    Eligible, Group, GroupId, Groups, JoinResult, LeaveResult, MemberState, Pick, Policy,
-    Selection, rendezvous,
-};
-pub use shared_subscriptions::{SharedSubscription, SharedSubscriptions};
-pub use stored_state::{decode_dispatcher_state, dispatcher_state_with_backlogs};
-pub use subscribers::Subscriber;
-pub use subscriptions::{SubscriptionEntry, Subscriptions, subscription_bytes};
-pub use trie::Trie;
+pub use retained::RetainedTable;
+pub use sluice_topic_index::RetainedCursor;
+pub use subscriptions::index::SubscriptionIndex;
+pub use subscriptions::row::SubscriptionRow;
+pub use subscriptions::shared_group::{Group, Policy};
+pub use subscriptions::shares::{SharedSubscription, SharedSubscriptions};
+pub use subscriptions::table::{SubscriptionEntry, Subscriptions, subscription_bytes};
+pub use unlogged::UnloggedSender;
 
 #[cfg(test)]
-mod dispatcher_tests;
-#[cfg(test)]
-mod group_backlog_tests;
-#[cfg(test)]
-mod group_redelivery_tests;
-#[cfg(test)]
-mod policy_tests;
-#[cfg(test)]
-mod queue_writer_tests;
-#[cfg(test)]
-mod retained_tests;
-#[cfg(test)]
-mod shared_group_tests;
-#[cfg(test)]
-mod trie_tests;
+mod test_support;

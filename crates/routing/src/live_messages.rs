@@ -46,7 +46,7 @@ pub struct LiveMessages {
 }
 
 #[derive(Debug)]
-pub(super) struct LiveObserver {
+pub(crate) struct LiveObserver {
     filter: TopicFilter,
     /// If set, only messages from the client with this ID are shown.
     publisher: Option<String>,
@@ -73,7 +73,7 @@ impl LiveMessages {
 
     /// Locks the list of observers, unless nobody is watching. The dispatcher does this once per
     /// batch, because a lock per message is too slow for a million messages per second.
-    pub(super) fn observers(&self) -> Option<MutexGuard<'_, Vec<Arc<LiveObserver>>>> {
+    pub(crate) fn observers(&self) -> Option<MutexGuard<'_, Vec<Arc<LiveObserver>>>> {
         if !self.is_observed.load(Ordering::Acquire) {
             return None;
         }
@@ -87,7 +87,7 @@ impl LiveMessages {
 impl LiveObserver {
     /// Passes a matching message to the observer without waiting. The buffer of an observer of `#`
     /// is usually full, so that case is checked first.
-    pub(super) fn offer(&self, batch: &Batch, index: usize) {
+    pub(crate) fn offer(&self, batch: &Batch, index: usize) {
         let wants_all = self.publisher.is_none() && self.filter.as_str() == "#";
         if wants_all && self.messages.capacity() == 0 {
             self.skipped.fetch_add(1, Ordering::Relaxed);

@@ -17,19 +17,19 @@ const JOB_COST: usize = 32 * WRITE_COST;
 /// With fewer jobs than this, waking another thread is not worth the cost.
 const JOBS_MIN: usize = 4;
 
-pub(super) fn worker_threads() -> usize {
+pub(crate) fn worker_threads() -> usize {
     Handle::current().metrics().num_workers()
 }
 
 /// Whether several threads should send these copies. A *copy* is one message for one recipient.
-pub(super) fn is_large_fan_out(recipients: usize, copies: usize) -> bool {
+pub(crate) fn is_large_fan_out(recipients: usize, copies: usize) -> bool {
     recipients > 1
         && recipients * WRITE_COST + copies >= JOBS_MIN * JOB_COST
         && worker_threads() > 1
 }
 
 /// Splits recipients into lists, one per job.
-pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+pub(crate) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut lists = Vec::new();
     let mut list = Vec::new();
     let mut cost = 0;
@@ -51,7 +51,7 @@ pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usi
 ///
 /// The caller works through the jobs itself, and other threads join in as they become free. So the
 /// caller never waits for a thread that is busy with something else.
-pub(super) async fn run_all<J>(jobs: Vec<J>) -> Vec<J::Output>
+pub(crate) async fn run_all<J>(jobs: Vec<J>) -> Vec<J::Output>
 where
     J: Future<Output: Send> + Send + 'static,
 {

@@ -1,10 +1,10 @@
 //! The dispatcher's position in the log, for tasks that wait for it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use sluice_storage::Position;
+use sluice_storage::{AtomicLogOffset, LogOffset, Position};
 use tokio::sync::{Notify, oneshot};
 
 /// The number of new waits between two cleanups, which remove the cancelled waits.
@@ -18,7 +18,7 @@ pub struct Progress {
     /// Everything below this offset is also stored in its queues. Never above `routed`.
     stored: WaitableOffset,
     /// The highest offset that was passed to [`Self::wait_stored`].
-    awaited: AtomicU64,
+    awaited: AtomicLogOffset,
     awaited_changed: Notify,
     pending_pick_bytes: AtomicUsize,
 }
@@ -34,19 +34,19 @@ impl Progress {
     }
 
     /// Waits until everything below `offset` is routed. Cancel safe: yes.
-    pub async fn wait_routed(&self, offset: u64) {
+    pub async fn wait_routed(&self, offset: LogOffset) {
         self.routed.wait(offset).await;
     }
 
     /// Waits until everything below `offset` is routed and stored in its queues. Cancel safe: yes.
-    pub async fn wait_stored(&self, offset: u64) {
+    pub async fn wait_stored(&self, offset: LogOffset) {
         self.awaited.fetch_max(offset, Ordering::AcqRel);
         self.awaited_changed.notify_waiters();
         self.stored.wait(offset).await;
     }
 
     /// Returns once a task waits for messages that are not stored yet. Cancel safe: yes.
-    pub(super) async fn wait_for_store_waiter(&self) {
+    pub(crate) async fn wait_for_store_waiter(&self) {
         loop {
             let changed = self.awaited_changed.notified();
             if self.awaited.load(Ordering::Acquire) > self.stored_offset() {
@@ -56,7 +56,7 @@ impl Progress {
         }
     }
 
-    pub fn routed_offset(&self) -> u64 {
+    pub fn routed_offset(&self) -> LogOffset {
         self.routed.get()
     }
 
@@ -66,19 +66,19 @@ impl Progress {
         self.pending_pick_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_pending_pick_bytes(&self, bytes: usize) {
+    pub(crate) fn set_pending_pick_bytes(&self, bytes: usize) {
         self.pending_pick_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn stored_offset(&self) -> u64 {
+    pub(crate) fn stored_offset(&self) -> LogOffset {
         self.stored.get()
     }
 
-    pub(super) fn set_routed(&self, offset: u64) {
+    pub(crate) fn set_routed(&self, offset: LogOffset) {
         self.routed.set(offset);
     }
 
-    pub(super) fn set_stored(&self, offset: u64) {
+    pub(crate) fn set_stored(&self, offset: LogOffset) {
         self.stored.set(offset);
     }
 }
@@ -87,7 +87,7 @@ impl Progress {
 /// thousands may be waiting.
 #[derive(Debug, Default)]
 struct WaitableOffset {
-    offset: AtomicU64,
+    offset: AtomicLogOffset,
     waiting: Mutex<OffsetWaiters>,
 }
 
@@ -96,20 +96,20 @@ struct WaitableOffset {
 #[derive(Debug, Default)]
 struct OffsetWaiters {
     /// Keyed by the awaited offset, plus a number that makes the key unique.
-    by_offset: BTreeMap<(u64, u64), oneshot::Sender<()>>,
+    by_offset: BTreeMap<(LogOffset, u64), oneshot::Sender<()>>,
     last_number: u64,
 }
 
 impl WaitableOffset {
-    fn at(offset: u64) -> Self {
-        Self { offset: AtomicU64::new(offset), waiting: Mutex::default() }
+    fn at(offset: LogOffset) -> Self {
+        Self { offset: AtomicLogOffset::new(offset), waiting: Mutex::default() }
     }
 
-    fn get(&self) -> u64 {
+    fn get(&self) -> LogOffset {
         self.offset.load(Ordering::Acquire)
     }
 
-    async fn wait(&self, offset: u64) {
+    async fn wait(&self, offset: LogOffset) {
         let reached = {
             let mut waiting = self.waiting.lock();
             if self.get() >= offset {
@@ -130,7 +130,7 @@ impl WaitableOffset {
         }
     }
 
-    fn set(&self, offset: u64) {
+    fn set(&self, offset: LogOffset) {
         self.offset.fetch_max(offset, Ordering::AcqRel);
         let mut waiting = self.waiting.lock();
         while let Some(first) =

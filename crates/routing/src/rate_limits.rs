@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use sluice_limits::RateTable;
 use sluice_limits::quota::Quota;
+use sluice_storage::LogOffset;
 
 /// The configured rate limits. A field is `None` if its limit is disabled.
 #[derive(Default)]
@@ -19,7 +20,7 @@ pub struct RateLimits {
     /// The end of the log at startup. The `device_queues` limit does not apply to messages below
     /// this offset: an earlier run may have admitted their copies, and the replay must not refuse
     /// them.
-    pub log_end_at_startup: u64,
+    pub log_end_at_startup: LogOffset,
 }
 
 impl RateLimits {

@@ -11,13 +11,12 @@ use sluice_storage::{
     MessageRef, Position, Row, StorageError, Table, TableObserver, retained_message,
 };
 use sluice_telemetry::{clock, metrics};
+use sluice_topic_index::{Retained, RetainedCursor};
 use tokio::time::Instant;
-
-use super::retained::{Retained, RetainedCursor};
 
 /// How many messages are read per lock acquisition. Limited so that writers do not have to wait for
 /// long.
-pub(super) const PAGE: usize = 256;
+const PAGE: usize = 256;
 /// How many expired messages are collected per lock acquisition.
 const EXPIRE_PAGE: usize = 1024;
 
@@ -265,7 +264,7 @@ impl RetainedTable {
     }
 
     /// Like [`Self::get`], but also returns an expired message until its deletion is applied.
-    pub(super) fn get_including_expired(&self, topic: &str) -> Option<MessageRef> {
+    pub(crate) fn get_including_expired(&self, topic: &str) -> Option<MessageRef> {
         let value = self.messages.read().get(topic, 0).cloned()?;
         decode(&value).ok()
     }
@@ -367,7 +366,7 @@ impl TableObserver for RetainedTable {
 
 #[cfg(test)]
 mod tests {
-    use sluice_mqtt::{ClientId, QoS};
+    use sluice_mqtt::QoS;
     use sluice_storage::{
         Batch, BatchBuilder, MessageKind, MessageView, Publisher, pending_append, retained_row,
         retained_row_with_publisher,

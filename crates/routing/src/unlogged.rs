@@ -2,33 +2,54 @@
 
 use std::sync::Arc;
 
-use sluice_delivery::HandleId;
+use sluice_delivery::{HandleId, SessionHandles};
 use sluice_limits::quota::TokenReservation;
-use sluice_storage::{Batch, LogBatch, LogItem, Position};
+use sluice_storage::{Batch, LogBatch, LogIncarnation, LogItem, LogOffset, Position};
+use sluice_topic_index::Subscriber;
 
-use super::Subscriber;
-use super::dispatcher::Dispatcher;
-use super::matched_copies::{MatchedCopies, MessageCopy};
-use super::subscriptions::SubscriptionEntry;
+use crate::matching::copies::{MatchedCopies, MessageCopy};
+use crate::output::direct::DirectSender;
+use crate::subscriptions::table::{SubscriptionEntry, Subscriptions};
 
-/// `send_unlogged` puts all messages into one item of a [`LogBatch`]. This is that item's index.
+/// `send` puts all messages into one item of a [`LogBatch`]. This is that item's index.
 const ONLY_ITEM: usize = 0;
 
-impl Dispatcher {
+/// Matches and sends messages in the task of its caller, without the log and the dispatcher.
+pub struct UnloggedSender {
+    session_handles: Arc<SessionHandles>,
+    subscriptions: Arc<Subscriptions>,
+    sender: Arc<DirectSender>,
+}
+
+impl UnloggedSender {
+    pub(crate) fn new(
+        session_handles: Arc<SessionHandles>,
+        subscriptions: Arc<Subscriptions>,
+        sender: Arc<DirectSender>,
+    ) -> Self {
+        Self { session_handles, subscriptions, sender }
+    }
+
     /// Sends QoS 0 messages to the subscribers that are connected to this node. Shared
     /// subscriptions are skipped. The throughput quota does not apply.
-    pub fn send_unlogged(&self, messages: Arc<Batch>) {
+    pub fn send(&self, messages: Arc<Batch>) {
         let matches = self.match_unlogged(&messages);
         // These messages have no log position. Use the highest offset, so that the dispatcher never
         // mistakes them for messages that it is replaying from the log after a restart.
-        let end = Position { partition: 0, offset: u64::MAX };
+        let end = Position { partition: 0, offset: LogOffset::MAX };
         let items = vec![(end, LogItem::Publishes(messages))];
-        let batch = LogBatch { incarnation: 0, changes: Vec::new(), items, end };
+        let batch = LogBatch { incarnation: LogIncarnation::NONE, changes: Vec::new(), items, end };
         let mut tokens = TokenReservation::UNLIMITED;
         for recipient in matches.iter() {
             if let Some(handle) = self.session_handles.by_id(recipient.handle_id) {
                 let session = handle.snapshot_as_of(matches.last_session_number);
-                self.offer_unqueued(&batch, &handle, session, &recipient.copies, &mut tokens);
+                self.sender.offer_unqueued(
+                    &batch,
+                    &handle,
+                    session,
+                    recipient.copies.iter(),
+                    &mut tokens,
+                );
             }
         }
     }
@@ -52,7 +73,7 @@ impl Dispatcher {
                     matches.add(subscriber.key, copy);
                 }
             };
-            subscriptions.index.matches(message.topic, &mut add, &mut |_| {});
+            subscriptions.index().matches(message.topic, &mut add, &mut |_| {});
         }
         matches
     }

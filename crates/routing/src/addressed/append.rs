@@ -9,14 +9,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_mqtt::ClientId;
+use sluice_mqtt::{ClientId, Delivery};
 use sluice_storage::{
-    AddressedCopy, AppendOutcome, Batch, BatchBuilder, MessageRef, MessageView, PendingAppend,
-    Position, PublishLog, QueueKey, pending_append,
+    AddressedCopy, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Fence,
+    Incarnation, MessageRef, MessageView, PendingAppend, Position, PublishLog, QueueKey,
+    pending_append,
 };
+use sluice_telemetry::clock;
 
-use super::decisions::{Decisions, refusals_key};
-use super::queue_fences::Fence;
+use super::decisions::Decisions;
 
 /// Delay before a failed append is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -26,70 +27,52 @@ const MAX_BUILT_BYTES: usize = 16 << 20;
 
 /// The queue that the copies are addressed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Destination {
-    pub(super) queue: QueueKey,
+pub(crate) struct Destination {
+    pub(crate) queue: QueueKey,
     /// Distinguishes the queue from earlier and later queues with the same key.
-    pub(super) incarnation: u64,
+    pub(crate) incarnation: Incarnation,
 }
 
 impl Destination {
     /// The backlog of a shared group. The incarnation is a placeholder: the dispatcher determines
     /// the real one when it reads the record.
-    pub(super) fn backlog(queue: QueueKey) -> Self {
-        Self { queue, incarnation: 0 }
-    }
-}
-
-/// The messages of a record.
-#[derive(Clone, Debug)]
-enum Messages {
-    Built(Arc<Batch>),
-    /// The messages at `indices` in `source`. A message can match thousands of groups, so it is
-    /// copied only when its record is appended.
-    Selected {
-        source: Arc<Batch>,
-        indices: Vec<usize>,
-    },
-}
-
-impl Messages {
-    fn to_batch(&self) -> Arc<Batch> {
-        match self {
-            Self::Built(batch) => Arc::clone(batch),
-            Self::Selected { source, indices } => {
-                let publisher = Arc::clone(source.publisher());
-                let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
-                indices.iter().for_each(|index| builder.push(&source.view(*index)));
-                builder.finish()
-            }
-        }
+    pub(crate) fn backlog(queue: QueueKey) -> Self {
+        Self { queue, incarnation: Incarnation::NONE }
     }
 }
 
 /// A log record to append: copies of messages from one publisher, addressed to one queue.
 #[derive(Clone, Debug)]
-pub(super) struct AddressedAppend {
-    to: Destination,
-    messages: Messages,
-    copies: Arc<[AddressedCopy]>,
+pub(crate) struct AddressedAppend(Record);
+
+#[derive(Clone, Debug)]
+enum Record {
+    Built(AddressedRecord),
+    /// Copies of the messages at `indices` in `source`. A message can match thousands of groups, so
+    /// it is copied only when its record is appended.
+    Selected {
+        to: Destination,
+        source: Arc<Batch>,
+        indices: Vec<usize>,
+        copies: Arc<[AddressedCopy]>,
+    },
 }
 
 impl AddressedAppend {
     /// `copies[i]` describes the copy of message `indices[i]` in `source`.
-    pub(super) fn new(
+    pub(crate) fn new(
         to: Destination,
         source: &Arc<Batch>,
         indices: Vec<usize>,
         copies: Vec<AddressedCopy>,
     ) -> Self {
-        let messages = Messages::Selected { source: Arc::clone(source), indices };
-        Self { to, messages, copies: copies.into() }
+        Self(Record::Selected { to, source: Arc::clone(source), indices, copies: copies.into() })
     }
 
     /// Creates a record of refused copies. `refused` yields the index of each message in `source`,
     /// and the client that would have received it. The record contains the client ID in place of
     /// the topic, and no payload.
-    pub(super) fn refused<'a>(
+    pub(crate) fn refused<'a>(
         source: &Batch,
         refused: impl Iterator<Item = (usize, &'a ClientId)>,
         copies: Vec<AddressedCopy>,
@@ -105,13 +88,12 @@ impl AddressedAppend {
                 ..source.view(index)
             });
         }
-        let to = Destination { queue: refusals_key(), incarnation: 0 };
-        Self { to, messages: Messages::Built(builder.finish()), copies: copies.into() }
+        Self(Record::Built(AddressedRecord::refusals(builder.finish(), copies.into())))
     }
 
     /// Creates a record that moves copies from other queues. All messages must have the same
     /// publisher and time of receipt. Returns `None` if there are none.
-    pub(super) fn moved(
+    pub(crate) fn moved(
         to: Destination,
         copies: impl Iterator<Item = (MessageRef, AddressedCopy)>,
     ) -> Option<Self> {
@@ -119,36 +101,69 @@ impl AddressedAppend {
         let first = messages.first()?.batch();
         let mut builder = BatchBuilder::new(Arc::clone(first.publisher()), first.received_at_ms());
         messages.iter().for_each(|message| builder.push(&message.view()));
-        Some(Self { to, messages: Messages::Built(builder.finish()), copies: copies.into() })
+        let record =
+            AddressedRecord::new(to.queue, to.incarnation, builder.finish(), copies.into());
+        Some(Self(Record::Built(record)))
     }
 
     /// Creates a record that fences a member's queue (see `queue_fences`).
-    pub(super) fn fence(to: Destination, fence: Fence) -> Self {
-        Self { to, messages: Messages::Built(fence.encode()), copies: Arc::from([]) }
+    pub(crate) fn fence(to: Destination, fence: Fence) -> Self {
+        Self(Record::Built(AddressedRecord::fence(
+            to.queue,
+            to.incarnation,
+            fence,
+            clock::wall_ms(),
+        )))
     }
 
     /// The approximate size of the record, or 0 if it is already built.
     fn bytes_to_build(&self) -> usize {
-        match &self.messages {
-            Messages::Built(_) => 0,
-            Messages::Selected { source, indices } => {
+        match &self.0 {
+            Record::Built(_) => 0,
+            Record::Selected { to, source, indices, .. } => {
                 // A client can make each of these names 64 KiB long.
-                let names =
-                    self.to.queue.name().len() + source.publisher().client_id.as_str().len();
+                let names = to.queue.name().len() + source.publisher().client_id.as_str().len();
                 names + indices.iter().map(|index| source.message_bytes(*index)).sum::<usize>()
+            }
+        }
+    }
+
+    fn copies(&self) -> &[AddressedCopy] {
+        match &self.0 {
+            Record::Built(record) => record.copies(),
+            Record::Selected { copies, .. } => copies,
+        }
+    }
+
+    fn to_record(&self) -> AddressedRecord {
+        match &self.0 {
+            Record::Built(record) => record.clone(),
+            Record::Selected { to, source, indices, copies } => {
+                let publisher = Arc::clone(source.publisher());
+                let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
+                indices.iter().for_each(|index| builder.push(&source.view(*index)));
+                let Destination { queue, incarnation } = to.clone();
+                AddressedRecord::new(queue, incarnation, builder.finish(), Arc::clone(copies))
             }
         }
     }
 
     fn start(&self, log: &dyn PublishLog) -> PendingAppend {
         let (callback, pending) = pending_append();
-        let batch = self.messages.to_batch();
-        let copies = Arc::clone(&self.copies);
-        let Destination { queue, incarnation } = self.to.clone();
         // The callback serves only this append, so any ID will do.
         let append_id = 0;
-        log.append_addressed(queue, incarnation, batch, copies, callback, append_id);
+        log.append_addressed(self.to_record(), callback, append_id);
         pending
+    }
+}
+
+/// Creates the copy of a message for the backlog of a group.
+pub(crate) fn backlog_copy(message: &MessageRef, origin: CopyOrigin) -> AddressedCopy {
+    let view = message.view();
+    AddressedCopy {
+        delivery: Delivery { qos: view.qos, retain: view.retain },
+        subscription_ids: Arc::default(),
+        origin,
     }
 }
 
@@ -166,7 +181,7 @@ struct AppendAttempt<'a> {
 ///
 /// A record can contain decisions, such as which member of a shared group gets a message. If a
 /// retry may have stored a decision twice, `decisions` is told so that it can detect the duplicate.
-pub(super) async fn append_all(
+pub(crate) async fn append_all(
     log: &dyn PublishLog,
     mut appends: &[AddressedAppend],
     mut decisions: Option<&mut Decisions>,
@@ -212,7 +227,7 @@ async fn append_together(
                 AppendOutcome::Stored(position) => {
                     last = last.max(position);
                     if in_doubt && let Some(decisions) = &mut decisions {
-                        let stored = append.copies.iter().filter_map(AddressedCopy::decision);
+                        let stored = append.copies().iter().filter_map(AddressedCopy::decision);
                         stored.for_each(|decision| decisions.record_reappend(decision, position));
                     }
                 }

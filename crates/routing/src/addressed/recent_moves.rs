@@ -4,11 +4,6 @@
 //! nodes briefly coordinated the same shared group.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-
-use sluice_storage::{Position, PublishLog};
-
-use super::addressed_append::{AddressedAppend, append_all};
 
 /// How many moves are remembered. This is enough for all moves of the largest append, which may be
 /// retried if its outcome is unknown.
@@ -51,38 +46,6 @@ impl RecentMoves {
     /// The last `count` moves, oldest first.
     pub(super) fn last(&self, count: usize) -> Vec<(u64, u64)> {
         self.order.range(self.order.len().saturating_sub(count)..).copied().collect()
-    }
-}
-
-/// Tracks the appends with which this node moves messages. On a single node, a commit includes
-/// [`RecentMoves`] only if a duplicate move may still follow in the log.
-#[derive(Debug, Default)]
-pub(super) struct MoveAppends {
-    in_progress: AtomicUsize,
-    /// All finished appends are below this log offset.
-    end: AtomicU64,
-}
-
-impl MoveAppends {
-    pub(super) fn new(log_end: u64) -> Self {
-        Self { end: AtomicU64::new(log_end), ..Self::default() }
-    }
-
-    /// Appends the moves to the log, and returns the position of the last one.
-    ///
-    /// Cancel safe: no. The moves may still reach the log at any offset, so a cancelled append
-    /// counts as in progress forever. A single node cancels it only at shutdown.
-    pub(super) async fn append(&self, log: &dyn PublishLog, moves: &[AddressedAppend]) -> Position {
-        self.in_progress.fetch_add(1, Ordering::AcqRel);
-        let last = append_all(log, moves, None).await;
-        self.end.fetch_max(last.offset + 1, Ordering::AcqRel);
-        self.in_progress.fetch_sub(1, Ordering::AcqRel);
-        last
-    }
-
-    /// Whether a record at or above this offset may repeat an earlier move.
-    pub(super) fn may_repeat_from(&self, offset: u64) -> bool {
-        self.in_progress.load(Ordering::Acquire) > 0 || offset < self.end.load(Ordering::Acquire)
     }
 }
 

@@ -6,11 +6,12 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, PacketId};
-use sluice_storage::{Publisher, StorageError};
+use sluice_storage::{
+    Epoch, Incarnation, Publisher, StorageError, decode_leading_row, decode_row, encode_row,
+};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::recent_resumptions::RecentResumptions;
-use super::rows::{decode_leading_row, decode_row, encode_row};
 
 /// How many published Wills to remember in order to detect duplicates, which occur only after a
 /// crash. Above this limit, the oldest are forgotten.
@@ -30,9 +31,9 @@ struct Inner {
     /// Keyed by [`session_key`].
     exchanges: HashMap<ClientId, PublisherExchanges, ahash::RandomState>,
     /// The [`will_key`] of each connection whose Will was published, oldest first.
-    wills: VecDeque<(ClientId, u64)>,
+    wills: VecDeque<(ClientId, Epoch)>,
     /// The entries of `wills` as a set, for lookups.
-    known_wills: HashSet<(ClientId, u64), ahash::RandomState>,
+    known_wills: HashSet<(ClientId, Epoch), ahash::RandomState>,
     /// Connections that have recently resumed a session. Used only in a cluster.
     resumptions: RecentResumptions,
 }
@@ -41,9 +42,9 @@ struct Inner {
 /// is not.
 #[derive(Debug)]
 struct PublisherExchanges {
-    incarnation: u64,
+    incarnation: Incarnation,
     /// The epoch of the publisher's last known connection.
-    epoch: u64,
+    epoch: Epoch,
     ids: HashSet<PacketId, ahash::RandomState>,
 }
 
@@ -53,15 +54,15 @@ struct PublisherExchanges {
 struct StoredDeduplicator<'a> {
     /// Client ID (or its hash, see [`session_key`]), incarnation, epoch and packet IDs.
     #[serde(borrow)]
-    exchanges: Vec<(&'a str, u64, u64, Vec<u16>)>,
+    exchanges: Vec<(&'a str, Incarnation, Epoch, Vec<u16>)>,
     /// Client ID (or its hash, see [`will_key`]) and epoch.
     #[serde(borrow)]
-    wills: Vec<(&'a str, u64)>,
+    wills: Vec<(&'a str, Epoch)>,
 }
 
 /// Identifies the Will of a connection. A long client ID is replaced by its hash, because every
 /// commit stores all keys, and [`MAX_WILLS`] IDs of the maximum length would take 655 MB.
-fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
+fn will_key(client_id: &ClientId, epoch: Epoch) -> (ClientId, Epoch) {
     let id = client_id.as_str();
     if id.len() <= MAX_ID_BYTES {
         return (client_id.clone(), epoch);
@@ -74,13 +75,13 @@ fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
 /// Returns the key for the exchanges of a session. Like [`will_key`], it replaces a long client ID
 /// by its hash. The incarnation is appended to the hash: otherwise, a client could choose an ID
 /// with the same hash as another client's, and suppress that client's messages.
-fn session_key(client_id: &ClientId, incarnation: u64) -> ClientId {
+fn session_key(client_id: &ClientId, incarnation: Incarnation) -> ClientId {
     let id = client_id.as_str();
     if id.len() <= MAX_ID_BYTES {
         return client_id.clone();
     }
     let hash = xxh3_128(id.as_bytes());
-    ClientId::new(&format!("\0{hash:032x}{incarnation:x}"))
+    ClientId::new(&format!("\0{hash:032x}{:x}", incarnation.get()))
 }
 
 impl Deduplicator {
@@ -123,17 +124,17 @@ impl Deduplicator {
     }
 
     /// See [`RecentResumptions::record`].
-    pub(crate) fn record_finished_exchange(&self, publisher: &Publisher) {
+    pub(super) fn record_finished_exchange(&self, publisher: &Publisher) {
         self.inner.lock().resumptions.record(publisher);
     }
 
     /// See [`RecentResumptions::has_later_connection`].
-    pub(crate) fn has_later_connection(&self, publisher: &Publisher) -> bool {
+    pub(super) fn has_later_connection(&self, publisher: &Publisher) -> bool {
         self.inner.lock().resumptions.has_later_connection(publisher)
     }
 
     /// Removes the exchanges of a session that has ended.
-    pub fn remove_session(&self, client_id: &ClientId, incarnation: u64) {
+    pub fn remove_session(&self, client_id: &ClientId, incarnation: Incarnation) {
         let key = session_key(client_id, incarnation);
         let mut inner = self.inner.lock();
         if inner.exchanges.get(&key).is_some_and(|open| open.incarnation <= incarnation) {
@@ -159,7 +160,7 @@ impl Deduplicator {
 
     /// The key, incarnation and packet IDs of each session with open exchanges. The key is not
     /// always the client ID, but [`Self::remove_session`] accepts it.
-    pub fn open_exchanges(&self) -> Vec<(ClientId, u64, Vec<PacketId>)> {
+    pub fn open_exchanges(&self) -> Vec<(ClientId, Incarnation, Vec<PacketId>)> {
         let inner = self.inner.lock();
         let entry = |(client_id, open): (&ClientId, &PublisherExchanges)| {
             (client_id.clone(), open.incarnation, open.ids.iter().copied().collect())
@@ -173,7 +174,11 @@ impl Deduplicator {
     }
 
     /// The packet IDs of one session's open exchanges.
-    pub fn open_exchanges_of(&self, client_id: &ClientId, incarnation: u64) -> Vec<PacketId> {
+    pub fn open_exchanges_of(
+        &self,
+        client_id: &ClientId,
+        incarnation: Incarnation,
+    ) -> Vec<PacketId> {
         let key = session_key(client_id, incarnation);
         let inner = self.inner.lock();
         let open = inner.exchanges.get(&key).filter(|open| open.incarnation == incarnation);

@@ -9,7 +9,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use sluice_storage::Publisher;
+use sluice_storage::{Epoch, Incarnation, Publisher};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -19,55 +19,55 @@ const MAX_RESUMPTIONS: usize = 4096;
 const RETENTION: Duration = Duration::from_secs(600);
 
 /// Identifies a session by its incarnation and a hash of its client ID, which can be long.
-type SessionKey = (u64, u64);
+type SessionKey = (Incarnation, u64);
 
 fn session_of(publisher: &Publisher) -> SessionKey {
     (publisher.incarnation, xxh3_64(publisher.client_id.as_str().as_bytes()))
 }
 
 /// The stored form of [`RecentResumptions`]: sessions with their epochs, oldest first.
-pub(crate) type StoredResumptions = Vec<(SessionKey, u64)>;
+pub(super) type StoredResumptions = Vec<(SessionKey, Epoch)>;
 
 /// The connections that have recently resumed a session and then finished a QoS 2 exchange.
 #[derive(Debug, Default)]
-pub(crate) struct RecentResumptions {
+pub(super) struct RecentResumptions {
     /// The session and epoch of each such connection, and when it was recorded. Oldest first.
-    connections: VecDeque<(SessionKey, u64, Instant)>,
+    connections: VecDeque<(SessionKey, Epoch, Instant)>,
     /// The highest epoch of each session in `connections`.
-    epochs: HashMap<SessionKey, u64, ahash::RandomState>,
+    epochs: HashMap<SessionKey, Epoch, ahash::RandomState>,
 }
 
 impl RecentResumptions {
     /// Call this for each PUBREL record. The first connection of a session is ignored, because it
     /// is not a resumption. Its epoch equals the session's incarnation.
-    pub(crate) fn record(&mut self, publisher: &Publisher) {
-        if publisher.epoch > publisher.incarnation {
+    pub(super) fn record(&mut self, publisher: &Publisher) {
+        if publisher.epoch > publisher.incarnation.first_epoch() {
             self.insert(session_of(publisher), publisher.epoch);
         }
     }
 
     /// Whether a later connection of the publisher's session has finished an exchange.
-    pub(crate) fn has_later_connection(&self, publisher: &Publisher) -> bool {
+    pub(super) fn has_later_connection(&self, publisher: &Publisher) -> bool {
         self.epochs.get(&session_of(publisher)).is_some_and(|&epoch| epoch > publisher.epoch)
     }
 
-    pub(crate) fn remove_expired(&mut self) {
+    pub(super) fn remove_expired(&mut self) {
         while self.connections.front().is_some_and(|(.., since)| since.elapsed() >= RETENTION) {
             self.remove_oldest();
         }
     }
 
-    pub(crate) fn to_stored(&self) -> StoredResumptions {
+    pub(super) fn to_stored(&self) -> StoredResumptions {
         self.connections.iter().map(|&(session, epoch, _)| (session, epoch)).collect()
     }
 
-    pub(crate) fn restore(&mut self, stored: StoredResumptions) {
+    pub(super) fn restore(&mut self, stored: StoredResumptions) {
         for (session, epoch) in stored {
             self.insert(session, epoch);
         }
     }
 
-    fn insert(&mut self, session: SessionKey, epoch: u64) {
+    fn insert(&mut self, session: SessionKey, epoch: Epoch) {
         if self.epochs.get(&session).is_some_and(|&known| known >= epoch) {
             return;
         }

@@ -1,17 +1,22 @@
 //! Encodes and decodes the state that the dispatcher stores with each commit: the state of the
 //! deduplicator (which detects duplicate QoS 2 messages and Wills), recent routing decisions (such
-//! as which member of a group got a message), and the parts of [`GroupState`] that must survive a
-//! restart.
+//! as which member of a group got a message), the backlogs, and the parts of [`MoveState`] that
+//! must survive a restart.
+
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sluice_storage::{Committed, DecisionKey, Position, QueueKey, StorageError};
+use sluice_storage::{
+    Committed, DecisionKey, GroupId, Incarnation, LogOffset, Position, QueueKey, StorageError,
+    decode_leading_row, decode_row, encode_row,
+};
 
-use super::decisions::{Decisions, StoredDecisions};
-use super::dedup::Deduplicator;
-use super::group_state::GroupState;
-use super::queue_fences::QueueFences;
-use super::recent_moves::MoveAppends;
-use super::rows::{decode_leading_row, decode_row, encode_row};
+use crate::addressed::decisions::{Decisions, StoredDecisions};
+use crate::dedup::deduplicator::Deduplicator;
+use crate::groups::backlogs::GroupBacklogs;
+use crate::moves::appends::MoveAppends;
+use crate::moves::queue_fences::QueueFences;
+use crate::moves::state::MoveState;
 
 /// The first byte of a [`StoredDispatcherState`]. Earlier builds stored only the state of the
 /// deduplicator, which begins with a different byte.
@@ -29,7 +34,7 @@ struct StoredDispatcherState<'a> {
     /// The filter and incarnation of each shared group's backlog, and whether it is an APPLICATION
     /// queue.
     #[serde(borrow)]
-    backlogs: Vec<(&'a str, u64, bool)>,
+    backlogs: Vec<(&'a str, Incarnation, bool)>,
 }
 
 /// The form of the stored state that is used while shared group members without a durable queue
@@ -40,12 +45,12 @@ struct StateWithMessages<'a> {
     state: StoredDispatcherState<'a>,
     /// Each message with the hash of its group's filter.
     #[serde(borrow)]
-    unacknowledged: Vec<(u64, &'a [u8])>,
+    unacknowledged: Vec<(GroupId, &'a [u8])>,
 }
 
 /// For each message of a [`StateWithMessages`]: the offset of the log record from which the member
 /// got it, and the message's index in that record.
-type Sources = Vec<(u64, u32)>;
+type Sources = Vec<(LogOffset, u32)>;
 
 /// The state that lets a node recognize late and duplicate log records after a restart. It is
 /// the last part of the encoded state. A cluster always stores it. A single node stores it only if
@@ -57,7 +62,7 @@ struct ReplayState {
 }
 
 impl<'a> StoredDispatcherState<'a> {
-    fn new(dedup: &'a [u8], backlogs: &'a [(QueueKey, u64)]) -> Self {
+    fn new(dedup: &'a [u8], backlogs: &'a [(QueueKey, Incarnation)]) -> Self {
         let backlogs = backlogs
             .iter()
             .map(|(key, incarnation)| (key.name(), *incarnation, key.is_application()));
@@ -66,97 +71,116 @@ impl<'a> StoredDispatcherState<'a> {
 }
 
 /// Encodes a dispatcher state that contains only these backlogs, each with its incarnation.
-pub fn dispatcher_state_with_backlogs(queues: &[(QueueKey, u64)]) -> Vec<u8> {
+pub fn dispatcher_state_with_backlogs(queues: &[(QueueKey, Incarnation)]) -> Vec<u8> {
     let dedup = Deduplicator::default().encode();
     let state = StoredDispatcherState::new(&dedup, queues);
     [&[STATE], &encode_row(&state)[..]].concat()
 }
 
-/// Encodes the state that the dispatcher stores with a commit.
-pub(super) fn encode_dispatcher_state(
-    dedup: &Deduplicator,
-    group_state: &GroupState,
-    decisions: &Decisions,
-) -> Vec<u8> {
-    let dedup = dedup.encode();
-    let backlogs = group_state.backlogs.queues();
-    let state = StoredDispatcherState::new(&dedup, &backlogs);
-    let unacknowledged = group_state.unacknowledged_without_queue.encode(decisions);
-    let mut encoded = if unacknowledged.is_empty() {
-        [&[STATE], &encode_row(&state)[..]].concat()
-    } else {
-        let sources: Sources = unacknowledged
-            .iter()
-            .map(|(source, _)| (source.position.offset, source.index))
-            .collect();
-        let unacknowledged =
-            unacknowledged.iter().map(|(source, body)| (source.group, &**body)).collect();
-        let state = StateWithMessages { state, unacknowledged };
-        [&[STATE_WITH_SOURCES], &encode_row(&state)[..], &encode_row(&sources)[..]].concat()
-    };
-    if decisions.clustered || group_state.move_appends.may_repeat_from(decisions.routed_offset) {
-        let fences = group_state.fences.lock().clone();
-        let replay = ReplayState { fences, decisions: decisions.to_stored() };
-        encoded.extend_from_slice(&encode_row(&replay));
-    }
-    encoded
+/// The backlogs in an encoded dispatcher state, each with its incarnation.
+pub fn backlogs_in_dispatcher_state(
+    state: Vec<u8>,
+) -> Result<Vec<(QueueKey, Incarnation)>, StorageError> {
+    let committed = Committed { state, ..Committed::default() };
+    let (state, _) = DurableState::decode(&committed, LogOffset::ZERO)?;
+    Ok(state.backlogs.queues())
 }
 
-/// Decodes the state that an earlier run has committed. `log_end` is the log's end offset.
-pub fn decode_dispatcher_state(
-    committed: &Committed,
-    log_end: u64,
-) -> Result<(Deduplicator, GroupState), StorageError> {
-    const ROW_KIND: &str = "dispatcher state";
-    let group_state =
-        GroupState { move_appends: MoveAppends::new(log_end), ..GroupState::default() };
-    let (state, rest) = match committed.state.split_first() {
-        Some((&STATE, state)) => decode_leading_row::<StoredDispatcherState<'_>>(state, ROW_KIND)?,
-        Some((&(STATE_WITH_MESSAGES | STATE_WITH_SOURCES), state)) => {
-            let (stored, rest) = decode_leading_row::<StateWithMessages<'_>>(state, ROW_KIND)?;
-            let (sources, rest) = if committed.state[0] == STATE_WITH_SOURCES {
-                decode_leading_row::<Sources>(rest, ROW_KIND)?
-            } else {
-                // This format has no sources, so invent some. A source identifies its message, so
-                // each must be unique. The messages from the committed position onwards are routed
-                // again, so use an earlier offset.
-                let offset = committed.position.offset.saturating_sub(1);
-                let indexes = 0..stored.unacknowledged.len() as u32;
-                (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)
-            };
-            let messages = stored.unacknowledged.into_iter().zip(sources);
-            let messages = messages.map(|((group, body), (offset, index))| {
-                let position = Position { partition: 0, offset };
-                (DecisionKey { position, index, group }, body)
-            });
-            group_state.unacknowledged_without_queue.decode(messages.collect(), committed)?;
-            (stored.state, rest)
+/// The shared state that each commit stores, together with the dispatcher's own [`Decisions`].
+#[derive(Clone, Default)]
+pub(crate) struct DurableState {
+    pub(crate) dedup: Arc<Deduplicator>,
+    pub(crate) backlogs: Arc<GroupBacklogs>,
+    pub(crate) moves: Arc<MoveState>,
+}
+
+impl DurableState {
+    /// Encodes the state that the dispatcher stores with a commit.
+    pub(crate) fn encode(&self, decisions: &Decisions) -> Vec<u8> {
+        let dedup = self.dedup.encode();
+        let backlogs = self.backlogs.queues();
+        let state = StoredDispatcherState::new(&dedup, &backlogs);
+        let unacknowledged = self.moves.unacknowledged_without_queue.encode(decisions);
+        let mut encoded = if unacknowledged.is_empty() {
+            [&[STATE], &encode_row(&state)[..]].concat()
+        } else {
+            let sources: Sources = unacknowledged
+                .iter()
+                .map(|(source, _)| (source.position.offset, source.index))
+                .collect();
+            let unacknowledged =
+                unacknowledged.iter().map(|(source, body)| (source.group(), &**body)).collect();
+            let state = StateWithMessages { state, unacknowledged };
+            [&[STATE_WITH_SOURCES], &encode_row(&state)[..], &encode_row(&sources)[..]].concat()
+        };
+        if decisions.has_other_writers()
+            || self.moves.move_appends.may_repeat_from(decisions.routed_offset())
+        {
+            let fences = self.moves.fences.lock().clone();
+            let replay = ReplayState { fences, decisions: decisions.to_stored() };
+            encoded.extend_from_slice(&encode_row(&replay));
         }
-        _ => return Ok((Deduplicator::decode(&committed.state)?, group_state)),
-    };
-    if !rest.is_empty() {
-        let replay: ReplayState = decode_row(rest, ROW_KIND)?;
-        *group_state.fences.lock() = replay.fences;
-        *group_state.stored_decisions.lock() = replay.decisions;
+        encoded
     }
-    let dedup = Deduplicator::decode(state.dedup)?;
-    for (filter, incarnation, application) in state.backlogs {
-        group_state.backlogs.restore(filter, incarnation, application, log_end);
+
+    /// Decodes the state that an earlier run has committed. `log_end` is the log's end offset.
+    pub(crate) fn decode(
+        committed: &Committed,
+        log_end: LogOffset,
+    ) -> Result<(Self, StoredDecisions), StorageError> {
+        const ROW_KIND: &str = "dispatcher state";
+        let moves = MoveState { move_appends: MoveAppends::new(log_end), ..MoveState::default() };
+        let (state, rest) = match committed.state.split_first() {
+            Some((&STATE, state)) => {
+                decode_leading_row::<StoredDispatcherState<'_>>(state, ROW_KIND)?
+            }
+            Some((&(STATE_WITH_MESSAGES | STATE_WITH_SOURCES), state)) => {
+                let (stored, rest) = decode_leading_row::<StateWithMessages<'_>>(state, ROW_KIND)?;
+                let (sources, rest) = if committed.state[0] == STATE_WITH_SOURCES {
+                    decode_leading_row::<Sources>(rest, ROW_KIND)?
+                } else {
+                    // This format has no sources, so invent some. A source identifies its message,
+                    // so each must be unique. The messages from the committed position onwards are
+                    // routed again, so use an earlier offset.
+                    let offset = committed.position.offset.saturating_sub(1);
+                    let indexes = 0..stored.unacknowledged.len() as u32;
+                    (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)
+                };
+                let messages = stored.unacknowledged.into_iter().zip(sources);
+                let messages = messages.map(|((group, body), (offset, index))| {
+                    let position = Position { partition: 0, offset };
+                    (DecisionKey::for_group(position, index, group), body)
+                });
+                moves.unacknowledged_without_queue.decode(messages.collect(), committed)?;
+                (stored.state, rest)
+            }
+            _ => (StoredDispatcherState::new(&committed.state, &[]), &[][..]),
+        };
+        let mut decisions = StoredDecisions::default();
+        if !rest.is_empty() {
+            let replay: ReplayState = decode_row(rest, ROW_KIND)?;
+            *moves.fences.lock() = replay.fences;
+            decisions = replay.decisions;
+        }
+        let dedup = Arc::new(Deduplicator::decode(state.dedup)?);
+        let backlogs = Arc::new(GroupBacklogs::default());
+        for (filter, incarnation, application) in state.backlogs {
+            backlogs.restore(filter, incarnation, application, log_end);
+        }
+        Ok((Self { dedup, backlogs, moves: Arc::new(moves) }, decisions))
     }
-    Ok((dedup, group_state))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use sluice_mqtt::{ClientId, PacketId};
     use sluice_storage::{BatchBuilder, Publisher};
 
     use super::*;
+    use crate::test_support::batch;
 
     fn at(offset: u64) -> Position {
-        Position { partition: 0, offset }
+        Position { partition: 0, offset: LogOffset::new(offset) }
     }
 
     /// SHR-5.
@@ -166,35 +190,33 @@ mod tests {
         let mut builder = BatchBuilder::new(Arc::new(publisher), 3);
         builder.push_release(PacketId::new(4).expect("not 0"));
         let message = builder.finish();
-        let group_state = GroupState::default();
-        let source = DecisionKey { position: at(5), index: 6, group: 7 };
+        let durable = DurableState::default();
+        let source = DecisionKey::for_group(at(5), 6, 7);
         let encoded = vec![(source, &**message.body()); 2];
-        let unacknowledged = &group_state.unacknowledged_without_queue;
+        let unacknowledged = &durable.moves.unacknowledged_without_queue;
         unacknowledged.decode(encoded, &Committed::default()).expect("decodes");
-        let state =
-            encode_dispatcher_state(&Deduplicator::default(), &group_state, &Decisions::default());
+        let state = durable.encode(&Decisions::default());
         let committed = Committed { state, ..Committed::default() };
-        let (_, restored) = decode_dispatcher_state(&committed, 30).expect("decodes");
-        let recovered = restored.unacknowledged_without_queue.recovered();
+        let (restored, _) = DurableState::decode(&committed, 30).expect("decodes");
+        let recovered = restored.moves.unacknowledged_without_queue.recovered();
         let bodies = recovered.iter().map(|(message, source)| (message.batch().body(), *source));
         assert!(bodies.eq([(message.body(), source); 2]));
-        restored.unacknowledged_without_queue.forget_recovered();
-        let state =
-            encode_dispatcher_state(&Deduplicator::default(), &restored, &Decisions::default());
+        restored.moves.unacknowledged_without_queue.forget_recovered();
+        let state = restored.encode(&Decisions::default());
         assert_eq!(state[0], STATE);
     }
 
     #[test]
     fn unacknowledged_messages_in_the_old_format_get_distinct_sources() {
-        let message = crate::dispatcher_tests::batch("old");
+        let message = batch("old");
         let dedup = Deduplicator::default().encode();
         let state = StoredDispatcherState { dedup: &dedup, backlogs: Vec::new() };
         let old = StateWithMessages { state, unacknowledged: vec![(7, &**message.body()); 2] };
         let state = [&[STATE_WITH_MESSAGES], &encode_row(&old)[..]].concat();
         let committed = Committed { position: at(20), state, decided: Vec::new() };
-        let (_, restored) = decode_dispatcher_state(&committed, 30).expect("decodes");
-        let recovered = restored.unacknowledged_without_queue.recovered();
-        let expected = [0, 1].map(|index| DecisionKey { position: at(19), index, group: 7 });
+        let (restored, _) = DurableState::decode(&committed, 30).expect("decodes");
+        let recovered = restored.moves.unacknowledged_without_queue.recovered();
+        let expected = [0, 1].map(|index| DecisionKey::for_group(at(19), index, 7));
         assert!(recovered.iter().map(|(_, source)| *source).eq(expected));
     }
 }

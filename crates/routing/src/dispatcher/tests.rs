@@ -1,64 +1,42 @@
 //! Tests of the dispatcher with in-memory storage.
 
 use std::future::poll_fn;
-use std::io::{self, IoSlice};
+use std::io;
+use std::io::IoSlice;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use sluice_delivery::{
-    self as delivery, HandleId, Outbox, OutboxOwner, OutgoingAck, SessionSnapshot, Socket,
-};
+use sluice_delivery::{Outbox, OutboxOwner, OutgoingAck, SessionSnapshot, Socket};
 use sluice_mqtt::codec::AckKind;
 use sluice_mqtt::{
-    ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode, SubscriptionOptions,
-    TopicFilter,
+    ClientId, Delivery, PacketId, QoS, ReasonCode, SubscriptionOptions, TopicFilter,
 };
 use sluice_storage::cluster::Members;
 use sluice_storage::{
-    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, DecisionKey,
-    Durability, LogBatch, LogItem, MessageKind, MessageRef, MessageView, Peers, Position,
-    Publisher, QueueKey, Row, Stores, Table, TableObserver, retained_row,
+    AddressedCopy, AddressedRecord, BatchBuilder, CopyOrigin, DecisionKey, GroupId, LogBatch,
+    LogItem, MessageRef, MessageView, Peers, Position, Publisher, QueueKey, Row, Stores, Table,
+    TableObserver, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
-use super::decisions::Decisions;
-use super::dedup::Deduplicator;
-use super::deliver::Picks;
-use super::dispatcher::ranges_by_kind;
-use super::matched_copies::{MatchedCopies, MessageCopy};
-use super::parallel_matching::MatchingState;
-use super::{ClusterRouting, Dispatcher, Eligible, RetainedTable, SubscriptionRow, Subscriptions};
-
-struct IgnoreOutcome;
-
-impl AppendCallback for IgnoreOutcome {
-    fn on_complete(&self, _append_id: u64, _outcome: AppendOutcome) {}
-}
-
-pub(super) fn batch(payload: &str) -> Arc<Batch> {
-    let client_id = ClientId::new("publisher");
-    let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
-    let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
-    builder.push(&MessageView {
-        kind: MessageKind::Publish,
-        qos: QoS::AtLeastOnce,
-        retain: false,
-        packet_id: None,
-        expiry_s: None,
-        topic: "t",
-        properties: &[],
-        payload: payload.as_bytes(),
-    });
-    builder.finish()
-}
-
-pub(super) fn append(stores: &Stores, payload: &str) {
-    stores.log.append(batch(payload), Durability::Durable, Arc::new(IgnoreOutcome), 0);
-}
+use super::task::ranges_by_kind;
+use crate::addressed::decisions::Decisions;
+use crate::dedup::deduplicator::Deduplicator;
+use crate::dedup::filter::DuplicateFilter;
+use crate::matching::copies::{MatchedCopies, MessageCopy};
+use crate::moves::queue_fences::NoFences;
+use crate::output::failover::takeover::ClusterRouting;
+use crate::output::picks::Picks;
+use crate::subscriptions::row::SubscriptionRow;
+use crate::test_support::{
+    CountingSocket, IgnoreOutcome, Setup, append, batch, cluster_node, connect,
+    connect_and_discard_output, delivery_config, log_batch, outbox_settings, single_node,
+    subscribe,
+};
 
 fn append_addressed(stores: &Stores, queue: &QueueKey, payload: &str) {
     let delivery = Delivery { qos: QoS::AtLeastOnce, retain: true };
@@ -68,53 +46,8 @@ fn append_addressed(stores: &Stores, queue: &QueueKey, payload: &str) {
         origin: CopyOrigin::RetainedOrImported,
     }]);
     let (to, callback) = (queue.clone(), Arc::new(IgnoreOutcome));
-    stores.log.append_addressed(to, 1, batch(payload), copies, callback, 0);
-}
-
-fn dispatcher(stores: &Stores, retained: RetainedTable) -> Dispatcher {
-    Dispatcher { retained: Arc::new(retained), ..Dispatcher::for_test(stores) }
-}
-
-pub(super) fn subscribe(
-    subscriptions: &Subscriptions,
-    client_id: &ClientId,
-    filter: &str,
-    qos: QoS,
-) {
-    let filter = TopicFilter::new(filter).expect("a valid filter");
-    let options = SubscriptionOptions::v3(qos);
-    let row = SubscriptionRow { options, incarnation: 1, since: Some(0) };
-    let key = SubscriptionRow::key(client_id, &filter);
-    let row = Row { table: Table::Subscriptions, key, value: Some(row.encode()) };
-    subscriptions.apply(Position::default(), &row);
-}
-
-pub(super) fn outbox_settings(client_id: &ClientId) -> delivery::OutboxSettings {
-    delivery::OutboxSettings {
-        client_id: client_id.clone(),
-        version: ProtocolVersion::V311,
-        receive_maximum: 10,
-        maximum_packet_size: None,
-        topic_alias_maximum: 0,
-        problem_information: true,
-        permissions: None,
-    }
-}
-
-pub(super) fn delivery_config() -> delivery::DeliveryConfig {
-    delivery::DeliveryConfig {
-        write_buffer_high_bytes: 64 << 10,
-        write_buffer_low_bytes: 32 << 10,
-        v3_receive_maximum: 10,
-        delayed_messages: 0,
-        delayed_bytes: 1 << 20,
-        delayed_memory: delivery::DelayedMemory::new(1 << 20),
-        backlog_memory: delivery::BacklogMemory::new(usize::MAX),
-        delayed_ttl: Duration::ZERO,
-        topic_alias_max: 0,
-        topic_alias_min_bytes: 0,
-        outgoing_rate: None,
-    }
+    let record = AddressedRecord::new(to, 1, batch(payload), copies);
+    stores.log.append_addressed(record, callback, 0);
 }
 
 /// INV-2: a batch can contain both published messages and addressed copies. They must enter a queue
@@ -126,19 +59,18 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     let stores = memory.stores();
     let client_id = ClientId::new("c");
     let queue = QueueKey::Device(client_id.clone());
-    stores.queues.open(&queue, 1).await.expect("the queue can be opened");
-    let retained = RetainedTable::new(None, None);
+    stores.queues.session.open(&queue, 1).await.expect("the queue can be opened");
+    let routing = single_node(&stores);
     let value = retained_row(&MessageRef::new(batch("retained"), 0)).value;
-    retained.load(&value.expect("the row has a value")).expect("the row is valid");
-    let dispatcher = dispatcher(&stores, retained);
+    routing.retained.load(&value.expect("the row has a value")).expect("the row is valid");
     let session = SessionSnapshot {
         incarnation: 1,
         persistent: true,
         outbox: None,
         ..SessionSnapshot::default()
     };
-    dispatcher.session_handles.ensure(&client_id).set(session);
-    subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtLeastOnce);
+    routing.session_handles.ensure(&client_id).set(session);
+    subscribe(&routing.subscriptions, &client_id, "t", QoS::AtLeastOnce);
 
     let payloads = ["1", "2", "retained", "3", "retained", "4"];
     for payload in payloads {
@@ -150,12 +82,13 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     // Everything is in the log before the dispatcher starts, so a batch contains several items.
     tokio::time::sleep(Duration::from_millis(10)).await;
     let (_, consumer) = stores.log.consumer(0);
-    let progress = Arc::clone(&dispatcher.progress);
-    let task = dispatcher.start(consumer, Vec::new());
+    let progress = Arc::clone(&routing.progress);
+    let task = routing.dispatcher().start(consumer, Vec::new());
     progress.wait_routed(stores.log.end(0).offset).await;
     task.abort();
 
-    let page = stores.queues.read(&queue, 1, 0, 99, 1 << 20).await.expect("the queue exists");
+    let page =
+        stores.queues.session.read(&queue, 1, 0, 99, 1 << 20).await.expect("the queue exists");
     let text = |payload: &[u8]| String::from_utf8_lossy(payload).into_owned();
     let found: Vec<String> =
         page.messages.iter().map(|entry| text(entry.message.view().payload)).collect();
@@ -171,30 +104,32 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
     builder.push(&MessageView { expiry_s: Some(1), ..original.view(0) });
     let expired = builder.finish();
     let stores = Memory::new(MemoryConfig::default()).stores();
-    let dispatcher = Dispatcher::for_test(&stores);
+    let routing = single_node(&stores);
     let row = retained_row(&MessageRef::new(Arc::clone(&expired), 0));
-    dispatcher.retained.apply(Position::default(), &row);
+    routing.retained.apply(Position::default(), &row);
     let copies = Arc::from([AddressedCopy {
         delivery: Delivery { qos: QoS::AtLeastOnce, retain: true },
         subscription_ids: Arc::from([]),
         origin: CopyOrigin::RetainedOrImported,
     }]);
     let to = QueueKey::Device(ClientId::new("c"));
-    let mut log = log_batch("replaced");
-    log.items[0].1 = LogItem::Addressed { to, incarnation: 1, batch: expired, copies };
-    let is_queued =
-        || !dispatcher.addressed_copies(&log, 0..1, &mut Decisions::default()).writes.is_empty();
+    let record = AddressedRecord::new(to, 1, expired, copies);
+    let (log, reader) = (log_batch("replaced"), routing.stages().addressed);
+    let is_queued = || {
+        let (position, decisions) = (log.items[0].0, &mut Decisions::default());
+        reader.read(&log, position, &record, &NoFences, decisions, &mut Vec::new()).is_some()
+    };
     assert!(is_queued(), "an expired message is queued until a row in the log deletes it");
 
-    let deletions = dispatcher.retained.next_expiry_rows();
+    let deletions = routing.retained.next_expiry_rows();
     assert_eq!(deletions.len(), 1);
-    assert!(dispatcher.retained.next_expiry_rows().is_empty(), "no other message has expired");
+    assert!(routing.retained.next_expiry_rows().is_empty(), "no other message has expired");
     assert!(is_queued(), "the dispatcher has not reached the deletion yet");
     assert!(
-        dispatcher.retained.next_expiry_rows().is_empty(),
+        routing.retained.next_expiry_rows().is_empty(),
         "a later pass does not repeat the deletion"
     );
-    dispatcher.retained.apply(log.end, &deletions[0]);
+    routing.retained.apply(log.end, &deletions[0]);
     assert!(!is_queued());
 }
 
@@ -205,12 +140,12 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
 async fn the_picks_of_a_batch_are_appended_together() {
     let memory = Memory::new(MemoryConfig::default());
     let stores = memory.stores();
-    let dispatcher = Dispatcher::for_test(&stores);
+    let routing = single_node(&stores);
     let member = ClientId::new("member");
     let session =
         SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
-    dispatcher.session_handles.ensure(&member).set(session);
-    subscribe(&dispatcher.subscriptions, &member, "$share/g/t", QoS::AtLeastOnce);
+    routing.session_handles.ensure(&member).set(session);
+    subscribe(&routing.subscriptions, &member, "$share/g/t", QoS::AtLeastOnce);
     for _ in 0..500 {
         append(&stores, "for the group");
         append_addressed(&stores, &QueueKey::Device(ClientId::new("other")), "addressed");
@@ -218,8 +153,8 @@ async fn the_picks_of_a_batch_are_appended_together() {
     tokio::time::sleep(Duration::from_millis(10)).await;
     memory.set_faults(Faults { delay: Duration::from_millis(20), ..Faults::default() });
 
-    let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
-    let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
+    let (end, progress) = (stores.log.end(0), Arc::clone(&routing.progress));
+    let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
     routed.await.expect("the appends are concurrent: 500 in sequence, averaging 10 ms, take 5 s");
     assert!(stores.log.end(0).offset >= end.offset + 500, "every pick is in the log");
@@ -233,78 +168,35 @@ async fn the_returns_of_a_batch_are_appended_together() {
     const FILTER: &str = "$share/g/other";
     let memory = Memory::new(MemoryConfig::default());
     let stores = memory.stores();
-    let dispatcher = Dispatcher::for_test(&stores);
+    let routing = single_node(&stores);
     // The member has neither a queue nor a connection.
     let member = ClientId::new("member");
     let session = SessionSnapshot { incarnation: 1, ..SessionSnapshot::default() };
-    dispatcher.session_handles.ensure(&member).set(session);
-    subscribe(&dispatcher.subscriptions, &member, FILTER, QoS::AtLeastOnce);
-    dispatcher.subscriptions.apply_changes_before(1);
-    let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+    routing.session_handles.ensure(&member).set(session);
+    subscribe(&routing.subscriptions, &member, FILTER, QoS::AtLeastOnce);
+    routing.subscriptions.apply_changes_before(1);
+    let group = GroupId::of(FILTER);
     for index in 0..500 {
         append(&stores, "for nobody");
-        let decision = DecisionKey { position: Position::default(), index, group };
+        let decision = DecisionKey::for_group(Position::default(), index, group);
         let copies = Arc::from([AddressedCopy {
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
             origin: CopyOrigin::Decided(decision),
         }]);
         let (to, callback) = (QueueKey::Device(member.clone()), Arc::new(IgnoreOutcome));
-        stores.log.append_addressed(to, 1, batch("picked"), copies, callback, 0);
+        let record = AddressedRecord::new(to, 1, batch("picked"), copies);
+        stores.log.append_addressed(record, callback, 0);
     }
     tokio::time::sleep(Duration::from_millis(10)).await;
     memory.set_faults(Faults { delay: Duration::from_millis(20), ..Faults::default() });
 
-    let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
-    let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
+    let (end, progress) = (stores.log.end(0), Arc::clone(&routing.progress));
+    let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
     routed.await.expect("the appends are concurrent: 500 in sequence, averaging 10 ms, take 5 s");
     assert!(stores.log.end(0).offset >= end.offset + 500, "every return is in the log");
     task.abort();
-}
-
-/// A socket that accepts everything, and counts the bytes.
-struct CountingSocket(AtomicU64);
-
-impl Socket for CountingSocket {
-    fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let bytes = slices.iter().map(|slice| slice.len()).sum();
-        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
-        Ok(bytes)
-    }
-
-    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn OutboxOwner>) {
-        unreachable!("everything is written at once");
-    }
-}
-
-impl OutboxOwner for CountingSocket {
-    fn write_side_ended(&self) {}
-}
-
-/// Connects a client without a persistent session.
-fn connect(dispatcher: &Dispatcher, client_id: &ClientId, socket: &Arc<CountingSocket>) {
-    let (config, queues) = (Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));
-    let outbox = Outbox::new(outbox_settings(client_id), config, queues);
-    outbox.attach_socket(Arc::clone(socket) as _, Weak::<CountingSocket>::new());
-    let session = SessionSnapshot {
-        incarnation: 1,
-        persistent: false,
-        outbox: Some(outbox),
-        ..SessionSnapshot::default()
-    };
-    dispatcher.session_handles.ensure(client_id).set(session);
-}
-
-/// Like `connect`, for tests that do not look at the bytes sent to the client.
-pub(super) fn connect_and_discard_output(dispatcher: &Dispatcher, client_id: &ClientId) {
-    connect(dispatcher, client_id, &Arc::new(CountingSocket(AtomicU64::new(0))));
-}
-
-fn log_batch(payload: &str) -> LogBatch {
-    let position = |offset| Position { partition: 0, offset };
-    let items = vec![(position(10), LogItem::Publishes(batch(payload)))];
-    LogBatch { incarnation: 1, changes: Vec::new(), items, end: position(11) }
 }
 
 /// SES-8: a session never receives a message that was matched for an earlier session, even if both
@@ -312,22 +204,22 @@ fn log_batch(payload: &str) -> LogBatch {
 #[tokio::test]
 async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     let stores = Memory::new(MemoryConfig::default()).stores();
-    let dispatcher = dispatcher(&stores, RetainedTable::new(None, None));
+    let routing = single_node(&stores);
     let (earlier, new) = (ClientId::new("earlier"), ClientId::new("new"));
-    connect_and_discard_output(&dispatcher, &earlier);
-    subscribe(&dispatcher.subscriptions, &earlier, "t", QoS::AtMostOnce);
+    connect_and_discard_output(&routing, &earlier);
+    subscribe(&routing.subscriptions, &earlier, "t", QoS::AtMostOnce);
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
     let log = Arc::new(log_batch("secret"));
-    dispatcher.match_messages(&log, 0..1, Arc::make_mut(&mut matches), &decisions);
+    routing.matcher().match_messages(&log, 0..1, Arc::make_mut(&mut matches), &decisions);
     assert_eq!(matches.copies(), 1);
 
-    let handle = dispatcher.session_handles.by_client("earlier").expect("the client is connected");
-    dispatcher.session_handles.remove(&handle);
+    let handle = routing.session_handles.by_client("earlier").expect("the client is connected");
+    routing.session_handles.remove(&handle);
     let socket = Arc::new(CountingSocket(AtomicU64::new(0)));
-    connect(&dispatcher, &new, &socket);
-    let reused = dispatcher.session_handles.by_client("new").expect("the client is connected");
+    connect(&routing, &new, &socket);
+    let reused = routing.session_handles.by_client("new").expect("the client is connected");
     assert_eq!(reused.id(), handle.id());
-    dispatcher.deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
+    routing.output().deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
     assert_eq!(socket.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
 }
 
@@ -336,19 +228,19 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
 async fn a_copy_is_counted_as_dropped_if_its_recipient_leaves_after_matching() {
     let dropped = || dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
     for filter in ["$share/g/t", "t"] {
-        let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
+        let routing = single_node(&Memory::new(MemoryConfig::default()).stores());
         let client_id = ClientId::new("leaving");
-        connect_and_discard_output(&dispatcher, &client_id);
-        subscribe(&dispatcher.subscriptions, &client_id, filter, QoS::AtLeastOnce);
+        connect_and_discard_output(&routing, &client_id);
+        subscribe(&routing.subscriptions, &client_id, filter, QoS::AtLeastOnce);
         let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
         let log = Arc::new(log_batch("m"));
-        dispatcher.match_messages(&log, 0..1, Arc::make_mut(&mut matches), &decisions);
+        routing.matcher().match_messages(&log, 0..1, Arc::make_mut(&mut matches), &decisions);
 
-        let handle = dispatcher.session_handles.ensure(&client_id);
-        dispatcher.subscriptions.remove_all(handle.id());
-        dispatcher.session_handles.remove(&handle);
+        let handle = routing.session_handles.ensure(&client_id);
+        routing.subscriptions.remove_all(handle.id());
+        routing.session_handles.remove(&handle);
         let before = dropped();
-        dispatcher.deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
+        routing.output().deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
         // Other tests may also increase the counter.
         assert!(dropped() > before, "{filter}");
     }
@@ -370,13 +262,13 @@ impl Socket for SocketWithoutWriter {
 async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
     let memory = Memory::new(MemoryConfig::default());
     let stores = memory.stores();
-    let dispatcher = Dispatcher { eligible: Eligible::Available, ..Dispatcher::for_test(&stores) };
+    let routing = Setup::skipping_slow_members().build(&stores);
     let config = Arc::new(delivery_config());
     let high = config.write_buffer_high_bytes;
     let (lagging, idle) = (ClientId::new("behind"), ClientId::new("idle"));
     let queue = QueueKey::Device(lagging.clone());
-    let queue_state = stores.queues.open(&queue, 1).await.expect("the queue opens");
-    let outbox = Outbox::new(outbox_settings(&lagging), config, Arc::clone(&stores.queues));
+    let queue_state = stores.queues.session.open(&queue, 1).await.expect("the queue opens");
+    let outbox = Outbox::new(outbox_settings(&lagging), config, Arc::clone(&stores.queues.session));
     outbox.attach_socket(Arc::new(SocketWithoutWriter), Weak::<CountingSocket>::new());
     outbox.attach_queue(queue, &queue_state);
     // Exceed the high-water mark for a moment, so that the queue gets priority.
@@ -389,66 +281,22 @@ async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
         outbox: Some(outbox),
         ..SessionSnapshot::default()
     };
-    let handle = dispatcher.session_handles.ensure(&lagging);
+    let handle = routing.session_handles.ensure(&lagging);
     handle.set(session);
-    connect_and_discard_output(&dispatcher, &idle);
+    connect_and_discard_output(&routing, &idle);
     for client_id in [&lagging, &idle] {
-        subscribe(&dispatcher.subscriptions, client_id, "$share/g/t", QoS::AtMostOnce);
+        subscribe(&routing.subscriptions, client_id, "$share/g/t", QoS::AtMostOnce);
     }
     let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
     for (payload_bytes, expected) in [(high / 2 + 1, 0), (1, 1)] {
         let log = log_batch(&"x".repeat(payload_bytes));
-        matches.clear(dispatcher.session_handles.id_upper_bound());
+        matches.clear(routing.session_handles.id_upper_bound());
         for _ in 0..2 {
-            dispatcher.add_matches(&log, 0..1, &mut matches, &decisions);
+            routing.matcher().add_matches(&log, 0..1, &mut matches, &decisions);
         }
         assert_eq!(matches.copies(), 2);
         assert_eq!(matches.copies_for(handle.id()), expected, "{payload_bytes} bytes");
     }
-}
-
-/// Each case lists the topics of a batch. A shared group subscribes to `shared`, and every message
-/// on the topic `once` is a retransmission of the same QoS 2 message.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn several_threads_find_the_same_copies_as_one() {
-    let cases: [&[&str]; 3] = [
-        &["a", "b", "a", "c", "b", "a", "a", "c", "b"],
-        &["a", "shared", "a", "b", "shared", "shared", "c", "a"],
-        &["once", "a", "b", "a", "once", "c", "a", "once"],
-    ];
-    for topics in cases {
-        assert_eq!(copies_of(topics, true).await, copies_of(topics, false).await, "{topics:?}");
-    }
-}
-
-async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(HandleId, Vec<MessageCopy>)> {
-    let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
-    for (client, filter) in [("x", "#"), ("y", "a")] {
-        let client_id = ClientId::new(client);
-        connect_and_discard_output(&dispatcher, &client_id);
-        for filter in [filter, "$share/group/shared"] {
-            subscribe(&dispatcher.subscriptions, &client_id, filter, QoS::AtMostOnce);
-        }
-    }
-    let template = batch("payload");
-    let item = |(offset, &topic)| {
-        let qos = if topic == "once" { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
-        let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
-        let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
-        builder.push(&MessageView { topic, qos, packet_id: PacketId::new(1), ..template.view(0) });
-        (Position { partition: 0, offset }, LogItem::Publishes(builder.finish()))
-    };
-    let log = Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });
-    let (mut matches, decisions, range) =
-        (MatchedCopies::default(), Decisions::default(), 0..topics.len());
-    // The dispatcher matches in parallel if the previous batch took a long time.
-    let last_duration = if in_parallel { Duration::MAX } else { Duration::ZERO };
-    let mut state = MatchingState { last_duration, buffers: Vec::new() };
-    let messages = dispatcher.match_batch(&log, range, &mut matches, &decisions, &mut state).await;
-    assert_eq!(state.buffers.is_empty(), !in_parallel, "only parallel matching uses buffers");
-    assert_eq!(messages, topics.len() as u64);
-    assert_eq!(matches.iter().len(), 2);
-    matches.iter().map(|recipient| (recipient.handle_id, recipient.copies.clone())).collect()
 }
 
 /// Returns the bytes that are allocated while `work` is polled.
@@ -467,19 +315,20 @@ async fn allocated(work: impl Future<Output = ()>) -> u64 {
 async fn steady_qos0_delivery_allocates_nothing() {
     const SUBSCRIBERS: u64 = 100;
     let stores = Memory::new(MemoryConfig::default()).stores();
-    let dispatcher = dispatcher(&stores, RetainedTable::new(None, None));
+    let routing = single_node(&stores);
     let socket = Arc::new(CountingSocket(AtomicU64::new(0)));
     for number in 0..SUBSCRIBERS {
         let client_id = ClientId::new(&format!("c{number}"));
-        connect(&dispatcher, &client_id, &socket);
-        subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtMostOnce);
+        connect(&routing, &client_id, &socket);
+        subscribe(&routing.subscriptions, &client_id, "t", QoS::AtMostOnce);
     }
     let log = Arc::new(log_batch("payload"));
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
+    let (matcher, mut output) = (routing.matcher(), routing.output());
     let mut route = async |rounds| {
         for range in (0..rounds).flat_map(|_| ranges_by_kind(&log)) {
-            dispatcher.match_messages(&log, range.clone(), Arc::make_mut(&mut matches), &decisions);
-            dispatcher.deliver(&log, range, &matches, &mut decisions, &mut Picks::default()).await;
+            matcher.match_messages(&log, range.clone(), Arc::make_mut(&mut matches), &decisions);
+            output.deliver(&log, range, &matches, &mut decisions, &mut Picks::default()).await;
         }
     };
     route(10).await;
@@ -496,10 +345,10 @@ async fn steady_qos0_delivery_allocates_nothing() {
 async fn a_late_publish_of_a_finished_exchange_is_ignored() {
     let stores = Memory::new(MemoryConfig::default()).stores();
     let peers = Arc::new(Peers::new("a", 1, Members::default(), 0, 1000));
-    let cluster = Some(Arc::new(ClusterRouting::new(peers)));
-    let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&stores) };
+    let routing = cluster_node(&stores, Arc::new(ClusterRouting::new(peers)));
+    let filter = routing.duplicate_filter();
     let client_id = ClientId::new("publisher");
-    dispatcher.session_handles.ensure(&client_id);
+    routing.session_handles.ensure(&client_id);
     let exchange = |epoch| {
         let publisher = Publisher { client_id: client_id.clone(), incarnation: 1, epoch };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
@@ -510,15 +359,14 @@ async fn a_late_publish_of_a_finished_exchange_is_ignored() {
         builder.finish()
     };
     let (late, new) = (exchange(1), exchange(2));
-    assert!(dispatcher.is_new_message(&new, 0));
-    assert!(!dispatcher.is_new_message(&new, 1), "a PUBREL is not a message");
-    assert!(!dispatcher.is_new_message(&late, 0));
-    assert!(dispatcher.is_new_message(&new, 0), "the next message with this id");
-    assert!(!dispatcher.is_new_message(&new, 1));
+    assert!(filter.is_new_message(&new, 0));
+    assert!(!filter.is_new_message(&new, 1), "a PUBREL is not a message");
+    assert!(!filter.is_new_message(&late, 0));
+    assert!(filter.is_new_message(&new, 0), "the next message with this id");
+    assert!(!filter.is_new_message(&new, 1));
 
-    let dedup = Deduplicator::decode(&dispatcher.dedup.encode()).expect("decodes").into();
-    let cluster = dispatcher.cluster.clone();
-    let restarted = Dispatcher { cluster, dedup, ..Dispatcher::for_test(&stores) };
+    let dedup = Deduplicator::decode(&routing.state.dedup.encode()).expect("decodes").into();
+    let restarted = DuplicateFilter::with_late_publishes(dedup, Arc::default());
     assert!(!restarted.is_new_message(&late, 0), "after a restart");
     assert!(restarted.is_new_message(&new, 0));
 }
@@ -531,20 +379,25 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
     let filter = TopicFilter::new("$share/g/t").expect("a valid filter");
     // The message has offset 10. If the old member joined at 15, the group did not exist yet.
     for (old_since, expected) in [(5, 1), (15, 0)] {
-        let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
+        let routing = single_node(&Memory::new(MemoryConfig::default()).stores());
         for (client, since) in [("old", old_since), ("new", 20)] {
             let client_id = ClientId::new(client);
-            connect_and_discard_output(&dispatcher, &client_id);
+            connect_and_discard_output(&routing, &client_id);
             let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
             let row = SubscriptionRow { options, incarnation: 1, since: Some(since) };
             let (key, value) = (SubscriptionRow::key(&client_id, &filter), Some(row.encode()));
             let row = Row { table: Table::Subscriptions, key, value };
-            dispatcher.subscriptions.apply(Position::default(), &row);
+            routing.subscriptions.apply(Position::default(), &row);
         }
-        let old = dispatcher.session_handles.by_client("old").expect("the client is connected");
-        dispatcher.subscriptions.remove_all(old.id());
+        let old = routing.session_handles.by_client("old").expect("the client is connected");
+        routing.subscriptions.remove_all(old.id());
         let mut matches = MatchedCopies::default();
-        dispatcher.match_messages(&log_batch("m"), 0..1, &mut matches, &Decisions::default());
+        routing.matcher().match_messages(
+            &log_batch("m"),
+            0..1,
+            &mut matches,
+            &Decisions::default(),
+        );
         assert_eq!(matches.backlogged.len(), expected, "the old member joined at {old_since}");
     }
 }
@@ -555,15 +408,15 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
 async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     let memory = Memory::new(MemoryConfig::default());
     let stores = memory.stores();
-    let dispatcher = Dispatcher::for_test(&stores);
+    let routing = single_node(&stores);
     let (_, mut consumer) = stores.log.consumer(0);
-    let member = dispatcher.session_handles.ensure(&ClientId::new("member"));
+    let member = routing.session_handles.ensure(&ClientId::new("member"));
     member.set(SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() });
     let message = batch(&"m".repeat(sluice_limits::BATCH_BYTES));
     let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
     let mut matches = MatchedCopies::default();
-    matches.clear(dispatcher.session_handles.id_upper_bound());
-    for group in [1, 2] {
+    matches.clear(routing.session_handles.id_upper_bound());
+    for group in [1, 2].map(GroupId::new) {
         let copy = MessageCopy::new((0, 0), &message.view(0), &options);
         matches.add(member.id(), copy.for_group(group));
     }
@@ -571,8 +424,8 @@ async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     let items = vec![(end, LogItem::Publishes(message))];
     let read = Arc::new(LogBatch { incarnation: 1, changes: Vec::new(), items, end });
     let (mut decisions, mut picks) = (Decisions::default(), Picks::default());
-    dispatcher.deliver(&read, 0..1, &Arc::new(matches), &mut decisions, &mut picks).await;
-    dispatcher.append_picks(picks, &mut decisions).await;
+    routing.output().deliver(&read, 0..1, &Arc::new(matches), &mut decisions, &mut picks).await;
+    routing.output().append_picks(picks, &mut decisions).await;
 
     let mut copies_per_record = Vec::new();
     while copies_per_record.iter().sum::<usize>() < 2 {

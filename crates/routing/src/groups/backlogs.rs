@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use sluice_storage::{Position, QueueKey};
+use sluice_storage::{Incarnation, LogOffset, Position, QueueKey};
 use tokio::sync::Notify;
 
-use super::group_quota::group_bytes;
+use crate::subscriptions::index::group_bytes;
 
 /// The value of [`BacklogState::end`] while an append is in progress.
-const APPENDING: u64 = u64::MAX;
+const APPENDING: LogOffset = LogOffset::MAX;
 
 /// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
 /// without members is removed.
@@ -35,7 +35,7 @@ pub struct GroupBacklogs {
     /// The number of calls to [`Self::retry_denied`]. Accessed only while `backlogs` is locked.
     retries: AtomicU64,
     /// Notified when a backlog has received a message, or when a member may have capacity for one.
-    pub(super) changed: Notify,
+    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -45,13 +45,13 @@ struct BacklogState {
     application: bool,
     /// The incarnation of the queue: the log offset of the backlog's first record, plus 1. `None`
     /// until the dispatcher has read that record.
-    incarnation: Option<u64>,
+    incarnation: Option<Incarnation>,
     /// This process has opened the queue.
     is_open: bool,
     /// Messages may be in the queue, or on their way to it.
     may_have_messages: bool,
     /// All records for this backlog are below this log offset.
-    end: u64,
+    end: LogOffset,
     /// Up to this sequence number, the queue contains only messages that no connected member is
     /// allowed to receive. They wait for other members; later messages need not wait behind them.
     last_denied_seq: u64,
@@ -59,12 +59,12 @@ struct BacklogState {
 
 /// A copy of a backlog's state.
 #[derive(Clone, Debug)]
-pub(super) struct BacklogSnapshot {
-    pub(super) filter: Arc<str>,
-    pub(super) queue: QueueKey,
-    pub(super) incarnation: Option<u64>,
-    pub(super) end: u64,
-    pub(super) last_denied_seq: u64,
+pub(crate) struct BacklogSnapshot {
+    pub(crate) filter: Arc<str>,
+    pub(crate) queue: QueueKey,
+    pub(crate) incarnation: Option<Incarnation>,
+    pub(crate) end: LogOffset,
+    pub(crate) last_denied_seq: u64,
     /// The value of [`GroupBacklogs::retries`] when the copy was made.
     retries: u64,
 }
@@ -96,18 +96,27 @@ impl GroupBacklogs {
         backlog.may_have_messages = value;
     }
 
-    // === called by the dispatcher ===
+    /// Waits for a call of [`Self::notify`] or a new message in a backlog. Cancel safe: yes.
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    pub(crate) fn notify(&self) {
+        self.changed.notify_one();
+    }
+
+    // === called by matching and the outputs ===
 
     /// Whether messages may be waiting for the group. If so, a new message at QoS 1 or 2 has to
     /// wait as well.
-    pub(super) fn may_have_messages(&self, filter: &str) -> bool {
+    pub(crate) fn may_have_messages(&self, filter: &str) -> bool {
         self.nonempty.load(Ordering::Acquire) > 0
             && self.backlogs.lock().get(filter).is_some_and(|backlog| backlog.may_have_messages)
     }
 
     /// Returns the key of a group's backlog. If there is no backlog yet, `application` tells
     /// whether it will be an APPLICATION queue.
-    pub(super) fn queue(&self, filter: &Arc<str>, application: impl FnOnce() -> bool) -> QueueKey {
+    pub(crate) fn queue(&self, filter: &Arc<str>, application: impl FnOnce() -> bool) -> QueueKey {
         let backlogs = self.backlogs.lock();
         let existing = backlogs.get(filter).filter(|backlog| backlog.incarnation.is_some());
         let known = existing.map(|backlog| backlog.application);
@@ -116,7 +125,7 @@ impl GroupBacklogs {
     }
 
     /// Records that a message for the backlog is about to be appended to the log.
-    pub(super) fn append_started(&self, filter: &Arc<str>) {
+    pub(crate) fn append_started(&self, filter: &Arc<str>) {
         let mut backlogs = self.backlogs.lock();
         let backlog =
             backlogs.entry(Arc::clone(filter)).or_insert_with(|| self.new_backlog(filter));
@@ -124,8 +133,15 @@ impl GroupBacklogs {
         self.set_may_have_messages(backlog, true);
     }
 
+    /// Like [`Self::append_started`], for the backlog with this key.
+    pub(crate) fn append_started_to(&self, backlog: &QueueKey) {
+        if let Some(filter) = backlog.group_filter() {
+            self.append_started(filter);
+        }
+    }
+
     /// Records that the messages for the backlog are now in the log, below the offset `end`.
-    pub(super) fn append_finished(&self, filter: &str, end: u64) {
+    pub(crate) fn append_finished(&self, filter: &str, end: LogOffset) {
         if let Some(backlog) = self.backlogs.lock().get_mut(filter) {
             backlog.end = end;
         }
@@ -133,12 +149,12 @@ impl GroupBacklogs {
 
     /// Applies a log record for a group's backlog. Returns the queue and its incarnation. The first
     /// record creates the backlog and determines whether it is a DEVICE or an APPLICATION queue.
-    pub(super) fn add_record(
+    pub(crate) fn add_record(
         &self,
         filter: &Arc<str>,
         to: &QueueKey,
         position: Position,
-    ) -> (QueueKey, u64) {
+    ) -> (QueueKey, Incarnation) {
         let mut backlogs = self.backlogs.lock();
         let backlog =
             backlogs.entry(Arc::clone(filter)).or_insert_with(|| self.new_backlog(filter));
@@ -148,7 +164,7 @@ impl GroupBacklogs {
         let queue = queue_key(filter, backlog.application);
         backlog.end = backlog.end.max(position.offset + 1);
         self.set_may_have_messages(backlog, true);
-        let incarnation = *backlog.incarnation.get_or_insert(position.offset + 1);
+        let incarnation = *backlog.incarnation.get_or_insert(Incarnation::at(position.offset + 1));
         drop(backlogs);
         self.changed.notify_one();
         (queue, incarnation)
@@ -156,7 +172,7 @@ impl GroupBacklogs {
 
     /// Applies the log record that removes a backlog. Returns the queue to delete, or `None` if
     /// this incarnation has already been removed.
-    pub(super) fn remove(&self, filter: &Arc<str>, incarnation: u64) -> Option<QueueKey> {
+    pub(crate) fn remove(&self, filter: &Arc<str>, incarnation: Incarnation) -> Option<QueueKey> {
         let mut backlogs = self.backlogs.lock();
         let backlog = backlogs.get_mut(filter)?;
         if backlog.incarnation != Some(incarnation) {
@@ -177,17 +193,17 @@ impl GroupBacklogs {
     }
 
     /// Whether the group's backlog has this incarnation. Once removed, it never has it again.
-    pub fn exists(&self, filter: &str, incarnation: u64) -> bool {
+    pub fn exists(&self, filter: &str, incarnation: Incarnation) -> bool {
         self.backlogs.lock().get(filter).is_some_and(|known| known.incarnation == Some(incarnation))
     }
 
-    pub(super) fn is_open(&self, filter: &str, incarnation: u64) -> bool {
+    pub(super) fn is_open(&self, filter: &str, incarnation: Incarnation) -> bool {
         let backlogs = self.backlogs.lock();
         let backlog = backlogs.get(filter);
         backlog.is_some_and(|known| known.is_open && known.incarnation == Some(incarnation))
     }
 
-    pub(super) fn set_open(&self, filter: &str, incarnation: u64, is_open: bool) {
+    pub(crate) fn set_open(&self, filter: &str, incarnation: Incarnation, is_open: bool) {
         let mut backlogs = self.backlogs.lock();
         if let Some(backlog) = backlogs.get_mut(filter)
             && backlog.incarnation == Some(incarnation)
@@ -196,16 +212,16 @@ impl GroupBacklogs {
         }
     }
 
-    // === called by `group_redelivery`, which defines the terms *pass* and *page* ===
+    // === called by `moves::redelivery`, which defines the terms *pass* and *page* ===
 
     /// All backlogs that may contain messages.
-    pub(super) fn nonempty(&self) -> Vec<BacklogSnapshot> {
+    pub(crate) fn nonempty(&self) -> Vec<BacklogSnapshot> {
         let backlogs = self.backlogs.lock();
         let nonempty = backlogs.iter().filter(|(_, backlog)| backlog.may_have_messages);
         nonempty.map(|(filter, backlog)| backlog.snapshot(filter, self.retries())).collect()
     }
 
-    pub(super) fn all(&self) -> Vec<BacklogSnapshot> {
+    pub(crate) fn all(&self) -> Vec<BacklogSnapshot> {
         let backlogs = self.backlogs.lock();
         backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter, self.retries())).collect()
     }
@@ -217,7 +233,7 @@ impl GroupBacklogs {
     /// Records that no connected member is allowed to receive the messages up to `last_seq`, so
     /// that later reads skip them. Does nothing and returns `false` if [`Self::retry_denied`] was
     /// called since the snapshot `seen`, or if the backlog was removed.
-    pub(super) fn skip_denied(&self, seen: &BacklogSnapshot, last_seq: u64) -> bool {
+    pub(crate) fn skip_denied(&self, seen: &BacklogSnapshot, last_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return false };
         let is_current = backlog.incarnation == seen.incarnation && self.retries() == seen.retries;
@@ -229,7 +245,7 @@ impl GroupBacklogs {
     }
 
     /// Whether reads still skip the messages up to `last_seq`. [`Self::retry_denied`] ends that.
-    pub(super) fn still_skips(&self, filter: &str, last_seq: u64) -> bool {
+    pub(crate) fn still_skips(&self, filter: &str, last_seq: u64) -> bool {
         self.backlogs.lock().get(filter).is_some_and(|known| known.last_denied_seq == last_seq)
     }
 
@@ -237,7 +253,7 @@ impl GroupBacklogs {
     /// connected member is allowed to receive. Does nothing and returns `false` if the backlog has
     /// changed since the snapshot `seen`, or if the denied messages must be retried. A backlog that
     /// no longer exists counts as empty.
-    pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, last_denied_seq: u64) -> bool {
+    pub(crate) fn mark_empty(&self, seen: &BacklogSnapshot, last_denied_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };
         let is_unchanged = backlog.end == seen.end
@@ -251,7 +267,7 @@ impl GroupBacklogs {
 
     /// Makes the next read start over at the messages that no connected member was allowed to
     /// receive. Call this when a member has connected, or permissions may have changed.
-    pub(super) fn retry_denied(&self) {
+    pub(crate) fn retry_denied(&self) {
         let mut backlogs = self.backlogs.lock();
         // Count the retry even if nothing was skipped yet: a pass may be about to skip a page.
         self.retries.fetch_add(1, Ordering::Relaxed);
@@ -266,7 +282,7 @@ impl GroupBacklogs {
     }
 
     /// Whether messages were skipped as denied, or a pass may be about to skip some.
-    pub(super) fn may_hold_denied_messages(&self) -> bool {
+    pub(crate) fn may_hold_denied_messages(&self) -> bool {
         // The order matters: a pass sets `has_denied` before it marks the backlog as empty.
         self.nonempty.load(Ordering::Acquire) > 0 || self.has_denied()
     }
@@ -278,13 +294,19 @@ impl GroupBacklogs {
     // === for backups and the dispatcher's stored state ===
 
     /// The queues of all backlogs, with their incarnations.
-    pub fn queues(&self) -> Vec<(QueueKey, u64)> {
+    pub fn queues(&self) -> Vec<(QueueKey, Incarnation)> {
         let backlogs = self.all().into_iter();
         backlogs.filter_map(|backlog| Some((backlog.queue, backlog.incarnation?))).collect()
     }
 
     /// Adds a backlog from the dispatcher's stored state. `log_end` is the end of the log.
-    pub(super) fn restore(&self, filter: &str, incarnation: u64, application: bool, log_end: u64) {
+    pub(crate) fn restore(
+        &self,
+        filter: &str,
+        incarnation: Incarnation,
+        application: bool,
+        log_end: LogOffset,
+    ) {
         let mut backlog = BacklogState {
             application,
             incarnation: Some(incarnation),
@@ -315,12 +337,12 @@ mod tests {
     use sluice_storage::Committed;
 
     use super::*;
-    use crate::decisions::Decisions;
-    use crate::stored_state::encode_dispatcher_state;
-    use crate::{Deduplicator, GroupState, decode_dispatcher_state};
+    use crate::addressed::decisions::Decisions;
+    use crate::dedup::deduplicator::Deduplicator;
+    use crate::dispatcher::stored_state::DurableState;
 
     fn at(offset: u64) -> Position {
-        Position { partition: 0, offset }
+        Position { partition: 0, offset: LogOffset::new(offset) }
     }
 
     fn filter(text: &str) -> Arc<str> {
@@ -384,20 +406,21 @@ mod tests {
     /// SHR-3.
     #[test]
     fn backlogs_survive_a_restart_and_are_removed_only_once() {
-        let group_state = GroupState::default();
+        let durable = DurableState::default();
         for (name, application, offset) in [("g", false, 4), ("app", true, 9)] {
             let filter = filter(name);
-            group_state.backlogs.add_record(&filter, &queue_key(&filter, application), at(offset));
+            durable.backlogs.add_record(&filter, &queue_key(&filter, application), at(offset));
         }
-        let state =
-            encode_dispatcher_state(&Deduplicator::default(), &group_state, &Decisions::default());
+        let state = durable.encode(&Decisions::default());
         let committed = Committed { state, ..Committed::default() };
-        let (_, restored) = decode_dispatcher_state(&committed, 30).expect("decodes");
+        let (restored, _) = DurableState::decode(&committed, 30).expect("decodes");
         let restored = restored.backlogs;
         let found: Vec<_> = restored
             .nonempty()
             .into_iter()
-            .map(|backlog| (backlog.queue, backlog.incarnation, backlog.end))
+            .map(|backlog| {
+                (backlog.queue, backlog.incarnation.map(Incarnation::get), backlog.end.get())
+            })
             .collect();
         let app = (QueueKey::ApplicationGroup(filter("app")), Some(10), 30);
         assert_eq!(found, [app, (QueueKey::DeviceGroup(filter("g")), Some(5), 30)]);
@@ -407,8 +430,7 @@ mod tests {
         assert!(!restored.may_have_messages("g") && restored.may_have_messages("app"));
         assert_eq!(restored.filter_bytes(), group_bytes("app"));
         let old = Committed { state: Deduplicator::default().encode(), ..Committed::default() };
-        let (_, none) =
-            decode_dispatcher_state(&old, 30).expect("decodes an earlier version's state");
+        let (none, _) = DurableState::decode(&old, 30).expect("decodes an earlier version's state");
         assert!(none.backlogs.all().is_empty());
     }
 }

@@ -10,11 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_delivery::HandleId;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-use super::dispatcher::Dispatcher;
 
 /// Permissions can change, so the member is tried again after this time.
 const EXPIRY: Duration = Duration::from_secs(30);
@@ -48,7 +45,7 @@ impl DeniedTopics {
         self.has_entries.store(true, Ordering::Release);
     }
 
-    fn contains(&self, client_id: &str, topic: &str) -> bool {
+    pub(super) fn contains(&self, client_id: &str, topic: &str) -> bool {
         if !self.has_entries.load(Ordering::Acquire) {
             return false;
         }
@@ -61,17 +58,6 @@ impl DeniedTopics {
             self.has_entries.store(!entries.is_empty(), Ordering::Release);
         }
         is_denied
-    }
-}
-
-impl Dispatcher {
-    /// Whether a connected member is allowed to receive the topic, as far as this node knows.
-    pub(super) fn may_receive(&self, member: HandleId, topic: &str) -> bool {
-        let Some(handle) = self.session_handles.by_id(member) else { return true };
-        match handle.snapshot().outbox {
-            Some(outbox) => outbox.may_receive(topic),
-            None => !self.group_state.denied_topics.contains(handle.client_id().as_str(), topic),
-        }
     }
 }
 

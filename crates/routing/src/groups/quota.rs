@@ -3,59 +3,76 @@
 //! `stored_state`). If that record is too large, no node can commit. The limit applies to all
 //! groups, because any of them can get a backlog.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sluice_delivery::HandleId;
-use sluice_limits::GROUP_FILTERS_BYTES;
 use sluice_mqtt::TopicFilter;
 
-use super::dispatcher::Dispatcher;
+use super::backlogs::GroupBacklogs;
+use crate::subscriptions::index::group_bytes;
+use crate::subscriptions::table::Subscriptions;
 
-/// The most that a backlog adds to a commit, in addition to its filter.
-const BACKLOG_OVERHEAD_BYTES: usize = 16;
+/// In a cluster, bytes of the filters of all shared groups. One client may use half of this. Above
+/// it, a subscription that would create a group is refused with 0x97 (v3: 0x80). The filters must
+/// fit into the dispatcher's commit, which is a Kafka record of at most 16 MiB.
+pub(crate) const GROUP_FILTERS_BYTES: usize = 4 << 20;
 
-/// How much a group with this filter counts towards [`GROUP_FILTERS_BYTES`].
-pub(super) fn group_bytes(filter: &str) -> usize {
-    filter.len() + BACKLOG_OVERHEAD_BYTES
+/// Limits the total size of the filters of shared groups.
+pub struct GroupQuota {
+    subscriptions: Arc<Subscriptions>,
+    backlogs: Arc<GroupBacklogs>,
+    /// `None` means no limit.
+    max_bytes: Option<usize>,
+    /// The bytes that SUBSCRIBEs in progress on this node have reserved.
+    reserved_bytes: AtomicUsize,
+}
+
+impl GroupQuota {
+    pub(crate) fn new(
+        subscriptions: Arc<Subscriptions>,
+        backlogs: Arc<GroupBacklogs>,
+        max_bytes: Option<usize>,
+    ) -> Self {
+        Self { subscriptions, backlogs, max_bytes, reserved_bytes: AtomicUsize::new(0) }
+    }
+
+    /// Returns an empty reservation for the groups that this session is about to create.
+    pub fn reserve(&self, handle: HandleId) -> GroupReservation<'_> {
+        GroupReservation { quota: self, handle, bytes: 0 }
+    }
 }
 
 /// Reserves space for the groups that one SUBSCRIBE creates. Keep it until the subscriptions are
 /// stored, so that other clients of this node cannot use the same space.
 pub struct GroupReservation<'a> {
-    dispatcher: &'a Dispatcher,
+    quota: &'a GroupQuota,
     handle: HandleId,
     bytes: usize,
 }
 
-impl<'a> GroupReservation<'a> {
-    pub(super) fn new(dispatcher: &'a Dispatcher, handle: HandleId) -> Self {
-        Self { dispatcher, handle, bytes: 0 }
-    }
-
+impl GroupReservation<'_> {
     /// Returns `false` if a subscription to `filter` would create a group that exceeds the limit.
     /// The groups of one session may use only half of the limit.
     pub fn try_add(&mut self, filter: &TopicFilter) -> bool {
-        if !filter.is_shared() || self.dispatcher.cluster.is_none() {
-            return true;
-        }
-        let subscriptions = self.dispatcher.subscriptions.read();
-        if subscriptions.index.groups().find(filter.as_str()).is_some() {
+        let quota = self.quota;
+        let Some(max_bytes) = quota.max_bytes.filter(|_| filter.is_shared()) else { return true };
+        let subscriptions = quota.subscriptions.read();
+        if subscriptions.index().groups().find(filter.as_str()).is_some() {
             return true;
         }
         let bytes = group_bytes(filter.as_str());
-        if subscriptions.group_bytes_of(self.handle) + self.bytes + bytes > GROUP_FILTERS_BYTES / 2
-        {
+        if subscriptions.group_bytes_of(self.handle) + self.bytes + bytes > max_bytes / 2 {
             return false;
         }
         // A backlog outlives its group for a moment, so a client could accumulate backlogs by
         // replacing its groups. Checking the filters of the backlogs too keeps their total size
         // below twice the limit.
-        let group_state = &self.dispatcher.group_state;
-        let used = subscriptions.group_bytes().max(group_state.backlogs.filter_bytes());
+        let used = subscriptions.group_bytes().max(quota.backlogs.filter_bytes());
         // The read lock keeps other reservations from turning into groups in the meantime.
-        let reserved = group_state.reserved_filter_bytes.fetch_add(bytes, Ordering::AcqRel);
-        if used + reserved + bytes > GROUP_FILTERS_BYTES {
-            group_state.reserved_filter_bytes.fetch_sub(bytes, Ordering::AcqRel);
+        let reserved = quota.reserved_bytes.fetch_add(bytes, Ordering::AcqRel);
+        if used + reserved + bytes > max_bytes {
+            quota.reserved_bytes.fetch_sub(bytes, Ordering::AcqRel);
             return false;
         }
         self.bytes += bytes;
@@ -66,8 +83,7 @@ impl<'a> GroupReservation<'a> {
 impl Drop for GroupReservation<'_> {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            let reserved = &self.dispatcher.group_state.reserved_filter_bytes;
-            reserved.fetch_sub(self.bytes, Ordering::AcqRel);
+            self.quota.reserved_bytes.fetch_sub(self.bytes, Ordering::AcqRel);
         }
     }
 }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 
 use sluice_delivery::{HandleId, last_session_number};
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions};
-use sluice_storage::{MessageView, QueueKey};
+use sluice_storage::{Batch, GroupId, LogBatch, MessageView, Position, QueueKey};
 
-use super::subscriptions::SubscriptionEntry;
+use crate::subscriptions::table::SubscriptionEntry;
 
 /// A copy of one message for one recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct MessageCopy {
+pub(crate) struct MessageCopy {
     /// The index of the item (a log record) in the log batch.
-    pub(super) item: u32,
+    pub(crate) item: u32,
     /// The index of the message in that item.
-    pub(super) index: u32,
-    pub(super) delivery: Delivery,
+    pub(crate) index: u32,
+    pub(crate) delivery: Delivery,
     /// Identifies the shared group for which the recipient was picked. A copy for a group is never
     /// merged with one for a non-shared subscription (SHR-12).
-    pub(super) group: Option<u64>,
+    pub(crate) group: Option<GroupId>,
     subscription_ids: SubscriptionIds,
 }
 
@@ -34,16 +34,16 @@ enum SubscriptionIds {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct RecipientCopies {
-    pub(super) handle_id: HandleId,
+pub(crate) struct RecipientCopies {
+    pub(crate) handle_id: HandleId,
     /// Some of the copies belong to shared groups.
-    pub(super) has_group_copies: bool,
-    pub(super) copies: Vec<MessageCopy>,
+    pub(crate) has_group_copies: bool,
+    pub(crate) copies: Vec<MessageCopy>,
 }
 
 /// Reused for all batches, so that routing does not allocate memory for each copy.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MatchedCopies {
+pub(crate) struct MatchedCopies {
     /// Indexed by handle ID, the small number that identifies a session on this node. Holds the
     /// index of the session's entry in `recipients` plus 1, or 0 if it has none.
     by_handle: Vec<u32>,
@@ -53,23 +53,23 @@ pub(super) struct MatchedCopies {
     copy_count: usize,
     /// The value of [`last_session_number`] before matching began. A session that began later may
     /// have reused a handle ID, and must not get these copies.
-    pub(super) last_session_number: u64,
+    pub(crate) last_session_number: u64,
     /// A buffer for the non-shared subscriptions that match one message.
-    pub(super) plain: Vec<(HandleId, SubscriptionEntry)>,
+    pub(crate) plain: Vec<(HandleId, SubscriptionEntry)>,
     /// A buffer for the shared group members that were picked for one message, with their groups.
-    pub(super) picked: Vec<(HandleId, SubscriptionEntry, u64)>,
+    pub(crate) picked: Vec<(HandleId, SubscriptionEntry, GroupId)>,
     /// Messages for the backlogs of shared groups.
-    pub(super) backlogged: Vec<BackloggedMessage>,
+    pub(crate) backlogged: Vec<BackloggedMessage>,
 }
 
 /// A message that has to wait in the backlog of a shared group.
 #[derive(Clone, Debug)]
-pub(super) struct BackloggedMessage {
-    pub(super) backlog: QueueKey,
-    pub(super) group: u64,
+pub(crate) struct BackloggedMessage {
+    pub(crate) backlog: QueueKey,
+    pub(crate) group: GroupId,
     /// The index of the item in the log batch, and of the message in the item.
-    pub(super) item: usize,
-    pub(super) index: usize,
+    pub(crate) item: usize,
+    pub(crate) index: usize,
 }
 
 /// While a copy has fewer Subscription Identifiers than this, each new one is checked for
@@ -79,7 +79,7 @@ const FEW_IDS: usize = 32;
 const MAX_KEPT_CAPACITY: usize = 4096;
 
 impl MessageCopy {
-    pub(super) fn new(
+    pub(crate) fn new(
         (item, index): (usize, usize),
         message: &MessageView<'_>,
         options: &SubscriptionOptions,
@@ -94,7 +94,7 @@ impl MessageCopy {
     }
 
     #[must_use]
-    pub(super) fn for_group(mut self, group: u64) -> Self {
+    pub(crate) fn for_group(mut self, group: GroupId) -> Self {
         self.group = Some(group);
         self
     }
@@ -102,12 +102,12 @@ impl MessageCopy {
     /// Raises QoS 0 to 1, so that the copy is stored in the recipient's queue. Integrations read
     /// all their messages from their queues.
     #[must_use]
-    pub(super) fn queued(mut self) -> Self {
+    pub(crate) fn queued(mut self) -> Self {
         self.delivery.qos = self.delivery.qos.max(QoS::AtLeastOnce);
         self
     }
 
-    pub(super) fn subscription_ids(&self) -> &[u32] {
+    pub(crate) fn subscription_ids(&self) -> &[u32] {
         match &self.subscription_ids {
             SubscriptionIds::None => &[],
             SubscriptionIds::One(id) => id,
@@ -115,20 +115,20 @@ impl MessageCopy {
         }
     }
 
-    /// Returns the Subscription Identifiers in an `Arc`. If there are none, this clones `empty` to
-    /// avoid an allocation.
-    pub(super) fn subscription_ids_arc(&self, empty: &Arc<[u32]>) -> Arc<[u32]> {
+    /// Returns the Subscription Identifiers in an `Arc`. If there are none, this allocates
+    /// nothing.
+    pub(crate) fn subscription_ids_arc(&self) -> Arc<[u32]> {
         let ids = self.subscription_ids();
-        if ids.is_empty() { Arc::clone(empty) } else { Arc::from(ids) }
+        if ids.is_empty() { Arc::default() } else { Arc::from(ids) }
     }
 
     /// Whether the copy must be stored in a queue, provided that the recipient has one.
-    pub(super) fn is_queueable(&self) -> bool {
+    pub(crate) fn is_queueable(&self) -> bool {
         self.delivery.qos != QoS::AtMostOnce
     }
 
     /// Whether another member of the group must get the message if the recipient cannot.
-    pub(super) fn must_redeliver(&self) -> bool {
+    pub(crate) fn must_redeliver(&self) -> bool {
         self.is_queueable() && self.group.is_some()
     }
 
@@ -169,7 +169,7 @@ impl SubscriptionIds {
 
 impl MatchedCopies {
     /// Prepares for the next batch. Reserves space for handle IDs below `id_upper_bound`.
-    pub(super) fn clear(&mut self, id_upper_bound: usize) {
+    pub(crate) fn clear(&mut self, id_upper_bound: usize) {
         for recipient in &mut self.recipients[..self.used] {
             self.by_handle[recipient.handle_id.0 as usize] = 0;
             recipient.copies.clear();
@@ -185,28 +185,28 @@ impl MatchedCopies {
     }
 
     /// The number of copies for all recipients, counted before duplicates are merged.
-    pub(super) fn copies(&self) -> usize {
+    pub(crate) fn copies(&self) -> usize {
         self.copy_count
     }
 
     /// The number of copies for one recipient.
-    pub(super) fn copies_for(&self, handle_id: HandleId) -> usize {
+    pub(crate) fn copies_for(&self, handle_id: HandleId) -> usize {
         let entry = self.by_handle.get(handle_id.0 as usize).copied().unwrap_or(0) as usize;
         entry.checked_sub(1).map_or(0, |index| self.recipients[index].copies.len())
     }
 
-    pub(super) fn iter(&self) -> std::slice::Iter<'_, RecipientCopies> {
+    pub(crate) fn iter(&self) -> std::slice::Iter<'_, RecipientCopies> {
         self.recipients[..self.used].iter()
     }
 
     /// The recipient at this index of [`Self::iter`].
-    pub(super) fn recipient(&self, index: usize) -> &RecipientCopies {
+    pub(crate) fn recipient(&self, index: usize) -> &RecipientCopies {
         &self.recipients[index]
     }
 
     /// Moves all copies from `later`, which covers a later part of the batch, into `self`. `later`
     /// must not contain copies for shared groups.
-    pub(super) fn append(&mut self, later: &mut MatchedCopies) {
+    pub(crate) fn append(&mut self, later: &mut MatchedCopies) {
         self.copy_count += std::mem::take(&mut later.copy_count);
         for recipient in &mut later.recipients[..later.used] {
             self.entry(recipient.handle_id).copies.append(&mut recipient.copies);
@@ -240,7 +240,7 @@ impl MatchedCopies {
     /// Adds a copy, or merges it into the recipient's previous copy if both are for the same
     /// message and neither is for a shared group. So add all copies of a message consecutively, and
     /// add those for groups last.
-    pub(super) fn add(&mut self, handle_id: HandleId, copy: MessageCopy) {
+    pub(crate) fn add(&mut self, handle_id: HandleId, copy: MessageCopy) {
         self.copy_count += 1;
         let recipient = self.entry(handle_id);
         recipient.has_group_copies |= copy.group.is_some();
@@ -253,6 +253,16 @@ impl MatchedCopies {
         }
         recipient.copies.push(copy);
     }
+}
+
+/// The log position and the batch of publishes that a copy belongs to.
+pub(crate) fn source_of<'a>(batch: &'a LogBatch, copy: &MessageCopy) -> (Position, &'a Arc<Batch>) {
+    publishes_at(batch, copy.item as usize)
+}
+
+pub(crate) fn publishes_at(batch: &LogBatch, item: usize) -> (Position, &Arc<Batch>) {
+    let (position, item) = &batch.items[item];
+    (*position, item.batch())
 }
 
 #[cfg(test)]

@@ -13,8 +13,10 @@ use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::dispatcher_tests::{append, batch, delivery_config, outbox_settings, subscribe};
-use super::{Dispatcher, GroupRedelivery, SubscriptionRow, decode_dispatcher_state};
+use super::redelivery::GroupRedelivery;
+use crate::assembly::Assembly;
+use crate::subscriptions::row::SubscriptionRow;
+use crate::test_support::{Setup, append, batch, delivery_config, outbox_settings, subscribe};
 
 const MEMBER: &str = "member";
 const REFILL_LIMIT: u64 = 1000;
@@ -35,7 +37,7 @@ async fn settle() {
 struct Node {
     memory: Memory,
     stores: Stores,
-    dispatcher: Dispatcher,
+    routing: Assembly,
     groups: GroupRedelivery,
     task: JoinHandle<()>,
 }
@@ -45,22 +47,16 @@ impl Node {
     async fn start(memory: Memory, group_count: usize) -> Self {
         let stores = memory.stores();
         let (committed, consumer) = stores.log.consumer(0);
-        let replay_end = stores.log.end(0).offset;
-        let (_, group_state) = decode_dispatcher_state(&committed, replay_end).expect("decodes");
-        let dispatcher = Dispatcher {
-            group_state: Arc::new(group_state),
-            replay_end,
-            refill_limit: REFILL_LIMIT,
-            ..Dispatcher::for_test(&stores)
-        };
-        add_session(&dispatcher, MEMBER).await;
+        let setup = Setup { refill_limit: REFILL_LIMIT, ..Setup::restarted(&stores, &committed) };
+        let routing = setup.build(&stores);
+        add_session(&routing, MEMBER).await;
         let member = ClientId::new(MEMBER);
         for group in 0..group_count {
-            subscribe(&dispatcher.subscriptions, &member, &filter(group), QoS::AtLeastOnce);
+            subscribe(&routing.subscriptions, &member, &filter(group), QoS::AtLeastOnce);
         }
-        let groups = GroupRedelivery::new(dispatcher.clone());
-        let task = dispatcher.clone().start(consumer, committed.decided);
-        Self { memory, stores, dispatcher, groups, task }
+        let groups = GroupRedelivery::new(routing.mover());
+        let task = routing.dispatcher().start(consumer, committed.decided);
+        Self { memory, stores, routing, groups, task }
     }
 
     /// A node with a slow log. [`MEMBER`] has just connected, and the messages `0..waiting` are in
@@ -86,16 +82,21 @@ impl Node {
         node.publish(1);
         settle().await;
         let backlog = QueueKey::DeviceGroup(filter(0).into());
-        assert_eq!(node.stores.queues.depth(&backlog), 0, "message 1 is not in the backlog");
+        assert_eq!(
+            node.stores.queues.inspect.depth(&backlog),
+            0,
+            "message 1 is not in the backlog"
+        );
         assert_eq!(node.received(MEMBER).await, [0]);
         node
     }
 
     fn connect(&self, name: &str) {
         let client_id = ClientId::new(name);
-        let (config, queues) = (Arc::new(delivery_config()), Arc::clone(&self.stores.queues));
+        let (config, queues) =
+            (Arc::new(delivery_config()), Arc::clone(&self.stores.queues.session));
         let outbox = Outbox::new(outbox_settings(&client_id), config, queues);
-        self.dispatcher.session_handles.ensure(&client_id).attach(1, outbox);
+        self.routing.session_handles.ensure(&client_id).attach(1, outbox);
     }
 
     fn publish(&self, number: usize) {
@@ -125,7 +126,7 @@ impl Node {
     /// The numbers of the messages in a client's queue.
     async fn received(&self, name: &str) -> Vec<usize> {
         let queue = QueueKey::Device(ClientId::new(name));
-        let page = self.stores.queues.read(&queue, 1, 0, usize::MAX, usize::MAX).await;
+        let page = self.stores.queues.session.read(&queue, 1, 0, usize::MAX, usize::MAX).await;
         let messages = page.expect("the queue exists").messages;
         let number =
             |payload: &[u8]| String::from_utf8_lossy(payload).parse::<usize>().expect("a number");
@@ -134,12 +135,12 @@ impl Node {
 }
 
 /// Adds a persistent session that is offline.
-async fn add_session(dispatcher: &Dispatcher, name: &str) {
+async fn add_session(routing: &Assembly, name: &str) {
     let client_id = ClientId::new(name);
     let session =
         SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
-    dispatcher.session_handles.ensure(&client_id).set(session);
-    dispatcher.queues.open(&QueueKey::Device(client_id), 1).await.expect("the queue opens");
+    routing.session_handles.ensure(&client_id).set(session);
+    routing.queues.session.open(&QueueKey::Device(client_id), 1).await.expect("the queue opens");
 }
 
 /// A batch ends at a table row, such as that of a retained message, so each message here is in a
@@ -198,10 +199,11 @@ fn large_messages_for_many_groups_need_little_memory() {
     node.memory.set_faults(Faults::default());
     runtime.block_on(async {
         sleep(Duration::from_secs(5)).await;
-        let backlogs = node.dispatcher.group_state.backlogs.queues();
+        let backlogs = node.routing.state.backlogs.queues();
         assert_eq!(backlogs.len(), GROUPS);
         for (backlog, incarnation) in backlogs {
-            let page = node.stores.queues.read(&backlog, incarnation, 0, 10, usize::MAX).await;
+            let page =
+                node.stores.queues.session.read(&backlog, incarnation, 0, 10, usize::MAX).await;
             let messages = page.expect("the backlog exists").messages;
             let last_bytes: Vec<u8> = messages
                 .iter()
@@ -218,11 +220,11 @@ fn large_messages_for_many_groups_need_little_memory() {
 #[tokio::test(start_paused = true)]
 async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
     let node = Node::new(1, 1).await;
-    let (backlog, incarnation) = node.dispatcher.group_state.backlogs.queues().remove(0);
+    let (backlog, incarnation) = node.routing.state.backlogs.queues().remove(0);
     node.groups.member_replaced(incarnation);
     node.publish(1);
     settle().await;
-    assert_eq!(node.stores.queues.depth(&backlog), 2);
+    assert_eq!(node.stores.queues.inspect.depth(&backlog), 2);
 }
 
 /// Each pass waits until its moves are stored in the log, so the number of messages per pass limits
@@ -233,13 +235,13 @@ async fn one_pass_uses_all_credit_of_a_member_without_a_queue() {
     let client_id = ClientId::new(MEMBER);
     let settings = OutboxSettings { receive_maximum: 600, ..outbox_settings(&client_id) };
     let config = DeliveryConfig { v3_receive_maximum: 600, ..delivery_config() };
-    let outbox = Outbox::new(settings, Arc::new(config), Arc::clone(&node.stores.queues));
+    let outbox = Outbox::new(settings, Arc::new(config), Arc::clone(&node.stores.queues.session));
     let session = SessionSnapshot {
         incarnation: 1,
         outbox: Some(Arc::clone(&outbox)),
         ..SessionSnapshot::default()
     };
-    node.dispatcher.session_handles.ensure(&client_id).set(session);
+    node.routing.session_handles.ensure(&client_id).set(session);
     assert!(node.deliver_backlogs().await);
     assert_eq!(outbox.in_flight(), 600);
 }
@@ -264,7 +266,7 @@ async fn a_backlog_becomes_empty_while_messages_keep_arriving() {
         for number in WAITING..MESSAGES {
             node.publish(number);
             sleep(Duration::from_millis(1)).await;
-            let has_backlog = node.dispatcher.group_state.backlogs.may_have_messages(&filter(0));
+            let has_backlog = node.routing.state.backlogs.may_have_messages(&filter(0));
             assert!(number < MESSAGES / 2 || !has_backlog, "still a backlog at message {number}");
         }
     };
@@ -288,9 +290,9 @@ async fn a_held_message_survives_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn a_held_message_goes_to_a_member_that_replaces_the_earlier_ones() {
     let node = Node::holding().await;
-    add_session(&node.dispatcher, "new").await;
+    add_session(&node.routing, "new").await;
     node.connect("new");
-    let subscriptions = Arc::clone(&node.dispatcher.subscriptions);
+    let subscriptions = Arc::clone(&node.routing.subscriptions);
     node.stores.tables.observe(Table::Subscriptions, subscriptions);
     let group = TopicFilter::new(&filter(0)).expect("a valid filter");
     let key = |name: &str| SubscriptionRow::key(&ClientId::new(name), &group);
@@ -315,6 +317,6 @@ async fn an_idle_dispatcher_sends_held_messages_to_the_backlog() {
     let node = Node::holding().await;
     assert!(!node.deliver_backlogs().await, "the backlog is empty");
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(node.stores.queues.depth(&QueueKey::DeviceGroup(filter(0).into())), 1);
+    assert_eq!(node.stores.queues.inspect.depth(&QueueKey::DeviceGroup(filter(0).into())), 1);
     assert_eq!(node.received(MEMBER).await, [0]);
 }

@@ -8,29 +8,29 @@ use std::time::Duration;
 use sluice_delivery::{Outbox, SessionHandle, SessionSnapshot};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    CopyOrigin, Durability, LogConsumer, MessageRef, MovedFrom, Position, QueueKey, SourceQueue,
-    pending_append,
+    CopyOrigin, Durability, GroupId, LogConsumer, MessageRef, MovedFrom, Position, QueueKey,
+    SourceQueue, pending_append,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 
-use super::addressed_append::{AddressedAppend, Destination};
-use super::addressed_copies::NO_QUEUE;
-use super::decisions::Decisions;
-use super::deliver::Picks;
-use super::dispatcher::ranges_by_kind;
-use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
-use super::matched_copies::MatchedCopies;
-use super::stored_state::encode_dispatcher_state;
-use super::{Dispatcher, GroupRedelivery, decode_dispatcher_state};
+use super::redelivery::GroupRedelivery;
+use super::returns::NO_QUEUE;
+use crate::addressed::append::{AddressedAppend, Destination, backlog_copy};
+use crate::addressed::decisions::Decisions;
+use crate::assembly::Assembly;
+use crate::dispatcher::task::ranges_by_kind;
+use crate::matching::copies::MatchedCopies;
+use crate::output::picks::Picks;
+use crate::test_support::{Setup, batch, delivery_config, outbox_settings, single_node, subscribe};
 
 const FILTER: &str = "$share/g/t";
 const MEMBER: &str = "without-queue";
 
-fn join(dispatcher: &Dispatcher, name: &str, persistent: bool) -> Arc<SessionHandle> {
+fn join(routing: &Assembly, name: &str, persistent: bool) -> Arc<SessionHandle> {
     let client_id = ClientId::new(name);
-    let handle = dispatcher.session_handles.ensure(&client_id);
+    let handle = routing.session_handles.ensure(&client_id);
     handle.set(SessionSnapshot { incarnation: 1, persistent, ..SessionSnapshot::default() });
-    subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+    subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
     handle
 }
 
@@ -38,7 +38,7 @@ fn join(dispatcher: &Dispatcher, name: &str, persistent: bool) -> Arc<SessionHan
 /// connected member [`MEMBER`].
 struct Node {
     memory: Memory,
-    dispatcher: Dispatcher,
+    routing: Assembly,
     consumer: Box<dyn LogConsumer>,
     decisions: Decisions,
     routed: Position,
@@ -51,47 +51,45 @@ impl Node {
         let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
         let memory = Memory::new(config);
         let stores = memory.stores();
-        let dispatcher = Dispatcher::for_test(&stores);
+        let routing = single_node(&stores);
         let settings = outbox_settings(&ClientId::new(MEMBER));
-        let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&stores.queues));
-        join(&dispatcher, "offline", true);
-        join(&dispatcher, MEMBER, false).attach(1, Arc::clone(&outbox));
-        dispatcher.subscriptions.apply_changes_before(1);
+        let outbox =
+            Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&stores.queues.session));
+        join(&routing, "offline", true);
+        join(&routing, MEMBER, false).attach(1, Arc::clone(&outbox));
+        routing.subscriptions.apply_changes_before(1);
         let (committed, consumer) = stores.log.consumer(0);
         let decisions = Decisions::default();
-        Self { memory, dispatcher, consumer, decisions, routed: committed.position, outbox }
+        Self { memory, routing, consumer, decisions, routed: committed.position, outbox }
     }
 
     async fn route(&mut self) {
         let mut matches = Arc::<MatchedCopies>::default();
-        while self.routed < self.dispatcher.log.end(0) {
+        while self.routed < self.routing.log.end(0) {
             let read = Arc::new(self.consumer.next().await.expect("the log is readable"));
             let mut picks = Picks::default();
             for range in ranges_by_kind(&read) {
                 let found = Arc::make_mut(&mut matches);
-                self.dispatcher.match_messages(&read, range.clone(), found, &self.decisions);
-                self.dispatcher
+                self.routing.matcher().match_messages(&read, range.clone(), found, &self.decisions);
+                self.routing
+                    .output()
                     .deliver(&read, range, &matches, &mut self.decisions, &mut picks)
                     .await;
             }
-            self.dispatcher.append_picks(picks, &mut self.decisions).await;
+            self.routing.output().append_picks(picks, &mut self.decisions).await;
             self.decisions.routed_below(read.end);
             self.routed = read.end;
         }
     }
 
     fn commit(&mut self) {
-        let state = encode_dispatcher_state(
-            &self.dispatcher.dedup,
-            &self.dispatcher.group_state,
-            &self.decisions,
-        );
+        let state = self.routing.state.encode(&self.decisions);
         self.consumer.commit(self.routed, &mut || state.clone());
     }
 
     async fn publish(&mut self) {
         let (callback, mut stored) = pending_append();
-        self.dispatcher.log.append(batch("m"), Durability::Durable, callback, 0);
+        self.routing.log.append(batch("m"), Durability::Durable, callback, 0);
         stored.outcome().await;
         self.route().await;
     }
@@ -99,7 +97,7 @@ impl Node {
     async fn return_message(&mut self) {
         let messages = self.outbox.close_and_list_group_messages();
         assert_eq!(messages.len(), 1, "the member holds the message");
-        let groups = GroupRedelivery::new(self.dispatcher.clone());
+        let groups = GroupRedelivery::new(self.routing.mover());
         groups.store_returned(groups.prepare_return(&ClientId::new(MEMBER), 1, &messages)).await;
     }
 
@@ -109,16 +107,14 @@ impl Node {
         let stores = memory.stores();
         let (committed, consumer) = stores.log.consumer(0);
         let replay_end = stores.log.end(0).offset;
-        let (_, group_state) = decode_dispatcher_state(&committed, replay_end).expect("decodes");
-        let group_state = Arc::new(group_state);
-        let dispatcher = Dispatcher { group_state, replay_end, ..Dispatcher::for_test(&stores) };
-        join(&dispatcher, "offline", true);
-        dispatcher.subscriptions.apply_changes_before(1);
-        GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
-        let task = dispatcher.start(consumer, committed.decided);
+        let routing = Setup::restarted(&stores, &committed).build(&stores);
+        join(&routing, "offline", true);
+        routing.subscriptions.apply_changes_before(1);
+        GroupRedelivery::new(routing.mover()).return_after_crash(committed.position).await;
+        let task = routing.dispatcher().start(consumer, committed.decided);
         tokio::time::sleep(Duration::from_secs(5)).await;
         task.abort();
-        let depth = stores.queues.depth(&QueueKey::DeviceGroup(FILTER.into()));
+        let depth = stores.queues.inspect.depth(&QueueKey::DeviceGroup(FILTER.into()));
         let (committed, _) = memory.restart().stores().log.consumer(0);
         assert!(committed.position.offset >= replay_end, "the dispatcher commits again");
         depth
@@ -163,14 +159,14 @@ async fn a_replayed_move_does_not_return_a_message_again() {
     let mut node = Node::new();
     let queue = QueueKey::Device(ClientId::new("offline"));
     let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: None });
-    let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+    let group = GroupId::of(FILTER);
     let message = MessageRef::new(batch("m"), 0);
     let origin = CopyOrigin::Moved(MovedFrom { from, seq: 1, group });
-    let copy = node.dispatcher.backlog_copy(&message, origin);
+    let copy = backlog_copy(&message, origin);
     let queue = QueueKey::Device(ClientId::new(MEMBER));
     let to = Destination { queue, incarnation: 1 | NO_QUEUE };
     let moves = [AddressedAppend::moved(to, std::iter::once((message, copy))).expect("one copy")];
-    node.dispatcher.return_to_groups(&moves).await;
+    node.routing.returns.append(&moves).await;
     node.route().await;
     node.return_message().await;
     assert_eq!(node.backlog_after_crash().await, 1);

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Batch, DecisionKey};
+use sluice_storage::{Batch, DecisionKey, GroupId};
 use tokio::time::Instant;
 
 /// If one of these limits is reached, the hold ends and its messages are added to the backlogs. The
@@ -22,10 +22,10 @@ const MAX_MESSAGES: usize = 4096;
 const MAX_BYTES: usize = 4 << 20;
 
 /// The filters of shared groups, by their hashes.
-type Filters = HashMap<u64, Arc<str>, ahash::RandomState>;
+type Filters = HashMap<GroupId, Arc<str>, ahash::RandomState>;
 
 #[derive(Debug, Default)]
-pub(super) struct HeldMessages {
+pub(crate) struct HeldMessages {
     /// The groups for the next hold.
     requested: Filters,
     /// The groups whose messages are held now.
@@ -41,8 +41,8 @@ pub(super) struct HeldMessages {
 
 impl HeldMessages {
     /// Asks the dispatcher to hold the messages of a group whose backlog is almost empty.
-    pub(super) fn request(&mut self, filter: &Arc<str>) {
-        let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
+    pub(crate) fn request(&mut self, filter: &Arc<str>) {
+        let group = GroupId::of(filter);
         if !self.groups.contains_key(&group) {
             self.requested.insert(group, Arc::clone(filter));
         }
@@ -50,7 +50,7 @@ impl HeldMessages {
 
     /// Begins the next hold, unless one is in progress. Holds do not overlap, so that the
     /// dispatcher can commit between them.
-    pub(super) fn begin_next_hold(&mut self) {
+    pub(crate) fn begin_next_hold(&mut self) {
         if self.groups.is_empty() && !self.requested.is_empty() {
             self.groups = std::mem::take(&mut self.requested);
             self.since = Some(Instant::now());
@@ -59,8 +59,8 @@ impl HeldMessages {
     }
 
     /// Keeps the message and returns `true` if the messages of its group are being held.
-    pub(super) fn try_hold(&mut self, decision: DecisionKey, batch: &Arc<Batch>) -> bool {
-        if !self.groups.contains_key(&decision.group) {
+    pub(crate) fn try_hold(&mut self, decision: DecisionKey, batch: &Arc<Batch>) -> bool {
+        if !self.groups.contains_key(&decision.group()) {
             return false;
         }
         if self.in_log_order.last().is_none_or(|(_, last)| !Arc::ptr_eq(last, batch)) {
@@ -70,13 +70,13 @@ impl HeldMessages {
         true
     }
 
-    pub(super) fn has_messages(&self) -> bool {
+    pub(crate) fn has_messages(&self) -> bool {
         !self.in_log_order.is_empty()
     }
 
     /// Ends the hold for groups that need not wait any longer, or for all groups if a limit is
     /// reached. Returns their messages.
-    pub(super) fn release(
+    pub(crate) fn release(
         &mut self,
         must_wait: impl Fn(&str) -> bool,
     ) -> Vec<(DecisionKey, Arc<Batch>)> {
@@ -92,7 +92,7 @@ impl HeldMessages {
             return Vec::new();
         }
         let released =
-            |(decision, _): &mut (DecisionKey, _)| !self.groups.contains_key(&decision.group);
+            |(decision, _): &mut (DecisionKey, _)| !self.groups.contains_key(&decision.group());
         self.in_log_order.extract_if(.., released).collect()
     }
 }
@@ -102,7 +102,7 @@ mod tests {
     use sluice_storage::Position;
 
     use super::*;
-    use crate::dispatcher_tests::batch;
+    use crate::test_support::batch;
 
     fn holding(filters: &[&str]) -> HeldMessages {
         let mut held = HeldMessages::default();
@@ -112,8 +112,8 @@ mod tests {
     }
 
     fn decision(filter: &str) -> DecisionKey {
-        let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
-        DecisionKey { position: Position::default(), index: 0, group }
+        let group = GroupId::of(filter);
+        DecisionKey::for_group(Position::default(), 0, group)
     }
 
     #[tokio::test(start_paused = true)]

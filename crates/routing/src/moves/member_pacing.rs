@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_storage::Incarnation;
 use tokio::time::Instant;
 
 /// The initial and the maximum number of messages that a remote member gets at a time.
@@ -32,19 +33,19 @@ enum MemberPace {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct MemberPacing {
+pub(crate) struct MemberPacing {
     /// Keyed by the incarnation of the member's session.
-    paces: Mutex<HashMap<u64, MemberPace, ahash::RandomState>>,
+    paces: Mutex<HashMap<Incarnation, MemberPace, ahash::RandomState>>,
 }
 
 impl MemberPacing {
     /// Records that this member has just returned a message.
-    pub(super) fn message_returned(&self, incarnation: u64) {
+    pub(super) fn message_returned(&self, incarnation: Incarnation) {
         self.set(incarnation, MemberPace::Busy(Instant::now()));
     }
 
     /// Records that this member was sent as many messages as its capacity allows.
-    pub(super) fn capacity_used(&self, incarnation: u64) {
+    pub(super) fn capacity_used(&self, incarnation: Incarnation) {
         let capacity = self.capacity(incarnation);
         if capacity >= INITIAL_CAPACITY {
             self.set(incarnation, MemberPace::KeepingUp(MAX_CAPACITY.min(2 * capacity)));
@@ -52,7 +53,7 @@ impl MemberPacing {
     }
 
     /// How many messages to send to this member.
-    pub(super) fn capacity(&self, incarnation: u64) -> usize {
+    pub(crate) fn capacity(&self, incarnation: Incarnation) -> usize {
         match self.paces.lock().get(&incarnation) {
             Some(MemberPace::Busy(time)) if time.elapsed() < PAUSE => 0,
             Some(MemberPace::Busy(time)) if time.elapsed() < SINGLE_MESSAGES_UNTIL => 1,
@@ -61,7 +62,7 @@ impl MemberPacing {
         }
     }
 
-    fn set(&self, incarnation: u64, pace: MemberPace) {
+    fn set(&self, incarnation: Incarnation, pace: MemberPace) {
         let mut paces = self.paces.lock();
         if paces.len() >= MAX_ENTRIES {
             paces.retain(|_, pace| {

@@ -10,58 +10,30 @@
 //! are part of the dispatcher's stored state.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::ClientId;
-use sluice_storage::{Batch, BatchBuilder, Position, Publisher};
-use sluice_telemetry::clock;
+use sluice_storage::{Epoch, Fence, Incarnation, LogOffset, Position, SourceQueue};
 
 /// The maximum number of queues with a fence. Above it, the least recently used fence is forgotten.
 const MAX_QUEUES: usize = 4096;
-
-/// If a queue has several fences, the greatest applies: the one with the highest epoch, and for
-/// equal epochs, a closed one. `Ord` depends on the order of the fields.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Fence {
-    /// A move out of the queue has no effect if its connection epoch is lower than this one.
-    pub(super) epoch: u64,
-    /// The session is about to end, so further messages for it return to their groups.
-    pub(super) is_closed: bool,
-}
-
-impl Fence {
-    /// In the log, a fence is a batch without messages. Its `Publisher` holds the epoch, and
-    /// reuses the `incarnation` field for `is_closed`.
-    pub(super) fn encode(self) -> Arc<Batch> {
-        let incarnation = u64::from(self.is_closed);
-        let epoch = self.epoch;
-        let fields = Publisher { client_id: ClientId::new(""), incarnation, epoch };
-        BatchBuilder::new(Arc::new(fields), clock::wall_ms()).finish()
-    }
-
-    pub(super) fn decode(batch: &Batch) -> Self {
-        let fields = batch.publisher();
-        Self { epoch: fields.epoch, is_closed: fields.incarnation != 0 }
-    }
-}
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct FencedQueue {
     fence: Fence,
     /// The log offset of the last move out of the queue, or 0.
-    last_move: u64,
+    last_move: LogOffset,
     /// The log offset of the last fence.
-    last_fence: u64,
+    last_fence: LogOffset,
 }
 
 /// Fences keyed by session incarnation, which is unique in a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct QueueFences(BTreeMap<u64, FencedQueue>);
+pub(crate) struct QueueFences(BTreeMap<Incarnation, FencedQueue>);
 
 impl QueueFences {
-    pub(super) fn add(&mut self, incarnation: u64, fence: Fence, position: Position) {
-        let new = FencedQueue { fence, last_move: 0, last_fence: 0 };
+    pub(crate) fn add(&mut self, incarnation: Incarnation, fence: Fence, position: Position) {
+        let new = FencedQueue { fence, last_move: LogOffset::ZERO, last_fence: LogOffset::ZERO };
         let queue = self.0.entry(incarnation).or_insert(new);
         queue.fence = queue.fence.max(fence);
         queue.last_fence = position.offset;
@@ -74,7 +46,12 @@ impl QueueFences {
     }
 
     /// Returns whether a move out of the queue takes effect, and records its position if it does.
-    pub(super) fn admit_move(&mut self, incarnation: u64, epoch: u64, position: Position) -> bool {
+    pub(super) fn admit_move(
+        &mut self,
+        incarnation: Incarnation,
+        epoch: Epoch,
+        position: Position,
+    ) -> bool {
         let Some(queue) = self.0.get_mut(&incarnation) else { return true };
         if epoch < queue.fence.epoch {
             return false;
@@ -83,23 +60,59 @@ impl QueueFences {
         true
     }
 
-    pub(super) fn get(&self, incarnation: u64) -> Option<Fence> {
+    pub(crate) fn get(&self, incarnation: Incarnation) -> Option<Fence> {
         self.0.get(&incarnation).map(|queue| queue.fence)
     }
 
     /// All moves that have taken effect since the queue's first fence are below this log offset.
     /// Returns 0 if the queue has no fence.
-    pub(super) fn moves_end(&self, incarnation: u64) -> u64 {
-        self.0.get(&incarnation).map_or(0, |queue| queue.last_move + 1)
+    pub(super) fn moves_end(&self, incarnation: Incarnation) -> LogOffset {
+        self.0.get(&incarnation).map_or(LogOffset::ZERO, |queue| queue.last_move + 1)
+    }
+}
+
+/// Checks log records against the fences of their queues.
+pub(crate) trait Fencing {
+    /// Whether entries may be moved out of this queue. A move out of a session's queue is ignored
+    /// if a newer owner has already fenced the queue.
+    fn may_move_from(&self, from: &SourceQueue, position: Position) -> bool;
+
+    /// Whether this session no longer accepts shared-group messages.
+    fn is_closed(&self, incarnation: Incarnation) -> bool;
+}
+
+impl Fencing for Mutex<QueueFences> {
+    fn may_move_from(&self, from: &SourceQueue, position: Position) -> bool {
+        from.epoch.is_none_or(|epoch| self.lock().admit_move(from.incarnation, epoch, position))
+    }
+
+    fn is_closed(&self, incarnation: Incarnation) -> bool {
+        self.lock().get(incarnation).is_some_and(|fence| fence.is_closed)
+    }
+}
+
+/// A single node writes no fences.
+pub(crate) struct NoFences;
+
+impl Fencing for NoFences {
+    fn may_move_from(&self, _: &SourceQueue, _: Position) -> bool {
+        true
+    }
+
+    fn is_closed(&self, _: Incarnation) -> bool {
+        false
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use sluice_mqtt::ClientId;
+    use sluice_storage::{AddressedKind, AddressedRecord, QueueKey};
+
     use super::*;
 
     fn at(offset: u64) -> Position {
-        Position { partition: 0, offset }
+        Position { partition: 0, offset: LogOffset::new(offset) }
     }
 
     /// INV-2, INV-5.
@@ -108,13 +121,15 @@ mod tests {
         let mut fences = QueueFences::default();
         let closed = Fence { epoch: 5, is_closed: true };
         let resumed = Fence { epoch: 12, is_closed: false };
-        fences.add(1, Fence::decode(&closed.encode()), at(10));
+        let record = AddressedRecord::fence(QueueKey::Device(ClientId::new("c")), 1, closed, 0);
+        let AddressedKind::Fence(decoded) = record.kind() else { panic!("expected a fence") };
+        fences.add(1, decoded, at(10));
         assert_eq!(fences.get(1), Some(closed));
         assert!(fences.admit_move(1, 5, at(11)));
         fences.add(1, resumed, at(13));
         fences.add(1, closed, at(14));
         assert!(!fences.admit_move(1, 5, at(15)));
-        assert_eq!((fences.get(1), fences.moves_end(1)), (Some(resumed), 12));
+        assert_eq!((fences.get(1), fences.moves_end(1).get()), (Some(resumed), 12));
         (20..20 + MAX_QUEUES as u64).for_each(|other| fences.add(other, closed, at(other)));
         assert_eq!((fences.get(1), fences.0.len()), (None, MAX_QUEUES));
     }

@@ -14,26 +14,29 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
-use sluice_delivery::{HandleId, ReturnedMessage, SessionSnapshot};
+use sluice_delivery::{HandleId, ReturnedMessage, SessionHandles, SessionSnapshot};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
 use sluice_storage::{
-    AddressedCopy, BatchBuilder, CopyOrigin, DurableQueues, MessageRef, MovedFrom, Position,
-    Publisher, QueueKey, QueuedMessage, SourceQueue, StorageError, pending_append,
+    AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Fence, GroupId, Incarnation, MessageRef,
+    MovedFrom, Position, PublishLog, QueueAppender, QueueInspector, QueueKey, QueuedMessage,
+    SessionQueues, SourceQueue, StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock};
 
-use super::addressed_append::{AddressedAppend, Destination, append_all};
-use super::addressed_copies::{NO_QUEUE, NOT_DELIVERED};
-use super::dispatcher::Dispatcher;
-use super::group_backlogs::BacklogSnapshot;
-use super::group_quota::GroupReservation;
-use super::queue_fences::Fence;
-use super::subscriptions::{GroupMember, SubscriptionEntry};
-use super::{Eligible, Group, MemberState, Pick, Policy};
+use super::returns::{NO_QUEUE, NOT_DELIVERED, Returns};
+use super::state::MoveState;
+use crate::addressed::append::{AddressedAppend, Destination, append_all, backlog_copy};
+use crate::groups::backlog_queues::BacklogQueues;
+use crate::groups::backlogs::{BacklogSnapshot, GroupBacklogs};
+use crate::groups::members::{Capacity, GroupMembers};
+use crate::ownership::{Ownership, handle_of};
+use crate::progress::Progress;
+use crate::subscriptions::shared_group::{Eligible, Group, MemberState, Pick, Policy};
+use crate::subscriptions::table::{GroupMember, SubscriptionEntry, Subscriptions};
 
 /// The size of a *page*: the messages that are read and moved at a time. For a backlog, the number
-/// of messages varies (see [`Dispatcher::backlog_page_size`]).
+/// of messages varies (see [`Mover::backlog_page_size`]).
 const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many messages one *pass* (a call of [`GroupRedelivery::deliver_backlogs`]) moves out of all
@@ -52,9 +55,9 @@ const SEQ_BEYOND_END: u64 = 1 << 47;
 #[derive(Clone, Debug)]
 pub struct MemberQueue {
     pub queue: QueueKey,
-    pub incarnation: u64,
+    pub incarnation: Incarnation,
     /// The epoch of the connection that claimed the session.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The member's session has ended. In that case, the member also returns messages that were
     /// already sent at QoS 1 (SHR-5). If the group has other members, but none can take a message
     /// now, the message goes to the backlog.
@@ -64,8 +67,27 @@ pub struct MemberQueue {
 /// Lets sessions move messages between shared groups and their members.
 #[derive(Clone)]
 pub struct GroupRedelivery {
-    dispatcher: Dispatcher,
+    mover: Arc<Mover>,
     passes: Arc<Mutex<PassHistory>>,
+}
+
+/// Plans moves, and writes them to the log.
+pub(crate) struct Mover {
+    pub(crate) session_handles: Arc<SessionHandles>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) ownership: Arc<dyn Ownership>,
+    pub(crate) members: Arc<GroupMembers>,
+    pub(crate) backlogs: Arc<GroupBacklogs>,
+    pub(crate) backlog_queues: Arc<BacklogQueues>,
+    pub(crate) moves: Arc<MoveState>,
+    pub(crate) returns: Arc<Returns>,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) log: Arc<dyn PublishLog>,
+    pub(crate) session_queues: Arc<dyn SessionQueues>,
+    pub(crate) appender: Arc<dyn QueueAppender>,
+    pub(crate) inspector: Arc<dyn QueueInspector>,
+    pub(crate) eligible: Eligible,
+    pub(crate) is_clustered: bool,
 }
 
 /// What one call of [`GroupRedelivery::deliver_backlogs`] remembers for the next.
@@ -113,13 +135,8 @@ struct BacklogPass {
 }
 
 impl GroupRedelivery {
-    pub fn new(dispatcher: Dispatcher) -> Self {
-        Self { dispatcher, passes: Arc::default() }
-    }
-
-    /// Returns an empty reservation for the groups that this session is about to create.
-    pub fn reserve_new_groups(&self, handle: HandleId) -> GroupReservation<'_> {
-        GroupReservation::new(&self.dispatcher, handle)
+    pub(crate) fn new(mover: Mover) -> Self {
+        Self { mover: Arc::new(mover), passes: Arc::default() }
     }
 
     /// Prepares to return the messages of a client without a queue. Drops those whose groups have
@@ -127,30 +144,34 @@ impl GroupRedelivery {
     pub fn prepare_return(
         &self,
         client_id: &ClientId,
-        epoch: u64,
+        epoch: Epoch,
         messages: &[ReturnedMessage],
     ) -> ReturnedCopies {
         // The client has no queue, so in a cluster, `from` serves only to detect duplicate moves.
         // On a single node, each move instead names the log record from which the client got the
         // message. This lets crash recovery skip the messages that were already returned.
         let queue = QueueKey::Device(client_id.clone());
-        let from = Arc::new(SourceQueue { queue, incarnation: epoch, epoch: None });
+        let from = Arc::new(SourceQueue {
+            queue,
+            incarnation: Incarnation::starting_with(epoch),
+            epoch: None,
+        });
         let mut plan = MovePlan::default();
         for (number, (message, source)) in messages.iter().enumerate() {
-            let Some(backlog) = self.dispatcher.backlog_of(source.group) else {
+            let Some(backlog) = self.mover.members.backlog_of(source.group()) else {
                 let client = client_id.as_str();
                 let topic = message.view().topic;
                 let reason = DropReason::SessionEnded;
                 sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
                 continue;
             };
-            let moved_from = if self.dispatcher.cluster.is_some() {
+            let moved_from = if self.mover.is_clustered {
                 let seq = NOT_DELIVERED | number as u64;
-                MovedFrom { from: Arc::clone(&from), seq, group: source.group }
+                MovedFrom { from: Arc::clone(&from), seq, group: source.group() }
             } else {
                 MovedFrom::returned(*source)
             };
-            let copy = self.dispatcher.backlog_copy(message, CopyOrigin::Moved(moved_from));
+            let copy = backlog_copy(message, CopyOrigin::Moved(moved_from));
             plan.add(Destination::backlog(backlog), message, copy);
         }
         ReturnedCopies(plan.into_appends())
@@ -159,13 +180,14 @@ impl GroupRedelivery {
     /// Moves messages back to their groups if members without a queue had not acknowledged them
     /// when the previous run ended. `committed` is the last commit of that run.
     pub async fn return_after_crash(&self, committed: Position) {
-        let unacknowledged = &self.dispatcher.group_state.unacknowledged_without_queue;
+        let unacknowledged = &self.mover.moves.unacknowledged_without_queue;
         let messages = unacknowledged.recovered();
         if messages.is_empty() {
             return;
         }
         // The members are gone, so their client IDs are unknown.
-        let returned = self.prepare_return(&ClientId::new(""), committed.offset, &messages);
+        let returned =
+            self.prepare_return(&ClientId::new(""), Epoch::at(committed.offset), &messages);
         self.store_returned(returned).await;
         unacknowledged.forget_recovered();
     }
@@ -174,7 +196,7 @@ impl GroupRedelivery {
     /// unacknowledged messages of members without a queue. Messages that are still listed would
     /// return to their groups again after a restart. Call this after all connections have ended.
     pub async fn wait_for_commit(&self) {
-        let unacknowledged = &self.dispatcher.group_state.unacknowledged_without_queue;
+        let unacknowledged = &self.mover.moves.unacknowledged_without_queue;
         let committed = async {
             while unacknowledged.needs_commit() {
                 tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
@@ -185,7 +207,7 @@ impl GroupRedelivery {
 
     /// Appends the copies to the log, and waits until they are stored.
     pub async fn store_returned(&self, ReturnedCopies(copies): ReturnedCopies) {
-        self.dispatcher.return_to_groups(&copies).await;
+        self.mover.returns.append(&copies).await;
     }
 
     /// On a single node, waits until the messages of all moves planned so far are in their new
@@ -193,39 +215,44 @@ impl GroupRedelivery {
     /// member, but an earlier plan may still add to its queue. In a cluster, this returns at once;
     /// there, a fence (see `queue_fences`) closes the queue of a session that ends.
     pub async fn wait_for_planned_moves(&self) {
-        if self.dispatcher.cluster.is_none() {
-            drop(self.dispatcher.group_state.planned_moves.write().await);
+        if !self.mover.is_clustered {
+            drop(self.mover.moves.planned_moves.write().await);
         }
     }
 
     /// Waits for a call of [`Self::notify`] or a new message in a backlog. Cancel safe: yes.
     pub async fn changed(&self) {
-        self.dispatcher.group_state.backlogs.changed.notified().await;
+        self.mover.backlogs.changed().await;
     }
 
     /// Signals that a member may be able to take messages, or may have to return some.
     pub fn notify(&self) {
-        self.dispatcher.group_state.backlogs.changed.notify_one();
+        self.mover.backlogs.notify();
     }
 
     /// Records that a new connection has ended the session of a local member that has no queue.
     /// Call this before the member's handle is assigned to the new session.
-    pub fn member_replaced(&self, incarnation: u64) {
-        self.dispatcher.group_state.replaced_members.lock().insert(incarnation);
+    pub fn member_replaced(&self, incarnation: Incarnation) {
+        self.mover.moves.replaced_members.lock().insert(incarnation);
     }
 
     /// Prevents the earlier owners of a resumed session from moving messages out of its queue, and
     /// waits until the messages that they have already moved are removed from it. In a cluster,
     /// call this after the dispatcher has read the session's claim, and before the session reads
     /// its queue.
-    pub async fn fence_earlier_owners(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
-        let Dispatcher { group_state, progress, .. } = &self.dispatcher;
+    pub async fn fence_earlier_owners(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        epoch: Epoch,
+    ) {
+        let Mover { moves, progress, .. } = &*self.mover;
         // An owner appends a fence before its first move (see `fence_as_owner`).
-        if group_state.fences.lock().get(incarnation).is_none() {
+        if moves.fences.lock().get(incarnation).is_none() {
             return;
         }
         self.append_fence(queue, incarnation, Fence { epoch, is_closed: false }).await;
-        let moves_end = group_state.fences.lock().moves_end(incarnation);
+        let moves_end = moves.fences.lock().moves_end(incarnation);
         progress.wait_stored(moves_end).await;
     }
 
@@ -234,16 +261,17 @@ impl GroupRedelivery {
     /// before moving messages out of a member's queue: the next owner fences the queue only if it
     /// finds an earlier fence in the log.
     async fn fence_as_owner(&self, member: &MemberQueue) -> Result<(), StorageError> {
-        if self.dispatcher.cluster.is_none() {
+        if !self.mover.is_clustered {
             return Ok(());
         }
         let fence = Fence { epoch: member.epoch, is_closed: false };
-        let known = self.dispatcher.group_state.fences.lock().get(member.incarnation);
+        let known = self.mover.moves.fences.lock().get(member.incarnation);
         if known < Some(fence) {
             self.append_fence(&member.queue, member.incarnation, fence).await;
         }
-        let claim = self.dispatcher.handle_of(&member.queue).and_then(|handle| handle.claim());
-        let is_owner = claim.is_some_and(|(_, epoch)| epoch == member.epoch);
+        let claim =
+            handle_of(&self.mover.session_handles, &member.queue).and_then(|handle| handle.claim());
+        let is_owner = claim.is_some_and(|(_, epoch)| Epoch::at(epoch) == member.epoch);
         if is_owner { Ok(()) } else { Err(StorageError::Fenced) }
     }
 
@@ -253,14 +281,14 @@ impl GroupRedelivery {
         self.fence_as_owner(member).await?;
         let fence = Fence { epoch: member.epoch, is_closed: true };
         self.append_fence(&member.queue, member.incarnation, fence).await;
-        let progress = &self.dispatcher.progress;
+        let progress = &self.mover.progress;
         progress.wait_stored(progress.routed_offset()).await;
         Ok(())
     }
 
     /// Appends a fence to the log, and waits until the dispatcher has read it.
-    async fn append_fence(&self, queue: &QueueKey, incarnation: u64, fence: Fence) {
-        let Dispatcher { log, progress, .. } = &self.dispatcher;
+    async fn append_fence(&self, queue: &QueueKey, incarnation: Incarnation, fence: Fence) {
+        let Mover { log, progress, .. } = &*self.mover;
         let append =
             AddressedAppend::fence(Destination { queue: queue.clone(), incarnation }, fence);
         let position = append_all(&**log, &[append], None).await;
@@ -276,9 +304,9 @@ impl GroupRedelivery {
     /// An error in one backlog must not delay the others, so this returns an error only if the
     /// result would otherwise be `None`. The next call tries that backlog again.
     pub async fn deliver_backlogs(&self) -> Result<Option<bool>, StorageError> {
-        let dispatcher = &self.dispatcher;
-        let mut backlogs = dispatcher.group_state.backlogs.nonempty();
-        backlogs.retain(|backlog| dispatcher.coordinates(&backlog.filter));
+        let mover = &self.mover;
+        let mut backlogs = mover.backlogs.nonempty();
+        backlogs.retain(|backlog| mover.coordinates(&backlog.filter));
         // The backlogs share the limits of a pass, so they take turns at going first.
         let PassHistory { count, active_backlogs } = *self.passes.lock();
         let first = count % backlogs.len().max(1);
@@ -289,7 +317,7 @@ impl GroupRedelivery {
             moves_left: AtomicUsize::new(MAX_MOVES_PER_PASS),
         };
         let deliver = |backlog: BacklogSnapshot| async move {
-            dispatcher.deliver_backlog(&backlog, pass).await.inspect_err(|error| {
+            mover.deliver_backlog(&backlog, pass).await.inspect_err(|error| {
                 let group = &*backlog.filter;
                 tracing::debug!(group, %error, "cannot deliver a backlog; will retry");
             })
@@ -316,40 +344,39 @@ impl GroupRedelivery {
 
     /// Whether any backlog may hold messages that no connected member is allowed to receive.
     pub fn may_hold_denied_messages(&self) -> bool {
-        self.dispatcher.group_state.backlogs.may_hold_denied_messages()
+        self.mover.backlogs.may_hold_denied_messages()
     }
 
     /// Retries the messages that no connected member was allowed to receive. Call this when a
     /// member has connected, or permissions may have changed.
     pub fn retry_denied(&self) {
-        self.dispatcher.group_state.backlogs.retry_denied();
+        self.mover.backlogs.retry_denied();
     }
 
     /// Removes the backlogs of groups that have no members any more.
     pub async fn remove_unused_backlogs(&self) {
         let remove_if_unused = |backlog: BacklogSnapshot| async move {
             let Some(incarnation) = backlog.incarnation else { return };
-            if self.dispatcher.coordinates(&backlog.filter) && self.dispatcher.is_unused(&backlog) {
-                self.dispatcher.delete_backlog(&backlog, incarnation).await;
+            if self.mover.coordinates(&backlog.filter) && self.mover.is_unused(&backlog) {
+                self.mover.delete_backlog(&backlog, incarnation).await;
             }
         };
-        join_all(self.dispatcher.group_state.backlogs.all().into_iter().map(remove_if_unused))
-            .await;
+        join_all(self.mover.backlogs.all().into_iter().map(remove_if_unused)).await;
     }
 
     /// Reads the queue depths of members on other nodes, so that slow ones can be skipped. Does
     /// nothing unless `mqtt.shared-subscriptions.skip-non-writable` is set.
     pub async fn detect_slow_members(&self) {
-        let dispatcher = &self.dispatcher;
-        if dispatcher.cluster.is_none() || dispatcher.eligible != Eligible::Available {
+        let mover = &self.mover;
+        if !mover.is_clustered || mover.eligible != Eligible::Available {
             return;
         }
         let filter = |group: &Group<_, _>| group.filter().clone();
         let mut filters: Vec<TopicFilter> =
-            dispatcher.subscriptions.read().index.groups().iter().map(filter).collect();
-        filters.retain(|filter| dispatcher.coordinates(filter.as_str()));
+            mover.subscriptions.read().index().groups().iter().map(filter).collect();
+        filters.retain(|filter| mover.coordinates(filter.as_str()));
         for filters in filters.chunks(CONCURRENT_BACKLOGS) {
-            join_all(filters.iter().map(|filter| dispatcher.update_remote_depths(filter.as_str())))
+            join_all(filters.iter().map(|filter| mover.update_remote_depths(filter.as_str())))
                 .await;
         }
     }
@@ -362,15 +389,15 @@ impl GroupRedelivery {
         client_id: &ClientId,
         cache: &mut HashMap<TopicFilter, Option<bool>>,
     ) -> Option<bool> {
-        let dispatcher = &self.dispatcher;
-        let handle = dispatcher.session_handles.by_client(client_id.as_str())?;
-        let filters = dispatcher.subscriptions.shared_filters(handle.id());
-        let subscriptions = dispatcher.subscriptions.read();
+        let mover = &self.mover;
+        let handle = mover.session_handles.by_client(client_id.as_str())?;
+        let filters = mover.subscriptions.shared_filters(handle.id());
+        let subscriptions = mover.subscriptions.read();
         let results = filters.iter().map(|filter| {
             *cache.entry(filter.clone()).or_insert_with(|| {
-                let group = subscriptions.index.groups().by_filter(filter.as_str())?;
-                let is_any_connected = dispatcher.has_connected_member(group);
-                is_any_connected.then(|| dispatcher.has_capacity(group))
+                let group = subscriptions.index().groups().by_filter(filter.as_str())?;
+                let is_any_connected = mover.has_connected_member(group);
+                is_any_connected.then(|| mover.has_capacity(group))
             })
         });
         results.max().flatten()
@@ -378,12 +405,11 @@ impl GroupRedelivery {
 
     /// Persistent members that are not connected to this node. They may have messages to return.
     pub fn offline_members(&self) -> Vec<ClientId> {
-        let subscriptions = self.dispatcher.subscriptions.read();
-        let members = subscriptions.index.groups().iter().flat_map(Group::members);
+        let subscriptions = self.mover.subscriptions.read();
+        let members = subscriptions.index().groups().iter().flat_map(Group::members);
         let handle_ids: HashSet<HandleId> = members.map(|member| member.key).collect();
         drop(subscriptions);
-        let handles =
-            handle_ids.into_iter().filter_map(|id| self.dispatcher.session_handles.by_id(id));
+        let handles = handle_ids.into_iter().filter_map(|id| self.mover.session_handles.by_id(id));
         let offline = handles.filter(|handle| handle.is_persistent() && !handle.is_connected());
         offline.map(|handle| handle.client_id().clone()).collect()
     }
@@ -392,15 +418,15 @@ impl GroupRedelivery {
     /// read the queue meanwhile. Returns `false` if some messages have to stay, because no other
     /// member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
-        if self.dispatcher.cluster.is_some() {
+        if self.mover.is_clustered {
             if member.session_ended {
                 self.close_queue(member).await?;
             }
             // Opening a queue that does not exist would create one, which may never be deleted.
-            let handle = self.dispatcher.handle_of(&member.queue);
+            let handle = handle_of(&self.mover.session_handles, &member.queue);
             if !member.queue.is_application() && handle.is_none_or(|handle| !handle.is_persistent())
             {
-                let summary = self.dispatcher.queues.summary(&member.queue, member.incarnation);
+                let summary = self.mover.inspector.summary(&member.queue, member.incarnation);
                 if summary.await?.messages == 0 {
                     return Ok(true);
                 }
@@ -408,7 +434,7 @@ impl GroupRedelivery {
         }
         let queue = &member.queue;
         let incarnation = member.incarnation;
-        let queues = &self.dispatcher.queues;
+        let queues = &self.mover.session_queues;
         let state = queues.open_with_epoch(queue, incarnation, member.epoch).await?;
         let _opened = OpenedQueue { queues: &**queues, member, sent_below: state.sent_below };
         self.return_pages(member, state.sent_below).await
@@ -425,7 +451,7 @@ impl GroupRedelivery {
             incarnation: *incarnation,
             epoch: Some(*epoch),
         });
-        let queues = &self.dispatcher.queues;
+        let queues = &self.mover.session_queues;
         let mut after = 0;
         let mut all_returned = true;
         let returning = ReturningMember { member, sent_below };
@@ -437,14 +463,14 @@ impl GroupRedelivery {
             let page = queues.read(queue, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
             after = last.seq;
-            let _planned = self.dispatcher.group_state.planned_moves.read().await;
+            let _planned = self.mover.moves.planned_moves.read().await;
             let capacities = Capacities::default();
-            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning), &capacities);
+            let plan = self.mover.plan(&from, &page.messages, Some(returning), &capacities);
             all_returned &= !plan.has_waiting;
             if !plan.moves.is_empty() {
                 self.fence_as_owner(member).await?;
             }
-            self.dispatcher.execute(&from, plan).await?;
+            self.mover.execute(&from, plan).await?;
             if after + 1 >= *initial_end.get_or_insert(page.next_seq) {
                 return Ok(all_returned);
             }
@@ -452,26 +478,24 @@ impl GroupRedelivery {
     }
 }
 
-impl Dispatcher {
+impl Mover {
     /// Whether this node coordinates a group. A single node coordinates all groups.
-    pub(super) fn coordinates(&self, filter: &str) -> bool {
-        let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
-        self.cluster.as_ref().is_none_or(|cluster| cluster.coordinates(group))
+    fn coordinates(&self, filter: &str) -> bool {
+        self.ownership.coordinates(GroupId::of(filter))
     }
 
     /// Whether the group has no members, and all records for its backlog have been processed.
     fn is_unused(&self, backlog: &BacklogSnapshot) -> bool {
         self.progress.stored_offset() >= backlog.end
-            && self.subscriptions.read().index.groups().by_filter(&backlog.filter).is_none()
+            && self.subscriptions.read().index().groups().by_filter(&backlog.filter).is_none()
     }
 
-    /// Appends a record without copies, which tells the dispatcher to delete the backlog.
-    async fn delete_backlog(&self, backlog: &BacklogSnapshot, incarnation: u64) {
-        let no_publisher = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
-        let batch = BatchBuilder::new(Arc::new(no_publisher), clock::wall_ms()).finish();
+    /// Appends a record that tells the dispatcher to delete the backlog.
+    async fn delete_backlog(&self, backlog: &BacklogSnapshot, incarnation: Incarnation) {
         let (callback, mut pending) = pending_append();
         let queue = backlog.queue.clone();
-        self.log.append_addressed(queue, incarnation, batch, Arc::from([]), callback, 0);
+        let record = AddressedRecord::backlog_deletion(queue, incarnation, clock::wall_ms());
+        self.log.append_addressed(record, callback, 0);
         // If this fails, the next call of `remove_unused_backlogs` repeats it.
         pending.outcome().await;
     }
@@ -491,14 +515,15 @@ impl Dispatcher {
             return Ok(Some(true));
         }
         let queue = backlog.queue.clone();
-        self.open_backlog(&queue, incarnation).await?;
+        self.backlog_queues.open(&queue, incarnation).await?;
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
         let mut after = backlog.last_denied_seq;
         loop {
             // Send both requests at once. Otherwise, a group with members on other nodes would
             // always be slower than a local group. If a client is a member of both, the local group
             // would use up all of its capacity.
-            let page = self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
+            let page =
+                self.session_queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
             let (page, ()) = join(page, self.update_remote_depths(&backlog.filter)).await;
             let page = match page {
                 Ok(page) => page,
@@ -506,15 +531,14 @@ impl Dispatcher {
                 Err(error) => return Err(error),
             };
             if page.messages.is_empty() {
-                let is_empty =
-                    is_all_stored && self.group_state.backlogs.mark_empty(backlog, after);
+                let is_empty = is_all_stored && self.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             }
-            let _planned = self.group_state.planned_moves.read().await;
+            let _planned = self.moves.planned_moves.read().await;
             if !self.coordinates(&backlog.filter) {
                 return Ok(None);
             }
-            if after > 0 && !self.group_state.backlogs.still_skips(&backlog.filter, after) {
+            if after > 0 && !self.backlogs.still_skips(&backlog.filter, after) {
                 // A member has connected in the meantime, and must get the skipped messages first.
                 return Ok(Some(false));
             }
@@ -528,12 +552,12 @@ impl Dispatcher {
                 if is_almost_empty && !plan.has_waiting {
                     // Hold the group's new messages in memory, so that the backlog can become
                     // empty (see `held_messages`).
-                    self.group_state.held.lock().request(&backlog.filter);
+                    self.moves.held.lock().request(&backlog.filter);
                 }
                 return self.execute(&from, plan).await.map(Some);
             }
             // No connected member is allowed to receive any of these messages.
-            if !self.group_state.backlogs.skip_denied(backlog, last.seq) {
+            if !self.backlogs.skip_denied(backlog, last.seq) {
                 return Ok(Some(false));
             }
             after = last.seq;
@@ -545,7 +569,7 @@ impl Dispatcher {
     /// limits the group's rate until the backlog is empty.
     fn backlog_page_size(&self, filter: &str) -> Option<usize> {
         let subscriptions = self.subscriptions.read();
-        let group = subscriptions.index.groups().by_filter(filter)?;
+        let group = subscriptions.index().groups().by_filter(filter)?;
         // A member without a queue can be below its Receive Maximum although its socket is full, so
         // count its capacity only if its outbox is empty.
         let has_space = |member: &HandleId| {
@@ -562,23 +586,25 @@ impl Dispatcher {
     /// Asks Redis how many messages wait for the persistent DEVICE members that are connected to
     /// other nodes. [`Self::capacity`] uses the result.
     async fn update_remote_depths(&self, filter: &str) {
-        if self.cluster.is_none() {
+        if !self.is_clustered {
             return;
         }
         let members: Vec<HandleId> = {
             let subscriptions = self.subscriptions.read();
-            let group = subscriptions.index.groups().by_filter(filter);
+            let group = subscriptions.index().groups().by_filter(filter);
             group.into_iter().flat_map(Group::members).map(|member| member.key).collect()
         };
         let mut reads = Vec::new();
-        for member in members.into_iter().filter(|member| self.is_connected_remotely(*member)) {
+        for member in
+            members.into_iter().filter(|member| self.members.is_connected_remotely(*member))
+        {
             let Some(handle) = self.session_handles.by_id(member) else { continue };
             let SessionSnapshot { incarnation, persistent, application, .. } = handle.snapshot();
             if persistent && !application {
                 let queue = QueueKey::of(handle.client_id(), application);
                 // Reading beyond the end returns no messages, but updates the cached depth of the
                 // queue.
-                reads.push(self.queues.read(&queue, incarnation, SEQ_BEYOND_END, 1, 1));
+                reads.push(self.session_queues.read(&queue, incarnation, SEQ_BEYOND_END, 1, 1));
             }
         }
         join_all(reads).await;
@@ -602,8 +628,9 @@ impl Dispatcher {
         let mut waiting_groups = HashSet::new();
         let now_ms = clock::expiry_ms();
         let subscriptions = self.subscriptions.read();
-        let groups = subscriptions.index.groups();
-        let handle = returning.and_then(|returning| self.handle_of(&returning.member.queue));
+        let groups = subscriptions.index().groups();
+        let handle = returning
+            .and_then(|returning| handle_of(&self.session_handles, &returning.member.queue));
         for message in messages {
             let Some(filter_hash) = message.group else { continue };
             let Some(group) = groups.by_filter_hash(filter_hash) else { continue };
@@ -629,14 +656,18 @@ impl Dispatcher {
                 let SessionSnapshot { incarnation, application, persistent, .. } =
                     handle.snapshot();
                 let queue = QueueKey::of(handle.client_id(), application);
-                let needs_flag = !persistent && self.cluster.is_none();
-                let incarnation = if needs_flag { incarnation | NO_QUEUE } else { incarnation };
+                let needs_flag = !persistent && !self.is_clustered;
+                let incarnation = if needs_flag {
+                    Incarnation::new(incarnation.get() | NO_QUEUE)
+                } else {
+                    incarnation
+                };
                 let copy = self.member_copy(recipient, message, moved_from);
                 plan.add(Destination { queue, incarnation }, &message.message, copy);
                 if let Some(capacity) = capacities.lock().get_mut(&recipient.key) {
                     *capacity = capacity.saturating_sub(1);
-                    if *capacity == 0 && !persistent && self.is_remote(&handle) {
-                        self.group_state.member_pacing.capacity_used(incarnation);
+                    if *capacity == 0 && !persistent && self.ownership.is_remote(&handle) {
+                        self.moves.member_pacing.capacity_used(incarnation);
                     }
                 }
                 continue;
@@ -645,8 +676,8 @@ impl Dispatcher {
             if let Some(ReturningMember { member, .. }) = returning
                 && ((member.session_ended && group.len() > 1) || has_left || is_denied)
             {
-                let to = Destination::backlog(self.backlog(group));
-                let copy = self.backlog_copy(&message.message, CopyOrigin::Moved(moved_from));
+                let to = Destination::backlog(self.members.backlog(group));
+                let copy = backlog_copy(&message.message, CopyOrigin::Moved(moved_from));
                 plan.add(to, &message.message, copy);
             } else if is_denied {
                 if !self.may_be_received_later(group, message) {
@@ -683,7 +714,8 @@ impl Dispatcher {
                 && (waits_for_member || self.remaining_capacity(member.key, capacities) > 0);
             if is_available { MemberState::Available } else { MemberState::EXCLUDED }
         };
-        let pick = self.pick_member(group, publisher, topic, Eligible::Available, &load, state);
+        let pick =
+            self.members.pick_member(group, publisher, topic, Eligible::Available, &load, state);
         let Pick::Deliver(member) = pick else { return None };
         (self.remaining_capacity(member.key, capacities) > 0).then_some(member)
     }
@@ -698,7 +730,7 @@ impl Dispatcher {
         let options = &member.entry.options;
         let subscription_ids = match options.subscription_id {
             Some(id) => Arc::from([id]),
-            None => Arc::clone(&self.no_subscription_ids),
+            None => Arc::default(),
         };
         let qos = view.qos.min(options.qos);
         let retain = view.retain && options.retain_as_published;
@@ -715,7 +747,8 @@ impl Dispatcher {
         let topic = message.message.view().topic;
         let mut connected =
             group.members().filter(|member| self.is_connected(member.key)).peekable();
-        connected.peek().is_some() && !connected.any(|member| self.may_receive(member.key, topic))
+        connected.peek().is_some()
+            && !connected.any(|member| self.members.may_receive(member.key, topic))
     }
 
     /// Whether any member might be allowed to receive a denied message. The permissions of an
@@ -740,7 +773,10 @@ impl Dispatcher {
     fn permission(&self, member: HandleId, topic: &str) -> Option<bool> {
         match self.session_handles.by_id(member)?.snapshot().outbox {
             Some(outbox) => Some(outbox.may_receive(topic)),
-            None => self.is_connected_remotely(member).then(|| self.may_receive(member, topic)),
+            None => self
+                .members
+                .is_connected_remotely(member)
+                .then(|| self.members.may_receive(member, topic)),
         }
     }
 
@@ -756,7 +792,7 @@ impl Dispatcher {
     /// Whether a member is connected to any node.
     fn is_connected(&self, member: HandleId) -> bool {
         self.session_handles.by_id(member).is_some_and(|handle| handle.is_connected())
-            || self.is_connected_remotely(member)
+            || self.members.is_connected_remotely(member)
     }
 
     /// How many more messages a member can take, besides those already planned for it.
@@ -765,29 +801,10 @@ impl Dispatcher {
     }
 
     /// How many waiting messages a member can take now.
-    pub(super) fn capacity(&self, member: HandleId) -> usize {
-        let Some(handle) = self.session_handles.by_id(member) else { return 0 };
-        let SessionSnapshot { incarnation, persistent, application, outbox, .. } =
-            handle.snapshot();
-        let is_writable = match &outbox {
-            Some(outbox) => outbox.is_writable(),
-            None => self.is_connected_remotely(member),
-        };
-        if !is_writable {
-            return 0;
-        }
-        if persistent && application && outbox.is_none() {
-            // Only the member's own node knows the depth of an APPLICATION queue. The depth cached
-            // here is not updated, so a high value would hold back the backlog forever.
-            return self.refill_limit as usize;
-        }
-        if persistent {
-            let depth = self.queues.depth(&QueueKey::of(handle.client_id(), application));
-            return self.refill_limit.saturating_sub(depth) as usize;
-        }
-        match outbox {
-            Some(outbox) => usize::from(outbox.available_credit()),
-            None => self.group_state.member_pacing.capacity(incarnation),
+    fn capacity(&self, member: HandleId) -> usize {
+        match self.members.capacity(member) {
+            Capacity::Known(capacity) => capacity,
+            Capacity::Unknown(incarnation) => self.moves.member_pacing.capacity(incarnation),
         }
     }
 
@@ -796,18 +813,18 @@ impl Dispatcher {
     async fn execute(&self, from: &SourceQueue, plan: MovePlan) -> Result<bool, StorageError> {
         let has_effect = !plan.dropped.is_empty() || !plan.moves.is_empty();
         if !plan.dropped.is_empty() {
-            self.queues.remove_entries(&from.queue, from.incarnation, &plan.dropped).await?;
+            self.appender.remove_entries(&from.queue, from.incarnation, &plan.dropped).await?;
         }
         if !plan.moves.is_empty() {
             let seqs = plan.moved_seqs();
-            let last = self.group_state.move_appends.append(&*self.log, &plan.into_appends()).await;
+            let last = self.moves.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
             // Every node saves the list of entries removed from an APPLICATION group's backlog.
             // This node may have loaded an outdated list from another node, and so moved some
             // entries a second time. The dispatcher ignores a repeated move, so remove the entries
             // here. Otherwise, they would block the backlog.
             if matches!(from.queue, QueueKey::ApplicationGroup(_)) {
-                self.queues.remove_entries(&from.queue, from.incarnation, &seqs).await?;
+                self.appender.remove_entries(&from.queue, from.incarnation, &seqs).await?;
             }
         }
         Ok(has_effect)
@@ -818,14 +835,14 @@ impl Dispatcher {
 /// messages were sent, even if a timeout cancels the return. Otherwise, the next reader would
 /// assume that all were sent, and would not return those with QoS 2.
 struct OpenedQueue<'a> {
-    queues: &'a dyn DurableQueues,
+    queues: &'a dyn SessionQueues,
     member: &'a MemberQueue,
     sent_below: u64,
 }
 
 impl Drop for OpenedQueue<'_> {
     fn drop(&mut self) {
-        self.queues.ack(&self.member.queue, self.member.incarnation, &[], self.sent_below);
+        self.queues.close(&self.member.queue, self.member.incarnation, self.sent_below);
     }
 }
 
@@ -909,33 +926,29 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 #[cfg(test)]
 mod tests {
     use sluice_delivery::{Outbox, OutboxSettings, SessionHandle};
-    use sluice_storage::{DecisionKey, QueueAppend, QueueEntry, SourceId};
+    use sluice_storage::{DecisionKey, LogOffset, QueueAppend, QueueEntry, SourceId};
     use sluice_storage_testing::cluster::{Cluster, LinkFaults};
     use sluice_storage_testing::contract::text;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
     use tokio::time::Instant;
 
     use super::*;
-    use crate::cluster::ClusterRouting;
-    use crate::decisions::Decisions;
-    use crate::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
-    use crate::matched_copies::MatchedCopies;
-    use crate::matching::LatePick;
+    use crate::addressed::decisions::Decisions;
+    use crate::assembly::{Assembly, Engine};
+    use crate::matching::copies::MatchedCopies;
+    use crate::matching::group_picker::LatePick;
+    use crate::test_support::{
+        Setup, batch, delivery_config, outbox_settings, single_node, subscribe,
+    };
 
     /// Kafka refuses a record that exceeds `BATCH_BYTES` by more than one message.
     #[tokio::test]
     async fn large_moves_are_split_into_several_records() {
-        let memory = Memory::new(MemoryConfig::default());
-        let dispatcher = Dispatcher::for_test(&memory.stores());
         let message = MessageRef::new(batch(&"x".repeat(BATCH_BYTES * 2 / 3)), 0);
         let to = Destination::backlog(QueueKey::DeviceGroup("$share/g/t".into()));
         let mut plan = MovePlan::default();
         for _ in 0..6 {
-            plan.add(
-                to.clone(),
-                &message,
-                dispatcher.backlog_copy(&message, CopyOrigin::RetainedOrImported),
-            );
+            plan.add(to.clone(), &message, backlog_copy(&message, CopyOrigin::RetainedOrImported));
         }
         assert_eq!(plan.into_appends().len(), 3);
     }
@@ -947,22 +960,22 @@ mod tests {
     async fn a_message_that_was_already_moved_leaves_an_application_backlog() {
         let memory = Memory::new(MemoryConfig::default());
         let stores = memory.stores();
-        let (dispatcher, queues) = (Dispatcher::for_test(&stores), &stores.queues);
-        let task = dispatcher.clone().start(stores.log.consumer(0).1, Vec::new());
+        let (routing, queues) = (single_node(&stores), &stores.queues);
+        let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
         let backlog = QueueKey::ApplicationGroup("$share/g/t".into());
         let member = QueueKey::Device(ClientId::new("member"));
-        let seq = queues.open(&backlog, 1).await.expect("the backlog opens").next_seq;
-        queues.open(&member, 1).await.expect("the queue opens");
+        let seq = queues.session.open(&backlog, 1).await.expect("the backlog opens").next_seq;
+        queues.session.open(&member, 1).await.expect("the queue opens");
         let from = Arc::new(SourceQueue { queue: backlog.clone(), incarnation: 1, epoch: None });
         let message = MessageRef::new(batch("moved"), 0);
         let plan = || {
             let origin = CopyOrigin::Moved(MovedFrom { from: Arc::clone(&from), seq, group: 7 });
-            let copy = dispatcher.backlog_copy(&message, origin);
+            let copy = backlog_copy(&message, origin);
             let mut plan = MovePlan::default();
             plan.add(Destination { queue: member.clone(), incarnation: 1 }, &message, copy);
             plan
         };
-        dispatcher.execute(&from, plan()).await.expect("moves the message");
+        routing.mover().execute(&from, plan()).await.expect("moves the message");
 
         // Store the entry only now, as if its removal had been lost.
         let entry = QueueEntry {
@@ -974,10 +987,10 @@ mod tests {
             group: Some(7),
         };
         let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries: vec![entry] };
-        queues.append(vec![append]).await.expect("the message is stored");
-        assert_eq!(queues.depth(&backlog), 1);
-        dispatcher.execute(&from, plan()).await.expect("repeats the move");
-        assert_eq!((queues.depth(&backlog), queues.depth(&member)), (0, 1));
+        queues.append.append(vec![append]).await.expect("the message is stored");
+        assert_eq!(queues.inspect.depth(&backlog), 1);
+        routing.mover().execute(&from, plan()).await.expect("repeats the move");
+        assert_eq!((queues.inspect.depth(&backlog), queues.inspect.depth(&member)), (0, 1));
         task.abort();
     }
 
@@ -990,39 +1003,48 @@ mod tests {
         let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
         let memory = Memory::new(config);
         let stores = memory.stores();
-        let (dispatcher, queues) = (Dispatcher::for_test(&stores), &stores.queues);
+        let (routing, queues) = (single_node(&stores), &stores.queues);
         for name in ["a", "b", "c", "d", "e"] {
             let client_id = ClientId::new(name);
-            queues.open(&QueueKey::Device(client_id.clone()), 1).await.expect("the queue opens");
+            queues
+                .session
+                .open(&QueueKey::Device(client_id.clone()), 1)
+                .await
+                .expect("the queue opens");
             let settings = outbox_settings(&client_id);
-            let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(queues));
-            let handle = dispatcher.session_handles.ensure(&client_id);
+            let outbox =
+                Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&queues.session));
+            let handle = routing.session_handles.ensure(&client_id);
             let session =
                 SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
             handle.set(session);
             handle.attach(1, outbox);
-            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+            subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         }
         let (filter, backlog) = (Arc::<str>::from(FILTER), QueueKey::DeviceGroup(FILTER.into()));
-        dispatcher.group_state.backlogs.add_record(&filter, &backlog, Position::default());
-        dispatcher.open_backlog(&backlog, 1).await.expect("the backlog opens");
+        routing.state.backlogs.add_record(&filter, &backlog, Position::default());
+        routing.backlog_queues.open(&backlog, 1).await.expect("the backlog opens");
         let entry = |index| QueueEntry {
             source: SourceId { incarnation: 1, position: Position::default(), index },
             message: MessageRef::new(batch("waiting"), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
             expires_at_ms: None,
-            group: Some(xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes())),
+            group: Some(GroupId::of(FILTER)),
         };
         let entries = (0..600).map(entry).collect();
         let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries };
-        queues.append(vec![append]).await.expect("the messages are stored");
-        assert_eq!(queues.depth(&backlog), 600);
+        queues.append.append(vec![append]).await.expect("the messages are stored");
+        assert_eq!(queues.inspect.depth(&backlog), 600);
 
-        let task = dispatcher.clone().start(stores.log.consumer(0).1, Vec::new());
-        let moved = GroupRedelivery::new(dispatcher).deliver_backlogs().await;
+        let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
+        let moved = GroupRedelivery::new(routing.mover()).deliver_backlogs().await;
         assert_eq!(moved.expect("the backlog is readable"), Some(true));
-        assert_eq!(queues.depth(&backlog), 100, "five members take `refill_limit` (100) each");
+        assert_eq!(
+            queues.inspect.depth(&backlog),
+            100,
+            "five members take `refill_limit` (100) each"
+        );
         task.abort();
     }
 
@@ -1034,57 +1056,65 @@ mod tests {
         let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
         let memory = Memory::new(config);
         let stores = memory.stores();
-        let (dispatcher, queues) = (Dispatcher::for_test(&stores), &stores.queues);
-        let backlogs = &dispatcher.group_state.backlogs;
+        let (routing, queues) = (single_node(&stores), &stores.queues);
+        let backlogs = &routing.state.backlogs;
         let backlog = QueueKey::DeviceGroup(FILTER.into());
         backlogs.add_record(&FILTER.into(), &backlog, Position::default());
-        dispatcher.open_backlog(&backlog, 1).await.expect("the backlog opens");
+        routing.backlog_queues.open(&backlog, 1).await.expect("the backlog opens");
         let entry = |index, payload| QueueEntry {
             source: SourceId { incarnation: 1, position: Position::default(), index },
             message: MessageRef::new(batch(payload), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
             expires_at_ms: None,
-            group: Some(xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes())),
+            group: Some(GroupId::of(FILTER)),
         };
         let entries = vec![entry(0, "denied"), entry(1, "later")];
         let append = QueueAppend { queue: backlog, incarnation: 1, entries };
-        queues.append(vec![append]).await.expect("the messages are stored");
+        queues.append.append(vec![append]).await.expect("the messages are stored");
         assert!(backlogs.skip_denied(&backlogs.nonempty()[0], 1));
         let before_connect = backlogs.nonempty().remove(0);
 
         let client_id = ClientId::new("member");
         let queue = QueueKey::Device(client_id.clone());
-        queues.open(&queue, 1).await.expect("the queue opens");
+        queues.session.open(&queue, 1).await.expect("the queue opens");
         let settings = outbox_settings(&client_id);
-        let handle = dispatcher.session_handles.ensure(&client_id);
+        let handle = routing.session_handles.ensure(&client_id);
         handle.set(SessionSnapshot { incarnation: 1, persistent: true, ..Default::default() });
-        handle.attach(1, Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(queues)));
-        subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+        handle.attach(
+            1,
+            Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&queues.session)),
+        );
+        subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         backlogs.retry_denied();
 
-        let task = dispatcher.clone().start(stores.log.consumer(0).1, Vec::new());
+        let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
         let pass = BacklogPass {
             capacities: Capacities::default(),
             max_page_size: PAGE_MESSAGES,
             moves_left: AtomicUsize::new(MAX_MOVES_PER_PASS),
         };
         for snapshot in [before_connect, backlogs.nonempty().remove(0)] {
-            dispatcher.deliver_backlog(&snapshot, &pass).await.expect("the backlog is readable");
+            routing
+                .mover()
+                .deliver_backlog(&snapshot, &pass)
+                .await
+                .expect("the backlog is readable");
         }
-        let page = queues.read(&queue, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
+        let page =
+            queues.session.read(&queue, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
         let payloads: Vec<_> = page.messages.iter().map(|queued| text(&queued.message)).collect();
         assert_eq!(payloads, ["denied", "later"]);
         task.abort();
     }
 
     /// Adds a persistent member that is connected to another node.
-    fn add_remote_member(dispatcher: &Dispatcher, name: &str, filter: &str) -> Arc<SessionHandle> {
+    fn add_remote_member(routing: &Assembly, name: &str, filter: &str) -> Arc<SessionHandle> {
         let client_id = ClientId::new(name);
-        let handle = dispatcher.session_handles.ensure(&client_id);
+        let handle = routing.session_handles.ensure(&client_id);
         handle.set(SessionSnapshot { incarnation: 1, persistent: true, ..Default::default() });
         handle.set_connected_remotely(true);
-        subscribe(&dispatcher.subscriptions, &client_id, filter, QoS::AtLeastOnce);
+        subscribe(&routing.subscriptions, &client_id, filter, QoS::AtLeastOnce);
         handle
     }
 
@@ -1094,16 +1124,15 @@ mod tests {
         const FILTER: &str = "$share/g/t";
         let node = Cluster::new(1).start("a").await;
         let stores = node.stores();
-        let cluster = stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers)));
-        let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&stores) };
+        let routing = Setup { engine: Engine::of(&stores), ..Setup::default() }.build(&stores);
         for number in 0..100 {
-            add_remote_member(&dispatcher, &format!("member{number}"), FILTER);
+            add_remote_member(&routing, &format!("member{number}"), FILTER);
         }
         let delay = Duration::from_millis(10);
         node.set_faults(LinkFaults { delay, ..LinkFaults::default() });
 
         let started = Instant::now();
-        dispatcher.update_remote_depths(FILTER).await;
+        routing.mover().update_remote_depths(FILTER).await;
         assert!(!started.elapsed().is_zero(), "no request was made");
         assert!(started.elapsed() < delay * 20, "took {:?}", started.elapsed());
     }
@@ -1116,16 +1145,13 @@ mod tests {
         let cluster = Cluster::new(1);
         let (node, other) = (cluster.start("a").await, cluster.start("b").await);
         let stores = node.stores();
-        let dispatcher = Dispatcher {
-            cluster: stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers))),
-            eligible: Eligible::Available,
-            refill_limit: 1,
-            ..Dispatcher::for_test(&stores)
-        };
+        let engine = Engine::of(&stores);
+        let routing =
+            Setup { engine, refill_limit: 1, ..Setup::skipping_slow_members() }.build(&stores);
         let [stalled, healthy] =
-            ["stalled", "healthy"].map(|name| add_remote_member(&dispatcher, name, FILTER));
+            ["stalled", "healthy"].map(|name| add_remote_member(&routing, name, FILTER));
         let (queues, queue) = (other.stores().queues, QueueKey::of(stalled.client_id(), false));
-        queues.open(&queue, 1).await.expect("the queue opens");
+        queues.session.open(&queue, 1).await.expect("the queue opens");
         let message = batch("unacknowledged");
         let entry = QueueEntry {
             source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
@@ -1136,16 +1162,21 @@ mod tests {
             group: None,
         };
         let append = QueueAppend { queue, incarnation: 1, entries: vec![entry] };
-        queues.append(vec![append]).await.expect("the message is stored");
+        queues.append.append(vec![append]).await.expect("the message is stored");
 
-        dispatcher.update_remote_depths(FILTER).await;
-        let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+        routing.mover().update_remote_depths(FILTER).await;
+        let group = GroupId::of(FILTER);
         let messages = (1..=4).map(|offset| {
-            let position = Position { partition: 0, offset };
-            (DecisionKey { position, index: 0, group }, Arc::clone(&message))
+            let position = Position { partition: 0, offset: LogOffset::new(offset) };
+            (DecisionKey::for_group(position, 0, group), Arc::clone(&message))
         });
         let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
-        dispatcher.pick_late(messages.collect(), LatePick::TakenOver, &mut matches, &decisions);
+        routing.matcher().pick_late(
+            messages.collect(),
+            LatePick::TakenOver,
+            &mut matches,
+            &decisions,
+        );
         assert_eq!([stalled, healthy].map(|member| matches.copies_for(member.id())), [0, 4]);
     }
 
@@ -1153,19 +1184,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unused_backlogs_are_removed_concurrently() {
         let memory = Memory::new(MemoryConfig::default());
-        let dispatcher = Dispatcher::for_test(&memory.stores());
+        let routing = single_node(&memory.stores());
         for number in 0..100 {
             let filter = Arc::<str>::from(format!("$share/g{number}/t"));
             let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
-            dispatcher.group_state.backlogs.add_record(&filter, &backlog, Position::default());
+            routing.state.backlogs.add_record(&filter, &backlog, Position::default());
         }
-        dispatcher.progress.set_stored(1);
+        routing.progress.set_stored(1);
         let delay = Duration::from_millis(10);
         memory.set_faults(Faults { delay, ..Faults::default() });
 
-        let (started, log_end) = (Instant::now(), dispatcher.log.end(0).offset);
-        GroupRedelivery::new(dispatcher.clone()).remove_unused_backlogs().await;
-        assert_eq!(dispatcher.log.end(0).offset, log_end + 100, "one record for each backlog");
+        let (started, log_end) = (Instant::now(), routing.log.end(0).offset);
+        GroupRedelivery::new(routing.mover()).remove_unused_backlogs().await;
+        assert_eq!(routing.log.end(0).offset, log_end + 100, "one record for each backlog");
         assert!(started.elapsed() < delay * 10, "took {:?}", started.elapsed());
     }
 
@@ -1177,17 +1208,18 @@ mod tests {
         // The test messages are old, and must not expire.
         let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
         let memory = Memory::new(config);
-        let dispatcher = Dispatcher::for_test(&memory.stores());
-        let queues = &dispatcher.queues;
+        let routing = single_node(&memory.stores());
+        let queues = &routing.queues;
         let connect = |settings: OutboxSettings| {
             let client_id = settings.client_id.clone();
-            let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(queues));
-            let handle = dispatcher.session_handles.ensure(&client_id);
+            let outbox =
+                Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&queues.session));
+            let handle = routing.session_handles.ensure(&client_id);
             let session =
                 SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
             handle.set(session);
             handle.attach(1, Arc::clone(&outbox));
-            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+            subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
             (handle, outbox)
         };
         let (leaving, outbox) = connect(outbox_settings(&ClientId::new("leaving")));
@@ -1202,22 +1234,23 @@ mod tests {
         connect(settings);
 
         let backlog = QueueKey::DeviceGroup(FILTER.into());
-        queues.open(&backlog, 1).await.expect("the backlog opens");
+        queues.session.open(&backlog, 1).await.expect("the backlog opens");
         let entry = |index| QueueEntry {
             source: SourceId { incarnation: 1, position: Position::default(), index },
             message: MessageRef::new(batch("waiting"), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
             expires_at_ms: None,
-            group: Some(xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes())),
+            group: Some(GroupId::of(FILTER)),
         };
         let entries = vec![entry(0), entry(1)];
         let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries };
-        queues.append(vec![append]).await.expect("the messages are stored");
-        let page = queues.read(&backlog, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
+        queues.append.append(vec![append]).await.expect("the messages are stored");
+        let page =
+            queues.session.read(&backlog, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
         assert_eq!(page.messages.len(), 2);
         let from = Arc::new(SourceQueue { queue: backlog, incarnation: 1, epoch: None });
-        let plan = dispatcher.plan(&from, &page.messages, None, &Capacities::default());
+        let plan = routing.mover().plan(&from, &page.messages, None, &Capacities::default());
         assert_eq!(plan.moved_seqs(), [page.messages[0].seq]);
         assert!(plan.dropped.is_empty());
     }

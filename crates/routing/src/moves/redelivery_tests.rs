@@ -7,26 +7,26 @@ use std::time::Duration;
 use sluice_delivery::{Outbox, OutboxSettings, SessionSnapshot};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    CopyOrigin, Durability, MessageRef, MovedFrom, PacketIdRange, Position, QueueAppend,
-    QueueEntry, QueueKey, SourceId, SourceQueue, pending_append,
+    CopyOrigin, Durability, GroupId, LogOffset, MessageRef, MovedFrom, PacketIdRange, Position,
+    QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, Stores, pending_append,
 };
 use sluice_storage_testing::cluster::Cluster;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
-use super::addressed_append::{AddressedAppend, Destination};
-use super::decisions::Decisions;
-use super::deliver::Picks;
-use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
-use super::matched_copies::MatchedCopies;
-use super::stored_state::encode_dispatcher_state;
-use super::{Dispatcher, GroupRedelivery, MemberQueue, decode_dispatcher_state};
+use super::redelivery::{GroupRedelivery, MemberQueue};
+use crate::addressed::append::{AddressedAppend, Destination, backlog_copy};
+use crate::addressed::decisions::Decisions;
+use crate::assembly::Assembly;
+use crate::matching::copies::MatchedCopies;
+use crate::output::picks::Picks;
+use crate::test_support::{Setup, batch, delivery_config, outbox_settings, single_node, subscribe};
 
 const FILTER: &str = "$share/g/t";
 
 /// Queues a QoS 2 message of the group. The member's connection reserves a packet ID for it, but
 /// ends before sending it.
-async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
-    let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+async fn queue_unsent_message(routing: &Assembly, queue: &QueueKey) {
+    let group = GroupId::of(FILTER);
     let entry = QueueEntry {
         source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
         message: MessageRef::new(batch("unsent"), 0),
@@ -35,15 +35,16 @@ async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
         expires_at_ms: None,
         group: Some(group),
     };
-    let queues = &dispatcher.queues;
-    let first_seq = queues.open_with_epoch(queue, 1, 1).await.expect("the queue opens").next_seq;
+    let queues = &routing.queues;
+    let first_seq =
+        queues.session.open_with_epoch(queue, 1, 1).await.expect("the queue opens").next_seq;
     let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
-    queues.append(vec![append]).await.expect("the message is stored");
+    queues.append.append(vec![append]).await.expect("the message is stored");
     let (callback, mut reserved) = pending_append();
     let range = PacketIdRange { first_seq, first_id: PacketId::MIN, count: 1 };
-    queues.reserve_ids(queue, 1, range, callback, 0);
+    queues.session.reserve_ids(queue, 1, range, callback, 0);
     reserved.outcome().await;
-    queues.ack(queue, 1, &[], first_seq);
+    queues.session.close(queue, 1, first_seq);
 }
 
 /// SHR-5: if an attempt to return a member's messages to its group is cancelled, an unsent QoS 2
@@ -54,18 +55,18 @@ async fn an_unsent_message_is_returned_after_a_cancelled_attempt() {
     let (stores, node) = (memory.stores(), cluster.start("a").await);
     // Use the queues of a cluster, because they forget which messages were sent whenever they are
     // opened. The queues of `memory` do not.
-    let dispatcher = Dispatcher { queues: node.stores().queues, ..Dispatcher::for_test(&stores) };
+    let routing = single_node(&Stores { queues: node.stores().queues, ..stores.clone() });
     for client_id in ["ending", "other"].map(ClientId::new) {
         let session =
             SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
-        dispatcher.session_handles.ensure(&client_id).set(session);
-        subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::ExactlyOnce);
+        routing.session_handles.ensure(&client_id).set(session);
+        subscribe(&routing.subscriptions, &client_id, FILTER, QoS::ExactlyOnce);
     }
     let queue = QueueKey::Device(ClientId::new("ending"));
-    queue_unsent_message(&dispatcher, &queue).await;
+    queue_unsent_message(&routing, &queue).await;
     let member = MemberQueue { queue, incarnation: 1, epoch: 1, session_ended: true };
-    let groups = GroupRedelivery::new(dispatcher.clone());
-    let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
+    let groups = GroupRedelivery::new(routing.mover());
+    let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
 
     memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
     let returned = tokio::time::timeout(Duration::from_secs(1), groups.return_messages(&member));
@@ -86,11 +87,11 @@ async fn an_unsent_message_is_returned_after_a_cancelled_attempt() {
 #[tokio::test(start_paused = true)]
 async fn returning_messages_finishes_while_new_ones_keep_arriving() {
     let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
-    let dispatcher = Dispatcher::for_test(&memory.stores());
+    let routing = single_node(&memory.stores());
     let queue = QueueKey::Device(ClientId::new("offline"));
-    dispatcher.queues.open(&queue, 1).await.expect("the queue opens");
+    routing.queues.session.open(&queue, 1).await.expect("the queue opens");
     let append = |offset| {
-        let position = Position { partition: 0, offset };
+        let position = Position { partition: 0, offset: LogOffset::new(offset) };
         let entry = QueueEntry {
             source: SourceId { incarnation: 1, position, index: 0 },
             message: MessageRef::new(batch("not shared"), 0),
@@ -100,21 +101,21 @@ async fn returning_messages_finishes_while_new_ones_keep_arriving() {
             group: None,
         };
         let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
-        dispatcher.queues.append(vec![append])
+        routing.queues.append.append(vec![append])
     };
     append(1).await.expect("the message is stored");
     let publish = async {
         for offset in 2..100 {
             // `return_messages` takes this lock after reading each page. The lock is fair, so the
             // two loops alternate, and a new message arrives before the next page is read.
-            let _planned = dispatcher.group_state.planned_moves.write().await;
+            let _planned = routing.state.moves.planned_moves.write().await;
             tokio::task::yield_now().await;
             append(offset).await.expect("the message is stored");
         }
     };
     let member =
         MemberQueue { queue: queue.clone(), incarnation: 1, epoch: 1, session_ended: false };
-    let groups = GroupRedelivery::new(dispatcher.clone());
+    let groups = GroupRedelivery::new(routing.mover());
     tokio::select! {
         biased;
         () = publish => panic!("`return_messages` does not finish while messages arrive"),
@@ -132,19 +133,19 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
         // The test messages have old timestamps, so disable expiry.
         let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
         let memory = Memory::new(config);
-        let dispatcher = Dispatcher::for_test(&memory.stores());
+        let routing = single_node(&memory.stores());
         let [allowed, denied] = ["allowed", "denied"].map(|name| {
             let client_id = ClientId::new(name);
-            let handle = dispatcher.session_handles.ensure(&client_id);
+            let handle = routing.session_handles.ensure(&client_id);
             let session =
                 SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
             handle.set(session);
-            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+            subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
             handle
         });
-        dispatcher.subscriptions.apply_changes_before(1);
+        routing.subscriptions.apply_changes_before(1);
         let new_outbox = |settings: OutboxSettings| {
-            Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&dispatcher.queues))
+            Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&routing.queues.session))
         };
         let outbox = new_outbox(outbox_settings(allowed.client_id()));
         let (connecting, checks) = (Arc::clone(&allowed), AtomicUsize::new(0));
@@ -160,12 +161,12 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
 
         let filter: Arc<str> = Arc::from(FILTER);
         let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
-        dispatcher.group_state.backlogs.add_record(&filter, &backlog, Position::default());
-        queue_unsent_message(&dispatcher, &backlog).await;
-        let groups = GroupRedelivery::new(dispatcher.clone());
+        routing.state.backlogs.add_record(&filter, &backlog, Position::default());
+        queue_unsent_message(&routing, &backlog).await;
+        let groups = GroupRedelivery::new(routing.mover());
         groups.deliver_backlogs().await.expect("the queues are available");
         assert!(allowed.is_connected(), "check {connects_at_check}");
-        assert_eq!(dispatcher.queues.depth(&backlog), 1, "check {connects_at_check}");
+        assert_eq!(routing.queues.inspect.depth(&backlog), 1, "check {connects_at_check}");
     }
 }
 
@@ -176,31 +177,36 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
 async fn denied_messages_are_skipped_while_new_ones_arrive() {
     // The test messages have old timestamps, so disable expiry.
     let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
-    let dispatcher = Dispatcher::for_test(&memory.stores());
+    let routing = single_node(&memory.stores());
     let [_offline, denied] = ["offline", "denied"].map(|name| {
         let client_id = ClientId::new(name);
-        let handle = dispatcher.session_handles.ensure(&client_id);
+        let handle = routing.session_handles.ensure(&client_id);
         let session =
             SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
         handle.set(session);
-        subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+        subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         handle
     });
-    dispatcher.subscriptions.apply_changes_before(1);
+    routing.subscriptions.apply_changes_before(1);
     let mut settings = outbox_settings(denied.client_id());
     settings.permissions = Some(Arc::new(|_: &str| false));
-    let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));
+    let outbox =
+        Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&routing.queues.session));
     denied.attach(1, outbox);
 
     let filter: Arc<str> = Arc::from(FILTER);
     let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
-    let backlogs = &dispatcher.group_state.backlogs;
+    let backlogs = &routing.state.backlogs;
     backlogs.add_record(&filter, &backlog, Position::default());
-    queue_unsent_message(&dispatcher, &backlog).await;
+    queue_unsent_message(&routing, &backlog).await;
     backlogs.append_started(&filter);
-    let groups = GroupRedelivery::new(dispatcher.clone());
+    let groups = GroupRedelivery::new(routing.mover());
     groups.deliver_backlogs().await.expect("the queues are available");
-    assert_eq!(dispatcher.queues.depth(&backlog), 1, "the message waits for the offline member");
+    assert_eq!(
+        routing.queues.inspect.depth(&backlog),
+        1,
+        "the message waits for the offline member"
+    );
     assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 1, "the next read begins here");
     groups.retry_denied();
     assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 0);
@@ -214,49 +220,43 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
     // The test messages have old timestamps, so disable expiry.
     let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
     let stores = memory.stores();
-    let dispatcher = Dispatcher::for_test(&stores);
+    let routing = single_node(&stores);
     let backlog = QueueKey::DeviceGroup(FILTER.into());
     let member = QueueKey::Device(ClientId::new("member"));
-    let seq = stores.queues.open(&backlog, 1).await.expect("the backlog opens").next_seq;
-    stores.queues.open(&member, 1).await.expect("the queue opens");
+    let seq = stores.queues.session.open(&backlog, 1).await.expect("the backlog opens").next_seq;
+    stores.queues.session.open(&member, 1).await.expect("the queue opens");
     let from = Arc::new(SourceQueue { queue: backlog, incarnation: 1, epoch: None });
     let message = MessageRef::new(batch("moved"), 0);
     let origin = CopyOrigin::Moved(MovedFrom { from, seq, group: 7 });
-    let copy = dispatcher.backlog_copy(&message, origin);
+    let copy = backlog_copy(&message, origin);
     let to = Destination { queue: member.clone(), incarnation: 1 };
     let moves = [AddressedAppend::moved(to, std::iter::once((message, copy))).expect("one copy")];
 
     // Run the dispatcher's steps by hand, so that the commit covers only the first record.
     let (_, mut consumer) = stores.log.consumer(0);
-    dispatcher.group_state.move_appends.append(&*stores.log, &moves).await;
+    routing.state.moves.move_appends.append(&*stores.log, &moves).await;
     let first = loop {
         let read = consumer.next().await.expect("the log is readable");
         if !read.items.is_empty() {
             break Arc::new(read);
         }
     };
-    let repeated = dispatcher.group_state.move_appends.append(&*stores.log, &moves).await;
+    let repeated = routing.state.moves.move_appends.append(&*stores.log, &moves).await;
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
-    dispatcher.match_messages(&first, 0..1, Arc::make_mut(&mut matches), &decisions);
-    dispatcher.deliver(&first, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
+    routing.matcher().match_messages(&first, 0..1, Arc::make_mut(&mut matches), &decisions);
+    routing.output().deliver(&first, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
     decisions.routed_below(first.end);
-    consumer.commit(first.end, &mut || {
-        encode_dispatcher_state(&dispatcher.dedup, &dispatcher.group_state, &decisions)
-    });
-    assert_eq!(stores.queues.depth(&member), 1, "the first record moves the message");
+    consumer.commit(first.end, &mut || routing.state.encode(&decisions));
+    assert_eq!(stores.queues.inspect.depth(&member), 1, "the first record moves the message");
 
     let memory = memory.restart();
     let stores = memory.stores();
     let (committed, consumer) = stores.log.consumer(0);
     assert_eq!(committed.position, repeated, "routing resumes at the second record");
-    let replay_end = stores.log.end(0).offset;
-    let (_, group_state) =
-        decode_dispatcher_state(&committed, replay_end).expect("the state decodes");
-    let group_state = Arc::new(group_state);
-    let dispatcher = Dispatcher { group_state, replay_end, ..Dispatcher::for_test(&stores) };
-    let progress = Arc::clone(&dispatcher.progress);
-    let task = dispatcher.start(consumer, committed.decided);
+    let routing = Setup::restarted(&stores, &committed).build(&stores);
+    let progress = Arc::clone(&routing.progress);
+    let task = routing.dispatcher().start(consumer, committed.decided);
     progress.wait_stored(repeated.offset + 1).await;
-    assert_eq!(stores.queues.depth(&member), 1, "the member gets the message only once");
+    assert_eq!(stores.queues.inspect.depth(&member), 1, "the member gets the message only once");
     task.abort();
 }

@@ -6,18 +6,20 @@
 
 use std::collections::{HashSet, VecDeque};
 
+use sluice_storage::Incarnation;
+
 /// Above this limit, the oldest member is forgotten. Later messages for it are counted as dropped.
 const MAX_MEMBERS: usize = 10_000;
 
 /// The session incarnations of the replaced members.
 #[derive(Debug, Default)]
-pub(super) struct ReplacedMembers {
-    incarnations: HashSet<u64, ahash::RandomState>,
-    oldest_first: VecDeque<u64>,
+pub(crate) struct ReplacedMembers {
+    incarnations: HashSet<Incarnation, ahash::RandomState>,
+    oldest_first: VecDeque<Incarnation>,
 }
 
 impl ReplacedMembers {
-    pub(super) fn insert(&mut self, incarnation: u64) {
+    pub(crate) fn insert(&mut self, incarnation: Incarnation) {
         self.incarnations.insert(incarnation);
         self.oldest_first.push_back(incarnation);
         if self.oldest_first.len() > MAX_MEMBERS
@@ -27,7 +29,7 @@ impl ReplacedMembers {
         }
     }
 
-    pub(super) fn contains(&self, incarnation: u64) -> bool {
+    pub(crate) fn contains(&self, incarnation: Incarnation) -> bool {
         self.incarnations.contains(&incarnation)
     }
 }

@@ -12,20 +12,20 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_delivery::{Outbox, ReturnedMessage};
-use sluice_storage::{Batch, Committed, DecisionKey, MessageRef, StorageError};
+use sluice_storage::{Batch, Committed, DecisionKey, Incarnation, MessageRef, StorageError};
 
-use super::decisions::Decisions;
+use crate::addressed::decisions::Decisions;
 
 const MAX_STORED_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct UnacknowledgedWithoutQueue(Mutex<Inner>);
+pub(crate) struct UnacknowledgedWithoutQueue(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     /// Connections that may have unacknowledged messages, by the incarnation of their sessions.
     /// Bounded by the number of connections.
-    outboxes: BTreeMap<u64, Weak<Outbox>>,
+    outboxes: BTreeMap<Incarnation, Weak<Outbox>>,
     /// Messages restored from the previous run, held until they are back in their groups.
     recovered: Vec<ReturnedMessage>,
     /// The maximum total size of the messages in the stored state, not counting those restored from
@@ -34,26 +34,26 @@ struct Inner {
 }
 
 impl UnacknowledgedWithoutQueue {
-    pub(super) fn lower_limit(&self, bytes: usize) {
+    pub(crate) fn lower_limit(&self, bytes: usize) {
         self.0.lock().max_stored_bytes = Some(bytes.min(MAX_STORED_BYTES));
     }
 
     /// Starts tracking a member's connection. Call this every time before the member gets messages,
     /// because [`Self::encode`] stops tracking members that have no unacknowledged messages.
-    pub(super) fn add_member(&self, incarnation: u64, outbox: &Arc<Outbox>) {
+    pub(crate) fn add_member(&self, incarnation: Incarnation, outbox: &Arc<Outbox>) {
         self.0.lock().outboxes.entry(incarnation).or_insert_with(|| Arc::downgrade(outbox));
     }
 
     /// Whether an acknowledgement may have changed the state since the last commit. This type is
     /// not told about acknowledgements, so the result is `true` as long as any member is tracked.
-    pub(super) fn needs_commit(&self) -> bool {
+    pub(crate) fn needs_commit(&self) -> bool {
         !self.0.lock().outboxes.is_empty()
     }
 
     /// Encodes the unacknowledged messages, up to the size limit. Each comes with its
     /// *source*, which identifies its group and its position in the log. Stops tracking connections
     /// that have no such messages.
-    pub(super) fn encode(&self, decisions: &Decisions) -> Vec<(DecisionKey, Bytes)> {
+    pub(crate) fn encode(&self, decisions: &Decisions) -> Vec<(DecisionKey, Bytes)> {
         let mut inner = self.0.lock();
         let mut messages = inner.recovered.clone();
         let mut byte_budget = inner.max_stored_bytes.unwrap_or(MAX_STORED_BYTES);
@@ -79,7 +79,7 @@ impl UnacknowledgedWithoutQueue {
 
     /// Restores the messages that the previous run stored in the dispatcher's state, except those
     /// that were returned after the commit.
-    pub(super) fn decode(
+    pub(crate) fn decode(
         &self,
         mut encoded: Vec<(DecisionKey, &[u8])>,
         committed: &Committed,
@@ -95,12 +95,12 @@ impl UnacknowledgedWithoutQueue {
         Ok(())
     }
 
-    pub(super) fn recovered(&self) -> Vec<ReturnedMessage> {
+    pub(crate) fn recovered(&self) -> Vec<ReturnedMessage> {
         self.0.lock().recovered.clone()
     }
 
     /// Call this once the recovered messages have been returned to their groups through the log.
-    pub(super) fn forget_recovered(&self) {
+    pub(crate) fn forget_recovered(&self) {
         self.0.lock().recovered = Vec::new();
     }
 }

@@ -10,17 +10,20 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sluice_delivery::{SessionHandle, SessionSnapshot};
+use sluice_delivery::{SessionHandle, SessionHandles, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
-use sluice_limits::{RateKey, RateTable};
 use sluice_mqtt::ClientId;
-use sluice_storage::{AddressedCopy, CopyOrigin, DecisionKey, LogBatch};
-use sluice_telemetry::{Direction, DropReason, metrics};
+use sluice_storage::{
+    AddressedCopy, CopyOrigin, DecisionKey, DecisionSubject, LogBatch, PublishLog,
+};
+use sluice_telemetry::fail_point;
 
-use super::addressed_append::AddressedAppend;
-use super::decisions::{Decisions, client_hash};
-use super::dispatcher::{Dispatcher, count_dropped, source_of};
-use super::matched_copies::{MatchedCopies, MessageCopy};
+use crate::addressed::append::{AddressedAppend, append_all};
+use crate::addressed::decisions::Decisions;
+use crate::matching::copies::{MatchedCopies, MessageCopy, source_of};
+use crate::ownership::Ownership;
+use crate::parallel;
+use crate::rate_limits::RateLimits;
 
 /// The maximum number of refused copies per log record. Without a limit, a message to all clients
 /// could create a very large record.
@@ -35,7 +38,7 @@ struct RefusedCopy {
 
 /// Which copies of a batch may be stored in DEVICE queues.
 #[derive(Debug, Default)]
-pub(super) struct QueueAdmission {
+pub(crate) struct QueueAdmission {
     /// How many copies of each message may still be stored. The key is the `item` and `index` of a
     /// [`MessageCopy`], which identify the message. `None` means no limit.
     remaining: Option<HashMap<(u32, u32), u64, ahash::RandomState>>,
@@ -48,28 +51,27 @@ impl QueueAdmission {
         self.remaining.is_none() && decisions.is_empty()
     }
 
-    /// Filters out a recipient's copies that must not be stored. Copies that were refused before a
-    /// restart have already been counted as dropped. In a cluster, a refused copy is counted only
-    /// when the refusal is read from the log, because the refusal has no effect if the session has
-    /// moved to another node by then.
+    /// Filters out a recipient's copies that must not be stored, and calls `on_refused` for each
+    /// one. It skips the call for copies that were refused before a restart, because these have
+    /// already been counted as dropped.
     pub(super) fn filter<'a>(
         &mut self,
         batch: &LogBatch,
         handle: &SessionHandle,
+        session: &SessionSnapshot,
         copies: &'a [MessageCopy],
         decisions: &Decisions,
+        mut on_refused: impl FnMut(&MessageCopy, DecisionKey),
     ) -> Cow<'a, [MessageCopy]> {
-        if self.admits_all(decisions) {
+        if !session.persistent || session.application || self.admits_all(decisions) {
             return Cow::Borrowed(copies);
         }
-        // For a copy that belongs to no shared group, `DecisionKey::group` holds the client's
-        // hash.
-        let client = client_hash(handle.client_id());
+        let client = DecisionSubject::client(handle.client_id());
         let mut admitted = Vec::with_capacity(copies.len());
         for copy in copies {
             let (position, _) = source_of(batch, copy);
-            let group = copy.group.unwrap_or(client);
-            let decision = DecisionKey { position, index: copy.index, group };
+            let subject = copy.group.map_or(client, DecisionSubject::group);
+            let decision = DecisionKey { position, index: copy.index, subject };
             if !copy.is_queueable() {
                 admitted.push(copy.clone());
             } else if decisions.is_decided(&decision) {
@@ -77,10 +79,7 @@ impl QueueAdmission {
             } else if self.take_token(copy) {
                 admitted.push(copy.clone());
             } else {
-                if !decisions.clustered {
-                    metrics::LIMITED_DEVICE.inc();
-                    count_dropped(DropReason::RateLimits, handle, batch, copy);
-                }
+                on_refused(copy, decision);
                 let copy = copy.clone();
                 let client_id = handle.client_id().clone();
                 self.refused.push(RefusedCopy { copy, decision, client_id });
@@ -101,25 +100,8 @@ impl QueueAdmission {
         }
     }
 
-    /// In a cluster, remembers the refused copies until the refusals are read from the log.
-    pub(super) fn remember_refusals(&self, batch: &LogBatch, decisions: &mut Decisions) {
-        if !decisions.clustered {
-            return;
-        }
-        for refused in &self.refused {
-            let (_, publishes) = source_of(batch, &refused.copy);
-            let topic = publishes.view(refused.copy.index as usize).topic;
-            decisions.refused.insert(refused.decision, topic.into());
-        }
-    }
-
-    /// Creates the log records of the refused copies. These records must be in the log before any
-    /// later copy is stored in a queue (INV-2).
-    pub(super) fn refusals(
-        &self,
-        batch: &LogBatch,
-        dispatcher: &Dispatcher,
-    ) -> Vec<AddressedAppend> {
+    /// Creates the log records of the refused copies.
+    fn refusals(&self, batch: &LogBatch) -> Vec<AddressedAppend> {
         let mut refused: Vec<&RefusedCopy> = self.refused.iter().collect();
         refused.sort_by_key(|refusal| refusal.decision);
         let by_item = refused.chunk_by(|a, b| a.copy.item == b.copy.item);
@@ -131,7 +113,7 @@ impl QueueAdmission {
                     refused.iter().map(|refusal| (refusal.copy.index as usize, &refusal.client_id));
                 let copies = refused.iter().map(|refusal| AddressedCopy {
                     delivery: refusal.copy.delivery,
-                    subscription_ids: Arc::clone(&dispatcher.no_subscription_ids),
+                    subscription_ids: Arc::default(),
                     origin: CopyOrigin::Decided(refusal.decision),
                 });
                 AddressedAppend::refused(publishes, clients, copies.collect())
@@ -140,7 +122,24 @@ impl QueueAdmission {
     }
 }
 
-impl Dispatcher {
+/// Takes the tokens for the copies of a batch.
+pub(crate) struct OutputLimits {
+    limits: Arc<RateLimits>,
+    session_handles: Arc<SessionHandles>,
+    ownership: Arc<dyn Ownership>,
+    log: Arc<dyn PublishLog>,
+}
+
+impl OutputLimits {
+    pub(crate) fn new(
+        limits: Arc<RateLimits>,
+        session_handles: Arc<SessionHandles>,
+        ownership: Arc<dyn Ownership>,
+        log: Arc<dyn PublishLog>,
+    ) -> Self {
+        Self { limits, session_handles, ownership, log }
+    }
+
     /// Takes a token for each copy that goes to the DEVICE queue of one of this node's sessions
     /// (DEV-7). If there are too few tokens, earlier messages have priority. Messages that are
     /// replayed after a restart need no tokens: their copies were already stored, or the refusals
@@ -160,7 +159,7 @@ impl Dispatcher {
         let mut copies: Vec<(u32, u32)> = Vec::new();
         for recipient in matches.iter() {
             let Some(handle) = self.session_handles.by_id(recipient.handle_id) else { continue };
-            if self.is_remote(&handle) {
+            if self.ownership.is_remote(&handle) {
                 continue;
             }
             let SessionSnapshot { persistent, application, .. } = handle.snapshot();
@@ -182,23 +181,26 @@ impl Dispatcher {
         QueueAdmission { remaining: Some(remaining), refused: Vec::new() }
     }
 
-    /// Processes a refusal that was read from the log. The refusal has no effect if the session
-    /// moved to another node first, because the new owner has then stored the copy in the queue.
-    pub(super) fn copy_refused(
+    /// Appends the refusals to the log. They must be there before any later copy is stored in a
+    /// queue (INV-2).
+    pub(super) async fn append_refusals(
         &self,
-        client_id: &str,
-        decision: &DecisionKey,
+        admission: &QueueAdmission,
+        batch: &LogBatch,
         decisions: &mut Decisions,
     ) {
-        if let Some(cluster) = &self.cluster {
-            cluster.copy_refused(client_id, decision);
+        let refusals = admission.refusals(batch);
+        if !refusals.is_empty() {
+            fail_point::hit("copies.refused");
+            append_all(&*self.log, &refusals, Some(decisions)).await;
         }
-        let Some(topic) = decisions.refused.remove(decision) else { return };
-        if self.session_handles.by_client(client_id).is_none_or(|handle| !handle.is_remote()) {
-            metrics::LIMITED_DEVICE.inc();
-            let reason = DropReason::RateLimits;
-            sluice_telemetry::record_dropped(reason, Direction::Outbound, client_id, &topic, 1);
-        }
+    }
+
+    /// Whether several threads should deliver these copies. Throughput tokens cannot be shared
+    /// between threads, so a quota rules this out.
+    pub(super) fn allows_parallel(&self, matches: &MatchedCopies) -> bool {
+        self.limits.throughput.is_none()
+            && parallel::is_large_fan_out(matches.iter().len(), matches.copies())
     }
 
     /// Reserves throughput tokens for the copies that are sent to connected clients directly: those
@@ -224,11 +226,5 @@ impl Dispatcher {
         if let Some(quota) = &self.limits.throughput {
             quota.release(tokens);
         }
-    }
-
-    /// The rate limit for QoS 0 messages to this subscriber.
-    pub(super) fn subscriber_limit(&self, handle: &SessionHandle) -> Option<(&RateTable, RateKey)> {
-        let table = self.limits.outgoing.as_ref()?;
-        Some((table, table.key(handle.client_id().as_str())))
     }
 }

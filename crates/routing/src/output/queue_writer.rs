@@ -17,15 +17,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_limits::QUEUE_WRITER_BYTES;
-use sluice_storage::{Batch, QueueAppend, QueueEntry, QueueKey, StorageError};
+use sluice_storage::{Appended, Batch, LogOffset, QueueAppend, QueueEntry, QueueKey, StorageError};
 use sluice_telemetry::{Throttle, metrics, task};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::deliver::QueueWrite;
-use super::dispatcher::Dispatcher;
-use super::progress::Progress;
+use super::drops::count_unstored;
+use super::failover::lost_queues::LostQueues;
+use super::queue_write::QueueWrite;
+use super::store::{QueueStore, offer_stored};
+use crate::progress::Progress;
+use crate::replay::Replay;
 
 /// A request is full once it reaches one of these limits. The limits bound its duration, and ensure
 /// that it fits into the buffer of the Kafka producer. A *copy* is one message for one queue.
@@ -43,6 +45,9 @@ const MAX_BYTES_PER_QUEUE: usize = 4 << 20;
 /// The buffer limit while the store is available. It is enough to keep the store busy, and more
 /// would only add latency.
 const NORMAL_BUFFER_BYTES: usize = 4 << 20;
+/// Bytes of messages that are buffered for the queues while Redis is unavailable. Above this,
+/// routing waits, and eventually publishers are paused.
+const QUEUE_WRITER_BYTES: usize = 64 << 20;
 /// Estimated memory of a copy, without the [`Batch`] that contains its message.
 const COPY_OVERHEAD_BYTES: usize = 512;
 /// How long the messages of integrations may wait for further ones. Most of the cost of writing
@@ -60,8 +65,13 @@ static UNAVAILABLE: Throttle = Throttle::per_minute();
 /// Buffers writes until they are stored. The limit is [`NORMAL_BUFFER_BYTES`], or
 /// [`QUEUE_WRITER_BYTES`] while a shard is unavailable, and one call to `push` may exceed it. While
 /// the buffer is full, the dispatcher waits, and eventually publishers are paused.
-#[derive(Default)]
+///
+/// A single node stores its copies at once, so its writer stays empty.
 pub struct QueueWriter {
+    store: Arc<QueueStore>,
+    lost_queues: LostQueues,
+    progress: Arc<Progress>,
+    replay: Replay,
     state: Mutex<WriterState>,
     space_available: Notify,
     /// Notified when a shard that lingers may have to send its request.
@@ -102,7 +112,7 @@ struct PendingWrites {
 /// holds the messages of one publisher.
 struct PendingBatch {
     /// Everything below this log offset had been routed before this batch.
-    log_offset: u64,
+    log_offset: LogOffset,
     accepted_at: Instant,
     unstored_writes: usize,
     bytes: usize,
@@ -119,15 +129,33 @@ struct ShardRequest {
 }
 
 impl QueueWriter {
+    pub(crate) fn new(
+        store: Arc<QueueStore>,
+        lost_queues: LostQueues,
+        progress: Arc<Progress>,
+        replay: Replay,
+    ) -> Self {
+        Self {
+            store,
+            lost_queues,
+            progress,
+            replay,
+            state: Mutex::default(),
+            space_available: Notify::new(),
+            check_linger: Notify::new(),
+            unavailable_shards: AtomicUsize::new(0),
+        }
+    }
+
     /// Records that everything below `offset` has been routed.
-    pub(super) fn mark_routed(&self, progress: &Progress, offset: u64) {
+    pub(crate) fn mark_routed(&self, offset: LogOffset) {
         let state = self.state.lock();
-        progress.set_routed(offset);
-        progress.set_stored(state.stored_below(offset));
+        self.progress.set_routed(offset);
+        self.progress.set_stored(state.stored_below(offset));
     }
 
     /// Accepts messages, waiting while the buffer is full.
-    pub(super) async fn push(self: &Arc<Self>, dispatcher: &Dispatcher, writes: Vec<QueueWrite>) {
+    pub(crate) async fn push(self: &Arc<Self>, writes: Vec<QueueWrite>) {
         if writes.is_empty() {
             return;
         }
@@ -142,7 +170,7 @@ impl QueueWriter {
         let bytes = memory_used(writes.iter().flat_map(|write| &write.append.entries));
         let mut state = self.state.lock();
         let number = state.first_number + state.batches.len() as u64;
-        let log_offset = dispatcher.progress.routed_offset();
+        let log_offset = self.progress.routed_offset();
         let accepted_at = Instant::now();
         let unstored_writes = writes.len();
         state.batches.push_back(PendingBatch { log_offset, accepted_at, unstored_writes, bytes });
@@ -158,12 +186,11 @@ impl QueueWriter {
             pending.writes.push_back((number, write));
             pending.accepted += 1;
             if was_idle {
-                let shard = dispatcher.queues.shard(&queue);
+                let shard = self.store.shard(&queue);
                 if state.schedule(shard, queue) {
                     let writer = Arc::clone(self);
-                    let dispatcher = dispatcher.clone();
                     task::spawn_essential("queue writer", async move {
-                        writer.write_shard(&dispatcher, shard).await;
+                        writer.write_shard(shard).await;
                     });
                 }
             }
@@ -207,40 +234,50 @@ impl QueueWriter {
     }
 
     /// Writes the pending messages of one shard, then returns.
-    async fn write_shard(&self, dispatcher: &Dispatcher, shard: usize) {
+    async fn write_shard(&self, shard: usize) {
         loop {
-            self.linger(&dispatcher.progress, shard).await;
+            self.linger(shard).await;
             let Some(request) = self.state.lock().next_request(shard) else { return };
             // Append the messages, then remove the moved ones from their old queues. Retry these
             // steps separately, because a repeated append would store the messages in Kafka twice.
-            let stored = self.retry(|| dispatcher.append(&request.writes)).await;
-            self.retry(|| dispatcher.remove_moved(&request.writes)).await;
+            let stored = self.retry(|| self.append(&request.writes)).await;
+            self.retry(|| self.store.remove_moved(&request.writes)).await;
             let ShardRequest { writes, batches, .. } = request;
             let queues = writes.iter().map(|write| write.append.queue.clone());
             let written: Vec<_> = queues.zip(batches).collect();
-            let returned = dispatcher.offer_stored(writes, stored).await;
-            dispatcher.return_to_groups(&returned).await;
+            // Shared-group copies need no return here: the session returns them when it ends, or
+            // the output does when it reads their log records.
+            for append in offer_stored(writes, stored).await {
+                count_unstored(self.replay, &append.queue, &append.entries);
+            }
             let mut state = self.state.lock();
             for (queue, batches) in &written {
                 state.mark_stored(queue, batches, shard);
             }
-            let routed = dispatcher.progress.routed_offset();
-            dispatcher.progress.set_stored(state.stored_below(routed));
+            let routed = self.progress.routed_offset();
+            self.progress.set_stored(state.stored_below(routed));
             drop(state);
             self.space_available.notify_one();
         }
     }
 
+    /// Makes one attempt to store the writes in their queues. The results are in the same order.
+    async fn append(&self, writes: &[QueueWrite]) -> Result<Vec<Appended>, StorageError> {
+        let mut answered = self.store.append(writes).await?;
+        self.lost_queues.recreate(writes, answered.results_mut()).await?;
+        self.store.finish_append(writes, answered)
+    }
+
     /// Delays a shard's next request by up to [`INTEGRATION_LINGER`] if all of its messages are for
     /// integrations. Ends early at [`MAX_LINGER_BYTES`], or if a task waits for the messages.
-    async fn linger(&self, progress: &Progress, shard: usize) {
+    async fn linger(&self, shard: usize) {
         loop {
             let check = self.check_linger.notified();
             let Some(deadline) = self.state.lock().linger_deadline(shard) else { return };
             tokio::select! {
                 biased;
                 () = tokio::time::sleep_until(deadline) => return,
-                () = progress.wait_for_store_waiter() => return,
+                () = self.progress.wait_for_store_waiter() => return,
                 () = check => {}
             }
         }
@@ -286,7 +323,7 @@ impl QueueWriter {
 impl WriterState {
     /// The offset below which every message is stored, given that everything below `routed` has
     /// been routed.
-    fn stored_below(&self, routed: u64) -> u64 {
+    fn stored_below(&self, routed: LogOffset) -> LogOffset {
         self.batches.front().map_or(routed, |oldest| oldest.log_offset)
     }
 

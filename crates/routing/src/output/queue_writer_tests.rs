@@ -7,22 +7,26 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    AppendCallback, Appended, BoxFuture, DurableQueues, MessageRef, PacketIdRange, Page, Position,
-    QueueAppend, QueueEntry, QueueKey, QueueState, QueueSummary, SourceId, SourceQueue,
-    StorageError,
+    AppendCallback, Appended, BoxFuture, Epoch, Incarnation, LogBatch, LogOffset, MessageRef,
+    PacketIdRange, Page, Position, QueueAppend, QueueAppender, QueueEntry, QueueHandles, QueueKey,
+    QueueLifecycle, QueuePointer, QueueReader, QueueState, SessionQueues, SourceId, SourceQueue,
+    StorageError, Stores,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
-use super::addressed_copies::Removals;
-use super::deliver::QueueWrite;
-use super::dispatcher_tests::{batch, connect_and_discard_output, subscribe};
-use super::{Dispatcher, GroupRedelivery, QueueWriter};
+use super::queue_write::QueueWrite;
+use super::queue_writer::QueueWriter;
+use crate::assembly::Assembly;
+use crate::moves::redelivery::GroupRedelivery;
+use crate::moves::removals::Removals;
+use crate::test_support::{batch, connect_and_discard_output, single_node, subscribe};
 
 /// Shard 0 has the queues whose names start with `a`, and shard 1 all others. Each call of `append`
 /// blocks until the test adds a permit to the semaphore of its shard.
 struct SlowQueues {
-    queues: Arc<dyn DurableQueues>,
+    queues: QueueHandles,
     permits: [Semaphore; 2],
     /// The number of messages in each call of `append`, for all its queues together.
     writes: Mutex<Vec<usize>>,
@@ -32,16 +36,20 @@ struct SlowQueues {
     next_read_fails: AtomicBool,
 }
 
-impl DurableQueues for SlowQueues {
+impl QueueLifecycle for SlowQueues {
     fn open_with_epoch(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
-        self.queues.open_with_epoch(queue, incarnation, epoch)
+        self.queues.session.open_with_epoch(queue, incarnation, epoch)
     }
 
+    fn remove(&self, _: &QueueKey, _: Incarnation) {}
+}
+
+impl QueueAppender for SlowQueues {
     fn append(
         &self,
         appends: Vec<QueueAppend>,
@@ -50,7 +58,7 @@ impl DurableQueues for SlowQueues {
             let shard = self.shard(&appends[0].queue);
             self.permits[shard].acquire().await.unwrap().forget();
             self.writes.lock().push(appends.iter().map(|append| append.entries.len()).sum());
-            self.queues.append(appends).await
+            self.queues.append.append(appends).await
         })
     }
 
@@ -58,10 +66,47 @@ impl DurableQueues for SlowQueues {
         usize::from(!queue.name().starts_with('a'))
     }
 
+    fn remove_entries(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        seqs: &[u64],
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        if self.next_removal_fails.swap(false, Ordering::Relaxed) {
+            return Box::pin(async { Err(StorageError::Unavailable("no answer".into())) });
+        }
+        self.removals.lock().push(seqs.len());
+        self.queues.append.remove_entries(queue, incarnation, seqs)
+    }
+
+    fn try_append_pointers(
+        &self,
+        _: &QueueKey,
+        _: Incarnation,
+        _: &LogBatch,
+        _: &[QueuePointer],
+    ) -> bool {
+        false
+    }
+
+    fn restore(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        self.queues.append.restore(queue, incarnation)
+    }
+
+    fn durable_before(&self) -> Option<Instant> {
+        self.queues.append.durable_before()
+    }
+}
+
+impl QueueReader for SlowQueues {
     fn read(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         after: u64,
         max_messages: usize,
         max_bytes: usize,
@@ -69,56 +114,41 @@ impl DurableQueues for SlowQueues {
         if self.next_read_fails.swap(false, Ordering::Relaxed) {
             return Box::pin(async { Err(StorageError::Unavailable("no answer".into())) });
         }
-        self.queues.read(queue, incarnation, after, max_messages, max_bytes)
+        self.queues.session.read(queue, incarnation, after, max_messages, max_bytes)
     }
+}
 
-    fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
-        self.queues.mark_sent(queue, incarnation, sent_below);
+impl SessionQueues for SlowQueues {
+    fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        self.queues.session.mark_sent(queue, incarnation, sent_below);
     }
 
     fn message_limit(&self, queue: &QueueKey) -> Option<u64> {
-        self.queues.message_limit(queue)
+        self.queues.session.message_limit(queue)
     }
 
-    fn remove_entries(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        seqs: &[u64],
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        if self.next_removal_fails.swap(false, Ordering::Relaxed) {
-            return Box::pin(async { Err(StorageError::Unavailable("no answer".into())) });
-        }
-        self.removals.lock().push(seqs.len());
-        self.queues.remove_entries(queue, incarnation, seqs)
-    }
+    fn ack(&self, _: &QueueKey, _: Incarnation, _: &[u64], _: u64) {}
 
-    fn ack(&self, _: &QueueKey, _: u64, _: &[u64], _: u64) {}
+    fn close(&self, _: &QueueKey, _: Incarnation, _: u64) {}
 
-    fn mark_received(&self, _: &QueueKey, _: u64, _: &[u64], _: Arc<dyn AppendCallback>, _: u64) {}
-
-    fn reserve_ids(
+    fn mark_received(
         &self,
         _: &QueueKey,
-        _: u64,
-        _: PacketIdRange,
+        _: Incarnation,
+        _: &[u64],
         _: Arc<dyn AppendCallback>,
         _: u64,
     ) {
     }
 
-    fn remove(&self, _: &QueueKey, _: u64) {}
-
-    fn depth(&self, queue: &QueueKey) -> u64 {
-        self.queues.depth(queue)
-    }
-
-    fn summary(
+    fn reserve_ids(
         &self,
-        queue: &QueueKey,
-        incarnation: u64,
-    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
-        self.queues.summary(queue, incarnation)
+        _: &QueueKey,
+        _: Incarnation,
+        _: PacketIdRange,
+        _: Arc<dyn AppendCallback>,
+        _: u64,
+    ) {
     }
 }
 
@@ -131,8 +161,8 @@ fn copy(queue: &str, offset: u64) -> QueueWrite {
     copy_for(device_queue(queue), offset, 1)
 }
 
-fn copy_for(queue: QueueKey, offset: u64, incarnation: u64) -> QueueWrite {
-    let position = Position { partition: 0, offset };
+fn copy_for(queue: QueueKey, offset: u64, incarnation: Incarnation) -> QueueWrite {
+    let position = Position { partition: 0, offset: LogOffset::new(offset) };
     let entry = QueueEntry {
         source: SourceId { incarnation: 1, position, index: 0 },
         message: MessageRef::new(batch("x"), 0),
@@ -157,21 +187,23 @@ fn large_write(queue: &QueueKey, offsets: impl IntoIterator<Item = u64>) -> Queu
     write
 }
 
-async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueues>) {
+async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Assembly, Arc<SlowQueues>) {
     let stores = memory.stores();
     for name in ["a", "b", "c"] {
-        stores.queues.open(&device_queue(name), 1).await.unwrap();
+        stores.queues.session.open(&device_queue(name), 1).await.unwrap();
     }
     let slow = Arc::new(SlowQueues {
-        queues: Arc::clone(&stores.queues),
+        queues: stores.queues.clone(),
         permits: [Semaphore::new(0), Semaphore::new(0)],
         writes: Mutex::default(),
         removals: Mutex::default(),
         next_removal_fails: AtomicBool::new(false),
         next_read_fails: AtomicBool::new(false),
     });
-    let dispatcher = Dispatcher { queues: Arc::clone(&slow) as _, ..Dispatcher::for_test(&stores) };
-    (Arc::clone(&dispatcher.queue_writer), dispatcher, slow)
+    let (append, session) = (Arc::clone(&slow) as _, Arc::clone(&slow) as _);
+    let queues = QueueHandles { append, session, ..stores.queues.clone() };
+    let routing = single_node(&Stores { queues, ..stores });
+    (Arc::clone(&routing.queue_writer), routing, slow)
 }
 
 async fn let_tasks_run() {
@@ -183,20 +215,23 @@ async fn let_tasks_run() {
 #[tokio::test(start_paused = true)]
 async fn messages_are_batched_while_a_write_is_in_progress() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     for offset in 1..=9 {
-        writer.push(&dispatcher, vec![copy("b", offset), copy("c", offset)]).await;
-        writer.mark_routed(&dispatcher.progress, offset + 1);
+        writer.push(vec![copy("b", offset), copy("c", offset)]).await;
+        writer.mark_routed(offset + 1);
         // The first write starts, and then waits for a permit.
         let_tasks_run().await;
     }
-    assert_eq!((dispatcher.progress.routed_offset(), dispatcher.progress.stored_offset()), (10, 0));
+    assert_eq!(
+        (routing.progress.routed_offset().get(), routing.progress.stored_offset().get()),
+        (10, 0)
+    );
     slow.permits[1].add_permits(1);
     let_tasks_run().await;
-    assert_eq!(dispatcher.progress.stored_offset(), 2);
+    assert_eq!(routing.progress.stored_offset().get(), 2);
     assert!(writer.age() > Duration::ZERO);
     slow.permits[1].add_permits(1);
-    dispatcher.progress.wait_stored(10).await;
+    routing.progress.wait_stored(10).await;
     assert_eq!(*slow.writes.lock(), [2, 16]);
     assert_eq!(writer.age(), Duration::ZERO);
     let page = slow.read(&device_queue("b"), 1, 0, 99, 1 << 20).await.unwrap();
@@ -208,15 +243,15 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
 #[tokio::test(start_paused = true)]
 async fn a_large_write_is_stored_in_parts() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
     let queue = device_queue("b");
     // The second round is a replay, which must add nothing.
     for _ in 0..2 {
-        writer.push(&dispatcher, vec![large_write(&queue, 1..=10)]).await;
+        writer.push(vec![large_write(&queue, 1..=10)]).await;
         writer.wait_stored(&queue).await;
         assert_eq!(std::mem::take(&mut *slow.writes.lock()), [4, 4, 2]);
-        assert_eq!(slow.depth(&queue), 10);
+        assert_eq!(slow.queues.inspect.depth(&queue), 10);
     }
 }
 
@@ -225,9 +260,9 @@ async fn a_large_write_is_stored_in_parts() {
 #[tokio::test(start_paused = true)]
 async fn copies_of_one_message_stay_in_one_part() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
-    writer.push(&dispatcher, vec![large_write(&device_queue("b"), [1, 2, 3, 4, 4, 5])]).await;
+    writer.push(vec![large_write(&device_queue("b"), [1, 2, 3, 4, 4, 5])]).await;
     writer.wait_stored(&device_queue("b")).await;
     assert_eq!(*slow.writes.lock(), [5, 1]);
 }
@@ -237,36 +272,36 @@ async fn copies_of_one_message_stay_in_one_part() {
 #[tokio::test(start_paused = true)]
 async fn a_request_holds_fewer_messages_if_they_are_large() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
     let mut writes = Vec::new();
     for number in 0..20 {
         let queue = QueueKey::Application(ClientId::new(&format!("q{number}")));
-        slow.queues.open(&queue, 1).await.unwrap();
+        slow.queues.session.open(&queue, 1).await.unwrap();
         writes.push(large_write(&queue, [1]));
     }
-    writer.push(&dispatcher, writes).await;
-    writer.mark_routed(&dispatcher.progress, 2);
-    dispatcher.progress.wait_stored(2).await;
+    writer.push(writes).await;
+    writer.mark_routed(2);
+    routing.progress.wait_stored(2).await;
     assert_eq!(*slow.writes.lock(), [16, 4]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_shard_delays_only_its_own_queues() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
-    writer.push(&dispatcher, vec![copy("a", 1), copy("b", 1)]).await;
-    writer.mark_routed(&dispatcher.progress, 2);
+    let (writer, routing, slow) = writer(&memory).await;
+    writer.push(vec![copy("a", 1), copy("b", 1)]).await;
+    writer.mark_routed(2);
     slow.permits[1].add_permits(1);
     writer.wait_stored(&device_queue("b")).await;
     writer.wait_stored(&device_queue("c")).await;
-    assert_eq!(slow.queues.depth(&device_queue("b")), 1);
+    assert_eq!(slow.queues.inspect.depth(&device_queue("b")), 1);
     let waited =
         tokio::time::timeout(Duration::from_secs(5), writer.wait_stored(&device_queue("a"))).await;
-    assert!(waited.is_err() && dispatcher.progress.stored_offset() == 0);
+    assert!(waited.is_err() && routing.progress.stored_offset().get() == 0);
     slow.permits[0].add_permits(1);
     writer.wait_stored(&device_queue("a")).await;
-    dispatcher.progress.wait_stored(2).await;
+    routing.progress.wait_stored(2).await;
 }
 
 /// If the append were repeated, Kafka would store the messages twice, and the duplicates would
@@ -274,16 +309,16 @@ async fn a_slow_shard_delays_only_its_own_queues() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_removal_does_not_repeat_the_append() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
-    slow.queues.append(vec![copy("a", 1).append]).await.unwrap();
+    let (writer, routing, slow) = writer(&memory).await;
+    slow.queues.append.append(vec![copy("a", 1).append]).await.unwrap();
     slow.permits[1].add_permits(2);
     slow.next_removal_fails.store(true, Ordering::Relaxed);
     let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: 1, epoch: None });
     let moved = QueueWrite { removals: vec![(from, vec![1])], ..copy("b", 2) };
-    writer.push(&dispatcher, vec![moved]).await;
+    writer.push(vec![moved]).await;
     writer.wait_stored(&device_queue("b")).await;
     assert_eq!(*slow.writes.lock(), [1]);
-    assert_eq!(slow.depth(&device_queue("a")), 0);
+    assert_eq!(slow.queues.inspect.depth(&device_queue("a")), 0);
 }
 
 /// SHR-15: removals from one queue are combined, because a log record often moves only one message,
@@ -291,18 +326,25 @@ async fn a_failed_removal_does_not_repeat_the_append() {
 #[tokio::test(start_paused = true)]
 async fn moves_out_of_one_queue_share_one_removal() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
-    slow.queues.append((1..=50).map(|offset| copy("a", offset).append).collect()).await.unwrap();
+    let (writer, routing, slow) = writer(&memory).await;
+    slow.queues
+        .append
+        .append((1..=50).map(|offset| copy("a", offset).append).collect())
+        .await
+        .unwrap();
     slow.permits[1].add_permits(99);
     let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: 1, epoch: None });
     let moved = |seq: u64| {
         let to = if seq <= 25 { "b" } else { "c" };
         QueueWrite { removals: vec![(Arc::clone(&from), vec![seq])], ..copy(to, 100 + seq) }
     };
-    writer.push(&dispatcher, (1..=50).map(moved).collect()).await;
+    writer.push((1..=50).map(moved).collect()).await;
     let_tasks_run().await;
     assert_eq!(*slow.removals.lock(), [50]);
-    assert_eq!(["a", "b", "c"].map(|name| slow.depth(&device_queue(name))), [0, 25, 25]);
+    assert_eq!(
+        ["a", "b", "c"].map(|name| slow.queues.inspect.depth(&device_queue(name))),
+        [0, 25, 25]
+    );
 }
 
 /// SHR-15: a group's backlog does not count as empty while a message for it is still being written.
@@ -310,25 +352,25 @@ async fn moves_out_of_one_queue_share_one_removal() {
 async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
     const FILTER: &str = "$share/g/t";
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     let member = ClientId::new("member");
-    connect_and_discard_output(&dispatcher, &member);
-    subscribe(&dispatcher.subscriptions, &member, FILTER, QoS::AtLeastOnce);
+    connect_and_discard_output(&routing, &member);
+    subscribe(&routing.subscriptions, &member, FILTER, QoS::AtLeastOnce);
     let filter: Arc<str> = Arc::from(FILTER);
     let position = Position { partition: 0, offset: 1 };
     let to = QueueKey::DeviceGroup(Arc::clone(&filter));
-    let (queue, incarnation) = dispatcher.group_state.backlogs.add_record(&filter, &to, position);
-    writer.push(&dispatcher, vec![copy_for(queue.clone(), 1, incarnation)]).await;
-    writer.mark_routed(&dispatcher.progress, 2);
+    let (queue, incarnation) = routing.state.backlogs.add_record(&filter, &to, position);
+    writer.push(vec![copy_for(queue.clone(), 1, incarnation)]).await;
+    writer.mark_routed(2);
 
-    let groups = GroupRedelivery::new(dispatcher.clone());
+    let groups = GroupRedelivery::new(routing.mover());
     assert_eq!(
         groups.deliver_backlogs().await.unwrap(),
         Some(false),
         "the backlog's message is not stored yet"
     );
     assert!(
-        dispatcher.group_state.backlogs.may_have_messages(FILTER),
+        routing.state.backlogs.may_have_messages(FILTER),
         "later messages must wait behind the first one"
     );
     slow.permits[1].add_permits(1);
@@ -342,64 +384,64 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
 #[tokio::test(start_paused = true)]
 async fn a_late_write_does_not_recreate_a_removed_backlog() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
-    let backlogs = &dispatcher.group_state.backlogs;
+    let backlogs = &routing.state.backlogs;
     let filter: Arc<str> = Arc::from("$share/g/t");
     let to = QueueKey::DeviceGroup(Arc::clone(&filter));
     let (queue, old) = backlogs.add_record(&filter, &to, Position::default());
     backlogs.remove(&filter, old).expect("the backlog exists");
-    writer.push(&dispatcher, vec![copy_for(queue.clone(), 0, old)]).await;
+    writer.push(vec![copy_for(queue.clone(), 0, old)]).await;
     writer.wait_stored(&queue).await;
-    assert!(matches!(slow.summary(&queue, old).await, Err(StorageError::Fenced)));
+    assert!(matches!(slow.queues.inspect.summary(&queue, old).await, Err(StorageError::Fenced)));
 
     // A late write does not affect the group's next backlog either.
     let (_, new) = backlogs.add_record(&filter, &to, Position { partition: 0, offset: 5 });
     let writes = vec![copy_for(queue.clone(), 5, new), copy_for(queue.clone(), 1, old)];
-    writer.push(&dispatcher, writes).await;
+    writer.push(writes).await;
     writer.wait_stored(&queue).await;
-    assert_eq!(slow.summary(&queue, new).await.unwrap().messages, 1);
+    assert_eq!(slow.queues.inspect.summary(&queue, new).await.unwrap().messages, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_that_is_removed_while_it_is_opened_does_not_remain() {
     let memory = Memory::new(MemoryConfig::default());
-    let dispatcher = Dispatcher::for_test(&memory.stores());
+    let routing = single_node(&memory.stores());
     memory.set_faults(Faults { delay: Duration::from_millis(10), ..Faults::default() });
-    let backlogs = &dispatcher.group_state.backlogs;
+    let backlogs = &routing.state.backlogs;
     let filter: Arc<str> = Arc::from("$share/g/t");
     let to = QueueKey::DeviceGroup(Arc::clone(&filter));
     let (queue, incarnation) = backlogs.add_record(&filter, &to, Position::default());
     // The dispatcher would also delete the queue. The test omits this, because the queue does not
     // exist yet at that point.
     let remove = async { backlogs.remove(&filter, incarnation) };
-    let open = dispatcher.open_backlog(&queue, incarnation);
+    let open = routing.backlog_queues.open(&queue, incarnation);
     let (opened, removed) = futures_util::future::join(open, remove).await;
     assert!(opened.is_ok() && removed.is_some());
     let_tasks_run().await;
-    let summary = dispatcher.queues.summary(&queue, incarnation).await;
+    let summary = routing.queues.inspect.summary(&queue, incarnation).await;
     assert!(matches!(summary, Err(StorageError::Fenced)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_storage_error_in_one_backlog_does_not_stall_the_others() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     let member = ClientId::new("member");
-    connect_and_discard_output(&dispatcher, &member);
+    connect_and_discard_output(&routing, &member);
     for filter in ["$share/g/t", "$share/h/t"] {
-        subscribe(&dispatcher.subscriptions, &member, filter, QoS::AtLeastOnce);
+        subscribe(&routing.subscriptions, &member, filter, QoS::AtLeastOnce);
         let filter: Arc<str> = Arc::from(filter);
         let to = QueueKey::DeviceGroup(Arc::clone(&filter));
-        dispatcher.group_state.backlogs.add_record(&filter, &to, Position::default());
+        routing.state.backlogs.add_record(&filter, &to, Position::default());
     }
-    writer.mark_routed(&dispatcher.progress, 1);
+    writer.mark_routed(1);
 
     slow.next_read_fails.store(true, Ordering::Relaxed);
-    let groups = GroupRedelivery::new(dispatcher.clone());
+    let groups = GroupRedelivery::new(routing.mover());
     groups.deliver_backlogs().await.expect_err("the first backlog cannot be read");
     assert_eq!(
-        dispatcher.group_state.backlogs.nonempty().len(),
+        routing.state.backlogs.nonempty().len(),
         1,
         "the second backlog was read, and found to be empty"
     );
@@ -410,8 +452,8 @@ async fn a_storage_error_in_one_backlog_does_not_stall_the_others() {
 #[tokio::test(start_paused = true)]
 async fn one_retry_recreates_all_lost_backlogs() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
-    let backlogs = &dispatcher.group_state.backlogs;
+    let (writer, routing, slow) = writer(&memory).await;
+    let backlogs = &routing.state.backlogs;
     let mut queues = Vec::new();
     let mut writes = Vec::new();
     for filter in ["$share/g/t", "$share/h/t", "$share/i/t"] {
@@ -424,10 +466,10 @@ async fn one_retry_recreates_all_lost_backlogs() {
         queues.push(queue);
     }
     slow.permits[1].add_permits(99);
-    writer.push(&dispatcher, writes).await;
+    writer.push(writes).await;
     for queue in &queues {
         writer.wait_stored(queue).await;
-        assert_eq!(slow.depth(queue), 1);
+        assert_eq!(slow.queues.inspect.depth(queue), 1);
     }
     assert_eq!(*slow.writes.lock(), [3, 3]);
 }
@@ -435,12 +477,12 @@ async fn one_retry_recreates_all_lost_backlogs() {
 #[tokio::test(start_paused = true)]
 async fn messages_for_an_integration_linger_unless_that_delays_others() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, dispatcher, slow) = writer(&memory).await;
+    let (writer, routing, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
     let queue = QueueKey::Application(ClientId::new("$integration/1"));
-    slow.queues.open(&queue, 1).await.unwrap();
+    slow.queues.session.open(&queue, 1).await.unwrap();
     let push = async |write| {
-        writer.push(&dispatcher, vec![write]).await;
+        writer.push(vec![write]).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
     };
     let small = |offset| copy_for(queue.clone(), offset, 1);
@@ -460,7 +502,7 @@ async fn messages_for_an_integration_linger_unless_that_delays_others() {
     assert_eq!(written(), [3], "a half-full buffer ends lingering");
 
     push(small(8)).await;
-    writer.mark_routed(&dispatcher.progress, 9);
-    let stored = dispatcher.progress.wait_stored(9);
+    writer.mark_routed(9);
+    let stored = routing.progress.wait_stored(9);
     tokio::time::timeout(Duration::from_millis(1), stored).await.expect("a waiter ends lingering");
 }

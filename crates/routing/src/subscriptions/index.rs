@@ -5,17 +5,23 @@
 use std::hash::Hash;
 
 use sluice_mqtt::TopicFilter;
+use sluice_topic_index::{Subscriber, Trie};
 
-use super::group_quota::group_bytes;
-use super::shared_group::{Group, GroupId, Groups};
-use super::subscribers::Subscriber;
-use super::trie::Trie;
+use super::shared_group::{Group, GroupSlot, Groups};
+
+/// The most that a backlog adds to a commit, in addition to its filter.
+const BACKLOG_OVERHEAD_BYTES: usize = 16;
+
+/// How much a group with this filter counts towards the limit in `groups::quota`.
+pub(crate) fn group_bytes(filter: &str) -> usize {
+    filter.len() + BACKLOG_OVERHEAD_BYTES
+}
 
 /// `K` identifies a session, and `E` is the data of a subscription.
 #[derive(Debug)]
 pub struct SubscriptionIndex<K, E> {
     plain: Trie<K, E>,
-    shared: Trie<GroupId, ()>,
+    shared: Trie<GroupSlot, ()>,
     groups: Groups<K, E>,
     /// The number of members of all groups.
     member_count: usize,
@@ -52,11 +58,11 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         self.plain.nodes() + self.shared.nodes() + self.groups.len()
     }
 
-    pub(super) fn group_bytes(&self) -> usize {
+    pub(crate) fn group_bytes(&self) -> usize {
         self.group_bytes
     }
 
-    pub fn groups(&self) -> &Groups<K, E> {
+    pub(crate) fn groups(&self) -> &Groups<K, E> {
         &self.groups
     }
 
@@ -88,7 +94,7 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         Some(left.entry)
     }
 
-    pub fn group_mut(&mut self, filter: &TopicFilter) -> Option<&mut Group<K, E>> {
+    pub(super) fn group_mut(&mut self, filter: &TopicFilter) -> Option<&mut Group<K, E>> {
         filter.is_shared().then(|| self.groups.by_filter_mut(filter.as_str()))?
     }
 

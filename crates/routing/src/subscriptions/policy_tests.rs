@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use sluice_mqtt::TopicFilter;
+use sluice_topic_index::Subscriber;
 
 use super::shared_group::{Eligible, Groups, MemberState, Pick, Policy, Selection, rendezvous};
-use super::subscribers::Subscriber;
 
 const NAME: &str = "$share/g/t";
 

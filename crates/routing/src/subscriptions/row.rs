@@ -1,11 +1,12 @@
-//! The encoding of table rows: a version byte, and then the fields.
+//! The rows of the subscriptions table.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
-use sluice_storage::{Row, StorageError, Table};
+use sluice_storage::{
+    Epoch, Incarnation, LogOffset, Row, StorageError, Table, decode_row, encode_row,
+};
 
-const VERSION: u8 = 1;
 /// First byte of a row that deletes a subscription, in place of the version byte.
 const DELETED: u8 = 0xFF;
 
@@ -14,18 +15,18 @@ const DELETED: u8 = 0xFF;
 pub struct SubscriptionRow {
     pub options: SubscriptionOptions,
     /// The incarnation of the session. Rows of other incarnations are ignored.
-    pub incarnation: u64,
+    pub incarnation: Incarnation,
     /// The log offset at which the subscription began, if this row replaces an earlier one. `None`
     /// means that it begins at the offset of this row.
-    pub since: Option<u64>,
+    pub since: Option<LogOffset>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct SubscriptionFields {
     options: u8,
     subscription_id: Option<u32>,
-    incarnation: u64,
-    since: Option<u64>,
+    incarnation: Incarnation,
+    since: Option<LogOffset>,
 }
 
 impl SubscriptionRow {
@@ -52,32 +53,32 @@ impl SubscriptionRow {
 
     /// Creates a row that deletes the subscription. Used only in a cluster. The row has no effect
     /// if the subscription now belongs to a session with a different `incarnation`.
-    pub fn deletion(client_id: &ClientId, filter: &TopicFilter, incarnation: u64) -> Row {
-        let value = [&[DELETED], &incarnation.to_le_bytes()[..]].concat();
+    pub fn deletion(client_id: &ClientId, filter: &TopicFilter, incarnation: Incarnation) -> Row {
+        let value = [&[DELETED], &incarnation.get().to_le_bytes()[..]].concat();
         let key = Self::key(client_id, filter);
         Row { table: Table::Subscriptions, key, value: Some(Bytes::from(value)) }
     }
 
     /// If a row deletes a subscription, returns the incarnation of its session.
-    pub fn deleted_incarnation(value: &[u8]) -> Option<u64> {
+    pub fn deleted_incarnation(value: &[u8]) -> Option<Incarnation> {
         let (&DELETED, number) = value.split_first()? else { return None };
-        Some(u64::from_le_bytes(*number.first_chunk()?))
+        Some(Incarnation::new(u64::from_le_bytes(*number.first_chunk()?)))
     }
 
     /// Appends the epoch of the connection that subscribes or unsubscribes. In a cluster, the row
     /// is then ignored if it reaches the log after the claim of a newer connection.
-    pub fn with_epoch(row: Row, epoch: u64) -> Row {
-        let value = row.value.map(|value| [&value[..], &epoch.to_le_bytes()].concat().into());
+    pub fn with_epoch(row: Row, epoch: Epoch) -> Row {
+        let value = row.value.map(|value| [&value[..], &epoch.get().to_le_bytes()].concat().into());
         Row { value, ..row }
     }
 
     /// Returns the epoch that [`Self::with_epoch`] has appended.
-    pub fn epoch(value: &[u8]) -> Option<u64> {
+    pub fn epoch(value: &[u8]) -> Option<Epoch> {
         let rest = match value.split_first()? {
             (&DELETED, fields) => fields.get(size_of::<u64>()..)?,
             (_, fields) => postcard::take_from_bytes::<SubscriptionFields>(fields).ok()?.1,
         };
-        Some(u64::from_le_bytes(*rest.first_chunk()?))
+        Some(Epoch::new(u64::from_le_bytes(*rest.first_chunk()?)))
     }
 
     pub fn encode(&self) -> Bytes {
@@ -94,36 +95,6 @@ impl SubscriptionRow {
         let options = SubscriptionOptions::from_byte(fields.options, fields.subscription_id)
             .ok_or_else(|| StorageError::Damaged("invalid subscription options".into()))?;
         Ok(Self { options, incarnation: fields.incarnation, since: fields.since })
-    }
-}
-
-/// Encodes the value of a row.
-pub fn encode_row(fields: &impl Serialize) -> Bytes {
-    // Serializing these types to memory cannot fail.
-    let encoded = postcard::to_extend(fields, vec![VERSION]).unwrap_or_default();
-    Bytes::from(encoded)
-}
-
-/// Decodes the value of a row. `row_kind` names the row in errors.
-pub fn decode_row<'a, T: Deserialize<'a>>(
-    value: &'a [u8],
-    row_kind: &str,
-) -> Result<T, StorageError> {
-    decode_leading_row(value, row_kind).map(|(row, _)| row)
-}
-
-/// Like [`decode_row`], but also returns the bytes that follow the row.
-pub(super) fn decode_leading_row<'a, T: Deserialize<'a>>(
-    value: &'a [u8],
-    row_kind: &str,
-) -> Result<(T, &'a [u8]), StorageError> {
-    match value.split_first() {
-        Some((&VERSION, fields)) => postcard::take_from_bytes(fields)
-            .map_err(|error| StorageError::Damaged(format!("invalid {row_kind} row: {error}"))),
-        Some((version, _)) => {
-            Err(StorageError::Damaged(format!("{row_kind} row with unknown version {version}")))
-        }
-        None => Err(StorageError::Damaged(format!("empty {row_kind} row"))),
     }
 }
 
@@ -158,13 +129,5 @@ mod tests {
         };
         assert_ne!(key("a", "b/c"), key("a/b", "c"));
         assert_ne!(key("a", "ba"), key("ab", "a"));
-    }
-
-    #[test]
-    fn an_unknown_version_is_refused() {
-        let mut value = encode_row(&1_u64).to_vec();
-        value[0] = 9;
-        assert!(decode_row::<u64>(&value, "test").is_err());
-        assert!(decode_row::<u64>(&[], "test").is_err());
     }
 }

@@ -23,21 +23,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ahash::RandomState;
 use sluice_mqtt::TopicFilter;
+use sluice_storage::{GroupId, LogOffset};
+use sluice_topic_index::{IdTable, Slab, Subscriber};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-use super::id_table::IdTable;
-use super::slab::Slab;
-use super::subscribers::Subscriber;
 
 /// Identifies a group until its last member leaves. Then the ID is reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct GroupId(u32);
+pub(crate) struct GroupSlot(u32);
 
 /// The state of a member with regard to one message. `can_queue` is set if the member's own queue
 /// would store the message, because it has a persistent session and would get the message at QoS 1
 /// or 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberState {
+pub(crate) enum MemberState {
     /// Connected, and not known to be slow.
     Available,
     /// Connected to this node and out of buffer space, or known to be slow on another node.
@@ -50,13 +48,13 @@ pub enum MemberState {
 
 impl MemberState {
     /// The member must not get the message, for example because it joined too late.
-    pub const EXCLUDED: Self = Self::Offline { can_queue: false };
+    pub(crate) const EXCLUDED: Self = Self::Offline { can_queue: false };
 }
 
 /// Which members can be picked while at least one is available
 /// (`mqtt.shared-subscriptions.skip-non-writable`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Eligible {
+pub(crate) enum Eligible {
     /// All connected members. [`Policy::Sticky`] still picks only available ones.
     #[default]
     Connected,
@@ -103,7 +101,7 @@ impl Policy {
 
 /// How [`Group::pick`] compares members: a [`Policy`], with its score or load function if it has
 /// one.
-pub enum Selection<'a, K, E> {
+pub(crate) enum Selection<'a, K, E> {
     RoundRobin,
     Sticky,
     /// The member with the highest score. If the score is a hash of the member and a key such as
@@ -116,7 +114,7 @@ pub enum Selection<'a, K, E> {
 }
 
 /// The score of a member for a key, for rendezvous hashing.
-pub fn rendezvous(member: &str, key: &str) -> u64 {
+pub(crate) fn rendezvous(member: &str, key: &str) -> u64 {
     xxh3_64_with_seed(member.as_bytes(), xxh3_64(key.as_bytes()))
 }
 
@@ -133,7 +131,7 @@ impl<'a, K, E> BestMember<'a, K, E> {
 
 /// The recipient of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pick<'a, K, E> {
+pub(crate) enum Pick<'a, K, E> {
     /// A connected member.
     Deliver(&'a Subscriber<K, E>),
     /// No member is available, but at least one has a queue, so the message can wait in the group's
@@ -146,16 +144,16 @@ pub enum Pick<'a, K, E> {
 #[derive(Debug)]
 pub struct Group<K, E> {
     filter: TopicFilter,
-    filter_hash: u64,
+    filter_hash: GroupId,
     /// A member that leaves is replaced with `None`, so that the others keep their indexes.
     members: Vec<Option<Subscriber<K, E>>>,
     /// The index of each member in `members`.
     indexes: HashMap<K, u32, RandomState>,
     /// Among the members whose sessions have ended, the earliest log offset at which one joined, or
-    /// `u64::MAX` if there is no such member. These members are removed at once, even if the
+    /// `MAX` if there is no such member. These members are removed at once, even if the
     /// dispatcher has yet to route earlier messages. This offset tells the dispatcher whether the
     /// group had members when those messages were stored.
-    pub(super) former_member_joined_at: u64,
+    former_member_joined_at: LogOffset,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
     /// pick the same member at the same time, the distribution is slightly uneven, but no message
     /// is lost.
@@ -165,9 +163,9 @@ pub struct Group<K, E> {
 impl<K: Copy + Eq + Hash, E> Group<K, E> {
     fn new(filter: TopicFilter) -> Self {
         Self {
-            filter_hash: xxh3_64(filter.as_str().as_bytes()),
+            filter_hash: GroupId::of(filter.as_str()),
             filter,
-            former_member_joined_at: u64::MAX,
+            former_member_joined_at: LogOffset::MAX,
             members: Vec::new(),
             indexes: HashMap::default(),
             next: AtomicUsize::new(0),
@@ -175,16 +173,16 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
     }
 
     /// The whole filter, including `$share/…`.
-    pub fn filter(&self) -> &TopicFilter {
+    pub(crate) fn filter(&self) -> &TopicFilter {
         &self.filter
     }
 
     /// The hash of the filter. It identifies the group in the log, even after a restart.
-    pub fn filter_hash(&self) -> u64 {
+    pub(crate) fn filter_hash(&self) -> GroupId {
         self.filter_hash
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.indexes.len()
     }
 
@@ -192,12 +190,22 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
         self.members.iter().flatten()
     }
 
-    pub fn has(&self, key: K) -> bool {
+    pub(crate) fn has(&self, key: K) -> bool {
         self.indexes.contains_key(&key)
     }
 
+    /// Records that the session of a member has ended. The member had joined at `joined_at`.
+    pub(super) fn add_former_member(&mut self, joined_at: LogOffset) {
+        self.former_member_joined_at = self.former_member_joined_at.min(joined_at);
+    }
+
+    /// Whether a member whose session has ended had joined before `offset`.
+    pub(crate) fn had_former_member_before(&self, offset: LogOffset) -> bool {
+        self.former_member_joined_at < offset
+    }
+
     /// Picks the member that gets a message.
-    pub fn pick(
+    pub(crate) fn pick(
         &self,
         eligible: Eligible,
         selection: &Selection<'_, K, E>,
@@ -287,27 +295,27 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
 
 /// The result of [`Groups::join`].
 #[derive(Debug, PartialEq, Eq)]
-pub struct JoinResult<E> {
-    pub group: GroupId,
+pub(crate) struct JoinResult<E> {
+    pub(crate) group: GroupSlot,
     /// The group is new, and must be added to the subscription index.
-    pub created: bool,
+    pub(super) created: bool,
     /// The old entry, if the client was already a member.
-    pub replaced: Option<E>,
+    pub(crate) replaced: Option<E>,
 }
 
 /// The result of [`Groups::leave`].
 #[derive(Debug, PartialEq, Eq)]
-pub struct LeaveResult<E> {
-    pub group: GroupId,
+pub(crate) struct LeaveResult<E> {
+    pub(crate) group: GroupSlot,
     /// The last member has left: the group must be removed from the subscription index now, because
     /// its ID is reused.
-    pub removed: bool,
-    pub entry: E,
+    pub(crate) removed: bool,
+    pub(crate) entry: E,
 }
 
 /// All shared groups. `K` identifies a member, and `E` is the data of its subscription.
 #[derive(Debug)]
-pub struct Groups<K, E> {
+pub(crate) struct Groups<K, E> {
     groups: Slab<Group<K, E>>,
     by_filter: IdTable,
     by_filter_hash: IdTable,
@@ -315,66 +323,66 @@ pub struct Groups<K, E> {
 }
 
 impl<K: Copy + Eq + Hash, E> Groups<K, E> {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (by_filter, by_filter_hash) = Default::default();
         Self { groups: Slab::new(), by_filter, by_filter_hash, hasher: RandomState::new() }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.groups.len()
     }
 
-    pub fn get(&self, group: GroupId) -> Option<&Group<K, E>> {
+    pub(crate) fn get(&self, group: GroupSlot) -> Option<&Group<K, E>> {
         self.groups.get(group.0)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Group<K, E>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Group<K, E>> {
         self.groups.iter()
     }
 
     /// Finds a group by [`Group::filter_hash`].
-    pub fn by_filter_hash(&self, filter_hash: u64) -> Option<&Group<K, E>> {
+    pub(crate) fn by_filter_hash(&self, filter_hash: GroupId) -> Option<&Group<K, E>> {
         let hash = self.hasher.hash_one(filter_hash) as u32;
         let id = self.by_filter_hash.find(hash, |id| self.groups[id].filter_hash == filter_hash)?;
         self.groups.get(id)
     }
 
     /// Finds a group by its whole filter, including `$share/…`.
-    pub fn by_filter(&self, filter: &str) -> Option<&Group<K, E>> {
+    pub(crate) fn by_filter(&self, filter: &str) -> Option<&Group<K, E>> {
         self.get(self.find(filter)?)
     }
 
-    pub fn by_filter_mut(&mut self, filter: &str) -> Option<&mut Group<K, E>> {
+    pub(super) fn by_filter_mut(&mut self, filter: &str) -> Option<&mut Group<K, E>> {
         let id = self.find(filter)?;
         Some(&mut self.groups[id.0])
     }
 
     /// Like [`Self::by_filter`], but returns the ID.
-    pub fn find(&self, filter: &str) -> Option<GroupId> {
+    pub(crate) fn find(&self, filter: &str) -> Option<GroupSlot> {
         let hash = self.hasher.hash_one(filter) as u32;
-        self.by_filter.find(hash, |id| self.groups[id].filter.as_str() == filter).map(GroupId)
+        self.by_filter.find(hash, |id| self.groups[id].filter.as_str() == filter).map(GroupSlot)
     }
 
     /// Returns the subscription data of one member.
-    pub fn member(&self, filter: &str, key: &K) -> Option<&E> {
+    pub(crate) fn member(&self, filter: &str, key: &K) -> Option<&E> {
         let group = &self.groups[self.find(filter)?.0];
         group.member(key).map(|member| &member.entry)
     }
 
-    pub fn join(&mut self, filter: &TopicFilter, key: K, entry: E) -> JoinResult<E> {
+    pub(crate) fn join(&mut self, filter: &TopicFilter, key: K, entry: E) -> JoinResult<E> {
         let existing = self.find(filter.as_str());
         let group = existing.unwrap_or_else(|| {
             let id = self.groups.insert(Group::new(filter.clone()));
             let filter_hash = self.groups[id].filter_hash;
             self.by_filter_hash.insert(self.hasher.hash_one(filter_hash) as u32, id);
             self.by_filter.insert(self.hasher.hash_one(filter.as_str()) as u32, id);
-            GroupId(id)
+            GroupSlot(id)
         });
         let replaced = self.groups[group.0].join(key, entry);
         JoinResult { group, created: existing.is_none(), replaced }
     }
 
-    pub fn leave(&mut self, filter: &str, key: &K) -> Option<LeaveResult<E>> {
+    pub(super) fn leave(&mut self, filter: &str, key: &K) -> Option<LeaveResult<E>> {
         let group = self.find(filter)?;
         let members = &mut self.groups[group.0];
         let entry = members.leave(key)?;

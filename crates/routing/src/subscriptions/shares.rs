@@ -9,11 +9,10 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::TopicFilter;
-use sluice_storage::{Position, Row, StorageError, Table, TableObserver};
-use tokio::sync::Mutex;
+use sluice_storage::{Position, Row, StorageError, Table, TableObserver, decode_row, encode_row};
+use tokio::sync::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::rows::{decode_row, encode_row};
 use super::shared_group::Policy;
 
 const KEY_PREFIX: &str = "shared-subscription/";
@@ -100,8 +99,7 @@ pub struct SharedSubscriptions {
     default_policy: Policy,
     excludes_slow_applications: bool,
     shares: RwLock<Shares>,
-    /// Locked while the REST API changes a share, so that changes cannot overwrite each other.
-    pub writes: Mutex<()>,
+    writes: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -118,7 +116,12 @@ impl SharedSubscriptions {
         Self { default_policy, excludes_slow_applications, ..Self::default() }
     }
 
-    pub(super) fn excludes_slow_applications(&self) -> bool {
+    /// Hold this lock while changing a share, so that changes cannot overwrite each other.
+    pub async fn lock_writes(&self) -> MutexGuard<'_, ()> {
+        self.writes.lock().await
+    }
+
+    pub(crate) fn excludes_slow_applications(&self) -> bool {
         self.excludes_slow_applications
     }
 

@@ -14,23 +14,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{RwLock, RwLockReadGuard};
 use sluice_delivery::{HandleId, SessionHandles};
 use sluice_limits::SUBSCRIPTION_BYTES;
-use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
+use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
-    Position, ResolvedRow, Resolver, Row, StorageError, Table, TableObserver, is_integration,
+    GroupId, LogOffset, Position, ResolvedRow, Resolver, Row, StorageError, Table, TableObserver,
+    is_integration,
 };
 use sluice_telemetry::metrics;
-use xxhash_rust::xxh3::xxh3_64;
+use sluice_topic_index::{Subscriber, Subscribers};
 
-use super::group_quota::group_bytes;
-use super::rows::SubscriptionRow;
-use super::subscribers::Subscribers;
-use super::{SharedSubscriptions, SubscriptionIndex};
+use super::index::{SubscriptionIndex, group_bytes};
+use super::row::SubscriptionRow;
+use super::shared_group::Group;
+use super::shares::SharedSubscriptions;
 
 /// The data of a subscription in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubscriptionEntry {
     /// Only messages with a higher log offset match the subscription (docs/decisions/002).
-    pub since: u64,
+    pub since: LogOffset,
     pub options: SubscriptionOptions,
     /// Whether QoS 0 messages are stored in the queue, too. This is set for integrations.
     pub queues_qos_0: bool,
@@ -44,17 +45,17 @@ pub fn subscription_bytes(filter: &TopicFilter) -> u64 {
 }
 
 pub struct Subscriptions {
-    pub(super) session_handles: Arc<SessionHandles>,
+    session_handles: Arc<SessionHandles>,
     shared: Arc<SharedSubscriptions>,
     state: RwLock<SubscriptionState>,
     /// Increases whenever the recipients of a message may have changed, to invalidate caches.
-    pub(super) version: AtomicU64,
+    version: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SubscriptionState {
+pub(crate) struct SubscriptionState {
     /// The subscriptions as the dispatcher sees them.
-    pub(super) index: SubscriptionIndex<HandleId, SubscriptionEntry>,
+    index: SubscriptionIndex<HandleId, SubscriptionEntry>,
     /// The filters of each session, as the session sees them. A [`HandleId`] identifies a session
     /// on this node, and is reused after the session has ended.
     filters: HashMap<HandleId, SubscribedFilters, ahash::RandomState>,
@@ -72,7 +73,7 @@ pub(super) struct SubscriptionState {
 }
 
 /// A member of a shared group.
-pub(super) type GroupMember = super::Subscriber<HandleId, SubscriptionEntry>;
+pub(crate) type GroupMember = Subscriber<HandleId, SubscriptionEntry>;
 
 /// The filters of one session.
 #[derive(Debug)]
@@ -108,7 +109,7 @@ struct FilterChanges {
 #[derive(Debug)]
 struct PendingChange {
     /// The change applies to messages with a higher log offset.
-    offset: u64,
+    offset: LogOffset,
     handle: HandleId,
     generation: u64,
     filter: TopicFilter,
@@ -144,8 +145,14 @@ impl Subscriptions {
         &self.shared
     }
 
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, SubscriptionState> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, SubscriptionState> {
         self.state.read()
+    }
+
+    /// A number that changes whenever the results of [`Self::fan_out`] may have changed. Callers
+    /// use it to invalidate cached results.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
     }
 
     /// Increases [`Self::version`]. Call this when the recipients of a message may have changed.
@@ -154,7 +161,7 @@ impl Subscriptions {
     }
 
     /// Applies all changes that precede a message at this log offset.
-    pub(super) fn apply_changes_before(&self, offset: u64) {
+    pub(crate) fn apply_changes_before(&self, offset: LogOffset) {
         if !self.state.read().is_behind(offset) {
             return;
         }
@@ -178,7 +185,7 @@ impl Subscriptions {
     /// Whether this shared subscription would create a group with the hash of an existing one.
     /// Stored messages name their group only by that hash, so the two groups would be confused.
     pub fn collides_with_group(&self, filter: &TopicFilter) -> bool {
-        let hash = xxh3_64(filter.as_str().as_bytes());
+        let hash = GroupId::of(filter.as_str());
         let state = self.state.read();
         let groups = state.index.groups();
         groups.find(filter.as_str()).is_none() && groups.by_filter_hash(hash).is_some()
@@ -235,11 +242,63 @@ impl Subscriptions {
     /// All shared groups, with their members in the order in which they joined.
     pub fn groups(&self) -> Vec<(TopicFilter, Vec<(HandleId, SubscriptionEntry)>)> {
         let state = self.state.read();
-        let members = |group: &super::Group<HandleId, SubscriptionEntry>| {
+        let members = |group: &Group<HandleId, SubscriptionEntry>| {
             let members = group.members().map(|member| (member.key, member.entry)).collect();
             (group.filter().clone(), members)
         };
         state.index.groups().iter().map(members).collect()
+    }
+
+    /// Returns up to `limit` sessions with a subscription that matches the topic, and the total
+    /// number of matching subscriptions.
+    pub fn matching(&self, topic: &str, limit: usize) -> (Vec<HandleId>, usize) {
+        let mut handle_ids = Vec::new();
+        let mut members = Vec::new();
+        self.read().index.matches(
+            topic,
+            &mut |subscriber| handle_ids.push(subscriber.key),
+            &mut |group| members.extend(group.members().map(|member| member.key)),
+        );
+        handle_ids.append(&mut members);
+        let total = handle_ids.len();
+        handle_ids.sort_unstable();
+        handle_ids.dedup();
+        handle_ids.truncate(limit);
+        (handle_ids, total)
+    }
+
+    /// The number of queues in which the message will be stored, plus the number of matching shared
+    /// groups. The throughput quota charges the publisher for these (QUO-2). All other copies are
+    /// charged when they are sent (QUO-4).
+    pub fn fan_out(&self, topic: &str, qos: QoS, publisher: &ClientId) -> u64 {
+        let state = self.read();
+        let mut groups = 0;
+        let mut queues = Vec::new();
+        let mut count_group = |_: &_| groups += 1;
+        if !qos.is_acknowledged() {
+            state.index.matches_groups(topic, &mut count_group);
+            return groups;
+        }
+        state.index.matches(
+            topic,
+            &mut |subscriber| {
+                if subscriber.entry.options.qos.is_acknowledged() {
+                    queues.push((subscriber.key, subscriber.entry.options.no_local));
+                }
+            },
+            &mut count_group,
+        );
+        drop(state);
+        queues.retain(|(handle_id, no_local)| {
+            let handle = self.session_handles.by_id(*handle_id);
+            handle.is_some_and(|handle| {
+                handle.is_persistent() && !(*no_local && handle.client_id() == publisher)
+            })
+        });
+        // A session with several matching subscriptions gets one copy.
+        queues.sort_unstable_by_key(|(handle_id, _)| *handle_id);
+        queues.dedup_by_key(|(handle_id, _)| *handle_id);
+        groups + queues.len() as u64
     }
 
     /// Loads a stored row at startup. Returns `false` if its session has ended.
@@ -345,7 +404,7 @@ impl Subscriptions {
             if let Some(entry) = index.unsubscribe(filter, &handle)
                 && let Some(group) = index.group_mut(filter)
             {
-                group.former_member_joined_at = group.former_member_joined_at.min(entry.since);
+                group.add_former_member(entry.since);
             }
         }
         state.update_metrics();
@@ -391,18 +450,22 @@ impl SubscribedFilters {
 }
 
 impl SubscriptionState {
+    pub(crate) fn index(&self) -> &SubscriptionIndex<HandleId, SubscriptionEntry> {
+        &self.index
+    }
+
     /// Whether there are pending changes that precede a message at this log offset.
-    pub(super) fn is_behind(&self, offset: u64) -> bool {
+    pub(crate) fn is_behind(&self, offset: LogOffset) -> bool {
         self.pending.front().is_some_and(|change| change.offset < offset)
     }
 
     /// The sum of [`group_bytes`] over all groups, including those that pending changes may create.
-    pub(super) fn group_bytes(&self) -> usize {
+    pub(crate) fn group_bytes(&self) -> usize {
         self.index.group_bytes() + self.pending_group_bytes
     }
 
     /// The sum of [`group_bytes`] over the session's groups.
-    pub(super) fn group_bytes_of(&self, handle: HandleId) -> usize {
+    pub(crate) fn group_bytes_of(&self, handle: HandleId) -> usize {
         self.filters.get(&handle).map_or(0, |filters| filters.group_bytes)
     }
 
@@ -506,12 +569,11 @@ impl TableObserver for Subscriptions {
 #[cfg(test)]
 mod tests {
     use sluice_delivery::SessionSnapshot;
-    use sluice_mqtt::QoS;
 
     use super::*;
 
     fn at(offset: u64) -> Position {
-        Position { partition: 0, offset }
+        Position { partition: 0, offset: LogOffset::new(offset) }
     }
 
     fn filter() -> TopicFilter {
@@ -533,7 +595,7 @@ mod tests {
     /// The subscription IDs that the dispatcher finds for a matching topic.
     fn matching(subscriptions: &Subscriptions) -> Vec<Option<u32>> {
         let (mut found, state) = (Vec::new(), subscriptions.read());
-        let mut plain = |subscriber: &crate::Subscriber<HandleId, SubscriptionEntry>| {
+        let mut plain = |subscriber: &Subscriber<HandleId, SubscriptionEntry>| {
             found.push(subscriber.entry.options.subscription_id);
         };
         state.index.matches("a/b", &mut plain, &mut |_| {});

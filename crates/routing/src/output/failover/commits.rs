@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sluice_storage::Position;
+use sluice_storage::{LogOffset, Position};
 use tokio::time::Instant;
 
 /// The minimum time between snapshots of the dispatcher's state. A longer interval means more
@@ -18,7 +18,7 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_PENDING: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct PendingCommits {
+pub(crate) struct PendingCommits {
     pending: VecDeque<PendingCommit>,
     last_snapshot: Option<Instant>,
 }
@@ -34,7 +34,7 @@ struct PendingCommit {
 impl PendingCommits {
     /// Registers a commit: everything below `position` has been routed, and `state` is the
     /// dispatcher's state at that position. Does nothing if the last snapshot is too recent.
-    pub(super) fn routed(&mut self, position: Position, state: impl FnOnce() -> Vec<u8>) {
+    pub(crate) fn routed(&mut self, position: Position, state: impl FnOnce() -> Vec<u8>) {
         if self.last_snapshot.is_some_and(|time| time.elapsed() < SNAPSHOT_INTERVAL) {
             return;
         }
@@ -48,9 +48,9 @@ impl PendingCommits {
     /// Removes all commits that are safe, and returns the newest of them. All messages below
     /// `stored_below` are stored, and anything stored before `durable_before` can no longer be
     /// lost. If `durable_before` is `None`, no commit is safe.
-    pub(super) fn take_safe(
+    pub(crate) fn take_safe(
         &mut self,
-        stored_below: u64,
+        stored_below: LogOffset,
         durable_before: Option<Instant>,
     ) -> Option<(Position, Vec<u8>)> {
         let now = Instant::now();
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     fn at(offset: u64) -> Position {
-        Position { partition: 0, offset }
+        Position { partition: 0, offset: LogOffset::new(offset) }
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,24 +14,29 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_delivery::{SessionHandle, SessionHandles};
-use sluice_limits::REMOTE_MESSAGES_BYTES;
+use sluice_delivery::{HandleId, SessionHandle, SessionHandles};
 use sluice_mqtt::ClientId;
 use sluice_storage::cluster::{Members, hash_name};
 use sluice_storage::{
-    Batch, ClusterChange, DecisionKey, LogBatch, Peers, Position, QueueAppend, QueueEntry, QueueKey,
+    Batch, ClusterChange, DecisionKey, GroupId, Incarnation, LogBatch, LogOffset, Peers, Position,
+    QueueAppend, QueueEntry, QueueKey, RunId,
 };
 
-use super::addressed_copies::Removal;
-use super::decisions::{Decisions, client_hash};
-use super::deliver::QueueWrite;
+use crate::addressed::decisions::Decisions;
+use crate::moves::removals::Removal;
+use crate::output::queue_write::QueueWrite;
+use crate::ownership::Ownership;
+
+/// Bytes of messages that this node keeps for sessions on other nodes, in case those nodes have not
+/// stored them yet. Above this, the node writes the messages to the sessions' queues itself.
+const REMOTE_MESSAGES_BYTES: usize = 256 << 20;
 
 /// This node's cluster routing state.
 #[derive(Debug)]
-pub struct ClusterRouting {
+pub(crate) struct ClusterRouting {
     peers: Arc<Peers>,
     /// An earlier run of this node has picked members for all messages below this log offset.
-    picked_below: u64,
+    picked_below: LogOffset,
     state: Mutex<ClusterState>,
 }
 
@@ -51,14 +56,14 @@ struct ClusterState {
 /// queue.
 #[derive(Debug, Default)]
 struct RemoteCopies {
-    by_queue: HashMap<QueueKey, Vec<(u64, QueueEntry)>, ahash::RandomState>,
+    by_queue: HashMap<QueueKey, Vec<(Incarnation, QueueEntry)>, ahash::RandomState>,
     /// Messages of shared groups that have moved from these queues to other ones, each with the log
     /// offset of its move. Only moves that follow the queue's oldest kept copy are recorded.
     ///
     /// If Redis has lost the append to the old queue, storing the kept copies puts the moved
     /// message back into that queue, so the message must then be removed again. This node cannot
     /// simply skip the message, because that would change the sequence numbers of later entries.
-    removals: HashMap<QueueKey, Vec<(u64, Removal)>, ahash::RandomState>,
+    removals: HashMap<QueueKey, Vec<(LogOffset, Removal)>, ahash::RandomState>,
     memory: CopyMemory,
 }
 
@@ -78,9 +83,9 @@ struct PendingPick {
     /// The name of the node that picks the member. Empty if no node was alive to do so.
     coordinator: Arc<str>,
     /// Identifies the coordinator's process. It changes when that node restarts.
-    run: u64,
+    run: RunId,
     /// The log offset at which this coordinator took over from a failed one, or 0.
-    took_over_at: u64,
+    took_over_at: LogOffset,
 }
 
 /// All [`PendingPick`]s. If they use too much memory, the node pauses publishers. The dispatcher
@@ -109,7 +114,7 @@ impl PendingPicks {
     /// list, [`Decisions`] remembers the first pick, so the second one is ignored.
     fn remove_decided(&mut self, decisions: &Decisions) {
         for pick in std::mem::take(self).in_log_order {
-            if pick.took_over_at != 0 || !decisions.is_decided(&pick.decision) {
+            if pick.took_over_at != LogOffset::ZERO || !decisions.is_decided(&pick.decision) {
                 self.push(pick);
             }
         }
@@ -118,14 +123,14 @@ impl PendingPicks {
 
 /// Work that this node has taken over from others.
 #[derive(Default)]
-pub(super) struct TakenOver {
+pub(crate) struct TakenOver {
     /// Copies to store in queues of sessions that this node owns now.
-    pub(super) writes: Vec<QueueWrite>,
+    pub(crate) writes: Vec<QueueWrite>,
     /// Messages for which this node has to pick group members now.
-    pub(super) picks: Vec<(DecisionKey, Arc<Batch>)>,
+    pub(crate) picks: Vec<(DecisionKey, Arc<Batch>)>,
     /// No node will pick a member for a message below this log offset any more, so the decisions
     /// about these messages can be forgotten. `None` if there is no update.
-    pub(super) decided_below: Option<u64>,
+    pub(crate) decided_below: Option<LogOffset>,
 }
 
 impl CopyMemory {
@@ -136,7 +141,7 @@ impl CopyMemory {
             self.bytes += batch.memory();
         }
         *copies += 1;
-        self.bytes += size_of::<(u64, QueueEntry)>();
+        self.bytes += size_of::<(Incarnation, QueueEntry)>();
     }
 
     fn remove(&mut self, entry: &QueueEntry) {
@@ -148,12 +153,12 @@ impl CopyMemory {
             self.copies_by_batch.remove(&address);
             self.bytes -= batch.memory();
         }
-        self.bytes -= size_of::<(u64, QueueEntry)>();
+        self.bytes -= size_of::<(Incarnation, QueueEntry)>();
     }
 }
 
 impl ClusterRouting {
-    pub fn new(peers: Arc<Peers>) -> Self {
+    pub(crate) fn new(peers: Arc<Peers>) -> Self {
         Self { picked_below: peers.earlier_run_commit(), peers, state: Mutex::default() }
     }
 
@@ -162,60 +167,18 @@ impl ClusterRouting {
     }
 
     /// Whether the dispatcher has read the record with which this process joined the cluster.
-    pub(super) fn has_joined(&self) -> bool {
+    pub(crate) fn has_joined(&self) -> bool {
         self.state.lock().joined
     }
 
-    /// Whether another node delivers messages to this session.
-    pub(super) fn is_remote(&self, handle: &SessionHandle) -> bool {
-        handle.is_remote() && self.state.lock().joined
-    }
-
-    /// Returns `true` if another node coordinates the group, or this node has not joined the
-    /// cluster yet. A QoS 1 or 2 message is then kept in case the coordinator fails.
-    pub(super) fn leave_to_coordinator(&self, decision: &DecisionKey, batch: &Arc<Batch>) -> bool {
-        let mut state = self.state.lock();
-        let coordinator = state.members.rendezvous(decision.group).unwrap_or_default();
-        if state.joined && self.is_this_node(coordinator) {
-            return false;
-        }
-        let run = state.members.get(coordinator).map_or(0, |member| member.run);
-        let coordinator = Arc::from(coordinator);
-        if batch.view(decision.index as usize).qos.is_acknowledged() {
-            let decision = *decision;
-            let batch = Arc::clone(batch);
-            state.pending_picks.push(PendingPick {
-                decision,
-                batch,
-                coordinator,
-                run,
-                took_over_at: 0,
-            });
-        }
-        true
-    }
-
     /// The memory of the messages that this node keeps in case their coordinators fail.
-    pub(super) fn pending_pick_bytes(&self) -> usize {
+    pub(crate) fn pending_pick_bytes(&self) -> usize {
         self.state.lock().pending_picks.bytes
-    }
-
-    /// Whether this node coordinates a group.
-    pub(super) fn coordinates(&self, group: u64) -> bool {
-        let state = self.state.lock();
-        state.joined && state.members.rendezvous(group).is_some_and(|node| self.is_this_node(node))
-    }
-
-    /// Whether this node updates the metrics for messages without subscribers. All nodes see these
-    /// messages, but only one may count them: the one chosen by [`Members::table_writer`].
-    pub(super) fn counts_unmatched(&self) -> bool {
-        let state = self.state.lock();
-        state.members.table_writer().is_none_or(|node| self.is_this_node(node))
     }
 
     /// Keeps copies for a session of another node. If the copies for all such sessions reach the
     /// memory limit, returns all of them, and the caller must store them.
-    pub(super) fn keep(&self, append: QueueAppend) -> Vec<QueueWrite> {
+    pub(crate) fn keep(&self, append: QueueAppend) -> Vec<QueueWrite> {
         let mut state = self.state.lock();
         if append.queue.client().is_none() {
             return Vec::new();
@@ -237,7 +200,7 @@ impl ClusterRouting {
 
     /// Records that the log record at `position` moves entries out of their queues, in case this
     /// node keeps copies of them.
-    pub(super) fn entries_moved(&self, removals: &[Removal], position: Position) {
+    pub(crate) fn entries_moved(&self, removals: &[Removal], position: Position) {
         let mut state = self.state.lock();
         let copies = &mut state.remote_copies;
         for removal @ (from, _) in removals {
@@ -249,10 +212,9 @@ impl ClusterRouting {
     }
 
     /// Discards a copy that the session's node has refused because of a rate limit.
-    pub(super) fn copy_refused(&self, client_id: &str, decision: &DecisionKey) {
+    pub(crate) fn copy_refused(&self, client_id: &str, decision: &DecisionKey) {
         let client_id = ClientId::new(client_id);
-        // For a non-shared subscription, `group` holds the hash of the client ID.
-        if decision.group != client_hash(&client_id) {
+        if !decision.is_for_client(&client_id) {
             // The refused copy was for a shared group, so this node has not kept it. A kept copy of
             // the same message belongs to another subscription, and must stay.
             return;
@@ -261,7 +223,8 @@ impl ClusterRouting {
         let RemoteCopies { by_queue, memory, .. } = &mut state.remote_copies;
         let Some(entries) = by_queue.get_mut(&QueueKey::Device(client_id)) else { return };
         // Entries are sorted by log position, and there can be many.
-        let sort_key = |(_, entry): &(u64, QueueEntry)| (entry.source.position, entry.source.index);
+        let sort_key =
+            |(_, entry): &(Incarnation, QueueEntry)| (entry.source.position, entry.source.index);
         let refused = (decision.position, decision.index);
         let start = entries.partition_point(|entry| sort_key(entry) < refused);
         let end = entries.partition_point(|entry| sort_key(entry) <= refused);
@@ -269,7 +232,7 @@ impl ClusterRouting {
     }
 
     /// Applies the membership changes and session claims that precede this batch's messages.
-    pub(super) fn apply_changes(
+    pub(crate) fn apply_changes(
         &self,
         batch: &LogBatch,
         session_handles: &SessionHandles,
@@ -309,8 +272,7 @@ impl ClusterRouting {
         let membership_changed = state.members.last_change() != members.last_change();
         state.members = Arc::clone(members);
         state.joined |= members.is_active(self.peers.run());
-        // No node has an empty name, so this is the lowest commit of all nodes.
-        taken_over.decided_below = members.min_commit_except("").or(taken_over.decided_below);
+        taken_over.decided_below = members.min_commit().or(taken_over.decided_below);
         self.update_pending_picks(state, membership_changed, taken_over);
         // Keep the decisions about messages that are still pending: without them, a new coordinator
         // would pick a member a second time.
@@ -357,12 +319,12 @@ impl ClusterRouting {
             }
             let is_alive = coordinator.is_some_and(|member| member.left_at.is_none());
             if !is_alive && (membership_changed || pick.coordinator.is_empty()) {
-                let successor = members.rendezvous(pick.decision.group).unwrap_or_default();
+                let successor = members.coordinator(pick.decision.group()).unwrap_or_default();
                 if self.is_this_node(successor) && *joined {
                     taken_over.picks.push((pick.decision, pick.batch));
                     continue;
                 }
-                pick.run = members.get(successor).map_or(0, |member| member.run);
+                pick.run = members.get(successor).map_or(RunId::NONE, |member| member.run);
                 pick.coordinator = Arc::from(successor);
                 pick.took_over_at = members.last_change();
             }
@@ -385,6 +347,52 @@ impl ClusterRouting {
         let is_remote = !self.is_this_node(node);
         handle.set_remote(is_remote);
         if is_remote { Vec::new() } else { state.remote_copies.take_client(client) }
+    }
+}
+
+impl Ownership for ClusterRouting {
+    fn is_remote(&self, handle: &SessionHandle) -> bool {
+        handle.is_remote() && self.state.lock().joined
+    }
+
+    /// Returns `true` if another node coordinates the group, or this node has not joined the
+    /// cluster yet. A QoS 1 or 2 message is then kept in case the coordinator fails.
+    fn leave_to_coordinator(&self, decision: &DecisionKey, batch: &Arc<Batch>) -> bool {
+        let mut state = self.state.lock();
+        let coordinator = state.members.coordinator(decision.group()).unwrap_or_default();
+        if state.joined && self.is_this_node(coordinator) {
+            return false;
+        }
+        let run = state.members.get(coordinator).map_or(RunId::NONE, |member| member.run);
+        let coordinator = Arc::from(coordinator);
+        if batch.view(decision.index as usize).qos.is_acknowledged() {
+            let decision = *decision;
+            let batch = Arc::clone(batch);
+            state.pending_picks.push(PendingPick {
+                decision,
+                batch,
+                coordinator,
+                run,
+                took_over_at: LogOffset::ZERO,
+            });
+        }
+        true
+    }
+
+    fn coordinates(&self, group: GroupId) -> bool {
+        let state = self.state.lock();
+        state.joined && state.members.coordinator(group).is_some_and(|node| self.is_this_node(node))
+    }
+
+    /// Whether this node updates the metrics for messages without subscribers. All nodes see these
+    /// messages, but only one may count them: the one chosen by [`Members::table_writer`].
+    fn counts_unmatched(&self) -> bool {
+        let state = self.state.lock();
+        state.members.table_writer().is_none_or(|node| self.is_this_node(node))
+    }
+
+    fn is_connected_remotely(&self, session_handles: &SessionHandles, id: HandleId) -> bool {
+        session_handles.by_id(id).is_some_and(|handle| handle.is_connected_remotely())
     }
 }
 
@@ -430,7 +438,8 @@ impl RemoteCopies {
                 return false;
             };
             let owner = members.owner(hash_name(client_id), &node, claimed_at);
-            let stored_below = owner.map_or(0, |owner| members.completed_below(owner));
+            let stored_below =
+                owner.map_or(LogOffset::ZERO, |owner| members.completed_below(owner));
             // Until the owner has read the claim, it does not store copies for this session.
             if stored_below > claimed_at {
                 // Entries are sorted by log position.
@@ -454,45 +463,47 @@ mod tests {
     use sluice_mqtt::{Delivery, QoS};
     use sluice_storage::cluster::MembershipRecord;
     use sluice_storage::{
-        BoxFuture, CopyOrigin, LogConsumer, LogItem, MessageRef, SourceId, SourceQueue,
-        StorageError,
+        AddressedRecord, BoxFuture, CopyOrigin, DecisionSubject, LogConsumer, LogItem, MessageRef,
+        SourceId, SourceQueue, StorageError,
     };
     use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
-    use crate::Dispatcher;
-    use crate::dispatcher_tests::batch;
+    use crate::addressed::append::backlog_copy;
+    use crate::test_support::{batch, cluster_node};
 
     /// Node `a` of a cluster in which node `b` coordinates `group`.
     struct TwoNodes {
         routing: ClusterRouting,
         members: Members,
-        group: u64,
+        group: GroupId,
     }
 
     impl TwoNodes {
         fn new() -> Self {
             let peers = Peers::new("a", 1, Members::default(), 0, 1000);
             let routing = ClusterRouting::new(Arc::new(peers));
-            let mut nodes = Self { routing, members: Members::default(), group: 0 };
+            let mut nodes =
+                Self { routing, members: Members::default(), group: GroupId::default() };
             nodes.read(1, 1, &MembershipRecord::Joined { node: "a".into(), commit: 0 });
             nodes.read(2, 2, &MembershipRecord::Joined { node: "b".into(), commit: 0 });
-            nodes.group = (0..).find(|group| !nodes.routing.coordinates(*group)).unwrap();
+            nodes.group =
+                (0..).map(GroupId::new).find(|group| !nodes.routing.coordinates(*group)).unwrap();
             nodes
         }
 
         /// Reads a record that `run` has written at `offset`.
         fn read(&mut self, offset: u64, run: u64, record: &MembershipRecord) -> TakenOver {
             self.members.apply(offset, run, record);
-            let end = Position { partition: 0, offset };
+            let end = Position { partition: 0, offset: LogOffset::new(offset) };
             let changes = vec![(end, ClusterChange::Nodes(Arc::new(self.members.clone())))];
             let batch = LogBatch { incarnation: 1, changes, items: Vec::new(), end };
             self.routing.apply_changes(&batch, &SessionHandles::default(), &Decisions::default())
         }
 
         fn route(&self, offset: u64, batch: &Arc<Batch>) {
-            let position = Position { partition: 0, offset };
-            let decision = DecisionKey { position, index: 0, group: self.group };
+            let position = Position { partition: 0, offset: LogOffset::new(offset) };
+            let decision = DecisionKey::for_group(position, 0, self.group);
             assert!(self.routing.leave_to_coordinator(&decision, batch));
         }
     }
@@ -556,8 +567,8 @@ mod tests {
             let (queue, entries) = (QueueKey::Device(client(number)), vec![entry.clone()]);
             assert!(routing.keep(QueueAppend { queue, incarnation: 1, entries }).is_empty());
         }
-        let group = client_hash(&client(0));
-        routing.copy_refused("c0", &DecisionKey { position, index: 0, group });
+        let subject = DecisionSubject::client(&client(0));
+        routing.copy_refused("c0", &DecisionKey { position, index: 0, subject });
         let mut state = routing.state.lock();
         let copies = &mut state.remote_copies;
         assert_eq!(copies.take_client(&client(1)).len(), 1);
@@ -569,7 +580,7 @@ mod tests {
     #[test]
     fn a_refusal_discards_only_the_refused_copy() {
         let (routing, client) = (TwoNodes::new().routing, ClientId::new("c"));
-        let position = |offset| Position { partition: 0, offset };
+        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let entry = |(offset, index)| QueueEntry {
             source: SourceId { incarnation: 1, position: position(offset), index },
             message: MessageRef::new(batch("m"), 0),
@@ -581,15 +592,17 @@ mod tests {
         let entries = [(10, 0), (11, 0), (11, 1), (11, 3), (12, 1)].map(entry).into();
         let queue = QueueKey::Device(client.clone());
         routing.keep(QueueAppend { queue, incarnation: 1, entries });
-        let (plain, shared) = (client_hash(&client), 7);
+        let (plain, shared) =
+            (DecisionSubject::client(&client), DecisionSubject::group(GroupId::new(7)));
         // Only the first refusal has an effect. The second repeats it, the third names no kept
         // copy, and the fourth is for a shared group.
-        for (index, group) in [(1, plain), (1, plain), (2, plain), (3, shared)] {
-            routing.copy_refused("c", &DecisionKey { position: position(11), index, group });
+        for (index, subject) in [(1, plain), (1, plain), (2, plain), (3, shared)] {
+            routing.copy_refused("c", &DecisionKey { position: position(11), index, subject });
         }
         let writes = routing.state.lock().remote_copies.take_client(&client);
         let sources = writes[0].append.entries.iter().map(|entry| entry.source);
-        let kept: Vec<_> = sources.map(|source| (source.position.offset, source.index)).collect();
+        let kept: Vec<_> =
+            sources.map(|source| (source.position.offset.get(), source.index)).collect();
         assert_eq!(kept, [(10, 0), (11, 0), (11, 3), (12, 1)]);
     }
 
@@ -598,7 +611,7 @@ mod tests {
     #[test]
     fn a_kept_copy_that_was_moved_is_removed_after_it_is_stored() {
         let routing = TwoNodes::new().routing;
-        let position = |offset| Position { partition: 0, offset };
+        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let entry = QueueEntry {
             source: SourceId { incarnation: 1, position: position(10), index: 0 },
             message: MessageRef::new(batch("m"), 0),
@@ -629,8 +642,10 @@ mod tests {
             }
         }
 
+        fn routed(&mut self, _position: Position) {}
+
         fn commit(&mut self, position: Position, _state: &mut dyn FnMut() -> Vec<u8>) {
-            self.1.lock().push(position.offset);
+            self.1.lock().push(position.offset.get());
         }
     }
 
@@ -640,10 +655,10 @@ mod tests {
     async fn a_restarted_node_commits_only_after_it_has_joined() {
         let (old_run, new_run) = (1, 2);
         let peers = Peers::new("a", new_run, Members::default(), 0, 1000);
-        let cluster = Some(Arc::new(ClusterRouting::new(Arc::new(peers))));
+        let cluster = Arc::new(ClusterRouting::new(Arc::new(peers)));
         let memory = Memory::new(MemoryConfig::default());
-        let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&memory.stores()) };
-        let position = |offset| Position { partition: 0, offset };
+        let node = cluster_node(&memory.stores(), cluster);
+        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let mut members = Members::default();
         let mut joined = |offset: u64, run: u64| {
             members.apply(offset, run, &MembershipRecord::Joined { node: "a".into(), commit: 0 });
@@ -653,8 +668,8 @@ mod tests {
         let log = vec![joined(10, old_run), joined(20, new_run)];
         let commits = Arc::new(Mutex::new(Vec::new()));
         let log = FixedLog(log.into_iter(), Arc::clone(&commits));
-        let progress = Arc::clone(&dispatcher.progress);
-        let task = dispatcher.start(Box::new(log), Vec::new());
+        let progress = Arc::clone(&node.progress);
+        let task = node.dispatcher().start(Box::new(log), Vec::new());
         progress.wait_routed(21).await;
         task.abort();
         assert_eq!(*commits.lock(), [21]);
@@ -669,15 +684,14 @@ mod tests {
         let TwoNodes { routing, members, group } = nodes;
         let routing = Arc::new(routing);
         let memory = Memory::new(MemoryConfig::default());
-        let cluster = Some(Arc::clone(&routing));
-        let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&memory.stores()) };
-        let position = |offset| Position { partition: 0, offset };
+        let cluster = Arc::clone(&routing);
+        let node = cluster_node(&memory.stores(), cluster);
+        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let picked = |offset| {
-            let origin =
-                CopyOrigin::Decided(DecisionKey { position: position(offset), index: 0, group });
-            let copy = dispatcher.backlog_copy(&MessageRef::new(batch("m"), 0), origin);
+            let origin = CopyOrigin::Decided(DecisionKey::for_group(position(offset), 0, group));
+            let copy = backlog_copy(&MessageRef::new(batch("m"), 0), origin);
             let to = QueueKey::Device(ClientId::new("member"));
-            LogItem::Addressed { to, incarnation: 1, batch: batch("m"), copies: Arc::from([copy]) }
+            LogItem::Addressed(AddressedRecord::new(to, 1, batch("m"), Arc::from([copy])))
         };
         let items = vec![(position(12), picked(10)), (position(13), picked(11))];
         let heartbeat = vec![(position(14), ClusterChange::Nodes(Arc::new(members)))];
@@ -685,9 +699,10 @@ mod tests {
             LogBatch { incarnation: 1, changes: Vec::new(), items, end: position(14) },
             LogBatch { incarnation: 1, changes: heartbeat, items: Vec::new(), end: position(15) },
         ];
-        let progress = Arc::clone(&dispatcher.progress);
-        let task =
-            dispatcher.start(Box::new(FixedLog(log.into_iter(), Arc::default())), Vec::new());
+        let progress = Arc::clone(&node.progress);
+        let task = node
+            .dispatcher()
+            .start(Box::new(FixedLog(log.into_iter(), Arc::default())), Vec::new());
         progress.wait_routed(15).await;
         task.abort();
         assert_eq!(routing.pending_pick_bytes(), 0);

@@ -1,0 +1,6 @@
+//! The open QoS 2 exchanges and the published Wills. `deduplicator` owns this state, and `filter`
+//! applies it to the messages in the log.
+
+pub(crate) mod deduplicator;
+pub(crate) mod filter;
+mod recent_resumptions;

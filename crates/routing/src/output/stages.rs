@@ -1,0 +1,20 @@
+//! The stages that both outputs are made of.
+
+use std::sync::Arc;
+
+use super::addressed::AddressedReader;
+use super::direct::DirectSender;
+use super::limits::OutputLimits;
+use super::picks::PickLog;
+use super::store::QueueStore;
+use crate::moves::returns::Returns;
+
+/// Each output decides which copies go through which stage. No stage knows the engine.
+pub(crate) struct Stages {
+    pub(crate) limits: OutputLimits,
+    pub(crate) addressed: AddressedReader,
+    pub(crate) sender: Arc<DirectSender>,
+    pub(crate) store: Arc<QueueStore>,
+    pub(crate) pick_log: PickLog,
+    pub(crate) returns: Arc<Returns>,
+}

@@ -1,0 +1,188 @@
+//! Stores copies in durable queues, and then offers them to the connections (DEV-1).
+
+use std::sync::Arc;
+
+use sluice_delivery::{SessionHandle, SessionSnapshot};
+use sluice_storage::{
+    Appended, LogBatch, QueueAppend, QueueAppender, QueueKey, QueuePointer, StorageError,
+    is_integration,
+};
+use sluice_telemetry::{fail_point, metrics};
+use tokio::time::Instant;
+
+use super::queue_write::{QueueWrite, queue_of};
+use crate::groups::backlog_queues::BacklogQueues;
+use crate::matching::copies::MessageCopy;
+use crate::moves::removals::remove_moved;
+use crate::parallel;
+
+/// An append that the queues have answered. Pass it to [`QueueStore::finish_append`].
+#[must_use]
+pub(crate) struct AnsweredAppend {
+    started: Instant,
+    results: Vec<Appended>,
+}
+
+impl AnsweredAppend {
+    /// The result of each write, for a caller that repeats some of them.
+    pub(super) fn results_mut(&mut self) -> &mut [Appended] {
+        &mut self.results
+    }
+}
+
+/// Makes single attempts to change the queues. The caller decides when to retry.
+pub(crate) struct QueueStore {
+    queues: Arc<dyn QueueAppender>,
+    backlog_queues: Arc<BacklogQueues>,
+}
+
+impl QueueStore {
+    pub(crate) fn new(queues: Arc<dyn QueueAppender>, backlog_queues: Arc<BacklogQueues>) -> Self {
+        Self { queues, backlog_queues }
+    }
+
+    /// Stores the writes in their queues, after opening the backlogs among these.
+    pub(super) async fn append(
+        &self,
+        writes: &[QueueWrite],
+    ) -> Result<AnsweredAppend, StorageError> {
+        let started = Instant::now();
+        for QueueWrite { append: QueueAppend { queue, incarnation, .. }, .. } in writes {
+            if queue.group_filter().is_some() {
+                self.backlog_queues.open(queue, *incarnation).await?;
+            }
+        }
+        let appends = writes.iter().map(|write| write.append.clone()).collect();
+        fail_point::hit("queue.appending");
+        let results = self.queues.append(appends).await?;
+        Ok(AnsweredAppend { started, results })
+    }
+
+    /// Returns the results of an append, in the order of its writes.
+    ///
+    /// Returns an error if Redis has lost the backlog of a group, so that the append is retried.
+    /// Marks all lost backlogs as not open, so that a single retry recreates them.
+    pub(super) fn finish_append(
+        &self,
+        writes: &[QueueWrite],
+        AnsweredAppend { started, results }: AnsweredAppend,
+    ) -> Result<Vec<Appended>, StorageError> {
+        let mut any_lost = false;
+        for (QueueWrite { append, .. }, result) in writes.iter().zip(&results) {
+            if *result == Appended::NoQueue {
+                any_lost |= self.backlog_queues.mark_lost(&append.queue, append.incarnation);
+            }
+        }
+        if any_lost {
+            let reason = "the backlog of a shared group does not exist";
+            return Err(StorageError::Unavailable(reason.into()));
+        }
+        fail_point::hit("queue.appended");
+        metrics::DEVICE_BATCH_TIME.observe(started.elapsed());
+        Ok(results)
+    }
+
+    /// Tries to store only the messages' log positions in the queue, and returns whether it did.
+    /// This happens only on a single node, for an integration that lags behind. It saves memory,
+    /// because no connection needs the messages now.
+    pub(super) fn try_append_pointers(
+        &self,
+        batch: &LogBatch,
+        handle: &SessionHandle,
+        session: &SessionSnapshot,
+        copies: &[MessageCopy],
+    ) -> bool {
+        if !is_integration(handle.client_id().as_str()) {
+            return false;
+        }
+        let pointer = |&MessageCopy { item, index, delivery, .. }: &MessageCopy| QueuePointer {
+            item,
+            index,
+            delivery,
+        };
+        let pointers: Vec<_> = copies.iter().map(pointer).collect();
+        self.queues.try_append_pointers(
+            &queue_of(handle, session),
+            session.incarnation,
+            batch,
+            &pointers,
+        )
+    }
+
+    /// See [`remove_moved`].
+    pub(super) async fn remove_moved(&self, writes: &[QueueWrite]) -> Result<(), StorageError> {
+        let removals = writes.iter().flat_map(|write| &write.removals);
+        remove_moved(&*self.queues, removals).await.map(drop)
+    }
+
+    /// The part of the store that holds this queue. See [`QueueAppender::shard`].
+    pub(super) fn shard(&self, queue: &QueueKey) -> usize {
+        self.queues.shard(queue)
+    }
+
+    /// See [`QueueAppender::durable_before`].
+    pub(super) fn durable_before(&self) -> Option<Instant> {
+        self.queues.durable_before()
+    }
+}
+
+/// Offers copies that were stored in their queues to the connections. Returns the appends that
+/// were not stored, because their sessions have ended.
+pub(super) async fn offer_stored(
+    writes: Vec<QueueWrite>,
+    results: Vec<Appended>,
+) -> Vec<QueueAppend> {
+    let copies = |write: &QueueWrite| write.append.entries.len();
+    let in_parallel = parallel::is_large_fan_out(writes.len(), writes.iter().map(copies).sum())
+        && has_distinct_sessions(&writes);
+    let stored = writes.into_iter().zip(results).collect();
+    if !in_parallel {
+        return offer_stored_in_order(stored);
+    }
+    let job = |stored| async move { offer_stored_in_order(stored) };
+    let lists = parallel::split_recipients(stored, |(write, _)| copies(write));
+    let jobs = lists.into_iter().map(job).collect();
+    parallel::run_all(jobs).await.into_iter().flatten().collect()
+}
+
+pub(super) fn offer_stored_in_order(stored: Vec<(QueueWrite, Appended)>) -> Vec<QueueAppend> {
+    let mut unstored = Vec::new();
+    for (write, result) in stored {
+        let append = &write.append;
+        let Appended::Added { first_seq, skipped } = result else {
+            if !append.queue.is_application() {
+                let failed = append.entries.len() as u64;
+                metrics::DEVICE_TOTAL.add(failed);
+                metrics::DEVICE_FAILED.add(failed);
+            }
+            unstored.push(write.append);
+            continue;
+        };
+        let added = (append.entries.len() - skipped) as u64;
+        tracing::trace!(step = 9, queue = %append.queue, first_seq, copies = added, "queued");
+        if !append.queue.is_application() {
+            metrics::DEVICE_TOTAL.add(added);
+            metrics::DEVICE_SUCCESSFUL.add(added);
+        }
+        // Look up the outbox only after the append. A connection that is not attached yet will
+        // then find these copies in the queue.
+        if let Some(outbox) = write.handle.as_ref().and_then(|handle| handle.snapshot().outbox) {
+            let new = &append.entries[skipped..];
+            if new.is_empty() {
+                // The queue already contains all these copies, for example because another node
+                // has stored them.
+                outbox.queue_extended(append.incarnation, first_seq);
+                continue;
+            }
+            outbox.offer_queued(append.incarnation, first_seq, new, write.live);
+        }
+    }
+    unstored
+}
+
+/// Whether each write is for a different session. Two writes for the same session must be offered
+/// in order, so they cannot run in parallel.
+fn has_distinct_sessions(writes: &[QueueWrite]) -> bool {
+    let mut seen = ahash::AHashSet::with_capacity(writes.len());
+    writes.iter().flat_map(|write| &write.handle).all(|handle| seen.insert(handle.id()))
+}

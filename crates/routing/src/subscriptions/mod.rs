@@ -1,0 +1,18 @@
+//! The subscriptions of all sessions.
+//!
+//! * `row`: the stored form of a subscription.
+//! * `shared_group`: the members of each shared group, and the policies that choose among them.
+//! * `shares`: the settings of shared groups.
+//! * `index`: finds the subscriptions and groups that match a topic.
+//! * `table`: keeps the index in step with the log.
+
+pub(crate) mod index;
+pub(crate) mod row;
+pub(crate) mod shared_group;
+pub(crate) mod shares;
+pub(crate) mod table;
+
+#[cfg(test)]
+mod policy_tests;
+#[cfg(test)]
+mod shared_group_tests;
