@@ -121,10 +121,11 @@ impl LiveSubscription {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{MessageKind, Publisher};
+    use sluice_storage::{Epoch, MessageKind, Publisher};
     use sluice_storage_testing::contract::batch_of;
 
     use super::*;
+    use crate::test_support::FIRST;
 
     /// INV-5: the buffer's limit counts messages, so they must not keep their batches in memory.
     #[test]
@@ -145,7 +146,8 @@ mod tests {
     /// ADM-9.
     #[tokio::test]
     async fn messages_beyond_the_limit_are_counted() {
-        let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
+        let publisher =
+            Publisher { client_id: ClientId::new("p"), incarnation: FIRST, epoch: Epoch::new(1) };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 1);
         for topic in ["a", "b"] {
             builder.push(&MessageView {

@@ -150,22 +150,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_is_woken_only_when_its_offset_is_reached() {
-        let offset = Arc::new(WaitableOffset::at(5));
-        offset.wait(5).await;
+        let offset = Arc::new(WaitableOffset::at(LogOffset::new(5)));
+        offset.wait(LogOffset::new(5)).await;
         let wait = |target| {
             let offset = Arc::clone(&offset);
             sluice_telemetry::task::spawn("waiting task", async move { offset.wait(target).await })
         };
-        let (near_waiter, far_waiter) = (wait(7), wait(9));
+        let (near_waiter, far_waiter) = (wait(LogOffset::new(7)), wait(LogOffset::new(9)));
         while offset.waiting.lock().by_offset.len() < 2 {
             tokio::task::yield_now().await;
         }
-        offset.set(8);
+        offset.set(LogOffset::new(8));
         near_waiter.await.unwrap();
         assert!(!far_waiter.is_finished() && offset.waiting.lock().by_offset.len() == 1);
-        offset.set(9);
+        offset.set(LogOffset::new(9));
         far_waiter.await.unwrap();
-        offset.set(3);
-        assert_eq!(offset.get(), 9, "the offset never decreases");
+        offset.set(LogOffset::new(3));
+        assert_eq!(offset.get(), LogOffset::new(9), "the offset never decreases");
     }
 }

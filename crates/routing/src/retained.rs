@@ -368,12 +368,13 @@ impl TableObserver for RetainedTable {
 mod tests {
     use sluice_mqtt::QoS;
     use sluice_storage::{
-        Batch, BatchBuilder, MessageKind, MessageView, Publisher, pending_append, retained_row,
-        retained_row_with_publisher,
+        Batch, BatchBuilder, Epoch, MessageKind, MessageView, Publisher, pending_append,
+        retained_row, retained_row_with_publisher,
     };
     use sluice_storage_testing::cluster::Cluster;
 
     use super::*;
+    use crate::test_support::FIRST;
 
     fn batch(
         kind: MessageKind,
@@ -382,7 +383,11 @@ mod tests {
         topic: &str,
         payload: &str,
     ) -> Arc<Batch> {
-        let publisher = Publisher { client_id: ClientId::new(client), incarnation: 1, epoch };
+        let publisher = Publisher {
+            client_id: ClientId::new(client),
+            incarnation: FIRST,
+            epoch: Epoch::new(epoch),
+        };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
         builder.push(&MessageView {
             kind,
@@ -424,7 +429,7 @@ mod tests {
             (MessageKind::Will, "q", 1, "", false),
         ] {
             let (callback, _pending) = pending_append();
-            stores.log.append_and_retain(
+            stores.log.retaining().expect("the log of a cluster retains").append_and_retain(
                 batch(kind, client, epoch, "t", payload),
                 &[0],
                 callback,

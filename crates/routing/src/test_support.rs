@@ -12,8 +12,9 @@ use sluice_delivery::{
 };
 use sluice_mqtt::{ClientId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Batch, BatchBuilder, Committed, Durability, LogBatch, LogItem,
-    LogOffset, MessageKind, MessageView, Position, Publisher, Row, Stores, Table, TableObserver,
+    AppendCallback, AppendOutcome, Batch, BatchBuilder, Committed, Durability, Epoch, Incarnation,
+    LogBatch, LogIncarnation, LogItem, LogOffset, MessageKind, MessageView, Position, Publisher,
+    Row, Stores, Table, TableObserver,
 };
 
 use crate::assembly::{Assembly, Engine};
@@ -21,6 +22,13 @@ use crate::config::Config;
 use crate::output::failover::takeover::ClusterRouting;
 use crate::subscriptions::row::SubscriptionRow;
 use crate::subscriptions::table::Subscriptions;
+
+/// The incarnation of most sessions and queues in tests.
+pub(crate) const FIRST: Incarnation = Incarnation::new(1);
+
+pub(crate) fn at(offset: u64) -> Position {
+    Position { partition: 0, offset: LogOffset::new(offset) }
+}
 
 /// The arguments of [`Assembly::new`]. The default is a single node at its first start.
 pub(crate) struct Setup {
@@ -79,7 +87,7 @@ impl AppendCallback for IgnoreOutcome {
 
 pub(crate) fn batch(payload: &str) -> Arc<Batch> {
     let client_id = ClientId::new("publisher");
-    let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
+    let publisher = Publisher { client_id, incarnation: FIRST, epoch: Epoch::new(1) };
     let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
     builder.push(&MessageView {
         kind: MessageKind::Publish,
@@ -95,9 +103,8 @@ pub(crate) fn batch(payload: &str) -> Arc<Batch> {
 }
 
 pub(crate) fn log_batch(payload: &str) -> LogBatch {
-    let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
-    let items = vec![(position(10), LogItem::Publishes(batch(payload)))];
-    LogBatch { incarnation: 1, changes: Vec::new(), items, end: position(11) }
+    let items = vec![(at(10), LogItem::Publishes(batch(payload)))];
+    LogBatch { incarnation: LogIncarnation::new(1), changes: Vec::new(), items, end: at(11) }
 }
 
 pub(crate) fn append(stores: &Stores, payload: &str) {
@@ -112,7 +119,7 @@ pub(crate) fn subscribe(
 ) {
     let filter = TopicFilter::new(filter).expect("a valid filter");
     let options = SubscriptionOptions::v3(qos);
-    let row = SubscriptionRow { options, incarnation: 1, since: Some(0) };
+    let row = SubscriptionRow { options, incarnation: FIRST, since: Some(LogOffset::new(0)) };
     let key = SubscriptionRow::key(client_id, &filter);
     let row = Row { table: Table::Subscriptions, key, value: Some(row.encode()) };
     subscriptions.apply(Position::default(), &row);
@@ -171,7 +178,7 @@ pub(crate) fn connect(routing: &Assembly, client_id: &ClientId, socket: &Arc<Cou
     let outbox = Outbox::new(outbox_settings(client_id), config, queues);
     outbox.attach_socket(Arc::clone(socket) as _, Weak::<CountingSocket>::new());
     let session = SessionSnapshot {
-        incarnation: 1,
+        incarnation: FIRST,
         persistent: false,
         outbox: Some(outbox),
         ..SessionSnapshot::default()

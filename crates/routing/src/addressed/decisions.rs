@@ -212,12 +212,14 @@ mod tests {
 
     use super::*;
     use crate::moves::returns::NOT_DELIVERED;
+    use crate::test_support::{FIRST, at};
 
     #[test]
     fn a_recreated_queue_can_use_its_sequence_numbers_again() {
         let queue = QueueKey::DeviceGroup("g".into());
-        let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: None });
-        let (entry, mut decisions) = (MovedFrom { from, seq: 1, group: 7 }, Decisions::default());
+        let from = Arc::new(SourceQueue { queue, incarnation: FIRST, epoch: None });
+        let (entry, mut decisions) =
+            (MovedFrom { from, seq: 1, group: GroupId::new(7) }, Decisions::default());
         assert!(decisions.is_first_move(&entry, 1000));
         assert!(!decisions.is_first_move(&entry, 1000));
         assert!(decisions.is_first_move(&entry, 2000));
@@ -229,12 +231,8 @@ mod tests {
         decisions
     }
 
-    fn at(offset: u64) -> Position {
-        Position { partition: 0, offset: LogOffset::new(offset) }
-    }
-
     fn decision(offset: u64) -> DecisionKey {
-        DecisionKey::for_group(at(offset), 0, 7)
+        DecisionKey::for_group(at(offset), 0, GroupId::new(7))
     }
 
     #[test]

@@ -231,9 +231,14 @@ impl Deduplicator {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::FIRST;
 
     fn publisher(incarnation: u64, epoch: u64) -> Publisher {
-        Publisher { client_id: ClientId::new("p"), incarnation, epoch }
+        Publisher {
+            client_id: ClientId::new("p"),
+            incarnation: Incarnation::new(incarnation),
+            epoch: Epoch::new(epoch),
+        }
     }
 
     const ID: PacketId = PacketId::MIN;
@@ -246,7 +251,7 @@ mod tests {
         assert!(!dedup.admit_publish(&publisher(1, 2), ID));
         let dedup = Deduplicator::decode(&dedup.encode()).expect("decodes");
         assert!(!dedup.admit_publish(&publisher(1, 3), ID));
-        assert_eq!(dedup.open_exchanges(), [(ClientId::new("p"), 1, vec![ID])]);
+        assert_eq!(dedup.open_exchanges(), [(ClientId::new("p"), FIRST, vec![ID])]);
         dedup.release(&publisher(1, 3), ID);
         assert!(dedup.admit_publish(&publisher(1, 3), ID));
     }
@@ -259,7 +264,7 @@ mod tests {
         dedup.release(&publisher(1, 1), ID);
         assert!(dedup.open_exchanges().is_empty());
         assert!(dedup.admit_publish(&publisher(1, 1), ID));
-        dedup.remove_session(&ClientId::new("p"), 1);
+        dedup.remove_session(&ClientId::new("p"), FIRST);
         assert!(dedup.open_exchanges().is_empty());
     }
 
@@ -295,8 +300,8 @@ mod tests {
     fn wills_of_long_client_ids_keep_the_state_small() {
         let long = |number: usize| Publisher {
             client_id: ClientId::new(&format!("{}{number:05}", "c".repeat(65_530))),
-            incarnation: 1,
-            epoch: 1,
+            incarnation: FIRST,
+            epoch: Epoch::new(1),
         };
         let dedup = Deduplicator::default();
         assert!((0..20).all(|number| dedup.admit_will(&long(number))));
@@ -311,14 +316,14 @@ mod tests {
     #[test]
     fn exchanges_of_long_client_ids_keep_the_state_small() {
         let client_id = ClientId::new(&"c".repeat(65_535));
-        let long = Publisher { client_id, incarnation: 1, epoch: 1 };
+        let long = Publisher { client_id, incarnation: FIRST, epoch: Epoch::new(1) };
         let dedup = Deduplicator::default();
         assert!(dedup.admit_publish(&long, ID));
         let state = dedup.encode();
         assert!(state.len() < 100, "{} bytes", state.len());
         let dedup = Deduplicator::decode(&state).expect("decodes");
         assert!(!dedup.admit_publish(&long, ID));
-        assert_eq!(dedup.open_exchanges_of(&long.client_id, 1), [ID]);
+        assert_eq!(dedup.open_exchanges_of(&long.client_id, FIRST), [ID]);
         dedup.release(&long, ID);
         assert!(dedup.open_exchanges().is_empty());
     }
@@ -327,20 +332,30 @@ mod tests {
     #[test]
     fn an_exchange_stored_with_a_long_client_id_is_recognized() {
         let id = "c".repeat(1000);
-        let exchanges = vec![(id.as_str(), 1, 1, vec![ID.get()])];
+        let exchanges = vec![(id.as_str(), FIRST, Epoch::new(1), vec![ID.get()])];
         let state = StoredDeduplicator { exchanges, wills: Vec::new() };
         let dedup = Deduplicator::decode(&encode_row(&state)).expect("decodes");
         let client_id = ClientId::new(&id);
-        assert!(!dedup.admit_publish(&Publisher { client_id, incarnation: 1, epoch: 2 }, ID));
+        assert!(
+            !dedup.admit_publish(
+                &Publisher { client_id, incarnation: FIRST, epoch: Epoch::new(2) },
+                ID
+            )
+        );
     }
 
     /// STO-14: an older stored state can contain the long client ID of a Will in full.
     #[test]
     fn a_will_stored_with_a_long_client_id_is_recognized() {
         let id = "c".repeat(1000);
-        let state = StoredDeduplicator { exchanges: Vec::new(), wills: vec![(id.as_str(), 4)] };
+        let state =
+            StoredDeduplicator { exchanges: Vec::new(), wills: vec![(id.as_str(), Epoch::new(4))] };
         let dedup = Deduplicator::decode(&encode_row(&state)).expect("decodes");
         let client_id = ClientId::new(&id);
-        assert!(!dedup.admit_will(&Publisher { client_id, incarnation: 1, epoch: 4 }));
+        assert!(!dedup.admit_will(&Publisher {
+            client_id,
+            incarnation: FIRST,
+            epoch: Epoch::new(4)
+        }));
     }
 }

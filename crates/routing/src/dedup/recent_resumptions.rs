@@ -94,7 +94,11 @@ mod tests {
     use super::*;
 
     fn publisher(incarnation: u64, epoch: u64) -> Publisher {
-        Publisher { client_id: ClientId::new("p"), incarnation, epoch }
+        Publisher {
+            client_id: ClientId::new("p"),
+            incarnation: Incarnation::new(incarnation),
+            epoch: Epoch::new(epoch),
+        }
     }
 
     #[test]

@@ -14,7 +14,6 @@ use sluice_storage::{
 use crate::addressed::decisions::{Decisions, StoredDecisions};
 use crate::dedup::deduplicator::Deduplicator;
 use crate::groups::backlogs::GroupBacklogs;
-use crate::moves::appends::MoveAppends;
 use crate::moves::queue_fences::QueueFences;
 use crate::moves::state::MoveState;
 
@@ -129,7 +128,7 @@ impl DurableState {
         log_end: LogOffset,
     ) -> Result<(Self, StoredDecisions), StorageError> {
         const ROW_KIND: &str = "dispatcher state";
-        let moves = MoveState { move_appends: MoveAppends::new(log_end), ..MoveState::default() };
+        let moves = MoveState::new(log_end);
         let (state, rest) = match committed.state.split_first() {
             Some((&STATE, state)) => {
                 decode_leading_row::<StoredDispatcherState<'_>>(state, ROW_KIND)?
@@ -174,30 +173,27 @@ impl DurableState {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, PacketId};
-    use sluice_storage::{BatchBuilder, Publisher};
+    use sluice_storage::{BatchBuilder, Epoch, Publisher};
 
     use super::*;
-    use crate::test_support::batch;
-
-    fn at(offset: u64) -> Position {
-        Position { partition: 0, offset: LogOffset::new(offset) }
-    }
+    use crate::test_support::{FIRST, at, batch};
 
     /// SHR-5.
     #[test]
     fn unacknowledged_messages_are_part_of_the_state() {
-        let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 2 };
+        let publisher =
+            Publisher { client_id: ClientId::new("p"), incarnation: FIRST, epoch: Epoch::new(2) };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 3);
         builder.push_release(PacketId::new(4).expect("not 0"));
         let message = builder.finish();
         let durable = DurableState::default();
-        let source = DecisionKey::for_group(at(5), 6, 7);
+        let source = DecisionKey::for_group(at(5), 6, GroupId::new(7));
         let encoded = vec![(source, &**message.body()); 2];
         let unacknowledged = &durable.moves.unacknowledged_without_queue;
         unacknowledged.decode(encoded, &Committed::default()).expect("decodes");
         let state = durable.encode(&Decisions::default());
         let committed = Committed { state, ..Committed::default() };
-        let (restored, _) = DurableState::decode(&committed, 30).expect("decodes");
+        let (restored, _) = DurableState::decode(&committed, LogOffset::new(30)).expect("decodes");
         let recovered = restored.moves.unacknowledged_without_queue.recovered();
         let bodies = recovered.iter().map(|(message, source)| (message.batch().body(), *source));
         assert!(bodies.eq([(message.body(), source); 2]));
@@ -211,12 +207,15 @@ mod tests {
         let message = batch("old");
         let dedup = Deduplicator::default().encode();
         let state = StoredDispatcherState { dedup: &dedup, backlogs: Vec::new() };
-        let old = StateWithMessages { state, unacknowledged: vec![(7, &**message.body()); 2] };
+        let old = StateWithMessages {
+            state,
+            unacknowledged: vec![(GroupId::new(7), &**message.body()); 2],
+        };
         let state = [&[STATE_WITH_MESSAGES], &encode_row(&old)[..]].concat();
         let committed = Committed { position: at(20), state, decided: Vec::new() };
-        let (restored, _) = DurableState::decode(&committed, 30).expect("decodes");
+        let (restored, _) = DurableState::decode(&committed, LogOffset::new(30)).expect("decodes");
         let recovered = restored.moves.unacknowledged_without_queue.recovered();
-        let expected = [0, 1].map(|index| DecisionKey::for_group(at(19), index, 7));
+        let expected = [0, 1].map(|index| DecisionKey::for_group(at(19), index, GroupId::new(7)));
         assert!(recovered.iter().map(|(_, source)| *source).eq(expected));
     }
 }

@@ -16,9 +16,9 @@ use sluice_mqtt::{
 };
 use sluice_storage::cluster::Members;
 use sluice_storage::{
-    AddressedCopy, AddressedRecord, BatchBuilder, CopyOrigin, DecisionKey, GroupId, LogBatch,
-    LogItem, MessageRef, MessageView, Peers, Position, Publisher, QueueKey, Row, Stores, Table,
-    TableObserver, retained_row,
+    AddressedCopy, AddressedRecord, BatchBuilder, CopyOrigin, DecisionKey, Epoch, GroupId,
+    LogBatch, LogIncarnation, LogItem, LogOffset, MessageRef, MessageView, Peers, Position,
+    Publisher, QueueKey, Row, RunId, Stores, Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
@@ -33,7 +33,7 @@ use crate::output::failover::takeover::ClusterRouting;
 use crate::output::picks::Picks;
 use crate::subscriptions::row::SubscriptionRow;
 use crate::test_support::{
-    CountingSocket, IgnoreOutcome, Setup, append, batch, cluster_node, connect,
+    CountingSocket, FIRST, IgnoreOutcome, Setup, append, batch, cluster_node, connect,
     connect_and_discard_output, delivery_config, log_batch, outbox_settings, single_node,
     subscribe,
 };
@@ -46,7 +46,7 @@ fn append_addressed(stores: &Stores, queue: &QueueKey, payload: &str) {
         origin: CopyOrigin::RetainedOrImported,
     }]);
     let (to, callback) = (queue.clone(), Arc::new(IgnoreOutcome));
-    let record = AddressedRecord::new(to, 1, batch(payload), copies);
+    let record = AddressedRecord::new(to, FIRST, batch(payload), copies);
     stores.log.append_addressed(record, callback, 0);
 }
 
@@ -59,12 +59,12 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     let stores = memory.stores();
     let client_id = ClientId::new("c");
     let queue = QueueKey::Device(client_id.clone());
-    stores.queues.session.open(&queue, 1).await.expect("the queue can be opened");
+    stores.queues.session.open(&queue, FIRST).await.expect("the queue can be opened");
     let routing = single_node(&stores);
     let value = retained_row(&MessageRef::new(batch("retained"), 0)).value;
     routing.retained.load(&value.expect("the row has a value")).expect("the row is valid");
     let session = SessionSnapshot {
-        incarnation: 1,
+        incarnation: FIRST,
         persistent: true,
         outbox: None,
         ..SessionSnapshot::default()
@@ -88,7 +88,7 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     task.abort();
 
     let page =
-        stores.queues.session.read(&queue, 1, 0, 99, 1 << 20).await.expect("the queue exists");
+        stores.queues.session.read(&queue, FIRST, 0, 99, 1 << 20).await.expect("the queue exists");
     let text = |payload: &[u8]| String::from_utf8_lossy(payload).into_owned();
     let found: Vec<String> =
         page.messages.iter().map(|entry| text(entry.message.view().payload)).collect();
@@ -113,7 +113,7 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
         origin: CopyOrigin::RetainedOrImported,
     }]);
     let to = QueueKey::Device(ClientId::new("c"));
-    let record = AddressedRecord::new(to, 1, expired, copies);
+    let record = AddressedRecord::new(to, FIRST, expired, copies);
     let (log, reader) = (log_batch("replaced"), routing.stages().addressed);
     let is_queued = || {
         let (position, decisions) = (log.items[0].0, &mut Decisions::default());
@@ -143,7 +143,7 @@ async fn the_picks_of_a_batch_are_appended_together() {
     let routing = single_node(&stores);
     let member = ClientId::new("member");
     let session =
-        SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+        SessionSnapshot { incarnation: FIRST, persistent: true, ..SessionSnapshot::default() };
     routing.session_handles.ensure(&member).set(session);
     subscribe(&routing.subscriptions, &member, "$share/g/t", QoS::AtLeastOnce);
     for _ in 0..500 {
@@ -171,10 +171,10 @@ async fn the_returns_of_a_batch_are_appended_together() {
     let routing = single_node(&stores);
     // The member has neither a queue nor a connection.
     let member = ClientId::new("member");
-    let session = SessionSnapshot { incarnation: 1, ..SessionSnapshot::default() };
+    let session = SessionSnapshot { incarnation: FIRST, ..SessionSnapshot::default() };
     routing.session_handles.ensure(&member).set(session);
     subscribe(&routing.subscriptions, &member, FILTER, QoS::AtLeastOnce);
-    routing.subscriptions.apply_changes_before(1);
+    routing.subscriptions.apply_changes_before(LogOffset::new(1));
     let group = GroupId::of(FILTER);
     for index in 0..500 {
         append(&stores, "for nobody");
@@ -185,7 +185,7 @@ async fn the_returns_of_a_batch_are_appended_together() {
             origin: CopyOrigin::Decided(decision),
         }]);
         let (to, callback) = (QueueKey::Device(member.clone()), Arc::new(IgnoreOutcome));
-        let record = AddressedRecord::new(to, 1, batch("picked"), copies);
+        let record = AddressedRecord::new(to, FIRST, batch("picked"), copies);
         stores.log.append_addressed(record, callback, 0);
     }
     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -267,7 +267,7 @@ async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
     let high = config.write_buffer_high_bytes;
     let (lagging, idle) = (ClientId::new("behind"), ClientId::new("idle"));
     let queue = QueueKey::Device(lagging.clone());
-    let queue_state = stores.queues.session.open(&queue, 1).await.expect("the queue opens");
+    let queue_state = stores.queues.session.open(&queue, FIRST).await.expect("the queue opens");
     let outbox = Outbox::new(outbox_settings(&lagging), config, Arc::clone(&stores.queues.session));
     outbox.attach_socket(Arc::new(SocketWithoutWriter), Weak::<CountingSocket>::new());
     outbox.attach_queue(queue, &queue_state);
@@ -276,7 +276,7 @@ async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
     outbox.send_acks(&vec![ack; high]);
     assert!(outbox.is_writable());
     let session = SessionSnapshot {
-        incarnation: 1,
+        incarnation: FIRST,
         persistent: true,
         outbox: Some(outbox),
         ..SessionSnapshot::default()
@@ -344,13 +344,14 @@ async fn steady_qos0_delivery_allocates_nothing() {
 #[tokio::test]
 async fn a_late_publish_of_a_finished_exchange_is_ignored() {
     let stores = Memory::new(MemoryConfig::default()).stores();
-    let peers = Arc::new(Peers::new("a", 1, Members::default(), 0, 1000));
+    let peers =
+        Arc::new(Peers::new("a", RunId::new(1), Members::default(), LogOffset::new(0), 1000));
     let routing = cluster_node(&stores, Arc::new(ClusterRouting::new(peers)));
     let filter = routing.duplicate_filter();
     let client_id = ClientId::new("publisher");
     routing.session_handles.ensure(&client_id);
     let exchange = |epoch| {
-        let publisher = Publisher { client_id: client_id.clone(), incarnation: 1, epoch };
+        let publisher = Publisher { client_id: client_id.clone(), incarnation: FIRST, epoch };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
         let message = batch("once");
         let packet_id = Some(PacketId::MIN);
@@ -358,7 +359,7 @@ async fn a_late_publish_of_a_finished_exchange_is_ignored() {
         builder.push_release(PacketId::MIN);
         builder.finish()
     };
-    let (late, new) = (exchange(1), exchange(2));
+    let (late, new) = (exchange(Epoch::new(1)), exchange(Epoch::new(2)));
     assert!(filter.is_new_message(&new, 0));
     assert!(!filter.is_new_message(&new, 1), "a PUBREL is not a message");
     assert!(!filter.is_new_message(&late, 0));
@@ -384,7 +385,8 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
             let client_id = ClientId::new(client);
             connect_and_discard_output(&routing, &client_id);
             let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
-            let row = SubscriptionRow { options, incarnation: 1, since: Some(since) };
+            let row =
+                SubscriptionRow { options, incarnation: FIRST, since: Some(LogOffset::new(since)) };
             let (key, value) = (SubscriptionRow::key(&client_id, &filter), Some(row.encode()));
             let row = Row { table: Table::Subscriptions, key, value };
             routing.subscriptions.apply(Position::default(), &row);
@@ -411,7 +413,11 @@ async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     let routing = single_node(&stores);
     let (_, mut consumer) = stores.log.consumer(0);
     let member = routing.session_handles.ensure(&ClientId::new("member"));
-    member.set(SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() });
+    member.set(SessionSnapshot {
+        incarnation: FIRST,
+        persistent: true,
+        ..SessionSnapshot::default()
+    });
     let message = batch(&"m".repeat(sluice_limits::BATCH_BYTES));
     let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
     let mut matches = MatchedCopies::default();
@@ -422,7 +428,8 @@ async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     }
     let end = Position::default();
     let items = vec![(end, LogItem::Publishes(message))];
-    let read = Arc::new(LogBatch { incarnation: 1, changes: Vec::new(), items, end });
+    let read =
+        Arc::new(LogBatch { incarnation: LogIncarnation::new(1), changes: Vec::new(), items, end });
     let (mut decisions, mut picks) = (Decisions::default(), Picks::default());
     routing.output().deliver(&read, 0..1, &Arc::new(matches), &mut decisions, &mut picks).await;
     routing.output().append_picks(picks, &mut decisions).await;

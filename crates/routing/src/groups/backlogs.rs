@@ -340,10 +340,7 @@ mod tests {
     use crate::addressed::decisions::Decisions;
     use crate::dedup::deduplicator::Deduplicator;
     use crate::dispatcher::stored_state::DurableState;
-
-    fn at(offset: u64) -> Position {
-        Position { partition: 0, offset: LogOffset::new(offset) }
-    }
+    use crate::test_support::at;
 
     fn filter(text: &str) -> Arc<str> {
         Arc::from(text)
@@ -358,15 +355,19 @@ mod tests {
         backlogs.append_started(&g);
         assert!(backlogs.may_have_messages("g") && !backlogs.may_have_messages("h"));
         let early = backlogs.nonempty().remove(0);
-        backlogs.append_finished("g", 11);
+        backlogs.append_finished("g", LogOffset::new(11));
         assert!(!backlogs.mark_empty(&early, 0), "the append finished after the snapshot");
         let to = queue_key(&g, false);
-        assert_eq!(backlogs.add_record(&g, &to, at(10)), (to.clone(), 11));
+        assert_eq!(backlogs.add_record(&g, &to, at(10)), (to.clone(), Incarnation::new(11)));
         let seen = backlogs.nonempty().remove(0);
         backlogs.append_started(&g);
-        backlogs.append_finished("g", 21);
+        backlogs.append_finished("g", LogOffset::new(21));
         assert!(!backlogs.mark_empty(&seen, 0), "another message was appended");
-        assert_eq!(backlogs.add_record(&g, &to, at(20)), (to, 11), "the same incarnation");
+        assert_eq!(
+            backlogs.add_record(&g, &to, at(20)),
+            (to, Incarnation::new(11)),
+            "the same incarnation"
+        );
         assert!(backlogs.mark_empty(&backlogs.nonempty().remove(0), 0));
         assert!(!backlogs.may_have_messages("g") && backlogs.all().len() == 1);
     }
@@ -413,7 +414,7 @@ mod tests {
         }
         let state = durable.encode(&Decisions::default());
         let committed = Committed { state, ..Committed::default() };
-        let (restored, _) = DurableState::decode(&committed, 30).expect("decodes");
+        let (restored, _) = DurableState::decode(&committed, LogOffset::new(30)).expect("decodes");
         let restored = restored.backlogs;
         let found: Vec<_> = restored
             .nonempty()
@@ -424,13 +425,21 @@ mod tests {
             .collect();
         let app = (QueueKey::ApplicationGroup(filter("app")), Some(10), 30);
         assert_eq!(found, [app, (QueueKey::DeviceGroup(filter("g")), Some(5), 30)]);
-        assert_eq!(restored.remove(&filter("g"), 4), None, "an earlier incarnation");
-        assert_eq!(restored.remove(&filter("g"), 5), Some(QueueKey::DeviceGroup(filter("g"))));
-        assert_eq!(restored.remove(&filter("g"), 5), None);
+        assert_eq!(
+            restored.remove(&filter("g"), Incarnation::new(4)),
+            None,
+            "an earlier incarnation"
+        );
+        assert_eq!(
+            restored.remove(&filter("g"), Incarnation::new(5)),
+            Some(QueueKey::DeviceGroup(filter("g")))
+        );
+        assert_eq!(restored.remove(&filter("g"), Incarnation::new(5)), None);
         assert!(!restored.may_have_messages("g") && restored.may_have_messages("app"));
         assert_eq!(restored.filter_bytes(), group_bytes("app"));
         let old = Committed { state: Deduplicator::default().encode(), ..Committed::default() };
-        let (none, _) = DurableState::decode(&old, 30).expect("decodes an earlier version's state");
+        let (none, _) = DurableState::decode(&old, LogOffset::new(30))
+            .expect("decodes an earlier version's state");
         assert!(none.backlogs.all().is_empty());
     }
 }

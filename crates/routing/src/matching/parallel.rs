@@ -84,13 +84,13 @@ impl ParallelMatching {
 mod tests {
     use sluice_delivery::HandleId;
     use sluice_mqtt::{ClientId, PacketId, QoS};
-    use sluice_storage::{BatchBuilder, LogItem, LogOffset, MessageView, Position, Publisher};
+    use sluice_storage::{BatchBuilder, Epoch, LogItem, MessageView, Publisher};
     use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
     use crate::matching::copies::MessageCopy;
     use crate::test_support::{
-        batch, connect_and_discard_output, log_batch, single_node, subscribe,
+        FIRST, at, batch, connect_and_discard_output, log_batch, single_node, subscribe,
     };
 
     /// Each case lists the topics of a batch. A shared group subscribes to `shared`, and every
@@ -119,7 +119,11 @@ mod tests {
         let template = batch("payload");
         let item = |(offset, &topic)| {
             let qos = if topic == "once" { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
-            let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
+            let publisher = Publisher {
+                client_id: ClientId::new("p"),
+                incarnation: FIRST,
+                epoch: Epoch::new(1),
+            };
             let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
             builder.push(&MessageView {
                 topic,
@@ -127,10 +131,7 @@ mod tests {
                 packet_id: PacketId::new(1),
                 ..template.view(0)
             });
-            (
-                Position { partition: 0, offset: LogOffset::new(offset) },
-                LogItem::Publishes(builder.finish()),
-            )
+            (at(offset), LogItem::Publishes(builder.finish()))
         };
         let log =
             Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });

@@ -16,7 +16,9 @@ use tokio::time::{Instant, sleep};
 use super::redelivery::GroupRedelivery;
 use crate::assembly::Assembly;
 use crate::subscriptions::row::SubscriptionRow;
-use crate::test_support::{Setup, append, batch, delivery_config, outbox_settings, subscribe};
+use crate::test_support::{
+    FIRST, Setup, append, batch, delivery_config, outbox_settings, subscribe,
+};
 
 const MEMBER: &str = "member";
 const REFILL_LIMIT: u64 = 1000;
@@ -96,7 +98,7 @@ impl Node {
         let (config, queues) =
             (Arc::new(delivery_config()), Arc::clone(&self.stores.queues.session));
         let outbox = Outbox::new(outbox_settings(&client_id), config, queues);
-        self.routing.session_handles.ensure(&client_id).attach(1, outbox);
+        self.routing.session_handles.ensure(&client_id).attach(FIRST, outbox);
     }
 
     fn publish(&self, number: usize) {
@@ -126,7 +128,7 @@ impl Node {
     /// The numbers of the messages in a client's queue.
     async fn received(&self, name: &str) -> Vec<usize> {
         let queue = QueueKey::Device(ClientId::new(name));
-        let page = self.stores.queues.session.read(&queue, 1, 0, usize::MAX, usize::MAX).await;
+        let page = self.stores.queues.session.read(&queue, FIRST, 0, usize::MAX, usize::MAX).await;
         let messages = page.expect("the queue exists").messages;
         let number =
             |payload: &[u8]| String::from_utf8_lossy(payload).parse::<usize>().expect("a number");
@@ -138,9 +140,14 @@ impl Node {
 async fn add_session(routing: &Assembly, name: &str) {
     let client_id = ClientId::new(name);
     let session =
-        SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+        SessionSnapshot { incarnation: FIRST, persistent: true, ..SessionSnapshot::default() };
     routing.session_handles.ensure(&client_id).set(session);
-    routing.queues.session.open(&QueueKey::Device(client_id), 1).await.expect("the queue opens");
+    routing
+        .queues
+        .session
+        .open(&QueueKey::Device(client_id), FIRST)
+        .await
+        .expect("the queue opens");
 }
 
 /// A batch ends at a table row, such as that of a retained message, so each message here is in a
@@ -237,7 +244,7 @@ async fn one_pass_uses_all_credit_of_a_member_without_a_queue() {
     let config = DeliveryConfig { v3_receive_maximum: 600, ..delivery_config() };
     let outbox = Outbox::new(settings, Arc::new(config), Arc::clone(&node.stores.queues.session));
     let session = SessionSnapshot {
-        incarnation: 1,
+        incarnation: FIRST,
         outbox: Some(Arc::clone(&outbox)),
         ..SessionSnapshot::default()
     };
@@ -297,7 +304,7 @@ async fn a_held_message_goes_to_a_member_that_replaces_the_earlier_ones() {
     let group = TopicFilter::new(&filter(0)).expect("a valid filter");
     let key = |name: &str| SubscriptionRow::key(&ClientId::new(name), &group);
     let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
-    let value = Some(SubscriptionRow { options, incarnation: 1, since: None }.encode());
+    let value = Some(SubscriptionRow { options, incarnation: FIRST, since: None }.encode());
     node.put(Row { table: Table::Subscriptions, key: key("new"), value });
     node.put(Row { table: Table::Subscriptions, key: key(MEMBER), value: None });
     settle().await;

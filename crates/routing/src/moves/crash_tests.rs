@@ -8,8 +8,8 @@ use std::time::Duration;
 use sluice_delivery::{Outbox, SessionHandle, SessionSnapshot};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    CopyOrigin, Durability, GroupId, LogConsumer, MessageRef, MovedFrom, Position, QueueKey,
-    SourceQueue, pending_append,
+    CopyOrigin, Durability, Epoch, GroupId, Incarnation, LogConsumer, LogOffset, MessageRef,
+    MovedFrom, Position, QueueKey, SourceQueue, pending_append,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 
@@ -21,7 +21,9 @@ use crate::assembly::Assembly;
 use crate::dispatcher::task::ranges_by_kind;
 use crate::matching::copies::MatchedCopies;
 use crate::output::picks::Picks;
-use crate::test_support::{Setup, batch, delivery_config, outbox_settings, single_node, subscribe};
+use crate::test_support::{
+    FIRST, Setup, batch, delivery_config, outbox_settings, single_node, subscribe,
+};
 
 const FILTER: &str = "$share/g/t";
 const MEMBER: &str = "without-queue";
@@ -29,7 +31,7 @@ const MEMBER: &str = "without-queue";
 fn join(routing: &Assembly, name: &str, persistent: bool) -> Arc<SessionHandle> {
     let client_id = ClientId::new(name);
     let handle = routing.session_handles.ensure(&client_id);
-    handle.set(SessionSnapshot { incarnation: 1, persistent, ..SessionSnapshot::default() });
+    handle.set(SessionSnapshot { incarnation: FIRST, persistent, ..SessionSnapshot::default() });
     subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
     handle
 }
@@ -56,8 +58,8 @@ impl Node {
         let outbox =
             Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&stores.queues.session));
         join(&routing, "offline", true);
-        join(&routing, MEMBER, false).attach(1, Arc::clone(&outbox));
-        routing.subscriptions.apply_changes_before(1);
+        join(&routing, MEMBER, false).attach(FIRST, Arc::clone(&outbox));
+        routing.subscriptions.apply_changes_before(LogOffset::new(1));
         let (committed, consumer) = stores.log.consumer(0);
         let decisions = Decisions::default();
         Self { memory, routing, consumer, decisions, routed: committed.position, outbox }
@@ -98,7 +100,9 @@ impl Node {
         let messages = self.outbox.close_and_list_group_messages();
         assert_eq!(messages.len(), 1, "the member holds the message");
         let groups = GroupRedelivery::new(self.routing.mover());
-        groups.store_returned(groups.prepare_return(&ClientId::new(MEMBER), 1, &messages)).await;
+        groups
+            .store_returned(groups.prepare_return(&ClientId::new(MEMBER), Epoch::new(1), &messages))
+            .await;
     }
 
     /// Restarts from the last commit, and returns the number of messages in the group's backlog.
@@ -109,7 +113,7 @@ impl Node {
         let replay_end = stores.log.end(0).offset;
         let routing = Setup::restarted(&stores, &committed).build(&stores);
         join(&routing, "offline", true);
-        routing.subscriptions.apply_changes_before(1);
+        routing.subscriptions.apply_changes_before(LogOffset::new(1));
         GroupRedelivery::new(routing.mover()).return_after_crash(committed.position).await;
         let task = routing.dispatcher().start(consumer, committed.decided);
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -158,13 +162,13 @@ async fn a_message_returned_before_the_commit_is_not_returned_again() {
 async fn a_replayed_move_does_not_return_a_message_again() {
     let mut node = Node::new();
     let queue = QueueKey::Device(ClientId::new("offline"));
-    let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: None });
+    let from = Arc::new(SourceQueue { queue, incarnation: FIRST, epoch: None });
     let group = GroupId::of(FILTER);
     let message = MessageRef::new(batch("m"), 0);
     let origin = CopyOrigin::Moved(MovedFrom { from, seq: 1, group });
     let copy = backlog_copy(&message, origin);
     let queue = QueueKey::Device(ClientId::new(MEMBER));
-    let to = Destination { queue, incarnation: 1 | NO_QUEUE };
+    let to = Destination { queue, incarnation: Incarnation::new(1 | NO_QUEUE) };
     let moves = [AddressedAppend::moved(to, std::iter::once((message, copy))).expect("one copy")];
     node.routing.returns.append(&moves).await;
     node.route().await;

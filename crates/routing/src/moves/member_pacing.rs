@@ -79,30 +79,35 @@ impl MemberPacing {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::FIRST;
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_member_gets_a_pause_and_then_single_messages() {
         let pacing = MemberPacing::default();
-        assert_eq!(pacing.capacity(1), INITIAL_CAPACITY);
-        pacing.message_returned(1);
-        assert_eq!([pacing.capacity(1), pacing.capacity(2)], [0, INITIAL_CAPACITY]);
+        assert_eq!(pacing.capacity(FIRST), INITIAL_CAPACITY);
+        pacing.message_returned(FIRST);
+        assert_eq!(
+            [pacing.capacity(FIRST), pacing.capacity(Incarnation::new(2))],
+            [0, INITIAL_CAPACITY]
+        );
         tokio::time::advance(PAUSE).await;
-        assert_eq!(pacing.capacity(1), 1);
+        assert_eq!(pacing.capacity(FIRST), 1);
         tokio::time::advance(SINGLE_MESSAGES_UNTIL).await;
-        assert_eq!(pacing.capacity(1), INITIAL_CAPACITY);
-        (0..2 * MAX_ENTRIES as u64).for_each(|member| pacing.message_returned(member));
+        assert_eq!(pacing.capacity(FIRST), INITIAL_CAPACITY);
+        (0..2 * MAX_ENTRIES as u64)
+            .for_each(|member| pacing.message_returned(Incarnation::new(member)));
         assert!(pacing.paces.lock().len() <= MAX_ENTRIES);
     }
 
     #[tokio::test(start_paused = true)]
     async fn capacity_grows_until_the_member_returns_a_message() {
         let pacing = MemberPacing::default();
-        pacing.capacity_used(1);
-        assert_eq!(pacing.capacity(1), 2 * INITIAL_CAPACITY);
-        (0..100).for_each(|_| pacing.capacity_used(1));
-        assert_eq!(pacing.capacity(1), MAX_CAPACITY);
-        pacing.message_returned(1);
-        pacing.capacity_used(1);
-        assert_eq!(pacing.capacity(1), 0);
+        pacing.capacity_used(FIRST);
+        assert_eq!(pacing.capacity(FIRST), 2 * INITIAL_CAPACITY);
+        (0..100).for_each(|_| pacing.capacity_used(FIRST));
+        assert_eq!(pacing.capacity(FIRST), MAX_CAPACITY);
+        pacing.message_returned(FIRST);
+        pacing.capacity_used(FIRST);
+        assert_eq!(pacing.capacity(FIRST), 0);
     }
 }

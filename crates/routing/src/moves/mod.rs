@@ -4,7 +4,7 @@
 //! that gets it. `redelivery` plans moves for the sessions. The outputs use `returns` and
 //! `removals`. `state` holds the data that all of them share, and the other modules are its parts.
 
-pub(crate) mod appends;
+mod appends;
 mod held_messages;
 mod member_pacing;
 pub(crate) mod queue_fences;

@@ -110,27 +110,25 @@ mod tests {
     use sluice_storage::{AddressedKind, AddressedRecord, QueueKey};
 
     use super::*;
-
-    fn at(offset: u64) -> Position {
-        Position { partition: 0, offset: LogOffset::new(offset) }
-    }
+    use crate::test_support::{FIRST, at};
 
     /// INV-2, INV-5.
     #[test]
     fn late_records_of_an_earlier_owner_have_no_effect() {
         let mut fences = QueueFences::default();
-        let closed = Fence { epoch: 5, is_closed: true };
-        let resumed = Fence { epoch: 12, is_closed: false };
-        let record = AddressedRecord::fence(QueueKey::Device(ClientId::new("c")), 1, closed, 0);
+        let closed = Fence { epoch: Epoch::new(5), is_closed: true };
+        let resumed = Fence { epoch: Epoch::new(12), is_closed: false };
+        let record = AddressedRecord::fence(QueueKey::Device(ClientId::new("c")), FIRST, closed, 0);
         let AddressedKind::Fence(decoded) = record.kind() else { panic!("expected a fence") };
-        fences.add(1, decoded, at(10));
-        assert_eq!(fences.get(1), Some(closed));
-        assert!(fences.admit_move(1, 5, at(11)));
-        fences.add(1, resumed, at(13));
-        fences.add(1, closed, at(14));
-        assert!(!fences.admit_move(1, 5, at(15)));
-        assert_eq!((fences.get(1), fences.moves_end(1).get()), (Some(resumed), 12));
-        (20..20 + MAX_QUEUES as u64).for_each(|other| fences.add(other, closed, at(other)));
-        assert_eq!((fences.get(1), fences.0.len()), (None, MAX_QUEUES));
+        fences.add(FIRST, decoded, at(10));
+        assert_eq!(fences.get(FIRST), Some(closed));
+        assert!(fences.admit_move(FIRST, Epoch::new(5), at(11)));
+        fences.add(FIRST, resumed, at(13));
+        fences.add(FIRST, closed, at(14));
+        assert!(!fences.admit_move(FIRST, Epoch::new(5), at(15)));
+        assert_eq!((fences.get(FIRST), fences.moves_end(FIRST).get()), (Some(resumed), 12));
+        (20..20 + MAX_QUEUES as u64)
+            .for_each(|other| fences.add(Incarnation::new(other), closed, at(other)));
+        assert_eq!((fences.get(FIRST), fences.0.len()), (None, MAX_QUEUES));
     }
 }

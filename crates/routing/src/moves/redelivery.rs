@@ -926,7 +926,9 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 #[cfg(test)]
 mod tests {
     use sluice_delivery::{Outbox, OutboxSettings, SessionHandle};
-    use sluice_storage::{DecisionKey, LogOffset, QueueAppend, QueueEntry, SourceId};
+    use sluice_storage::{
+        DecisionKey, LogIncarnation, LogOffset, QueueAppend, QueueEntry, SourceId,
+    };
     use sluice_storage_testing::cluster::{Cluster, LinkFaults};
     use sluice_storage_testing::contract::text;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -938,7 +940,7 @@ mod tests {
     use crate::matching::copies::MatchedCopies;
     use crate::matching::group_picker::LatePick;
     use crate::test_support::{
-        Setup, batch, delivery_config, outbox_settings, single_node, subscribe,
+        FIRST, Setup, at, batch, delivery_config, outbox_settings, single_node, subscribe,
     };
 
     /// Kafka refuses a record that exceeds `BATCH_BYTES` by more than one message.
@@ -964,29 +966,39 @@ mod tests {
         let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
         let backlog = QueueKey::ApplicationGroup("$share/g/t".into());
         let member = QueueKey::Device(ClientId::new("member"));
-        let seq = queues.session.open(&backlog, 1).await.expect("the backlog opens").next_seq;
-        queues.session.open(&member, 1).await.expect("the queue opens");
-        let from = Arc::new(SourceQueue { queue: backlog.clone(), incarnation: 1, epoch: None });
+        let seq = queues.session.open(&backlog, FIRST).await.expect("the backlog opens").next_seq;
+        queues.session.open(&member, FIRST).await.expect("the queue opens");
+        let from =
+            Arc::new(SourceQueue { queue: backlog.clone(), incarnation: FIRST, epoch: None });
         let message = MessageRef::new(batch("moved"), 0);
         let plan = || {
-            let origin = CopyOrigin::Moved(MovedFrom { from: Arc::clone(&from), seq, group: 7 });
+            let origin = CopyOrigin::Moved(MovedFrom {
+                from: Arc::clone(&from),
+                seq,
+                group: GroupId::new(7),
+            });
             let copy = backlog_copy(&message, origin);
             let mut plan = MovePlan::default();
-            plan.add(Destination { queue: member.clone(), incarnation: 1 }, &message, copy);
+            plan.add(Destination { queue: member.clone(), incarnation: FIRST }, &message, copy);
             plan
         };
         routing.mover().execute(&from, plan()).await.expect("moves the message");
 
         // Store the entry only now, as if its removal had been lost.
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+            source: SourceId {
+                incarnation: LogIncarnation::new(1),
+                position: Position::default(),
+                index: 0,
+            },
             message: message.clone(),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
             expires_at_ms: None,
-            group: Some(7),
+            group: Some(GroupId::new(7)),
         };
-        let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries: vec![entry] };
+        let append =
+            QueueAppend { queue: backlog.clone(), incarnation: FIRST, entries: vec![entry] };
         queues.append.append(vec![append]).await.expect("the message is stored");
         assert_eq!(queues.inspect.depth(&backlog), 1);
         routing.mover().execute(&from, plan()).await.expect("repeats the move");
@@ -1008,24 +1020,31 @@ mod tests {
             let client_id = ClientId::new(name);
             queues
                 .session
-                .open(&QueueKey::Device(client_id.clone()), 1)
+                .open(&QueueKey::Device(client_id.clone()), FIRST)
                 .await
                 .expect("the queue opens");
             let settings = outbox_settings(&client_id);
             let outbox =
                 Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&queues.session));
             let handle = routing.session_handles.ensure(&client_id);
-            let session =
-                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            let session = SessionSnapshot {
+                incarnation: FIRST,
+                persistent: true,
+                ..SessionSnapshot::default()
+            };
             handle.set(session);
-            handle.attach(1, outbox);
+            handle.attach(FIRST, outbox);
             subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         }
         let (filter, backlog) = (Arc::<str>::from(FILTER), QueueKey::DeviceGroup(FILTER.into()));
         routing.state.backlogs.add_record(&filter, &backlog, Position::default());
-        routing.backlog_queues.open(&backlog, 1).await.expect("the backlog opens");
+        routing.backlog_queues.open(&backlog, FIRST).await.expect("the backlog opens");
         let entry = |index| QueueEntry {
-            source: SourceId { incarnation: 1, position: Position::default(), index },
+            source: SourceId {
+                incarnation: LogIncarnation::new(1),
+                position: Position::default(),
+                index,
+            },
             message: MessageRef::new(batch("waiting"), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -1033,7 +1052,7 @@ mod tests {
             group: Some(GroupId::of(FILTER)),
         };
         let entries = (0..600).map(entry).collect();
-        let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries };
+        let append = QueueAppend { queue: backlog.clone(), incarnation: FIRST, entries };
         queues.append.append(vec![append]).await.expect("the messages are stored");
         assert_eq!(queues.inspect.depth(&backlog), 600);
 
@@ -1060,9 +1079,13 @@ mod tests {
         let backlogs = &routing.state.backlogs;
         let backlog = QueueKey::DeviceGroup(FILTER.into());
         backlogs.add_record(&FILTER.into(), &backlog, Position::default());
-        routing.backlog_queues.open(&backlog, 1).await.expect("the backlog opens");
+        routing.backlog_queues.open(&backlog, FIRST).await.expect("the backlog opens");
         let entry = |index, payload| QueueEntry {
-            source: SourceId { incarnation: 1, position: Position::default(), index },
+            source: SourceId {
+                incarnation: LogIncarnation::new(1),
+                position: Position::default(),
+                index,
+            },
             message: MessageRef::new(batch(payload), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -1070,19 +1093,19 @@ mod tests {
             group: Some(GroupId::of(FILTER)),
         };
         let entries = vec![entry(0, "denied"), entry(1, "later")];
-        let append = QueueAppend { queue: backlog, incarnation: 1, entries };
+        let append = QueueAppend { queue: backlog, incarnation: FIRST, entries };
         queues.append.append(vec![append]).await.expect("the messages are stored");
         assert!(backlogs.skip_denied(&backlogs.nonempty()[0], 1));
         let before_connect = backlogs.nonempty().remove(0);
 
         let client_id = ClientId::new("member");
         let queue = QueueKey::Device(client_id.clone());
-        queues.session.open(&queue, 1).await.expect("the queue opens");
+        queues.session.open(&queue, FIRST).await.expect("the queue opens");
         let settings = outbox_settings(&client_id);
         let handle = routing.session_handles.ensure(&client_id);
-        handle.set(SessionSnapshot { incarnation: 1, persistent: true, ..Default::default() });
+        handle.set(SessionSnapshot { incarnation: FIRST, persistent: true, ..Default::default() });
         handle.attach(
-            1,
+            FIRST,
             Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&queues.session)),
         );
         subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
@@ -1102,7 +1125,7 @@ mod tests {
                 .expect("the backlog is readable");
         }
         let page =
-            queues.session.read(&queue, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
+            queues.session.read(&queue, FIRST, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
         let payloads: Vec<_> = page.messages.iter().map(|queued| text(&queued.message)).collect();
         assert_eq!(payloads, ["denied", "later"]);
         task.abort();
@@ -1112,7 +1135,7 @@ mod tests {
     fn add_remote_member(routing: &Assembly, name: &str, filter: &str) -> Arc<SessionHandle> {
         let client_id = ClientId::new(name);
         let handle = routing.session_handles.ensure(&client_id);
-        handle.set(SessionSnapshot { incarnation: 1, persistent: true, ..Default::default() });
+        handle.set(SessionSnapshot { incarnation: FIRST, persistent: true, ..Default::default() });
         handle.set_connected_remotely(true);
         subscribe(&routing.subscriptions, &client_id, filter, QoS::AtLeastOnce);
         handle
@@ -1151,23 +1174,27 @@ mod tests {
         let [stalled, healthy] =
             ["stalled", "healthy"].map(|name| add_remote_member(&routing, name, FILTER));
         let (queues, queue) = (other.stores().queues, QueueKey::of(stalled.client_id(), false));
-        queues.session.open(&queue, 1).await.expect("the queue opens");
+        queues.session.open(&queue, FIRST).await.expect("the queue opens");
         let message = batch("unacknowledged");
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+            source: SourceId {
+                incarnation: LogIncarnation::new(1),
+                position: Position::default(),
+                index: 0,
+            },
             message: MessageRef::new(Arc::clone(&message), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
             expires_at_ms: None,
             group: None,
         };
-        let append = QueueAppend { queue, incarnation: 1, entries: vec![entry] };
+        let append = QueueAppend { queue, incarnation: FIRST, entries: vec![entry] };
         queues.append.append(vec![append]).await.expect("the message is stored");
 
         routing.mover().update_remote_depths(FILTER).await;
         let group = GroupId::of(FILTER);
         let messages = (1..=4).map(|offset| {
-            let position = Position { partition: 0, offset: LogOffset::new(offset) };
+            let position = at(offset);
             (DecisionKey::for_group(position, 0, group), Arc::clone(&message))
         });
         let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
@@ -1190,7 +1217,7 @@ mod tests {
             let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
             routing.state.backlogs.add_record(&filter, &backlog, Position::default());
         }
-        routing.progress.set_stored(1);
+        routing.progress.set_stored(LogOffset::new(1));
         let delay = Duration::from_millis(10);
         memory.set_faults(Faults { delay, ..Faults::default() });
 
@@ -1215,10 +1242,13 @@ mod tests {
             let outbox =
                 Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&queues.session));
             let handle = routing.session_handles.ensure(&client_id);
-            let session =
-                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            let session = SessionSnapshot {
+                incarnation: FIRST,
+                persistent: true,
+                ..SessionSnapshot::default()
+            };
             handle.set(session);
-            handle.attach(1, Arc::clone(&outbox));
+            handle.attach(FIRST, Arc::clone(&outbox));
             subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
             (handle, outbox)
         };
@@ -1234,9 +1264,13 @@ mod tests {
         connect(settings);
 
         let backlog = QueueKey::DeviceGroup(FILTER.into());
-        queues.session.open(&backlog, 1).await.expect("the backlog opens");
+        queues.session.open(&backlog, FIRST).await.expect("the backlog opens");
         let entry = |index| QueueEntry {
-            source: SourceId { incarnation: 1, position: Position::default(), index },
+            source: SourceId {
+                incarnation: LogIncarnation::new(1),
+                position: Position::default(),
+                index,
+            },
             message: MessageRef::new(batch("waiting"), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -1244,12 +1278,15 @@ mod tests {
             group: Some(GroupId::of(FILTER)),
         };
         let entries = vec![entry(0), entry(1)];
-        let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries };
+        let append = QueueAppend { queue: backlog.clone(), incarnation: FIRST, entries };
         queues.append.append(vec![append]).await.expect("the messages are stored");
-        let page =
-            queues.session.read(&backlog, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
+        let page = queues
+            .session
+            .read(&backlog, FIRST, 0, PAGE_MESSAGES, PAGE_BYTES)
+            .await
+            .expect("reads");
         assert_eq!(page.messages.len(), 2);
-        let from = Arc::new(SourceQueue { queue: backlog, incarnation: 1, epoch: None });
+        let from = Arc::new(SourceQueue { queue: backlog, incarnation: FIRST, epoch: None });
         let plan = routing.mover().plan(&from, &page.messages, None, &Capacities::default());
         assert_eq!(plan.moved_seqs(), [page.messages[0].seq]);
         assert!(plan.dropped.is_empty());

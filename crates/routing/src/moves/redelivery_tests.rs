@@ -7,8 +7,9 @@ use std::time::Duration;
 use sluice_delivery::{Outbox, OutboxSettings, SessionSnapshot};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    CopyOrigin, Durability, GroupId, LogOffset, MessageRef, MovedFrom, PacketIdRange, Position,
-    QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, Stores, pending_append,
+    CopyOrigin, Durability, Epoch, GroupId, LogIncarnation, LogOffset, MessageRef, MovedFrom,
+    PacketIdRange, Position, QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, Stores,
+    pending_append,
 };
 use sluice_storage_testing::cluster::Cluster;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -19,7 +20,9 @@ use crate::addressed::decisions::Decisions;
 use crate::assembly::Assembly;
 use crate::matching::copies::MatchedCopies;
 use crate::output::picks::Picks;
-use crate::test_support::{Setup, batch, delivery_config, outbox_settings, single_node, subscribe};
+use crate::test_support::{
+    FIRST, Setup, at, batch, delivery_config, outbox_settings, single_node, subscribe,
+};
 
 const FILTER: &str = "$share/g/t";
 
@@ -28,7 +31,11 @@ const FILTER: &str = "$share/g/t";
 async fn queue_unsent_message(routing: &Assembly, queue: &QueueKey) {
     let group = GroupId::of(FILTER);
     let entry = QueueEntry {
-        source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+        source: SourceId {
+            incarnation: LogIncarnation::new(1),
+            position: Position::default(),
+            index: 0,
+        },
         message: MessageRef::new(batch("unsent"), 0),
         delivery: Delivery { qos: QoS::ExactlyOnce, retain: false },
         subscription_ids: Arc::from([]),
@@ -36,15 +43,19 @@ async fn queue_unsent_message(routing: &Assembly, queue: &QueueKey) {
         group: Some(group),
     };
     let queues = &routing.queues;
-    let first_seq =
-        queues.session.open_with_epoch(queue, 1, 1).await.expect("the queue opens").next_seq;
-    let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
+    let first_seq = queues
+        .session
+        .open_with_epoch(queue, FIRST, Epoch::new(1))
+        .await
+        .expect("the queue opens")
+        .next_seq;
+    let append = QueueAppend { queue: queue.clone(), incarnation: FIRST, entries: vec![entry] };
     queues.append.append(vec![append]).await.expect("the message is stored");
     let (callback, mut reserved) = pending_append();
     let range = PacketIdRange { first_seq, first_id: PacketId::MIN, count: 1 };
-    queues.session.reserve_ids(queue, 1, range, callback, 0);
+    queues.session.reserve_ids(queue, FIRST, range, callback, 0);
     reserved.outcome().await;
-    queues.session.close(queue, 1, first_seq);
+    queues.session.close(queue, FIRST, first_seq);
 }
 
 /// SHR-5: if an attempt to return a member's messages to its group is cancelled, an unsent QoS 2
@@ -58,13 +69,14 @@ async fn an_unsent_message_is_returned_after_a_cancelled_attempt() {
     let routing = single_node(&Stores { queues: node.stores().queues, ..stores.clone() });
     for client_id in ["ending", "other"].map(ClientId::new) {
         let session =
-            SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            SessionSnapshot { incarnation: FIRST, persistent: true, ..SessionSnapshot::default() };
         routing.session_handles.ensure(&client_id).set(session);
         subscribe(&routing.subscriptions, &client_id, FILTER, QoS::ExactlyOnce);
     }
     let queue = QueueKey::Device(ClientId::new("ending"));
     queue_unsent_message(&routing, &queue).await;
-    let member = MemberQueue { queue, incarnation: 1, epoch: 1, session_ended: true };
+    let member =
+        MemberQueue { queue, incarnation: FIRST, epoch: Epoch::new(1), session_ended: true };
     let groups = GroupRedelivery::new(routing.mover());
     let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
 
@@ -89,18 +101,18 @@ async fn returning_messages_finishes_while_new_ones_keep_arriving() {
     let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
     let routing = single_node(&memory.stores());
     let queue = QueueKey::Device(ClientId::new("offline"));
-    routing.queues.session.open(&queue, 1).await.expect("the queue opens");
+    routing.queues.session.open(&queue, FIRST).await.expect("the queue opens");
     let append = |offset| {
-        let position = Position { partition: 0, offset: LogOffset::new(offset) };
+        let position = at(offset);
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position, index: 0 },
+            source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
             message: MessageRef::new(batch("not shared"), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
             expires_at_ms: None,
             group: None,
         };
-        let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
+        let append = QueueAppend { queue: queue.clone(), incarnation: FIRST, entries: vec![entry] };
         routing.queues.append.append(vec![append])
     };
     append(1).await.expect("the message is stored");
@@ -113,8 +125,12 @@ async fn returning_messages_finishes_while_new_ones_keep_arriving() {
             append(offset).await.expect("the message is stored");
         }
     };
-    let member =
-        MemberQueue { queue: queue.clone(), incarnation: 1, epoch: 1, session_ended: false };
+    let member = MemberQueue {
+        queue: queue.clone(),
+        incarnation: FIRST,
+        epoch: Epoch::new(1),
+        session_ended: false,
+    };
     let groups = GroupRedelivery::new(routing.mover());
     tokio::select! {
         biased;
@@ -137,13 +153,16 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
         let [allowed, denied] = ["allowed", "denied"].map(|name| {
             let client_id = ClientId::new(name);
             let handle = routing.session_handles.ensure(&client_id);
-            let session =
-                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            let session = SessionSnapshot {
+                incarnation: FIRST,
+                persistent: true,
+                ..SessionSnapshot::default()
+            };
             handle.set(session);
             subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
             handle
         });
-        routing.subscriptions.apply_changes_before(1);
+        routing.subscriptions.apply_changes_before(LogOffset::new(1));
         let new_outbox = |settings: OutboxSettings| {
             Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&routing.queues.session))
         };
@@ -151,13 +170,13 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
         let (connecting, checks) = (Arc::clone(&allowed), AtomicUsize::new(0));
         let deny = move |_: &str| {
             if checks.fetch_add(1, Ordering::Relaxed) == connects_at_check {
-                connecting.attach(1, Arc::clone(&outbox));
+                connecting.attach(FIRST, Arc::clone(&outbox));
             }
             false
         };
         let mut settings = outbox_settings(denied.client_id());
         settings.permissions = Some(Arc::new(deny));
-        denied.attach(1, new_outbox(settings));
+        denied.attach(FIRST, new_outbox(settings));
 
         let filter: Arc<str> = Arc::from(FILTER);
         let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
@@ -182,17 +201,17 @@ async fn denied_messages_are_skipped_while_new_ones_arrive() {
         let client_id = ClientId::new(name);
         let handle = routing.session_handles.ensure(&client_id);
         let session =
-            SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            SessionSnapshot { incarnation: FIRST, persistent: true, ..SessionSnapshot::default() };
         handle.set(session);
         subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         handle
     });
-    routing.subscriptions.apply_changes_before(1);
+    routing.subscriptions.apply_changes_before(LogOffset::new(1));
     let mut settings = outbox_settings(denied.client_id());
     settings.permissions = Some(Arc::new(|_: &str| false));
     let outbox =
         Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&routing.queues.session));
-    denied.attach(1, outbox);
+    denied.attach(FIRST, outbox);
 
     let filter: Arc<str> = Arc::from(FILTER);
     let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
@@ -223,13 +242,14 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
     let routing = single_node(&stores);
     let backlog = QueueKey::DeviceGroup(FILTER.into());
     let member = QueueKey::Device(ClientId::new("member"));
-    let seq = stores.queues.session.open(&backlog, 1).await.expect("the backlog opens").next_seq;
-    stores.queues.session.open(&member, 1).await.expect("the queue opens");
-    let from = Arc::new(SourceQueue { queue: backlog, incarnation: 1, epoch: None });
+    let seq =
+        stores.queues.session.open(&backlog, FIRST).await.expect("the backlog opens").next_seq;
+    stores.queues.session.open(&member, FIRST).await.expect("the queue opens");
+    let from = Arc::new(SourceQueue { queue: backlog, incarnation: FIRST, epoch: None });
     let message = MessageRef::new(batch("moved"), 0);
-    let origin = CopyOrigin::Moved(MovedFrom { from, seq, group: 7 });
+    let origin = CopyOrigin::Moved(MovedFrom { from, seq, group: GroupId::new(7) });
     let copy = backlog_copy(&message, origin);
-    let to = Destination { queue: member.clone(), incarnation: 1 };
+    let to = Destination { queue: member.clone(), incarnation: FIRST };
     let moves = [AddressedAppend::moved(to, std::iter::once((message, copy))).expect("one copy")];
 
     // Run the dispatcher's steps by hand, so that the commit covers only the first record.

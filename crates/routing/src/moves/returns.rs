@@ -114,17 +114,21 @@ fn return_seq(reason: u64, SourceId { position, index, .. }: SourceId) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use sluice_storage::{LogOffset, Position};
+    use sluice_storage::LogIncarnation;
 
     use super::*;
+    use crate::test_support::at;
 
     /// Offsets of the embedded log count bytes, so they reach 2^46 after 64 TiB.
     #[test]
     fn a_high_log_offset_does_not_change_the_reason_of_a_return() {
         for reason in [NOT_DELIVERED, NOT_AUTHORIZED] {
             for offset in [5, (1 << 46) + 5, (1 << 47) + 5] {
-                let position = Position { partition: 0, offset: LogOffset::new(offset) };
-                let seq = return_seq(reason, SourceId { incarnation: 1, position, index: 3 });
+                let position = at(offset);
+                let seq = return_seq(
+                    reason,
+                    SourceId { incarnation: LogIncarnation::new(1), position, index: 3 },
+                );
                 assert_eq!(seq, reason | 0x5_0003, "offset {offset}");
             }
         }

@@ -2,6 +2,7 @@
 //! (docs/decisions/010).
 
 use parking_lot::Mutex;
+use sluice_storage::LogOffset;
 use tokio::sync::RwLock;
 
 use super::appends::MoveAppends;
@@ -26,4 +27,11 @@ pub(crate) struct MoveState {
     pub(crate) replaced_members: Mutex<ReplacedMembers>,
     pub(super) member_pacing: MemberPacing,
     pub(crate) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
+}
+
+impl MoveState {
+    /// `log_end` is the end of the log at startup.
+    pub(crate) fn new(log_end: LogOffset) -> Self {
+        Self { move_appends: MoveAppends::new(log_end), ..Self::default() }
+    }
 }

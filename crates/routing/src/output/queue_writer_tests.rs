@@ -7,10 +7,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    AppendCallback, Appended, BoxFuture, Epoch, Incarnation, LogBatch, LogOffset, MessageRef,
-    PacketIdRange, Page, Position, QueueAppend, QueueAppender, QueueEntry, QueueHandles, QueueKey,
-    QueueLifecycle, QueuePointer, QueueReader, QueueState, SessionQueues, SourceId, SourceQueue,
-    StorageError, Stores,
+    AppendCallback, Appended, BoxFuture, Epoch, Incarnation, LogBatch, LogIncarnation, LogOffset,
+    MessageRef, PacketIdRange, Page, Position, QueueAppend, QueueAppender, QueueEntry,
+    QueueHandles, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState, SessionQueues,
+    SourceId, SourceQueue, StorageError, Stores,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use tokio::sync::Semaphore;
@@ -21,7 +21,7 @@ use super::queue_writer::QueueWriter;
 use crate::assembly::Assembly;
 use crate::moves::redelivery::GroupRedelivery;
 use crate::moves::removals::Removals;
-use crate::test_support::{batch, connect_and_discard_output, single_node, subscribe};
+use crate::test_support::{FIRST, at, batch, connect_and_discard_output, single_node, subscribe};
 
 /// Shard 0 has the queues whose names start with `a`, and shard 1 all others. Each call of `append`
 /// blocks until the test adds a permit to the semaphore of its shard.
@@ -158,13 +158,13 @@ fn device_queue(name: &str) -> QueueKey {
 
 /// A write of the message at this log offset to a client's queue.
 fn copy(queue: &str, offset: u64) -> QueueWrite {
-    copy_for(device_queue(queue), offset, 1)
+    copy_for(device_queue(queue), offset, FIRST)
 }
 
 fn copy_for(queue: QueueKey, offset: u64, incarnation: Incarnation) -> QueueWrite {
-    let position = Position { partition: 0, offset: LogOffset::new(offset) };
+    let position = at(offset);
     let entry = QueueEntry {
-        source: SourceId { incarnation: 1, position, index: 0 },
+        source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
         message: MessageRef::new(batch("x"), 0),
         delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
         subscription_ids: Arc::from([]),
@@ -179,10 +179,10 @@ fn copy_for(queue: QueueKey, offset: u64, incarnation: Incarnation) -> QueueWrit
 fn large_write(queue: &QueueKey, offsets: impl IntoIterator<Item = u64>) -> QueueWrite {
     let message = MessageRef::new(batch(&"m".repeat(1 << 20)), 0);
     let entry = |offset| {
-        let small = copy_for(queue.clone(), offset, 1).append.entries.remove(0);
+        let small = copy_for(queue.clone(), offset, FIRST).append.entries.remove(0);
         QueueEntry { message: message.clone(), ..small }
     };
-    let mut write = copy_for(queue.clone(), 0, 1);
+    let mut write = copy_for(queue.clone(), 0, FIRST);
     write.append.entries = offsets.into_iter().map(entry).collect();
     write
 }
@@ -190,7 +190,7 @@ fn large_write(queue: &QueueKey, offsets: impl IntoIterator<Item = u64>) -> Queu
 async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Assembly, Arc<SlowQueues>) {
     let stores = memory.stores();
     for name in ["a", "b", "c"] {
-        stores.queues.session.open(&device_queue(name), 1).await.unwrap();
+        stores.queues.session.open(&device_queue(name), FIRST).await.unwrap();
     }
     let slow = Arc::new(SlowQueues {
         queues: stores.queues.clone(),
@@ -218,7 +218,7 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
     let (writer, routing, slow) = writer(&memory).await;
     for offset in 1..=9 {
         writer.push(vec![copy("b", offset), copy("c", offset)]).await;
-        writer.mark_routed(offset + 1);
+        writer.mark_routed(LogOffset::new(offset + 1));
         // The first write starts, and then waits for a permit.
         let_tasks_run().await;
     }
@@ -231,10 +231,10 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
     assert_eq!(routing.progress.stored_offset().get(), 2);
     assert!(writer.age() > Duration::ZERO);
     slow.permits[1].add_permits(1);
-    routing.progress.wait_stored(10).await;
+    routing.progress.wait_stored(LogOffset::new(10)).await;
     assert_eq!(*slow.writes.lock(), [2, 16]);
     assert_eq!(writer.age(), Duration::ZERO);
-    let page = slow.read(&device_queue("b"), 1, 0, 99, 1 << 20).await.unwrap();
+    let page = slow.read(&device_queue("b"), FIRST, 0, 99, 1 << 20).await.unwrap();
     assert_eq!(page.messages.len(), 9);
 }
 
@@ -243,7 +243,7 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
 #[tokio::test(start_paused = true)]
 async fn a_large_write_is_stored_in_parts() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, routing, slow) = writer(&memory).await;
+    let (writer, _, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
     let queue = device_queue("b");
     // The second round is a replay, which must add nothing.
@@ -260,7 +260,7 @@ async fn a_large_write_is_stored_in_parts() {
 #[tokio::test(start_paused = true)]
 async fn copies_of_one_message_stay_in_one_part() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, routing, slow) = writer(&memory).await;
+    let (writer, _, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
     writer.push(vec![large_write(&device_queue("b"), [1, 2, 3, 4, 4, 5])]).await;
     writer.wait_stored(&device_queue("b")).await;
@@ -277,12 +277,12 @@ async fn a_request_holds_fewer_messages_if_they_are_large() {
     let mut writes = Vec::new();
     for number in 0..20 {
         let queue = QueueKey::Application(ClientId::new(&format!("q{number}")));
-        slow.queues.session.open(&queue, 1).await.unwrap();
+        slow.queues.session.open(&queue, FIRST).await.unwrap();
         writes.push(large_write(&queue, [1]));
     }
     writer.push(writes).await;
-    writer.mark_routed(2);
-    routing.progress.wait_stored(2).await;
+    writer.mark_routed(LogOffset::new(2));
+    routing.progress.wait_stored(LogOffset::new(2)).await;
     assert_eq!(*slow.writes.lock(), [16, 4]);
 }
 
@@ -291,7 +291,7 @@ async fn a_slow_shard_delays_only_its_own_queues() {
     let memory = Memory::new(MemoryConfig::default());
     let (writer, routing, slow) = writer(&memory).await;
     writer.push(vec![copy("a", 1), copy("b", 1)]).await;
-    writer.mark_routed(2);
+    writer.mark_routed(LogOffset::new(2));
     slow.permits[1].add_permits(1);
     writer.wait_stored(&device_queue("b")).await;
     writer.wait_stored(&device_queue("c")).await;
@@ -301,7 +301,7 @@ async fn a_slow_shard_delays_only_its_own_queues() {
     assert!(waited.is_err() && routing.progress.stored_offset().get() == 0);
     slow.permits[0].add_permits(1);
     writer.wait_stored(&device_queue("a")).await;
-    routing.progress.wait_stored(2).await;
+    routing.progress.wait_stored(LogOffset::new(2)).await;
 }
 
 /// If the append were repeated, Kafka would store the messages twice, and the duplicates would
@@ -309,11 +309,11 @@ async fn a_slow_shard_delays_only_its_own_queues() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_removal_does_not_repeat_the_append() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, routing, slow) = writer(&memory).await;
+    let (writer, _, slow) = writer(&memory).await;
     slow.queues.append.append(vec![copy("a", 1).append]).await.unwrap();
     slow.permits[1].add_permits(2);
     slow.next_removal_fails.store(true, Ordering::Relaxed);
-    let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: 1, epoch: None });
+    let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: FIRST, epoch: None });
     let moved = QueueWrite { removals: vec![(from, vec![1])], ..copy("b", 2) };
     writer.push(vec![moved]).await;
     writer.wait_stored(&device_queue("b")).await;
@@ -326,14 +326,14 @@ async fn a_failed_removal_does_not_repeat_the_append() {
 #[tokio::test(start_paused = true)]
 async fn moves_out_of_one_queue_share_one_removal() {
     let memory = Memory::new(MemoryConfig::default());
-    let (writer, routing, slow) = writer(&memory).await;
+    let (writer, _, slow) = writer(&memory).await;
     slow.queues
         .append
         .append((1..=50).map(|offset| copy("a", offset).append).collect())
         .await
         .unwrap();
     slow.permits[1].add_permits(99);
-    let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: 1, epoch: None });
+    let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: FIRST, epoch: None });
     let moved = |seq: u64| {
         let to = if seq <= 25 { "b" } else { "c" };
         QueueWrite { removals: vec![(Arc::clone(&from), vec![seq])], ..copy(to, 100 + seq) }
@@ -357,11 +357,11 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
     connect_and_discard_output(&routing, &member);
     subscribe(&routing.subscriptions, &member, FILTER, QoS::AtLeastOnce);
     let filter: Arc<str> = Arc::from(FILTER);
-    let position = Position { partition: 0, offset: 1 };
+    let position = Position { partition: 0, offset: LogOffset::new(1) };
     let to = QueueKey::DeviceGroup(Arc::clone(&filter));
     let (queue, incarnation) = routing.state.backlogs.add_record(&filter, &to, position);
     writer.push(vec![copy_for(queue.clone(), 1, incarnation)]).await;
-    writer.mark_routed(2);
+    writer.mark_routed(LogOffset::new(2));
 
     let groups = GroupRedelivery::new(routing.mover());
     assert_eq!(
@@ -396,7 +396,8 @@ async fn a_late_write_does_not_recreate_a_removed_backlog() {
     assert!(matches!(slow.queues.inspect.summary(&queue, old).await, Err(StorageError::Fenced)));
 
     // A late write does not affect the group's next backlog either.
-    let (_, new) = backlogs.add_record(&filter, &to, Position { partition: 0, offset: 5 });
+    let (_, new) =
+        backlogs.add_record(&filter, &to, Position { partition: 0, offset: LogOffset::new(5) });
     let writes = vec![copy_for(queue.clone(), 5, new), copy_for(queue.clone(), 1, old)];
     writer.push(writes).await;
     writer.wait_stored(&queue).await;
@@ -435,7 +436,7 @@ async fn a_storage_error_in_one_backlog_does_not_stall_the_others() {
         let to = QueueKey::DeviceGroup(Arc::clone(&filter));
         routing.state.backlogs.add_record(&filter, &to, Position::default());
     }
-    writer.mark_routed(1);
+    writer.mark_routed(LogOffset::new(1));
 
     slow.next_read_fails.store(true, Ordering::Relaxed);
     let groups = GroupRedelivery::new(routing.mover());
@@ -480,12 +481,12 @@ async fn messages_for_an_integration_linger_unless_that_delays_others() {
     let (writer, routing, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
     let queue = QueueKey::Application(ClientId::new("$integration/1"));
-    slow.queues.session.open(&queue, 1).await.unwrap();
+    slow.queues.session.open(&queue, FIRST).await.unwrap();
     let push = async |write| {
         writer.push(vec![write]).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
     };
-    let small = |offset| copy_for(queue.clone(), offset, 1);
+    let small = |offset| copy_for(queue.clone(), offset, FIRST);
     let written = || std::mem::take(&mut *slow.writes.lock());
     push(small(1)).await;
     push(small(2)).await;
@@ -502,7 +503,7 @@ async fn messages_for_an_integration_linger_unless_that_delays_others() {
     assert_eq!(written(), [3], "a half-full buffer ends lingering");
 
     push(small(8)).await;
-    writer.mark_routed(9);
-    let stored = routing.progress.wait_stored(9);
+    writer.mark_routed(LogOffset::new(9));
+    let stored = routing.progress.wait_stored(LogOffset::new(9));
     tokio::time::timeout(Duration::from_millis(1), stored).await.expect("a waiter ends lingering");
 }

@@ -112,8 +112,8 @@ mod tests {
                 subscription_id: Some(268_435_455),
                 ..SubscriptionOptions::v3(QoS::ExactlyOnce)
             },
-            incarnation: 7,
-            since: Some(9),
+            incarnation: Incarnation::new(7),
+            since: Some(LogOffset::new(9)),
         };
         assert_eq!(SubscriptionRow::decode(&row.encode()).expect("decodes"), row);
         let (client, filter) = (ClientId::new("a/b"), TopicFilter::new("c/#").expect("valid"));

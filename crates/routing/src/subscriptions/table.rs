@@ -569,12 +569,10 @@ impl TableObserver for Subscriptions {
 #[cfg(test)]
 mod tests {
     use sluice_delivery::SessionSnapshot;
+    use sluice_storage::Incarnation;
 
     use super::*;
-
-    fn at(offset: u64) -> Position {
-        Position { partition: 0, offset: LogOffset::new(offset) }
-    }
+    use crate::test_support::{FIRST, at};
 
     fn filter() -> TopicFilter {
         TopicFilter::new("a/+").expect("a valid filter")
@@ -583,7 +581,8 @@ mod tests {
     fn row(client_id: &ClientId, subscription_id: Option<u32>) -> Row {
         let options =
             SubscriptionOptions { subscription_id, ..SubscriptionOptions::v3(QoS::AtLeastOnce) };
-        let value = SubscriptionRow { options, incarnation: 1, since: Some(1) }.encode();
+        let value = SubscriptionRow { options, incarnation: FIRST, since: Some(LogOffset::new(1)) }
+            .encode();
         let key = SubscriptionRow::key(client_id, &filter());
         Row { table: Table::Subscriptions, key, value: Some(value) }
     }
@@ -606,7 +605,7 @@ mod tests {
         let (session_handles, client_id) =
             (Arc::new(SessionHandles::default()), ClientId::new(name));
         let session = SessionSnapshot {
-            incarnation: 1,
+            incarnation: FIRST,
             persistent: true,
             outbox: None,
             ..SessionSnapshot::default()
@@ -635,11 +634,11 @@ mod tests {
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
         assert_eq!((seen_by_session(), subscriptions.count(handle)), (Some(Some(9)), 1));
         for (position, expected) in [(10, Some(7)), (11, Some(8)), (31, Some(9))] {
-            subscriptions.apply_changes_before(position);
+            subscriptions.apply_changes_before(LogOffset::new(position));
             assert_eq!(matching(&subscriptions), [expected], "at {position}");
         }
         subscriptions.apply(at(40), &deletion(&client_id));
-        subscriptions.apply_changes_before(41);
+        subscriptions.apply_changes_before(LogOffset::new(41));
         assert_eq!(subscriptions.state.read().index.len(), 0);
     }
 
@@ -653,8 +652,8 @@ mod tests {
             let deletion = SubscriptionRow::deletion(&client_id, &filter(), incarnation);
             (resolver.resolve)(at(10), stored.as_deref(), deletion).is_some()
         };
-        assert!(!takes_effect(0), "the deletion belongs to an earlier session");
-        assert!(takes_effect(1));
+        assert!(!takes_effect(Incarnation::new(0)), "the deletion belongs to an earlier session");
+        assert!(takes_effect(FIRST));
     }
 
     /// SUB-2.
@@ -664,11 +663,11 @@ mod tests {
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &deletion(&client_id));
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
-        subscriptions.apply_changes_before(15);
+        subscriptions.apply_changes_before(LogOffset::new(15));
         assert!(matching(&subscriptions).is_empty());
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
         for (position, expected) in [(21, Some(8)), (31, Some(9))] {
-            subscriptions.apply_changes_before(position);
+            subscriptions.apply_changes_before(LogOffset::new(position));
             assert_eq!(matching(&subscriptions), [expected], "at {position}");
         }
     }
@@ -684,13 +683,13 @@ mod tests {
         subscriptions.remove_all(handle);
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
-        subscriptions.apply_changes_before(25);
+        subscriptions.apply_changes_before(LogOffset::new(25));
         assert_eq!(matching(&subscriptions), [Some(8)]);
         let newest = subscriptions
             .get(handle, &filter())
             .map(|subscription| subscription.options.subscription_id);
         assert_eq!(newest, Some(Some(9)));
-        subscriptions.apply_changes_before(31);
+        subscriptions.apply_changes_before(LogOffset::new(31));
         assert_eq!(matching(&subscriptions), [Some(9)]);
         assert_eq!((subscriptions.count(handle), subscriptions.count_shared(handle)), (1, 0));
         let bytes = subscription_bytes(&filter());
@@ -706,7 +705,7 @@ mod tests {
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
         subscriptions.remove_all(handle);
         assert!(matching(&subscriptions).is_empty());
-        subscriptions.apply_changes_before(100);
+        subscriptions.apply_changes_before(LogOffset::new(100));
         assert_eq!(subscriptions.state.read().index.len(), 0);
     }
 

@@ -71,10 +71,7 @@ impl PendingCommits {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn at(offset: u64) -> Position {
-        Position { partition: 0, offset: LogOffset::new(offset) }
-    }
+    use crate::test_support::at;
 
     #[tokio::test(start_paused = true)]
     async fn a_commit_waits_until_its_messages_are_stored_durably() {
@@ -84,16 +81,22 @@ mod tests {
         tokio::time::advance(SNAPSHOT_INTERVAL).await;
         commits.routed(at(30), || vec![3]);
         let stored = Instant::now();
-        assert_eq!(commits.take_safe(9, Some(stored)), None);
+        assert_eq!(commits.take_safe(LogOffset::new(9), Some(stored)), None);
         assert_eq!(
-            commits.take_safe(10, None),
+            commits.take_safe(LogOffset::new(10), None),
             None,
             "no commit is safe while Redis may still lose the messages"
         );
-        assert_eq!(commits.take_safe(10, stored.checked_sub(SNAPSHOT_INTERVAL)), None);
+        assert_eq!(
+            commits.take_safe(LogOffset::new(10), stored.checked_sub(SNAPSHOT_INTERVAL)),
+            None
+        );
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(commits.take_safe(40, Some(stored)), Some((at(10), vec![1])));
-        assert_eq!(commits.take_safe(40, Some(Instant::now())), Some((at(30), vec![3])));
+        assert_eq!(commits.take_safe(LogOffset::new(40), Some(stored)), Some((at(10), vec![1])));
+        assert_eq!(
+            commits.take_safe(LogOffset::new(40), Some(Instant::now())),
+            Some((at(30), vec![3]))
+        );
     }
 
     /// INV-5.
@@ -105,7 +108,13 @@ mod tests {
             tokio::time::advance(SNAPSHOT_INTERVAL).await;
         }
         assert_eq!(commits.pending.len(), MAX_PENDING);
-        assert_eq!(commits.take_safe(1, Some(Instant::now())), Some((at(1), Vec::new())));
-        assert_eq!(commits.take_safe(999, Some(Instant::now())), Some((at(999), Vec::new())));
+        assert_eq!(
+            commits.take_safe(LogOffset::new(1), Some(Instant::now())),
+            Some((at(1), Vec::new()))
+        );
+        assert_eq!(
+            commits.take_safe(LogOffset::new(999), Some(Instant::now())),
+            Some((at(999), Vec::new()))
+        );
     }
 }

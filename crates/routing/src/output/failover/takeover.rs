@@ -463,14 +463,14 @@ mod tests {
     use sluice_mqtt::{Delivery, QoS};
     use sluice_storage::cluster::MembershipRecord;
     use sluice_storage::{
-        AddressedRecord, BoxFuture, CopyOrigin, DecisionSubject, LogConsumer, LogItem, MessageRef,
-        SourceId, SourceQueue, StorageError,
+        AddressedRecord, BoxFuture, CopyOrigin, DecisionSubject, Epoch, LogConsumer,
+        LogIncarnation, LogItem, MessageRef, SourceId, SourceQueue, StorageError,
     };
     use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
     use crate::addressed::append::backlog_copy;
-    use crate::test_support::{batch, cluster_node};
+    use crate::test_support::{FIRST, at, batch, cluster_node};
 
     /// Node `a` of a cluster in which node `b` coordinates `group`.
     struct TwoNodes {
@@ -481,12 +481,20 @@ mod tests {
 
     impl TwoNodes {
         fn new() -> Self {
-            let peers = Peers::new("a", 1, Members::default(), 0, 1000);
+            let peers = Peers::new("a", RunId::new(1), Members::default(), LogOffset::new(0), 1000);
             let routing = ClusterRouting::new(Arc::new(peers));
             let mut nodes =
                 Self { routing, members: Members::default(), group: GroupId::default() };
-            nodes.read(1, 1, &MembershipRecord::Joined { node: "a".into(), commit: 0 });
-            nodes.read(2, 2, &MembershipRecord::Joined { node: "b".into(), commit: 0 });
+            nodes.read(
+                1,
+                1,
+                &MembershipRecord::Joined { node: "a".into(), commit: LogOffset::new(0) },
+            );
+            nodes.read(
+                2,
+                2,
+                &MembershipRecord::Joined { node: "b".into(), commit: LogOffset::new(0) },
+            );
             nodes.group =
                 (0..).map(GroupId::new).find(|group| !nodes.routing.coordinates(*group)).unwrap();
             nodes
@@ -494,15 +502,16 @@ mod tests {
 
         /// Reads a record that `run` has written at `offset`.
         fn read(&mut self, offset: u64, run: u64, record: &MembershipRecord) -> TakenOver {
-            self.members.apply(offset, run, record);
-            let end = Position { partition: 0, offset: LogOffset::new(offset) };
+            self.members.apply(LogOffset::new(offset), RunId::new(run), record);
+            let end = at(offset);
             let changes = vec![(end, ClusterChange::Nodes(Arc::new(self.members.clone())))];
-            let batch = LogBatch { incarnation: 1, changes, items: Vec::new(), end };
+            let batch =
+                LogBatch { incarnation: LogIncarnation::new(1), changes, items: Vec::new(), end };
             self.routing.apply_changes(&batch, &SessionHandles::default(), &Decisions::default())
         }
 
         fn route(&self, offset: u64, batch: &Arc<Batch>) {
-            let position = Position { partition: 0, offset: LogOffset::new(offset) };
+            let position = at(offset);
             let decision = DecisionKey::for_group(position, 0, self.group);
             assert!(self.routing.leave_to_coordinator(&decision, batch));
         }
@@ -513,7 +522,7 @@ mod tests {
     fn all_messages_of_a_failed_coordinator_are_taken_over() {
         let (mut nodes, message) = (TwoNodes::new(), batch("m"));
         (10..200_010).for_each(|offset| nodes.route(offset, &message));
-        let failed = MembershipRecord::Failed { node: "b".into(), run: 2 };
+        let failed = MembershipRecord::Failed { node: "b".into(), run: RunId::new(2) };
         assert_eq!(nodes.read(300_000, 1, &failed).picks.len(), 200_000);
         assert_eq!(nodes.routing.pending_pick_bytes(), 0);
     }
@@ -524,14 +533,23 @@ mod tests {
     fn a_restarted_successor_makes_the_picks_that_its_earlier_run_missed() {
         let (old_run, new_run, committed) = (1, 3, 15);
         let mut nodes = TwoNodes::new();
-        let peers = Peers::new("a", new_run, Members::default(), committed, 1000);
+        let peers = Peers::new(
+            "a",
+            RunId::new(new_run),
+            Members::default(),
+            LogOffset::new(committed),
+            1000,
+        );
         nodes.routing = ClusterRouting::new(Arc::new(peers));
-        let heartbeat =
-            MembershipRecord::Heartbeat { node: "a".into(), commit: 0, tables_written_below: 0 };
+        let heartbeat = MembershipRecord::Heartbeat {
+            node: "a".into(),
+            commit: LogOffset::new(0),
+            tables_written_below: LogOffset::new(0),
+        };
         nodes.read(3, old_run, &heartbeat);
         nodes.route(10, &batch("m"));
-        nodes.read(20, old_run, &MembershipRecord::Failed { node: "b".into(), run: 2 });
-        let joined = MembershipRecord::Joined { node: "a".into(), commit: 0 };
+        nodes.read(20, old_run, &MembershipRecord::Failed { node: "b".into(), run: RunId::new(2) });
+        let joined = MembershipRecord::Joined { node: "a".into(), commit: LogOffset::new(0) };
         assert_eq!(nodes.read(30, new_run, &joined).picks.len(), 1);
     }
 
@@ -544,7 +562,11 @@ mod tests {
         nodes.read(
             20,
             2,
-            &MembershipRecord::Heartbeat { node, commit: 12, tables_written_below: 0 },
+            &MembershipRecord::Heartbeat {
+                node,
+                commit: LogOffset::new(12),
+                tables_written_below: LogOffset::new(0),
+            },
         );
         assert_eq!(nodes.routing.pending_pick_bytes() >> 20, 1);
     }
@@ -552,9 +574,9 @@ mod tests {
     #[test]
     fn copies_for_other_nodes_count_their_batch_once() {
         let routing = TwoNodes::new().routing;
-        let position = Position { partition: 0, offset: 10 };
+        let position = Position { partition: 0, offset: LogOffset::new(10) };
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position, index: 0 },
+            source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
             message: MessageRef::new(batch(&"m".repeat(6 << 20)), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -565,7 +587,7 @@ mod tests {
         // If each copy counted its batch, the total would exceed `REMOTE_MESSAGES_BYTES`.
         for number in 0..200 {
             let (queue, entries) = (QueueKey::Device(client(number)), vec![entry.clone()]);
-            assert!(routing.keep(QueueAppend { queue, incarnation: 1, entries }).is_empty());
+            assert!(routing.keep(QueueAppend { queue, incarnation: FIRST, entries }).is_empty());
         }
         let subject = DecisionSubject::client(&client(0));
         routing.copy_refused("c0", &DecisionKey { position, index: 0, subject });
@@ -580,9 +602,8 @@ mod tests {
     #[test]
     fn a_refusal_discards_only_the_refused_copy() {
         let (routing, client) = (TwoNodes::new().routing, ClientId::new("c"));
-        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let entry = |(offset, index)| QueueEntry {
-            source: SourceId { incarnation: 1, position: position(offset), index },
+            source: SourceId { incarnation: LogIncarnation::new(1), position: at(offset), index },
             message: MessageRef::new(batch("m"), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -591,13 +612,13 @@ mod tests {
         };
         let entries = [(10, 0), (11, 0), (11, 1), (11, 3), (12, 1)].map(entry).into();
         let queue = QueueKey::Device(client.clone());
-        routing.keep(QueueAppend { queue, incarnation: 1, entries });
+        routing.keep(QueueAppend { queue, incarnation: FIRST, entries });
         let (plain, shared) =
             (DecisionSubject::client(&client), DecisionSubject::group(GroupId::new(7)));
         // Only the first refusal has an effect. The second repeats it, the third names no kept
         // copy, and the fourth is for a shared group.
         for (index, subject) in [(1, plain), (1, plain), (2, plain), (3, shared)] {
-            routing.copy_refused("c", &DecisionKey { position: position(11), index, subject });
+            routing.copy_refused("c", &DecisionKey { position: at(11), index, subject });
         }
         let writes = routing.state.lock().remote_copies.take_client(&client);
         let sources = writes[0].append.entries.iter().map(|entry| entry.source);
@@ -611,21 +632,24 @@ mod tests {
     #[test]
     fn a_kept_copy_that_was_moved_is_removed_after_it_is_stored() {
         let routing = TwoNodes::new().routing;
-        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position: position(10), index: 0 },
+            source: SourceId { incarnation: LogIncarnation::new(1), position: at(10), index: 0 },
             message: MessageRef::new(batch("m"), 0),
             delivery: Delivery { qos: QoS::ExactlyOnce, retain: false },
             subscription_ids: Arc::from([]),
             expires_at_ms: None,
-            group: Some(7),
+            group: Some(GroupId::new(7)),
         };
         let member = ClientId::new("member");
         let queue = QueueKey::Device(member.clone());
-        routing.keep(QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] });
-        let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: Some(5) });
+        routing.keep(QueueAppend {
+            queue: queue.clone(),
+            incarnation: FIRST,
+            entries: vec![entry],
+        });
+        let from = Arc::new(SourceQueue { queue, incarnation: FIRST, epoch: Some(Epoch::new(5)) });
         let removals = vec![(from, vec![8])];
-        routing.entries_moved(&removals, position(11));
+        routing.entries_moved(&removals, at(11));
 
         let writes = routing.state.lock().remote_copies.take_client(&member);
         assert_eq!((writes[0].append.entries.len(), &writes[0].removals), (1, &removals));
@@ -654,23 +678,32 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_restarted_node_commits_only_after_it_has_joined() {
         let (old_run, new_run) = (1, 2);
-        let peers = Peers::new("a", new_run, Members::default(), 0, 1000);
+        let peers =
+            Peers::new("a", RunId::new(new_run), Members::default(), LogOffset::new(0), 1000);
         let cluster = Arc::new(ClusterRouting::new(Arc::new(peers)));
         let memory = Memory::new(MemoryConfig::default());
         let node = cluster_node(&memory.stores(), cluster);
-        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let mut members = Members::default();
         let mut joined = |offset: u64, run: u64| {
-            members.apply(offset, run, &MembershipRecord::Joined { node: "a".into(), commit: 0 });
-            let changes = vec![(position(offset), ClusterChange::Nodes(Arc::new(members.clone())))];
-            LogBatch { incarnation: 1, changes, items: Vec::new(), end: position(offset + 1) }
+            members.apply(
+                LogOffset::new(offset),
+                RunId::new(run),
+                &MembershipRecord::Joined { node: "a".into(), commit: LogOffset::new(0) },
+            );
+            let changes = vec![(at(offset), ClusterChange::Nodes(Arc::new(members.clone())))];
+            LogBatch {
+                incarnation: LogIncarnation::new(1),
+                changes,
+                items: Vec::new(),
+                end: at(offset + 1),
+            }
         };
         let log = vec![joined(10, old_run), joined(20, new_run)];
         let commits = Arc::new(Mutex::new(Vec::new()));
         let log = FixedLog(log.into_iter(), Arc::clone(&commits));
         let progress = Arc::clone(&node.progress);
         let task = node.dispatcher().start(Box::new(log), Vec::new());
-        progress.wait_routed(21).await;
+        progress.wait_routed(LogOffset::new(21)).await;
         task.abort();
         assert_eq!(*commits.lock(), [21]);
     }
@@ -686,24 +719,33 @@ mod tests {
         let memory = Memory::new(MemoryConfig::default());
         let cluster = Arc::clone(&routing);
         let node = cluster_node(&memory.stores(), cluster);
-        let position = |offset| Position { partition: 0, offset: LogOffset::new(offset) };
         let picked = |offset| {
-            let origin = CopyOrigin::Decided(DecisionKey::for_group(position(offset), 0, group));
+            let origin = CopyOrigin::Decided(DecisionKey::for_group(at(offset), 0, group));
             let copy = backlog_copy(&MessageRef::new(batch("m"), 0), origin);
             let to = QueueKey::Device(ClientId::new("member"));
-            LogItem::Addressed(AddressedRecord::new(to, 1, batch("m"), Arc::from([copy])))
+            LogItem::Addressed(AddressedRecord::new(to, FIRST, batch("m"), Arc::from([copy])))
         };
-        let items = vec![(position(12), picked(10)), (position(13), picked(11))];
-        let heartbeat = vec![(position(14), ClusterChange::Nodes(Arc::new(members)))];
+        let items = vec![(at(12), picked(10)), (at(13), picked(11))];
+        let heartbeat = vec![(at(14), ClusterChange::Nodes(Arc::new(members)))];
         let log = vec![
-            LogBatch { incarnation: 1, changes: Vec::new(), items, end: position(14) },
-            LogBatch { incarnation: 1, changes: heartbeat, items: Vec::new(), end: position(15) },
+            LogBatch {
+                incarnation: LogIncarnation::new(1),
+                changes: Vec::new(),
+                items,
+                end: at(14),
+            },
+            LogBatch {
+                incarnation: LogIncarnation::new(1),
+                changes: heartbeat,
+                items: Vec::new(),
+                end: at(15),
+            },
         ];
         let progress = Arc::clone(&node.progress);
         let task = node
             .dispatcher()
             .start(Box::new(FixedLog(log.into_iter(), Arc::default())), Vec::new());
-        progress.wait_routed(15).await;
+        progress.wait_routed(LogOffset::new(15)).await;
         task.abort();
         assert_eq!(routing.pending_pick_bytes(), 0);
     }
