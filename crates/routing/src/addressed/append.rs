@@ -1,0 +1,245 @@
+//! Appends addressed copies to the log. An addressed copy is a message for one specific queue, so
+//! the dispatcher does not match it against subscriptions.
+//!
+//! Shared subscriptions use such copies to record which member gets a message, and to move messages
+//! between queues. Addressed copies also record which messages the rate limit for DEVICE queues
+//! (`mqtt.rate-limits.device-persisted-messages`) has refused, so that a replay of the log refuses
+//! the same ones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_mqtt::{ClientId, Delivery};
+use sluice_storage::{
+    AddressedCopy, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Fence,
+    Incarnation, MessageRef, MessageView, PendingAppend, Position, PublishLog, QueueKey,
+    pending_append,
+};
+use sluice_telemetry::clock;
+
+use super::decisions::Decisions;
+
+/// Delay before a failed append is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How many bytes of records [`append_all`] builds before it waits for the log. The last record may
+/// exceed this limit.
+const MAX_BUILT_BYTES: usize = 16 << 20;
+
+/// The queue that the copies are addressed to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Destination {
+    pub(crate) queue: QueueKey,
+    /// Distinguishes the queue from earlier and later queues with the same key.
+    pub(crate) incarnation: Incarnation,
+}
+
+impl Destination {
+    /// The backlog of a shared group. The incarnation is a placeholder: the dispatcher determines
+    /// the real one when it reads the record.
+    pub(crate) fn backlog(queue: QueueKey) -> Self {
+        Self { queue, incarnation: Incarnation::NONE }
+    }
+}
+
+/// A log record to append: copies of messages from one publisher, addressed to one queue.
+#[derive(Clone, Debug)]
+pub(crate) struct AddressedAppend(Record);
+
+#[derive(Clone, Debug)]
+enum Record {
+    Built(AddressedRecord),
+    /// Copies of the messages at `indices` in `source`. A message can match thousands of groups, so
+    /// it is copied only when its record is appended.
+    Selected {
+        to: Destination,
+        source: Arc<Batch>,
+        indices: Vec<usize>,
+        copies: Arc<[AddressedCopy]>,
+    },
+}
+
+impl AddressedAppend {
+    /// `copies[i]` describes the copy of message `indices[i]` in `source`.
+    pub(crate) fn new(
+        to: Destination,
+        source: &Arc<Batch>,
+        indices: Vec<usize>,
+        copies: Vec<AddressedCopy>,
+    ) -> Self {
+        Self(Record::Selected { to, source: Arc::clone(source), indices, copies: copies.into() })
+    }
+
+    /// Creates a record of refused copies. `refused` yields the index of each message in `source`,
+    /// and the client that would have received it. The record contains the client ID in place of
+    /// the topic, and no payload.
+    pub(crate) fn refused<'a>(
+        source: &Batch,
+        refused: impl Iterator<Item = (usize, &'a ClientId)>,
+        copies: Vec<AddressedCopy>,
+    ) -> Self {
+        let publisher = Arc::clone(source.publisher());
+        let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
+        for (index, client_id) in refused {
+            let topic = client_id.as_str();
+            builder.push(&MessageView {
+                topic,
+                properties: &[],
+                payload: &[],
+                ..source.view(index)
+            });
+        }
+        Self(Record::Built(AddressedRecord::refusals(builder.finish(), copies.into())))
+    }
+
+    /// Creates a record that moves copies from other queues. All messages must have the same
+    /// publisher and time of receipt. Returns `None` if there are none.
+    pub(crate) fn moved(
+        to: Destination,
+        copies: impl Iterator<Item = (MessageRef, AddressedCopy)>,
+    ) -> Option<Self> {
+        let (messages, copies): (Vec<MessageRef>, Vec<AddressedCopy>) = copies.unzip();
+        let first = messages.first()?.batch();
+        let mut builder = BatchBuilder::new(Arc::clone(first.publisher()), first.received_at_ms());
+        messages.iter().for_each(|message| builder.push(&message.view()));
+        let record =
+            AddressedRecord::new(to.queue, to.incarnation, builder.finish(), copies.into());
+        Some(Self(Record::Built(record)))
+    }
+
+    /// Creates a record that fences a member's queue (see `queue_fences`).
+    pub(crate) fn fence(to: Destination, fence: Fence) -> Self {
+        Self(Record::Built(AddressedRecord::fence(
+            to.queue,
+            to.incarnation,
+            fence,
+            clock::wall_ms(),
+        )))
+    }
+
+    /// The approximate size of the record, or 0 if it is already built.
+    fn bytes_to_build(&self) -> usize {
+        match &self.0 {
+            Record::Built(_) => 0,
+            Record::Selected { to, source, indices, .. } => {
+                // A client can make each of these names 64 KiB long.
+                let names = to.queue.name().len() + source.publisher().client_id.as_str().len();
+                names + indices.iter().map(|index| source.message_bytes(*index)).sum::<usize>()
+            }
+        }
+    }
+
+    fn copies(&self) -> &[AddressedCopy] {
+        match &self.0 {
+            Record::Built(record) => record.copies(),
+            Record::Selected { copies, .. } => copies,
+        }
+    }
+
+    fn to_record(&self) -> AddressedRecord {
+        match &self.0 {
+            Record::Built(record) => record.clone(),
+            Record::Selected { to, source, indices, copies } => {
+                let publisher = Arc::clone(source.publisher());
+                let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
+                indices.iter().for_each(|index| builder.push(&source.view(*index)));
+                let Destination { queue, incarnation } = to.clone();
+                AddressedRecord::new(queue, incarnation, builder.finish(), Arc::clone(copies))
+            }
+        }
+    }
+
+    fn start(&self, log: &dyn PublishLog) -> PendingAppend {
+        let (callback, pending) = pending_append();
+        // The callback serves only this append, so any ID will do.
+        let append_id = 0;
+        log.append_addressed(self.to_record(), callback, append_id);
+        pending
+    }
+}
+
+/// Creates the copy of a message for the backlog of a group.
+pub(crate) fn backlog_copy(message: &MessageRef, origin: CopyOrigin) -> AddressedCopy {
+    let view = message.view();
+    AddressedCopy {
+        delivery: Delivery { qos: view.qos, retain: view.retain },
+        subscription_ids: Arc::default(),
+        origin,
+    }
+}
+
+/// The latest attempt to append a record.
+struct AppendAttempt<'a> {
+    append: &'a AddressedAppend,
+    pending: PendingAppend,
+    /// An earlier attempt may have been stored as well.
+    in_doubt: bool,
+}
+
+/// Appends all records to the log, and returns the position of the last one. Retries until the log
+/// accepts them; meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this
+/// returns, the dispatcher must not commit a position past the original messages.
+///
+/// A record can contain decisions, such as which member of a shared group gets a message. If a
+/// retry may have stored a decision twice, `decisions` is told so that it can detect the duplicate.
+pub(crate) async fn append_all(
+    log: &dyn PublishLog,
+    mut appends: &[AddressedAppend],
+    mut decisions: Option<&mut Decisions>,
+) -> Position {
+    let mut last = Position::default();
+    while !appends.is_empty() {
+        let (first, rest) = appends.split_at(count_within_limit(appends));
+        last = last.max(append_together(log, first, decisions.as_deref_mut()).await);
+        appends = rest;
+    }
+    last
+}
+
+/// How many of the first records may be appended together. See [`MAX_BUILT_BYTES`].
+fn count_within_limit(appends: &[AddressedAppend]) -> usize {
+    let mut bytes = 0;
+    let last = appends.iter().position(|append| {
+        bytes += append.bytes_to_build();
+        bytes >= MAX_BUILT_BYTES
+    });
+    last.map_or(appends.len(), |last| last + 1)
+}
+
+/// Like [`append_all`], but starts all appends at once, so that they share a disk sync or a round
+/// trip to Kafka.
+async fn append_together(
+    log: &dyn PublishLog,
+    appends: &[AddressedAppend],
+    mut decisions: Option<&mut Decisions>,
+) -> Position {
+    let start = |append, in_doubt| AppendAttempt {
+        append,
+        pending: AddressedAppend::start(append, log),
+        in_doubt,
+    };
+    let mut last = Position::default();
+    let mut attempts: Vec<AppendAttempt<'_>> =
+        appends.iter().map(|append| start(append, false)).collect();
+    while !attempts.is_empty() {
+        let mut failed = Vec::new();
+        for AppendAttempt { append, mut pending, in_doubt } in attempts {
+            match pending.outcome().await {
+                AppendOutcome::Stored(position) => {
+                    last = last.max(position);
+                    if in_doubt && let Some(decisions) = &mut decisions {
+                        let stored = append.copies().iter().filter_map(AddressedCopy::decision);
+                        stored.for_each(|decision| decisions.record_reappend(decision, position));
+                    }
+                }
+                AppendOutcome::NotStored => failed.push((append, in_doubt)),
+                AppendOutcome::InDoubt => failed.push((append, true)),
+            }
+        }
+        if !failed.is_empty() {
+            tracing::warn!(appends = failed.len(), "cannot append to the publish log; will retry");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        attempts = failed.into_iter().map(|(append, in_doubt)| start(append, in_doubt)).collect();
+    }
+    last
+}
