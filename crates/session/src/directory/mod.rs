@@ -214,7 +214,7 @@ impl Directory {
 
     /// Whether this node owns the session, as of the last log record read.
     pub(crate) fn owns(&self, client_id: &ClientId, row: &SessionRow) -> bool {
-        self.peers.owns(client_id.as_str(), &row.node, row.epoch)
+        self.peers.owns(client_id.as_str(), &row.node, row.epoch.claim_offset())
     }
 
     /// Whether this process wrote the session's latest claim, and that claim has this epoch.

@@ -239,7 +239,7 @@ async fn a_crash_loses_no_message_of_a_former_member_that_is_being_removed() {
     // The assignment reaches the log, but the message does not reach the queue.
     node.dispatcher.abort();
     tokio::time::sleep(delay).await;
-    // This is the first step of `lifecycle::remove`. The connection has not ended yet.
+    // This is the first step of `Lifecycle::remove`. The connection has not ended yet.
     let mut locked = node.components().registry.lock(&ClientId::new("a")).await;
     locked.session().as_mut().expect("the session exists").expiry_s = 0;
     drop(locked);
@@ -274,15 +274,15 @@ async fn a_former_member_returns_a_message_that_was_moving_to_it() {
     leaving.expect(UNSUBACK).await;
     leaving.send(DISCONNECT, &[]).await;
     leaving.expect_end().await;
-    // Start `groups::run` only now. Otherwise, it would be blocked by the lock of the `ending`
-    // session.
+    // Start `GroupMembers::run` only now. Otherwise, it would be blocked by the lock of the
+    // `ending` session.
     let _tasks = node.sessions.start();
     tokio::time::sleep(delay * 3).await;
     assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
 }
 
-/// Each pass of `groups::run` delivers messages of the group `g`, so the task never pauses. It must
-/// still remove the backlog of the group `h`, whose only member has made a clean start.
+/// Each pass of `GroupMembers::run` delivers messages of the group `g`, so the task never pauses.
+/// It must still remove the backlog of the group `h`, whose only member has made a clean start.
 #[tokio::test(start_paused = true)]
 async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
     let delay = Duration::from_secs(1);
