@@ -19,8 +19,8 @@ use sluice_limits::{RateTable, RateWindows};
 use sluice_mqtt::codec::{self, Packet, Peer, Publish};
 use sluice_mqtt::{ClientId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter};
 use sluice_routing::{RateLimits, SubscriptionRow, Subscriptions};
-use sluice_server::session::{LimitDecision, PublishLimiter};
-use sluice_storage::{LocalBucket, Position, Row, Table, TableObserver};
+use sluice_session::{LimitDecision, PublishLimiter};
+use sluice_storage::{Incarnation, LocalBucket, LogOffset, Position, Row, Table, TableObserver};
 use sluice_telemetry::{self, Direction, DropReason, drop_stats};
 
 fn windows(text: &str) -> RateWindows {
@@ -51,14 +51,19 @@ fn subscribed(sessions: usize, filter: &str) -> Subscriptions {
     for n in 0..sessions {
         let client_id = ClientId::new(&format!("s{n}"));
         let snapshot = SessionSnapshot {
-            incarnation: 1,
+            incarnation: Incarnation::new(1),
             persistent: true,
             outbox: None,
             ..SessionSnapshot::default()
         };
         session_handles.ensure(&client_id).set(snapshot);
         let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
-        let value = SubscriptionRow { options, incarnation: 1, since: Some(0) }.encode();
+        let value = SubscriptionRow {
+            options,
+            incarnation: Incarnation::new(1),
+            since: Some(LogOffset::ZERO),
+        }
+        .encode();
         let key = SubscriptionRow::key(&client_id, &filter);
         let row = Row { table: Table::Subscriptions, key, value: Some(value) };
         subscriptions.apply(Position::default(), &row);

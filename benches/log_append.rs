@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use sluice_allocator as _;
-use sluice_storage::{AppendCallback, AppendOutcome, Durability};
+use sluice_storage::{AppendCallback, AppendOutcome, Durability, LogOffset};
 use sluice_storage_embedded::Driver;
 use sluice_storage_embedded::wal::{Applier, Frame, FrameKind, RealDisk, SyncMode, Wal, WalConfig};
 use tokio::time::Instant;
@@ -38,9 +38,9 @@ impl AppendCallback for CompletionCounter {
 struct GroupCommitCounter(Arc<AtomicU64>);
 
 impl Applier for GroupCommitCounter {
-    fn apply(&mut self, _offset: u64, _frame: &Frame) {}
+    fn apply(&mut self, _offset: LogOffset, _frame: &Frame) {}
 
-    fn frames_applied(&mut self, _end: u64) {
+    fn frames_applied(&mut self, _end: LogOffset) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -73,7 +73,8 @@ fn log_append(criterion: &mut Criterion) {
             let folder = tempfile::tempdir().expect("a temporary folder");
             let disk = RealDisk::open(folder.path()).expect("opens");
             let config = WalConfig { sync, ..WalConfig::default() };
-            let wal = Wal::open(disk, config, 0, &mut |_, _, _, _| Ok(())).expect("opens");
+            let wal =
+                Wal::open(disk, config, LogOffset::ZERO, &mut |_, _, _, _| Ok(())).expect("opens");
             let groups = Arc::new(AtomicU64::new(0));
             wal.start(Box::new(GroupCommitCounter(Arc::clone(&groups))), Driver::Thread)
                 .expect("starts");

@@ -24,7 +24,8 @@ use criterion::Criterion;
 use hdrhistogram::Histogram;
 use sluice_allocator as _;
 use sluice_mqtt::{QoS, SubscriptionOptions, TopicFilter};
-use sluice_routing::{Retained, SubscriptionIndex};
+use sluice_routing::SubscriptionIndex;
+use sluice_topic_index::Retained;
 
 /// The data that the broker stores for each subscription.
 #[derive(Clone, Copy, Debug)]

@@ -19,7 +19,9 @@ use sluice_delivery::{
 };
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion, QoS};
-use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageView, Publisher};
+use sluice_storage::{
+    Batch, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
+};
 use sluice_storage_testing::{Memory, MemoryConfig};
 
 const OUTBOXES: usize = 500;
@@ -45,7 +47,11 @@ impl OutboxOwner for NullSocket {
 }
 
 fn batch() -> Arc<Batch> {
-    let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
+    let publisher = Publisher {
+        client_id: ClientId::new("p"),
+        incarnation: Incarnation::new(1),
+        epoch: Epoch::new(1),
+    };
     let mut builder = BatchBuilder::new(Arc::new(publisher), 1);
     for _ in 0..BATCH_MESSAGES {
         builder.push(&MessageView {
@@ -63,7 +69,7 @@ fn batch() -> Arc<Batch> {
 }
 
 fn outboxes(socket: &Arc<NullSocket>) -> Vec<Arc<Outbox>> {
-    let queues = Memory::new(MemoryConfig::default()).stores().queues;
+    let queues = Memory::new(MemoryConfig::default()).stores().queues.session;
     let config = Arc::new(DeliveryConfig {
         write_buffer_high_bytes: 64 << 10,
         write_buffer_low_bytes: 32 << 10,

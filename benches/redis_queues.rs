@@ -17,11 +17,11 @@ use rustix::time::{ClockId, clock_gettime};
 use sluice_allocator as _;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    BatchBuilder, DurableQueues, MessageKind, MessageRef, MessageView, PacketIdRange, Position,
-    Publisher, QueueAppend, QueueEntry, QueueKey, SourceId,
+    BatchBuilder, Epoch, LogIncarnation, LogOffset, MessageKind, MessageRef, MessageView,
+    PacketIdRange, Position, Publisher, QueueAppend, QueueEntry, QueueKey, SourceId,
 };
-use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings};
-use sluice_storage_testing::contract::AppendOutcomes;
+use sluice_storage_cluster::{DeviceQueues, Redis, RedisAddress, RedisKind, RedisSettings};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST};
 use tokio::time::Instant;
 
 const PAYLOAD: usize = 256;
@@ -94,9 +94,9 @@ fn key(number: usize) -> QueueKey {
 }
 
 fn append(number: usize, offset: u64, message: &MessageRef, batch: u32) -> QueueAppend {
-    let position = Position { partition: 0, offset };
+    let position = Position { partition: 0, offset: LogOffset::new(offset) };
     let entry = |index| QueueEntry {
-        source: SourceId { incarnation: 1, position, index },
+        source: SourceId { incarnation: LogIncarnation::new(1), position, index },
         message: message.clone(),
         delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
         subscription_ids: Arc::from([]),
@@ -104,12 +104,12 @@ fn append(number: usize, offset: u64, message: &MessageRef, batch: u32) -> Queue
         group: None,
     };
     let entries = (0..batch).map(entry).collect();
-    QueueAppend { queue: key(number), incarnation: 1, entries }
+    QueueAppend { queue: key(number), incarnation: FIRST, entries }
 }
 
 fn message() -> MessageRef {
     let client_id = ClientId::new("publisher-1");
-    let publisher = Arc::new(Publisher { client_id, incarnation: 1, epoch: 1 });
+    let publisher = Arc::new(Publisher { client_id, incarnation: FIRST, epoch: Epoch::new(1) });
     let mut builder = BatchBuilder::new(publisher, 1_700_000_000_000);
     builder.push(&MessageView {
         kind: MessageKind::Publish,
@@ -153,7 +153,7 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
     let redis = connect(server, &format!("{clients}.{batch}.")).await;
     let queues = redis.queues();
     for number in 0..clients {
-        queues.open(&key(number), 1).await.expect("opens");
+        queues.open(&key(number), FIRST).await.expect("opens");
     }
     let message = message();
     let mut sums = [0.0_f64; 9];
@@ -170,13 +170,13 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
         let read = phase(server, read_all(&queues, clients, first - 1, batch)).await;
         let acked = phase(server, async {
             for number in 0..clients {
-                queues.ack(&key(number), 1, &seqs, first + u64::from(batch));
+                queues.ack(&key(number), FIRST, &seqs, first + u64::from(batch));
                 if number % 256 == 255 {
                     tokio::task::yield_now().await;
                 }
             }
             // This read completes only after the acknowledgements before it.
-            queues.read(&key(0), 1, u64::MAX >> 12, 1, 1).await.expect("reads");
+            queues.read(&key(0), FIRST, u64::MAX >> 12, 1, 1).await.expect("reads");
         });
         for (index, phase) in [appended, read, acked.await].into_iter().enumerate() {
             for (part, value) in [phase.wall, phase.own, phase.redis].into_iter().enumerate() {
@@ -201,12 +201,12 @@ async fn measure_full_queue(server: &Server) {
     const ROUNDS: u64 = 80;
     let redis = connect(server, "full.").await;
     let (queues, queue, message) = (redis.queues(), key(0), message());
-    queues.open(&queue, 1).await.expect("opens");
+    queues.open(&queue, FIRST).await.expect("opens");
     let limit = RedisSettings::default().queue_limit as u32;
     queues.append(vec![append(0, 0, &message, limit)]).await.expect("appends");
     let outcomes = Arc::new(AppendOutcomes::default());
     let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: u16::MAX };
-    queues.reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 1);
+    queues.reserve_ids(&queue, FIRST, range, Arc::clone(&outcomes) as _, 1);
     while outcomes.all().is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -215,8 +215,8 @@ async fn measure_full_queue(server: &Server) {
             queues.append(vec![append(0, round, &message, BATCH)]).await.expect("appends");
             // The client acknowledges a few of the evicted messages.
             let last = round * u64::from(BATCH);
-            queues.ack(&queue, 1, &(last - 20..last).collect::<Vec<_>>(), 0);
-            queues.read(&queue, 1, last, 20, 1 << 20).await.expect("reads");
+            queues.ack(&queue, FIRST, &(last - 20..last).collect::<Vec<_>>(), 0);
+            queues.read(&queue, FIRST, last, 20, 1 << 20).await.expect("reads");
         }
     });
     let Phase { wall, own, redis } = work.await;
@@ -226,13 +226,13 @@ async fn measure_full_queue(server: &Server) {
     println!("      1 {BATCH:>6}     all {wall:>9.2} {own:>9.2} {redis:>9.2} {:>9.2}", own + redis);
 }
 
-async fn read_all(queues: &Arc<dyn DurableQueues>, clients: usize, after: u64, batch: u32) {
+async fn read_all(queues: &Arc<dyn DeviceQueues>, clients: usize, after: u64, batch: u32) {
     let mut readers = tokio::task::JoinSet::new();
     for reader in 0..READERS.min(clients) {
         let queues = Arc::clone(queues);
         readers.spawn(async move {
             for number in (reader..clients).step_by(READERS) {
-                let page = queues.read(&key(number), 1, after, batch as usize, 1 << 20).await;
+                let page = queues.read(&key(number), FIRST, after, batch as usize, 1 << 20).await;
                 assert_eq!(page.expect("reads").messages.len(), batch as usize);
             }
         });

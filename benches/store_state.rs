@@ -11,11 +11,11 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use sluice_allocator as _;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    BatchBuilder, Durability, MessageKind, MessageRef, MessageView, Position, Publisher,
-    QueueAppend, QueueEntry, Row, SourceId, Stores, Table,
+    BatchBuilder, Durability, Epoch, LogIncarnation, LogOffset, MessageKind, MessageRef,
+    MessageView, Position, Publisher, QueueAppend, QueueEntry, Row, SourceId, Stores, Table,
 };
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
@@ -70,7 +70,7 @@ fn load(criterion: &mut Criterion) {
 
 fn batch(count: usize) -> Arc<sluice_storage::Batch> {
     let client_id = ClientId::new("publisher");
-    let publisher = Arc::new(Publisher { client_id, incarnation: 1, epoch: 1 });
+    let publisher = Arc::new(Publisher { client_id, incarnation: FIRST, epoch: Epoch::new(1) });
     let mut builder = BatchBuilder::new(publisher, 1);
     for _ in 0..count {
         builder.push(&MessageView {
@@ -93,13 +93,17 @@ fn queue_appends(
     ids: &Arc<[u32]>,
 ) -> Vec<QueueAppend> {
     let delivery = Delivery { qos: QoS::AtLeastOnce, retain: false };
-    let position = Position { partition: 0, offset: round };
+    let position = Position { partition: 0, offset: LogOffset::new(round) };
     let append = |queue: usize| QueueAppend {
         queue: device_queue(&format!("client-{queue}")),
-        incarnation: 1,
+        incarnation: FIRST,
         entries: (0..MESSAGES_PER_QUEUE)
             .map(|index| QueueEntry {
-                source: SourceId { incarnation: 1, position, index: index as u32 },
+                source: SourceId {
+                    incarnation: LogIncarnation::new(1),
+                    position,
+                    index: index as u32,
+                },
                 message: MessageRef::new(Arc::clone(batch), index),
                 delivery,
                 subscription_ids: Arc::clone(ids),
@@ -119,7 +123,7 @@ fn queues(criterion: &mut Criterion) {
     let keys: Vec<_> = (0..QUEUES).map(|queue| device_queue(&format!("client-{queue}"))).collect();
     runtime.block_on(async {
         for key in &keys {
-            stores.queues.open(key, 1).await.expect("opens");
+            stores.queues.session.open(key, FIRST).await.expect("opens");
         }
     });
     let (batch, ids) = (batch(MESSAGES_PER_QUEUE), Arc::from([]));
@@ -135,14 +139,17 @@ fn queues(criterion: &mut Criterion) {
                 let appends = queue_appends(&batch, round, &ids);
                 let start = Instant::now();
                 runtime.block_on(async {
-                    stores.queues.append(appends).await.expect("appends");
+                    stores.queues.append.append(appends).await.expect("appends");
                     for key in &keys {
-                        let page =
-                            stores.queues.read(key, 1, seq - 1, MESSAGES_PER_QUEUE, 1 << 20).await;
+                        let page = stores
+                            .queues
+                            .session
+                            .read(key, FIRST, seq - 1, MESSAGES_PER_QUEUE, 1 << 20)
+                            .await;
                         let page = page.expect("reads");
                         assert_eq!(page.messages.len(), MESSAGES_PER_QUEUE);
                         for message in &page.messages {
-                            stores.queues.ack(key, 1, &[message.seq], message.seq + 1);
+                            stores.queues.session.ack(key, FIRST, &[message.seq], message.seq + 1);
                         }
                     }
                 });

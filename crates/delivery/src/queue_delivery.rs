@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use sluice_limits::QUEUE_PAGE_MESSAGES;
+use sluice_limits::DEFAULT_QUEUE_MESSAGES;
 use sluice_mqtt::{QoS, ReasonCode};
 use sluice_storage::{
     Incarnation, Page, QueueEntry, QueueKey, QueuedMessage, SessionQueues, StorageError,
@@ -17,6 +17,10 @@ use super::out_buffer::{OutBuffer, Released};
 use super::packet_ids::{InFlight, Stage};
 use super::write_state::{IdReservation, SendOutcome, WriteState};
 use super::{Outbox, Outgoing};
+
+/// Messages in one *page*: the part of a durable queue that is read at once.
+const QUEUE_PAGE_MESSAGES: usize = 1024;
+const _: () = assert!(QUEUE_PAGE_MESSAGES <= DEFAULT_QUEUE_MESSAGES);
 
 /// What the writer task should do next.
 pub(super) enum WriterAction {

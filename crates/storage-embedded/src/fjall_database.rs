@@ -448,7 +448,7 @@ mod tests {
     use std::sync::Arc;
 
     use sluice_storage::Durability;
-    use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue};
+    use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue};
     use sluice_storage_testing::simulated::SimDisk;
 
     use super::*;
@@ -557,11 +557,11 @@ mod tests {
             assert!(database.write(|_| Err(fjall::Error::Poisoned)).is_err());
             assert!(record().is_err(), "the database has failed");
         };
-        stores.queues.open(&queue, 1).await.expect("opens");
+        stores.queues.session.open(&queue, FIRST).await.expect("opens");
         embedded.checkpoint().expect("checkpoints");
         assert!(record().expect("reads").is_some());
 
-        stores.queues.remove(&queue, 1);
+        stores.queues.session.remove(&queue, FIRST);
         // The log applies its frames in order, so the queue is removed when this append completes.
         let outcomes = Arc::new(AppendOutcomes::default());
         let callback = Arc::<AppendOutcomes>::clone(&outcomes);

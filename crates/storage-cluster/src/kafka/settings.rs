@@ -371,6 +371,8 @@ fn split_jaas_value(text: &str) -> (String, &str) {
 mod tests {
     use std::sync::Arc;
 
+    use sluice_storage::RunId;
+
     use super::super::writer::LogWriter;
     use super::*;
 
@@ -484,7 +486,7 @@ mod tests {
     fn an_invalid_linger_time_is_rejected() {
         for invalid in ["soon", "-1", "1e300", "inf"] {
             let config = settings(&[("linger.ms", invalid)]).log_producer();
-            let writer = LogWriter::new(config, "t".into(), 1, 1, Arc::default());
+            let writer = LogWriter::new(config, "t".into(), RunId::new(1), 1, Arc::default());
             let text = writer.err().expect(invalid).to_string();
             assert!(text.contains("linger.ms"), "{invalid}: {text}");
         }

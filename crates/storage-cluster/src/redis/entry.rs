@@ -202,7 +202,10 @@ mod tests {
         };
         let samples = [
             ("plain", encode(&entry(None, None, &[]), 1_800_000_000_000)),
-            ("all_fields", encode(&entry(Some(9), Some(u64::MAX), &[7, 268_435_455]), U48_MAX)),
+            (
+                "all_fields",
+                encode(&entry(Some(9), Some(GroupId::new(u64::MAX)), &[7, 268_435_455]), U48_MAX),
+            ),
         ];
         compatibility::check(Path::new("src/redis/stored_entries"), &samples, |_, bytes| {
             let entry = EntryDecoder::default().decode(3, bytes).expect("can be read");

@@ -90,7 +90,7 @@ impl OpenQueues {
     }
 
     /// The epoch with which this node has opened the queue, or 0 if it has not. Redis skips the
-    /// fencing check for a call with epoch 0, and leaves the queue's epoch unchanged.
+    /// fencing check for a call with [`Epoch::NONE`], and leaves the queue's epoch unchanged.
     pub(super) fn epoch(&self, tag: u128) -> Epoch {
         self.stripe(tag).lock().get(&tag).map_or(Epoch::NONE, |queue| queue.epoch)
     }

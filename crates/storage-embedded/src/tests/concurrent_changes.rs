@@ -239,7 +239,7 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     node.publish(&["not routed"]).await;
 
     let kind = FrameKind::QueueOpen;
-    let metadata = queue_frame(&device_queue("c"), 2);
+    let metadata = queue_frame(&device_queue("c"), SECOND);
     let frame = Frame { kind, metadata: metadata.clone(), body: Bytes::new(), decoded: None };
     let checkpointer = Arc::clone(&node.embedded.checkpointer);
     let offset = checkpointer.wal.end();

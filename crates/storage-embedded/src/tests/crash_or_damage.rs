@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use fjall::{Database, KeyspaceCreateOptions};
+use sluice_storage::LogOffset;
 use tempfile::TempDir;
 
 use super::sample_folder::{Files, Node, read_files, write_files};
@@ -49,10 +50,10 @@ async fn a_power_failure_may_lose_a_rewrite_of_relocated_messages_but_not_their_
         let folder = stopped_folder().await;
         let folder = folder.path();
         if has_earlier_copy {
-            put(folder, "kept", &relocated_key(0), b"one, two, three");
+            put(folder, "kept", &relocated_key(LogOffset::ZERO), b"one, two, three");
         }
         let lost = put(folder, "sessions", b"key", b"unsynced");
-        put(folder, "kept", &relocated_key(0), b"three");
+        put(folder, "kept", &relocated_key(LogOffset::ZERO), b"three");
         journal(folder).write_all_at(&[0; 16], lost).expect("writes");
         assert_eq!(CheckedFolder::check(folder).is_ok(), has_earlier_copy);
     }
@@ -75,7 +76,7 @@ async fn a_flushed_checkpoint_does_not_discard_changes_that_only_the_journal_has
     for is_deletion in [false, true] {
         let folder = stopped_folder().await;
         let folder = folder.path();
-        put(folder, "blocked", b"client", &row_record(1, b"blocked"));
+        put(folder, "blocked", b"client", &row_record(LogOffset::new(1), b"blocked"));
         if is_deletion {
             with_keyspace(folder, "blocked", |blocked| {
                 blocked.rotate_memtable_and_wait().expect("flushes");

@@ -9,10 +9,10 @@ use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{
-    Appended, Incarnation, LogOffset, MessageRef, Position, QueueAppend, QueueEntry, QueueKey,
+    Appended, LogIncarnation, LogOffset, MessageRef, Position, QueueAppend, QueueEntry, QueueKey,
     SourceId, StorageError,
 };
-use sluice_storage_testing::contract::batch_of;
+use sluice_storage_testing::contract::{FIRST, batch_of};
 use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
 
 use super::ApplicationLogs;
@@ -47,21 +47,21 @@ impl Fixture {
             ApplicationLogs::open(settings, redis.delivery_states(), redis.queues(), runtime)
                 .expect("creates its clients");
         let queue = QueueKey::ApplicationGroup("$share/g/t".into());
-        let log = logs.inner.get_or_register_log(&queue, 1).expect("is the newest log");
+        let log = logs.inner.get_or_register_log(&queue, FIRST).expect("is the newest log");
         mock.create_topic(&log.topic, 1, 1).expect("creates a topic");
         Self { log, logs, mock }
     }
 
     /// Appends `count` messages whose payloads have this size.
     async fn append(&self, count: u64, bytes: usize) -> Result<Vec<Appended>, StorageError> {
-        self.logs.queues().append(vec![self.messages(count, bytes)]).await
+        self.logs.queues().append.append(vec![self.messages(count, bytes)]).await
     }
 
     fn messages(&self, count: u64, bytes: usize) -> QueueAppend {
         let batch = batch_of("p", &[&"x".repeat(bytes)], None);
         let entry = |offset| QueueEntry {
             source: SourceId {
-                incarnation: LogLogIncarnation::new(1),
+                incarnation: LogIncarnation::new(1),
                 position: Position { partition: 0, offset: LogOffset::new(offset) },
                 index: 0,
             },
@@ -73,14 +73,14 @@ impl Fixture {
         };
         let end = self.log.end();
         let entries = (end..end + count).map(entry).collect();
-        QueueAppend { queue: self.log.queue.clone(), incarnation: Incarnation::new(1), entries }
+        QueueAppend { queue: self.log.queue.clone(), incarnation: FIRST, entries }
     }
 
     /// Repeats the appends until they succeed, as the task that writes to the queues does.
     async fn append_with_retry(&self, appends: &[QueueAppend]) {
         let queues = self.logs.queues();
         let retry = async {
-            while queues.append(appends.to_vec()).await.is_err() {
+            while queues.append.append(appends.to_vec()).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
@@ -105,7 +105,11 @@ impl Fixture {
         let mut seqs: Vec<u64> = Vec::new();
         loop {
             let after = seqs.last().copied().unwrap_or(0);
-            let page = queues.read(&self.log.queue, 1, after, 256, 1 << 20).await.expect("reads");
+            let page = queues
+                .session
+                .read(&self.log.queue, FIRST, after, 256, 1 << 20)
+                .await
+                .expect("reads");
             if page.messages.is_empty() {
                 return seqs;
             }
@@ -165,7 +169,7 @@ async fn an_append_fails_unless_the_controller_confirms_that_the_topic_is_missin
     fixture.mock.topic_error(&fixture.log.topic, unknown).expect("hides the topic");
     let appended = fixture.append(1, 1).await;
     assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{appended:?}");
-    assert!(fixture.logs.inner.log(&fixture.log.queue, 1).is_some(), "the log is still in use");
+    assert!(fixture.logs.inner.log(&fixture.log.queue, FIRST).is_some(), "the log is still in use");
 }
 
 const DENIED: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED;
@@ -176,7 +180,7 @@ async fn a_message_that_an_acl_denies_is_not_dropped() {
     let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));
     fixture.mock.request_errors(RDKafkaApiKey::Produce, &[DENIED; 8]);
     let appends = [fixture.messages(1, 1)];
-    let error = fixture.logs.queues().append(appends.to_vec()).await.expect_err("is denied");
+    let error = fixture.logs.queues().append.append(appends.to_vec()).await.expect_err("is denied");
     let text = error.to_string();
     assert!(text.contains("permission") && text.contains(&fixture.log.topic), "{text}");
 
@@ -191,12 +195,12 @@ async fn a_message_that_an_acl_denies_is_not_dropped() {
 async fn retries_for_a_denied_topic_do_not_fill_other_topics_with_duplicates() {
     let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));
     let queue = QueueKey::ApplicationGroup("$share/denied/t".into());
-    let denied = fixture.logs.inner.get_or_register_log(&queue, 1).expect("is the newest log");
+    let denied = fixture.logs.inner.get_or_register_log(&queue, FIRST).expect("is the newest log");
     fixture.mock.create_topic(&denied.topic, 1, 1).expect("creates a topic");
     fixture.mock.topic_error(&denied.topic, DENIED).expect("denies the topic");
     let appends = [fixture.messages(1, 1), QueueAppend { queue, ..fixture.messages(1, 1) }];
     for _ in 0..6 {
-        fixture.logs.queues().append(appends.to_vec()).await.expect_err("is denied");
+        fixture.logs.queues().append.append(appends.to_vec()).await.expect_err("is denied");
     }
     let records = fixture.records(&fixture.log);
     assert!(records <= 2, "the other topic has {records} records");
@@ -263,7 +267,7 @@ async fn assert_reading_stops_at(store_damage: impl AsyncFnOnce(&Fixture)) {
     fixture.append(1, 1).await.expect("appends");
     fixture.open_stream();
     let queues = fixture.logs.queues();
-    let read = |after| queues.read(&fixture.log.queue, 1, after, 256, 1 << 20);
+    let read = |after| queues.session.read(&fixture.log.queue, FIRST, after, 256, 1 << 20);
     // Reading repeatedly gives the stream time to fetch the damaged record.
     for _ in 0..20 {
         assert_eq!(read(0).await.expect("the first message is intact").messages.len(), 1);
