@@ -244,8 +244,4 @@ impl AppendCallback for Outbox {
         }
         self.flush(state);
     }
-
-    fn may_run_in_parallel(&self) -> bool {
-        true
-    }
 }

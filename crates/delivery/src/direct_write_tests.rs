@@ -1,25 +1,21 @@
 //! Tests an outbox that writes directly to its socket, and starts a writer task only when needed.
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_mqtt::codec::{AckKind, Disconnect, Packet};
-use sluice_mqtt::{ClientId, PacketId, ProtocolVersion, ReasonCode};
+use sluice_mqtt::codec::{Disconnect, Packet};
+use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, AsyncWrite, DuplexStream};
 use tokio::time::timeout;
 
-use super::{
-    AckBatch, DelayedMemory, DeliveryConfig, Outbox, OutboxOwner, OutboxSettings, OutgoingAck,
-    Socket,
-};
+use super::{DelayedMemory, DeliveryConfig, Outbox, OutboxOwner, OutboxSettings, Socket};
 
 /// The socket's capacity in bytes.
 const SOCKET_BYTES: usize = 16;
@@ -42,12 +38,6 @@ impl Socket for TestSocket {
             Poll::Ready(written) => written,
             Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
         }
-    }
-
-    /// The tests replace the function that writes to the descriptor, so any descriptor will do.
-    fn fd(&self) -> Option<BorrowedFd<'_>> {
-        static STDIN: LazyLock<io::Stdin> = LazyLock::new(io::stdin);
-        Some(STDIN.as_fd())
     }
 
     fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
@@ -141,15 +131,6 @@ impl Fixture {
         (0..times).for_each(|_| self.outbox.control(&Packet::Pingresp));
     }
 
-    fn send_puback(&self, id: u16) {
-        let id = PacketId::new(id).expect("not 0");
-        self.outbox.send_acks(&[OutgoingAck {
-            kind: AckKind::Puback,
-            id,
-            reason: ReasonCode::Success,
-        }]);
-    }
-
     async fn expect_pingresps(&mut self, times: usize) {
         self.expect_bytes(&PINGRESP.repeat(times)).await;
     }
@@ -232,39 +213,4 @@ async fn a_socket_that_fails_ends_the_write_side() {
     tokio::task::yield_now().await;
     assert_eq!(owner.write_side_ended.load(Ordering::SeqCst), 0);
     assert_eq!(Arc::strong_count(&socket), 1, "the outbox must release the socket");
-}
-
-/// Each client gets every byte once and in order, even if an [`AckBatch`] writes only some or none.
-#[tokio::test(start_paused = true)]
-async fn an_outbox_writes_the_acknowledgements_that_its_batch_could_not() {
-    let pubacks = [0x40, 2, 0, 1, 0x40, 2, 0, 2];
-    let accepted_bytes = [Some(8), Some(3), None];
-    let mut fixtures = accepted_bytes.map(|_| Fixture::without_socket());
-    fixtures.iter().for_each(Fixture::attach_socket);
-    let batch = AckBatch::begin();
-    for id in [1, 2] {
-        fixtures.iter().for_each(|fixture| fixture.send_puback(id));
-    }
-    batch.write(|writes| {
-        let unsent: Vec<_> = writes.iter().map(|(_, bytes)| *bytes).collect();
-        assert_eq!(unsent, [pubacks; 3], "one write per connection");
-        accepted_bytes.map(|bytes| bytes.ok_or(io::ErrorKind::WouldBlock.into())).into()
-    });
-    for (fixture, accepted) in fixtures.iter_mut().zip(accepted_bytes) {
-        fixture.expect_bytes(&pubacks[accepted.unwrap_or(0)..]).await;
-        fixture.send_pingresps(1);
-        fixture.expect_pingresps(1).await;
-        assert_eq!(fixture.outbox.buffered(), 0);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_batch_that_is_dropped_still_writes_its_acknowledgements() {
-    let mut fixture = Fixture::without_socket();
-    fixture.attach_socket();
-    let batch = AckBatch::begin();
-    fixture.send_puback(1);
-    assert_eq!(fixture.outbox.buffered(), 4);
-    drop(batch);
-    fixture.expect_bytes(&[0x40, 2, 0, 1]).await;
 }

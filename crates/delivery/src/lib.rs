@@ -26,7 +26,6 @@
 //!   which removes the copy from the queue and frees credit. Without a PUBACK, Sluice resends the
 //!   message with DUP after the next CONNECT.
 
-mod ack_batch;
 mod ack_timer;
 mod alias;
 mod backlog_memory;
@@ -67,7 +66,6 @@ use std::sync::Arc;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion};
 use sluice_storage::Batch;
 
-pub use ack_batch::AckBatch;
 pub use backlog_memory::BacklogMemory;
 pub use client_acks::{ClientAck, WrongAck};
 pub use config::DeliveryConfig;

@@ -17,8 +17,4 @@ impl<T> Lock<T> {
         super::interleave::maybe_switch_thread();
         self.0.lock()
     }
-
-    pub(super) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
-        self.0.try_lock()
-    }
 }

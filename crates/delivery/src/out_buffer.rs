@@ -18,12 +18,8 @@ pub(super) const MAX_COPIED_PAYLOAD_BYTES: usize = 1024;
 /// Memory overhead of a shared payload: the packet's header, and two [`OutputChunk`] values (one
 /// for the header, one for the payload).
 const SHARED_OVERHEAD_BYTES: usize = 128;
-/// The maximum number of empty buffers that a thread keeps for reuse. An `AckBatch` needs one for
-/// each of its connections.
-const MAX_SPARE_BUFFERS: usize = 64;
-/// At most this many of them are larger than [`SMALL_BUFFER_BYTES`].
-const MAX_LARGE_SPARE_BUFFERS: usize = 8;
-const SMALL_BUFFER_BYTES: usize = 1024;
+/// The maximum number of empty buffers that a thread keeps for reuse.
+const MAX_SPARE_BUFFERS: usize = 8;
 
 /// A metric records how long bytes wait in a buffer. Only one in this many buffers is timed,
 /// because reading the clock twice costs as much as encoding a small packet.
@@ -112,10 +108,8 @@ impl OutBuffer {
         }
         bytes.clear();
         *sent = 0;
-        let is_small = bytes.capacity() <= SMALL_BUFFER_BYTES;
-        let max_buffers = if is_small { MAX_SPARE_BUFFERS } else { MAX_LARGE_SPARE_BUFFERS };
         SPARE_BUFFERS.with_borrow_mut(|spare| {
-            if spare.len() < max_buffers {
+            if spare.len() < MAX_SPARE_BUFFERS {
                 spare.push(self);
             }
         });

@@ -11,7 +11,6 @@ use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
 use sluice_storage::{Batch, QueueKey, QueueState, SessionQueues};
 use tokio::sync::Notify;
 
-use super::ack_batch::AckBatch;
 use super::client_acks::PendingPubrecs;
 use super::lock::Lock;
 use super::queue_cursor::QueueCursor;
@@ -172,12 +171,6 @@ impl Outbox {
     /// after every change that adds something to send.
     pub(super) fn flush(&self, mut state: MutexGuard<'_, WriteState>) {
         let has_space = state.write_now();
-        self.finish_write(state, has_space);
-    }
-
-    /// Wakes the writer task if a direct write has left work for it. If `has_space` is set, also
-    /// wakes the tasks that wait for buffer space.
-    pub(super) fn finish_write(&self, mut state: MutexGuard<'_, WriteState>, has_space: bool) {
         state.recycle_output();
         // A writer task that is writing checks for more work when it has finished. Waking it
         // earlier would cost a system call for each message to a client that does not read.
@@ -280,9 +273,7 @@ impl Outbox {
                 codec::encode_ack(ack.kind, ack.id, ack.reason, version, out);
             }
         });
-        if !AckBatch::add(self) {
-            self.flush(state);
-        }
+        self.flush(state);
     }
 
     /// Sends a control packet. If it is larger than the client's Maximum Packet Size, its Reason

@@ -3,7 +3,6 @@
 //! rest, and for other work such as reading the queue or closing the connection.
 
 use std::io::{self, IoSlice};
-use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 
 use sluice_telemetry::metrics;
@@ -16,11 +15,6 @@ use super::write_state::WriteState;
 pub trait Socket: Send + Sync {
     /// Writes as much as fits without blocking. Returns `WouldBlock` if nothing fits.
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
-
-    /// The file descriptor, if an [`AckBatch`](super::AckBatch) may write to it.
-    fn fd(&self) -> Option<BorrowedFd<'_>> {
-        None
-    }
 
     /// Starts a task that runs [`write`](super::write) on this socket. May be called from any
     /// thread.
@@ -69,7 +63,7 @@ impl WriteState {
     }
 
     /// The socket and the unsent bytes, if there are any and the caller may write them directly.
-    pub(super) fn direct_output(&self) -> Option<(&dyn Socket, &OutBuffer)> {
+    fn direct_output(&self) -> Option<(&dyn Socket, &OutBuffer)> {
         if self.writing || self.closing {
             return None;
         }
@@ -79,7 +73,7 @@ impl WriteState {
 
     /// Removes bytes that were written without a writer task. Returns `true` if tasks waiting for
     /// buffer space should be woken.
-    pub(super) fn advance_output(&mut self, written: usize) -> bool {
+    fn advance_output(&mut self, written: usize) -> bool {
         let Some(out) = &mut self.out else { return false };
         let released = out.advance(written);
         let client = &self.settings().client_id;

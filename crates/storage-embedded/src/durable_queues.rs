@@ -79,10 +79,6 @@ impl AppendCallback for RemovalCallback {
             self.queues.removal_failed(self.key.clone(), self.incarnation);
         }
     }
-
-    fn may_run_in_parallel(&self) -> bool {
-        true
-    }
 }
 
 impl EmbeddedQueues {

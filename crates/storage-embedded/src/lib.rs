@@ -10,7 +10,6 @@
 //! | name | number | job |
 //! |---|---|---|
 //! | log thread | 1, plus a short-lived one per new file | writes the log, tells sessions that their batches are stored, and under steady load reads TCP sockets (docs/decisions/031) |
-//! | log helper | at most 1 per worker thread, after a sync that covers many publishers | sends their acknowledgements |
 //! | checkpoint thread | 1 | saves the tables and queues to fjall |
 //!
 //! # Steps of a PUBLISH

@@ -9,7 +9,6 @@
 //! log. Offsets have gaps: each segment reserves a range of them, and may not use all of it. A
 //! complete segment ends with a *seal*, a frame that says that the log continues in the next one.
 
-mod completion;
 mod format;
 mod frame_reader;
 mod group_commit;
@@ -163,7 +162,6 @@ impl Wal {
         let mut writer = writer.expect("a log is started once");
         if driver == Driver::Thread {
             writer.create_segments_in_background();
-            writer.enable_parallel_callbacks();
         }
         let queue = Arc::clone(&inner.queue);
         // Waiting for more frames blocks the thread, which a task must not do.

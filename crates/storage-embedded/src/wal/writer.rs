@@ -14,6 +14,7 @@
 //! segments. If that does not help, it rejects new messages, but still writes other frames.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +24,6 @@ use sluice_storage_io::{Disk, DiskFile};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use super::completion::{Completion, CompletionRunner};
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::next_segment::{self, NextSegment, PreparedSegment};
 use super::reserve::Reserve;
@@ -84,15 +84,9 @@ impl AppendReply {
     }
 
     fn complete(&mut self, outcome: AppendOutcome) {
-        if let Some(completion) = self.take_completion(outcome) {
-            completion.run_callback();
+        if let Some(callback) = self.callback.take() {
+            callback.on_complete(self.append_id, outcome);
         }
-    }
-
-    /// Returns a [`Completion`], which the caller must run, or `None` if the outcome was already
-    /// reported.
-    fn take_completion(&mut self, outcome: AppendOutcome) -> Option<Completion> {
-        Some(Completion { callback: self.callback.take()?, append_id: self.append_id, outcome })
     }
 }
 
@@ -147,7 +141,6 @@ pub(super) struct Writer {
     /// After an error: the time of the next attempt.
     retry_at: Option<Instant>,
     staging: Staging,
-    completion_runner: CompletionRunner,
 }
 
 impl Writer {
@@ -165,7 +158,6 @@ impl Writer {
         let active = ActiveSegment::new(prepared);
         let next = NextSegment::new(Arc::clone(&segments));
         let staging = Staging::default();
-        let completion_runner = CompletionRunner::default();
         let retry_at = None;
         Self {
             next_bytes: segment_size::first(config.segment_bytes),
@@ -182,7 +174,6 @@ impl Writer {
             synced,
             retry_at,
             staging,
-            completion_runner,
         }
     }
 
@@ -196,12 +187,6 @@ impl Writer {
         self.space_wait = SPACE_WAIT;
         self.next.create_segments_in_background();
         self.next.request(self.next_header());
-    }
-
-    /// From now on, the worker threads of the current runtime help to run the callbacks of large
-    /// groups.
-    pub(super) fn enable_parallel_callbacks(&mut self) {
-        self.completion_runner = CompletionRunner::with_current_runtime();
     }
 
     /// Writes and applies all frames of `group`, reports their outcomes, and clears it.
@@ -260,12 +245,12 @@ impl Writer {
         }
         applier.frames_applied(end);
         // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
-        self.completion_runner.run(with_offsets(start, frames).filter_map(
-            |(offset, submission)| {
-                let position = Position { partition: 0, offset };
-                submission.reply.take_completion(AppendOutcome::Stored(position))
-            },
-        ));
+        for (offset, submission) in with_offsets(start, frames) {
+            let outcome = AppendOutcome::Stored(Position { partition: 0, offset });
+            // If one callback panics, the others still get their outcomes. The panic hook has
+            // already reported the panic.
+            drop(catch_unwind(AssertUnwindSafe(|| submission.reply.complete(outcome))));
+        }
         // Only now can the dispatcher read the messages.
         applier.appends_completed(end);
     }

@@ -160,11 +160,7 @@ impl WriterLoop {
         let started = Instant::now();
         let needs_sync =
             self.group.iter().any(|submission| submission.durability == Durability::Durable);
-        let mut store = || self.writer.write_group(&mut self.group, &mut *self.applier);
-        match self.group_commit.is_polling().then(|| self.queue.source()).flatten() {
-            Some(source) => source.batch_acks(&mut store),
-            None => store(),
-        }
+        self.writer.write_group(&mut self.group, &mut *self.applier);
         self.group.shrink_to(KEPT_CAPACITY);
         if self.group_commit.is_polling() {
             self.wait_and_poll(started);

@@ -36,12 +36,6 @@ pub enum AppendOutcome {
 pub trait AppendCallback: Send + Sync {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome);
 
-    /// Whether the engine may run this callback at the same time as other callbacks that return
-    /// `true` here. The appends of each callback still complete in order.
-    fn may_run_in_parallel(&self) -> bool {
-        false
-    }
-
     /// Whether a clustered engine reports `Stored` only after this node has read the record back
     /// from the log. The [table observers](crate::TableObserver) have then seen all earlier session
     /// rows, including those of other nodes. Later appends with other callbacks do not wait, and

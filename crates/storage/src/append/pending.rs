@@ -58,8 +58,4 @@ impl AppendCallback for WarnOnFailure {
             }
         }
     }
-
-    fn may_run_in_parallel(&self) -> bool {
-        true
-    }
 }

@@ -100,10 +100,6 @@ pub trait AppendSource: Send + Sync {
     /// other threads.
     fn poll(self: Arc<Self>) -> bool;
 
-    /// Must call `store`, which stores a group of appends and invokes their callbacks. The source
-    /// may hold back its acknowledgements until `store` returns, to send them together.
-    fn batch_acks(&self, store: &mut dyn FnMut());
-
     /// From now on, the source must append messages without being polled.
     fn polling_stopped(&self);
 }

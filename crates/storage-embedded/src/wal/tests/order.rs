@@ -245,3 +245,25 @@ fn all_appends_complete_after_a_panic_in_the_applier() {
     wal.stop();
     assert!(wal.problem().is_some());
 }
+
+struct PanickingCallback;
+
+impl AppendCallback for PanickingCallback {
+    fn on_complete(&self, _append_id: u64, _outcome: AppendOutcome) {
+        panic!("this panic is part of the test");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_callback_that_panics_does_not_affect_the_others() {
+    let disk = SimDisk::new(1);
+    let (wal, _) = open(&disk);
+    wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
+    let callback = Outcomes::traced(&disk);
+    submit(&wal, &callback, 0, 10, Durability::Durable);
+    wal.submit(frame(1, 10), Durability::Durable, Arc::new(PanickingCallback), 1);
+    store(&wal, &callback, 2..10, 10).await;
+    assert_eq!(callback.len(), 9);
+    assert!(callback.offset(0) < callback.offset(9), "the other appends are reported as stored");
+    assert_eq!(wal.problem(), None);
+}
