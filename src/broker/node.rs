@@ -244,13 +244,17 @@ fn session_dependencies(
         queue_writer: Arc::clone(&routing.queue_writer),
         live_messages: Arc::clone(&routing.live_messages),
         history: Arc::default(),
-        system_topics: Arc::new(SystemTopics::new(dispatcher.clone())),
+        system_topics: Arc::new(SystemTopics::new(
+            Arc::clone(&routing.subscriptions),
+            Arc::clone(&routing.unlogged),
+        )),
         security: Arc::clone(security),
         limits: Arc::clone(&routing.limits),
         retained_expiry_period: config.routing.retained_expiry_period,
         max_message_ttl,
         peers: stores.peers.clone(),
         groups: routing.groups.clone(),
+        group_quota: Arc::clone(&routing.group_quota),
         refill_limit: routing.refill_limit,
     }
 }

@@ -20,14 +20,14 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> ListenerCon
     let default_proxy = r.flag("listener.proxy_enabled");
     let [tcp, ssl, ws, wss] =
         ["tcp", "ssl", "ws", "wss"].map(|name| listener(r, name, default_proxy));
+    // Older configurations contain this setting. Sluice validates its value, but does not use it.
+    r.flag("listener.io_uring");
     let mut buffer_bytes = |key| r.limit(key, "KB", 1_048_576).map(|kb: usize| kb * KB);
     let so_send_buffer_bytes = buffer_bytes("listener.so_send_buffer");
     // Linux lets a send buffer grow to 4 MiB, and counts it towards a container's memory limit.
     let max_unsent_bytes = memory_bytes
         .filter(|bytes| *bytes < 1 << 30 && so_send_buffer_bytes.is_none())
         .map(|bytes| (bytes / 1024) as u32);
-    // Existing configurations contain this setting. Sluice validates its value, but does not use it.
-    r.flag("listener.io_uring");
     ListenerConfig {
         tcp,
         ssl,

@@ -76,10 +76,6 @@ impl<S: Scheduler> Socket for TcpSocket<S> {
         }
     }
 
-    fn fd(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.stream.as_fd())
-    }
-
     fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
         let write = delivery::write(outbox, self.half(), owner);
         task::spawn_on(self.scheduler.runtime(), "writer", write);

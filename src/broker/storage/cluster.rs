@@ -125,8 +125,8 @@ impl Engine for ClusterStorage {
             on_step("writing to Kafka and leaving the cluster");
             let peers = kafka.peers();
             let stopped = tokio::task::spawn_blocking(move || kafka.stop()).await?;
-            // A clean stop does not set `is_fenced`: the node stops reading the log before it leaves
-            // the cluster, so it never sees its own removal.
+            // A clean stop does not set `is_fenced`: the node stops reading the log before it
+            // leaves the cluster, so it never sees its own removal.
             if peers.is_fenced() {
                 return Err(fenced_error(&peers.fenced().await));
             }
