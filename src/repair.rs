@@ -1,6 +1,5 @@
 //! `sluice repair`: repairs the data folder of a single node, and prints what was lost.
 
-use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
@@ -8,8 +7,9 @@ use std::path::Path;
 use clap::Args;
 use sluice_storage_embedded::Repair;
 
-use crate::broker;
 use crate::config::{Config, EngineKind};
+use crate::error::BoxError;
+use crate::transfer::as_folder_owner;
 
 #[derive(Debug, Args)]
 pub struct RepairArgs {
@@ -18,11 +18,7 @@ pub struct RepairArgs {
     dry_run: bool,
 }
 
-pub fn run(
-    args: &RepairArgs,
-    config: &Config,
-    out: &mut dyn Write,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
+pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<(), BoxError> {
     let folder = match config.storage.engine {
         EngineKind::Embedded => &config.storage.embedded.path,
         EngineKind::Cluster => return Err("only a single node has a data folder to repair".into()),
@@ -31,7 +27,7 @@ pub fn run(
     if !folder.is_dir() {
         return Err(format!("no folder {}; check storage.embedded.path", folder.display()).into());
     }
-    broker::as_folder_owner(folder, |path| {
+    as_folder_owner(folder, |path| {
         let repair = Repair::plan(path)?;
         // The report comes first, so that nothing changes unless it could be shown.
         out.write_all(repair.report().as_bytes())?;

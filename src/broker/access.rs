@@ -7,8 +7,10 @@ use sluice_security::{Anonymous, FirstAdministrator};
 use sluice_storage::Peers;
 use sluice_telemetry::{ListenerKind, LogFormat};
 
-use super::{BoxError, Node, login_key};
+use super::login_key;
+use super::node::Node;
 use crate::config::Config;
+use crate::error::BoxError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use sluice_limits::{KB, RateWindows};
-use sluice_server::listener::{
+use sluice_listener::{
     ClientAuth, ConnectionRateConfig, ListenerConfig, Networks, Secret, TcpListenerConfig,
     TlsConfig, TlsConfigError, TlsIdentity, TlsVersion, UnixListenerConfig, WsConfig,
     tls_config_errors,
@@ -20,6 +20,8 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> ListenerCon
     let default_proxy = r.flag("listener.proxy_enabled");
     let [tcp, ssl, ws, wss] =
         ["tcp", "ssl", "ws", "wss"].map(|name| listener(r, name, default_proxy));
+    // Older configurations contain this setting. Sluice validates its value, but does not use it.
+    r.flag("listener.io_uring");
     let mut buffer_bytes = |key| r.limit(key, "KB", 1_048_576).map(|kb: usize| kb * KB);
     let so_send_buffer_bytes = buffer_bytes("listener.so_send_buffer");
     // Linux lets a send buffer grow to 4 MiB, and counts it towards a container's memory limit.
@@ -34,7 +36,6 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> ListenerCon
         so_receive_buffer_bytes: buffer_bytes("listener.so_receive_buffer"),
         so_send_buffer_bytes,
         max_unsent_bytes,
-        io_uring: r.flag("listener.io_uring"),
         unix: unix(r, default_proxy),
         max_connections: r.limit("listener.max_connections", "connections", CONNECTIONS_MAX),
         max_connections_per_address: r.limit(

@@ -4,9 +4,11 @@
 
 use std::sync::Arc;
 
-use sluice_limits::QUEUE_PAGE_MESSAGES;
+use sluice_limits::DEFAULT_QUEUE_MESSAGES;
 use sluice_mqtt::{QoS, ReasonCode};
-use sluice_storage::{DurableQueues, Page, QueueEntry, QueueKey, QueuedMessage, StorageError};
+use sluice_storage::{
+    Incarnation, Page, QueueEntry, QueueKey, QueuedMessage, SessionQueues, StorageError,
+};
 use sluice_telemetry::{clock, metrics};
 use tokio::time::Instant;
 
@@ -16,13 +18,17 @@ use super::packet_ids::{InFlight, Stage};
 use super::write_state::{IdReservation, SendOutcome, WriteState};
 use super::{Outbox, Outgoing};
 
+/// Messages in one *page*: the part of a durable queue that is read at once.
+const QUEUE_PAGE_MESSAGES: usize = 1024;
+const _: () = assert!(QUEUE_PAGE_MESSAGES <= DEFAULT_QUEUE_MESSAGES);
+
 /// What the writer task should do next.
 pub(super) enum WriterAction {
     Write(Box<OutBuffer>),
     /// Read a page of the client's queue, with sequence numbers above `after_seq`.
     ReadQueue {
         queue: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         after_seq: u64,
         max_messages: usize,
     },
@@ -40,7 +46,7 @@ impl Outbox {
     /// messages that are replayed after a SUBSCRIBE.
     pub fn offer_queued(
         &self,
-        incarnation: u64,
+        incarnation: Incarnation,
         first_seq: u64,
         entries: &[QueueEntry],
         live: bool,
@@ -88,7 +94,7 @@ impl Outbox {
     /// Tells the outbox that the queue may contain messages that were not offered to it, for
     /// example because another node has added them. `end` is the sequence number after the queue's
     /// last message.
-    pub fn queue_extended(&self, incarnation: u64, end: u64) {
+    pub fn queue_extended(&self, incarnation: Incarnation, end: u64) {
         let mut state = self.state.lock();
         if let Some(cursor) = state.queue.as_deref_mut()
             && cursor.incarnation == incarnation
@@ -103,7 +109,7 @@ impl Outbox {
     }
 
     /// Tells storage which messages were sent, so that the queue limit does not drop them (DEV-5).
-    /// This is rarely needed, because every call to [`DurableQueues::ack`] reports the same. The
+    /// This is rarely needed, because every call to [`SessionQueues::ack`] reports the same. The
     /// state stays locked, so that this report cannot follow the final one in [`Self::close`].
     fn report_send_position_if_due(&self, state: &mut WriteState) {
         let Some(cursor) = state.queue.as_deref_mut() else { return };
@@ -189,7 +195,7 @@ impl Outbox {
         }
     }
 
-    pub(super) fn queues(&self) -> Arc<dyn DurableQueues> {
+    pub(super) fn queues(&self) -> Arc<dyn SessionQueues> {
         Arc::clone(&self.queues)
     }
 

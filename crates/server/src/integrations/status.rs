@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::TopicFilter;
-use sluice_storage::{DurableQueues, IntegrationProgress, RetentionLimits};
+use sluice_session::IntegrationQueue;
+use sluice_storage::{IntegrationProgress, IntegrationQueues, RetentionLimits};
 use sluice_telemetry::clock;
 
 use super::settings::IntegrationSettings;
 use super::trend::{BacklogTrend, Sample};
-use crate::session::IntegrationQueue;
 
 /// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and its
 /// backlog is below [`NORMAL_LIMIT_PERCENT`] of the retention limits. Such a short backlog
@@ -132,7 +132,7 @@ impl SharedStatus {
     /// end of its queue.
     pub(super) fn set_unsent(
         &self,
-        queues: &dyn DurableQueues,
+        queues: &dyn IntegrationQueues,
         queue: &IntegrationQueue,
         seqs: Range<u64>,
     ) {

@@ -1,0 +1,37 @@
+//! The state of the messages that move between shared groups and members
+//! (docs/decisions/010).
+
+use parking_lot::Mutex;
+use sluice_storage::LogOffset;
+use tokio::sync::RwLock;
+
+use super::appends::MoveAppends;
+use super::held_messages::HeldMessages;
+use super::member_pacing::MemberPacing;
+use super::queue_fences::QueueFences;
+use super::replaced_members::ReplacedMembers;
+use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
+
+/// The state that the pipeline and `redelivery` share for all groups. `stored_state`
+/// encodes the parts that must survive a restart.
+#[derive(Debug, Default)]
+pub(crate) struct MoveState {
+    pub(crate) held: Mutex<HeldMessages>,
+    pub(crate) fences: Mutex<QueueFences>,
+    /// Tracks this node's log appends of moves. A *move* transfers messages from one queue to
+    /// another through the log, for example from a group's backlog to the queue of a member.
+    pub(crate) move_appends: MoveAppends,
+    /// Read-locked from planning a move until the moved messages are in their new queues. Taking
+    /// the write lock waits for all such moves.
+    pub(super) planned_moves: RwLock<()>,
+    pub(crate) replaced_members: Mutex<ReplacedMembers>,
+    pub(super) member_pacing: MemberPacing,
+    pub(crate) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
+}
+
+impl MoveState {
+    /// `log_end` is the end of the log at startup.
+    pub(crate) fn new(log_end: LogOffset) -> Self {
+        Self { move_appends: MoveAppends::new(log_end), ..Self::default() }
+    }
+}

@@ -1,0 +1,734 @@
+//! The current subscriptions, kept in sync with the subscriptions table in the log.
+//!
+//! A session sees its own changes at once. The dispatcher sees the subscriptions as they were at
+//! the log position of the message that it routes: a new subscription matches only later messages,
+//! and other changes are pending until the dispatcher has reached them. So a replay after a crash
+//! finds the same recipients, and gives every queue the same entries with the same sequence
+//! numbers. There is one exception: when a session ends, its subscriptions are removed at once.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{RwLock, RwLockReadGuard};
+use sluice_delivery::{HandleId, SessionHandles};
+use sluice_limits::SUBSCRIPTION_BYTES;
+use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
+use sluice_storage::{
+    GroupId, LogOffset, Position, ResolvedRow, Resolver, Row, StorageError, Table, TableObserver,
+    is_integration,
+};
+use sluice_telemetry::metrics;
+use sluice_topic_index::{Subscriber, Subscribers};
+
+use super::index::{SubscriptionIndex, group_bytes};
+use super::row::SubscriptionRow;
+use super::shared_group::Group;
+use super::shares::SharedSubscriptions;
+
+/// The data of a subscription in the index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SubscriptionEntry {
+    /// Only messages with a higher log offset match the subscription (docs/decisions/002).
+    pub since: LogOffset,
+    pub options: SubscriptionOptions,
+    /// Whether QoS 0 messages are stored in the queue, too. This is set for integrations.
+    pub queues_qos_0: bool,
+}
+
+/// Estimated memory of a subscription. The session and storage each keep a copy of the filter. The
+/// index shares the session's copy, unless the filter has a wildcard or a share name.
+pub fn subscription_bytes(filter: &TopicFilter) -> u64 {
+    let copies = if filter.is_shared() || filter.as_str().contains(['+', '#']) { 3 } else { 2 };
+    SUBSCRIPTION_BYTES + copies * filter.as_str().len() as u64
+}
+
+pub struct Subscriptions {
+    session_handles: Arc<SessionHandles>,
+    shared: Arc<SharedSubscriptions>,
+    state: RwLock<SubscriptionState>,
+    /// Increases whenever the recipients of a message may have changed, to invalidate caches.
+    version: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SubscriptionState {
+    /// The subscriptions as the dispatcher sees them.
+    index: SubscriptionIndex<HandleId, SubscriptionEntry>,
+    /// The filters of each session, as the session sees them. A [`HandleId`] identifies a session
+    /// on this node, and is reused after the session has ended.
+    filters: HashMap<HandleId, SubscribedFilters, ahash::RandomState>,
+    /// Estimated memory of all subscriptions.
+    bytes: u64,
+    /// Changes that the dispatcher has not reached yet, in log order. Bounded by the lag of the
+    /// dispatcher.
+    pending: VecDeque<PendingChange>,
+    /// The same changes by session.
+    pending_by_handle: HashMap<HandleId, SessionChanges, ahash::RandomState>,
+    /// The most recently assigned [`SessionChanges::generation`].
+    last_generation: u64,
+    /// The sum of [`PendingChange::group_bytes`].
+    pending_group_bytes: usize,
+}
+
+/// A member of a shared group.
+pub(crate) type GroupMember = Subscriber<HandleId, SubscriptionEntry>;
+
+/// The filters of one session.
+#[derive(Debug)]
+struct SubscribedFilters {
+    /// `Subscribers` serves as a set of filters here, because it stores a single element without
+    /// allocating.
+    all: Subscribers<TopicFilter, ()>,
+    /// The number of filters that are shared subscriptions.
+    shared: usize,
+    /// The sum of [`group_bytes`] over the shared filters.
+    group_bytes: usize,
+    /// The number of filters that contain `+`.
+    plus_filters: usize,
+    bytes: u64,
+}
+
+/// Pending changes of one session.
+#[derive(Debug)]
+struct SessionChanges {
+    /// Distinguishes sessions that have used the same handle ID one after another.
+    generation: u64,
+    by_filter: HashMap<TopicFilter, FilterChanges, ahash::RandomState>,
+}
+
+/// Pending changes of one subscription.
+#[derive(Debug, Default)]
+struct FilterChanges {
+    count: usize,
+    /// The entry after the last change, or `None` if that change removes the subscription.
+    newest: Option<SubscriptionEntry>,
+}
+
+#[derive(Debug)]
+struct PendingChange {
+    /// The change applies to messages with a higher log offset.
+    offset: LogOffset,
+    handle: HandleId,
+    generation: u64,
+    filter: TopicFilter,
+    /// The new entry, or `None` if the subscription is removed.
+    entry: Option<SubscriptionEntry>,
+    /// The filter's [`group_bytes`] if the session rejoins a group while its removal is pending,
+    /// because the change may then recreate the group. Otherwise, 0.
+    group_bytes: usize,
+}
+
+/// Like [`group_bytes`], but 0 if the filter is not shared.
+fn group_bytes_if_shared(filter: &TopicFilter) -> usize {
+    if filter.is_shared() { group_bytes(filter.as_str()) } else { 0 }
+}
+
+impl Subscriptions {
+    pub fn new(session_handles: Arc<SessionHandles>) -> Self {
+        Self {
+            session_handles,
+            shared: Arc::default(),
+            state: RwLock::default(),
+            version: AtomicU64::new(0),
+        }
+    }
+
+    #[must_use]
+    pub fn with_shared(self, shared: Arc<SharedSubscriptions>) -> Self {
+        Self { shared, ..self }
+    }
+
+    /// The settings of shared subscriptions.
+    pub fn shared(&self) -> &Arc<SharedSubscriptions> {
+        &self.shared
+    }
+
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, SubscriptionState> {
+        self.state.read()
+    }
+
+    /// A number that changes whenever the results of [`Self::fan_out`] may have changed. Callers
+    /// use it to invalidate cached results.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Increases [`Self::version`]. Call this when the recipients of a message may have changed.
+    pub fn increase_version(&self) {
+        self.version.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Applies all changes that precede a message at this log offset.
+    pub(crate) fn apply_changes_before(&self, offset: LogOffset) {
+        if !self.state.read().is_behind(offset) {
+            return;
+        }
+        let mut state = self.state.write();
+        while state.is_behind(offset) {
+            let Some(change) = state.pending.pop_front() else { break };
+            state.pending_group_bytes -= change.group_bytes;
+            if state.remove_pending(&change) {
+                state.apply(change.handle, &change.filter, change.entry);
+            }
+        }
+        state.update_metrics();
+        self.increase_version();
+    }
+
+    /// Returns the session's subscription with exactly this filter.
+    pub fn get(&self, handle: HandleId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
+        self.state.read().newest(handle, filter)
+    }
+
+    /// Whether this shared subscription would create a group with the hash of an existing one.
+    /// Stored messages name their group only by that hash, so the two groups would be confused.
+    pub fn collides_with_group(&self, filter: &TopicFilter) -> bool {
+        let hash = GroupId::of(filter.as_str());
+        let state = self.state.read();
+        let groups = state.index.groups();
+        groups.find(filter.as_str()).is_none() && groups.by_filter_hash(hash).is_some()
+    }
+
+    /// The number of the session's subscriptions.
+    pub fn count(&self, handle: HandleId) -> usize {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.all.as_slice().len())
+    }
+
+    /// The number of the session's shared subscriptions.
+    pub fn count_shared(&self, handle: HandleId) -> usize {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.shared)
+    }
+
+    /// The number of the session's subscriptions whose filter contains `+`.
+    pub fn count_plus_filters(&self, handle: HandleId) -> usize {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.plus_filters)
+    }
+
+    /// The number of shared subscriptions of all sessions, as the dispatcher sees them.
+    pub fn count_all_shared(&self) -> usize {
+        self.state.read().index.shared_len()
+    }
+
+    /// Estimated memory of all subscriptions.
+    pub fn bytes(&self) -> u64 {
+        self.state.read().bytes
+    }
+
+    /// Estimated memory of the session's subscriptions.
+    pub fn bytes_of(&self, handle: HandleId) -> u64 {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.bytes)
+    }
+
+    pub fn filters(&self, handle: HandleId) -> Vec<TopicFilter> {
+        let state = self.state.read();
+        let entries = state.filters.get(&handle).map_or(&[][..], |filters| filters.all.as_slice());
+        entries.iter().map(|entry| entry.key.clone()).collect()
+    }
+
+    pub fn shared_filters(&self, handle: HandleId) -> Vec<TopicFilter> {
+        let state = self.state.read();
+        let filters = state.filters.get(&handle).filter(|filters| filters.shared > 0);
+        let entries = filters.map_or(&[][..], |filters| filters.all.as_slice());
+        entries
+            .iter()
+            .map(|entry| &entry.key)
+            .filter(|filter| filter.is_shared())
+            .cloned()
+            .collect()
+    }
+
+    /// All shared groups, with their members in the order in which they joined.
+    pub fn groups(&self) -> Vec<(TopicFilter, Vec<(HandleId, SubscriptionEntry)>)> {
+        let state = self.state.read();
+        let members = |group: &Group<HandleId, SubscriptionEntry>| {
+            let members = group.members().map(|member| (member.key, member.entry)).collect();
+            (group.filter().clone(), members)
+        };
+        state.index.groups().iter().map(members).collect()
+    }
+
+    /// Returns up to `limit` sessions with a subscription that matches the topic, and the total
+    /// number of matching subscriptions.
+    pub fn matching(&self, topic: &str, limit: usize) -> (Vec<HandleId>, usize) {
+        let mut handle_ids = Vec::new();
+        let mut members = Vec::new();
+        self.read().index.matches(
+            topic,
+            &mut |subscriber| handle_ids.push(subscriber.key),
+            &mut |group| members.extend(group.members().map(|member| member.key)),
+        );
+        handle_ids.append(&mut members);
+        let total = handle_ids.len();
+        handle_ids.sort_unstable();
+        handle_ids.dedup();
+        handle_ids.truncate(limit);
+        (handle_ids, total)
+    }
+
+    /// The number of queues in which the message will be stored, plus the number of matching shared
+    /// groups. The throughput quota charges the publisher for these (QUO-2). All other copies are
+    /// charged when they are sent (QUO-4).
+    pub fn fan_out(&self, topic: &str, qos: QoS, publisher: &ClientId) -> u64 {
+        let state = self.read();
+        let mut groups = 0;
+        let mut queues = Vec::new();
+        let mut count_group = |_: &_| groups += 1;
+        if !qos.is_acknowledged() {
+            state.index.matches_groups(topic, &mut count_group);
+            return groups;
+        }
+        state.index.matches(
+            topic,
+            &mut |subscriber| {
+                if subscriber.entry.options.qos.is_acknowledged() {
+                    queues.push((subscriber.key, subscriber.entry.options.no_local));
+                }
+            },
+            &mut count_group,
+        );
+        drop(state);
+        queues.retain(|(handle_id, no_local)| {
+            let handle = self.session_handles.by_id(*handle_id);
+            handle.is_some_and(|handle| {
+                handle.is_persistent() && !(*no_local && handle.client_id() == publisher)
+            })
+        });
+        // A session with several matching subscriptions gets one copy.
+        queues.sort_unstable_by_key(|(handle_id, _)| *handle_id);
+        queues.dedup_by_key(|(handle_id, _)| *handle_id);
+        groups + queues.len() as u64
+    }
+
+    /// Loads a stored row at startup. Returns `false` if its session has ended.
+    pub fn load(&self, position: Position, key: &[u8], value: &[u8]) -> Result<bool, StorageError> {
+        let (client_id, filter) = SubscriptionRow::parse_key(key)?;
+        let row = SubscriptionRow::decode(value)?;
+        Ok(self.put(position, &client_id, filter, &row))
+    }
+
+    /// Whether the key of this row belongs to a current subscription.
+    pub fn contains_row(&self, row: &Row) -> bool {
+        let current = |(client_id, filter): (ClientId, TopicFilter)| {
+            let handle = self.session_handles.by_client(client_id.as_str())?;
+            self.get(handle.id(), &filter)
+        };
+        let is_subscription = row.table == Table::Subscriptions;
+        is_subscription && SubscriptionRow::parse_key(&row.key).ok().and_then(current).is_some()
+    }
+
+    /// Decides which rows take effect in a cluster. A row that reaches the log after its session
+    /// has ended must not add a subscription, nor replace or delete one of the current session.
+    pub fn resolver(this: &Arc<Self>) -> Resolver {
+        let this = Arc::clone(this);
+        let resolve = move |_: Position, before: Option<&[u8]>, row: Row| {
+            this.resolve(before, row).map(|row| ResolvedRow { row, claimant: None })
+        };
+        // `resolve` needs `before` only at startup, when storage passes it regardless of this flag.
+        Resolver { resolve: Arc::new(resolve), needs_previous: false }
+    }
+
+    fn resolve(&self, before: Option<&[u8]>, row: Row) -> Option<Row> {
+        let Some(value) = &row.value else { return Some(row) };
+        let (client_id, filter) = SubscriptionRow::parse_key(&row.key).ok()?;
+        let handle = self.session_handles.by_client(client_id.as_str());
+        let current = handle.as_ref().map(|handle| handle.snapshot().incarnation);
+        let Some(deleted_incarnation) = SubscriptionRow::deleted_incarnation(value) else {
+            let added = SubscriptionRow::decode(value).ok()?;
+            return (current == Some(added.incarnation)).then_some(row);
+        };
+        // The row deletes a subscription. Ignore it if it comes from another incarnation, and the
+        // current session has a subscription with the same filter. At startup, that subscription
+        // may not be loaded yet, so also check `before`, the previous value of the row.
+        let other_session = handle.filter(|_| current != Some(deleted_incarnation));
+        let stored = before.and_then(|value| SubscriptionRow::decode(value).ok());
+        let is_stored = stored.is_some_and(|stored| current == Some(stored.incarnation));
+        let is_in_use = other_session
+            .is_some_and(|handle| is_stored || self.get(handle.id(), &filter).is_some());
+        (!is_in_use).then_some(Row { value: None, ..row })
+    }
+
+    /// Adds or replaces a subscription. Returns `false` if its session has ended.
+    fn put(
+        &self,
+        position: Position,
+        client_id: &ClientId,
+        filter: TopicFilter,
+        row: &SubscriptionRow,
+    ) -> bool {
+        let Some(handle) = self.session_handles.by_client(client_id.as_str()) else { return false };
+        if handle.snapshot().incarnation != row.incarnation {
+            return false;
+        }
+        let since = row.since.unwrap_or(position.offset);
+        let queues_qos_0 = is_integration(client_id.as_str());
+        let entry = SubscriptionEntry { since, options: row.options, queues_qos_0 };
+        let mut state = self.state.write();
+        if state.newest(handle.id(), &filter).is_none() {
+            let added = state.filters.entry(handle.id()).or_default().add(filter.clone());
+            state.bytes += added;
+        }
+        state.change(position, handle.id(), filter, Some(entry));
+        self.increase_version();
+        true
+    }
+
+    fn delete(&self, position: Position, client_id: &ClientId, filter: TopicFilter) {
+        let Some(handle) = self.session_handles.by_client(client_id.as_str()) else { return };
+        let mut state = self.state.write();
+        if state.newest(handle.id(), &filter).is_none() {
+            return;
+        }
+        let mut removed = 0;
+        if let Entry::Occupied(mut filters) = state.filters.entry(handle.id()) {
+            removed = filters.get_mut().remove(&filter);
+            if filters.get().all.is_empty() {
+                filters.remove();
+            }
+        }
+        state.bytes -= removed;
+        state.change(position, handle.id(), filter, None);
+    }
+
+    /// Removes all subscriptions of a session that has ended, without waiting for the dispatcher.
+    pub fn remove_all(&self, handle: HandleId) {
+        let mut state = self.state.write();
+        let SubscriptionState { index, filters, bytes, pending_by_handle, .. } = &mut *state;
+        let removed = filters.remove(&handle).unwrap_or_default();
+        *bytes -= removed.bytes;
+        // The index may also contain subscriptions of this session whose removal is still pending.
+        let changes = pending_by_handle.remove(&handle);
+        let changed = changes.iter().flat_map(|changes| changes.by_filter.keys());
+        for filter in removed.all.as_slice().iter().map(|filter| &filter.key).chain(changed) {
+            if let Some(entry) = index.unsubscribe(filter, &handle)
+                && let Some(group) = index.group_mut(filter)
+            {
+                group.add_former_member(entry.since);
+            }
+        }
+        state.update_metrics();
+        self.increase_version();
+    }
+}
+
+impl Default for SubscribedFilters {
+    fn default() -> Self {
+        Self { all: Subscribers::None, shared: 0, group_bytes: 0, plus_filters: 0, bytes: 0 }
+    }
+}
+
+impl SubscribedFilters {
+    /// Returns the number of bytes added.
+    fn add(&mut self, filter: TopicFilter) -> u64 {
+        let is_shared = filter.is_shared();
+        let has_plus = filter.plain().contains('+');
+        let bytes = subscription_bytes(&filter);
+        let group_bytes = group_bytes_if_shared(&filter);
+        if self.all.insert(filter, ()).is_some() {
+            return 0;
+        }
+        self.shared += usize::from(is_shared);
+        self.group_bytes += group_bytes;
+        self.plus_filters += usize::from(has_plus);
+        self.bytes += bytes;
+        bytes
+    }
+
+    /// Returns the number of bytes freed.
+    fn remove(&mut self, filter: &TopicFilter) -> u64 {
+        if self.all.remove(filter).is_none() {
+            return 0;
+        }
+        let bytes = subscription_bytes(filter);
+        self.shared -= usize::from(filter.is_shared());
+        self.group_bytes -= group_bytes_if_shared(filter);
+        self.plus_filters -= usize::from(filter.plain().contains('+'));
+        self.bytes -= bytes;
+        bytes
+    }
+}
+
+impl SubscriptionState {
+    pub(crate) fn index(&self) -> &SubscriptionIndex<HandleId, SubscriptionEntry> {
+        &self.index
+    }
+
+    /// Whether there are pending changes that precede a message at this log offset.
+    pub(crate) fn is_behind(&self, offset: LogOffset) -> bool {
+        self.pending.front().is_some_and(|change| change.offset < offset)
+    }
+
+    /// The sum of [`group_bytes`] over all groups, including those that pending changes may create.
+    pub(crate) fn group_bytes(&self) -> usize {
+        self.index.group_bytes() + self.pending_group_bytes
+    }
+
+    /// The sum of [`group_bytes`] over the session's groups.
+    pub(crate) fn group_bytes_of(&self, handle: HandleId) -> usize {
+        self.filters.get(&handle).map_or(0, |filters| filters.group_bytes)
+    }
+
+    /// The subscription as the session sees it.
+    fn newest(&self, handle: HandleId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
+        let changes = self.pending_by_handle.get(&handle);
+        match changes.and_then(|changes| changes.by_filter.get(filter)) {
+            Some(FilterChanges { newest, .. }) => *newest,
+            None => self.index.get(filter, &handle).copied(),
+        }
+    }
+
+    /// Removes a change from `pending_by_handle`, because the dispatcher has reached it. Returns
+    /// `false` if its session has ended. Then the handle ID may already belong to another session.
+    fn remove_pending(&mut self, change: &PendingChange) -> bool {
+        let Entry::Occupied(mut changes) = self.pending_by_handle.entry(change.handle) else {
+            return false;
+        };
+        if changes.get().generation != change.generation {
+            return false;
+        }
+        let by_filter = &mut changes.get_mut().by_filter;
+        if let Some(FilterChanges { count, .. }) = by_filter.get_mut(&change.filter) {
+            *count -= 1;
+            if *count == 0 {
+                by_filter.remove(&change.filter);
+            }
+        }
+        if by_filter.is_empty() {
+            changes.remove();
+        }
+        true
+    }
+
+    /// Adds, changes or removes a subscription, as of a log position. A new subscription is applied
+    /// at once, because its entry contains the position from which it gets messages. Other changes
+    /// are pending until the dispatcher has reached them, and so is a new subscription that follows
+    /// a pending removal of the same filter.
+    fn change(
+        &mut self,
+        position: Position,
+        handle: HandleId,
+        filter: TopicFilter,
+        entry: Option<SubscriptionEntry>,
+    ) {
+        let changes = self.pending_by_handle.get(&handle);
+        let is_pending = changes.is_some_and(|changes| changes.by_filter.contains_key(&filter));
+        let is_new = !is_pending && self.index.get(&filter, &handle).is_none();
+        if is_new && entry.is_some() {
+            self.apply(handle, &filter, entry);
+        } else {
+            let changes = self.pending_by_handle.entry(handle).or_insert_with(|| {
+                self.last_generation += 1;
+                SessionChanges { generation: self.last_generation, by_filter: HashMap::default() }
+            });
+            let FilterChanges { count, newest } =
+                changes.by_filter.entry(filter.clone()).or_default();
+            let follows_removal = is_pending && newest.is_none();
+            let group_bytes = if follows_removal { group_bytes_if_shared(&filter) } else { 0 };
+            self.pending_group_bytes += group_bytes;
+            *count += 1;
+            *newest = entry;
+            let offset = position.offset;
+            let generation = changes.generation;
+            let change = PendingChange { offset, handle, generation, filter, entry, group_bytes };
+            self.pending.push_back(change);
+        }
+        self.update_metrics();
+    }
+
+    fn apply(&mut self, handle: HandleId, filter: &TopicFilter, entry: Option<SubscriptionEntry>) {
+        match entry {
+            Some(entry) => drop(self.index.subscribe(filter, handle, entry)),
+            None => drop(self.index.unsubscribe(filter, &handle)),
+        }
+    }
+
+    fn update_metrics(&self) {
+        metrics::SUBSCRIPTIONS.set(self.index.len() as i64);
+        metrics::TRIE_SIZE.set(self.index.len() as i64);
+        metrics::TRIE_NODES.set(self.index.nodes() as i64);
+    }
+}
+
+impl TableObserver for Subscriptions {
+    fn apply(&self, position: Position, row: &Row) {
+        let parsed = SubscriptionRow::parse_key(&row.key).and_then(|(client_id, filter)| {
+            let value = row.value.as_deref().map(SubscriptionRow::decode).transpose()?;
+            Ok((client_id, filter, value))
+        });
+        match parsed {
+            Ok((client_id, filter, Some(value))) => {
+                self.put(position, &client_id, filter, &value);
+            }
+            Ok((client_id, filter, None)) => self.delete(position, &client_id, filter),
+            Err(error) => tracing::error!(%error, "skipping a subscription that cannot be decoded"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_delivery::SessionSnapshot;
+    use sluice_storage::Incarnation;
+
+    use super::*;
+    use crate::test_support::{FIRST, at};
+
+    fn filter() -> TopicFilter {
+        TopicFilter::new("a/+").expect("a valid filter")
+    }
+
+    fn row(client_id: &ClientId, subscription_id: Option<u32>) -> Row {
+        let options =
+            SubscriptionOptions { subscription_id, ..SubscriptionOptions::v3(QoS::AtLeastOnce) };
+        let value = SubscriptionRow { options, incarnation: FIRST, since: Some(LogOffset::new(1)) }
+            .encode();
+        let key = SubscriptionRow::key(client_id, &filter());
+        Row { table: Table::Subscriptions, key, value: Some(value) }
+    }
+
+    fn deletion(client_id: &ClientId) -> Row {
+        Row { value: None, ..row(client_id, None) }
+    }
+
+    /// The subscription IDs that the dispatcher finds for a matching topic.
+    fn matching(subscriptions: &Subscriptions) -> Vec<Option<u32>> {
+        let (mut found, state) = (Vec::new(), subscriptions.read());
+        let mut plain = |subscriber: &Subscriber<HandleId, SubscriptionEntry>| {
+            found.push(subscriber.entry.options.subscription_id);
+        };
+        state.index.matches("a/b", &mut plain, &mut |_| {});
+        found
+    }
+
+    fn fixture(name: &str) -> (Arc<SessionHandles>, Subscriptions, ClientId) {
+        let (session_handles, client_id) =
+            (Arc::new(SessionHandles::default()), ClientId::new(name));
+        let session = SessionSnapshot {
+            incarnation: FIRST,
+            persistent: true,
+            outbox: None,
+            ..SessionSnapshot::default()
+        };
+        session_handles.ensure(&client_id).set(session);
+        let subscriptions = Subscriptions::new(Arc::clone(&session_handles));
+        (session_handles, subscriptions, client_id)
+    }
+
+    /// INV-2: the dispatcher sees the subscriptions as of the message's position. The session sees
+    /// its changes at once.
+    #[test]
+    fn the_dispatcher_sees_changes_later_than_the_session() {
+        let (session_handles, subscriptions, client_id) = fixture("c");
+        let handle = session_handles.ensure(&client_id).id();
+        let seen_by_session = || {
+            subscriptions
+                .get(handle, &filter())
+                .map(|subscription| subscription.options.subscription_id)
+        };
+        subscriptions.apply(at(1), &row(&client_id, Some(7)));
+        subscriptions.apply(at(10), &row(&client_id, Some(8)));
+        subscriptions.apply(at(20), &deletion(&client_id));
+        assert_eq!((seen_by_session(), subscriptions.count(handle)), (None, 0));
+        assert_eq!((subscriptions.bytes(), subscriptions.bytes_of(handle)), (0, 0));
+        subscriptions.apply(at(30), &row(&client_id, Some(9)));
+        assert_eq!((seen_by_session(), subscriptions.count(handle)), (Some(Some(9)), 1));
+        for (position, expected) in [(10, Some(7)), (11, Some(8)), (31, Some(9))] {
+            subscriptions.apply_changes_before(LogOffset::new(position));
+            assert_eq!(matching(&subscriptions), [expected], "at {position}");
+        }
+        subscriptions.apply(at(40), &deletion(&client_id));
+        subscriptions.apply_changes_before(LogOffset::new(41));
+        assert_eq!(subscriptions.state.read().index.len(), 0);
+    }
+
+    /// A starting node resolves rows before it has loaded the subscriptions.
+    #[test]
+    fn a_late_deletion_does_not_remove_a_subscription_that_is_not_loaded_yet() {
+        let (_session_handles, subscriptions, client_id) = fixture("c");
+        let resolver = Subscriptions::resolver(&Arc::new(subscriptions));
+        let stored = row(&client_id, None).value;
+        let takes_effect = |incarnation| {
+            let deletion = SubscriptionRow::deletion(&client_id, &filter(), incarnation);
+            (resolver.resolve)(at(10), stored.as_deref(), deletion).is_some()
+        };
+        assert!(!takes_effect(Incarnation::new(0)), "the deletion belongs to an earlier session");
+        assert!(takes_effect(FIRST));
+    }
+
+    /// SUB-2.
+    #[test]
+    fn changes_are_applied_in_order() {
+        let (_session_handles, subscriptions, client_id) = fixture("c");
+        subscriptions.apply(at(1), &row(&client_id, Some(7)));
+        subscriptions.apply(at(10), &deletion(&client_id));
+        subscriptions.apply(at(20), &row(&client_id, Some(8)));
+        subscriptions.apply_changes_before(LogOffset::new(15));
+        assert!(matching(&subscriptions).is_empty());
+        subscriptions.apply(at(30), &row(&client_id, Some(9)));
+        for (position, expected) in [(21, Some(8)), (31, Some(9))] {
+            subscriptions.apply_changes_before(LogOffset::new(position));
+            assert_eq!(matching(&subscriptions), [expected], "at {position}");
+        }
+    }
+
+    /// INV-2: pending changes of a session that has ended do not affect the next one with the same
+    /// handle ID.
+    #[test]
+    fn pending_changes_of_an_ended_session_are_skipped() {
+        let (session_handles, subscriptions, client_id) = fixture("c");
+        let handle = session_handles.ensure(&client_id).id();
+        subscriptions.apply(at(1), &row(&client_id, Some(7)));
+        subscriptions.apply(at(10), &deletion(&client_id));
+        subscriptions.remove_all(handle);
+        subscriptions.apply(at(20), &row(&client_id, Some(8)));
+        subscriptions.apply(at(30), &row(&client_id, Some(9)));
+        subscriptions.apply_changes_before(LogOffset::new(25));
+        assert_eq!(matching(&subscriptions), [Some(8)]);
+        let newest = subscriptions
+            .get(handle, &filter())
+            .map(|subscription| subscription.options.subscription_id);
+        assert_eq!(newest, Some(Some(9)));
+        subscriptions.apply_changes_before(LogOffset::new(31));
+        assert_eq!(matching(&subscriptions), [Some(9)]);
+        assert_eq!((subscriptions.count(handle), subscriptions.count_shared(handle)), (1, 0));
+        let bytes = subscription_bytes(&filter());
+        assert_eq!((subscriptions.bytes(), subscriptions.bytes_of(handle)), (bytes, bytes));
+    }
+
+    #[test]
+    fn an_ended_session_has_no_subscriptions() {
+        let (session_handles, subscriptions, client_id) = fixture("c");
+        let handle = session_handles.ensure(&client_id).id();
+        subscriptions.apply(at(1), &row(&client_id, Some(7)));
+        subscriptions.apply(at(10), &deletion(&client_id));
+        subscriptions.apply(at(20), &row(&client_id, Some(8)));
+        subscriptions.remove_all(handle);
+        assert!(matching(&subscriptions).is_empty());
+        subscriptions.apply_changes_before(LogOffset::new(100));
+        assert_eq!(subscriptions.state.read().index.len(), 0);
+    }
+
+    /// MEM-8: the estimate covers all copies of a long filter in `Subscriptions`, plus the copy in
+    /// storage.
+    #[test]
+    fn a_long_filter_uses_no_more_memory_than_estimated() {
+        const LENGTH: u64 = 60_000;
+        for (start, end) in
+            [("", ""), ("", "/#"), ("+/", ""), ("$share/g/", ""), ("$share/g/", "/#")]
+        {
+            let (_session_handles, subscriptions, client_id) = fixture("c");
+            let subscribe = |n: u64| {
+                let text = format!("{start}{n}{}{end}", "x".repeat(LENGTH as usize));
+                let filter = TopicFilter::new(&text).expect("a valid filter");
+                let key = SubscriptionRow::key(&client_id, &filter);
+                subscriptions.apply(at(n), &Row { key, ..row(&client_id, None) });
+            };
+            let used = allocation_counter::measure(|| (0..50).for_each(subscribe)).bytes_current;
+            let (used, estimated) = (used as u64 / 50, subscriptions.bytes() / 50);
+            // The copy in storage is not measured, so add it. Allow an error of a quarter of the
+            // filter's length.
+            assert!(used + LENGTH < estimated + LENGTH / 4, "{start}…{end}: {used}, {estimated}");
+        }
+    }
+}
