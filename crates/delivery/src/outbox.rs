@@ -409,8 +409,8 @@ impl Outbox {
                 let _fits = Self::encode_control(&mut state, last);
             }
             if let Some(queue) = state.queue.take() {
-                // This tells storage that the connection has ended, and
-                // which messages were sent on it.
+                // This tells storage that the connection has ended, and which messages were sent on
+                // it.
                 self.queues.close(&queue.queue, queue.incarnation, queue.sent_below());
             }
             state.close();

@@ -440,7 +440,6 @@ impl KafkaCheckpointer {
             delete_below = Some(*position);
             state.unneeded_below.pop_front();
         }
-        // Positions begin at 1, so the Kafka offset is `position - FIRST_OFFSET`.
         if let Some(position) = delete_below
             && position > FIRST_OFFSET
             && self.peers.is_table_writer()

@@ -241,8 +241,7 @@ async fn the_send_position_is_ignored_after_a_crash() {
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
     engine.stores.queues.session.reserve_ids(&engine.queue, FIRST, range, callback, 100);
     engine.outcomes.stored(100).await;
-    // `close` reports that the connection closed. Only message 1 was
-    // sent.
+    // `close` reports that the connection closed. Only message 1 was sent.
     engine.stores.queues.session.close(&engine.queue, FIRST, 2);
     engine.checkpoint();
     let state = engine.stores.queues.session.open(&engine.queue, FIRST).await.expect("opens");

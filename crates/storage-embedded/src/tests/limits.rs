@@ -4,8 +4,8 @@
 //! evicted by the second checkpoint after it was queued, so many tests write two checkpoints in a
 //! row.
 //!
-//! `close` reports that the connection has closed. Its last argument is
-//! the first message that was not sent.
+//! `close` reports that the connection has closed. Its last argument is the first message that was
+//! not sent.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! The logs of APPLICATION clients and of their shared subscription groups: one Kafka topic per
 //! session or group (docs/decisions/009). Integrations store their messages in such logs, too.
 //!
-//! [`ApplicationLogs::queues`] returns handles that serve these logs, and forward the
-//! calls for all other queues to the store that they wrap. Messages stay in Kafka: a connection
-//! reads them in pages. The client's acknowledgements are stored in Redis ([`DeliveryStateStore`]).
+//! [`ApplicationLogs::queues`] returns handles that serve these logs, and forward the calls for all
+//! other queues to the store that they wrap. Messages stay in Kafka: a connection reads them in
+//! pages. The client's acknowledgements are stored in Redis ([`DeliveryStateStore`]).
 //!
 //! A topic belongs to one session and has its incarnation in the name, so a new session never finds
 //! messages of an earlier one, even if the old topic is deleted late. After a failover, another
