@@ -1,4 +1,4 @@
-//! Builds the pipeline at startup. Only this module asks which engine the node uses.
+//! Builds the pipeline at startup. It chooses the parts for a single node or for a cluster.
 
 use std::sync::Arc;
 

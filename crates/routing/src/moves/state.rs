@@ -1,5 +1,4 @@
-//! The state of the messages that move between shared groups and members
-//! (docs/decisions/010).
+//! The state of the messages that move between shared groups and members (docs/decisions/010).
 
 use parking_lot::Mutex;
 use sluice_storage::LogOffset;

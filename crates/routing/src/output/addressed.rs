@@ -25,22 +25,22 @@ use crate::retained::RetainedTable;
 
 /// The work that results from processing addressed copies.
 #[derive(Default)]
-pub(crate) struct AddressedWork {
+pub(super) struct AddressedWork {
     /// Copies to store in queues.
-    pub(crate) writes: Vec<QueueWrite>,
+    pub(super) writes: Vec<QueueWrite>,
     /// Copies that go back to their shared groups, because the recipient could not take them.
-    pub(crate) returned: Vec<AddressedAppend>,
+    pub(super) returned: Vec<AddressedAppend>,
 }
 
 /// The copies of one record that take effect.
 pub(crate) struct AcceptedCopies {
     /// Has no handle if the copies are for a backlog, or their session has ended.
-    pub(crate) write: QueueWrite,
-    pub(crate) session: SessionSnapshot,
+    pub(super) write: QueueWrite,
+    pub(super) session: SessionSnapshot,
 }
 
 /// Addressed copies that bypass the durable queue of their session.
-pub(crate) enum Unqueued {
+pub(super) enum Unqueued {
     None,
     Connected(Arc<Outbox>, Vec<QueueEntry>),
     /// The session has no connection to this node.
