@@ -110,7 +110,8 @@ impl Handshakes {
             Err(ReadConnectError { reason, connack }) => {
                 drop(evicted);
                 peer.listener.connection_rejected(reason);
-                tracing::debug!(%peer, reason = reason.text(), "connection rejected before CONNECT");
+                let reason = reason.text();
+                tracing::debug!(%peer, reason, "connection rejected before CONNECT");
                 connack
             }
         };

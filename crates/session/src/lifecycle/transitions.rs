@@ -152,8 +152,8 @@ impl Lifecycle {
         {
             metrics::LAST_WILL_CLIENTS.dec();
         }
-        if let EndReason::Disconnect(Some(expiry_s)) | EndReason::DisconnectWithWill(Some(expiry_s)) =
-            end
+        if let EndReason::Disconnect(requested) | EndReason::DisconnectWithWill(requested) = end
+            && let Some(expiry_s) = requested
             && session.expiry_s > 0
         {
             // The Session Expiry Interval in DISCONNECT replaces the one in CONNECT (SES-2). An

@@ -94,7 +94,8 @@ impl Events {
         match end {
             EndReason::ProtocolError(_) => metrics::CONNECTION_ERROR.inc(),
             EndReason::StorageFailed => {
-                return tracing::warn!(%client_id, reason = %end, "closing connection: storage failed");
+                tracing::warn!(%client_id, reason = %end, "closing connection: storage failed");
+                return;
             }
             EndReason::Closed
             | EndReason::Disconnect(_)
