@@ -54,7 +54,7 @@
 //!
 //! | step | code | what happens | otherwise |
 //! |---|---|---|---|
-//! | 1 | `crates/listener/src/mod.rs` `accept_loop` | The listener accepts the connection and spawns a handshake task. | At the connection limit, the listener waits. |
+//! | 1 | `crates/listener/src/accept.rs` `accept_loop` | The listener accepts the connection and spawns a handshake task. | At the connection limit, the listener waits. |
 //! | 2 | `crates/listener/src/pending.rs` `serve_tcp`, `serve_other` | The task reads the PROXY header and performs the TLS and WebSocket handshakes. | The connection is closed. |
 //! | 3 | `crates/session/src/sessions.rs` `open`, which wraps `crates/session/src/connection/task.rs` `open` | The task accepts the client in steps 4 to 12. | |
 //! | 4 | `crates/session/src/connection/handshake.rs` `accept`, `read_connect` | It reads and decodes the first packet. | If the CONNECT does not arrive in time, the connection is closed. A malformed one gets a CONNACK, if its MQTT version has a suitable reason code. |
