@@ -529,7 +529,11 @@ mod tests {
         let batch = batch_of("publisher", &vec!["x".repeat(100).as_str(); count], None);
         let waiting = |index: usize| {
             let (seq, stored) = (index as u64 + 1, MessageRef::new(Arc::clone(&batch), index));
-            WaitingMessage { seq, message: to_target_message(1, seq, &stored), stored }
+            WaitingMessage {
+                seq,
+                message: to_target_message(Incarnation::new(1), seq, &stored),
+                stored,
+            }
         };
         (0..count).map(waiting).collect()
     }
