@@ -17,6 +17,10 @@ use sluice_telemetry::LogFormat;
 use super::storage::PIB;
 use super::{Config, EngineKind, ServiceConfig, auto, listeners, memory, security, storage};
 
+/// Memory used by a retained message, excluding its topic, properties and payload. The default of
+/// `mqtt.retain-msg.max-count` is derived from it.
+const RETAINED_MESSAGE_BYTES: u64 = 512;
+
 /// A water mark above this value was probably given in bytes instead of KB (OUT-1).
 const MAX_PLAUSIBLE_WATERMARK_KB: usize = 16_384;
 
@@ -165,7 +169,7 @@ fn routing(
     log_volume_bytes: Option<u64>,
 ) -> sluice_routing::Config {
     let retained_bytes = memory_bytes.map(|bytes| bytes / 8);
-    let retained_count = retained_bytes.map(|bytes| bytes / sluice_limits::RETAINED_MESSAGE_BYTES);
+    let retained_count = retained_bytes.map(|bytes| bytes / RETAINED_MESSAGE_BYTES);
     let policies = sluice_routing::Policy::NAMES.map(|(name, _)| name).join(", ");
     let device_rate = r.message_rate("mqtt.rate-limits.device-persisted-messages.config");
     sluice_routing::Config {

@@ -3,12 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sluice_limits::QUEUE_MESSAGES_MAX;
+use sluice_limits::DEFAULT_QUEUE_MESSAGES;
 use sluice_settings::Reader;
 use sluice_storage_cluster::{KafkaConfig, RedisSettings, TopicConfig};
 use sluice_storage_embedded::SyncMode;
 
 use super::{auto, kafka, redis, volume};
+
+/// The largest configurable size of a DEVICE queue (DEV-5). A higher value aborts startup.
+const QUEUE_MESSAGES_MAX: usize = 100_000_000;
+const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
 
 /// 1 PiB: the maximum for settings that have no natural upper limit.
 pub(super) const PIB: u64 = 1 << 50;
