@@ -3,6 +3,14 @@
 //! [`Target::deliver`] makes one attempt to send messages, and reports which of them have arrived.
 //! The caller stores the messages until they have arrived, and sends them again after a
 //! [`TemporaryError`]. It sets rejected messages aside for the operator, as *dead letters*.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | file age timer | 1 per file that an integration writes | closes the file when it reaches its maximum age |
+//! | MQTT bridge keep-alive | 1 per connection to a remote broker | sends PINGREQs |
+//! | PostgreSQL connection | 1 per connection to a PostgreSQL target | reads from and writes to the connection |
 
 mod arithmetic;
 mod batch;

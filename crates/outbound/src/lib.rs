@@ -2,7 +2,7 @@
 //!
 //! # Tasks
 //!
-//! | task | how many | what it does |
+//! | name | number | job |
 //! |---|---|---|
 //! | HTTP client connection | 1 per outgoing HTTP connection, and 1 more while a response body arrives | sends requests and receives responses; returns the connection to the pool |
 

@@ -12,6 +12,14 @@
 //! the client.
 //!
 //! Credential types and JSON formats follow those of TBMQ, another MQTT broker.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | security | 1 | applies changes to credentials and blocked clients, and removes expired entries |
+//! | the provider's name | 1 per provider | does background work, such as refreshing the keys for JSON Web Tokens |
+//! | hashing threads | one fewer than the processors, but at least 1 (`security.password-hashing.threads`) | check passwords and signatures |
 
 mod access_explanation;
 mod accounts;

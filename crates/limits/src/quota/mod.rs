@@ -15,6 +15,12 @@
 //!
 //! While the bucket is unavailable, all messages are admitted for 30 s. After that, only the leased
 //! tokens can be used.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | quota | 1 per token bucket | leases tokens of the quota for this node |
 
 mod alert;
 mod driver;
