@@ -3,6 +3,13 @@
 //! Log lines go to standard error, metrics to `/actuator/prometheus`. No metric has a label whose
 //! values come from clients, and updating a metric takes no lock. This crate depends on no other
 //! crate in the workspace.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | drop statistics | 1 if enabled | updates the statistics of dropped messages |
+//! | statistics | 1 if enabled | periodically logs the numbers of sessions, subscriptions and messages |
 
 pub mod clock;
 mod config;
@@ -13,6 +20,7 @@ pub mod drop_stats;
 pub mod fail_point;
 mod full_queue;
 mod listeners;
+mod log_aliases;
 mod logging;
 pub mod metrics;
 mod named_values;

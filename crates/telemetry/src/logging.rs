@@ -19,6 +19,8 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::log_aliases;
+
 /// The filter if `RUST_LOG` is not set. fjall, the database of embedded storage, logs details about
 /// its files at the level INFO.
 pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
@@ -274,7 +276,9 @@ fn parse_filter(value: &str) -> Result<Targets, LoggingError> {
     }
     // rustls warns about invalid handshakes, so any client could fill the log.
     let rustls = if directives.contains("rustls") { "" } else { ",rustls=error" };
-    format!("{directives}{rustls}").parse().map_err(|error: ParseError| LoggingError::Filter {
+    let mut parts = vec![format!("{directives}{rustls}")];
+    parts.extend(log_aliases::expand(directives));
+    parts.join(",").parse().map_err(|error: ParseError| LoggingError::Filter {
         value: value.to_owned(),
         error: error.to_string(),
     })
@@ -380,6 +384,49 @@ mod tests {
         assert_eq!(log.matches(kept.as_str()).count(), 2);
         assert_eq!(log.matches(format!("\"{}…\"", &error[1..]).as_str()).count(), 2);
         assert_eq!(log.matches('…').count(), 2);
+    }
+
+    fn selects_debug(filter: &str, module: &str) -> bool {
+        parse_filter(filter).unwrap().would_enable(module, &tracing::Level::DEBUG)
+    }
+
+    #[test]
+    fn released_module_paths_select_the_same_lines() {
+        let modules = [
+            ("sluice::admin", "sluice_admin::server"),
+            ("sluice_routing::deliver", "sluice_routing::output::local"),
+            ("sluice_routing::queue_writer", "sluice_routing::output::queue_writer"),
+            ("sluice_server::integrations", "sluice_server::integrations::supervisor"),
+            ("sluice_server::listener::bind", "sluice_listener::bind"),
+            ("sluice_server::listener::tls::reload", "sluice_listener::tls::reload"),
+            ("sluice_server::session::handshake", "sluice_session::connection::handshake"),
+            ("sluice_server::session::wills", "sluice_session::lifecycle::wills"),
+        ];
+        for filter in [
+            "sluice_server",
+            "info,sluice_server::session=debug",
+            "info,sluice_server::listener::tls=trace,sluice::admin=debug",
+            "debug,sluice_server::sess=off",
+            "sluice=debug,sluice_server=warn,sluice_routing::deliver=off",
+            "sluice_server::session::wills=debug,sluice_server::session=off,sluice_server=debug",
+            "sluice_server=debug,sluice_server=info",
+            "sluice_server::session[{client_id}]=debug",
+        ] {
+            let literal: Targets = filter.parse().unwrap();
+            for (released, module) in modules {
+                let expected = literal.would_enable(released, &tracing::Level::DEBUG);
+                assert_eq!(selects_debug(filter, module), expected, "{filter}: {module}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_real_module_path_overrides_a_released_one() {
+        let filter = "sluice_session::lifecycle=debug,sluice_listener=off,sluice_server=info,\
+                      sluice_server::listener::bind=debug";
+        assert!(selects_debug(filter, "sluice_session::lifecycle::wills"));
+        assert!(!selects_debug(filter, "sluice_session::connection::handshake"));
+        assert!(!selects_debug(filter, "sluice_listener::bind"));
     }
 
     #[test]
