@@ -8,10 +8,9 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::codec::{self, AckKind, EncodeLimits, MAX_PACKET_SIZE, Packet};
 use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
-use sluice_storage::{Batch, DurableQueues, QueueKey, QueueState};
+use sluice_storage::{Batch, QueueKey, QueueState, SessionQueues};
 use tokio::sync::Notify;
 
-use super::ack_batch::AckBatch;
 use super::client_acks::PendingPubrecs;
 use super::lock::Lock;
 use super::queue_cursor::QueueCursor;
@@ -87,7 +86,7 @@ impl Drop for RetainedSender {
 pub struct Outbox {
     pub(super) state: Lock<WriteState>,
     pub(super) config: Arc<DeliveryConfig>,
-    pub(super) queues: Arc<dyn DurableQueues>,
+    pub(super) queues: Arc<dyn SessionQueues>,
     /// Wakes the writer task: there is something to write to the socket or to read from the queue,
     /// or the outbox was closed.
     pub(super) writer: Notify,
@@ -103,7 +102,7 @@ impl Outbox {
     pub fn new(
         settings: OutboxSettings,
         config: Arc<DeliveryConfig>,
-        queues: Arc<dyn DurableQueues>,
+        queues: Arc<dyn SessionQueues>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             state: Lock::new(WriteState::new(settings, &config)),
@@ -172,12 +171,6 @@ impl Outbox {
     /// after every change that adds something to send.
     pub(super) fn flush(&self, mut state: MutexGuard<'_, WriteState>) {
         let has_space = state.write_now();
-        self.finish_write(state, has_space);
-    }
-
-    /// Wakes the writer task if a direct write has left work for it. If `has_space` is set, also
-    /// wakes the tasks that wait for buffer space.
-    pub(super) fn finish_write(&self, mut state: MutexGuard<'_, WriteState>, has_space: bool) {
         state.recycle_output();
         // A writer task that is writing checks for more work when it has finished. Waking it
         // earlier would cost a system call for each message to a client that does not read.
@@ -280,9 +273,7 @@ impl Outbox {
                 codec::encode_ack(ack.kind, ack.id, ack.reason, version, out);
             }
         });
-        if !AckBatch::add(self) {
-            self.flush(state);
-        }
+        self.flush(state);
     }
 
     /// Sends a control packet. If it is larger than the client's Maximum Packet Size, its Reason
@@ -418,9 +409,9 @@ impl Outbox {
                 let _fits = Self::encode_control(&mut state, last);
             }
             if let Some(queue) = state.queue.take() {
-                // Calling `ack` with an empty list tells storage that the connection has ended, and
+                // This tells storage that the connection has ended, and
                 // which messages were sent on it.
-                self.queues.ack(&queue.queue, queue.incarnation, &[], queue.sent_below());
+                self.queues.close(&queue.queue, queue.incarnation, queue.sent_below());
             }
             state.close();
         }

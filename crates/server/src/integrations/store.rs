@@ -12,12 +12,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_integrations::receive_filters;
+use sluice_integrations::{hide_secrets, receive_filters};
 use sluice_limits::BATCH_BYTES;
-use sluice_routing::{decode_row, encode_row};
 use sluice_storage::{
     AppendOutcome, Batch, Durability, MessageRef, Position, Row, StorageError, Table,
-    TableObserver, TableStore, pending_append,
+    TableObserver, TableStore, decode_row, encode_row, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::watch;
@@ -84,6 +83,12 @@ impl Integration {
         removed.extend(self.removed_receive_filters.iter().map(String::as_str));
         removed.retain(|filter| !wanted.contains(filter));
         removed.into_iter().take(MAX_REMOVED_FILTERS).map(str::to_owned).collect()
+    }
+
+    pub(super) fn without_secrets(&self) -> Self {
+        let mut shown = self.clone();
+        hide_secrets(&mut shown.configuration);
+        shown
     }
 
     pub(super) fn row(&self) -> Result<Row, StorageError> {
@@ -170,6 +175,7 @@ pub(super) struct Store {
     /// Held while dead letters are added. Otherwise, parallel requests would delete the same old
     /// letters, and together exceed the limits.
     adding: tokio::sync::Mutex<()>,
+    change_lock: tokio::sync::Mutex<()>,
     /// Notifies when an integration is saved or deleted, but not when its dead letters change.
     pub(super) changed: watch::Sender<()>,
 }
@@ -193,7 +199,13 @@ impl Store {
     pub(super) fn load(tables: Arc<dyn TableStore>) -> Result<Arc<Self>, StorageError> {
         let state = Mutex::default();
         let adding = tokio::sync::Mutex::default();
-        let store = Arc::new(Self { tables, state, adding, changed: watch::Sender::default() });
+        let store = Arc::new(Self {
+            tables,
+            state,
+            adding,
+            change_lock: tokio::sync::Mutex::default(),
+            changed: watch::Sender::default(),
+        });
         let mut loaded = Ok(());
         store.tables.load(Table::Integrations, &mut |position, key, value| {
             if let Err(error) = store.apply_row(position, key, Some(value)) {
@@ -205,6 +217,16 @@ impl Store {
             .tables
             .observe(Table::Integrations, Arc::new(IntegrationsObserver(Arc::downgrade(&store))));
         Ok(store)
+    }
+
+    /// Serializes the changes that this node makes to integrations.
+    pub(super) fn change_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.change_lock
+    }
+
+    pub(super) fn is_current(&self, stored: &StoredIntegration) -> bool {
+        let latest = self.get(&stored.integration.id);
+        latest.is_some_and(|latest| latest.revision == stored.revision)
     }
 
     fn apply_row(
@@ -379,7 +401,7 @@ impl Store {
         for letter in removed {
             let reason = DropReason::DeliveryFailed;
             let direction = Direction::Outbound;
-            let client_id = crate::session::integration_client(id);
+            let client_id = sluice_session::integration_client(id);
             let topic = letter.message.view().topic;
             record_dropped(reason, direction, client_id.as_str(), topic, 1);
         }
@@ -411,7 +433,9 @@ impl TableObserver for IntegrationsObserver {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{AppendCallback, BatchBuilder, MessageKind, MessageView, Publisher};
+    use sluice_storage::{
+        AppendCallback, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
+    };
     use sluice_storage_testing::contract::{batch_of, text};
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
@@ -419,7 +443,8 @@ mod tests {
 
     fn dead_letter(number: u64) -> DeadLetter {
         let client_id = ClientId::new("publisher");
-        let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
+        let publisher =
+            Publisher { client_id, incarnation: Incarnation::new(1), epoch: Epoch::new(1) };
         let mut batch = BatchBuilder::new(Arc::new(publisher), 1);
         batch.push(&MessageView {
             kind: MessageKind::Publish,

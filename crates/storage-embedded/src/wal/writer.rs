@@ -14,16 +14,16 @@
 //! segments. If that does not help, it rejects new messages, but still writes other frames.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_storage::{AppendCallback, AppendOutcome, Durability, Position};
+use sluice_storage::{AppendCallback, AppendOutcome, Durability, LogOffset, Position};
 use sluice_storage_io::{Disk, DiskFile};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use super::completion::{Completion, CompletionRunner};
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::next_segment::{self, NextSegment, PreparedSegment};
 use super::reserve::Reserve;
@@ -56,10 +56,10 @@ pub(super) struct Submission {
 impl Submission {
     /// The size of the frame in the log. It does not depend on the header's `synced` field.
     fn frame_len(&self) -> u64 {
-        self.header(0).frame_len()
+        self.header(LogOffset::ZERO).frame_len()
     }
 
-    fn header(&self, synced: u64) -> FrameHeader {
+    fn header(&self, synced: LogOffset) -> FrameHeader {
         FrameHeader {
             data_crc: self.data_crc,
             synced,
@@ -84,15 +84,9 @@ impl AppendReply {
     }
 
     fn complete(&mut self, outcome: AppendOutcome) {
-        if let Some(completion) = self.take_completion(outcome) {
-            completion.run_callback();
+        if let Some(callback) = self.callback.take() {
+            callback.on_complete(self.append_id, outcome);
         }
-    }
-
-    /// Returns a [`Completion`], which the caller must run, or `None` if the outcome was already
-    /// reported.
-    fn take_completion(&mut self, outcome: AppendOutcome) -> Option<Completion> {
-        Some(Completion { callback: self.callback.take()?, append_id: self.append_id, outcome })
     }
 }
 
@@ -113,9 +107,9 @@ struct ActiveSegment {
     header: SegmentHeader,
     file: Arc<dyn DiskFile>,
     /// The offset of the next frame.
-    at: u64,
+    at: LogOffset,
     /// Set after a failed write or sync. The segment is valid only below this offset.
-    valid_end: Option<u64>,
+    valid_end: Option<LogOffset>,
     started: Instant,
 }
 
@@ -143,11 +137,10 @@ pub(super) struct Writer {
     /// When a wait last ended without room for a large message.
     waited_in_vain: Option<Instant>,
     /// Everything below this offset is durable. Stays 0 if syncing is disabled.
-    synced: u64,
+    synced: LogOffset,
     /// After an error: the time of the next attempt.
     retry_at: Option<Instant>,
     staging: Staging,
-    completion_runner: CompletionRunner,
 }
 
 impl Writer {
@@ -159,12 +152,12 @@ impl Writer {
         problem: Arc<Mutex<Option<String>>>,
         prepared: PreparedSegment,
     ) -> Self {
-        let synced = if config.sync == SyncMode::Always { prepared.header.base } else { 0 };
+        let synced =
+            if config.sync == SyncMode::Always { prepared.header.base } else { LogOffset::ZERO };
         segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
         let active = ActiveSegment::new(prepared);
         let next = NextSegment::new(Arc::clone(&segments));
         let staging = Staging::default();
-        let completion_runner = CompletionRunner::default();
         let retry_at = None;
         Self {
             next_bytes: segment_size::first(config.segment_bytes),
@@ -181,7 +174,6 @@ impl Writer {
             synced,
             retry_at,
             staging,
-            completion_runner,
         }
     }
 
@@ -195,12 +187,6 @@ impl Writer {
         self.space_wait = SPACE_WAIT;
         self.next.create_segments_in_background();
         self.next.request(self.next_header());
-    }
-
-    /// From now on, the worker threads of the current runtime help to run the callbacks of large
-    /// groups.
-    pub(super) fn enable_parallel_callbacks(&mut self) {
-        self.completion_runner = CompletionRunner::with_current_runtime();
     }
 
     /// Writes and applies all frames of `group`, reports their outcomes, and clears it.
@@ -259,12 +245,12 @@ impl Writer {
         }
         applier.frames_applied(end);
         // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
-        self.completion_runner.run(with_offsets(start, frames).filter_map(
-            |(offset, submission)| {
-                let position = Position { partition: 0, offset };
-                submission.reply.take_completion(AppendOutcome::Stored(position))
-            },
-        ));
+        for (offset, submission) in with_offsets(start, frames) {
+            let outcome = AppendOutcome::Stored(Position { partition: 0, offset });
+            // If one callback panics, the others still get their outcomes. The panic hook has
+            // already reported the panic.
+            drop(catch_unwind(AssertUnwindSafe(|| submission.reply.complete(outcome))));
+        }
         // Only now can the dispatcher read the messages.
         applier.appends_completed(end);
     }
@@ -296,8 +282,15 @@ impl Writer {
         }
         metrics::LOG_SYNC.observe(started.elapsed());
         metrics::LOG_APPENDED_BYTES.add(end - start);
-        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
-        tracing::trace!(step = 6, position = start, end, frames = frames.len(), durable, "written");
+        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
+        tracing::trace!(
+            step = 6,
+            position = start.get(),
+            end = end.get(),
+            frames = frames.len(),
+            durable,
+            "written"
+        );
         self.active.at = end;
         self.segments.set_end(end);
         Ok(())
@@ -317,7 +310,7 @@ impl Writer {
         self.staging.write(&**file, at)
     }
 
-    fn sync_to(&mut self, end: u64) -> io::Result<()> {
+    fn sync_to(&mut self, end: LogOffset) -> io::Result<()> {
         self.active.file.sync()?;
         self.synced = end;
         Ok(())
@@ -420,8 +413,8 @@ impl Writer {
             capacity: self.next_bytes,
             incarnation: self.active.header.incarnation,
             previous: self.active.header.base,
-            previous_end: 0,
-            synced: 0,
+            previous_end: LogOffset::ZERO,
+            synced: LogOffset::ZERO,
         }
     }
 
@@ -466,8 +459,8 @@ impl Writer {
         prepared: &mut PreparedSegment,
         needed_bytes: u64,
     ) -> Result<(), (io::Error, SegmentState)> {
-        let previous_end = self.active.valid_end.unwrap_or(0);
-        if previous_end == 0 && needed_bytes <= prepared.header.capacity {
+        let previous_end = self.active.valid_end.unwrap_or(LogOffset::ZERO);
+        if previous_end == LogOffset::ZERO && needed_bytes <= prepared.header.capacity {
             return Ok(());
         }
         let capacity = prepared.header.capacity.max(needed_bytes);
@@ -596,9 +589,9 @@ enum SegmentState {
 
 /// Pairs consecutive frames with their offsets in the log. The first one is at `start`.
 fn with_offsets(
-    start: u64,
+    start: LogOffset,
     frames: &mut [Submission],
-) -> impl Iterator<Item = (u64, &mut Submission)> {
+) -> impl Iterator<Item = (LogOffset, &mut Submission)> {
     frames.iter_mut().scan(start, |next, submission| {
         let offset = *next;
         *next += submission.frame_len();
