@@ -22,7 +22,6 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_server::history", "sluice_events::history"),
     ("sluice_server::history::event_list", "sluice_events::history::event_list"),
     ("sluice_server::listener", "sluice_listener"),
-    ("sluice_server::listener::batch_io", "sluice_listener::batch_io"),
     ("sluice_server::listener::bind", "sluice_listener::bind"),
     ("sluice_server::listener::hibernation", "sluice_listener::hibernation"),
     ("sluice_server::listener::limits", "sluice_listener::limits"),
