@@ -1,6 +1,7 @@
-//! The main fixed limits, and compile-time checks of the relations between them. Limits that an
-//! operator sets are in `config/sluice.yml`; a test compares their defaults with the `DEFAULT_`
-//! constants here, so that the memory table below stays correct.
+//! Fixed limits that several crates share or that bound the memory of a connection, and
+//! compile-time checks of the relations between them. Other fixed limits are defined beside the
+//! code that enforces them. Limits that an operator sets are in `config/sluice.yml`; a test compares
+//! their defaults with the `DEFAULT_` constants here, so that the memory table below stays correct.
 //!
 //! Hexadecimal numbers are MQTT 5 reason codes. "(v3: 3)" is the CONNACK return code that MQTT 3
 //! clients get instead. IDs such as IN-4 refer to `docs/requirements.md`. The glossary in
@@ -107,39 +108,13 @@ pub const QUEUE_MESSAGES_MAX: usize = 100_000_000;
 pub const BATCH_BYTES: usize = 256 * KB;
 /// Messages in one batch (one log record). See [`BATCH_BYTES`].
 pub const BATCH_MESSAGES: usize = 1024;
-/// Bytes in one read from a socket.
-pub const READ_CHUNK_BYTES: usize = 64 * KB;
-/// How many sockets the log thread reads or writes with one system call (docs/decisions/033).
-pub const SOCKETS_PER_SYSTEM_CALL: usize = 32;
-/// Size of a CONNECT, and of an AUTH before CONNACK: small, because the client is not authenticated
-/// yet. Larger ones are refused with 0x95 (v3: the connection is closed).
-pub const CONNECT_BYTES: u32 = 128 * KB as u32;
-/// The minimum transfer rate for a packet larger than [`READ_CHUNK_BYTES`], in bytes per
-/// [`LARGE_PACKET_PERIOD_MS`]. At this rate, the Keep Alive does not expire during the transfer. A
-/// slower client is disconnected if other connections are waiting for memory (v5: 0x97).
-pub const LARGE_PACKET_MIN_BYTES_PER_PERIOD: usize = 128 * KB;
-/// The transfer rate of a large packet is checked after each period of this length.
-pub const LARGE_PACKET_PERIOD_MS: u64 = 5_000;
-/// If other connections are waiting for memory, a client must also send a large packet fast enough
-/// to finish it within this many periods.
-pub const LARGE_PACKET_MAX_PERIODS: usize = 6;
 /// Room above the high-water mark for a connection's unsent acknowledgements, PINGRESPs and
 /// DISCONNECTs (OUT-4). When it is used up, nothing is read from the client, so that it cannot
 /// trigger more responses.
 pub const CONTROL_PACKET_BYTES: usize = 64 * KB;
-/// `TCP_NOTSENT_LOWAT`: the limit on unsent bytes in the kernel's socket buffer (OUT-1).
-pub const NOTSENT_LOWAT_BYTES: usize = 128 * KB;
-/// Messages in one *page*: the part of a durable queue that is read at once.
-pub const QUEUE_PAGE_MESSAGES: usize = 1024;
-/// Bytes in one page that is read from a queue. A larger message has a page of its own.
+/// Bytes in one *page*: the part of a durable queue that is read at once. A larger message has a
+/// page of its own.
 pub const QUEUE_PAGE_BYTES: usize = 512 * KB;
-/// Filters in one SUBSCRIBE or UNSUBSCRIBE (PAR-5). With more, the client is disconnected
-/// (v5: 0x97).
-pub const FILTERS_PER_PACKET: usize = 4096;
-/// Pending replays of retained messages on one connection, in addition to one per subscription.
-/// They accumulate if a client repeats a SUBSCRIBE. Above this, the SUBACK contains 0x97
-/// (v3: 0x80).
-pub const PENDING_REPLAYS: usize = 4096;
 /// Maximum memory for the topic aliases of one connection, both directions.
 pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
 /// Maximum memory for the table of one connection's outbound packet IDs. The table reaches this
@@ -149,37 +124,8 @@ pub const PACKET_ID_TABLE_BYTES: usize = 65_536 * 24;
 /// Memory used by a retained message, excluding its topic, properties and payload. The default of
 /// `mqtt.retain-msg.max-count` is derived from it.
 pub const RETAINED_MESSAGE_BYTES: u64 = 512;
-/// The estimated memory of a session, which counts towards `mqtt.sessions-max-bytes`. It includes
-/// up to [`SESSION_TEXT_BYTES`] for the client ID and the Will.
-pub const SESSION_BYTES: u64 = 1024;
-/// The bytes of client ID and Will that [`SESSION_BYTES`] includes. Every further byte counts
-/// twice, because it is stored twice.
-pub const SESSION_TEXT_BYTES: usize = 512;
 /// Memory used by a subscription, excluding its filter.
 pub const SUBSCRIPTION_BYTES: u64 = 256;
-/// Connections in the kernel's accept queue. When it is full, the kernel does not answer a SYN, and
-/// the client retries.
-pub const LISTEN_BACKLOG: u32 = 4096;
-/// When `listener.max_handshakes` is reached, a new connection may replace one that is older than
-/// this and has not sent its CONNECT. If there is none, the new connection waits in the kernel's
-/// accept queue.
-pub const HANDSHAKE_GRACE_MS: u64 = 1_000;
-/// Length of a version 2 PROXY protocol header, without its fixed 16 bytes. With a longer one, the
-/// connection is closed.
-pub const PROXY_HEADER_BYTES: usize = 4 * KB;
-/// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
-pub const UPGRADE_HEAD_BYTES: usize = 8 * KB;
-/// Header fields in a WebSocket upgrade request. A request with more gets status 431.
-pub const UPGRADE_HEADERS: usize = 64;
-/// A WebSocket frame from a client gets close code 1009 if it exceeds both this size and the
-/// maximum packet size. Frames are not buffered, so this is not a memory limit.
-pub const WS_FRAME_BYTES: usize = 1024 * KB;
-/// Payload of a WebSocket frame that the broker sends. More data is split into several frames.
-pub const WS_FRAME_OUT_BYTES: usize = 64 * KB;
-/// Open files that are reserved for storage, HTTP, and connections to other services. If the
-/// process's limit on open files is too low for these and `listener.max_connections`, that setting
-/// is lowered.
-pub const RESERVED_FILES: usize = 512;
 /// Concurrent connections to the HTTP listener. At the limit, a new connection replaces one from
 /// the address that has the most connections without an authenticated request. Connections with an
 /// authenticated request are replaced last.
@@ -187,58 +133,15 @@ pub const ADMIN_CONNECTIONS: usize = 128;
 /// Concurrent HTTP connections from one IPv4 address or IPv6 /64 network. Enforced like
 /// [`ADMIN_CONNECTIONS`].
 pub const ADMIN_CONNECTIONS_PER_ADDRESS: usize = 32;
-/// How long an HTTP client may take to send its next request completely. Then the connection is
-/// closed.
-pub const ADMIN_REQUEST_MS: u64 = 30_000;
-/// How long a shutdown waits for HTTP responses.
-pub const ADMIN_STOP_MS: u64 = 2_000;
-/// Body of an HTTP request. A larger one gets status 413.
-pub const ADMIN_BODY_BYTES: usize = 64 * KB;
-/// Retained messages, and messages from the backlog of a shared subscription, are added to a
-/// client's queue only while the queue holds fewer messages than this. The rest wait. The limit is
-/// capped at half the maximum length of a DEVICE queue.
-pub const QUEUE_REFILL_LIMIT: usize = 1000;
 /// After a restart of a node, its clients have this long to reconnect before their Wills are
 /// published.
 pub const WILL_GRACE_MS: u64 = 10_000;
-/// Bytes of messages that are buffered for the queues while Redis is unavailable. Above this,
-/// routing waits, and eventually publishers are paused.
-pub const QUEUE_WRITER_BYTES: usize = 64 << 20;
-/// Bytes of messages that this node keeps for sessions on other nodes, in case those nodes have not
-/// stored them yet. Above this, the node writes the messages to the sessions' queues itself.
-pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;
-/// Bytes of messages that this node keeps until another node has picked a member of their shared
-/// group. Above this, publishers are paused.
-pub const PENDING_PICKS_BYTES: usize = 256 << 20;
-/// In a cluster, bytes of the filters of all shared groups. One client may use half of this. Above
-/// it, a subscription that would create a group is refused with 0x97 (v3: 0x80). The filters must
-/// fit into the dispatcher's commit, which is a Kafka record of at most 16 MiB.
-pub const GROUP_FILTERS_BYTES: usize = 4 << 20;
-
-// === security ===
-
 /// Timeout for each wait during authentication. A client is refused with 0x89 (v3: 3) if it waits
 /// longer for its password check, or for its turn to call the HTTP authentication service. The same
 /// timeout applies to a client's SCRAM response, and to the wait for a reloaded JSON Web Key Set.
 pub const AUTHENTICATION_TIMEOUT_MS: u64 = 10_000;
 /// Shortest interval between two requests for a JSON Web Key Set.
 pub const JWKS_REFRESH_MIN_MS: u64 = 5000;
-/// The maximum of `security.password-hashing.memory-kib`.
-pub const PASSWORD_HASH_KIB: u32 = 1_048_576;
-/// The maximum of `security.password-hashing.iterations`.
-pub const PASSWORD_HASH_PASSES: u32 = 100;
-/// Credentials that one request can import. A request with more gets status 400.
-pub const IMPORTED_CREDENTIALS: usize = 1000;
-
-// === administration ===
-
-/// Entries in one page of a REST list. A request for more gets status 400.
-pub const PAGE_ENTRIES: usize = 1000;
-/// Paging through a sorted REST list reaches only this many entries. A request for later ones gets
-/// status 400; use a filter to narrow the list.
-pub const PAGED_ENTRIES_MAX: usize = 100_000;
-/// REST list requests that are processed concurrently. Further requests wait.
-pub const MAX_CONCURRENT_LIST_REQUESTS: usize = 2;
 
 /// The total of the memory table in the crate's documentation.
 pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
@@ -255,9 +158,7 @@ pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
 // A connection must become writable again before its buffer is empty, or sending would stall.
 const _: () = assert!(0 < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 const _: () = assert!(DEFAULT_WRITE_BUFFER_LOW_BYTES < DEFAULT_WRITE_BUFFER_HIGH_BYTES);
-// One read fits into the read-ahead, and the whole read-ahead fits into one batch.
-const _: () = assert!(READ_CHUNK_BYTES <= DEFAULT_READ_AHEAD_BYTES);
-const _: () = assert!(READ_CHUNK_BYTES <= BATCH_BYTES);
+// The whole read-ahead fits into one batch.
 const _: () = assert!(DEFAULT_READ_AHEAD_BYTES <= BATCH_BYTES);
 const _: () = assert!(DEFAULT_READ_AHEAD_MESSAGES <= BATCH_MESSAGES);
 // A client may use the whole Receive Maximum without exceeding the read-ahead.
@@ -265,18 +166,11 @@ const _: () = assert!(DEFAULT_RECEIVE_MAXIMUM <= DEFAULT_READ_AHEAD_MESSAGES);
 const _: () = assert!(DEFAULT_RECEIVE_MAXIMUM <= 65_535);
 // Many connections may use their whole read-ahead before the node's budget is used up.
 const _: () = assert!(DEFAULT_INBOUND_BUDGET_BYTES >= 64 * DEFAULT_READ_AHEAD_BYTES);
-// The longest response fits into the buffer for control packets: a SUBACK has one byte per filter,
-// and 64 bytes are enough for its header.
-const _: () = assert!(FILTERS_PER_PACKET + 64 < CONTROL_PACKET_BYTES);
-// That buffer also holds a 4-byte acknowledgement for each message that a client has in flight.
+// The buffer for control packets holds a 4-byte acknowledgement for each message in flight.
 const _: () = assert!(4 * DEFAULT_RECEIVE_MAXIMUM < CONTROL_PACKET_BYTES);
 // A page fits into the buffer of a connection.
 const _: () = assert!(QUEUE_PAGE_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
-const _: () = assert!(QUEUE_PAGE_MESSAGES <= DEFAULT_QUEUE_MESSAGES);
 const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
-// The kernel's buffer must be small compared with the water marks, or they would have little
-// effect.
-const _: () = assert!(NOTSENT_LOWAT_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 // If storage is slow, the claim timeout refuses a CONNECT before the connect timeout or the append
 // timeout expires.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
