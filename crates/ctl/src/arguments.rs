@@ -87,7 +87,7 @@ pub(crate) enum CtlCommand {
     Settings(SettingsArgs),
     /// Show or change the log level of the node that receives the request.
     LogLevel {
-        /// In the format of `RUST_LOG`, for example `info,sluice_server::session=debug`. It applies
+        /// In the format of `RUST_LOG`, for example `info,sluice_session=debug`. It applies
         /// until the node restarts.
         level: Option<String>,
     },

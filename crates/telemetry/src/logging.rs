@@ -36,7 +36,7 @@ const MAX_FIELD_CHARS: usize = 8192;
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
     #[error(
-        "invalid log filter {value:?} (RUST_LOG): {error}; example: `info,sluice_server::session=debug`"
+        "invalid log filter {value:?} (RUST_LOG): {error}; example: `info,sluice_session=debug`"
     )]
     Filter { value: String, error: String },
     #[error("logging is already configured in this process")]

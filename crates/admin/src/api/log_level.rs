@@ -20,7 +20,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 
 #[derive(Deserialize, Serialize, ToSchema)]
 struct LogLevelBody {
-    /// In the format of `RUST_LOG`, for example `info,sluice_server::session=debug`. Empty: the
+    /// In the format of `RUST_LOG`, for example `info,sluice_session=debug`. Empty: the
     /// default.
     level: String,
 }

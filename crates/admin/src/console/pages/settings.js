@@ -84,7 +84,7 @@ function logging() {
   };
   return live(0, () => get('log-level'), ({ level }) => panel(canChange() && 'Change', change,
     field('Log level of this node', input('level', { value: level, required: true, readonly: !canChange() }),
-      prose('`error`, `warn`, `info`, `debug` or `trace`. For one module only: `info,sluice_server::session=debug`.')),
+      prose('`error`, `warn`, `info`, `debug` or `trace`. For one module only: `info,sluice_session=debug`.')),
     h('p', prose('After a restart, the environment variable `RUST_LOG` applies again.'))));
 }
 
