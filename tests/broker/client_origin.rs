@@ -74,7 +74,7 @@ fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
 fn the_address_from_the_proxy_protocol_is_used_everywhere() {
     let start = operator::setup_basic()
         .env("MQTT_PROXY_PROTOCOL_ENABLED", true)
-        .env("RUST_LOG", "info,sluice_server::listener=debug")
+        .env("RUST_LOG", "info,sluice_listener=debug")
         .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
         .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1)
         .allow_log("connection limit reached");

@@ -9,6 +9,7 @@ use std::process::ExitStatus;
 use sluice_mqtt::ClientId;
 use sluice_storage::QueueKey;
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
+use sluice_storage_testing::contract::FIRST;
 
 use crate::support::{Broker, Client, Connect, Start};
 
@@ -260,10 +261,10 @@ async fn queues_without_an_owner_are_removed_at_startup() {
         let mut settings = EmbeddedSettings::default();
         settings.wal.segment_bytes = 1 << 20;
         let (embedded, stores) = Embedded::open(&data, settings).unwrap();
-        let mut existing = stores.queues.list();
+        let mut existing = stores.queues.inspect.list();
         existing.sort();
         for queue in queues {
-            stores.queues.open(queue, 1).await.unwrap();
+            stores.queues.session.open(queue, FIRST).await.unwrap();
         }
         embedded.stop().unwrap();
         existing

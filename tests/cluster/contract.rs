@@ -7,16 +7,18 @@ use std::time::Duration;
 use rdkafka::Offset;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    AppendOutcome, BatchBuilder, BoxFuture, MessageRef, Position, QueueAppend, QueueEntry,
-    QueueKey, SourceId, Stores, Window, pending_append,
+    AppendOutcome, BatchBuilder, BoxFuture, Epoch, LogIncarnation, LogOffset, MessageRef, Position,
+    QueueAppend, QueueEntry, QueueKey, SourceId, Stores, Window, pending_append,
 };
 use sluice_storage_cluster::{
     ApplicationLogs, Kafka, KafkaConfig, KafkaSettings, Redis, RedisSettings,
 };
-use sluice_storage_testing::contract::{Backend, Factory, Options, batch_of, suite};
+use sluice_storage_testing::contract::{Backend, FIRST, Factory, Options, SECOND, batch_of, suite};
 
 use crate::application_nodes::{application_topics, committed_offset};
-use crate::redis_helpers::{copy, id_range, texts, wait_until};
+use crate::redis_helpers::{
+    FIRST_EPOCH, SECOND_EPOCH, THIRD_EPOCH, copy, id_range, texts, wait_until,
+};
 use crate::redis_server::RedisServer;
 use crate::services::services;
 
@@ -129,15 +131,15 @@ async fn a_rewind_finds_messages_by_receive_time() {
     let backend = KafkaAndRedis.make(Options::default()).await;
     let queues = backend.stores().queues;
     let queue = QueueKey::Application(ClientId::new("$integration/1"));
-    queues.open(&queue, 1).await.unwrap();
+    queues.session.open(&queue, FIRST).await.unwrap();
     let start_ms = sluice_telemetry::clock::wall_ms() - 60_000;
     let example = batch_of("publisher", &["text"], None);
     let entry = |offset| {
         let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), start_ms + offset);
         batch.push(&example.view(0));
-        let position = Position { partition: 0, offset };
+        let position = Position { partition: 0, offset: LogOffset::new(offset) };
         QueueEntry {
-            source: SourceId { incarnation: 1, position, index: 0 },
+            source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
             message: MessageRef::new(batch.finish(), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -146,14 +148,14 @@ async fn a_rewind_finds_messages_by_receive_time() {
         }
     };
     let entries = [10, 20, 10, 20, 30].map(entry).into();
-    let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries };
-    queues.append(vec![append]).await.unwrap();
-    let page = queues.read(&queue, 1, 0, 10, 1 << 20).await.unwrap();
+    let append = QueueAppend { queue: queue.clone(), incarnation: FIRST, entries };
+    queues.append.append(vec![append]).await.unwrap();
+    let page = queues.session.read(&queue, FIRST, 0, 10, 1 << 20).await.unwrap();
     let (first, end) = (page.messages[0].seq, page.next_seq);
     for (since_ms, seq) in
         [(0, first), (start_ms + 20, first + 1), (start_ms + 21, first + 4), (start_ms + 31, end)]
     {
-        assert_eq!(queues.find_by_time(&queue, 1, since_ms).await.unwrap(), seq);
+        assert_eq!(queues.integration.find_by_time(&queue, FIRST, since_ms).await.unwrap(), seq);
     }
 }
 
@@ -174,10 +176,10 @@ async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
     backend.reopen(true).await;
     let queues = backend.stores().queues;
     let queue = QueueKey::Application(ClientId::new("a"));
-    queues.open(&queue, 1).await.unwrap();
-    queues.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
+    queues.session.open(&queue, FIRST).await.unwrap();
+    queues.append.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
     server.command(&["ACL", "SETUSER", "default", "-evalsha"]);
-    let mut removal = queues.remove_entries(&queue, 1, &[2]);
+    let mut removal = queues.append.remove_entries(&queue, FIRST, &[2]);
     let is_refused = async || server.command(&["INFO", "errorstats"]).contains("NOPERM");
     tokio::select! {
         biased;
@@ -189,8 +191,8 @@ async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
     drop(queues);
     backend.crash().await;
     let queues = backend.stores().queues;
-    queues.open(&queue, 1).await.unwrap();
-    assert_eq!(texts(&*queues, &queue).await, ["0", "2"]);
+    queues.session.open(&queue, FIRST).await.unwrap();
+    assert_eq!(texts(&*queues.session, &queue).await, ["0", "2"]);
 }
 
 /// APP-1: with Clean Start, the new session can open its log before the old log is removed.
@@ -209,15 +211,15 @@ async fn the_topic_of_a_replaced_session_is_deleted() {
     backend.reopen(true).await;
     let queues = backend.stores().queues;
     let queue = QueueKey::Application(ClientId::new("a"));
-    queues.open_with_epoch(&queue, 1, 7).await.unwrap();
-    queues.open_with_epoch(&queue, 2, 8).await.unwrap();
+    queues.session.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
+    queues.session.open_with_epoch(&queue, SECOND, SECOND_EPOCH).await.unwrap();
     let topics = || application_topics(services.kafka(), &prefix);
     wait_until("both topics", async || topics().len() == 2).await;
 
-    queues.remove(&queue, 1);
+    queues.session.remove(&queue, FIRST);
     let new_topic = [format!("{prefix}tbmq.msg.app.a.2")];
     wait_until("the deletion of the old topic", async || topics() == new_topic).await;
-    assert!(queues.summary(&queue, 2).await.is_ok(), "the new log is still in use");
+    assert!(queues.inspect.summary(&queue, SECOND).await.is_ok(), "the new log is still in use");
 }
 
 /// APP-2: a connection that uses packet IDs reserved by the previous connection saves nothing when
@@ -231,21 +233,24 @@ async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     let mut backend = KafkaAndRedis.make(Options::default()).await;
     let queues = backend.stores().queues;
     let queue = QueueKey::Application(ClientId::new("a"));
-    queues.open_with_epoch(&queue, 1, 7).await.unwrap();
-    queues.append((0..10).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
+    queues.session.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
+    queues.append.append((0..10).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
     let (callback, mut reserved) = pending_append();
-    queues.reserve_ids(&queue, 1, id_range(1, 1, 1024), callback, 0);
+    queues.session.reserve_ids(&queue, FIRST, id_range(1, 1, 1024), callback, 0);
     assert!(matches!(reserved.outcome().await, AppendOutcome::Stored(_)));
-    // An empty list means that the connection has ended. It has sent the messages below 4.
-    queues.ack(&queue, 1, &[], 4);
+    // The connection has sent the messages below 4.
+    queues.session.close(&queue, FIRST, 4);
 
-    assert_eq!(queues.open_with_epoch(&queue, 1, 8).await.unwrap().sent_below, 4);
+    assert_eq!(
+        queues.session.open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap().sent_below,
+        4
+    );
     // Assume that the second connection now sends the messages from 4 to 10.
     drop(queues);
     backend.crash().await;
 
     let queues = backend.stores().queues;
-    let state = queues.open_with_epoch(&queue, 1, 9).await.unwrap();
+    let state = queues.session.open_with_epoch(&queue, FIRST, THIRD_EPOCH).await.unwrap();
     assert_eq!(state.sent_below, 11, "all messages may have been sent");
 }
 
@@ -272,19 +277,21 @@ async fn a_node_that_does_not_read_a_backlog_follows_the_position_of_the_coordin
     let nodes = [start_node(), start_node()];
     let (coordinator, other) = (nodes[0].queues(), nodes[1].queues());
     let queue = QueueKey::ApplicationGroup("$share/g/t".into());
-    coordinator.open_with_epoch(&queue, 1, 1).await.unwrap();
+    let epoch = Epoch::new(1);
+    coordinator.session.open_with_epoch(&queue, FIRST, epoch).await.unwrap();
     // Each message is followed by its duplicate.
     let entries = (0..400_u64).flat_map(|n| copy(&queue, n / 2, &(n / 2).to_string()).entries);
-    let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: entries.collect() };
-    coordinator.append(vec![append]).await.unwrap();
-    other.open_with_epoch(&queue, 1, 1).await.unwrap();
-    assert_eq!(texts(&*coordinator, &queue).await.len(), 200);
+    let append =
+        QueueAppend { queue: queue.clone(), incarnation: FIRST, entries: entries.collect() };
+    coordinator.append.append(vec![append]).await.unwrap();
+    other.session.open_with_epoch(&queue, FIRST, epoch).await.unwrap();
+    assert_eq!(texts(&*coordinator.session, &queue).await.len(), 200);
 
     let all_but_last: Vec<u64> = (1..399).step_by(2).collect();
-    coordinator.remove_entries(&queue, 1, &all_but_last).await.unwrap();
-    other.remove_entries(&queue, 1, &all_but_last).await.unwrap();
-    assert_eq!(other.depth(&queue), 2, "the last message and its duplicate");
-    assert_eq!(texts(&*other, &queue).await, ["199"], "after a take-over");
+    coordinator.append.remove_entries(&queue, FIRST, &all_but_last).await.unwrap();
+    other.append.remove_entries(&queue, FIRST, &all_but_last).await.unwrap();
+    assert_eq!(other.inspect.depth(&queue), 2, "the last message and its duplicate");
+    assert_eq!(texts(&*other.session, &queue).await, ["199"], "after a take-over");
 }
 
 /// APP-2: any node can remove entries from an application log, but only the node that reads the log
@@ -312,20 +319,19 @@ async fn a_node_that_does_not_own_an_application_log_commits_no_position() {
     let (old_node, new_node) = (start_node(), start_node());
     let (old, new) = (old_node.queues(), new_node.queues());
     let queue = QueueKey::Application(ClientId::new("a"));
-    old.open_with_epoch(&queue, 1, 7).await.unwrap();
-    old.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
-    new.open_with_epoch(&queue, 1, 8).await.unwrap();
-    assert_eq!(texts(&*new, &queue).await, ["0", "1", "2"]);
-    new.ack(&queue, 1, &[1, 2, 3], 4);
-    // An empty list means that the connection has ended.
-    new.ack(&queue, 1, &[], 4);
+    old.session.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
+    old.append.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
+    new.session.open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap();
+    assert_eq!(texts(&*new.session, &queue).await, ["0", "1", "2"]);
+    new.session.ack(&queue, FIRST, &[1, 2, 3], 4);
+    new.session.close(&queue, FIRST, 4);
     let is_listed = async || !application_topics(services.kafka(), &prefix).is_empty();
     wait_until("the topic", is_listed).await;
     let topic = application_topics(services.kafka(), &prefix).remove(0);
     let committed = || committed_offset(services.kafka(), &prefix, &topic);
     wait_until("the commit", async || committed() == Some(Offset::Offset(3))).await;
 
-    old.remove_entries(&queue, 1, &[2]).await.unwrap();
+    old.append.remove_entries(&queue, FIRST, &[2]).await.unwrap();
     // A commit is asynchronous, so give it time to arrive.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(committed(), Some(Offset::Offset(3)));

@@ -1,7 +1,6 @@
 //! The queues of integrations, which store many messages in each Kafka record (docs/decisions/032).
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::admin::{AdminClient, AdminOptions};
@@ -9,9 +8,11 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use sluice_mqtt::ClientId;
-use sluice_storage::{DurableQueues, IntegrationProgress, QueueAppend, QueueKey, RetentionLimits};
+use sluice_storage::{
+    Epoch, IntegrationProgress, QueueAppend, QueueHandles, QueueKey, RetentionLimits,
+};
 use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaConfig, KafkaSettings, Redis};
-use sluice_storage_testing::contract::batch_of;
+use sluice_storage_testing::contract::{FIRST, batch_of};
 
 use crate::application_nodes::{application_topics, committed_offset};
 use crate::redis_helpers::{all, copy, texts, wait_until};
@@ -38,7 +39,7 @@ struct Cluster {
 }
 
 struct Node {
-    queues: Arc<dyn DurableQueues>,
+    queues: QueueHandles,
     _logs: ApplicationLogs,
 }
 
@@ -64,7 +65,7 @@ impl Cluster {
     /// Starts a node that takes over the integration.
     async fn owner(&self, epoch: u64) -> Node {
         let node = self.node();
-        node.queues.open_with_epoch(&queue(), 1, epoch).await.unwrap();
+        node.open(epoch).await;
         node.progress().await;
         node
     }
@@ -104,25 +105,32 @@ impl Cluster {
 }
 
 impl Node {
+    async fn open(&self, epoch: u64) {
+        self.queues.integration.open_with_epoch(&queue(), FIRST, Epoch::new(epoch)).await.unwrap();
+    }
+
     async fn append(&self, numbers: Range<u64>) {
         let entries = numbers.flat_map(|n| copy(&queue(), n, &n.to_string()).entries).collect();
-        let append = QueueAppend { queue: queue(), incarnation: 1, entries };
-        self.queues.append(vec![append]).await.unwrap();
+        let append = QueueAppend { queue: queue(), incarnation: FIRST, entries };
+        self.queues.append.append(vec![append]).await.unwrap();
     }
 
     async fn progress(&self) -> IntegrationProgress {
-        self.queues.apply_retention(&queue(), 1, KEEP_EVERYTHING).await.unwrap()
+        self.queues.integration.apply_retention(&queue(), FIRST, KEEP_EVERYTHING).await.unwrap()
     }
 
     async fn lag_and_lost(&self) -> (u64, u64) {
         let progress = self.progress().await;
-        self.queues.flush_position(&queue(), 1).await.unwrap();
-        (self.queues.count_from(&queue(), 1, progress.position).unwrap(), progress.lost)
+        self.queues.integration.flush_position(&queue(), FIRST).await.unwrap();
+        (
+            self.queues.integration.count_from(&queue(), FIRST, progress.position).unwrap(),
+            progress.lost,
+        )
     }
 
     async fn move_to(&self, position: u64) {
-        self.queues.set_position(&queue(), 1, position);
-        self.queues.flush_position(&queue(), 1).await.unwrap();
+        self.queues.integration.set_position(&queue(), FIRST, position);
+        self.queues.integration.flush_position(&queue(), FIRST).await.unwrap();
     }
 }
 
@@ -132,21 +140,24 @@ async fn another_node_resumes_inside_a_pack_with_the_same_sequence_numbers() {
     let Some(cluster) = Cluster::start().await else { return };
     let old = cluster.owner(1).await;
     old.append(0..3000).await;
-    let before = all(&*old.queues, &queue()).await;
+    let before = all(&*old.queues.integration, &queue()).await;
     old.move_to(before[2600].0).await;
 
     let new = cluster.owner(2).await;
     assert_eq!(new.lag_and_lost().await, (400, 0));
     new.append(2000..3100).await;
-    assert_eq!(texts(&*new.queues, &queue()).await, numbers(2600..3100));
-    let after = all(&*new.queues, &queue()).await;
+    assert_eq!(texts(&*new.queues.integration, &queue()).await, numbers(2600..3100));
+    let after = all(&*new.queues.integration, &queue()).await;
     assert_eq!(after[..400], before[2600..]);
     new.move_to(after[499].0 + 1).await;
     assert_eq!(new.lag_and_lost().await, (0, 0));
 
-    new.move_to(new.queues.find_by_time(&queue(), 1, 0).await.unwrap()).await;
+    new.move_to(new.queues.integration.find_by_time(&queue(), FIRST, 0).await.unwrap()).await;
     let rewound = cluster.owner(3).await;
-    assert_eq!(all(&*rewound.queues, &queue()).await, [&before[..2600], &after].concat());
+    assert_eq!(
+        all(&*rewound.queues.integration, &queue()).await,
+        [&before[..2600], &after].concat()
+    );
 }
 
 /// INT-1, APP-3: duplicates count towards the size limit, so they would push out unsent messages.
@@ -157,20 +168,22 @@ async fn a_node_skips_most_messages_that_another_node_has_stored() {
     for queue in [queue(), QueueKey::Application(ClientId::new("backend"))] {
         let append = async |node: &Node, numbers: Range<u64>| {
             let entries = numbers.flat_map(|n| copy(&queue, n, &payload(n)).entries).collect();
-            let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries };
-            node.queues.append(vec![append]).await.unwrap();
+            let append = QueueAppend { queue: queue.clone(), incarnation: FIRST, entries };
+            node.queues.append.append(vec![append]).await.unwrap();
         };
         let (owner, other) = (cluster.node(), cluster.node());
-        owner.queues.open_with_epoch(&queue, 1, 1).await.unwrap();
+        owner.queues.integration.open_with_epoch(&queue, FIRST, Epoch::new(1)).await.unwrap();
         append(&owner, 0..1000).await;
         // The other node overtakes the owner in small steps. Then the owner catches up in one.
         for first in (0..2000).step_by(20) {
             append(&other, first..first + 20).await;
         }
         append(&owner, 1000..2010).await;
-        let stored = owner.queues.depth(&queue);
+        let stored = owner.queues.inspect.depth(&queue);
         assert!((2010..2600).contains(&stored), "{queue} has {stored} messages");
-        assert!(texts(&*owner.queues, &queue).await.into_iter().eq((0..2010).map(payload)));
+        assert!(
+            texts(&*owner.queues.integration, &queue).await.into_iter().eq((0..2010).map(payload))
+        );
     }
 }
 
@@ -183,7 +196,7 @@ async fn a_node_that_does_not_run_an_integration_appends_only_missing_messages()
     owner.append(10..20).await;
     other.append(5..30).await;
     assert_eq!(owner.lag_and_lost().await, (30, 0));
-    assert_eq!(texts(&*owner.queues, &queue()).await, numbers(0..30));
+    assert_eq!(texts(&*owner.queues.integration, &queue()).await, numbers(0..30));
 }
 
 /// INT-4: the nodes take turns, so each writes its pack without knowing of the previous pack.
@@ -195,19 +208,19 @@ async fn lag_and_drops_are_exact_if_several_nodes_append() {
         node.append(10 * pack..10 * pack + 10).await;
     }
     assert_eq!(nodes[0].lag_and_lost().await, (120, 0));
-    nodes[0].move_to(all(&*nodes[0].queues, &queue()).await[13].0).await;
+    nodes[0].move_to(all(&*nodes[0].queues.integration, &queue()).await[13].0).await;
 
     cluster.delete_below(5).await;
     let owner = cluster.owner(2).await;
     assert_eq!(owner.lag_and_lost().await, (70, 37));
-    assert_eq!(texts(&*owner.queues, &queue()).await, numbers(50..120));
+    assert_eq!(texts(&*owner.queues.integration, &queue()).await, numbers(50..120));
 
     cluster.delete_below(12).await;
     let owner = cluster.owner(3).await;
     assert_eq!(owner.lag_and_lost().await, (0, 70));
     owner.append(120..125).await;
     assert_eq!(owner.lag_and_lost().await, (5, 70));
-    assert_eq!(texts(&*owner.queues, &queue()).await, numbers(120..125));
+    assert_eq!(texts(&*owner.queues.integration, &queue()).await, numbers(120..125));
 }
 
 /// INT-4: the integration has read only small messages, but its backlog consists of large ones.
@@ -216,10 +229,14 @@ async fn the_size_of_a_backlog_includes_messages_that_were_never_read() {
     let Some(cluster) = Cluster::start().await else { return };
     let nodes = [cluster.owner(1).await, cluster.node()];
     nodes[0].append(0..10).await;
-    nodes[0].move_to(all(&*nodes[0].queues, &queue()).await[9].0 + 1).await;
+    nodes[0].move_to(all(&*nodes[0].queues.integration, &queue()).await[9].0 + 1).await;
     assert_eq!(nodes[0].progress().await.unsent_bytes, 0);
     let append_100_kb = async |node: &Node, number| {
-        node.queues.append(vec![copy(&queue(), number, &"x".repeat(100_000))]).await.unwrap();
+        node.queues
+            .append
+            .append(vec![copy(&queue(), number, &"x".repeat(100_000))])
+            .await
+            .unwrap();
     };
     // Rounded down to 10 kB, because the size includes headers.
     let unsent_kb = async |node: &Node| node.progress().await.unsent_bytes / 10_000 * 10;
@@ -242,8 +259,8 @@ async fn a_restarted_integration_reads_from_its_position() {
     let node = cluster.owner(1).await;
     node.append(0..20_000).await;
     for _ in 0..20 {
-        node.queues.open_with_epoch(&queue(), 1, 1).await.unwrap();
-        let page = node.queues.read(&queue(), 1, 0, 1, 1).await.unwrap();
+        node.open(1).await;
+        let page = node.queues.integration.read(&queue(), FIRST, 0, 1, 1).await.unwrap();
         assert_eq!(page.messages[0].message.view().payload, b"0");
     }
 }
@@ -255,7 +272,7 @@ async fn packs_that_are_removed_ahead_of_the_reader_are_counted_in_messages() {
     let node = cluster.owner(1).await;
     node.append(0..100_000).await;
     cluster.delete_below(35).await;
-    let read = all(&*node.queues, &queue()).await.len() as u64;
+    let read = all(&*node.queues.integration, &queue()).await.len() as u64;
     assert!(read < 100_000);
     assert_eq!(node.progress().await.lost, 100_000 - read);
 }
@@ -270,10 +287,14 @@ async fn the_drops_of_a_paused_integration_are_counted_once() {
     }
     for deleted in [0, 3, 6] {
         cluster.delete_below(deleted as i64).await;
-        node.queues.read(&queue(), 1, node.progress().await.position - 1, 1, 1).await.unwrap();
+        node.queues
+            .integration
+            .read(&queue(), FIRST, node.progress().await.position - 1, 1, 1)
+            .await
+            .unwrap();
         assert_eq!(node.lag_and_lost().await, (90 - 10 * deleted, 10 * deleted));
     }
-    node.queues.open_with_epoch(&queue(), 1, 2).await.unwrap();
+    node.open(2).await;
     assert_eq!(node.lag_and_lost().await, (30, 60));
 }
 
@@ -287,14 +308,14 @@ async fn single_messages_of_earlier_builds_keep_their_sequence_numbers() {
     cluster.delete_below(2).await;
 
     let node = cluster.owner(2).await;
-    assert_eq!(texts(&*node.queues, &queue()).await, numbers(2..5));
+    assert_eq!(texts(&*node.queues.integration, &queue()).await, numbers(2..5));
     node.append(5..10).await;
     cluster.append_singles(10..12);
     assert_eq!(node.lag_and_lost().await, (10, 1));
-    assert_eq!(texts(&*node.queues, &queue()).await, numbers(2..12));
-    let messages = all(&*node.queues, &queue()).await;
+    assert_eq!(texts(&*node.queues.integration, &queue()).await, numbers(2..12));
+    let messages = all(&*node.queues.integration, &queue()).await;
     assert_eq!((messages[0].0, messages[2].0), (3, 5));
-    assert_eq!(node.queues.find_by_time(&queue(), 1, 0).await.unwrap(), 3);
+    assert_eq!(node.queues.integration.find_by_time(&queue(), FIRST, 0).await.unwrap(), 3);
 }
 
 #[tokio::test]
@@ -304,7 +325,7 @@ async fn an_integration_resumes_at_its_first_unfinished_pack_if_redis_loses_its_
     for pack in 0..3 {
         old.append(10 * pack..10 * pack + 10).await;
     }
-    let messages = all(&*old.queues, &queue()).await;
+    let messages = all(&*old.queues.integration, &queue()).await;
     let KafkaConfig { servers, prefix, .. } = &cluster.settings.config;
     for (last_sent, offset) in [(9, 1), (28, 2)] {
         wait_until("the commit", async || {
@@ -316,5 +337,5 @@ async fn an_integration_resumes_at_its_first_unfinished_pack_if_redis_loses_its_
     cluster.server.command(&["FLUSHALL"]);
     let new = cluster.owner(2).await;
     assert_eq!(new.lag_and_lost().await, (10, 0));
-    assert_eq!(all(&*new.queues, &queue()).await, messages[20..]);
+    assert_eq!(all(&*new.queues.integration, &queue()).await, messages[20..]);
 }

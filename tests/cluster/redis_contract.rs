@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use sluice_storage::{BoxFuture, Stores, Window};
+use sluice_storage::{BoxFuture, QueueHandles, Stores, Window};
 use sluice_storage_cluster::{Redis, RedisSettings};
 use sluice_storage_testing::contract::{Backend, Factory, Options, suite};
 use sluice_storage_testing::{Memory, MemoryConfig};
@@ -30,7 +30,14 @@ impl Backend for RedisBackend {
     fn stores(&self) -> Stores {
         let stores = self.memory.as_ref().expect("the backend is open").stores();
         let redis = self.redis.as_ref().expect("the backend is open");
-        Stores { queues: redis.queues(), quota_bucket: redis.quota_bucket(), ..stores }
+        let queues = QueueHandles {
+            append: redis.queues(),
+            session: redis.queues(),
+            inspect: redis.queues(),
+            // Redis does not store the queues of integrations.
+            integration: stores.queues.integration,
+        };
+        Stores { queues, quota_bucket: redis.quota_bucket(), ..stores }
     }
 
     fn crash(&mut self) -> BoxFuture<'_, ()> {

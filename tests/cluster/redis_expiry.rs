@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sluice_storage::{BatchBuilder, MessageRef, QueueAppend};
 use sluice_storage_cluster::{Redis, RedisSettings};
-use sluice_storage_testing::contract::AppendOutcomes;
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST};
 
 use crate::redis_helpers::{all, copy, device_queue, id_range, wait_until};
 use crate::redis_server::RedisServer;
@@ -14,7 +14,7 @@ const NEVER: u64 = 1 << 40;
 
 async fn open(server: &RedisServer, queue_limit: u64) -> Redis {
     let redis = Redis::connect(RedisSettings { queue_limit, ..server.settings() }).await.unwrap();
-    redis.queues().open(&device_queue("c"), 1).await.unwrap();
+    redis.queues().open(&device_queue("c"), FIRST).await.unwrap();
     redis
 }
 
@@ -30,7 +30,7 @@ async fn append(redis: &Redis, seqs: Range<u64>, now_ms: u64, expires_at_ms: u64
         entry.message = MessageRef::new(builder.finish(), 0);
         entry.expires_at_ms = Some(expires_at_ms);
     }
-    redis.queues().append(vec![QueueAppend { queue, incarnation: 1, entries }]).await.unwrap();
+    redis.queues().append(vec![QueueAppend { queue, incarnation: FIRST, entries }]).await.unwrap();
 }
 
 async fn seqs(redis: &Redis) -> Vec<u64> {
@@ -50,7 +50,7 @@ async fn messages_that_expire_in_a_full_queue_are_dropped_first() {
         append(&redis, 6..8, 3000, NEVER).await;
         assert_eq!(seqs(&redis).await, [2, 5, 6, 7]);
     }
-    redis.queues().ack(&device_queue("c"), 1, &[2, 3, 5], 6);
+    redis.queues().ack(&device_queue("c"), FIRST, &[2, 3, 5], 6);
     assert_eq!(seqs(&redis).await, [6, 7]);
     append(&redis, 8..10, 3000, NEVER).await;
     assert_eq!(seqs(&redis).await, [6, 7, 8, 9]);
@@ -88,10 +88,10 @@ async fn expired_messages_that_may_have_been_sent_stay() {
     let (queues, queue) = (redis.queues(), device_queue("c"));
     append(&redis, 1..5, 1000, 2000).await;
     let outcomes = Arc::new(AppendOutcomes::default());
-    queues.reserve_ids(&queue, 1, id_range(1, 1, 2), Arc::clone(&outcomes) as _, 1);
+    queues.reserve_ids(&queue, FIRST, id_range(1, 1, 2), Arc::clone(&outcomes) as _, 1);
     wait_until("the reservation", async || !outcomes.all().is_empty()).await;
     // There is no message 99, so this only records that message 1 was sent.
-    queues.ack(&queue, 1, &[99], 2);
+    queues.ack(&queue, FIRST, &[99], 2);
     assert_eq!(seqs(&redis).await, [1, 2, 3, 4]);
     append(&redis, 5..6, 3000, NEVER).await;
     assert_eq!(seqs(&redis).await, [1, 2, 5]);
@@ -124,14 +124,14 @@ async fn late_acknowledgements_do_not_list_all_sent_messages() {
     let (queues, queue) = (redis.queues(), device_queue("c"));
     append(&redis, 1..101, 1000, NEVER).await;
     let outcomes = Arc::new(AppendOutcomes::default());
-    queues.reserve_ids(&queue, 1, id_range(1, 1, 100), Arc::clone(&outcomes) as _, 1);
+    queues.reserve_ids(&queue, FIRST, id_range(1, 1, 100), Arc::clone(&outcomes) as _, 1);
     wait_until("the reservation", async || !outcomes.all().is_empty()).await;
-    queues.mark_sent(&queue, 1, 101);
+    queues.mark_sent(&queue, FIRST, 101);
     assert_eq!(seqs(&redis).await.len(), 100);
     append(&redis, 101..102, 1000, NEVER).await;
     for seq in 1..50 {
-        queues.ack(&queue, 1, &[seq], 101);
-        let page = queues.read(&queue, 1, seq, 1, 1 << 20).await.unwrap();
+        queues.ack(&queue, FIRST, &[seq], 101);
+        let page = queues.read(&queue, FIRST, seq, 1, 1 << 20).await.unwrap();
         assert_eq!(page.messages[0].seq, seq + 1);
     }
     let stats = server.command(&["INFO", "commandstats"]);
@@ -139,9 +139,9 @@ async fn late_acknowledgements_do_not_list_all_sent_messages() {
 
     // Messages between large gaps are still found, and keep their packet IDs.
     let acked: Vec<u64> = (50..101).filter(|seq| ![60, 90].contains(seq)).collect();
-    queues.ack(&queue, 1, &acked, 101);
+    queues.ack(&queue, FIRST, &acked, 101);
     assert_eq!(seqs(&redis).await, [60, 90, 101]);
-    assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 1, 100)]);
+    assert_eq!(queues.open(&queue, FIRST).await.unwrap().id_ranges, [id_range(1, 1, 100)]);
 }
 
 /// Ranges of reserved packet IDs must not accumulate: every Lua script reads all of them, and their
@@ -156,15 +156,15 @@ async fn an_unacknowledged_message_does_not_keep_later_id_ranges() {
     let mut sizes: Vec<u64> = Vec::new();
     for first in (1..3000).step_by(300) {
         let outcomes = Arc::new(AppendOutcomes::default());
-        queues.reserve_ids(&queue, 1, id_range(first, 1, 300), Arc::clone(&outcomes) as _, 1);
+        queues.reserve_ids(&queue, FIRST, id_range(first, 1, 300), Arc::clone(&outcomes) as _, 1);
         wait_until("the reservation", async || !outcomes.all().is_empty()).await;
         append(&redis, first..first + 300, 1000, NEVER).await;
         let acked: Vec<u64> = (first.max(2)..first + 300).collect();
-        queues.ack(&queue, 1, &acked, first + 300);
+        queues.ack(&queue, FIRST, &acked, first + 300);
         assert_eq!(seqs(&redis).await, [1]);
         let reply = server.command(&["EVAL", sum_of_strings, "0"]);
         sizes.push(reply.trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap());
     }
     assert_eq!(sizes[9], sizes[2], "{sizes:?}");
-    assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 1, 300)]);
+    assert_eq!(queues.open(&queue, FIRST).await.unwrap().id_ranges, [id_range(1, 1, 300)]);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sluice_storage::QueueKey;
 use sluice_storage_cluster::{Redis, RedisSettings};
-use sluice_storage_testing::contract::AppendOutcomes;
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST};
 
 use crate::redis_helpers::{
     TIMEOUT, append, copy, device_queue, expected, id_range, records, retry, texts, try_all,
@@ -48,7 +48,7 @@ async fn sentinel_promotes_a_lagging_replica() {
     let redis = Redis::connect(with_short_timeout(settings)).await.unwrap();
     let queues = redis.queues();
     let queue = device_queue("c");
-    queues.open(&queue, 1).await.unwrap();
+    queues.open(&queue, FIRST).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 20)).await;
     replica.wait_until_in_sync_with(&master);
     replica.signal("STOP");
@@ -77,7 +77,7 @@ async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     let redis = Redis::connect(sentinel.settings()).await.unwrap();
     let queues = redis.queues();
     let queue = device_queue("c");
-    queues.open(&queue, 1).await.unwrap();
+    queues.open(&queue, FIRST).await.unwrap();
     replica.wait_until_in_sync_with(&master);
     fail_over(&sentinel).await;
     let mut sent = 0;
@@ -101,7 +101,7 @@ async fn no_message_is_lost_when_a_cluster_master_fails() {
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
     let keys: Vec<QueueKey> = (0..30).map(|n| device_queue(&format!("c{n}"))).collect();
     for queue in &keys {
-        queues.open(queue, 1).await.unwrap();
+        queues.open(queue, FIRST).await.unwrap();
     }
     append(&*queues, &records(&keys, 0, 300)).await;
     let held: Vec<String> =
@@ -109,8 +109,8 @@ async fn no_message_is_lost_when_a_cluster_master_fails() {
     assert!(held.iter().all(|count| count != "0"), "every master has queues: {held:?}");
     cluster.nodes[0].kill();
     for (append_id, queue) in (0_u64..).zip(&keys) {
-        queues.ack(queue, 1, &[1], 2);
-        queues.reserve_ids(queue, 1, id_range(2, 1, 16), Arc::clone(&outcomes) as _, append_id);
+        queues.ack(queue, FIRST, &[1], 2);
+        queues.reserve_ids(queue, FIRST, id_range(2, 1, 16), Arc::clone(&outcomes) as _, append_id);
     }
     append(&*queues, &records(&keys, 300, 600)).await;
     for append_id in 0..30 {
@@ -134,7 +134,7 @@ async fn queues_move_with_their_slots() {
     let queues = redis.queues();
     let keys: Vec<QueueKey> = (0..30).map(|n| device_queue(&format!("c{n}"))).collect();
     for queue in &keys {
-        queues.open(queue, 1).await.unwrap();
+        queues.open(queue, FIRST).await.unwrap();
     }
     append(&*queues, &records(&keys, 0, 150)).await;
     let moved = tokio::task::spawn_blocking(move || {
@@ -157,7 +157,7 @@ async fn a_stalled_migration_fails_only_the_calls_for_its_slot() {
     let cluster = RedisCluster::start();
     let redis = Redis::connect(with_short_timeout(cluster.settings())).await.unwrap();
     let (queue, queues) = (device_queue("c"), redis.queues());
-    queues.open(&queue, 1).await.unwrap();
+    queues.open(&queue, FIRST).await.unwrap();
     let masters = &cluster.nodes[..3];
     let owner = masters.iter().position(|node| node.command(&["DBSIZE"]) == "1").unwrap();
     let source = &masters[owner];
@@ -169,16 +169,16 @@ async fn a_stalled_migration_fails_only_the_calls_for_its_slot() {
     assert_eq!(source.command(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target]), "OK");
 
     // These calls have no deadline, and fill more than one pipeline.
-    (0..300).for_each(|_| queues.remove(&queue, 1));
+    (0..300).for_each(|_| queues.remove(&queue, FIRST));
     let mut others = (0..99).map(|n| device_queue(&format!("c{n}")));
     let other = others.find(|other| queues.shard(other) == queues.shard(&queue)).unwrap();
-    let opens = async { tokio::join!(queues.open(&queue, 1), queues.open(&other, 1)) };
+    let opens = async { tokio::join!(queues.open(&queue, FIRST), queues.open(&other, FIRST)) };
     let (redirected, unrelated) = tokio::time::timeout(TIMEOUT, opens).await.expect("calls end");
     assert!(redirected.is_err());
     unrelated.unwrap();
 
     assert_eq!(source.command(&["CLUSTER", "SETSLOT", &slot, "STABLE"]), "OK");
-    retry("the queue", async || queues.open(&queue, 1).await).await;
+    retry("the queue", async || queues.open(&queue, FIRST).await).await;
 }
 
 /// A shutdown waits for the pending calls of one master after another. Resharding can redirect a
@@ -194,7 +194,7 @@ async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
     let keys = (0..60).map(|n| device_queue(&format!("c{n}")));
     let keys: Vec<QueueKey> = keys.filter(|queue| queues.shard(queue) != 0).collect();
     for queue in &keys {
-        queues.open(queue, 1).await.unwrap();
+        queues.open(queue, FIRST).await.unwrap();
     }
     append(&*queues, &records(&keys, 0, 60)).await;
     // This blocks the runtime, so the Redis client does not notice that the slots move.
@@ -202,7 +202,7 @@ async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
     assert_ne!(cluster.nodes[0].command(&["DBSIZE"]), "0", "some queues have moved");
     // Delay the moved calls, so that a shutdown that does not wait for them ends first.
     assert_eq!(cluster.nodes[0].command(&["CLIENT", "PAUSE", "2000", "WRITE"]), "OK");
-    keys.iter().for_each(|queue| queues.remove(queue, 1));
+    keys.iter().for_each(|queue| queues.remove(queue, FIRST));
     redis.stop(TIMEOUT).await.unwrap();
     for master in &cluster.nodes[..3] {
         assert_eq!(master.command(&["DBSIZE"]), "0");
@@ -219,12 +219,12 @@ async fn a_replaced_master_does_not_confirm_durable_writes() {
     let redis = Redis::connect(sentinel.settings()).await.unwrap();
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
     let queue = device_queue("c");
-    queues.open(&queue, 1).await.unwrap();
-    queues.reserve_ids(&queue, 1, id_range(1, 1, 16), Arc::clone(&outcomes) as _, 0);
+    queues.open(&queue, FIRST).await.unwrap();
+    queues.reserve_ids(&queue, FIRST, id_range(1, 1, 16), Arc::clone(&outcomes) as _, 0);
     outcomes.stored(0).await;
     fail_over(&sentinel).await;
     wait_until("the promotion", async || has_role(&replica, "master")).await;
-    queues.reserve_ids(&queue, 1, id_range(17, 17, 16), Arc::clone(&outcomes) as _, 1);
+    queues.reserve_ids(&queue, FIRST, id_range(17, 17, 16), Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
     let commands = replica.command(&["INFO", "commandstats"]);
     assert!(commands.contains("cmdstat_evalsha"), "the node has not written to the new master");

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Appended, QueueKey, StorageError, Window};
+use sluice_storage::{Appended, Epoch, QueueKey, StorageError, Window};
 use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings, RedisTls};
-use sluice_storage_testing::contract::AppendOutcomes;
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST};
 use tokio::task::JoinSet;
 
 use crate::redis_helpers::{TIMEOUT, all, copy, device_queue, id_range, retry, texts, wait_until};
@@ -20,7 +20,7 @@ fn with_short_timeout(server: &RedisServer) -> RedisSettings {
 
 async fn fill(redis: &Redis, queue: &QueueKey, count: u64) {
     let queues = redis.queues();
-    queues.open(queue, 1).await.unwrap();
+    queues.open(queue, FIRST).await.unwrap();
     for offset in 0..count {
         queues.append(vec![copy(queue, offset, &offset.to_string())]).await.unwrap();
     }
@@ -39,14 +39,14 @@ async fn calls_during_an_outage_are_executed_afterwards() {
     assert_eq!(redis.problem(), None);
     server.kill();
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
-    queues.ack(&queue, 1, &[1], 3);
-    queues.mark_received(&queue, 1, &[2], Arc::clone(&outcomes) as _, 1);
-    queues.reserve_ids(&queue, 1, id_range(1, 7, 10), Arc::clone(&outcomes) as _, 2);
-    queues.ack(&queue, 1, &[3], 4);
-    queues.remove(&removed, 1);
-    let read = queues.read(&queue, 1, 0, 9, 99).await;
+    queues.ack(&queue, FIRST, &[1], 3);
+    queues.mark_received(&queue, FIRST, &[2], Arc::clone(&outcomes) as _, 1);
+    queues.reserve_ids(&queue, FIRST, id_range(1, 7, 10), Arc::clone(&outcomes) as _, 2);
+    queues.ack(&queue, FIRST, &[3], 4);
+    queues.remove(&removed, FIRST);
+    let read = queues.read(&queue, FIRST, 0, 9, 99).await;
     assert!(matches!(read, Err(StorageError::Unavailable(_))), "{read:?}");
-    let opened = queues.open(&queue, 1).await;
+    let opened = queues.open(&queue, FIRST).await;
     assert!(matches!(opened, Err(StorageError::Unavailable(_))));
     assert!(queues.append(vec![copy(&queue, 6, "6")]).await.is_err());
     assert!(
@@ -62,9 +62,9 @@ async fn calls_during_an_outage_are_executed_afterwards() {
     let received = |entry: &(u64, String, bool)| (entry.0, entry.2);
     let found: Vec<(u64, bool)> = all(&*queues, &queue).await.iter().map(received).collect();
     assert_eq!(found, [(2, true), (4, false), (5, false), (6, false), (7, false)]);
-    assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 7, 10)]);
+    assert_eq!(queues.open(&queue, FIRST).await.unwrap().id_ranges, [id_range(1, 7, 10)]);
     wait_until("the removal", async || {
-        matches!(queues.read(&removed, 1, 0, 9, 99).await, Err(StorageError::Fenced))
+        matches!(queues.read(&removed, FIRST, 0, 9, 99).await, Err(StorageError::Fenced))
     })
     .await;
     wait_until("a passing health check", async || redis.problem().is_none()).await;
@@ -80,10 +80,10 @@ async fn a_hanging_redis_executes_delayed_calls_once() {
     fill(&redis, &queue, 3).await;
     let queues = redis.queues();
     server.signal("STOP");
-    assert!(queues.read(&queue, 1, 0, 9, 99).await.is_err());
+    assert!(queues.read(&queue, FIRST, 0, 9, 99).await.is_err());
     let late = vec![copy(&queue, 3, "3"), copy(&queue, 4, "4")];
     assert!(queues.append(late.clone()).await.is_err());
-    queues.ack(&queue, 1, &[1], 2);
+    queues.ack(&queue, FIRST, &[1], 2);
     wait_until("a failing health check", async || redis.problem().is_some()).await;
     server.signal("CONT");
     let appended = retry("an append", async || queues.append(late.clone()).await).await;
@@ -109,7 +109,7 @@ async fn refused_writes_are_not_lost() {
         assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{code}: {appended:?}");
 
         server.command(&["CONFIG", "RESETSTAT"]);
-        queues.ack(&queue, 1, &[2], 3);
+        queues.ack(&queue, FIRST, &[2], 3);
         let is_refused = async || server.command(&["INFO", "errorstats"]).contains(code);
         wait_until("a refused acknowledgement", is_refused).await;
 
@@ -169,7 +169,7 @@ async fn an_acknowledgement_waits_until_the_acl_allows_all_its_writes() {
     fill(&redis, &queue, 3).await;
     assert_eq!(server.command(&["ACL", "SETUSER", "default", "-set"]), "OK");
     server.command(&["CONFIG", "RESETSTAT"]);
-    queues.ack(&queue, 1, &[1], 2);
+    queues.ack(&queue, FIRST, &[1], 2);
     let is_refused = async || server.command(&["INFO", "errorstats"]).contains("errorstat_");
     wait_until("a refused acknowledgement", is_refused).await;
     let length = "return redis.call('LLEN', redis.call('KEYS', '*}l')[1])";
@@ -188,7 +188,7 @@ async fn a_script_that_fails_after_a_write_is_not_repeated() {
     let redis = Redis::connect(settings).await.unwrap();
     let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 2).await;
-    queues.ack(&queue, 1, &[1], 3);
+    queues.ack(&queue, FIRST, &[1], 3);
     wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1"]).await;
     queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
     // The next append moves the sent entry from the list to a hash (the key that ends in `p`). A
@@ -230,7 +230,7 @@ async fn a_pubrec_above_the_send_position_does_not_make_the_list_grow() {
     let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     let outcomes = Arc::new(AppendOutcomes::default());
-    queues.mark_received(&queue, 1, &[1], Arc::clone(&outcomes) as _, 1);
+    queues.mark_received(&queue, FIRST, &[1], Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
     for offset in 3..50 {
         queues.append(vec![copy(&queue, offset, &offset.to_string())]).await.unwrap();
@@ -239,7 +239,11 @@ async fn a_pubrec_above_the_send_position_does_not_make_the_list_grow() {
     assert_eq!(server.command(&["EVAL", length, "0"]), "3");
     assert_eq!(texts(&*queues, &queue).await, ["0", "47", "48", "49"]);
     assert!(all(&*queues, &queue).await[0].2, "the first entry keeps its PUBREC");
-    assert_eq!(queues.open(&queue, 1).await.unwrap().sent_below, 48, "the others are not resends");
+    assert_eq!(
+        queues.open(&queue, FIRST).await.unwrap().sent_below,
+        48,
+        "the others are not resends"
+    );
 }
 
 /// Redis evicts the list of a queue while its messages are in flight. A PUBREC or an
@@ -261,10 +265,10 @@ async fn an_evicted_entry_can_be_acknowledged() {
         }
         if is_pubrec {
             let outcomes = Arc::new(AppendOutcomes::default());
-            queues.mark_received(&queue, 1, seqs, Arc::clone(&outcomes) as _, 1);
+            queues.mark_received(&queue, FIRST, seqs, Arc::clone(&outcomes) as _, 1);
             outcomes.stored(1).await;
         } else {
-            queues.remove_entries(&queue, 1, seqs).await.unwrap();
+            queues.remove_entries(&queue, FIRST, seqs).await.unwrap();
         }
         if !appends_first {
             queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
@@ -282,12 +286,12 @@ async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
     let connect = || Redis::connect(RedisSettings { queue_limit: 3, ..server.settings() });
     let crashed = connect().await.unwrap();
     let (queue, queues) = (device_queue("c"), crashed.queues());
-    queues.open(&queue, 1).await.unwrap();
+    queues.open(&queue, FIRST).await.unwrap();
     let outcomes = Arc::new(AppendOutcomes::default());
     for seq in 1..=5 {
         queues.append(vec![copy(&queue, seq, &seq.to_string())]).await.unwrap();
-        queues.mark_sent(&queue, 1, seq + 1);
-        queues.mark_received(&queue, 1, &[seq], Arc::clone(&outcomes) as _, seq);
+        queues.mark_sent(&queue, FIRST, seq + 1);
+        queues.mark_received(&queue, FIRST, &[seq], Arc::clone(&outcomes) as _, seq);
         outcomes.stored(seq).await;
         // This read waits for `mark_sent`.
         all(&*queues, &queue).await;
@@ -313,7 +317,7 @@ async fn a_summary_omits_evicted_entries() {
         let (queue, queues) = (device_queue("c"), redis.queues());
         fill(&redis, &queue, 2).await;
         if has_spilled {
-            queues.ack(&queue, 1, &[1], 3);
+            queues.ack(&queue, FIRST, &[1], 3);
             wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1"])
                 .await;
             queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
@@ -322,7 +326,7 @@ async fn a_summary_omits_evicted_entries() {
         }
         let evict = "return redis.call('DEL', redis.call('KEYS', '*}' .. ARGV[1])[1])";
         assert_eq!(server.command(&["EVAL", evict, "0", suffix]), "1");
-        let summary = queues.summary(&queue, 1).await.unwrap();
+        let summary = queues.summary(&queue, FIRST).await.unwrap();
         assert_eq!((summary.messages, summary.oldest_ms.is_some()), (left, left > 0), "{suffix}");
     }
 }
@@ -350,12 +354,12 @@ async fn an_acknowledgement_waits_until_the_scripts_can_be_loaded() {
     let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     // This opens the connection for acknowledgements.
-    queues.ack(&queue, 1, &[1], 2);
+    queues.ack(&queue, FIRST, &[1], 2);
     wait_until("the first acknowledgement", async || texts(&*queues, &queue).await == ["1", "2"])
         .await;
     server.command(&["SCRIPT", "FLUSH"]);
     server.command(&["ACL", "SETUSER", "default", "-script"]);
-    queues.ack(&queue, 1, &[2], 3);
+    queues.ack(&queue, FIRST, &[2], 3);
     wait_until("a refused script", async || {
         let errors = server.command(&["INFO", "errorstats"]);
         errors.contains("NOSCRIPT") && errors.contains("NOPERM")
@@ -373,10 +377,10 @@ async fn a_removal_returns_only_after_redis_has_executed_it() {
     let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     // This opens the connection for removals.
-    queues.remove_entries(&queue, 1, &[1]).await.unwrap();
+    queues.remove_entries(&queue, FIRST, &[1]).await.unwrap();
     server.command(&["SCRIPT", "FLUSH"]);
     server.command(&["ACL", "SETUSER", "default", "-script"]);
-    let mut removal = queues.remove_entries(&queue, 1, &[2]);
+    let mut removal = queues.remove_entries(&queue, FIRST, &[2]);
     let is_refused = async || server.command(&["INFO", "errorstats"]).contains("NOPERM");
     tokio::select! {
         biased;
@@ -402,19 +406,19 @@ async fn unusual_client_ids_have_their_own_queues() {
     keys.push(QueueKey::DeviceGroup("a".into()));
     let queues = redis.queues();
     for (offset, queue) in (0_u64..).zip(&keys) {
-        queues.open(queue, 1).await.unwrap();
+        queues.open(queue, FIRST).await.unwrap();
         // Exceed the limit of the queue, and acknowledge out of order.
         for step in 0..4 {
             let number = offset * 4 + step;
             queues.append(vec![copy(queue, number, &number.to_string())]).await.unwrap();
         }
-        queues.ack(queue, 1, &[4], 1);
+        queues.ack(queue, FIRST, &[4], 1);
     }
     for (offset, queue) in (0_u64..).zip(&keys) {
         assert_eq!(texts(&*queues, queue).await, [(offset * 4 + 2).to_string()]);
     }
     assert_ne!(server.command(&["DBSIZE"]), "0");
-    keys.iter().for_each(|queue| queues.remove(queue, 1));
+    keys.iter().for_each(|queue| queues.remove(queue, FIRST));
     redis.stop(Duration::from_secs(15)).await.unwrap();
     assert_eq!(server.command(&["DBSIZE"]), "0");
 }
@@ -426,24 +430,25 @@ async fn an_earlier_owner_is_fenced() {
     let earlier = Redis::connect(server.settings()).await.unwrap();
     let later = Redis::connect(server.settings()).await.unwrap();
     let (queue, outcomes) = (device_queue("c"), Arc::new(AppendOutcomes::default()));
-    earlier.queues().open_with_epoch(&queue, 1, 700).await.unwrap();
+    let (earlier_epoch, later_epoch) = (Epoch::new(700), Epoch::new(70_000_000_000));
+    earlier.queues().open_with_epoch(&queue, FIRST, earlier_epoch).await.unwrap();
     let stale = earlier.queues();
     stale.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
-    later.queues().open_with_epoch(&queue, 1, 70_000_000_000).await.unwrap();
-    let opened = earlier.queues().open_with_epoch(&queue, 1, 700).await;
+    later.queues().open_with_epoch(&queue, FIRST, later_epoch).await.unwrap();
+    let opened = earlier.queues().open_with_epoch(&queue, FIRST, earlier_epoch).await;
     assert!(matches!(opened, Err(StorageError::Fenced)), "a delayed open is fenced");
-    stale.reserve_ids(&queue, 1, id_range(1, 9, 9), Arc::clone(&outcomes) as _, 1);
-    stale.mark_received(&queue, 1, &[1], Arc::clone(&outcomes) as _, 2);
-    stale.ack(&queue, 1, &[2], 3);
+    stale.reserve_ids(&queue, FIRST, id_range(1, 9, 9), Arc::clone(&outcomes) as _, 1);
+    stale.mark_received(&queue, FIRST, &[1], Arc::clone(&outcomes) as _, 2);
+    stale.ack(&queue, FIRST, &[2], 3);
     outcomes.stored(1).await;
     outcomes.stored(2).await;
-    let read = stale.read(&queue, 1, 0, 9, 99).await;
+    let read = stale.read(&queue, FIRST, 0, 9, 99).await;
     assert!(matches!(read, Err(StorageError::Fenced)), "the earlier owner is fenced");
     let queues = later.queues();
     let found = all(&*queues, &queue).await;
     let entry = |n: u64| (n + 1, n.to_string(), false);
     assert_eq!(found, [entry(0), entry(1), entry(2)]);
-    assert!(queues.open(&queue, 1).await.unwrap().id_ranges.is_empty());
+    assert!(queues.open(&queue, FIRST).await.unwrap().id_ranges.is_empty());
 }
 
 /// The node only writes to masters.
@@ -509,7 +514,7 @@ async fn read_large_pages(buffer_limit: &str) -> String {
     let settings = RedisSettings { read_timeout: TIMEOUT, ..server.settings() };
     let redis = Redis::connect(settings).await.unwrap();
     let (queue, queues) = (device_queue("c"), redis.queues());
-    queues.open(&queue, 1).await.unwrap();
+    queues.open(&queue, FIRST).await.unwrap();
     queues.append(vec![copy(&queue, 0, &"m".repeat(2 << 20))]).await.unwrap();
     let limit = format!("normal {buffer_limit} 0 0");
     assert_eq!(server.command(&["CONFIG", "SET", "client-output-buffer-limit", &limit]), "OK");
@@ -517,7 +522,9 @@ async fn read_large_pages(buffer_limit: &str) -> String {
     let mut reads = JoinSet::new();
     for _ in 0..100 {
         let (queue, queues) = (queue.clone(), Arc::clone(&queues));
-        reads.spawn(async move { queues.read(&queue, 1, 0, 9, 99).await.unwrap().messages.len() });
+        reads.spawn(
+            async move { queues.read(&queue, FIRST, 0, 9, 99).await.unwrap().messages.len() },
+        );
     }
     assert_eq!(reads.join_all().await, [1; 100]);
     server.command(&["INFO", "commandstats"])

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use sluice_storage::{Appended, QueueAppend, StorageError, Window};
 use sluice_storage_cluster::{Redis, RedisSettings};
-use sluice_storage_testing::contract::AppendOutcomes;
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST};
 
 use crate::redis_helpers::{
-    all, append, copy, device_queue, expected, id_range, records, retry, texts, wait_until,
+    FIRST_EPOCH, SECOND_EPOCH, THIRD_EPOCH, all, append, copy, device_queue, expected, id_range,
+    records, retry, texts, wait_until,
 };
 use crate::redis_server::RedisServer;
 
@@ -26,7 +27,7 @@ async fn appends_are_idempotent() {
     let (first, second) = (device_queue("one"), device_queue("two"));
     let queues = redis.queues();
     for queue in [&first, &second] {
-        queues.open(queue, 1).await.unwrap();
+        queues.open(queue, FIRST).await.unwrap();
     }
     let records = records(&[first.clone(), second.clone()], 0, 40);
     for from in [0, 0, 13, 39, 2] {
@@ -44,24 +45,24 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
     let redis = Redis::connect(settings(&server)).await.unwrap();
     let (queue, removed, queues) = (device_queue("c"), device_queue("gone"), redis.queues());
     for queue in [&queue, &removed] {
-        queues.open_with_epoch(queue, 1, 7).await.unwrap();
+        queues.open_with_epoch(queue, FIRST, FIRST_EPOCH).await.unwrap();
     }
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 30)).await;
-    queues.ack(&queue, 1, &[1, 2, 5], 6);
-    queues.remove(&removed, 1);
+    queues.ack(&queue, FIRST, &[1, 2, 5], 6);
+    queues.remove(&removed, FIRST);
     assert_eq!(texts(&*queues, &queue).await.len(), 27);
     let before = all(&*queues, &queue).await;
     for _ in 0..2 {
         server.kill();
         server.run();
-        let found = retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await);
+        let found = retry("the queue", async || queues.read(&queue, FIRST, 0, 50, 1 << 20).await);
         assert_eq!(found.await.next_seq, 31);
         assert_eq!(all(&*queues, &queue).await, before);
     }
     append(&*queues, &records(std::slice::from_ref(&queue), 30, 40)).await;
     let found = all(&*queues, &queue).await;
     assert_eq!((found.len(), found.last().map(|last| last.0)), (37, Some(40)));
-    let read = queues.read(&removed, 1, 0, 9, 99).await;
+    let read = queues.read(&removed, FIRST, 0, 9, 99).await;
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
@@ -75,7 +76,7 @@ async fn recent_writes_are_restored_even_if_a_call_is_cancelled() {
     let settings = RedisSettings { quota_windows, replica_lag, ..settings(&server) };
     let redis = Redis::connect(settings).await.unwrap();
     let (queue, queues, bucket) = (device_queue("c"), redis.queues(), redis.quota_bucket());
-    queues.open(&queue, 1).await.unwrap();
+    queues.open(&queue, FIRST).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 500)).await;
     server.kill();
     server.run();
@@ -85,7 +86,7 @@ async fn recent_writes_are_restored_even_if_a_call_is_cancelled() {
         matches!(tokio::time::timeout(time_limit, bucket.draw(1)).await, Ok(Ok(_)))
     })
     .await;
-    let found = retry("the queue", async || queues.read(&queue, 1, 0, 1, 1 << 20).await).await;
+    let found = retry("the queue", async || queues.read(&queue, FIRST, 0, 1, 1 << 20).await).await;
     assert_eq!(texts(&*queues, &queue).await, expected(0, 1, 500), "{found:?}");
 }
 
@@ -99,20 +100,20 @@ async fn repeated_writes_restore_the_sequence_numbers() {
         Redis::connect(settings(&server)).await.unwrap(),
     );
     let (queue, queues) = (device_queue("c"), second.queues());
-    first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
+    first.queues().open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
     let records = records(std::slice::from_ref(&queue), 0, 10);
     append(&*first.queues(), &records).await;
     append(&*queues, &records).await;
     // An empty append must not affect the replay. The dispatcher sends one when a write only has to
     // remove moved messages from their old queues.
-    let empty = QueueAppend { queue: queue.clone(), incarnation: 1, entries: Vec::new() };
+    let empty = QueueAppend { queue: queue.clone(), incarnation: FIRST, entries: Vec::new() };
     queues.append(vec![empty]).await.unwrap();
     let before = all(&*queues, &queue).await;
     assert_eq!(before.len(), 10);
     drop(first);
     server.kill();
     server.run();
-    retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await).await;
+    retry("the queue", async || queues.read(&queue, FIRST, 0, 50, 1 << 20).await).await;
     assert_eq!(all(&*queues, &queue).await, before);
 }
 
@@ -129,7 +130,7 @@ async fn late_writes_keep_their_sequence_numbers() {
     );
     let (queue, queues) = (device_queue("c"), late.queues());
     let entries = |from, to| records(std::slice::from_ref(&queue), from, to);
-    successor.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
+    successor.queues().open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
     append(&*successor.queues(), &entries(0, 5)).await;
     server.command(&["save"]);
     append(&*successor.queues(), &entries(5, 10)).await;
@@ -138,7 +139,7 @@ async fn late_writes_keep_their_sequence_numbers() {
     drop(successor);
     server.kill();
     server.run();
-    retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await).await;
+    retry("the queue", async || queues.read(&queue, FIRST, 0, 50, 1 << 20).await).await;
     assert_eq!(all(&*queues, &queue).await, before[..7]);
 }
 
@@ -154,15 +155,15 @@ async fn moved_entries_do_not_come_back() {
     );
     let (queue, queues) = (device_queue("c"), second.queues());
     let records = records(std::slice::from_ref(&queue), 0, 5);
-    first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
+    first.queues().open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
     append(&*first.queues(), &records).await;
-    queues.remove_entries(&queue, 1, &[2, 3]).await.unwrap();
+    queues.remove_entries(&queue, FIRST, &[2, 3]).await.unwrap();
     append(&*queues, &records).await;
     let before = all(&*queues, &queue).await;
     drop(first);
     server.kill();
     server.run();
-    retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await).await;
+    retry("the queue", async || queues.read(&queue, FIRST, 0, 50, 1 << 20).await).await;
     assert_eq!((before.len(), all(&*queues, &queue).await), (3, before));
 }
 
@@ -177,15 +178,19 @@ async fn packet_ids_of_an_earlier_connection_are_restored() {
     );
     let (queue, queues) = (device_queue("c"), second.queues());
     let (range, outcomes) = (id_range(1, 40, 16), Arc::new(AppendOutcomes::default()));
-    first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
+    first.queues().open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
     append(&*first.queues(), &records(std::slice::from_ref(&queue), 0, 3)).await;
-    first.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 1);
+    first.queues().reserve_ids(&queue, FIRST, range, Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
     drop(first);
-    assert_eq!(queues.open_with_epoch(&queue, 1, 8).await.unwrap().id_ranges, [range]);
+    assert_eq!(
+        queues.open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap().id_ranges,
+        [range]
+    );
     server.kill();
     server.run();
-    let state = retry("the queue", async || queues.open_with_epoch(&queue, 1, 9).await).await;
+    let state =
+        retry("the queue", async || queues.open_with_epoch(&queue, FIRST, THIRD_EPOCH).await).await;
     assert_eq!(state.id_ranges, [range]);
 }
 
@@ -200,24 +205,27 @@ async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection
     let earlier = Redis::connect(settings.clone()).await.unwrap();
     let newer = Redis::connect(settings).await.unwrap();
     let (queue, outcomes) = (device_queue("c"), Arc::new(AppendOutcomes::default()));
-    earlier.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
+    earlier.queues().open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
     append(&*earlier.queues(), &records(std::slice::from_ref(&queue), 0, 3)).await;
     server.command(&["save"]);
-    newer.queues().open_with_epoch(&queue, 1, 8).await.unwrap();
+    newer.queues().open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap();
     server.kill();
     server.run();
 
     let (late, range) = (id_range(1, 1, 16), id_range(3, 1, 16));
-    earlier.queues().reserve_ids(&queue, 1, late, Arc::clone(&outcomes) as _, 1);
+    earlier.queues().reserve_ids(&queue, FIRST, late, Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
-    newer.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 2);
+    newer.queues().reserve_ids(&queue, FIRST, range, Arc::clone(&outcomes) as _, 2);
     outcomes.stored(2).await;
-    // An `ack` without sequence numbers reports that the earlier connection has ended. Its node
-    // then sends the reservation without an epoch, so Redis cannot fence it.
-    earlier.queues().ack(&queue, 1, &[], 1);
-    earlier.queues().reserve_ids(&queue, 1, late, Arc::clone(&outcomes) as _, 3);
+    // After the earlier connection has ended, its node sends the reservation without an epoch, so
+    // Redis cannot fence it.
+    earlier.queues().close(&queue, FIRST, 1);
+    earlier.queues().reserve_ids(&queue, FIRST, late, Arc::clone(&outcomes) as _, 3);
     outcomes.stored(3).await;
-    assert_eq!(newer.queues().open_with_epoch(&queue, 1, 9).await.unwrap().id_ranges, [range]);
+    assert_eq!(
+        newer.queues().open_with_epoch(&queue, FIRST, THIRD_EPOCH).await.unwrap().id_ranges,
+        [range]
+    );
 }
 
 #[tokio::test]
@@ -228,14 +236,14 @@ async fn a_read_restores_the_epoch_that_redis_has_lost() {
     let newer = Redis::connect(settings).await.unwrap();
     let (queue, earlier_queues, newer_queues) =
         (device_queue("c"), earlier.queues(), newer.queues());
-    earlier_queues.open_with_epoch(&queue, 1, 7).await.unwrap();
+    earlier_queues.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
     server.command(&["save"]);
-    newer_queues.open_with_epoch(&queue, 1, 8).await.unwrap();
+    newer_queues.open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap();
     server.kill();
     server.run();
-    retry("the queue", async || earlier_queues.read(&queue, 1, 0, 9, 99).await).await;
-    retry("the queue", async || newer_queues.read(&queue, 1, 0, 9, 99).await).await;
-    let read = earlier_queues.read(&queue, 1, 0, 9, 99).await;
+    retry("the queue", async || earlier_queues.read(&queue, FIRST, 0, 9, 99).await).await;
+    retry("the queue", async || newer_queues.read(&queue, FIRST, 0, 9, 99).await).await;
+    let read = earlier_queues.read(&queue, FIRST, 0, 9, 99).await;
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
@@ -249,19 +257,19 @@ async fn a_send_position_is_not_final_if_redis_may_have_lost_a_newer_connection(
     let newer = Redis::connect(settings(&server)).await.unwrap();
     let (queue, queues) = (device_queue("c"), earlier.queues());
     let outcomes = Arc::new(AppendOutcomes::default());
-    queues.open_with_epoch(&queue, 1, 7).await.unwrap();
+    queues.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 3)).await;
-    queues.reserve_ids(&queue, 1, id_range(1, 1, 16), Arc::clone(&outcomes) as _, 1);
+    queues.reserve_ids(&queue, FIRST, id_range(1, 1, 16), Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
-    newer.queues().open_with_epoch(&queue, 1, 8).await.unwrap();
-    newer.queues().mark_sent(&queue, 1, 4);
+    newer.queues().open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap();
+    newer.queues().mark_sent(&queue, FIRST, 4);
     drop(newer);
     server.kill();
     server.run();
 
-    retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await).await;
-    queues.ack(&queue, 1, &[], 1);
-    let sent_below = queues.open_with_epoch(&queue, 1, 9).await.unwrap().sent_below;
+    retry("the queue", async || queues.read(&queue, FIRST, 0, 50, 1 << 20).await).await;
+    queues.close(&queue, FIRST, 1);
+    let sent_below = queues.open_with_epoch(&queue, FIRST, THIRD_EPOCH).await.unwrap().sent_below;
     assert!(sent_below >= 4, "only the messages below {sent_below} get DUP");
 }
 
@@ -274,10 +282,10 @@ async fn a_lost_idle_queue_keeps_its_sequence_numbers() {
     let redis = Redis::connect(RedisSettings { replica_lag, ..settings(&server) }).await.unwrap();
     let (queue, other, queues) = (device_queue("c"), device_queue("other"), redis.queues());
     for queue in [&queue, &other] {
-        queues.open_with_epoch(queue, 1, 7).await.unwrap();
+        queues.open_with_epoch(queue, FIRST, FIRST_EPOCH).await.unwrap();
     }
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 5)).await;
-    queues.ack(&queue, 1, &[1, 2, 3, 4, 5], 6);
+    queues.ack(&queue, FIRST, &[1, 2, 3, 4, 5], 6);
     tokio::time::sleep(Duration::from_millis(20)).await;
     append(&*queues, &[copy(&other, 5, "5")]).await;
     server.kill();
@@ -285,7 +293,7 @@ async fn a_lost_idle_queue_keeps_its_sequence_numbers() {
     let next = vec![copy(&queue, 6, "6")];
     let append = async || queues.append(next.clone()).await;
     assert_eq!(retry("an append", append).await, [Appended::NoQueue]);
-    queues.restore(&queue, 1).await.unwrap();
+    queues.restore(&queue, FIRST).await.unwrap();
     assert_eq!(append().await.unwrap(), [Appended::Added { first_seq: 6, skipped: 0 }]);
     assert_eq!(all(&*queues, &queue).await, [(6, "6".to_owned(), false)]);
 }
@@ -300,15 +308,15 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     let queues = redis.queues();
     let (old, removed) = (device_queue("old"), device_queue("gone"));
     for queue in [&old, &removed] {
-        queues.open(queue, 1).await.unwrap();
+        queues.open(queue, FIRST).await.unwrap();
     }
     append(&*queues, &records(std::slice::from_ref(&old), 0, 10)).await;
     replica.wait_until_in_sync_with(&master);
     // Stop replication.
     replica.signal("STOP");
     let fresh = device_queue("fresh");
-    queues.open(&fresh, 1).await.unwrap();
-    queues.remove(&removed, 1);
+    queues.open(&fresh, FIRST).await.unwrap();
+    queues.remove(&removed, FIRST);
     append(&*queues, &records(&[old.clone(), fresh.clone()], 10, 30)).await;
     let before = (all(&*queues, &old).await, all(&*queues, &fresh).await);
     assert_eq!((before.0.len(), before.1.len()), (20, 10));
@@ -324,7 +332,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     assert_eq!(found[..10], before.1[..]);
     assert_eq!(found.len(), 15);
     wait_until("the removal", async || {
-        matches!(queues.read(&removed, 1, 0, 9, 99).await, Err(StorageError::Fenced))
+        matches!(queues.read(&removed, FIRST, 0, 9, 99).await, Err(StorageError::Fenced))
     })
     .await;
 }
@@ -338,15 +346,15 @@ async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     let redis = Redis::connect(settings(&master)).await.unwrap();
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
     let queue = device_queue("c");
-    queues.open(&queue, 1).await.unwrap();
+    queues.open(&queue, FIRST).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 4)).await;
-    queues.reserve_ids(&queue, 1, id_range(1, 40, 16), Arc::clone(&outcomes) as _, 1);
+    queues.reserve_ids(&queue, FIRST, id_range(1, 40, 16), Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
     replica.wait_until_in_sync_with(&master);
     replica.signal("STOP");
     let late_count = || sluice_telemetry::metrics::REDIS_REPLICA_LATE.get();
     let before = late_count();
-    queues.mark_received(&queue, 1, &[2], Arc::clone(&outcomes) as _, 2);
+    queues.mark_received(&queue, FIRST, &[2], Arc::clone(&outcomes) as _, 2);
     wait_until("a WAIT that times out", async || late_count() > before).await;
     assert_eq!(outcomes.all().len(), 1, "no PUBREL before a replica has the PUBREC");
     replica.signal("CONT");
@@ -354,10 +362,10 @@ async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     master.kill();
     replica.kill();
     replica.replace(&master);
-    let found = retry("the queue", async || queues.read(&queue, 1, 0, 9, 999).await).await;
+    let found = retry("the queue", async || queues.read(&queue, FIRST, 0, 9, 999).await).await;
     let has_pubrec: Vec<bool> = found.messages.iter().map(|entry| entry.has_pubrec).collect();
     assert_eq!(has_pubrec, [false, true, false, false]);
-    let state = queues.open(&queue, 1).await.unwrap();
+    let state = queues.open(&queue, FIRST).await.unwrap();
     assert_eq!(state.id_ranges, [id_range(1, 40, 16)]);
     assert!(state.sent_below >= 5, "all four messages must count as possibly sent");
 }

@@ -2,6 +2,7 @@
 //! and 500 bytes per queue, at any depth and after most messages were acknowledged.
 
 use sluice_storage_cluster::Redis;
+use sluice_storage_testing::contract::FIRST;
 
 use crate::redis_helpers::{copy, device_queue};
 use crate::redis_server::RedisServer;
@@ -28,17 +29,18 @@ async fn check_memory(queues: u64, depth: u64, payload: usize, is_acked: fn(u64)
     let before = used_bytes(&server);
     for number in 0..queues {
         let queue = key(number);
-        store.open(&queue, 1).await.unwrap();
+        store.open(&queue, FIRST).await.unwrap();
         let copies = (0..depth).map(|offset| copy(&queue, offset, &text));
         let entries = copies.flat_map(|append| append.entries).collect();
-        let append = sluice_storage::QueueAppend { queue: queue.clone(), incarnation: 1, entries };
+        let append =
+            sluice_storage::QueueAppend { queue: queue.clone(), incarnation: FIRST, entries };
         store.append(vec![append]).await.unwrap();
         let acked: Vec<u64> = (1..=depth).filter(|seq| is_acked(*seq)).collect();
         // Several acknowledgements per call.
         for chunk in acked.chunks(7) {
-            store.ack(&queue, 1, chunk, depth);
+            store.ack(&queue, FIRST, chunk, depth);
         }
-        store.read(&queue, 1, 0, 1, 1).await.unwrap();
+        store.read(&queue, FIRST, 0, 1, 1).await.unwrap();
     }
     let kept = (1..=depth).filter(|seq| !is_acked(*seq)).count() as u64;
     let cost = used_bytes(&server) - before;
