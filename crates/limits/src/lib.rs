@@ -102,8 +102,6 @@ pub const DEFAULT_TOPIC_ALIASES: usize = 10;
 
 // === limits without a setting ===
 
-/// The largest configurable size of a DEVICE queue (DEV-5). A higher value aborts startup.
-pub const QUEUE_MESSAGES_MAX: usize = 100_000_000;
 /// Bytes in one batch (one log record). A full batch is appended, and a new one starts.
 pub const BATCH_BYTES: usize = 256 * KB;
 /// Messages in one batch (one log record). See [`BATCH_BYTES`].
@@ -121,9 +119,6 @@ pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
 /// size if a client leaves one message unacknowledged while it acknowledges 32 768 later ones. It
 /// then has an entry of 24 bytes for every possible ID.
 pub const PACKET_ID_TABLE_BYTES: usize = 65_536 * 24;
-/// Memory used by a retained message, excluding its topic, properties and payload. The default of
-/// `mqtt.retain-msg.max-count` is derived from it.
-pub const RETAINED_MESSAGE_BYTES: u64 = 512;
 /// Memory used by a subscription, excluding its filter.
 pub const SUBSCRIPTION_BYTES: u64 = 256;
 /// Concurrent connections to the HTTP listener. At the limit, a new connection replaces one from
@@ -170,7 +165,6 @@ const _: () = assert!(DEFAULT_INBOUND_BUDGET_BYTES >= 64 * DEFAULT_READ_AHEAD_BY
 const _: () = assert!(4 * DEFAULT_RECEIVE_MAXIMUM < CONTROL_PACKET_BYTES);
 // A page fits into the buffer of a connection.
 const _: () = assert!(QUEUE_PAGE_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
-const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
 // If storage is slow, the claim timeout refuses a CONNECT before the connect timeout or the append
 // timeout expires.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
