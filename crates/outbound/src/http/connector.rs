@@ -20,6 +20,7 @@ use hyper_util::rt::TokioIo;
 use sluice_telemetry::task;
 use tokio::sync::Semaphore;
 
+use super::usage::{Counted, Usage};
 use crate::{ConnectError, Connection, Endpoint};
 
 /// The absolute URI that the client requires, or `None` if `path` is invalid. Its scheme and host
@@ -39,24 +40,41 @@ pub(super) fn uri(path: &str) -> Option<Uri> {
 pub(super) struct Connector {
     endpoint: Arc<Endpoint>,
     timeout: Duration,
-    attempts: Option<Arc<Semaphore>>,
+    pool: Option<Arc<PoolLimits>>,
+}
+
+struct PoolLimits {
+    attempts: Semaphore,
+    usage: Usage,
 }
 
 impl Connector {
     pub(super) fn new(endpoint: Endpoint, timeout: Duration) -> Self {
-        Self { endpoint: Arc::new(endpoint), timeout, attempts: None }
+        Self { endpoint: Arc::new(endpoint), timeout, pool: None }
     }
 
     /// While `max` attempts are in progress, further ones fail with [`ConnectorError::Busy`].
-    pub(super) fn with_max_attempts(self, max: usize) -> Self {
-        Self { attempts: Some(Arc::new(Semaphore::new(max))), ..self }
+    pub(super) fn for_pool(self, max: usize, usage: Usage) -> Self {
+        Self { pool: Some(Arc::new(PoolLimits { attempts: Semaphore::new(max), usage })), ..self }
     }
 
     async fn connect(self, opened_for: Option<RequestId>) -> Result<Stream, ConnectorError> {
-        let permit = self.attempts.as_deref().map(Semaphore::try_acquire).transpose();
-        let _permit = permit.map_err(|_| ConnectorError::Busy)?;
+        let Some(pool) = &self.pool else {
+            return Ok(Stream { io: self.open().await?, opened_for, _counted: None });
+        };
+        // Once the request has another connection, this future runs outside of its scope.
+        let is_served = || RequestId::current() != opened_for;
+        pool.usage.wait_for_shortage(is_served).await;
+        if is_served() {
+            return Err(ConnectorError::NotNeeded);
+        }
+        let _permit = pool.attempts.try_acquire().map_err(|_| ConnectorError::Busy)?;
+        Ok(Stream { io: self.open().await?, opened_for, _counted: Some(pool.usage.connection()) })
+    }
+
+    async fn open(&self) -> Result<TokioIo<Box<dyn Connection>>, ConnectorError> {
         match tokio::time::timeout(self.timeout, self.endpoint.connect()).await {
-            Ok(Ok(connection)) => Ok(Stream { io: TokioIo::new(connection), opened_for }),
+            Ok(Ok(connection)) => Ok(TokioIo::new(connection)),
             Ok(Err(error)) => Err(ConnectorError::Connect(Arc::new(error))),
             Err(_) => Err(ConnectorError::Timeout),
         }
@@ -73,7 +91,7 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        Box::pin(self.clone().connect(CURRENT_REQUEST.try_with(|id| *id).ok()))
+        Box::pin(self.clone().connect(RequestId::current()))
     }
 }
 
@@ -86,6 +104,8 @@ pub(super) enum ConnectorError {
     Timeout,
     #[error("too many connection attempts are in progress")]
     Busy,
+    #[error("the request has another connection")]
+    NotNeeded,
 }
 
 impl ConnectorError {
@@ -109,6 +129,10 @@ impl RequestId {
         Self(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
+    fn current() -> Option<Self> {
+        CURRENT_REQUEST.try_with(|id| *id).ok()
+    }
+
     /// Runs `request`, and marks the connection that it opens.
     pub(super) fn scope<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
         CURRENT_REQUEST.scope(self, request)
@@ -125,6 +149,7 @@ impl RequestId {
 pub(super) struct Stream {
     io: TokioIo<Box<dyn Connection>>,
     opened_for: Option<RequestId>,
+    _counted: Option<Counted>,
 }
 
 impl connect::Connection for Stream {

@@ -7,6 +7,7 @@
 mod connector;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 
 use self::connector::{Connector, ConnectorError, NamedTasks, RequestId};
+use self::usage::Usage;
 use crate::{ConnectError, Endpoint, InvalidSetting, OutboundTlsConfig};
 
 /// How to reach the service.
@@ -47,6 +49,7 @@ pub struct HttpClient {
     pooled: Client<Connector, Full<Bytes>>,
     /// Opens a connection for each request.
     unpooled: Client<Connector, Full<Bytes>>,
+    usage: Usage,
     headers: HeaderMap,
     timeout: Duration,
     max_response_bytes: usize,
@@ -91,12 +94,14 @@ impl HttpClient {
         endpoint.only_public_addresses = config.only_public_addresses;
         endpoint.tls = is_encrypted.then(|| config.tls.load()).transpose()?;
         let connector = Connector::new(endpoint, config.timeout);
-        let limited = connector.clone().with_max_attempts(config.max_idle);
+        let usage = Usage::default();
+        let limited = connector.clone().for_pool(config.max_idle, usage.clone());
         let mut builder = Client::builder(NamedTasks);
         builder.set_host(false).retry_canceled_requests(false).pool_idle_timeout(None);
         Ok(Self {
             pooled: builder.pool_max_idle_per_host(config.max_idle).build(limited),
             unpooled: builder.pool_max_idle_per_host(0).build(connector),
+            usage,
             headers: default_headers(config, &authority)
                 .map_err(|text| InvalidSetting::Header(text.into()))?,
             timeout: config.timeout,
@@ -127,6 +132,7 @@ impl HttpClient {
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestError> {
+        let _counted = self.usage.request();
         let response = self.send(request).await.map_err(|error| self.request_error(error))?;
         let (head, body) = response.into_parts();
         let body = match Limited::new(body, self.max_response_bytes).collect().await {
@@ -157,7 +163,9 @@ impl HttpClient {
         match ConnectorError::of(&error) {
             Some(ConnectorError::Connect(error)) => RequestError::Connect(Arc::clone(error)),
             Some(ConnectorError::Timeout) => RequestError::Timeout(self.timeout),
-            Some(ConnectorError::Busy) | None => RequestError::NoResponse(error),
+            Some(ConnectorError::Busy | ConnectorError::NotNeeded) | None => {
+                RequestError::NoResponse(error)
+            }
         }
     }
 }

@@ -135,6 +135,31 @@ async fn idle_connections_are_limited_reused_and_closed_with_the_client() {
 }
 
 #[tokio::test]
+async fn consecutive_requests_share_one_connection() {
+    let service = Service::start().await;
+    let client = service.client(|_| ());
+    let requests = task::spawn("requests", async move {
+        for _ in 0..100 {
+            client.request(Method::GET, "/", HeaderMap::new(), Bytes::new()).await.unwrap();
+        }
+    });
+    let (mut stream, _) = service.0.accept().await.unwrap();
+    stream.set_nodelay(true).unwrap();
+    let responses = async {
+        for _ in 0..100 {
+            read_request(&mut stream).await;
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\n").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            stream.write_all(b"body").await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = responses => requests.await.unwrap(),
+        _ = service.0.accept() => panic!("the client opened a second connection"),
+    }
+}
+
+#[tokio::test]
 async fn a_request_that_fails_on_a_new_connection_is_not_repeated() {
     let service = Service::start().await;
     let request = get(&service.client(|_| ()));
@@ -225,7 +250,9 @@ async fn connection_attempts_without_a_request_are_limited_and_time_out() {
     let tls = ClientConfig::builder().with_root_certificates(RootCertStore::empty());
     let (mut endpoint, ..) = parse_url(&format!("https://127.0.0.1:{}", service.port())).unwrap();
     endpoint.tls = Some(Arc::new(tls.with_no_client_auth()));
-    let mut connector = Connector::new(endpoint, Duration::from_secs(60)).with_max_attempts(1);
+    let usage = Usage::default();
+    let _other_request = usage.request();
+    let mut connector = Connector::new(endpoint, Duration::from_secs(60)).for_pool(1, usage);
     // The second round shows that a timeout frees the permit.
     for _ in 0..2 {
         let results = tokio::join!(connector.call(Uri::default()), connector.call(Uri::default()));
