@@ -175,8 +175,9 @@ fn qos_2_messages_sent_to_a_non_persistent_member_end_with_its_session() {
 fn messages_that_a_member_does_not_read_are_delivered_later() {
     const MESSAGES: usize = 500;
     for persistent in [false, true] {
-        // The socket holds only some of the messages (64 KB), so the rest waits in the outbox.
-        let broker = Start::new().env("NETTY_SO_SEND_BUFFER", 64).start();
+        // The socket holds more than 100 of the messages, but not all. The rest waits in the outbox,
+        // or in the queue, which is not read while the socket is full.
+        let broker = Start::new().env("NETTY_SO_SEND_BUFFER", 128).start();
         let connect = match persistent {
             true => Connect::v5("not reading").persistent(),
             false => Connect::v5("not reading"),
