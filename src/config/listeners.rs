@@ -16,26 +16,20 @@ use sluice_settings::{Reader, items};
 const MAX_PACKET_BYTES: usize = 268_435_460;
 const CONNECTIONS_MAX: usize = 10_000_000;
 
-pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> ListenerConfig {
+pub(super) fn read(r: &mut Reader<'_>) -> ListenerConfig {
     let default_proxy = r.flag("listener.proxy_enabled");
     let [tcp, ssl, ws, wss] =
         ["tcp", "ssl", "ws", "wss"].map(|name| listener(r, name, default_proxy));
     // Older configurations contain this setting. Sluice validates its value, but does not use it.
     r.flag("listener.io_uring");
     let mut buffer_bytes = |key| r.limit(key, "KB", 1_048_576).map(|kb: usize| kb * KB);
-    let so_send_buffer_bytes = buffer_bytes("listener.so_send_buffer");
-    // Linux lets a send buffer grow to 4 MiB, and counts it towards a container's memory limit.
-    let max_unsent_bytes = memory_bytes
-        .filter(|bytes| *bytes < 1 << 30 && so_send_buffer_bytes.is_none())
-        .map(|bytes| (bytes / 1024) as u32);
     ListenerConfig {
         tcp,
         ssl,
         ws,
         wss,
         so_receive_buffer_bytes: buffer_bytes("listener.so_receive_buffer"),
-        so_send_buffer_bytes,
-        max_unsent_bytes,
+        so_send_buffer_bytes: buffer_bytes("listener.so_send_buffer"),
         unix: unix(r, default_proxy),
         max_connections: r.limit("listener.max_connections", "connections", CONNECTIONS_MAX),
         max_connections_per_address: r.limit(

@@ -31,7 +31,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
         storage.embedded.volume_bytes.filter(|_| storage.engine == EngineKind::Embedded);
     let config = Config {
         service: service(r, memory_bytes),
-        listener: listeners::read(r, memory_bytes),
+        listener: listeners::read(r),
         security: security::read(r, memory_bytes),
         session: session(r, memory_bytes, log_volume_bytes),
         routing: routing(r, memory_bytes, log_volume_bytes),

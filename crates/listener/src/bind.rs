@@ -52,13 +52,6 @@ impl ListeningSocket {
             // (IN-3).
             socket.set_recv_buffer_size(bytes)?;
         }
-        // Accepted sockets inherit this option. Some sandboxes do not support it.
-        #[cfg(target_os = "linux")]
-        if let Some(bytes) = config.max_unsent_bytes
-            && let Err(error) = socket.set_tcp_notsent_lowat(bytes)
-        {
-            tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
-        }
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
         socket.listen(LISTEN_BACKLOG as i32)?;

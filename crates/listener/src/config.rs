@@ -20,8 +20,6 @@ pub struct ListenerConfig {
     pub so_receive_buffer_bytes: Option<usize>,
     /// SO_SNDBUF (OUT-1). `None` keeps the default of the operating system.
     pub so_send_buffer_bytes: Option<usize>,
-    /// TCP_NOTSENT_LOWAT: limits the data in a socket's send buffer that is not on its way yet.
-    pub max_unsent_bytes: Option<u32>,
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
     /// `None` means no limit. At startup, the broker caps this value to fit the open file limit.
     pub max_connections: Option<usize>,
@@ -145,7 +143,6 @@ mod tests {
                 unix: None,
                 so_receive_buffer_bytes: None,
                 so_send_buffer_bytes: None,
-                max_unsent_bytes: None,
                 max_connections: None,
                 max_connections_per_address: None,
                 connection_rate: ConnectionRateConfig::default(),
