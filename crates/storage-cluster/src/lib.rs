@@ -8,12 +8,16 @@ mod config;
 #[cfg(feature = "engine")]
 pub mod kafka;
 #[cfg(feature = "engine")]
+mod need;
+#[cfg(feature = "engine")]
 pub mod redis;
 mod redis_settings;
 
 pub use config::{KafkaConfig, TopicConfig, Topics};
 #[cfg(feature = "engine")]
 pub use kafka::{ApplicationLogs, Kafka, KafkaSettings};
+#[cfg(feature = "engine")]
+pub use need::UnmetNeed;
 pub use redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
 #[cfg(feature = "engine")]
