@@ -51,6 +51,7 @@ fn kind(r: &mut Reader<'_>) -> RedisKind {
     let max_redirects = r.number("redis.cluster.maxRedirects", "redirections", 1..=100);
     let master = r.text("redis.sentinel.master").unwrap_or_default().to_owned();
     let sentinels = addresses(r, "redis.sentinel.sentinels");
+    let username = r.text("redis.sentinel.username").map(str::to_owned);
     let password = r.text("redis.sentinel.password").map(RedisPassword::new);
     let kinds = ["standalone", "sentinel", "cluster"].map(|name| (name, name));
     match r.choice("redis.connection.type", &kinds) {
@@ -60,7 +61,7 @@ fn kind(r: &mut Reader<'_>) -> RedisKind {
                     ["redis.connection.type", "redis.sentinel.master", "redis.sentinel.sentinels"];
                 r.report_error(&keys, "expected the name of the master and at least one Sentinel");
             }
-            RedisKind::Sentinel { master, sentinels, password }
+            RedisKind::Sentinel { master, sentinels, username, password }
         }
         "cluster" => {
             if nodes.is_empty() {
@@ -118,11 +119,12 @@ mod tests {
             ("REDIS_CONNECTION_TYPE", "sentinel"),
             ("REDIS_MASTER", "mymaster"),
             ("REDIS_SENTINELS", "a:1, [::1]:2"),
+            ("REDIS_SENTINEL_USERNAME", "u"),
             ("REDIS_SENTINEL_PASSWORD", "p"),
         ];
         let sentinels = vec![address("a", 1), address("::1", 2)];
-        let password = Some(RedisPassword::new("p"));
-        let kind = RedisKind::Sentinel { master: "mymaster".into(), sentinels, password };
+        let (username, password) = (Some("u".into()), Some(RedisPassword::new("p")));
+        let kind = RedisKind::Sentinel { master: "mymaster".into(), sentinels, username, password };
         assert_eq!(settings(&env).kind, kind);
         let env = [("REDIS_CONNECTION_TYPE", "cluster"), ("REDIS_NODES", "a:1,b:2")];
         let kind =

@@ -12,7 +12,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, FIRST};
 use tokio::task::JoinSet;
 
 use crate::redis_helpers::{TIMEOUT, all, copy, device_queue, id_range, retry, texts, wait_until};
-use crate::redis_server::RedisServer;
+use crate::redis_server::{DOCUMENTED_RIGHTS, RedisServer};
 
 fn with_short_timeout(server: &RedisServer) -> RedisSettings {
     RedisSettings { read_timeout: Duration::from_millis(700), ..server.settings() }
@@ -463,11 +463,7 @@ async fn a_replica_is_rejected() {
 #[tokio::test]
 async fn an_acl_user_needs_only_the_documented_rights() {
     let server = RedisServer::start();
-    let rights =
-        "on >secret ~sluice:* +@read +@write +@scripting +@connection +info +wait +cluster +time";
-    let mut words = vec!["ACL", "SETUSER", "broker"];
-    words.extend(rights.split(' '));
-    assert_eq!(server.command(&words), "OK");
+    server.apply(&format!("ACL SETUSER broker on >secret ~sluice:* {DOCUMENTED_RIGHTS}"));
     server.command(&["ACL", "SETUSER", "default", "off"]);
     let prefix = "sluice:".into();
     let settings = RedisSettings { prefix, ..server.settings() };

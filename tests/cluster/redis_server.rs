@@ -12,11 +12,20 @@ use crate::support::free_port;
 /// How long a server may take to start on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The ACL rules that the documentation of `redis.username` lists.
+pub(crate) const DOCUMENTED_RIGHTS: &str =
+    "+@read +@write +@scripting +@connection +info +wait +cluster +time";
+
 pub(crate) struct RedisServer {
     folder: tempfile::TempDir,
     port: u16,
     options: Vec<String>,
     child: Option<Child>,
+}
+
+/// Redis, unless `tests/run valkey` has chosen another server.
+fn server_program() -> Command {
+    Command::new(std::env::var_os("SLUICE_TESTS_REDIS_SERVER").unwrap_or("redis-server".into()))
 }
 
 /// Finds a port for a Redis Cluster node, which also needs `port + 10000` for the cluster bus.
@@ -58,9 +67,18 @@ impl RedisServer {
         self.port
     }
 
+    pub(crate) fn address(&self) -> RedisAddress {
+        RedisAddress { host: "127.0.0.1".into(), port: self.port }
+    }
+
     /// A server that requires TLS with client certificates. Also returns the folder with the CA
     /// certificate (`ca.pem`) and the client's certificate and key (`me.pem`, `me.key`).
     pub(crate) fn with_tls() -> (Self, PathBuf) {
+        Self::with_tls_and(&[], |_| {})
+    }
+
+    /// Only `prepare` can send commands to this server, because they do not use TLS.
+    pub(crate) fn with_tls_and(options: &[&str], prepare: fn(&Self)) -> (Self, PathBuf) {
         let folder = tempfile::tempdir().expect("a folder").keep();
         let script = "
             new='req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes'
@@ -74,14 +92,15 @@ impl RedisServer {
         let mut shell = Command::new("sh");
         shell.args(["-ec", script]).current_dir(&folder).stderr(Stdio::null());
         assert!(shell.status().expect("a shell").success(), "openssl is missing or failed");
-        let port = free_port();
+        let port = free_cluster_port();
         let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
         let (certificate, key) = (path("server.pem"), path("server.key"));
         let mut tls = vec!["--tls-port".to_owned(), port.to_string()];
         tls.extend(["--tls-cert-file".to_owned(), certificate, "--tls-key-file".to_owned(), key]);
         tls.extend(["--tls-ca-cert-file".to_owned(), path("ca.pem")]);
         let tls: Vec<&str> = tls.iter().map(String::as_str).collect();
-        let mut server = Self::with(&tls);
+        let mut server = Self::with(&[&tls, options].concat());
+        prepare(&server);
         server.port = port;
         (server, folder)
     }
@@ -121,14 +140,13 @@ impl RedisServer {
     }
 
     pub(crate) fn settings(&self) -> RedisSettings {
-        let address = RedisAddress { host: "127.0.0.1".into(), port: self.port };
-        RedisSettings { kind: RedisKind::Standalone(address), ..RedisSettings::default() }
+        RedisSettings { kind: RedisKind::Standalone(self.address()), ..RedisSettings::default() }
     }
 
     /// Starts the process, which loads its append-only file.
     pub(crate) fn run(&mut self) {
         let log: PathBuf = self.folder.path().join("redis.log");
-        let mut command = Command::new("redis-server");
+        let mut command = server_program();
         command.args(["--port", &self.port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
         command.arg("--dir").arg(self.folder.path()).arg("--logfile").arg(&log);
         command.args(&self.options).stdin(Stdio::null()).stdout(Stdio::null());
@@ -163,6 +181,11 @@ impl RedisServer {
     pub(crate) fn command(&self, words: &[&str]) -> String {
         self.try_command(words).expect("a running Redis responds")
     }
+
+    /// Sends a command whose arguments contain no spaces, and expects `OK`.
+    pub(crate) fn apply(&self, command: &str) {
+        assert_eq!(self.command(&command.split(' ').collect::<Vec<_>>()), "OK", "{command}");
+    }
 }
 
 /// A Sentinel that monitors one master, with short timeouts.
@@ -173,7 +196,17 @@ pub(crate) struct Sentinel {
 }
 
 impl Sentinel {
+    /// A Sentinel that is ready for a failover.
     pub(crate) fn of(master: &RedisServer) -> Self {
+        let sentinel = Self::start(master);
+        eventually("a Sentinel that knows a replica", || {
+            let replicas = send_command(sentinel.port, &["SENTINEL", "REPLICAS", "queues"])?;
+            replicas.contains("slave-priority").then_some(())
+        });
+        sentinel
+    }
+
+    pub(crate) fn start(master: &RedisServer) -> Self {
         let (folder, port) = (tempfile::tempdir().expect("a folder"), free_port());
         let lines = [
             format!("port {port}"),
@@ -184,15 +217,12 @@ impl Sentinel {
         ];
         let path = folder.path().join("sentinel.conf");
         std::fs::write(&path, lines.join("\n")).expect("the folder is writable");
-        let mut command = Command::new("redis-server");
+        let mut command = server_program();
         command.arg(&path).arg("--sentinel").arg("--logfile").arg(folder.path().join("log"));
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         let child = child.expect("redis-server is installed (Debian: redis-server)");
         let sentinel = Self { port, _folder: folder, child };
-        eventually("a Sentinel that knows a replica", || {
-            let replicas = send_command(port, &["SENTINEL", "REPLICAS", "queues"])?;
-            replicas.contains("slave-priority").then_some(())
-        });
+        eventually("a Sentinel that responds", || send_command(port, &["PING"]));
         sentinel
     }
 
@@ -200,11 +230,20 @@ impl Sentinel {
         self.port
     }
 
+    pub(crate) fn address(&self) -> RedisAddress {
+        RedisAddress { host: "127.0.0.1".into(), port: self.port }
+    }
+
     /// The first Sentinel address is deliberately unreachable.
     pub(crate) fn settings(&self) -> RedisSettings {
         let address = |port| RedisAddress { host: "127.0.0.1".into(), port };
         let sentinels = vec![address(free_port()), address(self.port)];
-        let kind = RedisKind::Sentinel { master: "queues".into(), sentinels, password: None };
+        let kind = RedisKind::Sentinel {
+            master: "queues".into(),
+            sentinels,
+            username: None,
+            password: None,
+        };
         RedisSettings { kind, ..RedisSettings::default() }
     }
 }
@@ -223,9 +262,18 @@ pub(crate) struct RedisCluster {
 
 impl RedisCluster {
     pub(crate) fn start() -> Self {
+        Self::with_node_timeout("1000")
+    }
+
+    /// A cluster that keeps its masters, even on a busy machine.
+    pub(crate) fn without_failover() -> Self {
+        Self::with_node_timeout("15000")
+    }
+
+    fn with_node_timeout(ms: &str) -> Self {
         let options = [
             ["--appendonly", "yes", "--appendfsync", "everysec"],
-            ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000"],
+            ["--cluster-enabled", "yes", "--cluster-node-timeout", ms],
             ["--repl-diskless-sync-delay", "0", "--cluster-replica-validity-factor", "0"],
         ]
         .concat();
@@ -251,9 +299,7 @@ impl RedisCluster {
     }
 
     pub(crate) fn settings(&self) -> RedisSettings {
-        let address =
-            |node: &RedisServer| RedisAddress { host: "127.0.0.1".into(), port: node.port };
-        let nodes = self.nodes.iter().map(address).collect();
+        let nodes = self.nodes.iter().map(RedisServer::address).collect();
         let kind = RedisKind::Cluster { nodes, max_redirects: 12 };
         RedisSettings { kind, ..RedisSettings::default() }
     }

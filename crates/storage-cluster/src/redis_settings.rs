@@ -15,6 +15,8 @@ pub enum RedisKind {
         /// The name under which the Sentinels know the master.
         master: String,
         sentinels: Vec<RedisAddress>,
+        /// The ACL user of the Sentinels, not that of the master. `None`: the default user.
+        username: Option<String>,
         /// The password of the Sentinels, not that of the master.
         password: Option<RedisPassword>,
     },

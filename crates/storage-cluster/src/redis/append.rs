@@ -214,7 +214,8 @@ impl Appender {
                     needs_scripts = true;
                     retries.push(append);
                 }
-                Reply::Moved => retries.push(append),
+                Reply::Moved | Reply::Ask(_) => retries.push(append),
+                Reply::Migrating => last_error = Some(self.shards.redirected()),
                 Reply::TryAgain { reason, must_reconnect } => {
                     if must_reconnect {
                         shard.drop_connection(ConnectionPurpose::Append, connection);

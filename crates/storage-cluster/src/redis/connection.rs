@@ -19,7 +19,9 @@ use sha2::{Digest, Sha256};
 use sluice_storage::{StorageError, StorageUse};
 use tokio::time::Instant;
 
+use super::info::ServerInfo;
 use super::script::SCRIPTS;
+use super::tls_name;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
 /// With Sentinel, how long writes keep waiting for a replica after the last replica has
@@ -47,7 +49,7 @@ pub(super) struct MasterConnection {
 pub(super) struct ServerRole {
     pub(super) is_master: bool,
     pub(super) term: MasterTerm,
-    pub(super) replicas: u32,
+    pub(super) replicas: u64,
 }
 
 pub(super) fn unavailable(text: impl Into<String>) -> StorageError {
@@ -90,14 +92,31 @@ pub(super) async fn connect(
             Some(read.map_err(|_| unavailable("cannot read the certificates for Redis"))??)
         }
     };
-    let client = create_client(settings, address, password, username, certificates);
-    let cannot_connect = |error| server_error(&format!("Redis at {address}"), &error);
-    let client = client.map_err(cannot_connect)?;
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(settings.connect_timeout))
         .set_response_timeout(Some(settings.read_timeout));
-    let connection = client.get_multiplexed_async_connection_with_config(&config).await;
-    connection.map_err(cannot_connect)
+    let open = |address: &RedisAddress, config: AsyncConnectionConfig| {
+        let client = create_client(settings, address, password, username, certificates.clone());
+        async move { client?.get_multiplexed_async_connection_with_config(&config).await }
+    };
+    let mut connection = open(address, config.clone()).await;
+    for (name, resolver) in tls_name::alternatives(&settings.kind, address) {
+        if connection.as_ref().is_err_and(tls_name::is_mismatch) {
+            let named = RedisAddress { host: name.to_owned(), port: address.port };
+            connection = open(&named, config.clone().set_dns_resolver(resolver)).await;
+        }
+    }
+    connection.map_err(|error| server_error(&format!("Redis at {address}"), &error))
+}
+
+/// Describes a wrong connection type, if that explains why a server is unusable.
+pub(super) async fn wrong_mode(
+    mut connection: MultiplexedConnection,
+    kind: &RedisKind,
+    address: &RedisAddress,
+) -> Option<String> {
+    let reply = redis::cmd("INFO").arg("server").query_async(&mut connection).await.ok()?;
+    Some(ServerInfo::new(reply).wrong_mode(kind, address)?.to_string())
 }
 
 fn create_client(
@@ -173,7 +192,9 @@ impl MasterConnection {
         };
         let role = connection.role().await?;
         if !role.is_master {
-            return Err(unavailable(format!("Redis at {address} is not a master")));
+            let cause = wrong_mode(connection.connection, &settings.kind, address).await;
+            let text = cause.unwrap_or_else(|| format!("Redis at {address} is not a master"));
+            return Err(unavailable(text));
         }
         connection.load_scripts().await?;
         if let Some(name) = &settings.client_name {
@@ -212,11 +233,18 @@ impl MasterConnection {
         self.query(&pipeline).await.map_err(|error| failed(&error))
     }
 
+    /// Asks for one section of INFO after another, because Redis 6 accepts only one at a time.
+    pub(super) async fn info(&self, sections: &[&str]) -> Result<ServerInfo, StorageError> {
+        let mut reply = String::new();
+        for section in sections {
+            reply += &self.query_one::<String>(redis::cmd("INFO").arg(section)).await?;
+        }
+        Ok(ServerInfo::new(reply))
+    }
+
     /// Asks the server for its current role, and remembers whether it has replicas.
     pub(super) async fn role(&self) -> Result<ServerRole, StorageError> {
-        let server: String = self.query_one(redis::cmd("INFO").arg("server")).await?;
-        let replication: String = self.query_one(redis::cmd("INFO").arg("replication")).await?;
-        let role = parse_role(&(server + &replication));
+        let role = parse_role(&self.info(&["server", "replication"]).await?);
         let mut replica_seen = self.replica_seen.lock();
         *replica_seen = match role.replicas {
             0 => replica_seen.filter(|time| self.uses_sentinel && time.elapsed() < PROMOTION_DELAY),
@@ -227,12 +255,9 @@ impl MasterConnection {
 
     /// Asks the server how much of its memory is in use.
     pub(super) async fn memory(&self) -> Result<StorageUse, StorageError> {
-        let info: String = self.query_one(redis::cmd("INFO").arg("memory")).await?;
-        let number = |name: &str| {
-            info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
-        };
-        let used_bytes = number("used_memory:").unwrap_or(0);
-        let limit = number("maxmemory:").filter(|limit| *limit > 0);
+        let info = self.info(&["memory"]).await?;
+        let used_bytes = info.number("used_memory").unwrap_or(0);
+        let limit = info.number("maxmemory").filter(|limit| *limit > 0);
         Ok(StorageUse {
             used_bytes,
             free_bytes: limit.map(|limit| limit.saturating_sub(used_bytes)),
@@ -251,13 +276,10 @@ impl MasterConnection {
     }
 }
 
-fn parse_role(info: &str) -> ServerRole {
-    let field = |name: &str| {
-        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
-    };
+fn parse_role(info: &ServerInfo) -> ServerRole {
     let mut hash = Sha256::new();
     for name in ["run_id", "master_replid"] {
-        hash.update(field(name).unwrap_or_default());
+        hash.update(info.text(name).unwrap_or_default());
         hash.update([0]);
     }
     let digest: [u8; 32] = hash.finalize().into();
@@ -266,9 +288,9 @@ fn parse_role(info: &str) -> ServerRole {
     // Set a bit, because a value of all zeros means "no term".
     term[0] |= 1;
     ServerRole {
-        is_master: field("role") == Some("master"),
+        is_master: info.text("role") == Some("master"),
         term: MasterTerm(term),
-        replicas: field("connected_slaves").and_then(|count| count.parse().ok()).unwrap_or(0),
+        replicas: info.number("connected_slaves").unwrap_or(0),
     }
 }
 
@@ -276,11 +298,11 @@ fn parse_role(info: &str) -> ServerRole {
 mod tests {
     use super::*;
 
-    fn info(run_id: &str, replication_id: &str) -> String {
-        format!(
+    fn info(run_id: &str, replication_id: &str) -> ServerInfo {
+        ServerInfo::new(format!(
             "# Server\r\nrun_id:{run_id}\r\n# Replication\r\nrole:master\r\nconnected_slaves:2\r\n\
              master_replid:{replication_id}\r\n"
-        )
+        ))
     }
 
     /// A restarted server and a promoted replica are new masters (docs/decisions/013).
@@ -291,7 +313,7 @@ mod tests {
         assert_eq!(role, parse_role(&info("a", "b")));
         assert_ne!(role.term, parse_role(&info("a", "c")).term);
         assert_ne!(role.term, parse_role(&info("c", "b")).term);
-        assert!(!parse_role("role:slave\r\n").is_master);
+        assert!(!parse_role(&ServerInfo::new("role:slave\r\n".into())).is_master);
         assert_ne!(role.term, MasterTerm::default());
     }
 

@@ -22,9 +22,12 @@ mod drop_stats;
 mod entry;
 mod export;
 mod health;
+mod info;
 mod keys;
+mod needs;
 mod open_queues;
 mod operator_data;
+mod permissions;
 mod pipeline;
 mod queues;
 mod recent_writes;
@@ -32,6 +35,8 @@ mod script;
 mod sentinel;
 mod shards;
 mod shared_keys;
+mod slots;
+mod tls_name;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +62,7 @@ use self::shards::{ConnectionPurpose, Shards, monitor};
 pub use self::delivery_states::DeliveryStateStore;
 pub(crate) use self::delivery_states::SessionRef;
 pub(crate) use self::export::RedisExport;
+pub use self::needs::RedisNeeds;
 pub use self::queues::DeviceQueues;
 
 /// The running Redis storage. If it is dropped without [`Redis::stop`], pending calls are lost, as
@@ -111,6 +117,10 @@ impl Redis {
     pub fn health(&self) -> impl Fn() -> Option<String> + Send + Sync + 'static {
         let shards = Arc::clone(&self.shards);
         move || shards.health.problem()
+    }
+
+    pub fn needs(&self) -> RedisNeeds {
+        RedisNeeds::new(Arc::clone(&self.shards))
     }
 
     /// The delivery state of APPLICATION clients.

@@ -402,8 +402,15 @@ pub(super) enum Reply {
     Value(Value),
     /// The server does not have the script. Load all scripts, and try again.
     NoScript,
-    /// Another master owns the hash slot (MOVED), or the slot is migrating to one (ASK).
+    /// Another master owns the hash slot.
     Moved,
+    /// The slot is migrating, and the keys are not here. The error text names the importing master.
+    ///
+    /// Calls for a queue do not follow this redirection, but wait until the slot has moved. They
+    /// name keys that rarely all exist, so the importing master would refuse them.
+    Ask(String),
+    /// The slot is migrating, and some of several keys are not here (TRYAGAIN).
+    Migrating,
     /// The command may work later.
     TryAgain {
         reason: String,
@@ -422,15 +429,15 @@ impl Reply {
         let reason = format!("{} {}", error.code(), error.details().unwrap_or_default());
         match error.kind() {
             Some(ServerErrorKind::NoScript) => Self::NoScript,
-            Some(ServerErrorKind::Moved | ServerErrorKind::Ask) => Self::Moved,
+            Some(ServerErrorKind::Moved) => Self::Moved,
+            Some(ServerErrorKind::Ask) => Self::Ask(reason),
+            Some(ServerErrorKind::TryAgain) => Self::Migrating,
             Some(
                 ServerErrorKind::BusyLoading
                 | ServerErrorKind::ReadOnly
                 | ServerErrorKind::MasterDown,
             ) => Self::TryAgain { reason, must_reconnect: true },
-            Some(ServerErrorKind::ClusterDown | ServerErrorKind::TryAgain) => {
-                Self::TryAgain { reason, must_reconnect: false }
-            }
+            Some(ServerErrorKind::ClusterDown) => Self::TryAgain { reason, must_reconnect: false },
             // A script has found damaged data, or has failed after a write (`lua/core.lua`).
             _ if reason.contains("SLUICE ") => Self::Failed(StorageError::Damaged(reason)),
             // Redis 6 reports every error in a script with the code ERR.
@@ -472,7 +479,7 @@ impl CallPipeline {
 
     /// Moves the calls for these slots behind all others, and fails those that are overdue. The
     /// calls of each queue stay in order. Returns whether other calls are waiting.
-    fn postpone(&self, slots: &HashSet<u16>) -> bool {
+    fn postpone(&self, slots: &HashSet<u16>, error: &StorageError) -> bool {
         let now = Instant::now();
         let is_overdue = |call: &Call| call.deadline().is_some_and(|deadline| deadline <= now);
         let must_wait = |call: &Call| {
@@ -487,7 +494,7 @@ impl CallPipeline {
         others.into_iter().chain(postponed).for_each(|call| waiting.push(call));
         drop(waiting);
         for call in overdue {
-            call.fail(unavailable("Redis Cluster is moving a slot"));
+            call.fail(error.clone());
         }
         has_others
     }
@@ -518,7 +525,7 @@ pub(super) async fn run_pipeline(
             }
             Ok(slots) => {
                 migrating.extend(slots);
-                if pipeline.postpone(&migrating) {
+                if pipeline.postpone(&migrating, &shards.redirected()) {
                     continue;
                 }
                 migrating.clear();
@@ -655,7 +662,7 @@ async fn handle_replies(
                 needs_scripts = true;
                 to_retry.push(call);
             }
-            Reply::Moved => {
+            Reply::Moved | Reply::Ask(_) | Reply::Migrating => {
                 redirected.push(call.keys.slot);
                 to_retry.push(call);
             }

@@ -11,7 +11,7 @@ use sluice_telemetry::Throttle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::connection::{connect, unavailable};
+use super::connection::{connect, unavailable, wrong_mode};
 use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings};
 
 /// How long to wait for the other Sentinels once the first one has answered.
@@ -67,14 +67,15 @@ async fn query_all(
     settings: &RedisSettings,
     timeout: Duration,
 ) -> Result<Vec<RedisAddress>, StorageError> {
-    let RedisKind::Sentinel { master, sentinels, password } = &settings.kind else {
+    let RedisKind::Sentinel { master, sentinels, username, password } = &settings.kind else {
         return Ok(Vec::new());
     };
     let mut queries = JoinSet::new();
     for sentinel in sentinels {
         // Sentinels have no databases, and reject SELECT.
         let settings = RedisSettings { db: 0, ..settings.clone() };
-        queries.spawn(query(settings, sentinel.clone(), password.clone(), master.clone()));
+        let (username, password) = (username.clone(), password.clone());
+        queries.spawn(query(settings, sentinel.clone(), username, password, master.clone()));
     }
     let mut deadline = Instant::now() + timeout;
     let mut answers = Vec::new();
@@ -96,17 +97,25 @@ async fn query_all(
 async fn query(
     settings: RedisSettings,
     sentinel: RedisAddress,
+    username: Option<String>,
     password: Option<RedisPassword>,
     master_name: String,
 ) -> Result<SentinelReply, StorageError> {
-    let mut connection = connect(&settings, &sentinel, password.as_ref(), None).await?;
+    let mut connection =
+        connect(&settings, &sentinel, password.as_ref(), username.as_deref()).await?;
     // During a failover, only the second command returns the new address. It comes last, so that
     // the address is never older than `config-epoch`.
     let mut commands = redis::pipe();
     commands.cmd("SENTINEL").arg("MASTER").arg(&master_name);
     commands.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&master_name);
+    let reply = commands.query_async(&mut connection).await;
+    if reply.as_ref().is_err_and(|error| !error.is_io_error())
+        && let Some(cause) = wrong_mode(connection, &settings.kind, &sentinel).await
+    {
+        return Err(unavailable(cause));
+    }
     let (state, (host, port)): (HashMap<String, String>, (String, u16)) =
-        commands.query_async(&mut connection).await.map_err(|error| {
+        reply.map_err(|error| {
             unavailable(format!("Sentinel {sentinel}, master {master_name:?}: {error}"))
         })?;
     let config_epoch = state.get("config-epoch").and_then(|epoch| epoch.parse().ok());

@@ -28,6 +28,7 @@ use super::pipeline::{CallPipeline, Reply, run_pipeline, script_call};
 use super::recent_writes::{RecentWrite, RecentWrites, TakenWrites, first_seqs};
 use super::script::Script;
 use super::sentinel;
+use super::slots::{SlotRange, parse_redirection, parse_slots};
 use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
 
 /// The minimum time from a successful request for the slots of Redis Cluster to the next request.
@@ -96,9 +97,6 @@ struct SlotTable {
     /// For each slot, the index of its shard. Empty: all slots belong to the first shard.
     slots: Vec<u16>,
 }
-
-/// The first and last slot of a range, and the address of its master.
-type SlotRange = (u16, u16, RedisAddress);
 
 pub(super) struct Shards {
     pub(super) settings: RedisSettings,
@@ -258,10 +256,17 @@ impl Shards {
             let connection = self.connection(&shard, purpose).await?;
             let drop_connection = || shard.drop_connection(purpose, &connection);
             let replies = connection.run(call, 1).await.inspect_err(|_| drop_connection())?;
-            match replies.into_iter().next().map(Reply::new) {
-                Some(Reply::Value(value)) => return Ok((value, connection)),
-                Some(Reply::NoScript) => connection.load_scripts().await?,
-                Some(Reply::Moved) => self.refresh_slots().await,
+            let (reply, server) = match replies.into_iter().next().map(Reply::new) {
+                Some(Reply::Ask(error)) => self.follow_ask(&error, &connection, call).await?,
+                reply => (reply, Arc::clone(&connection)),
+            };
+            match reply {
+                Some(Reply::Value(value)) => return Ok((value, server)),
+                Some(Reply::NoScript) => server.load_scripts().await?,
+                Some(Reply::Moved | Reply::Ask(_) | Reply::Migrating) => {
+                    last_error = self.redirected();
+                    self.refresh_slots().await;
+                }
                 Some(Reply::TryAgain { reason, must_reconnect }) => {
                     if must_reconnect {
                         drop_connection();
@@ -273,6 +278,34 @@ impl Shards {
             }
         }
         Err(last_error)
+    }
+
+    /// Repeats a call on the master that is importing its slot. That master may own no slot yet,
+    /// and a migration is short, so the connection is not kept.
+    async fn follow_ask(
+        &self,
+        error: &str,
+        source: &MasterConnection,
+        call: &Pipeline,
+    ) -> Result<(Option<Reply>, Arc<MasterConnection>), StorageError> {
+        let address = parse_redirection(error, &source.address).ok_or_else(|| refused(error))?;
+        let target = MasterConnection::open(&self.settings, &address).await?;
+        let mut asking = Pipeline::new();
+        for command in call.cmd_iter() {
+            asking.cmd("ASKING").add_command(command.clone());
+        }
+        let reply = target.run(asking.ignore_errors(), 2).await?.pop();
+        Ok((reply.map(Reply::new), Arc::new(target)))
+    }
+
+    /// The error for a call that Redis keeps redirecting.
+    pub(super) fn redirected(&self) -> StorageError {
+        unavailable(match self.settings.kind {
+            RedisKind::Cluster { .. } => "Redis Cluster is moving a slot",
+            RedisKind::Standalone(_) | RedisKind::Sentinel { .. } => {
+                "Redis runs in cluster mode: set REDIS_CONNECTION_TYPE=cluster, with REDIS_NODES"
+            }
+        })
     }
 
     async fn connect(&self, shard: &Shard) -> Result<Arc<MasterConnection>, StorageError> {
@@ -517,7 +550,8 @@ async fn replay(
         for value in connection.run(pipeline.ignore_errors(), count).await? {
             match Reply::new(value) {
                 // If the slot has moved, the writes are replayed on its new master.
-                Reply::Value(_) | Reply::Moved => {}
+                Reply::Value(_) | Reply::Moved | Reply::Ask(_) => {}
+                Reply::Migrating => return Err(unavailable("Redis Cluster is moving a slot")),
                 Reply::Failed(error) => {
                     tracing::error!(%error, "Redis rejected a replayed write; it is lost");
                 }
@@ -568,29 +602,6 @@ pub(super) async fn monitor(shards: Arc<Shards>) {
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-}
-
-/// Parses a CLUSTER SLOTS reply from the Redis server at `sender`.
-fn parse_slots(value: &Value, sender: &RedisAddress) -> Option<Vec<SlotRange>> {
-    let Value::Array(ranges) = value else { return None };
-    let number = |value: &Value| match value {
-        Value::Int(number) => u16::try_from(*number).ok(),
-        _ => None,
-    };
-    let mut parsed = Vec::with_capacity(ranges.len());
-    for range in ranges {
-        let Value::Array(fields) = range else { return None };
-        let [first, last, Value::Array(master), ..] = &fields[..] else { return None };
-        let [Value::BulkString(host), port, ..] = &master[..] else { return None };
-        let host = if host.is_empty() {
-            // A server that does not know its own address leaves it out.
-            sender.host.clone()
-        } else {
-            String::from_utf8_lossy(host).into_owned()
-        };
-        parsed.push((number(first)?, number(last)?, RedisAddress { host, port: number(port)? }));
-    }
-    Some(parsed)
 }
 
 #[cfg(test)]
