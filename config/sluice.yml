@@ -77,6 +77,9 @@ storage:
   # one folder. `cluster`: any number of nodes, which store messages and sessions in Kafka
   # (`queue.kafka`), and queues in Redis (`redis`).
   type: "${STORAGE_TYPE:embedded}"
+  # [ms, 100 to 86400000, default 60000] How often a cluster node checks the settings and
+  # permissions of Kafka and Redis, and repeats its warnings about them (docs/cluster.md).
+  check-interval-ms: "${STORAGE_CHECK_INTERVAL_MS:60000}"
   embedded:
     # [folder, default ./data] Data folder. Sluice creates it if it does not exist. Only one process
     # can use it at a time.
@@ -128,6 +131,14 @@ queue:
     # name can have 249 characters together, but only 99 for `app-persisted-msg` and 130 for
     # `app-persisted-msg-shared`, because Sluice appends to these names.
     kafka-prefix: "${TB_KAFKA_PREFIX:}"
+    # [replicas, 1 to 100, or auto, default auto] Replication factor of new topics. The first start
+    # waits for this many Kafka brokers, and nodes warn about topics with fewer replicas. `auto`
+    # means the number of brokers, up to 3.
+    replication-factor: "${TB_KAFKA_REPLICATION_FACTOR:auto}"
+    # [bytes, 8000000 to 1000000000, or auto, default auto] Highest `max.message.bytes` that Kafka
+    # allows for a topic. MQTT packets are limited to 512 KiB less. `auto` means no limit, or just
+    # under 8 MiB if Kafka refused more at the cluster's first start.
+    max-record-bytes: "${TB_KAFKA_MAX_RECORD_BYTES:auto}"
     default:
       # [name:value;name:value;…, default empty] Settings for all Kafka clients, mainly for TLS and
       # SASL. The names are those of librdkafka; `sasl.jaas.config` and `ssl.truststore.location` (a
@@ -183,7 +194,7 @@ queue:
       # deletes records when no node needs them any more, not by age or size.
       topic: "${TB_KAFKA_MSG_ALL_TOPIC:tbmq.msg.all}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `replication.factor` (by default, the number of Kafka brokers, up to 3). `partitions`,
+      # `replication.factor` (by default, `queue.kafka.replication-factor`). `partitions`,
       # `cleanup.policy`, `retention.ms`, `retention.bytes` and `max.message.bytes` have no effect.
       topic-properties: "${TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
@@ -198,8 +209,8 @@ queue:
       # (compacted).
       topic: "${TB_KAFKA_RETAINED_MSG_TOPIC:tbmq.msg.retained}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_RETAINED_MSG_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -211,8 +222,8 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.client.session] Topic for sessions (compacted).
       topic: "${TB_KAFKA_CLIENT_SESSION_TOPIC:tbmq.client.session}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_CLIENT_SESSION_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -225,8 +236,8 @@ queue:
       # (compacted).
       topic: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_TOPIC:tbmq.client.subscriptions}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -239,8 +250,8 @@ queue:
       # (compacted).
       topic: "${TB_KAFKA_CLIENT_CREDENTIALS_TOPIC:tbmq.client.credentials}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_CLIENT_CREDENTIALS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -253,8 +264,8 @@ queue:
       # (compacted).
       topic: "${TB_KAFKA_BLOCKED_CLIENT_TOPIC:tbmq.client.blocked}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_BLOCKED_CLIENT_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -267,8 +278,8 @@ queue:
       # the key that signs their tokens, and settings that are changed at run time (compacted).
       topic: "${TB_KAFKA_SETTINGS_TOPIC:tbmq.sys.settings}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_SETTINGS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -281,8 +292,8 @@ queue:
       # for messages that their targets have rejected (compacted).
       topic: "${TB_KAFKA_INTEGRATIONS_TOPIC:tbmq.sys.integrations}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_INTEGRATIONS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -295,8 +306,8 @@ queue:
       # node, and for the number of partitions that each topic had at the first start (compacted).
       topic: "${TB_KAFKA_STATE_TOPIC:tbmq.sys.state}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
-      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
-      # brokers, up to 3).
+      # `partitions` (by default, 1) and `replication.factor` (by default,
+      # `queue.kafka.replication-factor`).
       topic-properties: "${TB_KAFKA_STATE_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -1088,6 +1099,9 @@ redis:
     master: "${REDIS_MASTER:}"
     # [host:port,host:port,…, default empty] Addresses of the Sentinels.
     sentinels: "${REDIS_SENTINELS:}"
+    # [text, default empty] ACL user of the Sentinels. It needs `+sentinel|master
+    # +sentinel|get-master-addr-by-name`. The user of the master is `redis.username`.
+    username: "${REDIS_SENTINEL_USERNAME:}"
     # [text, default empty] Password of the Sentinels.
     password: "${REDIS_SENTINEL_PASSWORD:}"
   # [database, 0 to 65535, default 0] Number of the database. A Redis Cluster has only database 0.

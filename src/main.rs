@@ -50,7 +50,14 @@ enum Command {
     /// Run the broker (default).
     Serve(ConfigArgs),
     /// Check the configuration, and show the settings that differ from the defaults.
-    CheckConfig(ConfigArgs),
+    CheckConfig {
+        /// Also check the settings and permissions of a cluster's Kafka and Redis, without changing
+        /// anything. The exit code is 1 if they need attention.
+        #[arg(long)]
+        connect: bool,
+        #[command(flatten)]
+        config: ConfigArgs,
+    },
     /// Show the health of the broker on this machine. The exit code is 0 if it is up, 2 if the
     /// configuration is invalid, and otherwise 1.
     Health(ConfigArgs),
@@ -93,7 +100,9 @@ fn main() -> ExitCode {
     let file = |args: ConfigArgs| args.file.or(config.file);
     match command.unwrap_or(Command::Serve(ConfigArgs::default())) {
         Command::Serve(args) => with_config(file(args), serve),
-        Command::CheckConfig(args) => with_config(file(args), |loaded| check_config(&loaded)),
+        Command::CheckConfig { connect, config } => {
+            with_config(file(config), |loaded| check_config(&loaded, connect))
+        }
         Command::Health(args) => with_config(file(args), |loaded| health(&loaded.config)),
         Command::Ctl(args) => sluice_ctl::run(*args),
         Command::Bench(args) => sluice_loadgen::run(*args),
@@ -141,15 +150,21 @@ fn completion(shell: Shell) -> ExitCode {
     print(&String::from_utf8_lossy(&script))
 }
 
-fn check_config(loaded: &LoadedConfig) -> ExitCode {
+fn check_config(loaded: &LoadedConfig, connect: bool) -> ExitCode {
     // This checks `RUST_LOG`.
     if let Err(error) = sluice_telemetry::init_logging(loaded.config.telemetry.log_format) {
         return fail(EXIT_INVALID_CONFIG, &error);
     }
-    let warnings = match broker::check(&loaded.config) {
+    let mut warnings = match broker::check(&loaded.config) {
         Ok(warnings) => warnings,
         Err(errors) => return fail(EXIT_INVALID_CONFIG, &errors),
     };
+    if connect {
+        match broker::check_services(&loaded.config) {
+            Ok(found) => warnings.extend(found),
+            Err(problems) => return fail(EXIT_FAILURE, &problems),
+        }
+    }
     let mut text = String::from("OK\n");
     for warning in loaded.warnings.iter().chain(&warnings) {
         text.push_str(&format!("warning: {warning}\n"));

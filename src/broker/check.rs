@@ -1,5 +1,5 @@
 //! `sluice check-config`: makes the checks that a start makes after it has read the settings. It
-//! changes no file and contacts no service, so it can run beside a broker.
+//! changes no file and no service, so it can run beside a broker.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
@@ -12,6 +12,7 @@ use sluice_security::{check_account_name, check_credentials_file, check_password
 use sluice_telemetry::clock::wall_ms;
 
 use crate::config::{Config, ConfigErrors, EngineKind};
+use crate::error::BoxError;
 use crate::plan::Plan;
 
 /// The warnings about a setting, or its error.
@@ -57,6 +58,22 @@ pub fn check(config: &Config) -> Result<Vec<String>, ConfigErrors> {
         report("listener.unix.path", check_socket_file(&unix.path, config));
     }
     if errors.is_empty() { Ok(warnings) } else { Err(ConfigErrors(errors)) }
+}
+
+/// Connects to the services of a cluster, for `--connect`. Returns the warnings, or all problems.
+pub fn check_services(config: &Config) -> Result<Vec<String>, BoxError> {
+    match config.storage.engine {
+        EngineKind::Embedded => Ok(vec!["--connect has no effect with embedded storage".into()]),
+        #[cfg(feature = "cluster")]
+        EngineKind::Cluster => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(super::storage::cluster::inspect(config)).map_err(|problems| {
+                format!("Kafka or Redis needs attention:\n  {}", problems.join("\n  ")).into()
+            })
+        }
+        #[cfg(not(feature = "cluster"))]
+        EngineKind::Cluster => unreachable!("the configuration is invalid without this feature"),
+    }
 }
 
 fn without_warnings<T>(result: Result<T, impl ToString>) -> Outcome {

@@ -12,6 +12,7 @@
 //! | name | number | job |
 //! |---|---|---|
 //! | startup health | 1 until the broker has started | answers health checks |
+//! | service checks | 1 in a cluster | checks that Kafka and Redis meet the needs of this node |
 //! | quota | 1 per token bucket | leases tokens of the quota for this node |
 //! | statistics | 1 if enabled | periodically logs the numbers of sessions, subscriptions and messages |
 //! | drop statistics | 1 if enabled | updates the statistics of dropped messages |
@@ -35,7 +36,7 @@ mod startup;
 mod storage;
 mod systemd;
 
-pub use check::check;
+pub use check::{check, check_services};
 pub(crate) use incomplete_marker::{IncompleteCommand, IncompleteMarker};
 pub(crate) use node::PARTITION;
 pub use node::{LoadedNode, Node};

@@ -82,6 +82,7 @@ impl Broker {
         };
         let startup = Startup::begin(&http, &config.admin, info.clone())?;
         let (engine, stores) = StorageEngine::open(&config, startup.waiting_for()).await?;
+        engine.limit_packets(&mut config);
         let log = Arc::clone(&stores.log);
         let tables = Arc::clone(&stores.tables);
         let peers = stores.peers.clone();

@@ -101,6 +101,7 @@ const GROUPS: [(&str, &[Section]); 6] = [
     (
         "Cluster",
         &[
+            ("Checks of Kafka and Redis", &["storage.check-interval-ms"]),
             ("Kafka", &["queue.kafka"]),
             (
                 "Kafka topics",

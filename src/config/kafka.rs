@@ -3,6 +3,8 @@
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{KafkaConfig, TopicConfig, Topics};
 
+use super::auto;
+
 const PREFIX_KEY: &str = "queue.kafka.kafka-prefix";
 
 /// Kafka's limit for the whole name of a topic.
@@ -24,6 +26,14 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
         producer: r.pairs("queue.kafka.default.producer.config"),
         admin: r.pairs("queue.kafka.admin.config"),
         command_timeout: r.seconds("queue.kafka.admin.command-timeout", 1..=3600),
+        replication_factor: auto::read(r, "queue.kafka.replication-factor", "replicas", 1..=100),
+        // A commit must fit into one record, with up to 4 MiB of filters of shared groups.
+        max_record_bytes: auto::read(
+            r,
+            "queue.kafka.max-record-bytes",
+            "bytes",
+            8_000_000..=1_000_000_000,
+        ),
         topics: Topics {
             log: topic(r, "msg-all", &prefix, 0),
             retained: table_topic(r, "retained-msg", &prefix),

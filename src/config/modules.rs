@@ -327,8 +327,12 @@ fn check(r: &mut Reader<'_>, config: &Config) {
         );
     }
     r.errors.extend(check_engine(config.storage.engine, cfg!(feature = "cluster")).err());
-    if config.storage.engine == EngineKind::Cluster
-        && let Some((name, value)) = config.storage.kafka.setting_needing_openssl()
+    let is_cluster = config.storage.engine == EngineKind::Cluster;
+    if is_cluster && config.storage.kafka.needs_oauth_token() {
+        let error = "the Kafka setting sasl.mechanism:OAUTHBEARER is not supported, because Sluice \
+                     cannot fetch tokens: use PLAIN, SCRAM or a client certificate";
+        r.errors.push(error.to_owned());
+    } else if is_cluster && let Some((name, value)) = config.storage.kafka.setting_needing_openssl()
     {
         r.errors.push(format!(
             "the Kafka setting {name}:{value} needs OpenSSL, which this program was built without: \

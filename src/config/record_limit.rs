@@ -17,3 +17,12 @@ pub(crate) fn max_record_bytes(listener: &ListenerConfig) -> usize {
     // One more packet can be added to a batch that is almost full.
     max_packet_bytes(listener) + BATCH_BYTES + RECORD_OVERHEAD
 }
+
+/// Lowers the packet limit of every listener to at most `bytes`.
+pub(crate) fn limit_packets(listener: &mut ListenerConfig, bytes: usize) {
+    let ListenerConfig { tcp, ssl, ws, wss, unix, .. } = listener;
+    let limits = [tcp, ssl, ws, wss].into_iter().flatten().map(|tcp| &mut tcp.max_packet_bytes);
+    for limit in limits.chain(unix.iter_mut().map(|unix| &mut unix.max_packet_bytes)) {
+        *limit = bytes.min(*limit);
+    }
+}

@@ -34,6 +34,8 @@ pub struct StorageConfig {
     /// Only for the cluster engine. The broker fills in the queue limits and the rate limits from
     /// other settings when it opens Redis.
     pub redis: RedisSettings,
+    /// How often a cluster node checks that Kafka and Redis meet its needs.
+    pub check_interval: Duration,
     /// Maximum number of messages in the queue of a DEVICE client (DEV-5). A full queue drops its
     /// oldest messages.
     pub device_queue_messages: usize,
@@ -95,6 +97,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
         application_shared: retention(r, &kafka.topics.application_shared),
         kafka,
         redis: redis::read(r),
+        check_interval: r.millis("storage.check-interval-ms", 100..=86_400_000),
         embedded: EmbeddedConfig {
             path,
             volume_bytes,

@@ -30,10 +30,11 @@ pub(super) fn with_stores<T>(
         // Do not use the configured node name: a running node with that name would be fenced.
         config.service.id = Arc::from(NODE_NAME);
     }
-    let run = |config: Config| -> Result<T, BoxError> {
+    let run = |mut config: Config| -> Result<T, BoxError> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         runtime.block_on(async {
             let (engine, stores) = open(&config).await?;
+            engine.limit_packets(&mut config);
             let stored = engine.unless_fenced(Box::pin(store(&config, stores))).await;
             let stopped = engine.stop(STOP_TIMEOUT, |_| {}).await;
             // If both have failed, the first error is the cause.

@@ -252,7 +252,7 @@ impl KafkaTarget {
         match config.create_native_config() {
             _ if !cfg!(feature = "kafka-tls") && needs_openssl(&config) => settings.error(
                 "clientConfiguration",
-                "TLS, SCRAM and OAUTHBEARER need OpenSSL, which this program was built without: \
+                "these TLS or SASL settings need OpenSSL, which this program was built without: \
                  build it with `--features kafka-tls`, or use the Docker image",
             ),
             Ok(_) => {}

@@ -17,6 +17,10 @@ pub struct KafkaConfig {
     pub admin: Vec<(String, String)>,
     /// How long startup, shutdown and administrative commands wait for Kafka.
     pub command_timeout: Duration,
+    /// The number of replicas that topics should have. `None`: one per broker, up to three.
+    pub replication_factor: Option<usize>,
+    /// The highest `max.message.bytes` that Kafka allows for a topic. `None`: ask Kafka.
+    pub max_record_bytes: Option<usize>,
     pub topics: Topics,
 }
 
@@ -26,6 +30,22 @@ impl KafkaConfig {
         if cfg!(feature = "kafka-tls") {
             return None;
         }
+        self.client_settings().find(|(name, value)| needs_openssl(name, value))
+    }
+
+    /// Whether a client would wait for an OAuth token, which Sluice cannot fetch. librdkafka
+    /// creates only unsigned tokens for tests by itself.
+    pub fn needs_oauth_token(&self) -> bool {
+        let has = |prefix: &str, wanted: &str| {
+            self.client_settings()
+                .any(|(name, value)| name.starts_with(prefix) && value.eq_ignore_ascii_case(wanted))
+        };
+        has("sasl.mechanism", "OAUTHBEARER")
+            && (has("security.protocol", "SASL_SSL") || has("security.protocol", "SASL_PLAINTEXT"))
+            && !has("enable.sasl.oauthbearer.unsecure.jwt", "true")
+    }
+
+    fn client_settings(&self) -> impl Iterator<Item = &(String, String)> {
         let topics = &self.topics;
         let topics = [
             &topics.log,
@@ -44,7 +64,6 @@ impl KafkaConfig {
             .into_iter()
             .chain(topics.into_iter().flat_map(|topic| [&topic.consumer, &topic.producer]))
             .flatten()
-            .find(|(name, value)| needs_openssl(name, value))
     }
 }
 
@@ -129,6 +148,8 @@ impl Default for KafkaConfig {
             producer: Vec::new(),
             admin: Vec::new(),
             command_timeout: Duration::from_secs(30),
+            replication_factor: None,
+            max_record_bytes: None,
             topics: Topics::default(),
         }
     }

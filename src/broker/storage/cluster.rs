@@ -6,10 +6,12 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use sluice_admin::{Component, MeasuredStorage};
 use sluice_events::history::EventLogs;
-use sluice_storage::Stores;
+use sluice_storage::{StorageError, Stores};
+use sluice_storage_cluster::kafka::{self, Prepared};
 use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaSettings, Redis};
 
 use super::engine::{ClusterData, Engine, EngineServices, StoredData, blocking, fenced_error};
+use super::needs::{Monitor, Needs};
 use crate::broker::limits;
 use crate::broker::startup::WaitingFor;
 use crate::config::Config;
@@ -29,6 +31,7 @@ struct ClusterStorage {
     /// DEVICE queues, the acknowledgements of APPLICATION clients, token buckets, the event
     /// history, drop statistics and node reports.
     redis: Redis,
+    monitor: Monitor,
     node_name: String,
 }
 
@@ -57,11 +60,13 @@ pub(super) async fn open(
         limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
     let redis = Redis::start(redis_settings);
     waiting_for.when_available("Redis", || redis.connect_to_masters()).await?;
-    let open_kafka = || {
-        let settings = kafka_settings.clone();
-        blocking(move || Kafka::open(settings))
-    };
-    let kafka = waiting_for.when_available("Kafka", open_kafka).await?;
+    let open_kafka = || open_kafka(kafka_settings.clone(), &redis);
+    let (kafka, kafka_settings, needs) = waiting_for.when_available("Kafka", open_kafka).await?;
+    if let Some(warning) = packet_limit_warning(config, &kafka_settings) {
+        tracing::warn!("{warning}");
+    }
+    let monitor =
+        Monitor::start(needs, kafka.needs(), redis.needs(), config.storage.check_interval);
     let states = redis.delivery_states();
     let queues = redis.queues();
     let runtime = tokio::runtime::Handle::current();
@@ -76,17 +81,62 @@ pub(super) async fn open(
         device_bucket: redis.device_bucket(),
         peers: Some(kafka.peers()),
     };
-    Ok((Box::new(ClusterStorage { kafka, applications, redis, node_name }), stores))
+    Ok((Box::new(ClusterStorage { kafka, applications, redis, monitor, node_name }), stores))
+}
+
+/// Checks both services, and joins the cluster. Returns the settings that fit this Kafka.
+async fn open_kafka(
+    settings: KafkaSettings,
+    redis: &Redis,
+) -> Result<(Kafka, KafkaSettings, Needs), StorageError> {
+    let Prepared { settings, is_new_cluster, needs } =
+        blocking(move || kafka::prepare(settings)).await?;
+    // This must precede `Kafka::open`, after which the cluster is no longer new.
+    let needs = Needs::at_start(is_new_cluster, needs, redis.needs().check().await)?;
+    let for_log = settings.clone();
+    Ok((blocking(move || Kafka::open(for_log)).await?, settings, needs))
+}
+
+fn packet_limit_warning(config: &Config, settings: &KafkaSettings) -> Option<String> {
+    let bytes = settings.max_packet_bytes;
+    (bytes < max_packet_bytes(&config.listener)).then(|| {
+        format!(
+            "Kafka's record limit lowers the maximum packet size to {bytes} bytes; to confirm \
+             this, set max_payload_size of the listeners to at most that value"
+        )
+    })
+}
+
+/// Checks both services as a start does, but changes nothing and does not wait for them. Returns
+/// the warnings, or all problems.
+pub(crate) async fn inspect(config: &Config) -> Result<Vec<String>, Vec<String>> {
+    let settings = kafka_settings(config);
+    let (kafka, redis) = tokio::join!(blocking(move || kafka::inspect(settings)), async {
+        let redis = Redis::connect(config.storage.redis.clone()).await?;
+        redis.needs().check().await
+    });
+    let warning = kafka.as_ref().ok().and_then(|(fitted, _)| packet_limit_warning(config, fitted));
+    let mut problems = Vec::new();
+    for (service, outcome) in [("Kafka", kafka.map(|(_, needs)| needs)), ("Redis", redis)] {
+        match outcome {
+            Ok(needs) => problems.extend(needs.iter().map(ToString::to_string)),
+            Err(error) => problems.push(format!("cannot check {service}: {error}")),
+        }
+    }
+    if problems.is_empty() { Ok(warning.into_iter().collect()) } else { Err(problems) }
 }
 
 impl Engine for ClusterStorage {
     fn services(&self, config: &Config) -> EngineServices {
-        let Self { kafka, applications, redis, node_name } = self;
+        let Self { kafka, applications, redis, monitor, node_name } = self;
+        let services = monitor.health();
         let redis_problem = redis.health();
         let node_reports = redis.node_reports(node_name);
         let events = |name| redis.events(name, config.history.max_events);
         EngineServices {
-            health: Arc::new(move || Some(Component::up_or_down("queues", redis_problem()))),
+            health: Arc::new(move || {
+                vec![Component::up_or_down("queues", redis_problem()), services()]
+            }),
             event_logs: EventLogs { clients: events("clients"), changes: events("administration") },
             stored_data: StoredData::Cluster(ClusterData {
                 export: kafka.export(applications, redis),
@@ -100,6 +150,10 @@ impl Engine for ClusterStorage {
             node_reports: Some(node_reports),
             disconnects_per_second: config.service.disconnects_per_second,
         }
+    }
+
+    fn max_packet_bytes(&self) -> usize {
+        self.kafka.log().max_message_bytes()
     }
 
     /// A node is fenced, for example, when it is declared failed.
@@ -116,7 +170,8 @@ impl Engine for ClusterStorage {
         on_step: &dyn Fn(&'static str),
     ) -> LocalBoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
-            let Self { kafka, applications, redis, .. } = *self;
+            let Self { kafka, applications, redis, monitor, .. } = *self;
+            drop(monitor);
             let timeout = timeout.max(MIN_STOP_TIMEOUT);
             on_step("saving the state of APPLICATION clients");
             applications.stop(timeout).await?;

@@ -62,7 +62,9 @@ impl Engine for Embedded {
         let embedded = &config.storage.embedded;
         let (folder, min_free_bytes) = (embedded.path.clone(), embedded.min_free_bytes);
         EngineServices {
-            health: Arc::new(move || (min_free_bytes > 0).then(|| disk(&folder, min_free_bytes))),
+            health: Arc::new(move || {
+                (min_free_bytes > 0).then(|| disk(&folder, min_free_bytes)).into_iter().collect()
+            }),
             event_logs: event_logs(config),
             stored_data: StoredData::Folder(self.backups(&embedded.path)),
             measured_storage: MeasuredStorage::Folder(embedded.path.clone()),

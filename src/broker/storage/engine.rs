@@ -18,6 +18,11 @@ use crate::error::BoxError;
 pub(super) trait Engine {
     fn services(&self, config: &Config) -> EngineServices;
 
+    /// The size of the largest packet that the engine can ever store.
+    fn max_packet_bytes(&self) -> usize {
+        usize::MAX
+    }
+
     /// Waits until this node is fenced, and returns the reason. Must be cancel safe.
     fn fenced(&self) -> LocalBoxFuture<'_, String>;
 
@@ -45,9 +50,8 @@ pub(crate) struct EngineServices {
     pub(crate) disconnects_per_second: usize,
 }
 
-/// Checks the resource that an engine needs besides its log: the disk, or Redis. Returns `None` if
-/// the check is disabled.
-pub(crate) type EngineHealth = Arc<dyn Fn() -> Option<Component> + Send + Sync>;
+/// Checks the resources that an engine needs besides its log, such as the disk or Redis.
+pub(crate) type EngineHealth = Arc<dyn Fn() -> Vec<Component> + Send + Sync>;
 
 /// Read access to all data of a running engine, for backups.
 pub enum StoredData {

@@ -5,12 +5,15 @@
 pub(super) mod cluster;
 mod embedded;
 mod engine;
+#[cfg(feature = "cluster")]
+mod needs;
 
 use std::time::Duration;
 
 use sluice_storage::Stores;
 
 use super::startup::WaitingFor;
+use crate::config::record_limit::limit_packets;
 use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
 use engine::Engine;
@@ -47,6 +50,11 @@ impl StorageEngine {
             }
         };
         Ok((Self(engine), stores))
+    }
+
+    /// Keeps the listeners from accepting packets that the engine cannot store.
+    pub(crate) fn limit_packets(&self, config: &mut Config) {
+        limit_packets(&mut config.listener, self.0.max_packet_bytes());
     }
 
     pub(super) fn services(&self, config: &Config) -> EngineServices {

@@ -98,6 +98,8 @@ pub(super) fn restore_cluster(
     check_record_size(&config, loaded.largest_record)?;
     file.rewind()?;
     with_stores(config, async |config, stores| {
+        // Kafka may have lowered the limit.
+        check_record_size(config, loaded.largest_record)?;
         if !overwrite {
             ensure_empty(&stores)?;
         }

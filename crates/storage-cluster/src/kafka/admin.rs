@@ -1,6 +1,6 @@
-//! Creates, checks, changes and deletes topics, and deletes old records.
+//! Creates, describes, changes and deletes topics, and deletes old records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,12 +8,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
 
-use rdkafka::admin::{
-    AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication,
-};
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::consumer::{BaseConsumer, Consumer};
-use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use sluice_storage::{RetentionLimits, StorageError};
@@ -21,8 +19,9 @@ use tokio::time::Instant;
 
 use super::KafkaSettings;
 use super::health::{HealthCallbacks, KafkaHealth, unavailable};
+use super::native_admin::{AclOperation, Refusal, Request};
 use super::scan::watermarks;
-use super::settings::STATE_BYTES;
+use super::topic_spec::{Properties, RequiredTopic, TopicKind, TopicSpec, number, sizes_to_raise};
 use crate::TopicConfig;
 
 /// The timeout of the first request to Kafka. It doubles with each attempt.
@@ -32,25 +31,7 @@ const INITIAL_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a topic contains. This determines some of its settings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TopicKind {
-    /// The publish log. Its records are deleted only when no node needs them.
-    Log,
-    /// The rows of a table, compacted to the newest one of each key.
-    Table,
-    /// Commits and other state: compacted, with few but large records.
-    State,
-    /// The queue of an APPLICATION client, of a shared group of such clients, or of an integration.
-    /// Its retention is configurable (APP-3).
-    Application,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RequiredTopic<'a> {
-    pub(super) config: &'a TopicConfig,
-    pub(super) kind: TopicKind,
-}
+pub(super) const TRANSACTION_REPLICAS_KEY: &str = "transaction.state.log.replication.factor";
 
 pub(super) struct TopicAdmin {
     client: AdminClient<HealthCallbacks>,
@@ -99,23 +80,115 @@ impl TopicAdmin {
     }
 
     /// Fetches the metadata of one topic only, because a cluster can have many thousands of topics.
-    fn metadata(&self, topic: &str) -> Result<Metadata, StorageError> {
+    pub(super) fn metadata(&self, topic: &str) -> Result<Metadata, StorageError> {
         self.client
             .inner()
             .fetch_metadata(Some(topic), self.timeout)
             .map_err(|error| unavailable("no Kafka broker is responding", &error))
     }
 
-    fn broker_count(&self, settings: &KafkaSettings) -> Result<usize, StorageError> {
+    pub(super) fn broker_count(&self, settings: &KafkaSettings) -> Result<usize, StorageError> {
         Ok(self.metadata(&settings.topic_name(&settings.config.topics.log))?.brokers().len())
     }
 
-    /// The number of replicas of a topic, including those on brokers that are down.
-    fn replica_count(&self, topic: &str) -> Result<usize, StorageError> {
+    /// The number of brokers for which to create the topics of a new cluster. Some may not be up
+    /// yet, and topics that were created without them would have too few replicas forever.
+    pub(super) fn expected_brokers(&self, settings: &KafkaSettings) -> Result<usize, StorageError> {
+        if let Some(configured) = settings.config.replication_factor {
+            return Ok(configured);
+        }
+        let metadata = self.metadata(&settings.topic_name(&settings.config.topics.log))?;
+        let broker = self.broker_settings(&metadata)?;
+        Ok(estimate_brokers(metadata.brokers().len(), &settings.config.servers, &broker))
+    }
+
+    /// The lowest number of replicas among a topic's partitions, including those on brokers that
+    /// are down. `None`: the topic does not exist, or this client may not see it.
+    pub(super) fn replica_count(&self, topic: &str) -> Result<Option<usize>, StorageError> {
         let metadata = self.metadata(topic)?;
-        let partition = metadata.topics().first().and_then(|topic| topic.partitions().first());
-        let count = partition.map(|partition| partition.replicas().len());
-        count.ok_or_else(|| StorageError::Unavailable(format!("cannot look up topic {topic}")))
+        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
+        Ok(partitions.map(|partition| partition.replicas().len()).min())
+    }
+
+    /// Empty if the topic does not exist, or Kafka does not show its settings to this client.
+    pub(super) fn topic_settings(&self, topic: &str) -> Result<Properties, StorageError> {
+        self.describe(ResourceSpecifier::Topic(topic))
+    }
+
+    /// The settings of a live broker. Empty if Kafka does not show them to this client.
+    pub(super) fn broker_settings(&self, metadata: &Metadata) -> Result<Properties, StorageError> {
+        let Some(broker) = metadata.brokers().first() else { return Ok(Properties::new()) };
+        self.describe(ResourceSpecifier::Broker(broker.id()))
+    }
+
+    fn describe(&self, resource: ResourceSpecifier<'_>) -> Result<Properties, StorageError> {
+        let options = AdminOptions::new().request_timeout(Some(self.timeout));
+        let results = match block_on(self.client.describe_configs(&[resource], &options)) {
+            Ok(results) => results,
+            Err(KafkaError::AdminOp(RDKafkaErrorCode::UnsupportedFeature)) => Vec::new(),
+            Err(error) => return Err(unavailable("cannot read settings from Kafka", &error)),
+        };
+        // rdkafka reports a refusal as a resource without entries.
+        let entries = results.into_iter().flatten().flat_map(|resource| resource.entries);
+        Ok(entries.filter_map(|entry| Some((entry.name, entry.value?))).collect())
+    }
+
+    /// The operations that this client may perform on a topic. `None`: Kafka does not tell.
+    pub(super) fn permissions(
+        &self,
+        topic: &str,
+    ) -> Result<Option<Vec<AclOperation>>, StorageError> {
+        Request::new(self.client.inner(), topic, self.timeout)
+            .and_then(Request::permissions)
+            .map_err(|error| unavailable(&format!("cannot look up topic {topic}"), &error))
+    }
+
+    /// Changes these settings of a topic, and keeps all others.
+    pub(super) fn alter(
+        &self,
+        topic: &str,
+        changes: &Properties,
+    ) -> Result<Option<Refusal>, StorageError> {
+        let request = Request::new(self.client.inner(), topic, self.timeout);
+        answer(topic, request.and_then(|request| request.alter(changes)))
+    }
+
+    /// Asks whether Kafka would create a topic, without creating it.
+    pub(super) fn validate(
+        &self,
+        topic: &str,
+        spec: &TopicSpec,
+    ) -> Result<Option<Refusal>, StorageError> {
+        let request = Request::new(self.client.inner(), topic, self.timeout);
+        answer(topic, request.and_then(|request| request.validate(spec)))
+    }
+
+    /// Removes the optional settings that Kafka refuses for a new topic: managed services do not
+    /// let their users change all of them. Creates nothing.
+    pub(super) fn negotiate(
+        &self,
+        topic: &str,
+        mut spec: TopicSpec,
+    ) -> Result<Result<TopicSpec, Refusal>, StorageError> {
+        match self.validate(topic, &spec)? {
+            None => return Ok(Ok(spec)),
+            Some(refusal) if !refusal.is_about_settings() => return Ok(Err(refusal)),
+            Some(_) => {}
+        }
+        let optional = spec.take_optional();
+        if let Some(refusal) = self.validate(topic, &spec)? {
+            return Ok(Err(refusal));
+        }
+        for (key, value) in optional {
+            let mut candidate = spec.clone();
+            candidate.set_default(&key, &value);
+            match self.validate(topic, &candidate)? {
+                None => spec = candidate,
+                Some(refusal) if !refusal.is_about_settings() => return Ok(Err(refusal)),
+                Some(_) => tracing::debug!(topic, setting = key, "Kafka refuses a topic setting"),
+            }
+        }
+        Ok(Ok(spec))
     }
 
     /// Returns `None` if the topic does not exist, has an error, or a partition has no leader yet.
@@ -138,33 +211,26 @@ impl TopicAdmin {
         watermarks(self.client.inner(), topic, 0, self.timeout)
     }
 
-    /// Creates missing topics and checks the settings of the others. Returns the number of
-    /// partitions of each topic.
+    /// Creates missing topics. Returns the number of partitions of each topic.
     pub(super) fn ensure_topics(
         &self,
         settings: &KafkaSettings,
         required: &[RequiredTopic<'_>],
     ) -> Result<BTreeMap<String, u32>, StorageError> {
         let mut partitions = BTreeMap::new();
-        let mut existing = Vec::new();
         let mut missing = Vec::new();
         for topic in required {
             let name = settings.topic_name(topic.config);
             if let Some(count) = self.partition_count(&name)? {
-                partitions.insert(name.clone(), count);
-                existing.push((name, *topic));
+                partitions.insert(name, count);
             } else {
                 missing.push((name, *topic));
             }
         }
-        self.check_settings(settings, &existing);
         if missing.is_empty() {
             return Ok(partitions);
         }
-        // At the first start, some of the bootstrap servers may not be up yet. Topics that were
-        // created without them would have too few replicas forever.
-        let listed_brokers = settings.config.servers.split(',').count();
-        self.create(settings, &missing, self.broker_count(settings)?.max(listed_brokers))?;
+        self.create(settings, &missing, self.expected_brokers(settings)?)?;
         let deadline = Instant::now() + self.timeout;
         for (name, _) in missing {
             let count = self.await_leaders(&name, deadline)?;
@@ -199,41 +265,38 @@ impl TopicAdmin {
         let live_brokers = self.broker_count(settings)?;
         // Metadata lists only live brokers. The publish log's replica count shows whether there are
         // more brokers.
-        let replicas = self.replica_count(&settings.topic_name(&settings.config.topics.log))?;
+        let log = settings.topic_name(&settings.config.topics.log);
+        let unknown = || StorageError::Unavailable(format!("cannot look up topic {log}"));
+        let replicas = self.replica_count(&log)?.ok_or_else(unknown)?;
         create_with_fallback(&name, replicas, live_brokers, |brokers| {
             self.try_create(settings, &topic, brokers)
         })
     }
 
-    /// Changes the size and age limits of an integration's topic.
+    /// Changes the size and age limits of an integration's topic, and lets it accept the largest
+    /// records. If Kafka does not allow that, the integration continues with the old limits.
     pub(super) fn set_retention(
         &self,
         settings: &KafkaSettings,
         config: &TopicConfig,
         limits: RetentionLimits,
     ) -> Result<(), StorageError> {
-        let mut config = config.clone();
-        config.properties.retain(|(name, _)| !name.starts_with("retention."));
-        let values = [
-            ("retention.bytes", limits.max_bytes.to_string()),
-            ("retention.ms", limits.max_age.as_millis().to_string()),
-        ];
-        config.properties.extend(values.map(|(name, value)| (name.to_owned(), value)));
-        let name = settings.topic_name(&config);
-        let topic = RequiredTopic { config: &config, kind: TopicKind::Application };
-        // This request replaces all settings of the topic, so it must include the unchanged ones.
-        let spec = TopicSpec::new(settings, &topic, self.replica_count(&name)?)?;
-        let change = AlterConfig::new(ResourceSpecifier::Topic(&name));
-        let change =
-            spec.settings.iter().fold(change, |change, (key, value)| change.set(key, value));
-        let options = AdminOptions::new().request_timeout(Some(self.timeout));
-        let failure = format!("cannot change the retention of topic {name}");
-        let results = block_on(self.client.alter_configs(&[change], &options))
-            .map_err(|error| unavailable(&failure, &error))?;
-        match results.into_iter().next() {
-            Some(Err((_, code))) => Err(StorageError::Unavailable(format!("{failure}: {code}"))),
-            Some(Ok(_)) | None => Ok(()),
+        let topic = settings.topic_name(config);
+        let current = self.topic_settings(&topic)?;
+        let mut changes = sizes_to_raise(&current, settings.max_message_bytes());
+        changes.insert("retention.bytes".to_owned(), limits.max_bytes.to_string());
+        changes.insert("retention.ms".to_owned(), limits.max_age.as_millis().to_string());
+        changes.retain(|key, value| current.get(key) != Some(value));
+        if changes.is_empty() {
+            return Ok(());
         }
+        let Some(refusal) = self.alter(&topic, &changes)? else { return Ok(()) };
+        let failure = "cannot change the retention of a Kafka topic";
+        if !refusal.is_permanent() {
+            return Err(StorageError::Unavailable(format!("{failure}: {}", refusal.reason)));
+        }
+        tracing::warn!(topic, ?changes, reason = refusal.reason, "{failure}");
+        Ok(())
     }
 
     /// Asks Kafka's controller whether a topic exists, because the metadata of other brokers may
@@ -278,7 +341,7 @@ impl TopicAdmin {
         brokers: usize,
     ) -> Result<(), StorageError> {
         let created = self.try_create(settings, topics, brokers)?;
-        created.map_err(|(name, code)| cannot_create(&name, code))
+        created.map_err(|(name, refusal)| cannot_create(&name, &refusal))
     }
 
     fn try_create(
@@ -287,17 +350,23 @@ impl TopicAdmin {
         topics: &[(String, RequiredTopic<'_>)],
         brokers: usize,
     ) -> CreateResult {
-        let specs: Vec<TopicSpec> = topics
+        let mut specs = Vec::new();
+        for (name, topic) in topics {
+            match self.negotiate(name, TopicSpec::new(settings, topic, brokers)?)? {
+                Ok(spec) => specs.push((name, spec)),
+                Err(refusal) if refusal.code == RDKafkaErrorCode::TopicAlreadyExists => {}
+                Err(refusal) => return Ok(Err((name.clone(), refusal))),
+            }
+        }
+        if specs.is_empty() {
+            return Ok(Ok(()));
+        }
+        let new_topics: Vec<NewTopic<'_>> = specs
             .iter()
-            .map(|(_, topic)| TopicSpec::new(settings, topic, brokers))
-            .collect::<Result<_, _>>()?;
-        let new_topics: Vec<NewTopic<'_>> = topics
-            .iter()
-            .zip(&specs)
-            .map(|((name, _), spec)| {
-                let replication = TopicReplication::Fixed(spec.replication);
-                let topic = NewTopic::new(name, spec.partitions, replication);
-                spec.settings.iter().fold(topic, |topic, (key, value)| topic.set(key, value))
+            .map(|(name, spec)| {
+                let replication = TopicReplication::Fixed(spec.replicas());
+                let topic = NewTopic::new(name, spec.partitions(), replication);
+                spec.settings().iter().fold(topic, |topic, (key, value)| topic.set(key, value))
             })
             .collect();
         let options = AdminOptions::new()
@@ -310,45 +379,10 @@ impl TopicAdmin {
                 Ok(name) => tracing::info!(topic = name, "created a topic"),
                 // Another node has created it.
                 Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => {}
-                Err(refusal) => return Ok(Err(refusal)),
+                Err((name, code)) => return Ok(Err((name, code.into()))),
             }
         }
         Ok(Ok(()))
-    }
-
-    /// Warns about settings of existing topics that can cause data loss.
-    fn check_settings(&self, settings: &KafkaSettings, topics: &[(String, RequiredTopic<'_>)]) {
-        if topics.is_empty() {
-            return;
-        }
-        let resources: Vec<ResourceSpecifier<'_>> =
-            topics.iter().map(|(name, _)| ResourceSpecifier::Topic(name)).collect();
-        let options = AdminOptions::new().request_timeout(Some(self.timeout));
-        let configs = match block_on(self.client.describe_configs(&resources, &options)) {
-            Ok(configs) => configs,
-            Err(error) => {
-                tracing::info!(%error, "cannot check the settings of Kafka topics");
-                return;
-            }
-        };
-        for ((name, topic), config) in topics.iter().zip(configs) {
-            let Ok(config) = config else { continue };
-            for (setting, expected) in topic.kind.fixed_settings(settings) {
-                let Some(value) = config.get(setting).and_then(|entry| entry.value.clone()) else {
-                    continue;
-                };
-                if !is_sufficient(setting, &value, &expected) {
-                    tracing::warn!(
-                        topic = name,
-                        setting,
-                        value,
-                        expected,
-                        "{}",
-                        topic.kind.warning()
-                    );
-                }
-            }
-        }
     }
 
     /// Deletes the records below an offset from a single-partition topic.
@@ -372,7 +406,7 @@ impl TopicAdmin {
 
 /// The outer error means that the request failed. The inner error is the first topic that Kafka
 /// refused, and the reason.
-type CreateResult = Result<Result<(), (String, RDKafkaErrorCode)>, StorageError>;
+type CreateResult = Result<Result<(), (String, Refusal)>, StorageError>;
 
 /// Calls `create` with the larger of `replicas` and `live_brokers`. If Kafka refuses that many
 /// replicas because a broker is down, tries again with `live_brokers`. In KRaft mode, Kafka can
@@ -384,7 +418,9 @@ fn create_with_fallback(
     mut create: impl FnMut(usize) -> CreateResult,
 ) -> Result<(), StorageError> {
     let created = match create(replicas.max(live_brokers))? {
-        Err((_, RDKafkaErrorCode::InvalidReplicationFactor)) if live_brokers < replicas => {
+        Err((_, Refusal { code: RDKafkaErrorCode::InvalidReplicationFactor, .. }))
+            if live_brokers < replicas =>
+        {
             tracing::warn!(
                 topic,
                 live_brokers,
@@ -394,16 +430,36 @@ fn create_with_fallback(
         }
         created => created,
     };
-    created.map_err(|(name, code)| cannot_create(&name, code))
+    created.map_err(|(name, refusal)| cannot_create(&name, &refusal))
 }
 
-/// Whether a topic's setting has the expected value. The message size limit may also be higher.
-fn is_sufficient(setting: &str, value: &str, expected: &str) -> bool {
-    let number = |text: &str| text.parse::<u64>().ok();
-    value == expected || setting == MAX_MESSAGE_BYTES_KEY && number(value) > number(expected)
+/// Estimates how many brokers Kafka has when all are up, from the settings of one `broker`.
+fn estimate_brokers(live: usize, servers: &str, broker: &Properties) -> usize {
+    let listed: BTreeSet<&str> =
+        servers.split(',').map(str::trim).filter(|server| !server.is_empty()).collect();
+    // Several addresses can lead to one broker, so they count only as far as Kafka itself needs
+    // that many brokers.
+    let listed = listed.len().min(number(broker, TRANSACTION_REPLICAS_KEY).unwrap_or(usize::MAX));
+    live.max(listed).max(number(broker, "default.replication.factor").unwrap_or(1))
 }
 
-fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
+/// Treats a request that this Kafka does not support as refused, because a retry would not help.
+fn answer(
+    topic: &str,
+    response: KafkaResult<Option<Refusal>>,
+) -> Result<Option<Refusal>, StorageError> {
+    match response {
+        Err(KafkaError::AdminOp(code @ RDKafkaErrorCode::UnsupportedFeature)) => {
+            Ok(Some(code.into()))
+        }
+        other => {
+            other.map_err(|error| unavailable(&format!("cannot configure topic {topic}"), &error))
+        }
+    }
+}
+
+fn cannot_create(topic: &str, refusal: &Refusal) -> StorageError {
+    let Refusal { code, reason } = refusal;
     match code {
         RDKafkaErrorCode::TopicAuthorizationFailed
         | RDKafkaErrorCode::ClusterAuthorizationFailed => StorageError::Rejected(format!(
@@ -411,133 +467,13 @@ fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
         )),
         // More brokers may still be starting.
         RDKafkaErrorCode::InvalidReplicationFactor => StorageError::Unavailable(format!(
-            "cannot create topic {topic}: it needs more replicas than there are Kafka brokers"
+            "cannot create topic {topic}: it needs more replicas than there are Kafka brokers; \
+             start the others, or set TB_KAFKA_REPLICATION_FACTOR"
         )),
-        RDKafkaErrorCode::InvalidConfig | RDKafkaErrorCode::PolicyViolation => {
-            StorageError::Rejected(format!(
-                "cannot create topic {topic}: Kafka rejected its topic-properties ({code})"
-            ))
-        }
-        other => StorageError::Unavailable(format!("cannot create topic {topic}: {other}")),
-    }
-}
-
-const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
-
-/// These make Kafka compact a topic within minutes, so that a starting node need not read the rows
-/// of many short-lived sessions.
-const COMPACTION_SETTINGS: [(&str, &str); 4] = [
-    ("segment.bytes", "33554432"),     // 32 MiB
-    ("delete.retention.ms", "300000"), // 5 minutes
-    ("segment.ms", "300000"),
-    ("min.cleanable.dirty.ratio", "0.2"),
-];
-
-/// The segment size of APPLICATION topics: 25 MiB, as in TBMQ (another MQTT broker).
-const APPLICATION_SEGMENT_BYTES: &str = "26214400";
-
-/// The replication factor of a new topic, unless it is configured or there are fewer brokers.
-const DEFAULT_REPLICAS: usize = 3;
-
-/// How to create a topic.
-struct TopicSpec {
-    partitions: i32,
-    replication: i32,
-    settings: BTreeMap<String, String>,
-}
-
-impl TopicSpec {
-    fn new(
-        settings: &KafkaSettings,
-        topic: &RequiredTopic<'_>,
-        brokers: usize,
-    ) -> Result<Self, StorageError> {
-        let fixed = topic.kind.fixed_settings(settings);
-        let mut spec = Self {
-            partitions: 1,
-            replication: brokers.min(DEFAULT_REPLICAS) as i32,
-            settings: fixed.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
-        };
-        for (key, value) in &topic.config.properties {
-            let number = || {
-                value.parse::<i32>().map_err(|_| {
-                    let topic = &topic.config.name;
-                    StorageError::Rejected(format!(
-                        "{key} of topic {topic} is not a number: {value}"
-                    ))
-                })
-            };
-            match key.as_str() {
-                "partitions" => spec.partitions = number()?,
-                "replication.factor" => spec.replication = number()?,
-                _ => spec.set_default(key, value),
-            }
-        }
-        match topic.kind {
-            // Records must have a total order.
-            TopicKind::Log => spec.partitions = 1,
-            TopicKind::Table | TopicKind::State => {
-                for (key, value) in COMPACTION_SETTINGS {
-                    spec.set_default(key, value);
-                }
-            }
-            TopicKind::Application => {
-                spec.partitions = 1;
-                // Kafka deletes whole segments, so they must be small compared with the retention.
-                spec.set_default("segment.bytes", APPLICATION_SEGMENT_BYTES);
-            }
-        }
-        spec.fit_largest_message_into_segment();
-        // Require two in-sync replicas only if writes can still succeed while one broker is down.
-        let min_in_sync = if spec.replication >= 3 { "2" } else { "1" };
-        spec.set_default("min.insync.replicas", min_in_sync);
-        Ok(spec)
-    }
-
-    /// Raises `segment.bytes` to the message size limit, even if the operator has configured a
-    /// lower value. Kafka rejects a batch that is larger than a segment.
-    fn fit_largest_message_into_segment(&mut self) {
-        let number = |key: &str| self.settings.get(key).and_then(|text| text.parse::<u64>().ok());
-        if let (Some(segment), Some(message)) =
-            (number("segment.bytes"), number(MAX_MESSAGE_BYTES_KEY))
-            && segment < message
-        {
-            self.settings.insert("segment.bytes".to_owned(), message.to_string());
-        }
-    }
-
-    fn set_default(&mut self, key: &str, value: &str) {
-        self.settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
-    }
-}
-
-impl TopicKind {
-    /// Settings without which the topic could lose messages or rows. They take precedence over the
-    /// configured properties.
-    fn fixed_settings(self, settings: &KafkaSettings) -> Vec<(&'static str, String)> {
-        let fixed: &[(&str, &str)] = match self {
-            // Records must not be deleted by age or size.
-            Self::Log => {
-                &[("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")]
-            }
-            Self::Table | Self::State => &[("cleanup.policy", "compact")],
-            Self::Application => &[("cleanup.policy", "delete")],
-        };
-        let max_message_bytes = match self {
-            Self::Log | Self::Table | Self::Application => settings.max_message_bytes(),
-            Self::State => STATE_BYTES,
-        };
-        let mut settings = vec![(MAX_MESSAGE_BYTES_KEY, max_message_bytes.to_string())];
-        settings.extend(fixed.iter().map(|(key, value)| (*key, (*value).to_owned())));
-        settings
-    }
-
-    /// The warning to log if a topic deviates from [`Self::fixed_settings`].
-    fn warning(self) -> &'static str {
-        match self {
-            Self::Log | Self::Application => "this topic setting can cause message loss",
-            Self::Table | Self::State => "this topic setting can cause table rows to be lost",
-        }
+        _ if refusal.is_about_settings() => StorageError::Rejected(format!(
+            "cannot create topic {topic}: Kafka rejected its topic-properties ({reason})"
+        )),
+        _ => StorageError::Unavailable(format!("cannot create topic {topic}: {reason}")),
     }
 }
 
@@ -567,49 +503,19 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::KafkaConfig;
 
     #[test]
-    fn topics_are_created_with_their_configured_properties() {
-        let settings = KafkaSettings::new(KafkaConfig::default());
-        let properties = [("partitions", "4"), ("segment.bytes", "2097152"), ("retention.ms", "5")];
-        let properties = properties.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let config = TopicConfig { properties: properties.to_vec(), ..TopicConfig::default() };
-        let spec = |config, kind, brokers| {
-            TopicSpec::new(&settings, &RequiredTopic { config, kind }, brokers).expect("is valid")
+    fn a_first_start_expects_the_brokers_that_kafka_is_configured_for() {
+        let broker = |topics: &str, transactions: &str| {
+            let pairs =
+                [("default.replication.factor", topics), (TRANSACTION_REPLICAS_KEY, transactions)];
+            pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
         };
-        let table = spec(&config, TopicKind::Table, 3);
-        assert_eq!((table.partitions, table.replication), (4, 3));
-        assert_eq!(table.settings["min.insync.replicas"], "2");
-        assert_eq!(table.settings["segment.bytes"], "2097152");
-        let log = spec(&config, TopicKind::Log, 3);
-        assert_eq!((log.partitions, &*log.settings["retention.ms"]), (1, "-1"));
-        let default = spec(&TopicConfig::default(), TopicKind::Table, 1);
-        assert_eq!((default.partitions, default.replication), (1, 1));
-        assert_eq!(default.settings["cleanup.policy"], "compact");
-        assert_eq!(default.settings["min.insync.replicas"], "1");
-    }
-
-    /// Kafka rejects a batch that is larger than a segment.
-    #[test]
-    fn the_largest_message_fits_into_a_segment() {
-        let mut settings = KafkaSettings::new(KafkaConfig::default());
-        settings.max_record_bytes = 100 << 20;
-        let properties = vec![("segment.bytes".to_owned(), "1048576".to_owned())];
-        let configured = TopicConfig { properties, ..TopicConfig::default() };
-        let default = TopicConfig::default();
-        for (config, kind) in [
-            (&default, TopicKind::Application),
-            (&default, TopicKind::Table),
-            (&configured, TopicKind::Application),
-            (&configured, TopicKind::Log),
-            (&configured, TopicKind::State),
-        ] {
-            let topic = RequiredTopic { config, kind };
-            let spec = TopicSpec::new(&settings, &topic, 1).expect("is valid");
-            let max_message_bytes = &spec.settings[MAX_MESSAGE_BYTES_KEY];
-            assert_eq!(&spec.settings["segment.bytes"], max_message_bytes, "{kind:?}");
-        }
+        assert_eq!(estimate_brokers(1, "a:1", &broker("3", "3")), 3);
+        assert_eq!(estimate_brokers(1, "a:1,b:1,c:1", &broker("1", "3")), 3);
+        assert_eq!(estimate_brokers(1, "a:1,alias:1", &broker("1", "1")), 1);
+        assert_eq!(estimate_brokers(1, "a:1, a:1,", &Properties::new()), 1);
+        assert_eq!(estimate_brokers(3, "a:1", &Properties::new()), 3);
     }
 
     #[test]
@@ -619,7 +525,11 @@ mod tests {
             let mut requests = Vec::new();
             let created = create_with_fallback("t", 3, live_brokers, |replicas| {
                 requests.push(replicas);
-                Ok(if replicas <= max_replicas { Ok(()) } else { Err(("t".to_owned(), refusal)) })
+                Ok(if replicas <= max_replicas {
+                    Ok(())
+                } else {
+                    Err(("t".to_owned(), refusal.into()))
+                })
             });
             (requests, created.is_ok())
         };

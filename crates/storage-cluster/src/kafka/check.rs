@@ -14,6 +14,9 @@ use sluice_storage::Table;
 
 use super::KafkaSettings;
 
+const TRUST_STORE_ADVICE: &str = "export a Java trust store with `keytool -list -rfc`, and name \
+                                  the PEM file in ssl.ca.location";
+
 impl KafkaSettings {
     /// Creates each kind of client, without a broker to connect to. This reads the certificates
     /// that the settings name, so it blocks.
@@ -48,6 +51,9 @@ fn check_client(
             KafkaError::ClientConfig(code, reason, name, _) => {
                 invalid_setting(code, &reason, &name)
             }
+            KafkaError::ClientCreation(reason) if reason.starts_with("ssl.ca.location") => {
+                format!("{}; {TRUST_STORE_ADVICE}", without_values(reason, &config))
+            }
             other => without_values(other.to_string(), &config),
         };
         format!("invalid Kafka client settings: {problem}")
@@ -59,10 +65,7 @@ fn invalid_setting(code: RDKafkaConfRes, reason: &str, name: &str) -> String {
     let name = name.split(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c)).next();
     let name = name.filter(|name| name.contains('.')).unwrap_or("a setting");
     if name.starts_with("ssl.truststore.") {
-        format!(
-            "{name} is not supported; export the Java trust store with `keytool -list -rfc`, and \
-             name the PEM file in ssl.ca.location"
-        )
+        format!("{name} is not supported; {TRUST_STORE_ADVICE}")
     } else if code == RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN {
         format!("{name} is unknown")
     } else if reason.contains("at build time") || reason.contains("in this build") {

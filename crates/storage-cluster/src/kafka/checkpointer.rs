@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::admin::TopicAdmin;
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::consumer_queue::ConsumerQueue;
+use super::duties::{Duties, Duty};
 use super::format::{Commit, RecordHeader, RecordKind, encode_state, encode_value};
 use super::health::KafkaHealth;
 use super::tables::KafkaTableStore;
@@ -62,6 +63,7 @@ pub(super) struct KafkaCheckpointer {
     pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
     pub(super) peers: Arc<Peers>,
+    pub(super) duties: Arc<Duties>,
     pub(super) pending: Mutex<CheckpointRequests>,
     pub(super) wakeup: Condvar,
 }
@@ -180,8 +182,10 @@ impl KafkaCheckpointer {
             Some(commit) => self.write_commit(state, commit, cancelled),
             None => Ok(()),
         };
+        self.duties.record(Duty::WriteCommits, &written);
         if written.is_ok() {
             written = self.write_rows(state, cancelled);
+            self.duties.record(Duty::WriteTables, &written);
         }
         let Err(error) = written else {
             state.last_error = None;
@@ -440,12 +444,14 @@ impl KafkaCheckpointer {
             delete_below = Some(*position);
             state.unneeded_below.pop_front();
         }
-        if let Some(position) = delete_below
-            && position > FIRST_OFFSET
-            && self.peers.is_table_writer()
-            && let Err(error) =
-                self.admin.delete_records_below(&self.log_topic, position - FIRST_OFFSET)
-        {
+        let Some(position) = delete_below else { return };
+        let deleted = if position > FIRST_OFFSET && self.peers.is_table_writer() {
+            self.admin.delete_records_below(&self.log_topic, position - FIRST_OFFSET)
+        } else {
+            Ok(())
+        };
+        self.duties.record(Duty::DeleteRecords, &deleted);
+        if let Err(error) = deleted {
             tracing::info!(topic = self.log_topic, %error, "cannot delete old records; will retry");
         }
     }

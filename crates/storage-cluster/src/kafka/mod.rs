@@ -36,12 +36,15 @@ mod checkpointer;
 mod consumer_queue;
 #[cfg(test)]
 mod damaged_batch;
+mod duties;
 mod export;
 mod flush;
 mod format;
 mod health;
 mod heartbeat;
 mod log;
+mod native_admin;
+mod needs;
 mod open;
 mod pending_appends;
 mod reader;
@@ -50,6 +53,7 @@ mod settings;
 #[cfg(test)]
 mod stored_records;
 mod tables;
+mod topic_spec;
 mod writer;
 
 use std::fmt;
@@ -67,6 +71,7 @@ use self::log::KafkaLog;
 use crate::Redis;
 
 pub use application::ApplicationLogs;
+pub use needs::{KafkaNeeds, Prepared, inspect, prepare};
 pub use settings::KafkaSettings;
 
 // The phases of the Kafka storage's lifecycle. The phase never decreases.
@@ -103,6 +108,7 @@ fn position(offset: u64) -> Position {
 
 impl Kafka {
     /// Creates missing topics, recovers the state of earlier runs and joins the cluster. Blocks.
+    /// Call [`prepare`] first, to find out whether Kafka is safe to use.
     pub fn open(settings: KafkaSettings) -> Result<Self, StorageError> {
         open::open(settings)
     }
@@ -123,6 +129,10 @@ impl Kafka {
             devices: redis.export(),
             runtime: tokio::runtime::Handle::current(),
         })
+    }
+
+    pub fn needs(&self) -> KafkaNeeds {
+        KafkaNeeds::new(Arc::clone(&self.settings), Arc::clone(&self.log.checkpointer.duties))
     }
 
     /// The nodes that share this log.

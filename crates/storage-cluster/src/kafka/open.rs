@@ -20,7 +20,7 @@ use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task::ExitOnPanic;
 use tokio::time::Instant;
 
-use super::admin::{RequiredTopic, TopicAdmin, TopicKind, await_broker};
+use super::admin::{TopicAdmin, await_broker};
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::checkpointer::{KafkaCheckpointer, commit_key_prefix};
 use super::consumer_queue::ConsumerQueue;
@@ -34,6 +34,7 @@ use super::log::KafkaLog;
 use super::reader::{LogReader, is_will, kafka_offset};
 use super::scan::{StoredRecord, open_consumer, scan_topic};
 use super::tables::KafkaTableStore;
+use super::topic_spec::required_topics;
 use super::writer::LogWriter;
 use super::{FIRST_OFFSET, Kafka, KafkaSettings, RUNNING, STOPPED, STOPPING, position};
 
@@ -133,15 +134,7 @@ pub(super) fn open(settings: KafkaSettings) -> Result<Kafka, StorageError> {
     await_broker(&settings, &health)?;
     let admin = TopicAdmin::new(&settings, Arc::clone(&health))?;
     let topics = &settings.config.topics;
-    let mut required = vec![
-        RequiredTopic { config: &topics.log, kind: TopicKind::Log },
-        RequiredTopic { config: &topics.state, kind: TopicKind::State },
-    ];
-    required.extend(Table::ALL.map(|table| RequiredTopic {
-        config: settings.table_topic(table),
-        kind: TopicKind::Table,
-    }));
-    let partitions = admin.ensure_topics(&settings, &required)?;
+    let partitions = admin.ensure_topics(&settings, &required_topics(&settings))?;
     let writer = BlockingWriter::new(settings.state_producer(), Arc::clone(&health));
     let phase = Arc::new(AtomicU8::new(RUNNING));
     let startup = KafkaStartup {
@@ -265,6 +258,7 @@ impl KafkaStartup {
             tables: Arc::clone(&tables),
             health: Arc::clone(&self.health),
             peers: Arc::clone(&peers),
+            duties: Arc::default(),
             pending: Mutex::default(),
             wakeup: Condvar::new(),
         });

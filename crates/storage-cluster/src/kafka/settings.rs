@@ -8,7 +8,9 @@ use sluice_storage::Table;
 use crate::{KafkaConfig, TopicConfig};
 
 /// The maximum size of a record in the state topic, which stores the dispatcher's commits.
-pub(super) const STATE_BYTES: usize = 16 << 20;
+const STATE_BYTES: usize = 16 << 20;
+/// The replication factor of a new topic, unless it is configured or there are fewer brokers.
+const DEFAULT_REPLICAS: usize = 3;
 /// The highest `message.max.bytes` that librdkafka allows.
 const PRODUCER_MAX_BYTES: usize = 1_000_000_000;
 
@@ -211,7 +213,7 @@ impl KafkaSettings {
     /// The producer of commits and membership records. [`Self::row_producer`] inherits this
     /// configuration, so its `batch.size` must not exceed the size limit of the table topics.
     pub(super) fn state_producer(&self) -> ClientConfig {
-        let max_bytes = self.max_message_bytes().max(STATE_BYTES);
+        let max_bytes = self.max_message_bytes().max(self.max_state_bytes());
         self.large_record_producer(&self.config.topics.state, max_bytes)
     }
 
@@ -233,10 +235,14 @@ impl KafkaSettings {
         // A transaction cannot leave a gap: an error aborts all of it.
         producer.remove("enable.gapless.guarantee");
         producer
-            .set("transactional.id", format!("{}{}-rows", self.config.prefix, self.consumer_name))
+            .set("transactional.id", self.transactional_id())
             .set("transaction.timeout.ms", "60000")
             .set("message.timeout.ms", "30000");
         producer
+    }
+
+    pub(super) fn transactional_id(&self) -> String {
+        format!("{}{}-rows", self.config.prefix, self.consumer_name)
     }
 
     pub(super) fn consumer(&self, topic: &TopicConfig) -> ClientConfig {
@@ -307,6 +313,24 @@ impl KafkaSettings {
     /// The size of the largest Kafka record that a topic must accept, including key and header.
     pub(super) fn max_message_bytes(&self) -> usize {
         self.max_record_bytes + KEY_AND_HEADER_BYTES
+    }
+
+    /// The same for the state topic.
+    pub(super) fn max_state_bytes(&self) -> usize {
+        STATE_BYTES.min(self.config.max_record_bytes.unwrap_or(usize::MAX))
+    }
+
+    /// Lowers the size limits until no topic needs a `max.message.bytes` above `bytes`.
+    pub(super) fn limit_records(&mut self, bytes: usize) {
+        let excess = self.max_message_bytes().saturating_sub(bytes);
+        self.max_record_bytes = self.max_record_bytes.saturating_sub(excess);
+        self.max_packet_bytes = self.max_packet_bytes.saturating_sub(excess);
+        self.config.max_record_bytes = Some(bytes);
+    }
+
+    /// The replication factor for a new topic on this many brokers.
+    pub(super) fn replicas(&self, brokers: usize) -> usize {
+        brokers.min(self.config.replication_factor.unwrap_or(DEFAULT_REPLICAS))
     }
 }
 

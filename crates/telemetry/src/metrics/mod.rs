@@ -184,6 +184,11 @@ catalogue! {
         Counter DELIVERED_QOS0 ["qos" = "0"],
         Counter DELIVERED_QOS1 ["qos" = "1"],
         Counter DELIVERED_QOS2 ["qos" = "2"];
+    "unmetNeeds",
+    "Settings, permissions and features that Kafka or Redis lacked at this node's last check. The \
+     log and the health check say how to correct them." =>
+        Gauge UNMET_NEEDS_DESTROYING_DATA ["destroysData" = "true"],
+        Gauge UNMET_NEEDS_OTHER ["destroysData" = "false"];
     "redisMastersAway", "Redis masters that do not respond." =>
         Gauge REDIS_MASTERS_UNAVAILABLE;
     "redisMasterChanges_total",

@@ -61,9 +61,10 @@ use self::log::{ApplicationLog, LogContext, blocking};
 use self::orphans::KafkaApplicationTopics;
 use self::producer::ApplicationProducer;
 use super::KafkaSettings;
-use super::admin::{TopicAdmin, TopicKind};
+use super::admin::TopicAdmin;
 use super::health::KafkaHealth;
 use super::open::spawn_thread;
+use super::topic_spec::TopicKind;
 use crate::TopicConfig;
 use crate::redis::{DeliveryStateStore, DeviceQueues, SessionRef};
 

@@ -1,0 +1,108 @@
+//! Checks whether Kafka provides what Sluice needs, and prepares Sluice's topics for a start.
+//!
+//! `survey` asks Kafka without changing anything, and `rules` judges the answers without I/O.
+
+mod rules;
+mod survey;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use sluice_storage::StorageError;
+
+use self::survey::Survey;
+use super::admin::{TopicAdmin, await_broker};
+use super::duties::Duties;
+use super::settings::KafkaSettings;
+use super::topic_spec::required_topics;
+use crate::UnmetNeed;
+
+/// The outcome of [`prepare`].
+pub struct Prepared {
+    /// The settings with which to open the storage. Their size limits fit this Kafka.
+    pub settings: KafkaSettings,
+    /// Whether no node has opened the storage yet. [`prepare`] does not change this.
+    pub is_new_cluster: bool,
+    /// An error means that only the check has failed.
+    pub needs: Result<Vec<UnmetNeed>, StorageError>,
+}
+
+/// Creates missing topics, and corrects the settings with which existing ones would lose data.
+/// Writes no record. Blocks.
+pub fn prepare(settings: KafkaSettings) -> Result<Prepared, StorageError> {
+    let (admin, settings) = connect(settings)?;
+    admin.ensure_topics(&settings, &required_topics(&settings))?;
+    // The first node writes to the state topic before it stores anything else.
+    let (_, end) = admin.watermarks(&settings.topic_name(&settings.config.topics.state))?;
+    let needs = correct(&admin, &settings);
+    Ok(Prepared { settings, is_new_cluster: end == 0, needs })
+}
+
+/// Returns the needs that remain.
+fn correct(admin: &TopicAdmin, settings: &KafkaSettings) -> Result<Vec<UnmetNeed>, StorageError> {
+    let mut survey = Survey::take(admin, settings)?;
+    for topic in survey.existing_topics() {
+        let changes = topic.corrections();
+        if changes.is_empty() {
+            continue;
+        }
+        if let Some(refusal) = admin.alter(&topic.name, &changes)? {
+            tracing::info!(topic = topic.name, reason = refusal.reason, "cannot correct a topic");
+        } else {
+            tracing::warn!(topic = topic.name, ?changes, "corrected a topic that could lose data");
+            topic.settings.extend(changes);
+        }
+    }
+    let mut needs = survey.needs(settings);
+    needs.extend(survey::transaction_log(admin, settings)?);
+    Ok(needs)
+}
+
+/// Finds the unmet needs without changing anything, or joining the cluster. Also returns the
+/// settings that a node would use. Blocks.
+pub fn inspect(settings: KafkaSettings) -> Result<(KafkaSettings, Vec<UnmetNeed>), StorageError> {
+    let (admin, settings) = connect(settings)?;
+    let mut needs = Survey::take(&admin, &settings)?.needs(&settings);
+    needs.extend(survey::transaction_log(&admin, &settings)?);
+    Ok((settings, needs))
+}
+
+fn connect(mut settings: KafkaSettings) -> Result<(TopicAdmin, KafkaSettings), StorageError> {
+    let health = Arc::default();
+    await_broker(&settings, &health)?;
+    let admin = TopicAdmin::new(&settings, health)?;
+    if let Some(bytes) = survey::record_limit(&admin, &settings)? {
+        settings.limit_records(bytes);
+    }
+    Ok((admin, settings))
+}
+
+/// Checks Kafka for a running node.
+#[derive(Clone)]
+pub struct KafkaNeeds {
+    settings: Arc<KafkaSettings>,
+    duties: Arc<Duties>,
+    /// Ends the questions about the transaction log, which Kafka may deny and log each time.
+    is_transaction_log_settled: Arc<AtomicBool>,
+}
+
+impl KafkaNeeds {
+    pub(super) fn new(settings: Arc<KafkaSettings>, duties: Arc<Duties>) -> Self {
+        Self { settings, duties, is_transaction_log_settled: Arc::default() }
+    }
+
+    /// Changes nothing, and uses a connection of its own. Fails if Kafka is unavailable. Blocks.
+    pub fn check(&self) -> Result<Vec<UnmetNeed>, StorageError> {
+        let settings = &self.settings;
+        let admin = TopicAdmin::new(settings, Arc::default())?;
+        let mut needs = Survey::take(&admin, settings)?.needs(settings);
+        if !self.is_transaction_log_settled.load(Ordering::Relaxed) {
+            let need = survey::transaction_log(&admin, settings)?;
+            self.is_transaction_log_settled.store(need.is_none(), Ordering::Relaxed);
+            needs.extend(need);
+        }
+        let failing = self.duties.failing();
+        needs.extend(failing.iter().map(|(duty, error)| rules::failing(settings, *duty, error)));
+        Ok(needs)
+    }
+}

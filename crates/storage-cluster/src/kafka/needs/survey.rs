@@ -1,0 +1,121 @@
+//! Asks Kafka about its brokers and Sluice's topics. No request changes anything.
+
+use rdkafka::error::RDKafkaErrorCode;
+use sluice_storage::StorageError;
+
+use super::rules::{self, TopicFacts};
+use crate::kafka::admin::{TRANSACTION_REPLICAS_KEY, TopicAdmin};
+use crate::kafka::settings::KafkaSettings;
+use crate::kafka::topic_spec::{
+    MAX_MESSAGE_BYTES_KEY, RequiredTopic, TopicKind, TopicSpec, number, required_topics,
+};
+use crate::{TopicConfig, UnmetNeed};
+
+/// The record limit on a Kafka that refuses larger ones; managed services allow 8 MiB. The state
+/// topic's `max.message.bytes` tells later starts that this limit applies. It is not a round
+/// number, so that an operator's own setting never lowers the packet limit.
+const MANAGED_RECORD_BYTES: usize = (8 << 20) - 1024;
+
+pub(super) struct Survey {
+    live_brokers: usize,
+    topics: Vec<TopicFacts>,
+    /// The needs of topics that do not exist, or that this client may not see.
+    absent: Vec<UnmetNeed>,
+}
+
+impl Survey {
+    pub(super) fn take(admin: &TopicAdmin, settings: &KafkaSettings) -> Result<Self, StorageError> {
+        let live_brokers = admin.broker_count(settings)?;
+        let mut survey = Self { live_brokers, topics: Vec::new(), absent: Vec::new() };
+        let mut missing = Vec::new();
+        for topic in required_topics(settings) {
+            let name = settings.topic_name(topic.config);
+            let Some(replicas) = admin.replica_count(&name)? else {
+                missing.push(topic);
+                continue;
+            };
+            survey.topics.push(TopicFacts {
+                kind: topic.kind,
+                wanted: TopicSpec::new(settings, &topic, replicas)?.settings().clone(),
+                replicas,
+                settings: admin.topic_settings(&name)?,
+                permissions: admin.permissions(&name)?,
+                name,
+            });
+        }
+        let brokers =
+            if missing.is_empty() { live_brokers } else { admin.expected_brokers(settings)? };
+        // A cluster can have thousands of application logs, so only check that it can add more.
+        let topics = &settings.config.topics;
+        let examples = [&topics.application, &topics.application_shared].map(example);
+        let kind = TopicKind::Application;
+        missing.extend(examples.iter().map(|config| RequiredTopic { config, kind }));
+        for topic in missing {
+            let name = settings.topic_name(topic.config);
+            let spec = TopicSpec::new(settings, &topic, brokers)?;
+            survey.absent.extend(match admin.negotiate(&name, spec)? {
+                Ok(spec) => rules::new_topic(&name, &spec),
+                Err(refusal) => rules::refused_topic(settings, &topic, &refusal),
+            });
+        }
+        Ok(survey)
+    }
+
+    pub(super) fn existing_topics(&mut self) -> &mut [TopicFacts] {
+        &mut self.topics
+    }
+
+    pub(super) fn needs(self, settings: &KafkaSettings) -> Vec<UnmetNeed> {
+        let needs = self.topics.iter().flat_map(|topic| topic.needs(settings, self.live_brokers));
+        needs.chain(self.absent).collect()
+    }
+}
+
+/// An application log that never exists: the names of real ones end with a number.
+fn example(config: &TopicConfig) -> TopicConfig {
+    TopicConfig { name: format!("{}.{}", config.name, rules::EXAMPLE_NAME), ..config.clone() }
+}
+
+/// The limit for the `max.message.bytes` of this cluster's topics, if it has one.
+pub(super) fn record_limit(
+    admin: &TopicAdmin,
+    settings: &KafkaSettings,
+) -> Result<Option<usize>, StorageError> {
+    if let Some(configured) = settings.config.max_record_bytes {
+        return Ok(Some(configured));
+    }
+    let topics = &settings.config.topics;
+    let state = admin.topic_settings(&settings.topic_name(&topics.state))?;
+    if let Some(bytes) = number(&state, MAX_MESSAGE_BYTES_KEY) {
+        return Ok((bytes == MANAGED_RECORD_BYTES).then_some(bytes));
+    }
+    // Kafka validates only topics that do not exist, and another node may be creating the others.
+    let name = settings.topic_name(&example(&topics.application));
+    let topic = RequiredTopic { config: &topics.state, kind: TopicKind::State };
+    let spec = TopicSpec::new(settings, &topic, admin.broker_count(settings)?)?;
+    let is_refused = |bytes| {
+        let refusal = admin.validate(&name, &spec.with_only_record_limit(bytes));
+        refusal.map(|refusal| refusal.is_some_and(|refusal| refusal.is_about_settings()))
+    };
+    let largest = settings.max_message_bytes().max(settings.max_state_bytes());
+    let is_managed = is_refused(largest)? && !is_refused(MANAGED_RECORD_BYTES)?;
+    Ok(is_managed.then_some(MANAGED_RECORD_BYTES))
+}
+
+/// Checks that Kafka has its transaction log, or can create it. This takes permissions that Sluice
+/// does not otherwise need, and finds nothing without them.
+pub(super) fn transaction_log(
+    admin: &TopicAdmin,
+    settings: &KafkaSettings,
+) -> Result<Option<UnmetNeed>, StorageError> {
+    let metadata = admin.metadata("__transaction_state")?;
+    let error = metadata.topics().first().and_then(|topic| topic.error());
+    if error.map(RDKafkaErrorCode::from) != Some(RDKafkaErrorCode::UnknownTopicOrPartition) {
+        return Ok(None);
+    }
+    let replicas = number(&admin.broker_settings(&metadata)?, TRANSACTION_REPLICAS_KEY);
+    // A broker that holds a replica of the log exists, even if it is not live at the moment.
+    let log_replicas = admin.replica_count(&settings.topic_name(&settings.config.topics.log))?;
+    let brokers = metadata.brokers().len().max(log_replicas.unwrap_or(0));
+    Ok(replicas.and_then(|replicas| rules::transaction_log(replicas, brokers)))
+}

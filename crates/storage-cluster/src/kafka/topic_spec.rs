@@ -1,0 +1,239 @@
+//! Which topics Sluice uses, and the settings with which it creates them.
+
+use std::collections::BTreeMap;
+
+use sluice_storage::{StorageError, Table};
+
+use super::settings::KafkaSettings;
+use crate::TopicConfig;
+
+/// The settings of a topic or a broker in Kafka.
+pub(super) type Properties = BTreeMap<String, String>;
+
+/// What a topic contains. This determines some of its settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TopicKind {
+    /// The publish log. Its records are deleted only when no node needs them.
+    Log,
+    /// The rows of a table, compacted to the newest one of each key.
+    Table,
+    /// Commits and other state: compacted, with few but large records.
+    State,
+    /// The queue of an APPLICATION client, of a shared group of such clients, or of an integration.
+    /// Its retention is configurable (APP-3).
+    Application,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequiredTopic<'a> {
+    pub(super) config: &'a TopicConfig,
+    pub(super) kind: TopicKind,
+}
+
+/// The topics that every cluster has.
+pub(super) fn required_topics(settings: &KafkaSettings) -> Vec<RequiredTopic<'_>> {
+    let topics = &settings.config.topics;
+    let tables = Table::ALL.map(|table| (settings.table_topic(table), TopicKind::Table));
+    let all = [(&topics.log, TopicKind::Log), (&topics.state, TopicKind::State)];
+    all.into_iter().chain(tables).map(|(config, kind)| RequiredTopic { config, kind }).collect()
+}
+
+pub(super) const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
+pub(super) const MIN_IN_SYNC_KEY: &str = "min.insync.replicas";
+pub(super) const UNCLEAN_ELECTION_KEY: &str = "unclean.leader.election.enable";
+
+/// These make Kafka compact a topic within minutes, so that a starting node need not read the rows
+/// of many short-lived sessions.
+const COMPACTION_SETTINGS: [(&str, &str); 4] = [
+    ("segment.bytes", SEGMENT_BYTES),
+    ("delete.retention.ms", "300000"), // 5 minutes
+    ("segment.ms", "300000"),
+    ("min.cleanable.dirty.ratio", "0.2"),
+];
+
+/// The smallest segment size that Confluent Cloud allows: 50 MiB.
+const SEGMENT_BYTES: &str = "52428800";
+
+/// How to create a topic.
+#[derive(Clone)]
+pub(super) struct TopicSpec {
+    partitions: i32,
+    replication: i32,
+    settings: Properties,
+    /// The keys of the settings that are neither fixed nor configured.
+    optional: Vec<&'static str>,
+}
+
+impl TopicSpec {
+    pub(super) fn new(
+        settings: &KafkaSettings,
+        topic: &RequiredTopic<'_>,
+        brokers: usize,
+    ) -> Result<Self, StorageError> {
+        let max_message_bytes = match topic.kind {
+            TopicKind::Log | TopicKind::Table | TopicKind::Application => {
+                settings.max_message_bytes()
+            }
+            TopicKind::State => settings.max_state_bytes(),
+        };
+        let mut spec = Self {
+            partitions: 1,
+            replication: settings.replicas(brokers) as i32,
+            settings: [(MAX_MESSAGE_BYTES_KEY.to_owned(), max_message_bytes.to_string())].into(),
+            optional: Vec::new(),
+        };
+        for (key, value) in topic.kind.retention_settings() {
+            spec.set_default(key, value);
+        }
+        for (key, value) in &topic.config.properties {
+            let number = || {
+                value.parse::<i32>().map_err(|_| {
+                    let topic = &topic.config.name;
+                    StorageError::Rejected(format!(
+                        "{key} of topic {topic} is not a number: {value}"
+                    ))
+                })
+            };
+            match key.as_str() {
+                "partitions" => spec.partitions = number()?,
+                "replication.factor" => spec.replication = number()?,
+                _ => spec.set_default(key, value),
+            }
+        }
+        match topic.kind {
+            // Records must have a total order.
+            TopicKind::Log => spec.partitions = 1,
+            TopicKind::Table | TopicKind::State => {
+                for (key, value) in COMPACTION_SETTINGS {
+                    spec.set_optional(key, value);
+                }
+            }
+            TopicKind::Application => {
+                spec.partitions = 1;
+                // Kafka deletes whole segments, so they must be small compared with the retention.
+                spec.set_optional("segment.bytes", SEGMENT_BYTES);
+            }
+        }
+        // This overrides even a configured segment size.
+        spec.settings.extend(sizes_to_raise(&spec.settings, max_message_bytes));
+        let replicas = usize::try_from(spec.replication).unwrap_or(0);
+        spec.set_optional(MIN_IN_SYNC_KEY, &min_in_sync(replicas).to_string());
+        spec.set_optional(UNCLEAN_ELECTION_KEY, "false");
+        Ok(spec)
+    }
+
+    pub(super) fn partitions(&self) -> i32 {
+        self.partitions
+    }
+
+    pub(super) fn replicas(&self) -> i32 {
+        self.replication
+    }
+
+    pub(super) fn settings(&self) -> &Properties {
+        &self.settings
+    }
+
+    /// The same topic, with Kafka's defaults for all settings but `max.message.bytes`.
+    pub(super) fn with_only_record_limit(&self, bytes: usize) -> Self {
+        let settings = [(MAX_MESSAGE_BYTES_KEY.to_owned(), bytes.to_string())].into();
+        Self { settings, optional: Vec::new(), ..*self }
+    }
+
+    /// Removes and returns the settings that Sluice can do without.
+    pub(super) fn take_optional(&mut self) -> Properties {
+        self.optional.drain(..).filter_map(|key| self.settings.remove_entry(key)).collect()
+    }
+
+    pub(super) fn set_default(&mut self, key: &str, value: &str) {
+        self.settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+    }
+
+    fn set_optional(&mut self, key: &'static str, value: &str) {
+        if !self.settings.contains_key(key) {
+            self.optional.push(key);
+            self.set_default(key, value);
+        }
+    }
+}
+
+impl TopicKind {
+    /// Settings without which Kafka would delete messages or rows. They take precedence over the
+    /// configured properties.
+    pub(super) fn retention_settings(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            // Records must not be deleted by age or size.
+            Self::Log => {
+                &[("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")]
+            }
+            Self::Table | Self::State => &[("cleanup.policy", "compact")],
+            Self::Application => &[("cleanup.policy", "delete")],
+        }
+    }
+}
+
+/// Requires two in-sync replicas only if writes can still succeed while one broker is down.
+pub(super) fn min_in_sync(replicas: usize) -> usize {
+    if replicas >= 3 { 2 } else { 1 }
+}
+
+/// The changes that let a topic accept records of this size. Kafka also rejects a batch that is
+/// larger than a segment.
+pub(super) fn sizes_to_raise(settings: &Properties, bytes: usize) -> Properties {
+    let keys = [MAX_MESSAGE_BYTES_KEY, "segment.bytes"].into_iter();
+    let too_low = keys.filter(|key| number(settings, key).is_some_and(|limit| limit < bytes));
+    too_low.map(|key| (key.to_owned(), bytes.to_string())).collect()
+}
+
+pub(super) fn number(settings: &Properties, key: &str) -> Option<usize> {
+    settings.get(key)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::KafkaConfig;
+
+    #[test]
+    fn topics_are_created_with_their_configured_properties() {
+        let settings = KafkaSettings::new(KafkaConfig::default());
+        let properties = [("partitions", "4"), ("segment.bytes", "2097152"), ("retention.ms", "5")];
+        let properties = properties.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let config = TopicConfig { properties: properties.to_vec(), ..TopicConfig::default() };
+        let spec = |config, kind, brokers| {
+            TopicSpec::new(&settings, &RequiredTopic { config, kind }, brokers).expect("is valid")
+        };
+        let table = spec(&config, TopicKind::Table, 3);
+        assert_eq!((table.partitions, table.replication), (4, 3));
+        assert_eq!(table.settings["min.insync.replicas"], "2");
+        assert_eq!(table.settings["segment.bytes"], "2097152");
+        let log = spec(&config, TopicKind::Log, 3);
+        assert_eq!((log.partitions, &*log.settings["retention.ms"]), (1, "-1"));
+        let default = spec(&TopicConfig::default(), TopicKind::Table, 1);
+        assert_eq!((default.partitions, default.replication), (1, 1));
+        assert_eq!(default.settings["cleanup.policy"], "compact");
+        assert_eq!(default.settings["min.insync.replicas"], "1");
+    }
+
+    /// Kafka rejects a batch that is larger than a segment.
+    #[test]
+    fn the_largest_message_fits_into_a_segment() {
+        let mut settings = KafkaSettings::new(KafkaConfig::default());
+        settings.max_record_bytes = 100 << 20;
+        let properties = vec![("segment.bytes".to_owned(), "1048576".to_owned())];
+        let configured = TopicConfig { properties, ..TopicConfig::default() };
+        let default = TopicConfig::default();
+        for (config, kind) in [
+            (&default, TopicKind::Application),
+            (&default, TopicKind::Table),
+            (&configured, TopicKind::Application),
+            (&configured, TopicKind::Log),
+            (&configured, TopicKind::State),
+        ] {
+            let topic = RequiredTopic { config, kind };
+            let spec = TopicSpec::new(&settings, &topic, 1).expect("is valid");
+            let max_message_bytes = &spec.settings[MAX_MESSAGE_BYTES_KEY];
+            assert_eq!(&spec.settings["segment.bytes"], max_message_bytes, "{kind:?}");
+        }
+    }
+}

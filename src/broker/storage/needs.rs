@@ -1,0 +1,128 @@
+//! Acts on the needs that Kafka and Redis do not meet: refuses a first start that would lose data,
+//! and otherwise reports them in the log, the metrics and the health check.
+
+use std::time::Duration;
+
+use sluice_admin::Component;
+use sluice_storage::StorageError;
+use sluice_storage_cluster::UnmetNeed;
+use sluice_storage_cluster::kafka::KafkaNeeds;
+use sluice_storage_cluster::redis::RedisNeeds;
+use sluice_telemetry::{metrics, task};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::engine::blocking;
+
+type Outcome = Result<Vec<UnmetNeed>, StorageError>;
+
+/// The result of the last successful check of each service.
+#[derive(Clone)]
+pub(super) struct Needs {
+    kafka: Vec<UnmetNeed>,
+    redis: Vec<UnmetNeed>,
+}
+
+impl Needs {
+    /// Fails only for a new cluster. Keeping an existing one down would not protect its data.
+    pub(super) fn at_start(
+        is_new_cluster: bool,
+        kafka: Outcome,
+        redis: Outcome,
+    ) -> Result<Self, StorageError> {
+        if !is_new_cluster {
+            return Ok(Self {
+                kafka: checked("Kafka", kafka).unwrap_or_default(),
+                redis: checked("Redis", redis).unwrap_or_default(),
+            });
+        }
+        let needs = Self { kafka: kafka?, redis: redis? };
+        match describe(needs.all().filter(|need| need.destroys_data())) {
+            None => Ok(needs),
+            Some(text) => Err(StorageError::Rejected(format!(
+                "a new cluster does not start with settings that destroy data: {text}"
+            ))),
+        }
+    }
+
+    fn all(&self) -> impl Iterator<Item = &UnmetNeed> {
+        self.kafka.iter().chain(&self.redis)
+    }
+
+    fn report(&self) {
+        for need in self.all() {
+            tracing::warn!(
+                need = need.id(),
+                destroys_data = need.destroys_data(),
+                problem = need.problem(),
+                remedy = need.remedy(),
+                "Kafka or Redis does not meet a need"
+            );
+        }
+        let count = |destroys| self.all().filter(|need| need.destroys_data() == destroys).count();
+        metrics::UNMET_NEEDS_DESTROYING_DATA.set(count(true) as i64);
+        metrics::UNMET_NEEDS_OTHER.set(count(false) as i64);
+    }
+}
+
+fn describe<'a>(needs: impl Iterator<Item = &'a UnmetNeed>) -> Option<String> {
+    let texts: Vec<String> = needs.map(ToString::to_string).collect();
+    (!texts.is_empty()).then(|| texts.join("; "))
+}
+
+/// A failed check is not a warning, because the storage engine reports outages itself.
+fn checked(service: &str, outcome: Outcome) -> Option<Vec<UnmetNeed>> {
+    outcome.inspect_err(|error| tracing::info!(%error, "cannot check {service}; will retry")).ok()
+}
+
+/// Repeats the checks until it is dropped.
+pub(super) struct Monitor {
+    needs: watch::Receiver<Needs>,
+    task: JoinHandle<()>,
+}
+
+impl Monitor {
+    pub(super) fn start(
+        mut needs: Needs,
+        kafka: KafkaNeeds,
+        redis: RedisNeeds,
+        interval: Duration,
+    ) -> Self {
+        needs.report();
+        let (sender, receiver) = watch::channel(needs.clone());
+        let task = task::spawn("service checks", async move {
+            loop {
+                tokio::time::sleep(interval).await;
+                let kafka = kafka.clone();
+                let (kafka, redis) = tokio::join!(blocking(move || kafka.check()), redis.check());
+                let had_needs = needs.all().next().is_some();
+                needs = Needs {
+                    kafka: checked("Kafka", kafka).unwrap_or(needs.kafka),
+                    redis: checked("Redis", redis).unwrap_or(needs.redis),
+                };
+                if had_needs && needs.all().next().is_none() {
+                    tracing::info!("Kafka and Redis meet all needs again");
+                }
+                needs.report();
+                sender.send_replace(needs.clone());
+            }
+        });
+        Self { needs: receiver, task }
+    }
+
+    /// The component is never down: all nodes share the services, so a load balancer would be left
+    /// without nodes.
+    pub(super) fn health(&self) -> impl Fn() -> Component + Send + Sync + use<> {
+        let needs = self.needs.clone();
+        move || match describe(needs.borrow().all()) {
+            None => Component::up("services"),
+            Some(text) => Component::degraded("services", text),
+        }
+    }
+}
+
+impl Drop for Monitor {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
