@@ -26,7 +26,17 @@ pub(crate) fn services() -> Option<&'static Services> {
 }
 
 fn start() -> Option<Services> {
-    match Services::start(&["--kafka-sasl", "SASL_PLAINTEXT"]) {
+    let options = [
+        "--kafka-sasl=SASL_PLAINTEXT",
+        // The policy and the ACLs restrict only the topics of `needs.rs`.
+        concat!("--kafka-plugin=", env!("CARGO_MANIFEST_DIR"), "/tests/cluster/ManagedPolicy.java"),
+        "--kafka-property=create.topic.policy.class.name=ManagedPolicy",
+        "--kafka-property=authorizer.class.name=\
+         org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "--kafka-property=allow.everyone.if.no.acl.found=true",
+        "--kafka-property=super.users=User:ANONYMOUS",
+    ];
+    match Services::start(&options) {
         Ok(services) => Some(services),
         Err(reason) => {
             let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();

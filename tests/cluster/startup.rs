@@ -89,7 +89,7 @@ fn a_wrong_redis_password_aborts_startup() {
 
 /// Expects the node to stop by itself, with an error that contains all of `reason`.
 #[track_caller]
-fn expect_rejection(start: Start, reason: &[&str]) {
+pub(crate) fn expect_rejection(start: Start, reason: &[&str]) {
     let Err((status, log)) = start.try_start() else { panic!("the node started") };
     assert_eq!(status.code(), Some(1), "{log}");
     let error = log.lines().find(|line| line.contains("stopped after a fatal error"));

@@ -1,0 +1,287 @@
+//! STO-16, STO-17: a node and `check-config --connect` find out what Kafka and Redis lack.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::application_nodes::application_topics;
+use crate::kafka_admin::{KafkaAdmin, Operation, Resource};
+use crate::operator::{Operator, PASSWORD};
+use crate::redis_server::{RedisServer, eventually};
+use crate::services::{Services, services};
+use crate::startup::expect_rejection;
+use crate::support::{Broker, Client, Connect, Start};
+
+const WARNING: &str = "does not meet a need";
+const REFUSAL: &str = "a new cluster does not start";
+const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
+const MAXIMUM_PACKET_SIZE: u8 = 0x27;
+
+struct Cluster {
+    services: &'static Services,
+    prefix: String,
+    settings: Vec<(String, String)>,
+    kafka: KafkaAdmin,
+}
+
+impl Cluster {
+    fn new() -> Option<Self> {
+        Self::with_prefix("")
+    }
+
+    /// Kafka applies `ManagedPolicy.java` to this cluster.
+    fn managed() -> Option<Self> {
+        Self::with_prefix("managed.")
+    }
+
+    fn with_prefix(prefix: &str) -> Option<Self> {
+        let services = services()?;
+        let prefix = format!("{prefix}{}", services.prefix());
+        let (settings, kafka) = (services.settings(), KafkaAdmin::new(services.kafka()));
+        let mut cluster = Self { services, prefix: prefix.clone(), settings, kafka };
+        cluster.set("STORAGE_TYPE", "cluster");
+        cluster.set("STORAGE_CHECK_INTERVAL_MS", 300);
+        cluster.set("TB_KAFKA_PREFIX", &prefix);
+        cluster.set("CACHE_PREFIX", &prefix);
+        cluster.set("SECURITY_ADMIN_PASSWORD", PASSWORD);
+        cluster.set("REDIS_USE_DEFAULT_CLIENT_CONFIG", false);
+        cluster.set("REDIS_CLIENT_READ_TIMEOUT", 25_000);
+        Some(cluster)
+    }
+
+    fn set(&mut self, name: &str, value: impl ToString) {
+        self.settings.push((name.to_owned(), value.to_string()));
+    }
+
+    /// Logs in as a user who can neither delete records nor change topics.
+    fn restrict(&mut self) {
+        use Operation::{Create, DescribeConfigs, Read, Write};
+        let login = "security.protocol:SASL_PLAINTEXT;sasl.mechanism:PLAIN;\
+                     sasl.username:sluice;sasl.password:secret";
+        self.set("TB_KAFKA_SERVERS", self.services.kafka_with_sasl());
+        self.set("TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG", login);
+        for operation in [Create, Read, Write, DescribeConfigs] {
+            self.kafka.grant(Resource::Topic, &self.prefix, operation);
+        }
+        // The broker applies changes in order, so the ACLs are in force once this topic exists.
+        self.kafka.create(&self.topic("unused"));
+    }
+
+    fn topic(&self, name: &str) -> String {
+        format!("{}tbmq.{name}", self.prefix)
+    }
+
+    fn node(&self) -> Start {
+        self.settings.iter().fold(Start::new(), |start, (name, value)| start.env(name, value))
+    }
+
+    #[track_caller]
+    fn check_config(&self, code: i32, parts: &[&str]) {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+        command.args(["check-config", "--connect"]).env_clear().envs(self.settings.clone());
+        let output = command.output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{text}");
+        assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+    }
+
+    /// Creates an integration without messages, and returns its topic.
+    fn add_integration(&self, node: &Broker) -> String {
+        let configuration = json!({
+            "topicFilters": ["unused"],
+            "retention": { "maxBytes": 123_456_789 },
+            "clientConfiguration": { "restEndpointUrl": format!("http://{}/", node.http_address()) },
+        });
+        let body = json!({ "name": "archive", "type": "HTTP", "configuration": configuration });
+        Operator::login(node).post("/api/integration?check=false", &body).ok();
+        eventually("the topic exists", || {
+            application_topics(self.services.kafka(), &self.prefix).pop()
+        })
+    }
+}
+
+/// Waits until the health check names all of `parts`, or no need if there are none.
+#[track_caller]
+fn await_needs(node: &Broker, parts: &[&str]) {
+    let status = if parts.is_empty() { "UP" } else { "DEGRADED" };
+    node.eventually(&format!("the needs are {parts:?}"), |node| {
+        let (code, text) = node.get("/actuator/health");
+        let health: Value = serde_json::from_str(&text).unwrap();
+        code == 200
+            && health["components"]["services"]["status"] == status
+            && parts.iter().all(|part| text.contains(part))
+    });
+    assert_eq!(node.metric("unmetNeeds") == Some(0.0), parts.is_empty());
+}
+
+fn packet_limit(node: &Broker) -> usize {
+    Client::connect(node, &Connect::v5("c")).connack.number(MAXIMUM_PACKET_SIZE).unwrap() as usize
+}
+
+#[test]
+fn a_setting_that_destroys_data_stops_only_a_new_cluster() {
+    let Some(mut cluster) = Cluster::new() else { return };
+    cluster.restrict();
+    let log = cluster.topic("msg.all");
+    cluster.kafka.grant(Resource::Topic, &log, Operation::Delete);
+    cluster.kafka.create(&log);
+    let command = format!("--entity-name {log} --add-config retention.ms=-1");
+    for _ in 0..2 {
+        expect_rejection(cluster.node(), &[REFUSAL, "kafka-configs.sh", &command]);
+    }
+    cluster.kafka.set(&log, "retention.ms", "-1");
+    let mut node = cluster.node().allow_log(WARNING).start();
+    await_needs(&node, &[]);
+
+    cluster.kafka.set(&log, "retention.ms", "86400000");
+    await_needs(&node, &["kafka-retention", &command]);
+    node.eventually("the warning repeats", |node| node.log().matches(&command).count() > 1);
+    node.restart();
+    await_needs(&node, &["kafka-retention"]);
+    cluster.kafka.set(&log, "retention.ms", "-1");
+    await_needs(&node, &[]);
+}
+
+#[test]
+fn a_redis_that_evicts_keys_stops_only_a_new_cluster() {
+    let Some(mut cluster) = Cluster::new() else { return };
+    let redis = RedisServer::with(&["--maxmemory", "1gb", "--appendonly", "yes"]);
+    redis.apply("CONFIG SET maxmemory-policy allkeys-lru");
+    cluster.set("REDIS_PORT", redis.port());
+    cluster.check_config(1, &["redis-eviction"]);
+    assert_eq!(redis.command(&["DBSIZE"]), "0");
+    for _ in 0..2 {
+        expect_rejection(cluster.node(), &[REFUSAL, "maxmemory-policy noeviction"]);
+    }
+    redis.apply("CONFIG SET maxmemory-policy noeviction");
+    let mut node = cluster.node().allow_log(WARNING).start();
+    redis.apply("CONFIG SET maxmemory-policy allkeys-lru");
+    node.restart();
+    await_needs(&node, &["redis-eviction"]);
+    redis.apply("CONFIG SET maxmemory-policy noeviction");
+    await_needs(&node, &[]);
+}
+
+#[test]
+fn a_start_corrects_its_topics_and_check_config_changes_nothing() {
+    let Some(cluster) = Cluster::new() else { return };
+    let (kafka, sessions) = (&cluster.kafka, cluster.topic("client.session"));
+    kafka.create(&sessions);
+    kafka.set(&sessions, UNCLEAN_ELECTION, "true");
+    kafka.set(&sessions, "flush.messages", "1");
+    cluster.check_config(1, &["--add-config cleanup.policy=compact", "kafka-unclean-election"]);
+    assert_eq!(kafka.setting(&sessions, "cleanup.policy").unwrap(), "delete");
+    assert_eq!(kafka.setting(&cluster.topic("msg.all"), "cleanup.policy"), None);
+
+    let mut node = cluster.node().allow_log("corrected a topic").start();
+    kafka.await_setting(&sessions, "cleanup.policy", "compact");
+    assert_eq!(kafka.setting(&sessions, UNCLEAN_ELECTION).unwrap(), "false");
+    assert_eq!(kafka.setting(&sessions, "flush.messages").unwrap(), "1");
+    // The node would log a warning or exit if the check fenced it, or its transactions.
+    cluster.check_config(0, &["OK"]);
+    Client::connect(&node, &Connect::v5("c").persistent()).subscribe("t", 1);
+    node.stop();
+}
+
+/// Without the first two permissions, the log grows until Kafka's disk is full.
+#[test]
+fn missing_permissions_are_reported_until_they_are_granted() {
+    const RETENTION: &str = "cannot change the retention";
+    let Some(mut cluster) = Cluster::new() else { return };
+    cluster.kafka.grant(Resource::TransactionalId, &cluster.prefix, Operation::Describe);
+    cluster.restrict();
+    let start = cluster.node().allow_log(WARNING).allow_log("cannot write a checkpoint");
+    let node = start.allow_log(RETENTION).start();
+    let delete = format!("--topic {} --operation Delete", cluster.topic("msg.all"));
+    let write = format!("--transactional-id {}dispatcher-rows --operation Write", cluster.prefix);
+    await_needs(&node, &["kafka-permissions", &delete, "kafka-transactions", &write]);
+    cluster.check_config(1, &[&delete]);
+    cluster.kafka.grant(Resource::Topic, &cluster.prefix, Operation::Delete);
+    cluster.kafka.grant(Resource::TransactionalId, &cluster.prefix, Operation::Write);
+    await_needs(&node, &[]);
+
+    cluster.add_integration(&node);
+    node.eventually("the refusal is logged", |node| node.log().contains(RETENTION));
+}
+
+#[test]
+fn two_addresses_of_one_broker_give_one_replica() {
+    let Some(mut cluster) = Cluster::new() else { return };
+    let address = cluster.services.kafka();
+    let alias = address.replace("127.0.0.1", "localhost");
+    cluster.set("TB_KAFKA_SERVERS", format!("{address},{alias},"));
+    cluster.set("TB_KAFKA_REPLICATION_FACTOR", 3);
+    cluster.check_config(1, &["kafka-topic-creation"]);
+    let node = cluster.node().env("TB_KAFKA_REPLICATION_FACTOR", "auto").start();
+    await_needs(&node, &[]);
+    cluster.check_config(1, &["kafka-replicas", "1 instead of 3"]);
+}
+
+#[test]
+fn the_defaults_fit_a_managed_kafka() {
+    const LOWERED: &str = "lowers the maximum packet size to 7863296 bytes";
+    let Some(cluster) = Cluster::managed() else { return };
+    cluster.check_config(0, &[LOWERED]);
+    let mut node = cluster.node().allow_log(LOWERED).start();
+    let payload = "x".repeat(packet_limit(&node) - 20);
+    Client::connect(&node, &Connect::v5("p")).retain("t", &payload);
+    let queue = cluster.add_integration(&node);
+    cluster.kafka.await_setting(&queue, "segment.bytes", "52428800");
+    cluster.kafka.await_setting(&cluster.topic("msg.retained"), "delete.retention.ms", "300000");
+
+    node.restart();
+    assert_eq!(packet_limit(&node), 7_863_296);
+    node.eventually("each start warns", |node| node.log().matches(LOWERED).count() == 2);
+    let mut subscriber = Client::connect(&node, &Connect::v5("s"));
+    subscriber.subscribe("t", 1);
+    assert_eq!(subscriber.recv_and_ack().payload().len(), payload.len());
+    await_needs(&node, &[]);
+}
+
+#[test]
+fn a_refused_topic_property_is_named() {
+    let Some(mut cluster) = Cluster::managed() else { return };
+    cluster.set("TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES", "segment.bytes:26214400");
+    expect_rejection(cluster.node(), &["segment.bytes cannot be 26214400"]);
+    cluster.check_config(1, &["segment.bytes cannot be 26214400"]);
+}
+
+#[test]
+fn an_existing_cluster_keeps_its_packet_limit_until_the_operator_lowers_it() {
+    let Some(cluster) = Cluster::new() else { return };
+    let mut node = cluster.node().allow_log(WARNING).allow_log("lowers the maximum").start();
+    for topic in ["msg.all", "sys.state"] {
+        cluster.kafka.set(&cluster.topic(topic), "max.message.bytes", "8388608");
+    }
+    node.restart();
+    assert_eq!(packet_limit(&node), 10 << 20);
+    await_needs(&node, &["kafka-record-size", "--add-config max.message.bytes=11010048"]);
+    node.change_setting("TB_KAFKA_MAX_RECORD_BYTES", 8 << 20);
+    node.restart();
+    assert_eq!(packet_limit(&node), (8 << 20) - (512 << 10));
+    await_needs(&node, &[]);
+}
+
+#[test]
+fn a_restart_keeps_the_operators_settings_on_the_topic_of_an_integration() {
+    let Some(cluster) = Cluster::new() else { return };
+    let mut node = cluster.node().start();
+    let (kafka, topic) = (&cluster.kafka, cluster.add_integration(&node));
+    kafka.await_setting(&topic, "retention.bytes", "123456789");
+    node.stop();
+    kafka.set(&topic, "flush.messages", "1");
+    kafka.set(&topic, "max.message.bytes", "20000000");
+    kafka.set(&topic, "retention.bytes", "-1");
+    node.start_again();
+    kafka.await_setting(&topic, "retention.bytes", "123456789");
+    assert_eq!(kafka.setting(&topic, "flush.messages").unwrap(), "1");
+    assert_eq!(kafka.setting(&topic, "max.message.bytes").unwrap(), "20000000");
+}
+
+#[test]
+fn oauth_is_refused_with_the_alternatives() {
+    let Some(mut cluster) = Cluster::new() else { return };
+    let login = "security.protocol:SASL_SSL;sasl.mechanism:OAUTHBEARER";
+    cluster.set("TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG", login);
+    cluster.check_config(2, &["OAUTHBEARER is not supported", "SCRAM"]);
+}
