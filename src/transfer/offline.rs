@@ -29,6 +29,8 @@ pub(super) fn with_stores<T>(
     if config.storage.engine == EngineKind::Cluster {
         // Do not use the configured node name: a running node with that name would be fenced.
         config.service.id = Arc::from(NODE_NAME);
+        // Never repeat the checks of Kafka and Redis: the exit would wait for one that is running.
+        config.storage.check_interval = Duration::MAX;
     }
     let run = |mut config: Config| -> Result<T, BoxError> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;

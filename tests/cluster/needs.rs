@@ -114,6 +114,14 @@ fn await_needs(node: &Broker, parts: &[&str]) {
     assert_eq!(node.metric("unmetNeeds") == Some(0.0), parts.is_empty());
 }
 
+/// Waits until the log has a command, which the public health check must not show.
+#[track_caller]
+fn await_remedy(node: &Broker, command: &str) {
+    node.eventually(&format!("the log has {command}"), |node| node.log().contains(command));
+    let (_, health) = node.get("/actuator/health");
+    assert!(!health.contains(command) && !health.contains("tbmq."), "{health}");
+}
+
 fn packet_limit(node: &Broker) -> usize {
     Client::connect(node, &Connect::v5("c")).connack.number(MAXIMUM_PACKET_SIZE).unwrap() as usize
 }
@@ -134,7 +142,8 @@ fn a_setting_that_destroys_data_stops_only_a_new_cluster() {
     await_needs(&node, &[]);
 
     cluster.kafka.set(&log, "retention.ms", "86400000");
-    await_needs(&node, &["kafka-retention", &command]);
+    await_needs(&node, &["kafka-retention"]);
+    await_remedy(&node, &command);
     node.eventually("the warning repeats", |node| node.log().matches(&command).count() > 1);
     node.restart();
     await_needs(&node, &["kafka-retention"]);
@@ -194,7 +203,9 @@ fn missing_permissions_are_reported_until_they_are_granted() {
     let node = start.allow_log(RETENTION).start();
     let delete = format!("--topic {} --operation Delete", cluster.topic("msg.all"));
     let write = format!("--transactional-id {}dispatcher-rows --operation Write", cluster.prefix);
-    await_needs(&node, &["kafka-permissions", &delete, "kafka-transactions", &write]);
+    await_needs(&node, &["kafka-permissions", "kafka-transactions"]);
+    await_remedy(&node, &delete);
+    await_remedy(&node, &write);
     cluster.check_config(1, &[&delete]);
     cluster.kafka.grant(Resource::Topic, &cluster.prefix, Operation::Delete);
     cluster.kafka.grant(Resource::TransactionalId, &cluster.prefix, Operation::Write);
@@ -255,7 +266,8 @@ fn an_existing_cluster_keeps_its_packet_limit_until_the_operator_lowers_it() {
     }
     node.restart();
     assert_eq!(packet_limit(&node), 10 << 20);
-    await_needs(&node, &["kafka-record-size", "--add-config max.message.bytes=11010048"]);
+    await_needs(&node, &["kafka-record-size"]);
+    await_remedy(&node, "--add-config max.message.bytes=11010048");
     node.change_setting("TB_KAFKA_MAX_RECORD_BYTES", 8 << 20);
     node.restart();
     assert_eq!(packet_limit(&node), (8 << 20) - (512 << 10));

@@ -42,7 +42,7 @@ impl KafkaConfig {
         };
         has("sasl.mechanism", "OAUTHBEARER")
             && (has("security.protocol", "SASL_SSL") || has("security.protocol", "SASL_PLAINTEXT"))
-            && !has("enable.sasl.oauthbearer.unsecure.jwt", "true")
+            && !["true", "t", "1"].iter().any(|on| has("enable.sasl.oauthbearer.unsecure.jwt", on))
     }
 
     fn client_settings(&self) -> impl Iterator<Item = &(String, String)> {
@@ -151,6 +151,25 @@ impl Default for KafkaConfig {
             replication_factor: None,
             max_record_bytes: None,
             topics: Topics::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsecured_oauth_tokens_are_accepted_in_every_spelling_of_librdkafka() {
+        for (value, is_needed) in [("true", false), ("T", false), ("1", false), ("false", true)] {
+            let common = [
+                ("security.protocol", "SASL_SSL"),
+                ("sasl.mechanism", "OAUTHBEARER"),
+                ("enable.sasl.oauthbearer.unsecure.jwt", value),
+            ];
+            let common = common.map(|(name, value)| (name.into(), value.into())).into();
+            let config = KafkaConfig { common, ..KafkaConfig::default() };
+            assert_eq!(config.needs_oauth_token(), is_needed, "{value}");
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
-/// A setting, permission or feature that a service lacks. Its texts appear in the log and in the
-/// health check, so they must not contain secrets.
+/// A setting, permission or feature that a service lacks. Its texts appear in the log, so they must
+/// not contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnmetNeed {
     id: &'static str,

@@ -60,8 +60,7 @@ pub(super) async fn open(
         limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
     let redis = Redis::start(redis_settings);
     waiting_for.when_available("Redis", || redis.connect_to_masters()).await?;
-    let open_kafka = || open_kafka(kafka_settings.clone(), &redis);
-    let (kafka, kafka_settings, needs) = waiting_for.when_available("Kafka", open_kafka).await?;
+    let (kafka, kafka_settings, needs) = open_kafka(kafka_settings, &redis, waiting_for).await?;
     if let Some(warning) = packet_limit_warning(config, &kafka_settings) {
         tracing::warn!("{warning}");
     }
@@ -88,13 +87,27 @@ pub(super) async fn open(
 async fn open_kafka(
     settings: KafkaSettings,
     redis: &Redis,
+    waiting_for: &WaitingFor,
 ) -> Result<(Kafka, KafkaSettings, Needs), StorageError> {
+    let prepare = || {
+        let settings = settings.clone();
+        blocking(move || kafka::prepare(settings))
+    };
     let Prepared { settings, is_new_cluster, needs } =
-        blocking(move || kafka::prepare(settings)).await?;
+        waiting_for.when_available("Kafka", prepare).await?;
+    let redis = redis.needs();
+    let redis_needs = if is_new_cluster {
+        waiting_for.when_available("Redis", || redis.check()).await
+    } else {
+        redis.check().await
+    };
     // This must precede `Kafka::open`, after which the cluster is no longer new.
-    let needs = Needs::at_start(is_new_cluster, needs, redis.needs().check().await)?;
-    let for_log = settings.clone();
-    Ok((blocking(move || Kafka::open(for_log)).await?, settings, needs))
+    let needs = Needs::at_start(is_new_cluster, needs, redis_needs)?;
+    let open = || {
+        let settings = settings.clone();
+        blocking(move || Kafka::open(settings))
+    };
+    Ok((waiting_for.when_available("Kafka", open).await?, settings, needs))
 }
 
 fn packet_limit_warning(config: &Config, settings: &KafkaSettings) -> Option<String> {

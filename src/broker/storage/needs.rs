@@ -1,6 +1,7 @@
 //! Acts on the needs that Kafka and Redis do not meet: refuses a first start that would lose data,
 //! and otherwise reports them in the log, the metrics and the health check.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sluice_admin::Component;
@@ -49,6 +50,10 @@ impl Needs {
         self.kafka.iter().chain(&self.redis)
     }
 
+    fn ids(&self) -> BTreeSet<&'static str> {
+        self.all().map(UnmetNeed::id).collect()
+    }
+
     fn report(&self) {
         for need in self.all() {
             tracing::warn!(
@@ -65,8 +70,8 @@ impl Needs {
     }
 }
 
-fn describe<'a>(needs: impl Iterator<Item = &'a UnmetNeed>) -> Option<String> {
-    let texts: Vec<String> = needs.map(ToString::to_string).collect();
+fn describe(needs: impl Iterator<Item = impl ToString>) -> Option<String> {
+    let texts: Vec<String> = needs.map(|need| need.to_string()).collect();
     (!texts.is_empty()).then(|| texts.join("; "))
 }
 
@@ -111,10 +116,10 @@ impl Monitor {
     }
 
     /// The component is never down: all nodes share the services, so a load balancer would be left
-    /// without nodes.
+    /// without nodes. It shows only the IDs of the needs, because it is readable without a login.
     pub(super) fn health(&self) -> impl Fn() -> Component + Send + Sync + use<> {
         let needs = self.needs.clone();
-        move || match describe(needs.borrow().all()) {
+        move || match describe(needs.borrow().ids().into_iter()) {
             None => Component::up("services"),
             Some(text) => Component::degraded("services", text),
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -30,11 +31,11 @@ const INITIAL_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// open the storage fails. The starting node logs the error, and tries again.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-pub(super) const TRANSACTION_REPLICAS_KEY: &str = "transaction.state.log.replication.factor";
+/// Limits the wait for a frozen broker, which accepts requests but does not answer them.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct TopicAdmin {
-    client: AdminClient<HealthCallbacks>,
+    client: Arc<AdminClient<HealthCallbacks>>,
     timeout: Duration,
 }
 
@@ -76,7 +77,31 @@ impl TopicAdmin {
         let callbacks = HealthCallbacks(health);
         let client = AdminClient::from_config_and_context(&settings.admin(), callbacks)
             .map_err(|error| unavailable("cannot create a Kafka client", &error))?;
-        Ok(Self { client, timeout: settings.config.command_timeout })
+        Ok(Self { client: Arc::new(client), timeout: settings.config.command_timeout })
+    }
+
+    /// The same client, for requests that must not hold up a start.
+    pub(super) fn with_short_timeout(&self) -> Self {
+        Self { client: Arc::clone(&self.client), timeout: self.timeout.min(SHORT_TIMEOUT) }
+    }
+
+    /// Repeats `ask` with a short timeout until Kafka answers, or the regular timeout has passed.
+    pub(super) fn in_short_attempts<T>(
+        &self,
+        topic: &str,
+        ask: impl Fn(&Self) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let deadline = Instant::now() + self.timeout;
+        let admin = self.with_short_timeout();
+        loop {
+            match ask(&admin) {
+                Err(StorageError::Unavailable(_)) if Instant::now() + admin.timeout < deadline => {}
+                answer => return answer,
+            }
+            std::thread::sleep(LEADER_POLL_INTERVAL);
+            // Admin requests go to the broker that the latest metadata names as the controller.
+            admin.ping(topic, INITIAL_REQUEST_TIMEOUT);
+        }
     }
 
     /// Fetches the metadata of one topic only, because a cluster can have many thousands of topics.
@@ -98,8 +123,10 @@ impl TopicAdmin {
             return Ok(configured);
         }
         let metadata = self.metadata(&settings.topic_name(&settings.config.topics.log))?;
-        let broker = self.broker_settings(&metadata)?;
-        Ok(estimate_brokers(metadata.brokers().len(), &settings.config.servers, &broker))
+        let default = number(&self.broker_settings(&metadata)?, "default.replication.factor");
+        let resolve = |server: &str| server.to_socket_addrs().into_iter().flatten().collect();
+        let listed = listed_brokers(&settings.config.servers, resolve);
+        Ok(metadata.brokers().len().max(listed).max(default.unwrap_or(1)))
     }
 
     /// The lowest number of replicas among a topic's partitions, including those on brokers that
@@ -433,14 +460,21 @@ fn create_with_fallback(
     created.map_err(|(name, refusal)| cannot_create(&name, &refusal))
 }
 
-/// Estimates how many brokers Kafka has when all are up, from the settings of one `broker`.
-fn estimate_brokers(live: usize, servers: &str, broker: &Properties) -> usize {
-    let listed: BTreeSet<&str> =
+/// Counts the brokers in `servers`. Names that share an address are one broker. A name without an
+/// address counts, because it may get one only when its broker starts.
+fn listed_brokers(servers: &str, resolve: impl Fn(&str) -> BTreeSet<SocketAddr>) -> usize {
+    let names: BTreeSet<&str> =
         servers.split(',').map(str::trim).filter(|server| !server.is_empty()).collect();
-    // Several addresses can lead to one broker, so they count only as far as Kafka itself needs
-    // that many brokers.
-    let listed = listed.len().min(number(broker, TRANSACTION_REPLICAS_KEY).unwrap_or(usize::MAX));
-    live.max(listed).max(number(broker, "default.replication.factor").unwrap_or(1))
+    let mut brokers: Vec<_> = names.into_iter().map(resolve).collect();
+    // A name for all brokers must not hide the names of single ones.
+    brokers.sort_by_key(BTreeSet::len);
+    let mut seen = BTreeSet::new();
+    brokers.retain(|addresses| {
+        let is_new = seen.is_disjoint(addresses);
+        seen.extend(addresses);
+        is_new
+    });
+    brokers.len()
 }
 
 /// Treats a request that this Kafka does not support as refused, because a retry would not help.
@@ -505,17 +539,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_first_start_expects_the_brokers_that_kafka_is_configured_for() {
-        let broker = |topics: &str, transactions: &str| {
-            let pairs =
-                [("default.replication.factor", topics), (TRANSACTION_REPLICAS_KEY, transactions)];
-            pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+    fn listed_brokers_are_told_apart_by_their_addresses() {
+        let resolve = |server: &str| {
+            let ports: &[u16] = match server {
+                "a" | "alias" => &[1],
+                "b" => &[2],
+                "c" => &[3],
+                "all" => &[1, 2, 3],
+                _ => &[],
+            };
+            ports.iter().map(|port| SocketAddr::from(([127, 0, 0, 1], *port))).collect()
         };
-        assert_eq!(estimate_brokers(1, "a:1", &broker("3", "3")), 3);
-        assert_eq!(estimate_brokers(1, "a:1,b:1,c:1", &broker("1", "3")), 3);
-        assert_eq!(estimate_brokers(1, "a:1,alias:1", &broker("1", "1")), 1);
-        assert_eq!(estimate_brokers(1, "a:1, a:1,", &Properties::new()), 1);
-        assert_eq!(estimate_brokers(3, "a:1", &Properties::new()), 3);
+        assert_eq!(listed_brokers("a,b,c", resolve), 3);
+        assert_eq!(listed_brokers("a, alias,", resolve), 1);
+        assert_eq!(listed_brokers("all,a,b,c", resolve), 3);
+        assert_eq!(listed_brokers("a,unknown,unknown,other", resolve), 3);
     }
 
     #[test]

@@ -21,34 +21,50 @@ pub(super) enum Duty {
     DeleteRecords,
 }
 
-/// The duties that are failing, each with the time from which to report it, and its last error.
+#[derive(Debug)]
+struct Failure {
+    since: Instant,
+    /// Whether Kafka has denied the duty, or it has failed again after the grace period.
+    is_lasting: bool,
+    last_error: StorageError,
+}
+
+/// The duties whose last attempt has failed.
 #[derive(Debug, Default)]
-pub(super) struct Duties(Mutex<BTreeMap<Duty, (Instant, StorageError)>>);
+pub(super) struct Duties(Mutex<BTreeMap<Duty, Failure>>);
 
 impl Duties {
     pub(super) fn record(&self, duty: Duty, outcome: &Result<(), StorageError>) {
         let mut failing = self.0.lock();
         let earlier = failing.remove(&duty);
         let Err(error) = outcome else { return };
-        let report_from = if matches!(error, StorageError::Rejected(_)) {
-            Instant::now()
-        } else {
-            earlier.map_or(Instant::now() + GRACE_PERIOD, |(time, _)| time)
-        };
-        failing.insert(duty, (report_from, error.clone()));
+        let since = earlier.as_ref().map_or_else(Instant::now, |failure| failure.since);
+        let is_lasting = matches!(error, StorageError::Rejected(_))
+            || earlier.is_some_and(|failure| failure.is_lasting || since.elapsed() >= GRACE_PERIOD);
+        failing.insert(duty, Failure { since, is_lasting, last_error: error.clone() });
     }
 
     /// The duties that Kafka has denied, or that keep failing.
     pub(super) fn failing(&self) -> Vec<(Duty, StorageError)> {
         let failing = self.0.lock();
-        let due = failing.iter().filter(|(_, (report_from, _))| *report_from <= Instant::now());
-        due.map(|(duty, (_, error))| (*duty, error.clone())).collect()
+        let lasting = failing.iter().filter(|(_, failure)| failure.is_lasting);
+        lasting.map(|(duty, failure)| (*duty, failure.last_error.clone())).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_temporary_error_is_not_reported_before_a_retry_fails() {
+        let duties = Duties::default();
+        for expected in [0, 1] {
+            duties.record(Duty::DeleteRecords, &Err(StorageError::Unavailable("timeout".into())));
+            tokio::time::advance(GRACE_PERIOD * 2).await;
+            assert_eq!(duties.failing().len(), expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_temporary_error_is_reported_only_while_it_persists() {

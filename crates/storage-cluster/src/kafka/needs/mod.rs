@@ -23,7 +23,7 @@ pub struct Prepared {
     pub settings: KafkaSettings,
     /// Whether no node has opened the storage yet. [`prepare`] does not change this.
     pub is_new_cluster: bool,
-    /// An error means that only the check has failed.
+    /// An error means that only the check has failed. For a new cluster, [`prepare`] fails instead.
     pub needs: Result<Vec<UnmetNeed>, StorageError>,
 }
 
@@ -34,8 +34,16 @@ pub fn prepare(settings: KafkaSettings) -> Result<Prepared, StorageError> {
     admin.ensure_topics(&settings, &required_topics(&settings))?;
     // The first node writes to the state topic before it stores anything else.
     let (_, end) = admin.watermarks(&settings.topic_name(&settings.config.topics.state))?;
-    let needs = correct(&admin, &settings);
-    Ok(Prepared { settings, is_new_cluster: end == 0, needs })
+    let is_new_cluster = end == 0;
+    let needs = if is_new_cluster {
+        let mut needs = correct(&admin, &settings)?;
+        needs.extend(survey::application_logs(&admin, &settings)?);
+        Ok(needs)
+    } else {
+        // The first timeout ends the check. The running node reports what it has left out.
+        correct(&admin.with_short_timeout(), &settings)
+    };
+    Ok(Prepared { settings, is_new_cluster, needs })
 }
 
 /// Returns the needs that remain.
@@ -63,6 +71,7 @@ fn correct(admin: &TopicAdmin, settings: &KafkaSettings) -> Result<Vec<UnmetNeed
 pub fn inspect(settings: KafkaSettings) -> Result<(KafkaSettings, Vec<UnmetNeed>), StorageError> {
     let (admin, settings) = connect(settings)?;
     let mut needs = Survey::take(&admin, &settings)?.needs(&settings);
+    needs.extend(survey::application_logs(&admin, &settings)?);
     needs.extend(survey::transaction_log(&admin, &settings)?);
     Ok((settings, needs))
 }
@@ -71,7 +80,9 @@ fn connect(mut settings: KafkaSettings) -> Result<(TopicAdmin, KafkaSettings), S
     let health = Arc::default();
     await_broker(&settings, &health)?;
     let admin = TopicAdmin::new(&settings, health)?;
-    if let Some(bytes) = survey::record_limit(&admin, &settings)? {
+    let state = settings.topic_name(&settings.config.topics.state);
+    let limit = admin.in_short_attempts(&state, |admin| survey::record_limit(admin, &settings))?;
+    if let Some(bytes) = limit {
         settings.limit_records(bytes);
     }
     Ok((admin, settings))
@@ -96,6 +107,7 @@ impl KafkaNeeds {
         let settings = &self.settings;
         let admin = TopicAdmin::new(settings, Arc::default())?;
         let mut needs = Survey::take(&admin, settings)?.needs(settings);
+        needs.extend(survey::application_logs(&admin, settings)?);
         if !self.is_transaction_log_settled.load(Ordering::Relaxed) {
             let need = survey::transaction_log(&admin, settings)?;
             self.is_transaction_log_settled.store(need.is_none(), Ordering::Relaxed);

@@ -4,7 +4,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use sluice_storage::StorageError;
 
 use super::rules::{self, TopicFacts};
-use crate::kafka::admin::{TRANSACTION_REPLICAS_KEY, TopicAdmin};
+use crate::kafka::admin::TopicAdmin;
 use crate::kafka::settings::KafkaSettings;
 use crate::kafka::topic_spec::{
     MAX_MESSAGE_BYTES_KEY, RequiredTopic, TopicKind, TopicSpec, number, required_topics,
@@ -15,6 +15,7 @@ use crate::{TopicConfig, UnmetNeed};
 /// topic's `max.message.bytes` tells later starts that this limit applies. It is not a round
 /// number, so that an operator's own setting never lowers the packet limit.
 const MANAGED_RECORD_BYTES: usize = (8 << 20) - 1024;
+const TRANSACTION_REPLICAS_KEY: &str = "transaction.state.log.replication.factor";
 
 pub(super) struct Survey {
     live_brokers: usize,
@@ -43,20 +44,11 @@ impl Survey {
                 name,
             });
         }
-        let brokers =
-            if missing.is_empty() { live_brokers } else { admin.expected_brokers(settings)? };
-        // A cluster can have thousands of application logs, so only check that it can add more.
-        let topics = &settings.config.topics;
-        let examples = [&topics.application, &topics.application_shared].map(example);
-        let kind = TopicKind::Application;
-        missing.extend(examples.iter().map(|config| RequiredTopic { config, kind }));
-        for topic in missing {
-            let name = settings.topic_name(topic.config);
-            let spec = TopicSpec::new(settings, &topic, brokers)?;
-            survey.absent.extend(match admin.negotiate(&name, spec)? {
-                Ok(spec) => rules::new_topic(&name, &spec),
-                Err(refusal) => rules::refused_topic(settings, &topic, &refusal),
-            });
+        if !missing.is_empty() {
+            let brokers = admin.expected_brokers(settings)?;
+            for topic in missing {
+                survey.absent.extend(new_topic(admin, settings, &topic, brokers, brokers)?);
+            }
         }
         Ok(survey)
     }
@@ -68,6 +60,46 @@ impl Survey {
     pub(super) fn needs(self, settings: &KafkaSettings) -> Vec<UnmetNeed> {
         let needs = self.topics.iter().flat_map(|topic| topic.needs(settings, self.live_brokers));
         needs.chain(self.absent).collect()
+    }
+}
+
+/// A cluster can have thousands of application logs, so this only checks that it can add more.
+pub(super) fn application_logs(
+    admin: &TopicAdmin,
+    settings: &KafkaSettings,
+) -> Result<Vec<UnmetNeed>, StorageError> {
+    let topics = &settings.config.topics;
+    let live_brokers = admin.broker_count(settings)?;
+    let brokers = match admin.replica_count(&settings.topic_name(&topics.log))? {
+        Some(replicas) => replicas.max(live_brokers),
+        None => admin.expected_brokers(settings)?,
+    };
+    let mut needs = Vec::new();
+    for config in &[&topics.application, &topics.application_shared].map(example) {
+        let topic = RequiredTopic { config, kind: TopicKind::Application };
+        needs.extend(new_topic(admin, settings, &topic, brokers, live_brokers)?);
+    }
+    Ok(needs)
+}
+
+/// Checks that Kafka would create a topic for `brokers`. If it has too few, tries `fallback`
+/// brokers, as [`TopicAdmin::create_topic`] does.
+fn new_topic(
+    admin: &TopicAdmin,
+    settings: &KafkaSettings,
+    topic: &RequiredTopic<'_>,
+    brokers: usize,
+    fallback: usize,
+) -> Result<Option<UnmetNeed>, StorageError> {
+    let name = settings.topic_name(topic.config);
+    match admin.negotiate(&name, TopicSpec::new(settings, topic, brokers)?)? {
+        Ok(spec) => Ok(rules::new_topic(&name, &spec)),
+        Err(refusal)
+            if refusal.code == RDKafkaErrorCode::InvalidReplicationFactor && fallback < brokers =>
+        {
+            new_topic(admin, settings, topic, fallback, fallback)
+        }
+        Err(refusal) => Ok(rules::refused_topic(settings, topic, &refusal)),
     }
 }
 
