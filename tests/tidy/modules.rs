@@ -36,7 +36,9 @@ fn is_root(path: &str) -> bool {
     let inner = path.strip_prefix("tests/").or_else(|| path.strip_prefix("benches/"));
     match (inner, path) {
         (_, "src/lib.rs" | "src/main.rs") => true,
-        (None, _) if path.starts_with("crates/") => path.ends_with("/src/lib.rs"),
+        (None, _) if path.starts_with("crates/") => {
+            path.ends_with("/src/lib.rs") || path.contains("/examples/")
+        }
         (Some(inner), _) => !inner.contains('/') || inner.ends_with("/main.rs"),
         (None, _) => false,
     }
