@@ -369,7 +369,7 @@ listener:
   max_connections_per_address: "${LISTENER_MAX_CONNECTIONS_PER_ADDRESS:0}"
   # [connections, 1 to 1000000, default 2048] Maximum number of connections that have not yet sent a
   # complete CONNECT, capped at half of `max_connections`. At this limit, a new connection replaces
-  # the oldest one if that is more than a second old, and waits otherwise.
+  # one that is more than a second old, or waits. The oldest quarter is never replaced.
   max_handshakes: "${LISTENER_MAX_HANDSHAKES:2048}"
   # [true or false, default false] Expect a PROXY protocol header (version 1 or 2) at the start of
   # each connection. Connections without a header, or from outside `proxy_trusted_networks`, are

@@ -277,7 +277,7 @@ fn incomplete_connections_time_out() {
     listeners.broker.eventually("files are closed", |broker| broker.open_files() <= files);
 }
 
-/// Above the limit for handshakes, a new connection evicts the oldest incomplete one, so new
+/// Above the limit for handshakes, a new connection evicts an older incomplete one, so new
 /// clients need not wait for the timeout.
 #[test]
 fn incomplete_connections_do_not_block_new_clients() {

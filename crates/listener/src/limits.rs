@@ -149,7 +149,10 @@ impl Drop for ConnectionPermit {
 // === connections that have not sent a CONNECT ===
 
 /// Limits how many accepted connections may be waiting for their CONNECT. If no permit is free, a
-/// new connection evicts the oldest connection, provided that its permit is at least [`GRACE`] old.
+/// new connection evicts an older one, provided that its permit is at least [`GRACE`] old.
+///
+/// The oldest quarter is left to finish or time out, and the next connection is evicted. Otherwise,
+/// the devices of a large fleet would evict each other forever if their handshakes are slow.
 #[derive(Debug, Default)]
 struct HandshakeLimit {
     limit: usize,
@@ -181,8 +184,7 @@ pub(crate) struct HandshakePermit {
 }
 
 impl HandshakeLimit {
-    /// Waits until a permit is free, or until the oldest connection has had its permit for
-    /// [`GRACE`].
+    /// Waits until a permit is free, or a connection can be evicted.
     async fn acquire(self: &Arc<Self>) -> HandshakePermit {
         loop {
             let released = self.released.notified();
@@ -195,18 +197,19 @@ impl HandshakeLimit {
         }
     }
 
-    /// Takes a free permit, or evicts the oldest connection. If that connection is still in its
-    /// grace period, returns `Err` with the end of that period.
+    /// Takes a free permit, or evicts a connection. If that connection is still in its grace
+    /// period, returns `Err` with the end of that period.
     fn try_acquire(self: &Arc<Self>) -> Result<HandshakePermit, Instant> {
         let mut used = self.used.lock();
         if used.permits.len() >= self.limit
-            && let Some(oldest) = used.permits.first_entry()
+            && let Some((&id, older)) = used.permits.iter().nth(self.limit / 4)
         {
-            let grace_ends_at = oldest.get().acquired_at + GRACE;
+            let grace_ends_at = older.acquired_at + GRACE;
             if Instant::now() < grace_ends_at {
                 return Err(grace_ends_at);
             }
-            oldest.remove().evicted.notify_one();
+            older.evicted.notify_one();
+            used.permits.remove(&id);
         }
         used.last_id += 1;
         let id = used.last_id;
@@ -319,6 +322,25 @@ mod tests {
         let fifth = tokio::time::timeout(GRACE / 2, accept(&listener)).await;
         assert!(fifth.is_err(), "a connection must wait while both permits are in use");
         drop((third, fourth));
+    }
+
+    /// A microcontroller needs seconds for a TLS handshake, and tries again if it is evicted.
+    #[tokio::test(start_paused = true)]
+    async fn slow_devices_do_not_evict_each_other_forever() {
+        let listener = listener(&ListenerConfig { max_handshakes: 8, ..ListenerConfig::default() });
+        let mut devices = tokio::task::JoinSet::new();
+        for _ in 0..40 {
+            let listener = Arc::clone(&listener);
+            devices.spawn(async move {
+                loop {
+                    let (_, permit) = accept(&listener).await;
+                    if tokio::time::timeout(3 * GRACE, permit.evicted()).await.is_err() {
+                        break;
+                    }
+                }
+            });
+        }
+        tokio::time::timeout(60 * GRACE, devices.join_all()).await.expect("all are connected");
     }
 
     #[tokio::test(start_paused = true)]
