@@ -234,9 +234,9 @@ fn check_access(broker: &Broker) {
     assert_eq!(office_client.publish("plant/x", "", 1), 0x87);
     // As in Mosquitto, a client may subscribe to more topics than it may read.
     assert_eq!(pump_client.subscribe("#", 1), 1);
+    assert_eq!(pump_client.recv_and_ack().payload(), "retained");
     assert!(office_client.publish("own/office/o/x", "not for pump", 1) < 0x80);
     assert!(pump_client.publish("plant/x", "for pump", 1) < 0x80);
-    assert_eq!(pump_client.recv_and_ack().payload(), "retained");
     assert_eq!(pump_client.recv_and_ack().payload(), "for pump");
 }
 
