@@ -1,0 +1,115 @@
+//! The logs of a cluster, and the partition of each client and queue.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use sluice_storage::QueueKey;
+use sluice_storage::cluster::hash_name;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Topic {
+    /// Membership, table rows, and the locations of checkpoints.
+    Control,
+    /// What clients publish.
+    Publish,
+    /// Retained messages, in one order.
+    Retained,
+    /// All changes to queues.
+    Queue,
+    /// Messages and replies for one node.
+    Downlink,
+    /// The saved states of workers.
+    Checkpoint,
+    /// Messages that are still queued when their part of the queue log is deleted. This topic is
+    /// compacted: a record stays until a later one has the same key.
+    Payload,
+}
+
+impl Topic {
+    pub const ALL: [Self; 7] = [
+        Self::Control,
+        Self::Publish,
+        Self::Retained,
+        Self::Queue,
+        Self::Downlink,
+        Self::Checkpoint,
+        Self::Payload,
+    ];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Control => "control",
+            Self::Publish => "publish",
+            Self::Retained => "retained",
+            Self::Queue => "queue",
+            Self::Downlink => "downlink",
+            Self::Checkpoint => "checkpoint",
+            Self::Payload => "payload",
+        }
+    }
+
+    pub const fn partition(self, partition: u32) -> LogId {
+        LogId { topic: self, partition }
+    }
+}
+
+/// One partition of a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LogId {
+    pub topic: Topic,
+    pub partition: u32,
+}
+
+impl LogId {
+    pub const CONTROL: Self = Topic::Control.partition(0);
+    pub const RETAINED: Self = Topic::Retained.partition(0);
+}
+
+impl fmt::Display for LogId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.topic.name(), self.partition)
+    }
+}
+
+/// The numbers of partitions, which are at least 1. They do not change while a node runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    pub publish: u32,
+    pub queue: u32,
+}
+
+impl Layout {
+    pub fn partitions(self, topic: Topic) -> u32 {
+        match topic {
+            Topic::Control | Topic::Retained => 1,
+            Topic::Publish => self.publish,
+            Topic::Queue | Topic::Payload => self.queue,
+            Topic::Downlink => self.publish.max(self.queue),
+            Topic::Checkpoint => 1 + self.queue + self.publish,
+        }
+    }
+
+    pub fn logs(self, topic: Topic) -> impl Iterator<Item = LogId> {
+        (0..self.partitions(topic)).map(move |partition| topic.partition(partition))
+    }
+
+    /// The logs that have a worker: a dispatcher or a queue owner.
+    pub fn worked_logs(self) -> impl Iterator<Item = LogId> {
+        [Topic::Retained, Topic::Queue, Topic::Publish].into_iter().flat_map(move |t| self.logs(t))
+    }
+
+    /// Where the worker of a log saves its state. `None` if the log has no worker.
+    pub fn checkpoint_log(self, log: LogId) -> Option<LogId> {
+        let index = self.worked_logs().position(|worked| worked == log)?;
+        Some(Topic::Checkpoint.partition(index as u32))
+    }
+
+    pub fn publish_log(self, client_id: &str) -> LogId {
+        Topic::Publish.partition((hash_name(client_id) % u64::from(self.publish)) as u32)
+    }
+
+    /// Queues with the same name share a partition, whatever their kind.
+    pub fn queue_log(self, queue: &QueueKey) -> LogId {
+        Topic::Queue.partition((hash_name(queue.name()) % u64::from(self.queue)) as u32)
+    }
+}

@@ -1,0 +1,136 @@
+//! Ordered, durable records.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sluice_storage::{BoxFuture, LogOffset, StorageError};
+use tokio::sync::oneshot;
+
+use crate::layout::LogId;
+use crate::position::RecordNumber;
+
+/// The logs of a cluster. A log that is unavailable, or whose reader is slow, delays no other.
+pub trait Logs: Send + Sync {
+    /// Writers are cheap: those of a node share their requests to Kafka.
+    fn writer(&self, log: LogId) -> Arc<dyn LogWriter>;
+
+    /// A node can have several readers of one log, but only the first is cheap.
+    fn reader(&self, log: LogId, from: ReadFrom) -> Box<dyn LogReader>;
+
+    /// Covers every record that was reported as stored before this call.
+    fn bounds(&self, log: LogId) -> BoxFuture<'_, Result<Bounds, StorageError>>;
+
+    /// Deletes the records below a number. Keep the record at every position that somebody may
+    /// [read after](ReadFrom::After).
+    fn trim(&self, log: LogId, below: RecordNumber) -> BoxFuture<'_, Result<(), StorageError>>;
+
+    /// The limit for a record's key and value together.
+    fn max_record_bytes(&self) -> usize;
+
+    /// Why records cannot be stored or read, or `None` if they can.
+    fn problem(&self) -> Option<String>;
+}
+
+/// The log has the records `first..end`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bounds {
+    pub first: RecordNumber,
+    pub end: RecordNumber,
+}
+
+/// Appends to one log, in order and without gaps: **what is stored is a prefix of the appends.**
+/// After one append has failed, all later ones fail, and the caller needs a new writer.
+///
+/// Appends complete in order, within a time limit, even if the writer was dropped. A record that is
+/// in doubt can be stored much later, behind those of a new writer.
+pub trait LogWriter: Send + Sync {
+    /// Never blocks, so the caller must limit its pending appends.
+    fn append(&self, record: NewRecord, on_written: OnWritten);
+
+    /// Becomes `true` before the first failure is reported.
+    fn has_failed(&self) -> bool;
+}
+
+/// Runs on any thread, but never inside [`LogWriter::append`]. It may append, but must not block.
+pub type OnWritten = Box<dyn FnOnce(Written) + Send>;
+
+pub type Written = Result<RecordNumber, WriteError>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteError {
+    NotStored,
+    InDoubt,
+}
+
+impl From<WriteError> for StorageError {
+    fn from(error: WriteError) -> Self {
+        Self::Unavailable(match error {
+            WriteError::NotStored => "Kafka did not store a record".into(),
+            WriteError::InDoubt => "Kafka did not confirm a record".into(),
+        })
+    }
+}
+
+/// Appends at once. The future only waits for the outcome.
+pub fn write(writer: &dyn LogWriter, record: NewRecord) -> impl Future<Output = Written> + use<> {
+    let (sender, receiver) = oneshot::channel();
+    // If the future was dropped, nobody needs the outcome.
+    writer.append(record, Box::new(move |written| _ = sender.send(written).ok()));
+    async { receiver.await.unwrap_or(Err(WriteError::InDoubt)) }
+}
+
+/// Only a compacted log has keys. There, an empty value deletes the key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NewRecord {
+    pub key: Bytes,
+    pub value: Bytes,
+}
+
+impl NewRecord {
+    pub fn new(value: impl Into<Bytes>) -> Self {
+        Self { key: Bytes::new(), value: value.into() }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// Above zero, and above the position of every earlier record, even of a lost one.
+    pub position: LogOffset,
+    pub key: Bytes,
+    pub value: Bytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadFrom {
+    /// All records above this position, which is zero or that of a record. Not for a compacted log.
+    After(LogOffset),
+    /// The records from this number on, which is within the [`Bounds`] or at their end.
+    Number(RecordNumber),
+}
+
+pub trait LogReader: Send {
+    /// Waits for records, also through an outage. Reads ahead by a few MiB at most. An error is
+    /// final: [`StorageError::Damaged`] or [`StorageError::Rejected`].
+    ///
+    /// Cancel safe: yes.
+    fn next(&mut self) -> BoxFuture<'_, Result<Read, StorageError>>;
+
+    /// The number of the next record to return. In a compacted log, it also passes removed records.
+    fn next_number(&self) -> RecordNumber;
+
+    /// The end of the log, as Kafka last reported it. At least [`Self::next_number`].
+    fn known_end(&self) -> RecordNumber;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Read {
+    /// In order. Empty only if [`LogReader::next_number`] has passed removed records.
+    Records(Vec<Record>),
+    /// The log has lost its tail, including the last record that this reader returned, or the one
+    /// that it started after. The reader continues with the records at higher positions, which are
+    /// exactly those that were stored after the loss.
+    TailLost,
+    /// The next record was [deleted](Logs::trim). The reader is of no more use.
+    Trimmed,
+}
