@@ -17,6 +17,9 @@ pub enum Pattern {
     Idle,
     /// Clients that connect and disconnect repeatedly.
     Churn,
+    /// Small devices, in pairs as for p2p: each has a persistent MQTT 5 session and one message in
+    /// flight. By default, there are 5000 pairs.
+    Fleet,
 }
 
 impl Pattern {
@@ -28,6 +31,7 @@ impl Pattern {
             Self::FanOut => "fan-out",
             Self::Idle => "idle",
             Self::Churn => "churn",
+            Self::Fleet => "fleet",
         }
     }
 }
@@ -48,6 +52,9 @@ pub struct BenchArgs {
     /// Port for subscribers, if they connect to another node of the cluster.
     #[arg(long)]
     pub subs_port: Option<u16>,
+    /// Ports of several nodes of a cluster, separated by commas. The clients are spread over them.
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["port", "subs_port"])]
+    pub ports: Vec<u16>,
     #[command(flatten)]
     pub transport: TransportArgs,
     /// QoS of messages and subscriptions.
@@ -63,9 +70,11 @@ pub struct BenchArgs {
     /// Maximum number of unacknowledged messages per publisher, for QoS 1 and 2. With MQTT 5, the
     /// broker's Receive Maximum can reduce it.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(default_value_if("pattern", "fleet", "1"))]
     pub window: u16,
     /// MQTT version: 4 for MQTT 3.1.1, or 5.
     #[arg(long = "mqtt-version", alias = "v", default_value_t = 4, value_parser = clap::value_parser!(u8).range(4..=5))]
+    #[arg(default_value_if("pattern", "fleet", "5"))]
     pub version: u8,
     /// Use persistent sessions for subscribers and idle connections. They are deleted after the
     /// run.
@@ -82,9 +91,10 @@ pub struct BenchArgs {
     /// later count as lost.
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     pub drain: u64,
-    /// Number of pairs (p2p), publishers (fan-in), subscribers (fan-out) or connections (idle,
-    /// churn).
+    /// Number of pairs (p2p, fleet), publishers (fan-in), subscribers (fan-out) or connections
+    /// (idle, churn).
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(default_value_if("pattern", "fleet", "5000"))]
     pub clients: u32,
     /// Number of publishers (for p2p, the number of pairs) [default: 1 for fan-out, otherwise --clients].
     #[arg(long)]
@@ -147,10 +157,13 @@ impl BenchArgs {
             return Some("--pubs and --subs must be at least 1".to_owned());
         }
         match self.pattern {
-            Pattern::P2p if self.pair_count().is_none() => Some(
-                "p2p needs the same number of publishers and subscribers (--clients)".to_owned(),
-            ),
-            Pattern::P2p | Pattern::FanIn | Pattern::FanOut | Pattern::Idle if self.no_mqtt => {
+            Pattern::P2p | Pattern::Fleet if self.pair_count().is_none() => Some(format!(
+                "{} needs the same number of publishers and subscribers (--clients)",
+                self.pattern.name()
+            )),
+            Pattern::P2p | Pattern::Fleet | Pattern::FanIn | Pattern::FanOut | Pattern::Idle
+                if self.no_mqtt =>
+            {
                 Some("--no-mqtt can be used only with churn".to_owned())
             }
             Pattern::Churn if self.no_mqtt && self.transport.name() == "tcp" => {
@@ -159,9 +172,12 @@ impl BenchArgs {
             Pattern::Idle | Pattern::Churn if self.pubs.is_some() || self.subs.is_some() => {
                 Some("idle and churn use --clients instead of --pubs and --subs".to_owned())
             }
-            Pattern::P2p | Pattern::FanIn | Pattern::FanOut | Pattern::Idle | Pattern::Churn => {
-                None
-            }
+            Pattern::P2p
+            | Pattern::Fleet
+            | Pattern::FanIn
+            | Pattern::FanOut
+            | Pattern::Idle
+            | Pattern::Churn => None,
         }
     }
 
@@ -175,7 +191,7 @@ impl BenchArgs {
     /// The numbers of publishers and of subscribers.
     pub(super) fn client_counts(&self) -> (u32, u32) {
         match self.pattern {
-            Pattern::P2p => {
+            Pattern::P2p | Pattern::Fleet => {
                 let pairs = self.pair_count().unwrap_or(self.clients);
                 (pairs, pairs)
             }
@@ -210,6 +226,13 @@ mod tests {
         assert_eq!(counts(&["fan-in", "--clients", "7"]), (7, 1));
         assert_eq!(counts(&["fan-out", "--clients", "7"]), (1, 7));
         assert_eq!(counts(&["fan-out", "--pubs", "2", "--subs", "5"]), (2, 5));
+    }
+
+    #[test]
+    fn a_fleet_has_ten_thousand_devices_with_one_message_in_flight() {
+        let fleet = parse(&["fleet"]).unwrap();
+        assert_eq!((fleet.client_counts(), fleet.window, fleet.version), ((5000, 5000), 1, 5));
+        assert_eq!(parse(&["fleet", "--clients", "7"]).unwrap().client_counts(), (7, 7));
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub(super) fn connect(plan: &LoadPlan, role: ClientRole, clean: bool) -> Vec<u8>
             if !clean {
                 packet.properties = Some(v5::ConnectProperties {
                     session_expiry_interval: Some(SESSION_EXPIRY_SECS),
-                    receive_maximum: None,
+                    receive_maximum: plan.receive_maximum(),
                     max_packet_size: None,
                     topic_alias_max: None,
                     request_response_info: None,

@@ -25,8 +25,8 @@ pub(super) enum Version {
 #[derive(Debug)]
 pub(super) struct LoadPlan {
     pub(super) args: BenchArgs,
+    /// The broker's address, with the port of `--port`.
     target: SocketAddr,
-    subs_target: SocketAddr,
     pub(super) transport: TransportConfig,
     pub(super) version: Version,
     /// Identifies the run. Every payload contains it, so that subscribers can recognize messages
@@ -48,19 +48,23 @@ impl LoadPlan {
             .map_err(|error| format!("{}: {error}", args.host))?
             .next()
             .ok_or_else(|| format!("{} has no address", args.host))?;
-        let mut subs_target = target;
-        subs_target.set_port(args.subs_port.unwrap_or(port));
         let (pubs, subs) = args.client_counts();
         let version = if args.version == 5 { Version::V5 } else { Version::V4 };
-        Ok(LoadPlan { args, target, subs_target, transport, version, run_tag, pubs, subs })
+        Ok(LoadPlan { args, target, transport, version, run_tag, pubs, subs })
     }
 
-    /// The address of the broker for a connection.
+    /// The address of the broker for a connection. With `--ports`, the pairs use every combination
+    /// of nodes equally often.
     pub(super) fn target(&self, role: ClientRole) -> SocketAddr {
-        match role {
-            ClientRole::Subscriber(_) => self.subs_target,
-            ClientRole::Publisher(_) | ClientRole::Idle(_) | ClientRole::Churn(_) => self.target,
-        }
+        let nodes = self.args.ports.len().max(1) as u32;
+        let port_of = |node: u32| self.args.ports.get((node % nodes) as usize).copied();
+        let port = match role {
+            ClientRole::Subscriber(n) => port_of(n % nodes + n / nodes).or(self.args.subs_port),
+            ClientRole::Publisher(n) | ClientRole::Idle(n) | ClientRole::Churn(n) => port_of(n),
+        };
+        let mut target = self.target;
+        target.set_port(port.unwrap_or(target.port()));
+        target
     }
 
     /// The connections of one thread, subscribers first. Publishers and subscribers are distributed
@@ -69,7 +73,7 @@ impl LoadPlan {
         let threads = usize::from(self.args.threads);
         let own_ids = |count: u32| (thread..count).step_by(threads);
         match self.args.pattern {
-            Pattern::P2p | Pattern::FanIn | Pattern::FanOut => own_ids(self.subs)
+            Pattern::P2p | Pattern::Fleet | Pattern::FanIn | Pattern::FanOut => own_ids(self.subs)
                 .map(ClientRole::Subscriber)
                 .chain(own_ids(self.pubs).map(ClientRole::Publisher))
                 .collect(),
@@ -81,7 +85,7 @@ impl LoadPlan {
     /// The number of connections that must be established before the run starts.
     pub(super) fn connections(&self) -> u64 {
         match self.args.pattern {
-            Pattern::P2p | Pattern::FanIn | Pattern::FanOut => {
+            Pattern::P2p | Pattern::Fleet | Pattern::FanIn | Pattern::FanOut => {
                 u64::from(self.pubs) + u64::from(self.subs)
             }
             Pattern::Idle => u64::from(self.args.clients),
@@ -92,7 +96,7 @@ impl LoadPlan {
     /// The number of subscribers that receive each message.
     pub(super) fn subscribers_per_message(&self) -> u64 {
         match self.args.pattern {
-            Pattern::P2p => 1,
+            Pattern::P2p | Pattern::Fleet => 1,
             Pattern::FanIn | Pattern::FanOut => u64::from(self.subs),
             Pattern::Idle | Pattern::Churn => 0,
         }
@@ -103,7 +107,7 @@ impl LoadPlan {
         let tag = self.run_tag;
         match self.args.pattern {
             Pattern::FanOut => format!("{prefix}/{tag:08x}/all"),
-            Pattern::P2p | Pattern::FanIn | Pattern::Idle | Pattern::Churn => {
+            Pattern::P2p | Pattern::Fleet | Pattern::FanIn | Pattern::Idle | Pattern::Churn => {
                 format!("{prefix}/{tag:08x}/{publisher}")
             }
         }
@@ -112,7 +116,7 @@ impl LoadPlan {
     pub(super) fn filter(&self, subscriber: u32) -> String {
         match self.args.pattern {
             Pattern::FanIn => format!("{}/{:08x}/+", self.args.topic_prefix, self.run_tag),
-            Pattern::P2p | Pattern::FanOut | Pattern::Idle | Pattern::Churn => {
+            Pattern::P2p | Pattern::Fleet | Pattern::FanOut | Pattern::Idle | Pattern::Churn => {
                 self.topic(subscriber)
             }
         }
@@ -121,7 +125,7 @@ impl LoadPlan {
     /// The numbers of the publishers whose messages a subscriber receives.
     pub(super) fn sources(&self, subscriber: u32) -> Range<u32> {
         match self.args.pattern {
-            Pattern::P2p => subscriber..subscriber + 1,
+            Pattern::P2p | Pattern::Fleet => subscriber..subscriber + 1,
             Pattern::FanIn | Pattern::FanOut => 0..self.pubs,
             Pattern::Idle | Pattern::Churn => 0..0,
         }
@@ -156,8 +160,15 @@ impl LoadPlan {
         }
     }
 
-    /// Only subscribers and idle clients can have persistent sessions.
+    /// Publishers have persistent sessions only in a fleet.
     pub(super) fn keeps_session(&self, role: ClientRole) -> bool {
-        self.args.persistent && matches!(role, ClientRole::Subscriber(_) | ClientRole::Idle(_))
+        self.args.pattern == Pattern::Fleet
+            || self.args.persistent
+                && matches!(role, ClientRole::Subscriber(_) | ClientRole::Idle(_))
+    }
+
+    /// In a fleet, the window also limits the messages to a client.
+    pub(super) fn receive_maximum(&self) -> Option<u16> {
+        (self.args.pattern == Pattern::Fleet).then_some(self.args.window)
     }
 }

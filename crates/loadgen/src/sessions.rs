@@ -12,16 +12,19 @@ use super::plan::{ClientRole, LoadPlan};
 use super::wire::Wire;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_THREADS: usize = 64;
 
 /// Deletes each persistent session by reconnecting its client with a clean session. Stops at the
 /// first error without reporting it, because the results of the benchmark are still valid.
 pub(super) fn remove(plan: &LoadPlan) {
     let roles = (0..plan.args.threads).flat_map(|thread| plan.roles(u32::from(thread)));
-    for role in roles.filter(|role| plan.keeps_session(*role)) {
-        if remove_one(plan, role).is_err() {
-            return;
+    let roles: Vec<_> = roles.filter(|role| plan.keeps_session(*role)).collect();
+    let threads = usize::from(plan.args.connecting).min(MAX_THREADS);
+    std::thread::scope(|scope| {
+        for roles in roles.chunks(roles.len().div_ceil(threads).max(1)) {
+            scope.spawn(move || roles.iter().try_for_each(|role| remove_one(plan, *role)));
         }
-    }
+    });
 }
 
 fn remove_one(plan: &LoadPlan, role: ClientRole) -> io::Result<()> {
