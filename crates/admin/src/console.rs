@@ -29,6 +29,7 @@ static FILES: &[(&str, &[u8])] = files! {
     "logo.svg"
     "main.js"
     "nodes.js"
+    "partitions.js"
     "payload.js"
     "router.js"
     "style.css"

@@ -27,6 +27,7 @@ mod messages;
 mod nodes;
 mod overview;
 mod page;
+mod partitions;
 mod retained;
 mod router;
 mod settings;

@@ -18,8 +18,8 @@ use super::state::Api;
 use super::{
     access_check, auth, authentication_providers, backup, blocked_clients, certificates,
     client_details, clients, credential_import, credentials, dropped_messages, history,
-    integrations, license, log_level, messages, nodes, overview, retained, settings, shares,
-    storage, topics,
+    integrations, license, log_level, messages, nodes, overview, partitions, retained, settings,
+    shares, storage, topics,
 };
 use crate::http::error::ApiError;
 use crate::{api_explorer, console};
@@ -113,6 +113,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(overview::routes())
         .merge(storage::routes())
         .merge(nodes::routes())
+        .merge(partitions::routes())
         .merge(access_check::routes())
         .merge(history::routes())
         .merge(messages::routes())

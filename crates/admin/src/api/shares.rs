@@ -307,8 +307,9 @@ pub(super) async fn groups(
             ("members", |group| SortKey::Number(group.members.len() as u64)),
         ],
     )?;
-    blocking(api, move |api| {
-        for group in api.sessions.shares().groups() {
+    let groups = api.sessions.shares().groups().await;
+    blocking(api, move |_| {
+        for group in groups {
             if pager.matches_search(&[group.filter.as_str()]) {
                 pager.push(group.filter.to_string(), group);
             }

@@ -57,8 +57,8 @@ export const COMPONENTS = {
   node: 'The other nodes take over its sessions. Restart it if it should rejoin the cluster.',
   disk: 'Free up space on the disk of the data folder, or move `storage.embedded.path` to a larger one.',
   storage: 'Publishers wait until this is resolved. Check the disk, or Kafka in a cluster.',
-  queues: 'Messages for offline clients wait in memory. Check Redis.',
-  sessions: 'Check the CPU of the node, the disk, and Redis in a cluster.',
+  queues: 'Clients may wait for their older queued messages, but none is lost. Check Redis.',
+  sessions: 'Check the CPU of the node, the disk, and Kafka in a cluster.',
   listeners: 'Clients cannot connect to this node. It is starting or stopping.',
   startup: 'The node is starting and waiting for its storage.',
 };

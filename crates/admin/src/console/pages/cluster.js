@@ -5,17 +5,18 @@ import { ask } from '../forms.js';
 import { bytes, milliseconds } from '../format.js';
 import { live } from '../live.js';
 import { drainProgress, nodeTable } from '../nodes.js';
+import { partitionSection } from '../partitions.js';
 import { announce, badge, button, facts, heading, notice, prose } from '../ui.js';
 
 const STORAGE_WAIT_MS = 1000;
 
 export function cluster() {
   // While Redis does not answer, the page must still show the state of the nodes.
-  const load = () => Promise.all([get('overview'), Promise.race([
+  const load = () => Promise.all([get('overview'), get('partitions'), Promise.race([
     get('storage').catch(() => null),
     new Promise((resolve) => { setTimeout(resolve, STORAGE_WAIT_MS); }),
   ])]);
-  const area = live(5, load, ([state, use]) => {
+  const area = live(5, load, ([state, partitions, use]) => {
     const { nodes, problems, storage } = state;
     const isCluster = storage === 'cluster';
     return [
@@ -32,6 +33,7 @@ export function cluster() {
         ? 'Every node accepts clients. The table writer also saves the tables in Kafka; if it fails, another node takes over.'
         : prose('This broker runs on a single node. With `STORAGE_TYPE=cluster`, several nodes share Kafka and Redis.')),
       h('section', h('h2', 'Storage'), h('div.columns', stores(state, storageUse(use)))),
+      isCluster && partitionSection(partitions),
     ];
   });
   return [heading('Cluster'), area];
@@ -50,8 +52,8 @@ function stores({ nodes, problems, storage }, use) {
     h('p.muted', purpose), content);
   if (storage !== 'cluster') return store('Data folder', 'Messages, sessions and queues', ['storage', 'disk'], times, use);
   return [
-    store('Kafka', 'Messages, sessions, and the queues of applications', ['storage'], times),
-    store('Redis', 'The queues of devices, and the history', ['queues'], use),
+    store('Kafka', 'Messages, sessions and queues', ['storage'], times),
+    store('Redis', 'A cache of queued messages, and the history', ['queues'], use),
   ];
 }
 
