@@ -1,72 +1,178 @@
-//! Publishers send faster than a node can route (docs/decisions/034).
+//! Publishers send faster than the cluster can route (docs/decisions/034).
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
 
-use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings};
+use crate::nodes::{nodes, payloads};
+use crate::support::wire::{QOS_0, QOS_1};
+use crate::support::{Broker, Client, Connect, Level, SetOnDrop, Will, wire};
 
-use crate::redis_helpers::wait_until;
-use crate::redis_server::{RedisServer, eventually};
-use crate::services::services;
-use crate::support::wire::QOS_1;
-use crate::support::{Client, Connect, Level, Start, wire};
+/// How often a thread of the flood checks whether the test has ended.
+const POLL: Duration = Duration::from_millis(200);
+const MAX_PUBLISHER_THREADS: usize = 50;
 
-/// IN-8: a CONNECT completes only when the node has read its claim from the log. A node stops
-/// reading the log when its buffer of unrouted messages is full, so publishers must pause before
-/// that happens. The test suspends Redis to stall routing.
-#[test]
-fn clients_can_connect_while_routing_is_behind() {
-    if services().is_none() {
-        return;
-    }
-    let redis = RedisServer::start();
-    let start = Start::new().env("REDIS_HOST", "127.0.0.1").env("REDIS_PORT", redis.port());
-    let broker = start.env("QUEUE_DISPATCH_LAG_MAX_SECONDS", 3600).allow_log("WARN").start();
-    let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber").persistent());
-    subscriber.subscribe("t", 1);
-    subscriber.disconnect();
-    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-
-    redis.signal("STOP");
-    let payload = "x".repeat(100_000);
-    let is_paused = (0..1500).any(|_| {
-        let id = publisher.fresh_id();
-        publisher.send(&wire::publish(Level::V5, QOS_1, "t", id, &[], &payload));
-        // A missing PUBACK alone could also mean that Kafka is slow.
-        eventually("a PUBACK or a pause", || match publisher.recv_within(Duration::from_secs(1)) {
-            Some(_) => Some(false),
-            None => (broker.metric("heldReaders") == Some(1.0)).then_some(true),
-        })
-    });
-    Client::connect(&broker, &Connect::v5("newcomer")).ping();
-    assert!(is_paused);
-
-    redis.signal("CONT");
-    // The last PUBACK.
-    publisher.recv();
+/// Publishers that send their next messages as soon as the previous ones are acknowledged.
+#[derive(Clone, Copy)]
+struct Flood {
+    publishers: usize,
+    in_flight: u16,
+    payload_bytes: usize,
+    /// Persistent sessions, each of which gets every message.
+    subscribers: usize,
 }
 
-/// IN-8: a node routes the messages of all nodes, so pausing only its own publishers is not enough.
-#[tokio::test]
-async fn an_overloaded_node_pauses_the_publishers_of_other_nodes() {
-    let Some(services) = services() else { return };
-    let (servers, prefix) = (services.kafka().to_owned(), services.prefix());
-    let settings = KafkaSettings::new(KafkaConfig { servers, prefix, ..Default::default() });
-    let open = async |node: &str| {
-        let settings = KafkaSettings { node: node.into(), ..settings.clone() };
-        tokio::task::spawn_blocking(move || Kafka::open(settings)).await.unwrap().unwrap()
-    };
-    let nodes = [open("a").await, open("b").await];
-    let [slow, other] = nodes.each_ref().map(Kafka::peers);
-    let is_paused = || other.backpressure.should_pause_publishers();
-    // A node requests a pause only once it has caught up with the log, so this may take two tries.
-    wait_until("the other node to pause", async || {
-        slow.backpressure.set_backlog(0, 0);
-        tokio::time::sleep(settings.heartbeat_interval).await;
-        slow.backpressure.set_backlog(100_000, 0);
-        tokio::time::sleep(settings.heartbeat_interval).await;
-        is_paused()
-    })
-    .await;
-    // A pause request expires even if the node that made it is still overloaded.
-    wait_until("the pause request to expire", async || !is_paused()).await;
+const FAN_OUT: Flood = Flood { publishers: 1, in_flight: 100, payload_bytes: 64, subscribers: 100 };
+
+impl Flood {
+    /// Runs `test` once the cluster has begun to hold the publishers back.
+    fn during(self, nodes: &[Broker], test: impl FnOnce()) {
+        let (stop, ready) = (&AtomicBool::new(false), &AtomicUsize::new(0));
+        let connect =
+            &|number: usize, connect| Client::connect(&nodes[number % nodes.len()], &connect);
+        let is_ready = &|| ready.load(Ordering::Acquire) == self.subscribers + self.publishers;
+        let threads = self.publishers.min(MAX_PUBLISHER_THREADS);
+        thread::scope(|scope| {
+            let _stop = SetOnDrop(stop);
+            for number in 0..self.subscribers {
+                scope.spawn(move || {
+                    let mut client =
+                        connect(number, Connect::v5(format!("s{number}")).persistent());
+                    client.subscribe("flood", 1);
+                    ready.fetch_add(1, Ordering::AcqRel);
+                    while !stop.load(Ordering::Acquire) {
+                        client.recv_and_ack_within(POLL);
+                    }
+                });
+            }
+            for first in 0..threads {
+                scope.spawn(move || {
+                    let publisher = |number| connect(number, Connect::v5(format!("p{number}")));
+                    let mut clients: Vec<Client> =
+                        (first..self.publishers).step_by(threads).map(publisher).collect();
+                    ready.fetch_add(clients.len(), Ordering::AcqRel);
+                    while !is_ready() && !stop.load(Ordering::Acquire) {
+                        thread::sleep(POLL);
+                    }
+                    self.publish(&mut clients, stop);
+                });
+            }
+            nodes[0].eventually("the clients of the flood are connected", |_| is_ready());
+            nodes[0].eventually("a publisher waits", |node| node.metric("heldReaders") > Some(0.0));
+            test();
+        });
+    }
+
+    fn publish(self, clients: &mut [Client], stop: &AtomicBool) {
+        let payload = "x".repeat(self.payload_bytes);
+        let packet = |id| wire::publish(Level::V5, QOS_1, "flood", id, &[], &payload);
+        let burst: Vec<u8> = (1..=self.in_flight).flat_map(packet).collect();
+        clients.iter_mut().for_each(|client| client.send(&burst));
+        for index in (0..clients.len()).cycle() {
+            let mut acknowledged = 0;
+            while acknowledged < self.in_flight {
+                if stop.load(Ordering::Acquire) {
+                    return;
+                }
+                acknowledged += u16::from(clients[index].recv_within(POLL).is_some());
+            }
+            clients[index].send(&burst);
+        }
+    }
+}
+
+/// Sensors connect and publish during the flood. Each has a new client ID, so that some share a
+/// partition with the flood.
+fn assert_light_clients_are_served(flood: Flood) {
+    /// Far above the usual times, because tests share their machine. Without the gate, the lag
+    /// exceeds this within seconds.
+    const MAX_DELAY: Duration = Duration::from_secs(10);
+    let Some(nodes) = nodes(2, &["WARN"]) else { return };
+    let mut subscriber = Client::connect(&nodes[1], &Connect::v5("display").persistent());
+    subscriber.subscribe("sensor", 1);
+    flood.during(&nodes, || {
+        for number in 0..16 {
+            let started = Instant::now();
+            let connect = Connect::v5(format!("sensor{number}")).persistent();
+            let mut sensor = Client::connect(&nodes[number % 2], &connect);
+            let connack = started.elapsed();
+            assert_eq!(sensor.publish("sensor", number.to_string(), 1), 0);
+            let puback = started.elapsed() - connack;
+            assert_eq!(subscriber.recv_and_ack().payload(), number.to_string());
+            let delivery = started.elapsed() - connack;
+            println!("CONNACK {connack:.2?}, PUBACK {puback:.2?}, delivery {delivery:.2?}");
+            assert!(started.elapsed() < MAX_DELAY);
+            thread::sleep(POLL);
+        }
+        for node in &nodes {
+            let (status, body) = node.get("/actuator/health");
+            assert_eq!(status, 200, "{body}");
+        }
+    });
+}
+
+/// IN-8: the cost of a message is the number of its copies.
+#[test]
+fn a_fast_publisher_with_many_subscribers_does_not_hold_up_light_clients() {
+    assert_light_clients_are_served(FAN_OUT);
+}
+
+/// IN-8
+#[test]
+fn many_publishers_of_small_batches_do_not_hold_up_light_clients() {
+    assert_light_clients_are_served(Flood {
+        publishers: 800,
+        in_flight: 10,
+        subscribers: 6,
+        ..FAN_OUT
+    });
+}
+
+/// IN-8
+#[test]
+fn long_bursts_do_not_hold_up_light_clients() {
+    assert_light_clients_are_served(Flood {
+        publishers: 300,
+        in_flight: 1000,
+        subscribers: 1,
+        ..FAN_OUT
+    });
+}
+
+/// IN-8
+#[test]
+fn many_publishers_of_large_messages_do_not_hold_up_light_clients() {
+    assert_light_clients_are_served(Flood {
+        publishers: 800,
+        in_flight: 2,
+        payload_bytes: 20_000,
+        subscribers: 1,
+    });
+}
+
+/// MQTT-3.14.4-3, INV-7: the client does not wait for its old connection to close. Its messages
+/// make it a heavy publisher, so they wait at the gate, with the DISCONNECT behind them.
+#[test]
+fn a_client_that_disconnects_and_moves_under_overload_loses_nothing_and_has_no_will() {
+    const MOVES: usize = 20;
+    const MESSAGES: usize = 200;
+    let Some(nodes) = nodes(2, &["WARN"]) else { return };
+    let mut observer = Client::connect(&nodes[0], &Connect::v5("observer"));
+    observer.subscribe("mover", 0);
+    Flood { publishers: 20, ..FAN_OUT }.during(&nodes, || {
+        let connect = Connect::v5("mover").will(Will::new("mover", "will"));
+        let mut expected: Vec<String> = (0..MOVES * MESSAGES).map(|n| n.to_string()).collect();
+        for (round, payloads) in expected.chunks(MESSAGES).enumerate() {
+            let mut mover = Client::connect(&nodes[round % 2], &connect);
+            for payload in payloads {
+                mover.send(&wire::publish(Level::V5, QOS_0, "mover", 0, &[], payload));
+            }
+            mover.send(&wire::DISCONNECT);
+        }
+        // Only this connection ends without a DISCONNECT.
+        let last = Connect::v5("mover").will(Will::new("mover", "last will"));
+        drop(Client::connect(&nodes[MOVES % 2], &last));
+        expected.push("last will".into());
+        assert_eq!(payloads(&mut observer, expected.len()), expected);
+    });
 }

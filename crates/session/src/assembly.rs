@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
-use sluice_routing::LiveMessages;
+use sluice_routing::{LiveMessages, Router};
 
 use crate::admin::commands::SessionCommands;
 use crate::admin::shares::Shares;
@@ -72,7 +72,6 @@ pub(crate) struct Components {
     pub(crate) flow: Arc<FlowControl>,
     #[cfg(test)]
     pub(crate) subscribing: Arc<Subscribing>,
-    #[cfg(test)]
     pub(crate) directory: Option<Arc<Directory>>,
 }
 
@@ -88,25 +87,26 @@ fn choose_engine(
     deps: &Dependencies,
     registry: &Arc<Registry>,
     members: &Arc<GroupMembers>,
-    wills: &Arc<Wills>,
+    publisher: &Arc<ServerPublisher>,
     events: &Arc<Events>,
     drain: &Arc<Drain>,
 ) -> EngineParts {
     let new_lifecycle =
-        |engine| Lifecycle::new(deps, registry, engine, members, wills, events, drain);
-    match &deps.peers {
-        None => {
-            let single_node = SingleNode::new(deps, registry, drain);
+        |engine, wills| Lifecycle::new(deps, registry, engine, members, wills, events, drain);
+    match &deps.router {
+        Router::Local(local) => {
+            let single_node = SingleNode::new(deps, &local.log, registry, drain);
             let engine = Arc::clone(&single_node) as Arc<dyn Engine>;
-            let lifecycle = new_lifecycle(&engine);
-            let store = SingleNodeClaims::new(deps, single_node, &lifecycle, members);
+            let lifecycle = new_lifecycle(&engine, Some(Wills::new(deps, publisher, drain)));
+            let store = SingleNodeClaims::new(deps, single_node, &lifecycle);
             EngineParts { engine, store, lifecycle, directory: None }
         }
-        Some(peers) => {
+        Router::Cluster(_) => {
+            let peers = deps.peers.as_ref().expect("a cluster node has peers");
             let directory = Arc::new(Directory::new(Arc::clone(peers), &deps.config));
             let engine: Arc<dyn Engine> = Cluster::new(deps, registry, &directory);
-            let lifecycle = new_lifecycle(&engine);
-            let store = ClusterClaims::new(deps, &directory, members);
+            let lifecycle = new_lifecycle(&engine, None);
+            let store = ClusterClaims::new(deps, &directory);
             EngineParts { engine, store, lifecycle, directory: Some(directory) }
         }
     }
@@ -116,19 +116,18 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let registry = Arc::new(Registry::default());
     let rejections = Arc::new(Rejections::default());
     let events = Events::new(deps);
-    let drain = Drain::new(&registry);
+    let drain = Drain::new(&registry, deps.peers.clone());
     let flow = FlowControl::new(deps);
     let publisher = ServerPublisher::new(deps, &flow);
-    let wills = Wills::new(deps, &publisher, &drain);
     let members = GroupMembers::new(deps, &registry);
     let EngineParts { engine, store, lifecycle, directory } =
-        choose_engine(deps, &registry, &members, &wills, &events, &drain);
+        choose_engine(deps, &registry, &members, &publisher, &events, &drain);
 
     let claims = Claims::new(deps, &store, &engine, &registry, &lifecycle, &members);
     let connector =
         Connector::new(deps, &claims, &engine, &registry, &lifecycle, &members, &rejections);
     let handshakes = Handshakes::new(deps, &drain, &events, connector);
-    let publishing = Publishing::new(deps, &flow, directory.clone());
+    let publishing = Publishing::new(deps, &flow);
     let subscribing = Subscribing::new(deps, &registry, &engine, &members);
     let connections =
         Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
@@ -137,11 +136,11 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         config: deps.config.clone(),
         loader: Loader::new(deps, &registry, &engine, &lifecycle),
         readiness: Readiness::new(deps, &rejections),
-        checks: ConnectionChecks::new(deps, &registry, &flow),
+        checks: ConnectionChecks::new(deps, &registry, &drain, &flow),
         log_monitor: LogMonitor::new(deps, &flow),
         clock_check: ClockCheck::new(deps, &registry, &engine),
         ownership: directory.as_ref().map(|directory| {
-            Ownership::new(deps, directory, &registry, &lifecycle, &members, &claims, &events)
+            Ownership::new(deps, directory, &registry, &lifecycle, &engine, &claims, &events)
         }),
         views: SessionViews::new(deps, &registry, &engine),
         shares: Shares::new(deps),
@@ -164,7 +163,6 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         flow,
         #[cfg(test)]
         subscribing,
-        #[cfg(test)]
         directory,
     }
 }

@@ -6,12 +6,9 @@ use std::time::Duration;
 use sluice_delivery::{DeliveryConfig, SessionHandles};
 use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
-use sluice_routing::{
-    Deduplicator, GroupQuota, GroupRedelivery, LiveMessages, Progress, QueueWriter, RateLimits,
-    RetainedTable, Subscriptions,
-};
+use sluice_routing::{GroupQuota, LiveMessages, RateLimits, RetainedTable, Router, Subscriptions};
 use sluice_security::Security;
-use sluice_storage::{NodeId, Peers, PublishLog, QueueHandles, TableStore};
+use sluice_storage::{Leases, NodeId, Peers, PublishLog, QueueHandles, TableStore};
 
 use crate::config::Config;
 
@@ -28,9 +25,7 @@ pub struct Dependencies {
     pub session_handles: Arc<SessionHandles>,
     pub subscriptions: Arc<Subscriptions>,
     pub retained: Arc<RetainedTable>,
-    pub dedup: Arc<Deduplicator>,
-    pub progress: Arc<Progress>,
-    pub queue_writer: Arc<QueueWriter>,
+    pub router: Router,
     pub security: Arc<Security>,
     pub limits: Arc<RateLimits>,
     /// The live message feed for administrators.
@@ -43,8 +38,8 @@ pub struct Dependencies {
     pub max_message_ttl: Duration,
     /// The other nodes of a cluster, or `None` on a single node.
     pub peers: Option<Arc<Peers>>,
-    /// Moves messages between shared groups and their members.
-    pub groups: GroupRedelivery,
+    /// The shared groups of a cluster, or `None` on a single node.
+    pub leases: Option<Arc<dyn Leases>>,
     pub group_quota: Arc<GroupQuota>,
     /// A retained replay fills the session's durable queue only up to this many messages.
     pub refill_limit: u64,

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
+use sluice_storage::Peers;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -25,6 +26,7 @@ const STOP_INTERVAL: Duration = Duration::from_millis(10);
 /// Knows whether this node accepts clients, and disconnects them when it does not.
 pub struct Drain {
     registry: Arc<Registry>,
+    peers: Option<Arc<Peers>>,
     /// Tracks each connection from its CONNECT until it has ended and its session is updated. A
     /// shutdown closes the tracker, and waits for these connections.
     connections: TaskTracker,
@@ -33,9 +35,10 @@ pub struct Drain {
 }
 
 impl Drain {
-    pub(crate) fn new(registry: &Arc<Registry>) -> Arc<Self> {
+    pub(crate) fn new(registry: &Arc<Registry>, peers: Option<Arc<Peers>>) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
+            peers,
             connections: TaskTracker::new(),
             draining: watch::Sender::new(false),
         })
@@ -101,6 +104,12 @@ impl Drain {
     /// Whether the node is shutting down, and rejects new clients.
     pub(crate) fn is_stopping(&self) -> bool {
         self.connections.is_closed()
+    }
+
+    /// Whether this node has lost contact with its cluster. Its clients would receive nothing, so
+    /// it refuses and disconnects them.
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.peers.as_ref().is_some_and(|peers| peers.is_isolated())
     }
 
     /// A shutdown waits until the returned token is dropped.

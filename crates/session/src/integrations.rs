@@ -185,7 +185,7 @@ impl IntegrationSessions {
         if rows.is_empty() {
             return Ok(());
         }
-        match self.tables.put_ordered(rows, Durability::Durable).await {
+        match self.tables.put_subscriptions(rows, Durability::Durable).await {
             Some(_) => Ok(()),
             None => Err(StorageError::Unavailable("the change could not be stored".into())),
         }

@@ -64,7 +64,7 @@
 //! | 8 | `crates/session/src/claim/connect.rs` `claim`, `claim_exclusively`, `lock`; `crates/session/src/limits.rs` `session_permit`, `application_permit` | It waits for earlier CONNECTs with this client ID, and lets the older connection process packets that have already arrived, such as a DISCONNECT. It then locks the session and counts it towards the limits on sessions and APPLICATION clients. | The reason is 0x87 if another user or certificate created the session, or 0x97 (quota exceeded) at a limit. |
 //! | 9 | `crates/session/src/claim/protocol.rs` `claim_session`, `store_claim`; `crates/session/src/claim/store.rs` `try_claim`; `crates/session/src/row/claim.rs` `evaluate`; `crates/storage-embedded/src/tables.rs` `put` | It stops the older connection from appending to the log. If the existing session is not resumed (the client asks for a clean start, or the session's expiry interval is 0), it returns that session's unacknowledged shared-subscription messages to their shared groups. It then stores the claim with `TableStore::put`. | If storage is too slow, the reason is 0x88 (server unavailable), and the older connection normally stays open. |
 //! | 10 | `crates/session/src/claim/connect.rs` `take_over`; `crates/session/src/lifecycle/transitions.rs` `displace`, `publish_wills_now` | It closes the older connection with 0x8E (session taken over), and publishes that connection's Will if it is due. | |
-//! | 11 | `crates/session/src/claim/connect.rs` `start_delivery`, `attach_queue`; `crates/session/src/claim/store.rs` `attach_to_routing` | It puts the CONNACK into the new outbox, then attaches the outbox to the dispatcher and the session's queue. | The connection is closed if the queue cannot be opened, or if the client was blocked or lost its permissions during the handshake. |
+//! | 11 | `crates/session/src/claim/connect.rs` `start_delivery`; `crates/session/src/claim/queue.rs` `attach`; `crates/session/src/claim/store.rs` `attach_to_routing` | It puts the CONNACK into the new outbox, then attaches the outbox to the dispatcher and the session's queue. | The connection is closed if the queue cannot be opened, or if the client was blocked or lost its permissions during the handshake. |
 //! | 12 | `crates/session/src/client/conn.rs` `start_writing`; `crates/session/src/connection/task.rs` `serve`, `run` | The outbox gets the socket and sends the CONNACK. The session task reads packets until the connection ends. | |
 //! | 13 | `crates/session/src/connection/task.rs` `finish`; `crates/session/src/lifecycle/transitions.rs` `disconnected`, `handle_offline_session` | Sluice marks the session as offline, publishes the Will after its delay, and deletes the session when it expires. | If a newer connection owns the session, nothing changes. |
 //!
@@ -72,8 +72,10 @@
 //!
 //! * In step 9, a cluster node evaluates the claim later (docs/decisions/018), when it reads the
 //!   claim from the log.
-//! * In step 11, a cluster node opens the queue before the CONNACK, so a failure refuses the client
-//!   with 0x88.
+//! * In steps 10 and 13, a cluster node appends no Will. The session's row makes it due, and a
+//!   dispatcher routes it.
+//! * In step 11, a cluster node waits only briefly for the queue, and otherwise attaches it after
+//!   the CONNACK.
 //! * In step 12, a plain TCP connection that can hibernate (docs/decisions/029) uses
 //!   `serve_until_hibernation` instead of `serve`. The session task exits when the connection is
 //!   idle, and `crates/listener/src/hibernation.rs` spawns a new one when there is work.
@@ -85,11 +87,11 @@
 //! | session | `connection::task` | 1 per connection, unless it hibernates | reads and handles packets |
 //! | writer | `client::conn` | 1 per connection; on plain TCP, only while data remains unwritten | writes the outbox to the socket, and reads the durable queue when there is space |
 //! | retained replay | `subscribe::retained_replay` | 1 per connection with new subscriptions | sends the matching retained messages |
-//! | keep-alive check | `connection::checks` | 1 | disconnects silent clients, and those whose appends are overdue or whose tokens have expired |
+//! | keep-alive check | `connection::checks` | 1 | disconnects silent clients, and those whose appends are overdue or whose tokens have expired; disconnects all clients of a node that is isolated from Kafka |
 //! | permission changes | `connection::checks` | 1 | disconnects clients that are blocked, or whose authentication is no longer valid |
-//! | log monitor | `publish::flow` | 1 | pauses publishers while the dispatcher lags too far behind the log, or while a cluster node is overloaded |
+//! | log monitor | `publish::flow` | 1 | pauses publishers while the dispatcher lags too far behind the log |
 //! | session timers | `lifecycle::transitions` | 1 | publishes delayed Wills and ends expired sessions |
-//! | will | `lifecycle::transitions` | 1 per Will | waits until the Will is in the log, and retries if necessary |
+//! | will | `lifecycle::transitions` | 1 per Will, on a single node | waits until the Will is in the log, and retries if necessary |
 //! | session end | `lifecycle::transitions` | 1 per expired session with messages to return to shared groups | waits until they are returned, then ends the session |
 //! | session cleanup | `lifecycle::transitions` | 1 per session task that panicked | ends the connection |
 //! | shared groups | `lifecycle::groups` | 1 | moves messages from the backlogs of shared groups to members that can take them |
@@ -97,10 +99,12 @@
 //! | clock check | `lifecycle::wall_clock` | 1 | rewrites the expiry times of offline sessions after the system clock changes |
 //! | unstored sessions | `engine::unstored` | 1 | retries failed writes of session rows |
 //! | late claim | `claim::single_node` | 1 per claim in doubt, on a single node | corrects the session's row if the claim is stored after its CONNECT was refused |
-//! | retained expiry | `retained` | 1 | deletes expired retained messages |
+//! | retained expiry | `retained` | 1 on a single node | deletes expired retained messages |
 //! | drain | `drain` | 1 | gradually disconnects clients while an administrator drains the node |
 //! | session ownership | `claim::ownership` | 1 in a cluster | gives up sessions that other nodes have claimed, and takes over those of nodes that have left |
 //! | session command | `claim::ownership` | 1 per command from another node for a locked session | disconnects the client or deletes the session |
+//! | hand-over | `claim::ownership` | 1 per connection whose client connects to another node | handles the connection's last packets, and tells the other node |
+//! | queue opening | `claim::queue` | 1 per connection whose queue is slow to open, in a cluster | attaches the queue after CONNACK |
 //! | topics | `orphan_topics` | 1 in a cluster | deletes Kafka topics without an owner |
 
 mod admin;
@@ -144,6 +148,9 @@ pub use publish::limiter::{LimitDecision, PublishLimiter};
 pub use publish::server::{PublishError, ServerMessage, ServerPublisher};
 pub use retained::RetainedMessages;
 pub use row::offline::OfflineSession;
+pub use row::route::{session_route, without_wills};
+pub use row::subscriptions::resolve_subscription;
+pub use row::updates::resolve_session;
 pub use sessions::Sessions;
 
 #[cfg(any(test, feature = "test-util"))]

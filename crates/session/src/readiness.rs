@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
-use sluice_routing::QueueWriter;
 use sluice_storage::PublishLog;
 use tokio::time::Instant;
 
@@ -64,24 +63,19 @@ impl Rejections {
 /// Checks whether this node can serve more clients.
 pub(crate) struct Readiness {
     log: Arc<dyn PublishLog>,
-    queue_writer: Arc<QueueWriter>,
     rejections: Arc<Rejections>,
 }
 
 impl Readiness {
     pub(crate) fn new(dependencies: &Dependencies, rejections: &Arc<Rejections>) -> Self {
-        Self {
-            log: Arc::clone(&dependencies.log),
-            queue_writer: Arc::clone(&dependencies.queue_writer),
-            rejections: Arc::clone(rejections),
-        }
+        Self { log: Arc::clone(&dependencies.log), rejections: Arc::clone(rejections) }
     }
 
     /// Returns the reason if the node is not ready.
     pub(crate) fn problem(&self) -> Option<String> {
         let (_, lag_ms) = self.log.lag();
-        // The age of the oldest message that waits to be routed or to be stored in its queues.
-        let delivery_delay = Duration::from_millis(lag_ms).max(self.queue_writer.age());
+        // The age of the oldest message that waits to be routed.
+        let delivery_delay = Duration::from_millis(lag_ms);
         if delivery_delay > MAX_DELIVERY_DELAY {
             return Some(format!("deliveries are {} s late", delivery_delay.as_secs()));
         }

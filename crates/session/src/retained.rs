@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::check_topic_name;
-use sluice_routing::{Progress, RetainedCursor, RetainedTable};
-use sluice_storage::{Durability, MessageRef, PublishLog, Row, Table};
+use sluice_routing::{RetainedCursor, RetainedTable, Router};
+use sluice_storage::{Durability, MessageRef, Row, Table};
 
 use crate::dependencies::Dependencies;
 use crate::state::tables::TableWriter;
@@ -14,8 +14,7 @@ use crate::state::tables::TableWriter;
 pub struct RetainedMessages {
     retained: Arc<RetainedTable>,
     tables: TableWriter,
-    log: Arc<dyn PublishLog>,
-    progress: Arc<Progress>,
+    router: Router,
     append_timeout: Duration,
     expiry_period: Duration,
 }
@@ -25,8 +24,7 @@ impl RetainedMessages {
         Arc::new(Self {
             retained: Arc::clone(&dependencies.retained),
             tables: TableWriter::new(dependencies),
-            log: Arc::clone(&dependencies.log),
-            progress: Arc::clone(&dependencies.progress),
+            router: dependencies.router.clone(),
             append_timeout: dependencies.config.append_timeout,
             expiry_period: dependencies.retained_expiry_period,
         })
@@ -36,7 +34,12 @@ impl RetainedMessages {
     /// become visible when they are routed. Gives up if routing is far behind.
     pub async fn wait_until_visible(&self) {
         const TIMEOUT: Duration = Duration::from_secs(2);
-        let routed = self.progress.wait_routed(self.log.end(0).offset);
+        let routed = async {
+            match &self.router {
+                Router::Local(local) => local.progress.wait_routed(local.log.end(0).offset).await,
+                Router::Cluster(cluster) => drop(cluster.sync_retained().await),
+            }
+        };
         drop(tokio::time::timeout(TIMEOUT, routed).await);
     }
 
@@ -60,16 +63,24 @@ impl RetainedMessages {
         if check_topic_name(topic).is_err() {
             return false;
         }
+        let local = match &self.router {
+            Router::Local(local) => local,
+            Router::Cluster(cluster) => {
+                let deleted = cluster.delete_retained(topic);
+                let deleted = tokio::time::timeout(self.append_timeout, deleted).await;
+                return matches!(deleted, Ok(Ok(())));
+            }
+        };
         let key = bytes::Bytes::copy_from_slice(topic.as_bytes());
         let row = Row { table: Table::Retained, key, value: None };
         let stored = self.tables.put_ordered(vec![row], Durability::Durable).await;
         let Some(position) = stored else { return false };
         // The deletion takes effect for all clients when the dispatcher has reached it.
-        let routed = self.progress.wait_routed(position.offset + 1);
+        let routed = local.progress.wait_routed(position.offset + 1);
         tokio::time::timeout(self.append_timeout, routed).await.is_ok()
     }
 
-    /// Deletes expired retained messages (MQTT-3.3.2-5).
+    /// Deletes expired retained messages (MQTT-3.3.2-5). In a cluster, routing does this.
     pub(crate) async fn run_expiry(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.expiry_period).await;

@@ -50,7 +50,8 @@ impl Sessions {
         self.components.loader.restore_qos2_exchanges().await;
     }
 
-    /// Starts the background tasks: timers, keep-alive checks, and others.
+    /// Starts the background tasks: timers, keep-alive checks, and others. A cluster node must
+    /// have joined and caught up with the log, because this also adopts its sessions.
     pub fn start(&self) -> Vec<JoinHandle<()>> {
         let parts = &*self.components;
         let mut tasks = vec![
@@ -63,10 +64,17 @@ impl Sessions {
                 Arc::clone(&parts.checks).apply_permission_changes(),
             ),
             task::spawn_essential("clock check", Arc::clone(&parts.clock_check).run()),
-            task::spawn_essential("retained expiry", Arc::clone(&parts.retained).run_expiry()),
         ];
-        if let Some(ownership) = &parts.ownership {
-            tasks.push(task::spawn_essential("session ownership", Arc::clone(ownership).run()));
+        tasks.push(match &parts.ownership {
+            Some(ownership) => {
+                task::spawn_essential("session ownership", Arc::clone(ownership).start())
+            }
+            None => {
+                task::spawn_essential("retained expiry", Arc::clone(&parts.retained).run_expiry())
+            }
+        });
+        if let Some(directory) = parts.directory.clone() {
+            parts.members.serve_roster(Box::new(move |member| directory.presence(member)));
         }
         let retries = Arc::clone(&parts.engine).retry_failed_writes();
         tasks.push(task::spawn_essential("unstored sessions", retries));

@@ -7,9 +7,9 @@ use sluice_delivery as delivery;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::{self as routing, Routing};
+use sluice_routing::{self as routing, Router, Routing};
 use sluice_security::{self as security, Security};
-use sluice_storage::{Committed, NodeId, PublishLog, Stores};
+use sluice_storage::{Committed, LocalLog, NodeId, Stores};
 use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::task::JoinHandle;
 
@@ -19,6 +19,12 @@ use crate::dependencies::Dependencies;
 use crate::sessions::Sessions;
 
 pub(crate) const MAX_RETAINED: u64 = 100;
+pub(crate) const REFILL_LIMIT: u64 = 100;
+
+pub(crate) fn routing_config() -> routing::Config {
+    let retained_max_count = Some(DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED });
+    routing::Config { retained_max_count, ..routing::Config::for_test() }
+}
 
 pub(crate) fn config(inbound_budget_bytes: usize) -> Config {
     Config {
@@ -78,7 +84,7 @@ pub struct Node {
     pub memory: Memory,
     pub sessions: Sessions,
     pub(crate) dependencies: Dependencies,
-    pub(crate) dispatcher: JoinHandle<()>,
+    pub(crate) dispatcher: Option<JoinHandle<()>>,
 }
 
 impl Node {
@@ -99,25 +105,36 @@ impl Node {
         memory: Memory,
         config: Config,
         will_grace: Duration,
-        wrap_log: impl FnOnce(Arc<dyn PublishLog>) -> Arc<dyn PublishLog>,
+        wrap_log: impl FnOnce(Arc<dyn LocalLog>) -> Arc<dyn LocalLog>,
     ) -> Self {
         let mut stores = memory.stores();
-        stores.log = wrap_log(stores.log);
-        Self::with_stores(memory, &stores, config, will_grace)
+        let log = wrap_log(stores.local_log.take().expect("a single node"));
+        stores.log = Arc::clone(&log) as _;
+        let (routing, local, dispatcher) = Routing::for_single_node(
+            &routing_config(),
+            &log,
+            &stores.queues,
+            &Committed::default(),
+            Arc::default(),
+            REFILL_LIMIT,
+        )
+        .expect("there is no state to decode");
+        let mut node =
+            Self::load(memory, &stores, routing, Router::Local(local), config, will_grace);
+        let (committed, consumer) = log.consumer(0);
+        node.dispatcher = Some(dispatcher.start(consumer, committed.decided));
+        node
     }
 
-    pub(crate) fn with_stores(
+    pub(crate) fn load(
         memory: Memory,
         stores: &Stores,
+        routing: Routing,
+        router: Router,
         config: Config,
         will_grace: Duration,
     ) -> Self {
         let name = stores.peers.as_ref().map_or("n", |peers| &**peers.node());
-        let retained_max_count = Some(DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED });
-        let routing_config = routing::Config { retained_max_count, ..routing::Config::for_test() };
-        let (routing, dispatcher) =
-            Routing::new(&routing_config, stores, &Committed::default(), Arc::default(), 100)
-                .expect("there is no state to decode");
         let system_topics = SystemTopics::new(Arc::clone(&routing.subscriptions), routing.unlogged);
         let security = Security::new(security::Config::default(), Arc::clone(&stores.tables));
         let dependencies = Dependencies {
@@ -130,9 +147,7 @@ impl Node {
             session_handles: routing.session_handles,
             subscriptions: routing.subscriptions,
             retained: routing.retained,
-            dedup: routing.dedup,
-            progress: routing.progress,
-            queue_writer: routing.queue_writer,
+            router,
             security,
             live_messages: routing.live_messages,
             history: Arc::default(),
@@ -141,15 +156,17 @@ impl Node {
             retained_expiry_period: Duration::from_secs(60),
             max_message_ttl: Duration::from_secs(60),
             peers: stores.peers.clone(),
-            groups: routing.groups,
+            leases: stores.leases.clone(),
             group_quota: routing.group_quota,
             refill_limit: routing.refill_limit,
         };
         let sessions = Sessions::new(dependencies.clone());
         sessions.load(will_grace).expect("the store loads");
-        let (committed, consumer) = stores.log.consumer(0);
-        let dispatcher = dispatcher.start(consumer, committed.decided);
-        Self { memory, sessions, dependencies, dispatcher }
+        Self { memory, sessions, dependencies, dispatcher: None }
+    }
+
+    pub(crate) fn stop_dispatcher(&self) {
+        self.dispatcher.iter().for_each(JoinHandle::abort);
     }
 
     pub(crate) fn components(&self) -> &Components {
@@ -170,6 +187,6 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.dispatcher.abort();
+        self.stop_dispatcher();
     }
 }

@@ -16,8 +16,7 @@ use sluice_delivery::{HandleId, SessionHandles};
 use sluice_limits::SUBSCRIPTION_BYTES;
 use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
-    GroupId, LogOffset, Position, ResolvedRow, Resolver, Row, StorageError, Table, TableObserver,
-    is_integration,
+    GroupId, LogOffset, Position, Row, StorageError, Table, TableObserver, is_integration,
 };
 use sluice_telemetry::metrics;
 use sluice_topic_index::{Subscriber, Subscribers};
@@ -70,6 +69,8 @@ pub(crate) struct SubscriptionState {
     last_generation: u64,
     /// The sum of [`PendingChange::group_bytes`].
     pending_group_bytes: usize,
+    /// No dispatcher uses `index`, so no change has to wait.
+    applies_at_once: bool,
 }
 
 /// A member of a shared group.
@@ -138,6 +139,13 @@ impl Subscriptions {
     #[must_use]
     pub fn with_shared(self, shared: Arc<SharedSubscriptions>) -> Self {
         Self { shared, ..self }
+    }
+
+    /// Makes every change take effect at once.
+    #[must_use]
+    pub(crate) fn without_dispatcher(mut self) -> Self {
+        self.state.get_mut().applies_at_once = true;
+        self
     }
 
     /// The settings of shared subscriptions.
@@ -249,6 +257,14 @@ impl Subscriptions {
         state.index.groups().iter().map(members).collect()
     }
 
+    /// The members of one shared group. `filter` includes `$share/` and the group's name.
+    pub fn members_of(&self, filter: &str) -> Vec<(HandleId, SubscriptionEntry)> {
+        let state = self.state.read();
+        let group = state.index.groups().by_filter_hash(GroupId::of(filter));
+        let members = group.into_iter().flat_map(Group::members);
+        members.map(|member| (member.key, member.entry)).collect()
+    }
+
     /// Returns up to `limit` sessions with a subscription that matches the topic, and the total
     /// number of matching subscriptions.
     pub fn matching(&self, topic: &str, limit: usize) -> (Vec<HandleId>, usize) {
@@ -318,37 +334,6 @@ impl Subscriptions {
         is_subscription && SubscriptionRow::parse_key(&row.key).ok().and_then(current).is_some()
     }
 
-    /// Decides which rows take effect in a cluster. A row that reaches the log after its session
-    /// has ended must not add a subscription, nor replace or delete one of the current session.
-    pub fn resolver(this: &Arc<Self>) -> Resolver {
-        let this = Arc::clone(this);
-        let resolve = move |_: Position, before: Option<&[u8]>, row: Row| {
-            this.resolve(before, row).map(|row| ResolvedRow { row, claimant: None })
-        };
-        // `resolve` needs `before` only at startup, when storage passes it regardless of this flag.
-        Resolver { resolve: Arc::new(resolve), needs_previous: false }
-    }
-
-    fn resolve(&self, before: Option<&[u8]>, row: Row) -> Option<Row> {
-        let Some(value) = &row.value else { return Some(row) };
-        let (client_id, filter) = SubscriptionRow::parse_key(&row.key).ok()?;
-        let handle = self.session_handles.by_client(client_id.as_str());
-        let current = handle.as_ref().map(|handle| handle.snapshot().incarnation);
-        let Some(deleted_incarnation) = SubscriptionRow::deleted_incarnation(value) else {
-            let added = SubscriptionRow::decode(value).ok()?;
-            return (current == Some(added.incarnation)).then_some(row);
-        };
-        // The row deletes a subscription. Ignore it if it comes from another incarnation, and the
-        // current session has a subscription with the same filter. At startup, that subscription
-        // may not be loaded yet, so also check `before`, the previous value of the row.
-        let other_session = handle.filter(|_| current != Some(deleted_incarnation));
-        let stored = before.and_then(|value| SubscriptionRow::decode(value).ok());
-        let is_stored = stored.is_some_and(|stored| current == Some(stored.incarnation));
-        let is_in_use = other_session
-            .is_some_and(|handle| is_stored || self.get(handle.id(), &filter).is_some());
-        (!is_in_use).then_some(Row { value: None, ..row })
-    }
-
     /// Adds or replaces a subscription. Returns `false` if its session has ended.
     fn put(
         &self,
@@ -389,6 +374,7 @@ impl Subscriptions {
         }
         state.bytes -= removed;
         state.change(position, handle.id(), filter, None);
+        self.increase_version();
     }
 
     /// Removes all subscriptions of a session that has ended, without waiting for the dispatcher.
@@ -514,7 +500,7 @@ impl SubscriptionState {
         let changes = self.pending_by_handle.get(&handle);
         let is_pending = changes.is_some_and(|changes| changes.by_filter.contains_key(&filter));
         let is_new = !is_pending && self.index.get(&filter, &handle).is_none();
-        if is_new && entry.is_some() {
+        if self.applies_at_once || (is_new && entry.is_some()) {
             self.apply(handle, &filter, entry);
         } else {
             let changes = self.pending_by_handle.entry(handle).or_insert_with(|| {
@@ -569,7 +555,6 @@ impl TableObserver for Subscriptions {
 #[cfg(test)]
 mod tests {
     use sluice_delivery::SessionSnapshot;
-    use sluice_storage::Incarnation;
 
     use super::*;
     use crate::test_support::{FIRST, at};
@@ -640,20 +625,6 @@ mod tests {
         subscriptions.apply(at(40), &deletion(&client_id));
         subscriptions.apply_changes_before(LogOffset::new(41));
         assert_eq!(subscriptions.state.read().index.len(), 0);
-    }
-
-    /// A starting node resolves rows before it has loaded the subscriptions.
-    #[test]
-    fn a_late_deletion_does_not_remove_a_subscription_that_is_not_loaded_yet() {
-        let (_session_handles, subscriptions, client_id) = fixture("c");
-        let resolver = Subscriptions::resolver(&Arc::new(subscriptions));
-        let stored = row(&client_id, None).value;
-        let takes_effect = |incarnation| {
-            let deletion = SubscriptionRow::deletion(&client_id, &filter(), incarnation);
-            (resolver.resolve)(at(10), stored.as_deref(), deletion).is_some()
-        };
-        assert!(!takes_effect(Incarnation::new(0)), "the deletion belongs to an earlier session");
-        assert!(takes_effect(FIRST));
     }
 
     /// SUB-2.

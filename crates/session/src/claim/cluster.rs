@@ -3,85 +3,107 @@
 //! [`Directory`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_delivery::{SessionHandles, SessionSnapshot};
 use sluice_mqtt::ClientId;
-use sluice_routing::{GroupRedelivery, Progress, QueueWriter};
-use sluice_storage::{AppendOutcome, Durability, QueueKey};
-use tokio::time::Instant;
+use sluice_routing::Subscriptions;
+use sluice_storage::{AppendOutcome, Durability, Epoch};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::store::{ClaimError, ClaimOutcome, ClaimStore, wait_for_claim};
 use crate::client::request::ConnectRequest;
 use crate::dependencies::Dependencies;
 use crate::directory::{ClaimInProgress, Directory};
 use crate::engine::BoxFuture;
-use crate::lifecycle::groups::{GroupMembers, has_returned_messages};
-use crate::row::claim::Claim;
-use crate::row::format::{ClientDetails, SessionRow};
-use crate::state::data::SessionData;
+use crate::lifecycle::wills::count_denied;
+use crate::row::claim::{Claim, has_denied_will};
+use crate::row::format::{SessionCommand, SessionRow};
+use crate::row::updates::command_row;
+use crate::state::deadlines::Deadlines;
 use crate::state::registry::Locked;
 use crate::state::session::Session;
 use crate::state::tables::TableWriter;
 
+/// How often to check whether the client has disconnected from another node.
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The [`ClaimStore`] of a cluster node.
 pub(crate) struct ClusterClaims {
     directory: Arc<Directory>,
-    members: Arc<GroupMembers>,
     tables: TableWriter,
-    data: SessionData,
     session_handles: Arc<SessionHandles>,
-    progress: Arc<Progress>,
-    queue_writer: Arc<QueueWriter>,
-    groups: GroupRedelivery,
+    subscriptions: Arc<Subscriptions>,
 }
 
 impl ClusterClaims {
-    pub(crate) fn new(
-        dependencies: &Dependencies,
-        directory: &Arc<Directory>,
-        members: &Arc<GroupMembers>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(dependencies: &Dependencies, directory: &Arc<Directory>) -> Arc<Self> {
         Arc::new(Self {
             directory: Arc::clone(directory),
-            members: Arc::clone(members),
             tables: TableWriter::new(dependencies),
-            data: SessionData::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
-            progress: Arc::clone(&dependencies.progress),
-            queue_writer: Arc::clone(&dependencies.queue_writer),
-            groups: dependencies.groups.clone(),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
         })
+    }
+
+    /// Returns the epoch of the client's previous connection, if it may no longer publish its Will.
+    fn denied_will(&self, session: Option<&Session>, request: &ConnectRequest) -> Option<Epoch> {
+        let row = self.directory.get(&request.client_id)?;
+        let session = session.filter(|session| session.epoch == row.epoch);
+        // This node does not know the permissions of a session from another node. Those of the new
+        // connection apply instead, if it has the same identity.
+        let is_same_identity = row.owner.is_some() && row.owner.as_ref() == request.owner();
+        let new_grant = request.grant.as_ref().filter(|_| is_same_identity);
+        let grant = session.and_then(|session| session.grant.as_ref()).or(new_grant)?;
+        (!grant.may_publish_will(row.will?.topic())).then_some(row.epoch)
     }
 }
 
 impl ClaimStore for ClusterClaims {
-    fn add_client_details(&self, claim: Claim, details: &dyn Fn() -> ClientDetails) -> Claim {
-        claim.with_client(details())
+    fn prepare_claim(
+        &self,
+        claim: Claim,
+        session: Option<&Session>,
+        request: Option<&ConnectRequest>,
+    ) -> Claim {
+        let details = request.map(ConnectRequest::client_details).unwrap_or_default();
+        let denied = request.and_then(|request| self.denied_will(session, request));
+        claim.with_client(details).stamped(denied)
     }
 
     fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> Option<ClaimInProgress<'a>> {
         Some(self.directory.begin_claim(client_id))
     }
 
+    fn wait_for_other_node<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        claim: &'a Claim,
+        deadlines: Deadlines,
+    ) -> BoxFuture<'a, ()> {
+        let wait = async move {
+            let mut asked = None;
+            while let Some(row) = self.directory.get(client_id)
+                && self.directory.is_connected_elsewhere(&row)
+                && !row.belongs_to_another_user(claim.owner())
+            {
+                if asked != Some(row.epoch) {
+                    let request = command_row(client_id, row.epoch, SessionCommand::HandOver);
+                    asked = self.tables.put_durably(request).await.map(|_| row.epoch);
+                } else if Instant::now() >= deadlines.disconnect
+                    // Until that deadline, a DISCONNECT may still be on its way to the other node.
+                    && (row.command.is_none() || self.directory.peers().is_silent(&row.node))
+                {
+                    return;
+                }
+                sleep(DISCONNECT_POLL_INTERVAL).await;
+            }
+        };
+        Box::pin(async move { drop(timeout_at(deadlines.hand_over, wait).await) })
+    }
+
     fn current_row(&self, client_id: &ClientId, _: Option<&Session>) -> Option<SessionRow> {
-        self.directory.get(client_id)
-    }
-
-    fn must_return_messages(
-        &self,
-        client_id: &ClientId,
-        session: Option<&Session>,
-        current: &SessionRow,
-    ) -> bool {
-        self.session_handles
-            .by_client(client_id.as_str())
-            .is_some_and(|handle| handle.is_persistent())
-            && (current.has_left_group() || self.members.is_member(client_id))
-            && !has_returned_messages(session, current)
-    }
-
-    fn preliminary_claim(&self, claim: &Claim) -> Option<Claim> {
-        Some(claim.clone().transfer_only())
+        self.directory.get(client_id).map(SessionRow::without_due_wills)
     }
 
     fn try_claim<'a>(
@@ -102,7 +124,13 @@ impl ClaimStore for ClusterClaims {
                 return Err(ClaimError::Unavailable);
             };
             match self.directory.take_claim_result(client_id, position) {
-                Some(result) => Ok(ClaimOutcome::Applied(result)),
+                Some(result) => {
+                    if result.before.as_ref().is_some_and(|old| has_denied_will(old, &result.after))
+                    {
+                        count_denied();
+                    }
+                    Ok(ClaimOutcome::Applied(result))
+                }
                 None if self.directory.belongs_to_another_user(client_id, claim.owner()) => {
                     Err(ClaimError::AnotherUser)
                 }
@@ -125,32 +153,13 @@ impl ClaimStore for ClusterClaims {
         }
     }
 
-    fn prepare_resume<'a>(
-        &'a self,
-        client_id: &'a ClientId,
-        session: Option<&'a Session>,
-        row: &'a SessionRow,
-    ) -> BoxFuture<'a, ()> {
+    fn prepare_resume<'a>(&'a self, client_id: &'a ClientId) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let queue = QueueKey::of(client_id, row.is_application());
-            self.progress.wait_routed(row.epoch.claim_offset().next()).await;
-            self.queue_writer.wait_stored(&queue).await;
-            self.groups.fence_earlier_owners(&queue, row.incarnation, row.epoch).await;
-            // This node may have taken over the session before its dispatcher reached the client's
-            // last QoS 2 messages. By now, the dispatcher has read everything that precedes the
-            // claim.
-            if let Some(old) = session {
-                self.data.add_open_exchanges(client_id, old);
+            let handle = self.session_handles.by_client(client_id.as_str());
+            if handle.is_some_and(|handle| self.subscriptions.count(handle.id()) > 0) {
+                self.tables.wait_until_in_effect().await;
             }
         })
-    }
-
-    fn set_will_permissions(&self, old: &mut Session, request: &ConnectRequest) {
-        if old.grant.is_none() && old.owner.is_some() && old.owner.as_ref() == request.owner() {
-            // This node does not know the permissions of a session from another node. Check its
-            // Will against those of the new connection, which has the same identity (`owner`).
-            old.grant.clone_from(&request.grant);
-        }
     }
 
     fn attach_to_routing(&self, client_id: &ClientId, snapshot: SessionSnapshot) {

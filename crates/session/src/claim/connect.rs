@@ -8,16 +8,15 @@ use std::sync::Arc;
 
 use sluice_delivery::{DeliveryConfig, Outbox, SessionSnapshot};
 use sluice_mqtt::codec::{Connack, Packet};
-use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
+use sluice_mqtt::{ProtocolVersion, ReasonCode};
 use sluice_security::Security;
-use sluice_storage::{
-    Epoch, Incarnation, NodeId, QueueKey, QueueState, SessionQueues, StorageError,
-};
-use sluice_telemetry::{Throttle, clock, metrics};
+use sluice_storage::{NodeId, SessionQueues};
+use sluice_telemetry::metrics;
 use tokio::time::timeout_at;
 
 use super::order::ClaimOrder;
 use super::protocol::{Claims, StoredClaim};
+use super::queue::QueueOpener;
 use super::store::{ClaimError, ClaimStore};
 use crate::client::conn::{Conn, EndReason};
 use crate::client::permissions::end_if_not_permitted;
@@ -35,9 +34,6 @@ use crate::state::counter::SessionLimit;
 use crate::state::deadlines::Deadlines;
 use crate::state::registry::{Locked, Registry};
 use crate::state::session::Session;
-
-/// Throttles the log lines about rejected clients.
-static QUEUE_LOG: Throttle = Throttle::per_minute();
 
 /// The connection that has taken over a session.
 struct NewOwner {
@@ -63,6 +59,7 @@ pub(crate) struct Connector {
     session_limits: SessionLimits,
     delivery: Arc<DeliveryConfig>,
     queues: Arc<dyn SessionQueues>,
+    opener: Arc<QueueOpener>,
     security: Arc<Security>,
 }
 
@@ -90,6 +87,7 @@ impl Connector {
             session_limits: SessionLimits::new(dependencies, engine),
             delivery: Arc::clone(&dependencies.delivery),
             queues: Arc::clone(&dependencies.queues.session),
+            opener: QueueOpener::new(dependencies, engine.has_remote_queues(), members),
             security: Arc::clone(&dependencies.security),
         }
     }
@@ -131,7 +129,7 @@ impl Connector {
 
         // Step 9: store the claim. If this succeeds, the older connection can no longer append.
         let claim = request.claim(&self.node.0);
-        let claim = self.store.add_client_details(claim, &|| request.client_details());
+        let claim = self.store.prepare_claim(claim, locked.session().as_ref(), Some(&request));
         let claim = self
             .claims
             .claim_session(&request.client_id, &mut locked, claim, deadlines)
@@ -142,7 +140,7 @@ impl Connector {
         let owner = self.take_over(&mut locked, &request, claim, permits);
 
         // Step 11: put CONNACK into the outbox, and then start delivering messages.
-        self.start_delivery(&mut locked, &request, owner, connack).await
+        Ok(self.start_delivery(&mut locked, &request, owner, connack).await)
     }
 
     /// Replaces the old session, closes its connection, and publishes the Wills that are due.
@@ -150,13 +148,10 @@ impl Connector {
         &self,
         locked: &mut Locked<'_>,
         request: &ConnectRequest,
-        StoredClaim { mut old, row, has_durable_row }: StoredClaim,
+        StoredClaim { old, row, has_durable_row }: StoredClaim,
         permits: Permits,
     ) -> NewOwner {
         let client_id = &request.client_id;
-        if let Some(old) = &mut old {
-            self.store.set_will_permissions(old, request);
-        }
         let incarnation = row.incarnation;
         let resumed = old.as_ref().filter(|old| old.incarnation == incarnation);
         let session_present = resumed.is_some();
@@ -212,17 +207,8 @@ impl Connector {
         request: &ConnectRequest,
         NewOwner { conn, snapshot, session_present, end_on_panic: _end_on_panic }: NewOwner,
         mut connack: Connack,
-    ) -> Result<Arc<Conn>, ReasonCode> {
+    ) -> Arc<Conn> {
         let client_id = &request.client_id;
-        let incarnation = conn.incarnation;
-        let epoch = conn.epoch;
-        let queue = snapshot.persistent.then(|| QueueKey::of(client_id, snapshot.application));
-        let remote_queue = queue.as_ref().filter(|_| self.engine.has_remote_queues());
-        let Ok(opened) = self.open_before_connack(remote_queue, incarnation, epoch).await else {
-            self.abandon_claim(client_id, locked);
-            return Err(ReasonCode::ServerUnavailable);
-        };
-
         if request.will.is_some() {
             metrics::LAST_WILL_CLIENTS.inc();
         }
@@ -235,17 +221,18 @@ impl Connector {
         conn.outbox.control(&Packet::Connack(Box::new(connack)));
         self.store.attach_to_routing(client_id, snapshot);
         self.members.client_connected(client_id);
-        if let Some(queue) = queue {
-            self.attach_queue(&conn, queue, incarnation, opened).await;
+        if conn.persistent {
+            let has_left_group = locked.session().as_ref().is_some_and(|new| new.has_left_group);
+            self.opener.attach(&conn, has_left_group).await;
         }
-        if self.engine.is_superseded(client_id, epoch) {
+        if self.engine.is_superseded(client_id, conn.epoch) {
             // Another node has claimed the session before this connection was registered.
             conn.end(EndReason::TakenOver);
         }
         // Permission changes are applied only to registered connections, so this one has missed any
         // change during its handshake. This check must follow `add_connection`.
         end_if_not_permitted(&self.security, &conn, &self.security.enabled_providers());
-        Ok(conn)
+        conn
     }
 
     /// Gives the older connection time to handle the packets that it has received, and then locks
@@ -263,65 +250,5 @@ impl Connector {
             return Err(ReasonCode::NotAuthorized);
         }
         Ok(locked)
-    }
-
-    /// In a cluster, opens the session's queue before CONNACK. The queue is on another server, so
-    /// opening it can fail, and CONNACK must then refuse the client. The previous connection has
-    /// finished its changes to the queue by now.
-    ///
-    /// The queue is opened only once: opening it again would treat all messages with reserved
-    /// packet IDs as already sent. Returns `None` if `queue` is `None`.
-    async fn open_before_connack(
-        &self,
-        queue: Option<&QueueKey>,
-        incarnation: Incarnation,
-        epoch: Epoch,
-    ) -> Result<Option<QueueState>, StorageError> {
-        let Some(queue) = queue else { return Ok(None) };
-        let opened = self.queues.open_with_epoch(queue, incarnation, epoch).await;
-        if let Err(error) = &opened
-            && !matches!(error, StorageError::Fenced)
-            && let Some(suppressed) = QUEUE_LOG.ready()
-        {
-            tracing::warn!(%queue, %error, suppressed, "rejecting client: cannot open its queue");
-        }
-        opened.map(Some)
-    }
-
-    /// Marks the session as offline when the client is refused after its claim was stored. The
-    /// connection was never accepted, so the Will of this CONNECT is discarded.
-    fn abandon_claim(&self, client_id: &ClientId, locked: &mut Locked<'_>) {
-        if let Some(session) = locked.session() {
-            session.conn = None;
-            session.will = None;
-            session.offline_since_ms = Some(clock::steady_ms());
-        }
-        let row_changed = true;
-        self.lifecycle.handle_offline_session(client_id, locked, row_changed);
-    }
-
-    /// Attaches the queue to the outbox, which delivers its messages from now on. `opened` is the
-    /// state of the queue if [`Self::open_before_connack`] has already opened it.
-    async fn attach_queue(
-        &self,
-        conn: &Conn,
-        queue: QueueKey,
-        incarnation: Incarnation,
-        opened: Option<QueueState>,
-    ) {
-        let state = match opened {
-            Some(state) => Ok(state),
-            None => self.queues.open_with_epoch(&queue, incarnation, conn.epoch).await,
-        };
-        match state {
-            Ok(state) => conn.outbox.attach_queue(queue, &state),
-            // A newer connection has opened the queue.
-            Err(StorageError::Fenced) => conn.end(EndReason::TakenOver),
-            Err(error) => {
-                let client = &conn.client_id;
-                tracing::warn!(%client, %error, "closing connection: cannot open its queue");
-                conn.end(EndReason::StorageFailed);
-            }
-        }
     }
 }

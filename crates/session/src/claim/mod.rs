@@ -4,6 +4,7 @@
 //! * `store`: the steps that depend on the engine; `single_node` and `cluster` implement them
 //! * `protocol`: runs these steps, for clients and integrations
 //! * `order`: orders the claims of one client ID
+//! * `queue`: attaches the session's queue to a new connection
 //! * `connect`: the steps of a CONNECT before and after its claim is stored
 //! * `ownership`: in a cluster, follows the claims and failures of other nodes
 
@@ -12,5 +13,6 @@ pub(crate) mod connect;
 mod order;
 pub(crate) mod ownership;
 pub(crate) mod protocol;
+mod queue;
 pub(crate) mod single_node;
 pub(crate) mod store;

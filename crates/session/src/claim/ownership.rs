@@ -11,16 +11,19 @@ use sluice_delivery::SessionHandles;
 use sluice_limits::WILL_GRACE_MS;
 use sluice_mqtt::ClientId;
 use sluice_storage::Epoch;
+use sluice_storage::cluster::Members;
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use super::protocol::Claims;
+use crate::config::Config;
 use crate::dependencies::Dependencies;
 use crate::directory::{Directory, PendingWork};
-use crate::lifecycle::groups::GroupMembers;
+use crate::engine::Engine;
 use crate::lifecycle::transitions::Lifecycle;
 use crate::row::format::{SessionCommand, SessionRow};
+use crate::state::deadlines::Deadlines;
 use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
 use crate::state::tables::TableWriter;
@@ -28,7 +31,7 @@ use crate::state::tables::TableWriter;
 /// The pause between attempts to do the [`Postponed`] work.
 const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The work for sessions that were locked. A lock may be held until Redis recovers, and other
+/// The work for sessions that were locked. A lock may be held until Kafka recovers, and other
 /// sessions must not wait for it. The first three fields correspond to those of [`PendingWork`],
 /// and each contains a session at most once.
 #[derive(Default)]
@@ -73,12 +76,20 @@ fn add_command(commands: &mut Commands, client_id: ClientId, new: (Epoch, Sessio
     }
 }
 
+/// When this node finds that a session belongs to it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Starting,
+    Running,
+}
+
 /// Keeps the registry in line with the directory.
 pub(crate) struct Ownership {
     directory: Arc<Directory>,
     registry: Arc<Registry>,
     lifecycle: Arc<Lifecycle>,
-    members: Arc<GroupMembers>,
+    engine: Arc<dyn Engine>,
+    config: Config,
     claims: Arc<Claims>,
     events: Arc<Events>,
     tables: TableWriter,
@@ -91,7 +102,7 @@ impl Ownership {
         directory: &Arc<Directory>,
         registry: &Arc<Registry>,
         lifecycle: &Arc<Lifecycle>,
-        members: &Arc<GroupMembers>,
+        engine: &Arc<dyn Engine>,
         claims: &Arc<Claims>,
         events: &Arc<Events>,
     ) -> Arc<Self> {
@@ -99,7 +110,8 @@ impl Ownership {
             directory: Arc::clone(directory),
             registry: Arc::clone(registry),
             lifecycle: Arc::clone(lifecycle),
-            members: Arc::clone(members),
+            engine: Arc::clone(engine),
+            config: dependencies.config.clone(),
             claims: Arc::clone(claims),
             events: Arc::clone(events),
             tables: TableWriter::new(dependencies),
@@ -107,18 +119,21 @@ impl Ownership {
         })
     }
 
-    /// Applies session and membership changes until the task is aborted.
-    pub(crate) async fn run(self: Arc<Self>) {
-        let mut member_updates = self.directory.peers().watch();
-        let mut members = Arc::clone(&member_updates.borrow_and_update());
+    /// Adopts the sessions that belong to this node, before clients can connect. The returned
+    /// future applies later changes until its task is aborted.
+    pub(crate) fn start(self: Arc<Self>) -> impl Future<Output = ()> {
+        let members = self.directory.peers().members();
         let mut postponed = Postponed::default();
-        let mut retry_at = Instant::now();
-        // Nodes may have joined, left or failed while this one was replaying the log.
-        if self.directory.has_changed_since_load(&members) {
-            for client_id in self.directory.clients() {
-                self.reconcile(&client_id, &mut postponed).await;
-            }
+        for client_id in self.directory.clients() {
+            self.reconcile_now(&client_id, Phase::Starting, &mut postponed);
         }
+        self.run(members, postponed)
+    }
+
+    async fn run(self: Arc<Self>, mut members: Arc<Members>, mut postponed: Postponed) {
+        let mut member_updates = self.directory.peers().watch();
+        member_updates.mark_changed();
+        let mut retry_at = Instant::now();
         loop {
             tokio::select! {
                 biased;
@@ -137,7 +152,7 @@ impl Ownership {
                 self.reconcile(client_id, &mut postponed).await;
             }
             for client_id in &work.abandoned_claims {
-                self.finish_abandoned(client_id, &mut postponed).await;
+                self.finish_abandoned(client_id, &mut postponed);
             }
             for (client_id, (epoch, command)) in &work.commands {
                 self.execute_command(client_id, *epoch, *command, &mut postponed).await;
@@ -174,6 +189,10 @@ impl Ownership {
     async fn reconcile(&self, client_id: &ClientId, postponed: &mut Postponed) {
         // Let other tasks run during a pass over all sessions.
         tokio::task::coop::consume_budget().await;
+        self.reconcile_now(client_id, Phase::Running, postponed);
+    }
+
+    fn reconcile_now(&self, client_id: &ClientId, phase: Phase, postponed: &mut Postponed) {
         let Some(mut locked) = self.registry.try_lock(client_id) else {
             postponed.clients.insert(client_id.clone());
             return;
@@ -186,34 +205,37 @@ impl Ownership {
         }
         let Some(row) = row else { return };
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
-            let connected = self.directory.is_connected_elsewhere(&row);
-            handle.set_connected_remotely(connected);
-            if connected {
-                self.members.client_connected(client_id);
-            }
+            handle.set_connected_remotely(self.directory.is_connected_elsewhere(&row));
         }
         let owned = self.directory.owns(client_id, &row);
         match locked.session() {
             Some(session) if session.conn.is_none() && !owned => {
                 self.lifecycle.leave_to_other_node(client_id, &mut locked);
             }
-            Some(_) => {}
+            Some(_) => self.lifecycle.row_stored(client_id, &mut locked, row),
             // This cannot race with a local claim: a claim in progress holds the session's lock,
             // and a failed claim leaves the session in the registry.
-            None if owned => self.take_over(client_id, row, &mut locked),
+            None if owned => self.take_over(client_id, row, phase, &mut locked),
             None => {}
         }
     }
 
     /// Takes over a session from a node that has left the cluster, failed or restarted. If the
     /// client was still connected to that node, marks it as offline.
-    fn take_over(&self, client_id: &ClientId, mut row: SessionRow, locked: &mut Locked<'_>) {
+    fn take_over(
+        &self,
+        client_id: &ClientId,
+        mut row: SessionRow,
+        phase: Phase,
+        locked: &mut Locked<'_>,
+    ) {
         let was_connected = row.offline_since_ms.is_none();
         if was_connected {
             self.events.record_lost_connection(client_id, &row, clock::wall_ms());
-            // If the previous owner has been restarted, its clients may reconnect soon. An offline
-            // time in the future delays their Wills by the grace period.
-            let has_restarted = self.directory.peers().members().is_alive(&row.node);
+            // If the previous owner or the whole cluster has been restarted, the client may
+            // reconnect soon. An offline time in the future delays its Will by the grace period.
+            let has_restarted =
+                phase == Phase::Starting || self.directory.peers().members().is_alive(&row.node);
             let grace_ms = if has_restarted { WILL_GRACE_MS } else { 0 };
             row.offline_since_ms = Some(clock::wall_ms() + grace_ms);
             row = row.with_grace_period(has_restarted);
@@ -222,19 +244,18 @@ impl Ownership {
         let latest_ms = clock::wall_ms() + WILL_GRACE_MS;
         row.offline_since_ms = row.offline_since_ms.map(|since_ms| since_ms.min(latest_ms));
         row.apply_pending_removal();
-        *locked.session() = Some(self.lifecycle.session_of_other_node(client_id, row));
+        *locked.session() = Some(self.lifecycle.session_of_other_node(row));
         self.lifecycle.handle_offline_session(client_id, locked, was_connected);
-        self.members.client_disconnected(client_id);
     }
 
     /// Finishes a claim that was stored after its caller stopped waiting. If the session is locked,
     /// adds it to `postponed` instead.
-    async fn finish_abandoned(&self, client_id: &ClientId, postponed: &mut Postponed) {
+    fn finish_abandoned(&self, client_id: &ClientId, postponed: &mut Postponed) {
         let Some(mut locked) = self.registry.try_lock(client_id) else {
             postponed.abandoned_claims.insert(client_id.clone());
             return;
         };
-        self.claims.finish_abandoned(&self.directory, client_id, &mut locked).await;
+        self.claims.finish_abandoned(&self.directory, client_id, &mut locked);
     }
 
     /// Executes a command from another node. If the session is locked, or earlier work for it is
@@ -248,6 +269,10 @@ impl Ownership {
         postponed: &mut Postponed,
     ) {
         tokio::task::coop::consume_budget().await;
+        if command == SessionCommand::HandOver {
+            task::spawn("hand-over", Arc::clone(self).hand_over(client_id.clone(), epoch));
+            return;
+        }
         let locked = self.registry.try_lock(client_id);
         if let Some(mut locked) = locked.filter(|_| !postponed.may_change(client_id)) {
             return self.execute_locked(client_id, epoch, command, &mut locked);
@@ -269,6 +294,13 @@ impl Ownership {
         });
     }
 
+    /// Lets a connection handle the packets that it has received, and then answers the command.
+    async fn hand_over(self: Arc<Self>, client_id: ClientId, epoch: Epoch) {
+        let deadlines = Deadlines::for_hand_over(&self.config);
+        let mut locked = self.registry.lock_after_read(&client_id, None, deadlines).await;
+        self.execute_locked(&client_id, epoch, SessionCommand::HandOver, &mut locked);
+    }
+
     /// Executes a command, unless the session has been claimed since.
     fn execute_locked(
         &self,
@@ -277,7 +309,7 @@ impl Ownership {
         command: SessionCommand,
         locked: &mut Locked<'_>,
     ) {
-        let Some(session) = locked.session().as_ref().filter(|session| session.epoch == epoch)
+        let Some(session) = locked.session().as_mut().filter(|session| session.epoch == epoch)
         else {
             return;
         };
@@ -286,6 +318,12 @@ impl Ownership {
                 session.disconnect();
             }
             SessionCommand::Remove => self.lifecycle.remove(client_id, locked),
+            SessionCommand::HandOver => {
+                // If the connection has ended, the row that records this is the answer.
+                if session.conn.as_ref().is_some_and(|conn| !conn.is_ended()) {
+                    self.engine.store(client_id, session);
+                }
+            }
         }
     }
 }
@@ -330,7 +368,7 @@ mod tests {
         let ownership = node.components().ownership.as_ref().expect("a cluster node");
         assert!(ownership.directory.peers().members().is_alive("restarted"));
         let mut locked = ownership.registry.lock(&client_id).await;
-        ownership.take_over(&client_id, row_with_pending_removal(), &mut locked);
+        ownership.take_over(&client_id, row_with_pending_removal(), Phase::Running, &mut locked);
         assert_ends_before_the_grace_period(&mut locked);
     }
 

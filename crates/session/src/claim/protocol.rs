@@ -3,31 +3,27 @@
 //! between a single node and a cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::ClientId;
 use sluice_storage::Epoch;
 use sluice_telemetry::clock;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::store::{ClaimError, ClaimOutcome, ClaimStore};
 use crate::config::Config;
 use crate::dependencies::Dependencies;
 use crate::directory::{ClaimResult, Directory};
 use crate::engine::Engine;
-use crate::lifecycle::groups::{GroupMembers, finish_return, has_returned_messages};
+use crate::lifecycle::groups::{GroupMembers, finish_return};
 use crate::lifecycle::transitions::Lifecycle;
 use crate::lifecycle::wills::inherit_wills;
-use crate::row::claim::{Claim, wills_after_claim};
-use crate::row::format::{ClientDetails, SessionRow};
+use crate::row::claim::Claim;
+use crate::row::format::SessionRow;
 use crate::row::will::has_space;
 use crate::state::deadlines::Deadlines;
 use crate::state::registry::{Locked, Registry};
 use crate::state::session::Session;
-
-/// How often to check whether the client has disconnected from another node.
-const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// No connection has this epoch. While a claim is being stored, this is the only epoch that may
 /// append to the log, which blocks the session's older connection.
@@ -90,6 +86,7 @@ impl Claims {
         // Stop the older connection from appending, so that none of its records follows the claim.
         if let Some(old) = locked.session() {
             old.inbound_state.set_appending_epoch(NO_EPOCH);
+            self.engine.wait_for_appends(old, deadlines.hand_over).await;
         }
 
         // Store the claim. If that fails, the older connection may continue.
@@ -99,9 +96,7 @@ impl Claims {
                 if let Some(old) = locked.session() {
                     old.inbound_state.set_appending_epoch(old.epoch);
                     // The session survives the failed claim, so it must return messages to its
-                    // shared groups again when it ends. In a cluster, its queue stays closed to new
-                    // group messages until the next claim (see "Fences" in docs/decisions/010), but
-                    // may still hold messages of groups that had no other member.
+                    // shared groups again when it ends.
                     old.group_messages_returned = false;
                 }
                 return Err(self.store.handle_failure(client_id, locked, identity.as_ref(), error));
@@ -114,12 +109,8 @@ impl Claims {
             return Err(ClaimError::Limit(limit));
         }
 
-        self.return_missed_group_messages(client_id, locked, &result, deadlines.claim).await;
-
-        // Wait until the new connection can use the session's queue.
         if has_connection && result.resumes() {
-            let ready =
-                self.store.prepare_resume(client_id, locked.session().as_ref(), &result.after);
+            let ready = self.store.prepare_resume(client_id);
             if timeout_at(deadlines.claim, ready).await.is_err() {
                 self.complete_offline(client_id, locked, result);
                 return Err(ClaimError::Unavailable);
@@ -144,7 +135,8 @@ impl Claims {
         let deadline = deadlines.claim;
         let _claiming = self.store.begin_claim(client_id);
         loop {
-            let current = self.current_row(client_id, locked, deadlines.disconnect).await;
+            self.store.wait_for_other_node(client_id, &claim, deadlines).await;
+            let current = self.store.current_row(client_id, locked.session().as_ref());
             if Instant::now() >= deadline {
                 return Err(ClaimError::Unavailable);
             }
@@ -154,24 +146,12 @@ impl Claims {
             // them.
             if let Some(row) = &current
                 && !claim.would_resume(row)
-                && self.store.must_return_messages(client_id, locked.session().as_ref(), row)
+                && let Some(old) = locked.session()
+                && self.members.must_return_messages(client_id, old)
             {
-                if let Some(preliminary) = self.store.preliminary_claim(&claim) {
-                    match self.try_claim(client_id, locked, preliminary, current, deadline).await? {
-                        ClaimOutcome::Applied(result) if result.exceeded_limit.is_some() => {
-                            return Ok(result);
-                        }
-                        ClaimOutcome::Applied(result) => {
-                            self.complete_preliminary(client_id, locked, result)
-                        }
-                        ClaimOutcome::Outdated(_) => continue,
-                    }
-                }
-                if let Some(old) = locked.session() {
-                    // The client must not acknowledge messages that are returned to the group.
-                    self.lifecycle.close_connection(client_id, old);
-                    timeout_at(deadline, self.members.return_messages(client_id, old)).await?;
-                }
+                // The client must not acknowledge messages that are returned to the group.
+                self.lifecycle.close_connection(client_id, old);
+                timeout_at(deadline, self.members.return_messages(client_id, old)).await?;
                 // The session has changed, so read its row again.
                 continue;
             }
@@ -185,26 +165,6 @@ impl Claims {
                 ClaimOutcome::Applied(result) => return Ok(result),
                 ClaimOutcome::Outdated(outdated) => claim = outdated,
             }
-        }
-    }
-
-    /// Returns the row that a claim would replace.
-    ///
-    /// In a cluster, first waits until the client is no longer connected to another node, or until
-    /// the deadline. The client may have just sent a DISCONNECT to that node, which determines what
-    /// happens to the Will and the session (MQTT-3.14.4-3).
-    async fn current_row(
-        &self,
-        client_id: &ClientId,
-        locked: &mut Locked<'_>,
-        deadline: Instant,
-    ) -> Option<SessionRow> {
-        loop {
-            let row = self.store.current_row(client_id, locked.session().as_ref())?;
-            if !self.engine.is_connected_elsewhere(&row) || Instant::now() >= deadline {
-                return Some(row);
-            }
-            sleep(DISCONNECT_POLL_INTERVAL).await;
         }
     }
 
@@ -233,8 +193,7 @@ impl Claims {
         locked: &mut Locked<'_>,
         claim: Claim,
     ) -> Result<(), ClaimError> {
-        // Without a connection, the client details are empty.
-        let claim = self.store.add_client_details(claim, &ClientDetails::default);
+        let claim = self.store.prepare_claim(claim, locked.session().as_ref(), None);
         let deadlines = Deadlines::from_now(&self.config);
         let claimed = self.claim_session(client_id, locked, claim, deadlines).await?;
         let snapshot = SessionSnapshot {
@@ -249,36 +208,14 @@ impl Claims {
     }
 
     /// In a cluster, handles a claim that was stored after its caller stopped waiting for it.
-    pub(crate) async fn finish_abandoned(
+    pub(crate) fn finish_abandoned(
         &self,
         directory: &Directory,
         client_id: &ClientId,
         locked: &mut Locked<'_>,
     ) {
         let Some(result) = directory.take_abandoned_claim(client_id) else { return };
-        let deadline = Instant::now() + self.config.claim_timeout;
-        self.return_missed_group_messages(client_id, locked, &result, deadline).await;
         self.complete_offline(client_id, locked, result);
-    }
-
-    /// In a cluster, a session can join a shared group too late for [`Self::store_claim`] to
-    /// notice. If the claim has ended such a session, this moves its messages back to the group,
-    /// before the new session uses the queue. Messages that are not moved in time are counted as
-    /// lost.
-    async fn return_missed_group_messages(
-        &self,
-        client_id: &ClientId,
-        locked: &mut Locked<'_>,
-        result: &ClaimResult,
-        deadline: Instant,
-    ) {
-        let Some(ended) = result.before.as_ref().filter(|_| result.was_member) else { return };
-        if has_returned_messages(locked.session().as_ref(), ended) {
-            return;
-        }
-        let epoch = result.after.epoch;
-        let returned = self.members.return_messages_of_ended_session(client_id, ended, epoch);
-        drop(timeout_at(deadline, returned).await);
     }
 
     /// Removes the replaced session from the registry, and returns it with the claim. If the
@@ -295,29 +232,9 @@ impl Claims {
             locked.session().take()
         } else {
             self.lifecycle.leave_to_other_node(client_id, locked);
-            before.map(|row| self.lifecycle.session_of_other_node(client_id, row))
+            before.map(|row| self.lifecycle.session_of_other_node(row))
         };
         StoredClaim { old, row: after, has_durable_row }
-    }
-
-    /// Completes a claim that has only moved the session to this node (see
-    /// [`ClaimStore::preliminary_claim`]). The session is about to end, so its Will is published.
-    fn complete_preliminary(
-        &self,
-        client_id: &ClientId,
-        locked: &mut Locked<'_>,
-        mut result: ClaimResult,
-    ) {
-        if let Some(before) = &result.before {
-            let resumes = false;
-            result.after.pending_wills = wills_after_claim(before, resumes, clock::wall_ms());
-        }
-        self.complete_offline(client_id, locked, result);
-        if let Some(session) = locked.session()
-            && !session.pending_wills.is_empty()
-        {
-            self.engine.store(client_id, session);
-        }
     }
 
     /// Completes a stored claim without a connection, for example because the CONNECT has failed.

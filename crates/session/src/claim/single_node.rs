@@ -16,10 +16,10 @@ use crate::dependencies::Dependencies;
 use crate::directory::{ClaimInProgress, ClaimResult};
 use crate::engine::BoxFuture;
 use crate::engine::single_node::SingleNode;
-use crate::lifecycle::groups::GroupMembers;
 use crate::lifecycle::transitions::Lifecycle;
 use crate::row::claim::Claim;
-use crate::row::format::{ClientDetails, SessionRow, tombstone};
+use crate::row::format::{SessionRow, tombstone};
+use crate::state::deadlines::Deadlines;
 use crate::state::registry::Locked;
 use crate::state::session::Session;
 use crate::state::tables::TableWriter;
@@ -29,7 +29,6 @@ pub(crate) struct SingleNodeClaims {
     node: NodeId,
     engine: Arc<SingleNode>,
     lifecycle: Arc<Lifecycle>,
-    members: Arc<GroupMembers>,
     tables: TableWriter,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
@@ -40,13 +39,11 @@ impl SingleNodeClaims {
         dependencies: &Dependencies,
         engine: Arc<SingleNode>,
         lifecycle: &Arc<Lifecycle>,
-        members: &Arc<GroupMembers>,
     ) -> Arc<Self> {
         Arc::new(Self {
             node: dependencies.node.clone(),
             engine,
             lifecycle: Arc::clone(lifecycle),
-            members: Arc::clone(members),
             tables: TableWriter::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
@@ -68,7 +65,7 @@ impl SingleNodeClaims {
             || is_resumed
             || after.will.is_some()
             || !after.pending_wills.is_empty();
-        Ok(ClaimResult { before, after, has_durable_row, was_member: false, exceeded_limit: None })
+        Ok(ClaimResult { before, after, has_durable_row, exceeded_limit: None })
     }
 
     /// Overwrites a claim that is in doubt with the session's current state, once its append has
@@ -84,12 +81,26 @@ impl SingleNodeClaims {
 }
 
 impl ClaimStore for SingleNodeClaims {
-    fn add_client_details(&self, claim: Claim, _: &dyn Fn() -> ClientDetails) -> Claim {
+    fn prepare_claim(
+        &self,
+        claim: Claim,
+        _: Option<&Session>,
+        _: Option<&ConnectRequest>,
+    ) -> Claim {
         claim
     }
 
     fn begin_claim<'a>(&'a self, _: &'a ClientId) -> Option<ClaimInProgress<'a>> {
         None
+    }
+
+    fn wait_for_other_node<'a>(
+        &'a self,
+        _: &'a ClientId,
+        _: &'a Claim,
+        _: Deadlines,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
     }
 
     fn current_row(&self, _: &ClientId, session: Option<&Session>) -> Option<SessionRow> {
@@ -102,19 +113,6 @@ impl ClaimStore for SingleNodeClaims {
             row.owner = None;
         }
         Some(row)
-    }
-
-    fn must_return_messages(
-        &self,
-        client_id: &ClientId,
-        session: Option<&Session>,
-        _: &SessionRow,
-    ) -> bool {
-        session.is_some_and(|old| self.members.must_return_messages(client_id, old))
-    }
-
-    fn preliminary_claim(&self, _: &Claim) -> Option<Claim> {
-        None
     }
 
     fn try_claim<'a>(
@@ -160,17 +158,8 @@ impl ClaimStore for SingleNodeClaims {
         error
     }
 
-    fn prepare_resume<'a>(
-        &'a self,
-        _: &'a ClientId,
-        _: Option<&'a Session>,
-        _: &'a SessionRow,
-    ) -> BoxFuture<'a, ()> {
+    fn prepare_resume<'a>(&'a self, _: &'a ClientId) -> BoxFuture<'a, ()> {
         Box::pin(async {})
-    }
-
-    fn set_will_permissions(&self, _: &mut Session, _: &ConnectRequest) {
-        // The session keeps those of its last connection.
     }
 
     fn attach_to_routing(&self, client_id: &ClientId, snapshot: SessionSnapshot) {

@@ -14,8 +14,9 @@ use crate::client::request::ConnectRequest;
 use crate::directory::{ClaimInProgress, ClaimResult};
 use crate::engine::BoxFuture;
 use crate::row::claim::Claim;
-use crate::row::format::{ClientDetails, SessionRow};
+use crate::row::format::SessionRow;
 use crate::state::counter::SessionLimit;
+use crate::state::deadlines::Deadlines;
 use crate::state::registry::Locked;
 use crate::state::session::Session;
 
@@ -56,27 +57,30 @@ pub(crate) enum ClaimOutcome {
 /// Reads the rows of sessions, and stores claims for them. The methods are in the order in which a
 /// CONNECT uses them.
 pub(crate) trait ClaimStore: Send + Sync {
-    /// Adds the details of the client to a claim, if other nodes need them.
-    fn add_client_details(&self, claim: Claim, details: &dyn Fn() -> ClientDetails) -> Claim;
+    /// Adds what other nodes need to know to a claim. `session` is the locked session. An
+    /// integration has no `request`.
+    fn prepare_claim(
+        &self,
+        claim: Claim,
+        session: Option<&Session>,
+        request: Option<&ConnectRequest>,
+    ) -> Claim;
 
     /// See `Directory::begin_claim`.
     fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> Option<ClaimInProgress<'a>>;
 
+    /// Waits for the node to which the client still appears to be connected. The client may have
+    /// just sent it a DISCONNECT, which determines what happens to the Will and the session
+    /// (MQTT-3.14.4-3).
+    fn wait_for_other_node<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        claim: &'a Claim,
+        deadlines: Deadlines,
+    ) -> BoxFuture<'a, ()>;
+
     /// Returns the row that a claim would replace. `session` is the locked session.
     fn current_row(&self, client_id: &ClientId, session: Option<&Session>) -> Option<SessionRow>;
-
-    /// Whether the session with the row `current` has to return messages to its shared groups
-    /// before it ends. `session` is the locked session.
-    fn must_return_messages(
-        &self,
-        client_id: &ClientId,
-        session: Option<&Session>,
-        current: &SessionRow,
-    ) -> bool;
-
-    /// Creates a claim that only moves the session to this node, so that this node can return the
-    /// session's messages to their shared groups. `None` on a single node, which owns all sessions.
-    fn preliminary_claim(&self, claim: &Claim) -> Option<Claim>;
 
     /// Stores and evaluates a claim that expects to replace the row `current`. `session` is the
     /// locked session. If this fails, the claim may still be stored later.
@@ -98,18 +102,8 @@ pub(crate) trait ClaimStore: Send + Sync {
         error: ClaimError,
     ) -> ClaimError;
 
-    /// Waits until the queue of a resumed session contains all messages that precede the claim, and
-    /// the nodes that owned the session before can no longer move messages out of the queue. Then
-    /// brings the locked `session` up to date. On a single node, this returns at once.
-    fn prepare_resume<'a>(
-        &'a self,
-        client_id: &'a ClientId,
-        session: Option<&'a Session>,
-        row: &'a SessionRow,
-    ) -> BoxFuture<'a, ()>;
-
-    /// Chooses the permissions against which the Will of the replaced session `old` is checked.
-    fn set_will_permissions(&self, old: &mut Session, request: &ConnectRequest);
+    /// Waits until new messages for a resumed session are routed to this node.
+    fn prepare_resume<'a>(&'a self, client_id: &'a ClientId) -> BoxFuture<'a, ()>;
 
     /// Updates the session's handle, so that the dispatcher delivers to the claimed session.
     fn attach_to_routing(&self, client_id: &ClientId, snapshot: SessionSnapshot);

@@ -16,7 +16,7 @@ use sluice_telemetry::{CountGuard, clock, metrics, task};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::task::coop::has_budget_remaining;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::inbound_state::InboundState;
 use super::incoming::PeerInfo;
@@ -27,6 +27,9 @@ use crate::row::format::SessionRow;
 
 /// An active connection becomes idle when its client has sent nothing for this long.
 const IDLE_AFTER_MS: u64 = 10_000;
+
+/// How long the end of a connection waits for the checks of appends that are already stored.
+const CHECK_WAIT: Duration = Duration::from_millis(500);
 
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,6 +146,14 @@ pub(crate) struct Conn {
     /// When the oldest unconfirmed append began, in milliseconds since `started`, plus one. 0 means
     /// that there is none.
     oldest_append_ms: AtomicU64,
+    /// Some append has no outcome yet, even if the log has confirmed it.
+    has_appends: AtomicBool,
+    /// Set by [`Self::settle_appends`].
+    are_appends_awaited: AtomicBool,
+    /// The outbox does not know yet which packet IDs earlier connections have used.
+    is_opening_queue: AtomicBool,
+    /// The session's queue and shared groups are attached to the outbox, or it has none.
+    is_attached: AtomicBool,
     /// How many times newer connections from the same client have asked this one to process the
     /// packets that it has received.
     read_requests: AtomicU32,
@@ -150,7 +161,7 @@ pub(crate) struct Conn {
     completed_read_requests: AtomicU32,
     /// The reason that was passed to [`Self::end`]. Only the first reason is kept.
     end_reason: Mutex<Option<Box<EndReason>>>,
-    /// Notified when `read_requests`, `completed_read_requests` or `end_reason` changes.
+    /// Notified when something changes that [`Self::wait_for`] may be waiting for.
     changed: Notify,
     /// Wakes the session task while it waits for the socket. Waiting for `changed` instead would
     /// make every idle connection larger.
@@ -218,6 +229,10 @@ impl Conn {
             is_active: AtomicBool::new(false),
             is_polling_prevented: AtomicBool::new(false),
             oldest_append_ms: AtomicU64::new(0),
+            has_appends: AtomicBool::new(false),
+            are_appends_awaited: AtomicBool::new(false),
+            is_opening_queue: AtomicBool::new(persistent),
+            is_attached: AtomicBool::new(!persistent),
             read_requests: AtomicU32::new(0),
             completed_read_requests: AtomicU32::new(0),
             end_reason: Mutex::new(None),
@@ -290,10 +305,9 @@ impl Conn {
         request
     }
 
-    /// Waits until a newer connection has called [`Self::request_read`], and that request is not
-    /// complete. Cancel safe: yes.
+    /// Waits until a newer connection has called [`Self::request_read`]. Cancel safe: yes.
     pub(crate) async fn takeover_requested(&self) {
-        self.wait_for(|| self.has_pending_read_request().then_some(())).await;
+        self.wait_for(|| (self.read_requests.load(Ordering::SeqCst) > 0).then_some(())).await;
     }
 
     #[inline]
@@ -407,10 +421,49 @@ impl Conn {
         self.read_paused.load(Ordering::Acquire)
     }
 
-    /// Sets the time at which the oldest unconfirmed append began.
-    pub(crate) fn set_oldest_append(&self, oldest: Option<Instant>) {
+    /// Sets the time at which the oldest unconfirmed append began, and whether any append has no
+    /// outcome yet.
+    pub(crate) fn set_appends(&self, oldest: Option<Instant>, has_appends: bool) {
         let since_ms = |time: Instant| time.duration_since(self.started).as_millis() as u64 + 1;
         self.oldest_append_ms.store(oldest.map_or(0, since_ms), Ordering::Relaxed);
+        self.has_appends.store(has_appends, Ordering::SeqCst);
+        if self.are_appends_awaited.load(Ordering::SeqCst) {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Waits until the log has confirmed all appends or `deadline` passes, and then briefly for
+    /// their outcomes, which can depend on a dispatcher. Returns whether all have an outcome.
+    pub(crate) async fn settle_appends(&self, deadline: Instant) -> bool {
+        self.are_appends_awaited.store(true, Ordering::SeqCst);
+        let are_complete = || !self.has_appends.load(Ordering::SeqCst);
+        let are_confirmed = || are_complete() || self.oldest_append_ms.load(Ordering::Relaxed) == 0;
+        drop(timeout_at(deadline, self.wait_for(|| are_confirmed().then_some(()))).await);
+        let deadline = deadline.min(Instant::now() + CHECK_WAIT);
+        timeout_at(deadline, self.wait_for(|| are_complete().then_some(()))).await.is_ok()
+    }
+
+    #[inline]
+    pub(crate) fn is_opening_queue(&self) -> bool {
+        self.is_opening_queue.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_queue_opened(&self) {
+        self.is_opening_queue.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn set_attached(&self) {
+        self.is_attached.store(true, Ordering::Release);
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until the session's queue and shared groups are attached. Cancel safe: yes.
+    pub(crate) async fn attached(&self) -> Result<(), EndReason> {
+        self.wait_for(|| match self.is_attached.load(Ordering::Acquire) {
+            true => Some(Ok(())),
+            false => self.end_reason().map(Err),
+        })
+        .await
     }
 
     /// Whether an append has been unconfirmed for at least `timeout` (IN-7).

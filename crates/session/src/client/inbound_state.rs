@@ -34,6 +34,9 @@ pub(crate) enum ExchangeState {
 /// retained value cannot overwrite a newer one. The earlier connection's appends also complete
 /// before the claim, so the new connection never acknowledges a repeated QoS 2 packet before the
 /// original is durable.
+///
+/// In a cluster, only the dispatcher knows all open exchanges of a resumed session. A node knows
+/// those that it has seen since the session came to it.
 #[derive(Debug, Default)]
 pub(crate) struct InboundState {
     appending_epoch: Mutex<Epoch>,

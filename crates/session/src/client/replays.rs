@@ -24,10 +24,8 @@ pub(crate) struct ReplayRequest {
     pub(crate) filter: TopicFilter,
     /// Shared by the filters of one SUBSCRIBE.
     pub(crate) sender: Arc<RetainedSender>,
-    /// The end of the log when the request was made. Once the dispatcher has reached this offset,
-    /// every retained message that was published before the subscription took effect is in the
-    /// table of retained messages.
-    pub(crate) log_end: LogOffset,
+    /// The replay must include every retained message below this position.
+    pub(crate) since: LogOffset,
 }
 
 impl Replays {

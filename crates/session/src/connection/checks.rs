@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::client::conn::EndReason;
 use crate::client::permissions::{end_if_not_permitted, has_lost_permissions};
 use crate::dependencies::Dependencies;
+use crate::drain::Drain;
 use crate::publish::flow::FlowControl;
 use crate::state::counter::SessionLimit;
 use crate::state::registry::Registry;
@@ -23,6 +24,7 @@ const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Ends the connections that may not stay open.
 pub(crate) struct ConnectionChecks {
     registry: Arc<Registry>,
+    drain: Arc<Drain>,
     flow: Arc<FlowControl>,
     security: Arc<Security>,
     limits: Arc<RateLimits>,
@@ -33,10 +35,12 @@ impl ConnectionChecks {
     pub(crate) fn new(
         dependencies: &Dependencies,
         registry: &Arc<Registry>,
+        drain: &Arc<Drain>,
         flow: &Arc<FlowControl>,
     ) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
+            drain: Arc::clone(drain),
             flow: Arc::clone(flow),
             security: Arc::clone(&dependencies.security),
             limits: Arc::clone(&dependencies.limits),
@@ -59,8 +63,11 @@ impl ConnectionChecks {
             }
             let now_ms = clock::wall_ms();
             let providers = self.security.enabled_providers();
+            let is_isolated = self.drain.is_isolated();
             self.registry.each_connection(|conn| {
-                if conn.is_keep_alive_expired() {
+                if is_isolated {
+                    conn.end(EndReason::Server(ReasonCode::UseAnotherServer));
+                } else if conn.is_keep_alive_expired() {
                     conn.end(EndReason::KeepAlive);
                 } else if conn.is_append_overdue(self.append_timeout) {
                     conn.end(EndReason::StorageFailed);

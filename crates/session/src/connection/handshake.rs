@@ -165,7 +165,7 @@ impl Handshakes {
 
     /// Checks the CONNECT against this node's limits and state, which the codec cannot do.
     fn check_limits(&self, connect: &Connect) -> Result<(), ReasonCode> {
-        if self.drain.is_stopping() {
+        if self.drain.is_stopping() || self.drain.is_isolated() {
             // CONNACK has no reason code for a shutdown (MQTT 5 table 3-1).
             return Err(ReasonCode::ServerUnavailable);
         }

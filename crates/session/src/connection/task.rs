@@ -398,16 +398,13 @@ impl SessionTask {
     async fn handle_decode_stop(&mut self, stop: DecodeStop) -> Result<(), EndReason> {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
-            if matches!(stop, DecodeStop::End(_)) {
-                // Let the last batch skip the wait for a `BatchPermit` (see `overload`). If the
-                // client reconnected to another node during that wait, the batch would be
-                // discarded, and the Will would be published.
-                inbound.allowance.end_cooldown();
-            }
             tokio::select! {
                 biased;
                 flushed = inbound.flush() => flushed?,
-                end = self.conn.ended() => return Err(end),
+                // A DISCONNECT cancels the Will even if the messages before it are discarded.
+                end = self.conn.ended() => {
+                    return Err(if let DecodeStop::End(decoded) = stop { decoded } else { end });
+                }
             }
         }
         match stop {
@@ -480,11 +477,6 @@ impl SessionTask {
                 Packet::Pingreq => self.conn.silence_ms() < RAPID_PING_MS,
                 _ => false,
             };
-            if let Packet::Ack(AckKind::Puback | AckKind::Pubrec, _) = packet
-                && let Some(inbound) = &mut self.inbound
-            {
-                inbound.count_ack();
-            }
             let stop = Self::handle_packet(
                 || Inbound::get_or_create(&mut self.inbound, &self.shared.publishing, &self.conn),
                 &mut self.acks,
@@ -523,6 +515,8 @@ impl SessionTask {
                 });
             }
             Packet::Ack(AckKind::Pubrel, ack) => inbound().release(ack.packet_id),
+            // This refers to a message of an earlier connection, which will be sent again.
+            Packet::Ack(..) if conn.is_opening_queue() => {}
             Packet::Ack(kind, ack) => {
                 acks.push(ClientAck { kind, id: ack.packet_id, reason: ack.reason });
             }
@@ -579,17 +573,13 @@ impl SessionTask {
             if !read_ahead_is_full && !waits_for_routing && !outbox_is_full {
                 return Ok(());
             }
-            let allowance = self.inbound().allowance;
             let window = Arc::clone(self.inbound().window());
             let flow = &self.shared.flow;
             tokio::select! {
                 biased;
                 end = self.conn.ended() => return Err(end),
                 () = window.progress(), if read_ahead_is_full => {}
-                () = flow.wait_to_resume_publisher(allowance), if waits_for_routing => {}
-                () = conn.takeover_requested(), if waits_for_routing && allowance.can_extend() => {
-                    self.inbound().allowance.extend_for_takeover();
-                }
+                () = flow.wait_for_routing(), if waits_for_routing => {}
                 () = self.conn.outbox.drained_to(self.shared.outbox_limit), if outbox_is_full => {}
                 () = tokio::time::sleep(append_timeout), if read_ahead_is_full => {
                     // IN-7: it is unknown whether the pending messages will be stored.

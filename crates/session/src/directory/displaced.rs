@@ -42,7 +42,7 @@ impl DisplacedConnections {
         let mut lost = Vec::new();
         self.0.lock().retain(|connection| {
             let node = members.get(&connection.row.node);
-            let has_read_claim = node.is_some_and(|node| node.commit > connection.claim_offset);
+            let has_read_claim = node.is_some_and(|node| node.read_to >= connection.claim_offset);
             let is_lost = node.is_none_or(|node| {
                 let was_restarted = node.joined > connection.row.epoch.claim_offset();
                 was_restarted || (node.failed && !has_read_claim)
@@ -60,7 +60,6 @@ impl DisplacedConnections {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::ProtocolVersion;
-    use sluice_storage::cluster::MembershipRecord;
     use sluice_storage::{Epoch, Incarnation, RunId};
 
     use super::*;
@@ -68,27 +67,21 @@ mod tests {
     /// ADM-1: a connection is lost if its node fails before it has read the claim.
     #[test]
     fn a_connection_is_lost_if_its_node_fails_before_reading_the_claim() {
-        let joined =
-            |node: &str| MembershipRecord::Joined { node: node.into(), commit: LogOffset::ZERO };
-        let heartbeat = |commit| MembershipRecord::Heartbeat {
-            node: "old".into(),
-            commit: LogOffset::new(commit),
-            tables_written_below: LogOffset::ZERO,
-        };
-        let failed = MembershipRecord::Failed { node: "old".into(), run: RunId::new(2) };
-        let left = MembershipRecord::Left { node: "old".into() };
-        // Node "new" joins at position 1, node "old" at 2, and the client connects to "old" at 10.
-        // The claim is at position 20. `run` identifies the process that writes `record`.
-        for (run, record, is_lost) in [
-            (1, failed.clone(), true),
-            (2, left, false),
-            (3, joined("old"), true),
-            (2, heartbeat(20), false),
-            (2, heartbeat(21), false),
-        ] {
+        const OLD: RunId = RunId::new(2);
+        const LATER: LogOffset = LogOffset::new(30);
+        type Change = fn(&mut Members);
+        // The client connects to node "old" at position 10, and the claim is at position 20.
+        let cases: [(Change, bool, bool); 5] = [
+            (|members| _ = members.end(LATER, OLD, true), true, false),
+            (|members| _ = members.end(LATER, OLD, false), false, false),
+            (|members| _ = members.join(LATER, "old", RunId::new(3)), true, false),
+            (|members| members.set_read_to(OLD, LogOffset::new(19)), false, true),
+            (|members| members.set_read_to(OLD, LogOffset::new(20)), false, false),
+        ];
+        for (case, (change, is_lost, can_still_be_lost)) in cases.into_iter().enumerate() {
             let mut members = Members::default();
-            members.apply(LogOffset::new(1), RunId::new(1), &joined("new"));
-            members.apply(LogOffset::new(2), RunId::new(2), &joined("old"));
+            members.join(LogOffset::new(1), "new", RunId::new(1));
+            members.join(LogOffset::new(2), "old", OLD);
             let displaced = DisplacedConnections::default();
             let row = SessionRow::new(
                 Incarnation::new(10),
@@ -101,12 +94,11 @@ mod tests {
             );
             displaced.add(&ClientId::new("client"), &row, LogOffset::new(20));
             assert!(displaced.take_lost(&members).is_empty());
-            members.apply(LogOffset::new(30), RunId::new(run), &record);
-            assert_eq!(displaced.take_lost(&members).len(), usize::from(is_lost), "{record:?}");
-            let can_still_be_lost = record == heartbeat(20);
-            members.apply(LogOffset::new(31), RunId::new(1), &failed);
+            change(&mut members);
+            assert_eq!(displaced.take_lost(&members).len(), usize::from(is_lost), "case {case}");
+            members.end(LATER.next(), OLD, true);
             let lost_later = displaced.take_lost(&members).len();
-            assert_eq!(lost_later, usize::from(can_still_be_lost), "{record:?}");
+            assert_eq!(lost_later, usize::from(can_still_be_lost), "case {case}");
         }
     }
 }

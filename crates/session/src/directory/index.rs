@@ -10,7 +10,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use sluice_mqtt::{ByClientId, ClientId, HasClientId};
-use sluice_storage::{Epoch, LogOffset};
+use sluice_storage::Epoch;
 
 use crate::config::Config;
 use crate::row::format::SessionRow;
@@ -22,8 +22,6 @@ use crate::state::counter::{SessionLimit, session_bytes};
 struct IndexEntry {
     client_id: ClientId,
     row: Bytes,
-    /// The position of the row in the log.
-    position: LogOffset,
     epoch: Epoch,
     application: bool,
     /// `false` if the session exceeds a limit and is about to be removed.
@@ -88,11 +86,6 @@ impl SessionIndex {
         self.entry(client_id)?.decode()
     }
 
-    /// Returns the position of the row in the log, and the encoded row.
-    pub(super) fn row(&self, client_id: &ClientId) -> Option<(LogOffset, Bytes)> {
-        self.entry(client_id).map(|entry| (entry.position, entry.row.clone()))
-    }
-
     pub(super) fn epoch(&self, client_id: &ClientId) -> Option<Epoch> {
         self.entry(client_id).map(|entry| entry.epoch)
     }
@@ -128,7 +121,7 @@ impl SessionIndex {
         &mut self,
         client_id: &ClientId,
         session: &SessionRow,
-        (position, row): (LogOffset, Bytes),
+        row: Bytes,
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
         let before = self.take(client_id);
         let counted = before.as_ref().filter(|before| before.is_counted);
@@ -143,29 +136,19 @@ impl SessionIndex {
         } else {
             None
         };
-        self.put(client_id, session, (position, row), exceeded_limit.is_none());
+        self.put(client_id, session, row, exceeded_limit.is_none());
         (before.and_then(|before| before.decode()), exceeded_limit)
     }
 
     /// Adds a stored session. It is counted even if it exceeds a limit, which may have been lowered
     /// since the session was created.
-    pub(super) fn load(
-        &mut self,
-        client_id: &ClientId,
-        session: &SessionRow,
-        row: (LogOffset, Bytes),
-    ) {
+    pub(super) fn load(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes) {
         self.take(client_id);
         self.put(client_id, session, row, true);
     }
 
     /// Applies an update to a session's row that is not a new claim.
-    pub(super) fn update(
-        &mut self,
-        client_id: &ClientId,
-        session: &SessionRow,
-        row: (LogOffset, Bytes),
-    ) {
+    pub(super) fn update(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes) {
         let before = self.take(client_id);
         self.put(client_id, session, row, before.as_ref().is_none_or(|before| before.is_counted));
         if let Some(before) = before.filter(|before| before.is_ending) {
@@ -198,28 +181,14 @@ impl SessionIndex {
         Some(*entry)
     }
 
-    fn put(
-        &mut self,
-        client_id: &ClientId,
-        session: &SessionRow,
-        (position, row): (LogOffset, Bytes),
-        is_counted: bool,
-    ) {
+    fn put(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes, is_counted: bool) {
         let epoch = session.epoch;
         let application = session.is_application();
         let counted = u64::from(is_counted);
         self.sessions.current += counted;
         self.applications.current += if application { counted } else { 0 };
         let client_id = client_id.clone();
-        let entry = IndexEntry {
-            client_id,
-            row,
-            position,
-            epoch,
-            application,
-            is_counted,
-            is_ending: false,
-        };
+        let entry = IndexEntry { client_id, row, epoch, application, is_counted, is_ending: false };
         self.bytes += entry.bytes();
         self.entries.insert(ByClientId(Box::new(entry)));
     }
@@ -240,7 +209,7 @@ mod tests {
 
     fn claim(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<SessionLimit> {
         let value = row.row(&id(name)).value.expect("not a tombstone");
-        index.claim(&id(name), &row, (row.epoch.claim_offset(), value)).1
+        index.claim(&id(name), &row, value).1
     }
 
     fn limited(sessions: u64, applications: u64) -> SessionIndex {
@@ -273,15 +242,12 @@ mod tests {
         index.update(
             &id("c"),
             &updated_row,
-            (LogOffset::new(3), updated_row.row(&id("c")).value.expect("not a tombstone")),
+            updated_row.row(&id("c")).value.expect("not a tombstone"),
         );
         assert!(index.remove(&id("b")).is_some() && !index.is_full(SessionLimit::Sessions));
         let session = row(6, false);
-        let found = index.claim(
-            &id("c"),
-            &session,
-            (LogOffset::new(6), session.row(&id("c")).value.expect("not a tombstone")),
-        );
+        let found =
+            index.claim(&id("c"), &session, session.row(&id("c")).value.expect("not a tombstone"));
         assert_eq!(found, (Some(row(3, false)), None), "another session has ended");
         assert!(index.remove(&id("d")).is_some() && index.is_full(SessionLimit::Sessions));
     }
@@ -297,11 +263,7 @@ mod tests {
         assert_eq!(claim(&mut index, "a", row(5, false)), None);
         assert_eq!(claim(&mut index, "b", row(6, true)), None, "client a is a DEVICE client now");
         let stored = row(7, true);
-        index.load(
-            &id("c"),
-            &stored,
-            (LogOffset::new(7), stored.row(&id("c")).value.expect("not a tombstone")),
-        );
+        index.load(&id("c"), &stored, stored.row(&id("c")).value.expect("not a tombstone"));
         assert_eq!(index.applications.current, 2, "stored sessions are kept");
         assert_eq!(index.sessions.current, 3);
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_storage::cluster::Members;
-use sluice_storage::{Epoch, LogOffset, Peers, Position, Row};
+use sluice_storage::{Epoch, MemberId, Peers, Position, Presence, Row, RunId};
 use tokio::sync::Notify;
 
 use self::displaced::{DisplacedConnection, DisplacedConnections};
@@ -34,8 +34,6 @@ pub(crate) struct ClaimResult {
     pub(crate) after: SessionRow,
     /// The session now has a durable row. In a cluster, this is always the case.
     pub(crate) has_durable_row: bool,
-    /// In a cluster: the claim has ended a session that was a member of shared groups.
-    pub(crate) was_member: bool,
     /// In a cluster: the limit that the claim exceeds. The claim has to be withdrawn.
     pub(crate) exceeded_limit: Option<SessionLimit>,
 }
@@ -51,8 +49,6 @@ impl ClaimResult {
 #[derive(Debug)]
 pub(crate) struct Directory {
     peers: Arc<Peers>,
-    /// The position of the last membership change before this node loaded its sessions.
-    last_change_at_load: LogOffset,
     index: Mutex<SessionIndex>,
     /// Results of this node's claims that their connections have not fetched yet: at most one for
     /// each client.
@@ -60,8 +56,6 @@ pub(crate) struct Directory {
     /// The clients whose sessions this node is claiming.
     claiming: Mutex<BTreeSet<ClientId>>,
     displaced: DisplacedConnections,
-    /// Node names. Sessions share them to save memory.
-    node_names: Mutex<BTreeSet<Arc<str>>>,
     pending_work: Mutex<PendingWork>,
     work_added: Notify,
 }
@@ -82,7 +76,7 @@ impl Drop for ClaimInProgress<'_> {
     }
 }
 
-/// Work for the task in `claim::ownership`, mostly from the thread that reads the log. Sets and
+/// Work for the task in `claim::ownership`, mostly from the task that reads the log. Sets and
 /// maps hold each session only once.
 #[derive(Debug, Default)]
 pub(crate) struct PendingWork {
@@ -99,13 +93,11 @@ pub(crate) struct PendingWork {
 impl Directory {
     pub(crate) fn new(peers: Arc<Peers>, config: &Config) -> Self {
         Self {
-            last_change_at_load: peers.members().last_change(),
             peers,
             index: Mutex::new(SessionIndex::new(config)),
             claim_results: Mutex::default(),
             claiming: Mutex::default(),
             displaced: DisplacedConnections::default(),
-            node_names: Mutex::default(),
             pending_work: Mutex::default(),
             work_added: Notify::new(),
         }
@@ -115,13 +107,8 @@ impl Directory {
         &self.peers
     }
 
-    /// Whether a node has joined, left or failed since this one loaded its sessions.
-    pub(crate) fn has_changed_since_load(&self, members: &Members) -> bool {
-        members.last_change() != self.last_change_at_load
-    }
-
     /// See [`SessionIndex::load`].
-    pub(crate) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (LogOffset, Bytes)) {
+    pub(crate) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: Bytes) {
         self.index.lock().load(client_id, row, stored);
     }
 
@@ -132,16 +119,11 @@ impl Directory {
         row: &SessionRow,
         encoded: Bytes,
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
-        self.index.lock().claim(client_id, row, (row.epoch.claim_offset(), encoded))
+        self.index.lock().claim(client_id, row, encoded)
     }
 
     /// See [`SessionIndex::update`].
-    pub(crate) fn update(
-        &self,
-        client_id: &ClientId,
-        row: &SessionRow,
-        stored: (LogOffset, Bytes),
-    ) {
+    pub(crate) fn update(&self, client_id: &ClientId, row: &SessionRow, stored: Bytes) {
         self.index.lock().update(client_id, row, stored);
     }
 
@@ -152,11 +134,6 @@ impl Directory {
 
     pub(crate) fn remove(&self, client_id: &ClientId) -> Option<SessionRow> {
         self.index.lock().remove(client_id)
-    }
-
-    /// Returns the position of the session's row in the log, and the encoded row.
-    pub(crate) fn encoded_row(&self, client_id: &ClientId) -> Option<(LogOffset, Bytes)> {
-        self.index.lock().row(client_id)
     }
 
     /// Like [`Self::get`], but returns `None` if this node has ended the session.
@@ -219,11 +196,32 @@ impl Directory {
 
     /// Whether this process wrote the session's latest claim, and that claim has this epoch.
     pub(crate) fn holds_claim(&self, client_id: &ClientId, epoch: Epoch) -> bool {
-        let (node, members) = (self.peers.node(), self.peers.members());
-        let this_run = members.get(node).filter(|member| member.run == self.peers.run());
-        this_run
-            .is_some_and(|member| member.left_at.is_none() && member.joined <= epoch.claim_offset())
-            && self.get(client_id).is_some_and(|row| row.epoch == epoch && *row.node == **node)
+        self.get(client_id).is_some_and(|row| row.epoch == epoch && self.is_own_claim(&row))
+    }
+
+    /// Whether this process wrote the row's claim, rather than another node or an earlier run.
+    pub(crate) fn is_own_claim(&self, row: &SessionRow) -> bool {
+        self.claiming_run(row) == Some(self.peers.run())
+    }
+
+    /// Returns the run that wrote the row's claim, if it is still a member of the cluster.
+    fn claiming_run(&self, row: &SessionRow) -> Option<RunId> {
+        let members = self.peers.members();
+        let node = members.get(&row.node)?;
+        // If the node joined after the claim, it has restarted.
+        (node.left_at.is_none() && node.joined <= row.epoch.claim_offset()).then_some(node.run)
+    }
+
+    /// The state of a session, for its shared groups.
+    pub(crate) fn presence(&self, member: &MemberId) -> Presence {
+        let row = self.get(&ClientId::new(&member.client_id));
+        match row.filter(|row| row.incarnation == member.incarnation) {
+            None => Presence::Ended,
+            Some(row) if row.offline_since_ms.is_none() && self.claiming_run(&row).is_some() => {
+                Presence::Connected(row.epoch)
+            }
+            Some(_) => Presence::Offline,
+        }
     }
 
     /// Call this before a claim is stored. If the returned guard is dropped before the claim's
@@ -272,16 +270,6 @@ impl Directory {
         Some(result)
     }
 
-    /// Returns the shared copy of a node's name.
-    pub(crate) fn node_name(&self, node: &str) -> Arc<str> {
-        let mut names = self.node_names.lock();
-        names.get(node).cloned().unwrap_or_else(|| {
-            let name: Arc<str> = Arc::from(node);
-            names.insert(Arc::clone(&name));
-            name
-        })
-    }
-
     /// See [`DisplacedConnections::take_lost`].
     pub(crate) fn take_lost_connections(&self, members: &Members) -> Vec<DisplacedConnection> {
         self.displaced.take_lost(members)
@@ -304,12 +292,7 @@ impl Directory {
 
     /// Whether the client is connected to another node that is alive.
     pub(crate) fn is_connected_elsewhere(&self, row: &SessionRow) -> bool {
-        if row.offline_since_ms.is_some() || *row.node == **self.peers.node() {
-            return false;
-        }
-        let members = self.peers.members();
-        let node = members.get(&row.node);
-        // If the node joined after the claim, it has restarted, and the connection is gone.
-        node.is_some_and(|node| node.left_at.is_none() && node.joined <= row.epoch.claim_offset())
+        row.offline_since_ms.is_none()
+            && self.claiming_run(row).is_some_and(|run| run != self.peers.run())
     }
 }

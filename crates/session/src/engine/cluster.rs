@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::{Deduplicator, SubscriptionRow, Subscriptions};
-use sluice_storage::{
-    Durability, Epoch, Incarnation, NodeId, Position, Resolver, Row, Table, TableStore,
-};
+use sluice_routing::SubscriptionRow;
+use sluice_storage::{Durability, Epoch, Incarnation, NodeId, Row, Table, TableStore};
+use tokio::time::Instant;
 
 use super::observer::RowObserver;
 use super::unstored::{UnstoredRow, UnstoredSessions};
@@ -17,9 +16,8 @@ use crate::client::conn::Conn;
 use crate::dependencies::Dependencies;
 use crate::directory::Directory;
 use crate::row::format::SessionRow;
-use crate::row::updates::{end_row, resolve_row};
+use crate::row::updates::end_row;
 use crate::state::counter::{SessionLimit, SessionPermit};
-use crate::state::data::SessionData;
 use crate::state::registry::Registry;
 use crate::state::session::Session;
 use crate::state::tables::TableWriter;
@@ -30,8 +28,6 @@ pub(crate) struct Cluster {
     registry: Arc<Registry>,
     directory: Arc<Directory>,
     tables: TableWriter,
-    data: SessionData,
-    subscriptions: Arc<Subscriptions>,
     observer: Arc<RowObserver>,
     unstored: Arc<UnstoredSessions>,
 }
@@ -47,32 +43,9 @@ impl Cluster {
             registry: Arc::clone(registry),
             directory: Arc::clone(directory),
             tables: TableWriter::new(dependencies),
-            data: SessionData::new(dependencies),
-            subscriptions: Arc::clone(&dependencies.subscriptions),
             observer: RowObserver::new(dependencies, directory, registry),
             unstored: Arc::default(),
         })
-    }
-
-    /// Like [`Subscriptions::resolver`], but also ignores a SUBSCRIBE or UNSUBSCRIBE that reaches
-    /// the log after the claim of a newer connection.
-    fn subscription_resolver(&self) -> Resolver {
-        let Resolver { resolve, needs_previous } = Subscriptions::resolver(&self.subscriptions);
-        let directory = Arc::downgrade(&self.directory);
-        let newer_claim = move |row: &Row| {
-            let epoch = SubscriptionRow::epoch(row.value.as_ref()?)?;
-            let (client_id, _) = SubscriptionRow::parse_key(&row.key).ok()?;
-            directory.upgrade()?.epoch(&client_id).filter(|newest| *newest > epoch)
-        };
-        let resolve = move |position: Position, before: Option<&[u8]>, row: Row| {
-            // In a cluster, an epoch is the log offset of its claim. Compare the offsets, because
-            // at startup the directory (this node's view of all sessions) also contains claims that
-            // follow the row.
-            let is_late =
-                newer_claim(&row).is_some_and(|epoch| epoch.claim_offset() < position.offset);
-            if is_late { None } else { resolve(position, before, row) }
-        };
-        Resolver { resolve: Arc::new(resolve), needs_previous }
     }
 
     /// Tells all nodes of a cluster that the session has ended.
@@ -95,33 +68,13 @@ impl Cluster {
 }
 
 impl Engine for Cluster {
-    fn begin_loading(&self, tables: &dyn TableStore) {
-        let sessions = Resolver { resolve: Arc::new(resolve_row), needs_previous: true };
-        tables.set_resolver(Table::Sessions, sessions);
-        tables.set_resolver(Table::Subscriptions, self.subscription_resolver());
-    }
-
-    fn load(
-        &self,
-        client_id: &ClientId,
-        row: &SessionRow,
-        position: Position,
-        encoded: &[u8],
-    ) -> bool {
-        self.observer.load(client_id, row, (position.offset, Bytes::copy_from_slice(encoded)));
-        self.directory.owns(client_id, row)
+    fn load(&self, client_id: &ClientId, row: &SessionRow, encoded: &[u8]) -> bool {
+        self.observer.load(client_id, row, Bytes::copy_from_slice(encoded));
+        false
     }
 
     fn finish_loading(&self, tables: &dyn TableStore) {
         self.observer.register(tables);
-    }
-
-    fn handle_unowned_exchanges(&self, _: &Deduplicator, _: &ClientId, _: Incarnation) {
-        // Every node keeps them, because the client may resume its session on any node.
-    }
-
-    fn is_only_node(&self) -> bool {
-        self.directory.peers().members().alive().count() == 1
     }
 
     fn count(&self) -> u64 {
@@ -182,8 +135,24 @@ impl Engine for Cluster {
         self.directory.is_connected_elsewhere(row)
     }
 
+    fn wait_for_appends<'a>(
+        &self,
+        session: &'a mut Session,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Some(conn) = &session.conn
+                && !conn.settle_appends(deadline).await
+            {
+                // Late outcomes must not change the exchanges of the next connection, which leaves
+                // all duplicates to the dispatcher instead.
+                session.inbound_state = Arc::default();
+            }
+        })
+    }
+
     fn store(&self, client_id: &ClientId, session: &mut Session) {
-        let row = session.prepare_store(client_id, &self.node);
+        let row = session.prepare_store(client_id, &self.node).stamped().row(client_id);
         let retry_info = UnstoredRow { epoch: session.epoch, is_end: false };
         self.tables.put_with_callback(vec![row], self.unstored.callback(client_id, retry_info));
     }
@@ -193,7 +162,6 @@ impl Engine for Cluster {
         // Every node deletes its local state for the session when it reads this row, unless a newer
         // claim precedes the row in the log.
         self.store_end(client_id, session.epoch);
-        self.data.close_exchanges(client_id, session);
     }
 
     fn session_deletion(&self, client_id: &ClientId, epoch: Epoch) -> Row {

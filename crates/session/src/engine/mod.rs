@@ -14,8 +14,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::Deduplicator;
-use sluice_storage::{Durability, Epoch, Incarnation, Position, Row, TableStore};
+use sluice_storage::{Durability, Epoch, Incarnation, Row, TableStore};
+use tokio::time::Instant;
 
 use crate::client::conn::Conn;
 use crate::row::format::SessionRow;
@@ -29,32 +29,12 @@ pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(crate) trait Engine: Send + Sync {
     // === startup ===
 
-    /// Called before the sessions table is loaded.
-    fn begin_loading(&self, tables: &dyn TableStore);
-
-    /// Makes a stored session known to routing. Returns whether this node owns it.
-    fn load(
-        &self,
-        client_id: &ClientId,
-        row: &SessionRow,
-        position: Position,
-        encoded: &[u8],
-    ) -> bool;
+    /// Makes a stored session known to routing. Returns whether it belongs in the registry. A
+    /// cluster node adopts its sessions later, once it has caught up with the log.
+    fn load(&self, client_id: &ClientId, row: &SessionRow, encoded: &[u8]) -> bool;
 
     /// Called after the sessions table is loaded, and before the subscriptions are.
     fn finish_loading(&self, tables: &dyn TableStore);
-
-    /// Handles open QoS 2 exchanges in the log that belong to no session of this node. `key`
-    /// identifies the client in `dedup`.
-    fn handle_unowned_exchanges(
-        &self,
-        dedup: &Deduplicator,
-        key: &ClientId,
-        incarnation: Incarnation,
-    );
-
-    /// Whether no other node is running.
-    fn is_only_node(&self) -> bool;
 
     // === the sessions of all nodes ===
 
@@ -103,7 +83,16 @@ pub(crate) trait Engine: Send + Sync {
 
     // === storage ===
 
-    /// Stores the current row of the session without waiting for the result.
+    /// Waits until the next row of the session will follow all messages of its connection, which
+    /// must have stopped appending.
+    fn wait_for_appends<'a>(
+        &self,
+        session: &'a mut Session,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ()>;
+
+    /// Stores the current row of the session without waiting for the result. In a cluster, this
+    /// makes its pending Wills due.
     fn store(&self, client_id: &ClientId, session: &mut Session);
 
     /// Deletes everything that belongs to a session: subscriptions, queue, QoS 2 exchanges, row.

@@ -1,5 +1,5 @@
 //! In a cluster, applies session rows to the [`Directory`] (this node's view of all sessions) and
-//! to the dispatcher's session handles. The thread that reads the log calls the observer in log
+//! to the session handles. The task that reads the log calls the observer in log
 //! order.
 
 use std::sync::{Arc, Weak};
@@ -7,10 +7,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use sluice_delivery::{SessionHandle, SessionHandles, SessionSnapshot};
 use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::{GroupRedelivery, SubscriptionRow, Subscriptions};
+use sluice_routing::{SubscriptionRow, Subscriptions};
 use sluice_storage::{
-    Incarnation, LogOffset, Position, QueueKey, QueueLifecycle, Row, Table, TableObserver,
-    TableStore,
+    Incarnation, Position, QueueKey, QueueLifecycle, Row, Table, TableObserver, TableStore,
 };
 
 use crate::client::conn::EndReason;
@@ -23,15 +22,10 @@ use crate::state::registry::Registry;
 struct WeakObserver(Weak<RowObserver>);
 
 impl TableObserver for WeakObserver {
-    fn current_value(&self, key: &[u8]) -> Option<(LogOffset, Bytes)> {
-        let observer = self.0.upgrade()?;
-        observer.directory.encoded_row(&ClientId::new(&String::from_utf8_lossy(key)))
-    }
-
-    fn apply(&self, position: Position, row: &Row) {
+    fn apply(&self, _: Position, row: &Row) {
         debug_assert_eq!(row.table, Table::Sessions);
         if let Some(observer) = self.0.upgrade() {
-            observer.apply(position, row);
+            observer.apply(row);
         }
     }
 }
@@ -43,7 +37,6 @@ pub(super) struct RowObserver {
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     queues: Arc<dyn QueueLifecycle>,
-    groups: GroupRedelivery,
 }
 
 impl RowObserver {
@@ -58,7 +51,6 @@ impl RowObserver {
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             queues: Arc::clone(&dependencies.queues.session) as _,
-            groups: dependencies.groups.clone(),
         })
     }
 
@@ -66,9 +58,8 @@ impl RowObserver {
         tables.observe(Table::Sessions, Arc::new(WeakObserver(Arc::downgrade(self))));
     }
 
-    /// Loads a stored row at startup, before clients can connect. `stored` contains the row's log
-    /// offset and its encoded value.
-    pub(super) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: (LogOffset, Bytes)) {
+    /// Loads a stored row at startup, before clients can connect. `stored` is its encoded value.
+    pub(super) fn load(&self, client_id: &ClientId, row: &SessionRow, stored: Bytes) {
         let handle = self.session_handles.ensure(client_id);
         handle.set(SessionSnapshot {
             incarnation: row.incarnation,
@@ -76,7 +67,6 @@ impl RowObserver {
             application: row.is_application(),
             outbox: None,
         });
-        handle.set_claim(&self.directory.node_name(&row.node), row.epoch.claim_offset());
         handle.set_connected_remotely(self.directory.is_connected_elsewhere(row));
         self.directory.load(client_id, row, stored);
     }
@@ -84,16 +74,10 @@ impl RowObserver {
     /// A connection has claimed the session. The connection's epoch is the log offset of the claim.
     fn session_claimed(&self, client_id: &ClientId, new_row: SessionRow, encoded: Bytes) {
         let (before, exceeded_limit) = self.directory.apply_claim(client_id, &new_row, encoded);
-        let is_local = *new_row.node == **self.directory.peers().node();
-        let is_new_handle = self.session_handles.by_client(client_id.as_str()).is_none();
+        let is_local = self.directory.is_own_claim(&new_row);
         let handle = self.session_handles.ensure(client_id);
         let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
-        let mut was_member = false;
         if let Some(old) = before.as_ref().filter(|_| !resumed) {
-            was_member = old.has_left_group() || self.subscriptions.count_shared(handle.id()) > 0;
-            if was_member && !handle.is_persistent() && self.directory.owns(client_id, old) {
-                self.groups.member_replaced(old.incarnation);
-            }
             match is_local {
                 true => self.discard_subscriptions(client_id, &handle, old.incarnation),
                 false => self.subscriptions.remove_all(handle.id()),
@@ -110,22 +94,10 @@ impl RowObserver {
             application: new_row.is_application(),
             outbox: handle.snapshot().outbox.filter(|_| is_local),
         });
-        // For an existing handle, the dispatcher records the owning node when it reaches the claim
-        // in the log.
-        if is_new_handle {
-            handle
-                .set_claim(&self.directory.node_name(&new_row.node), new_row.epoch.claim_offset());
-            handle.set_remote(!is_local);
-        }
-        handle.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
+        handle.set_connected_remotely(self.directory.is_connected_elsewhere(&new_row));
         if is_local {
-            let result = ClaimResult {
-                before,
-                after: new_row,
-                has_durable_row: true,
-                was_member,
-                exceeded_limit,
-            };
+            let result =
+                ClaimResult { before, after: new_row, has_durable_row: true, exceeded_limit };
             self.directory.add_claim_result(client_id, result);
             return;
         }
@@ -137,17 +109,23 @@ impl RowObserver {
         self.directory.add_work(|work| work.clients.insert(client_id.clone()));
     }
 
-    /// The node that owns the session has updated its row, or another node has sent the owner an
-    /// administrator's command (disconnect or remove). `stored` is as in [`Self::load`].
-    fn row_updated(&self, client_id: &ClientId, new_row: &SessionRow, stored: (LogOffset, Bytes)) {
+    /// The node that owns the session has updated its row, or another node has sent the owner a
+    /// command. `stored` is as in [`Self::load`].
+    fn row_updated(&self, client_id: &ClientId, new_row: &SessionRow, stored: Bytes) {
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
             handle.set_connected_remotely(self.directory.is_connected_elsewhere(new_row));
         }
-        if let Some(command) = new_row.command.filter(|_| self.directory.owns(client_id, new_row)) {
+        self.directory.update(client_id, new_row, stored);
+        if !self.directory.owns(client_id, new_row) {
+            return;
+        }
+        if let Some(command) = new_row.command {
             self.directory
                 .add_work(|work| work.commands.insert(client_id.clone(), (new_row.epoch, command)));
+        } else if new_row.offline_since_ms.is_some() {
+            // The session may be waiting for this row, which makes its Will due.
+            self.directory.add_work(|work| work.clients.insert(client_id.clone()));
         }
-        self.directory.update(client_id, new_row, stored);
     }
 
     fn session_ended(&self, client_id: &ClientId) {
@@ -184,13 +162,12 @@ impl RowObserver {
             .add_work(|work| work.subscription_deletions.extend(filters.iter().map(deletion)));
     }
 
-    fn apply(&self, position: Position, row: &Row) {
+    fn apply(&self, row: &Row) {
         let client_id = ClientId::new(&String::from_utf8_lossy(&row.key));
         let Some(value) = &row.value else { return self.session_ended(&client_id) };
         match SessionRow::decode(value) {
             Ok(new_row) if self.directory.epoch(&client_id) == Some(new_row.epoch) => {
-                let stored = (position.offset, value.clone());
-                self.row_updated(&client_id, &new_row, stored);
+                self.row_updated(&client_id, &new_row, value.clone());
             }
             Ok(new_row) => self.session_claimed(&client_id, new_row, value.clone()),
             Err(error) => {

@@ -9,11 +9,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_delivery::{SessionHandles, SessionSnapshot};
 use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::{Deduplicator, SubscriptionRow, Subscriptions};
+use sluice_routing::{SubscriptionRow, Subscriptions};
 use sluice_storage::{
-    AppendOutcome, AtomicEpoch, Durability, Epoch, Incarnation, NodeId, Position, PublishLog, Row,
-    Table, TableStore,
+    AppendOutcome, AtomicEpoch, Durability, Epoch, Incarnation, LocalLog, NodeId, Row, Table,
+    TableStore,
 };
+use tokio::time::Instant;
 
 use super::unstored::{UnstoredRow, UnstoredSessions};
 use super::{BoxFuture, Engine};
@@ -37,7 +38,7 @@ pub(crate) struct SingleNode {
     drain: Arc<Drain>,
     tables: TableWriter,
     data: SessionData,
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     unstored: Arc<UnstoredSessions>,
@@ -51,6 +52,7 @@ pub(crate) struct SingleNode {
 impl SingleNode {
     pub(crate) fn new(
         dependencies: &Dependencies,
+        log: &Arc<dyn LocalLog>,
         registry: &Arc<Registry>,
         drain: &Arc<Drain>,
     ) -> Arc<Self> {
@@ -60,7 +62,7 @@ impl SingleNode {
             drain: Arc::clone(drain),
             tables: TableWriter::new(dependencies),
             data: SessionData::new(dependencies),
-            log: Arc::clone(&dependencies.log),
+            log: Arc::clone(log),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             unstored: Arc::default(),
@@ -133,9 +135,7 @@ impl SingleNode {
 }
 
 impl Engine for SingleNode {
-    fn begin_loading(&self, _: &dyn TableStore) {}
-
-    fn load(&self, client_id: &ClientId, row: &SessionRow, _: Position, _: &[u8]) -> bool {
+    fn load(&self, client_id: &ClientId, row: &SessionRow, _: &[u8]) -> bool {
         // A session with an expiry interval of 0 still has a queue if the interval used to be
         // higher. Log replay must refill that queue, so that the session can return messages to its
         // shared groups. Such a queue may exist in three cases:
@@ -159,20 +159,6 @@ impl Engine for SingleNode {
     }
 
     fn finish_loading(&self, _: &dyn TableStore) {}
-
-    fn handle_unowned_exchanges(
-        &self,
-        dedup: &Deduplicator,
-        key: &ClientId,
-        incarnation: Incarnation,
-    ) {
-        // Their session has ended.
-        dedup.remove_session(key, incarnation);
-    }
-
-    fn is_only_node(&self) -> bool {
-        true
-    }
 
     fn count(&self) -> u64 {
         self.registry.counter(SessionLimit::Sessions).count()
@@ -223,9 +209,15 @@ impl Engine for SingleNode {
         false
     }
 
+    fn wait_for_appends<'a>(&self, _: &'a mut Session, _: Instant) -> BoxFuture<'a, ()> {
+        // Messages and rows are in the same log.
+        Box::pin(async {})
+    }
+
     fn store(&self, client_id: &ClientId, session: &mut Session) {
         // A failure is only logged, because this node does not read the row until it restarts.
-        self.tables.put(vec![session.prepare_store(client_id, &self.node)], "a session's row");
+        let row = session.prepare_store(client_id, &self.node).row(client_id);
+        self.tables.put(vec![row], "a session's row");
     }
 
     fn end(&self, client_id: &ClientId, session: &Session) {

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use bytes::Bytes;
 use sluice_mqtt::ClientId;
-use sluice_routing::{Deduplicator, RetainedTable, Subscriptions};
+use sluice_routing::{Deduplicator, RetainedTable, Router, SubscriptionRow, Subscriptions};
 use sluice_storage::{Position, Row, StorageError, Table, TableStore};
 
 use super::transitions::Lifecycle;
@@ -31,7 +30,7 @@ pub(crate) struct Loader {
     writer: TableWriter,
     subscriptions: Arc<Subscriptions>,
     retained: Arc<RetainedTable>,
-    dedup: Arc<Deduplicator>,
+    router: Router,
 }
 
 impl Loader {
@@ -49,7 +48,7 @@ impl Loader {
             writer: TableWriter::new(dependencies),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             retained: Arc::clone(&dependencies.retained),
-            dedup: Arc::clone(&dependencies.dedup),
+            router: dependencies.router.clone(),
         }
     }
 
@@ -65,40 +64,63 @@ impl Loader {
             Err(error) if first_error.is_ok() => first_error = Err(error),
             Err(_) => {}
         };
-        self.engine.begin_loading(&*self.tables);
-        self.tables.load(Table::Sessions, &mut |position, key, value| {
+        self.tables.load(Table::Sessions, &mut |_, key, value| {
             let client_id = ClientId::new(&String::from_utf8_lossy(key));
-            collect(self.lifecycle.load_session(&client_id, (position, value), will_grace));
+            collect(self.lifecycle.load_session(&client_id, value, will_grace));
         })?;
         self.engine.finish_loading(&*self.tables);
-        load_on_thread(&*self.tables, Table::Subscriptions, |position, key, value| {
-            let is_current = self.subscriptions.load(position, key, value);
-            // A subscription is stale if its session ended while the row was being stored. Delete
-            // such rows.
-            let key = Bytes::copy_from_slice(key);
-            let stale = Row { table: Table::Subscriptions, key, value: None };
-            collect(is_current.map(|is_current| (!is_current).then_some(stale)));
+        self.load_table(Table::Subscriptions, |position, key, value| {
+            collect(self.load_subscription(position, key, value));
         })?;
         self.tables.observe(Table::Subscriptions, Arc::clone(&self.subscriptions) as _);
-        load_on_thread(&*self.tables, Table::Retained, |_, _, value| {
-            collect(self.retained.load(value).map(|()| None));
-        })?;
+        // In a cluster, routing fills the retained table from a log of its own.
+        let loads_retained = self.router.local().is_some();
+        if loads_retained {
+            self.load_table(Table::Retained, |_, _, value| {
+                collect(self.retained.load(value).map(|()| None));
+            })?;
+        }
         first_error?;
-        // Deleting a stale subscription must not remove a new one of the same client with the same
-        // filter. The client can subscribe on another node at any time, so this node deletes stale
-        // rows only if no other node is running.
-        let is_only_node = self.engine.is_only_node();
-        let may_be_written = |row: &Row| row.table != Table::Subscriptions || is_only_node;
-        // Also keep a subscription that has been created again since its stale row was loaded.
-        corrections.retain(|row| may_be_written(row) && !self.subscriptions.contains_row(row));
+        // Keep a subscription that has been created again since its stale row was loaded.
+        corrections.retain(|row| !self.subscriptions.contains_row(row));
         self.writer.put_in_parts(corrections, "sessions and subscriptions updated at startup");
-        self.tables.observe(Table::Retained, Arc::clone(&self.retained) as _);
+        if loads_retained {
+            self.tables.observe(Table::Retained, Arc::clone(&self.retained) as _);
+        }
         Ok(())
+    }
+
+    fn load_table(
+        &self,
+        table: Table,
+        mut apply: impl FnMut(Position, &[u8], &[u8]) + Send,
+    ) -> Result<(), StorageError> {
+        match self.router {
+            Router::Local(_) => load_on_thread(&*self.tables, table, apply),
+            // The rows are already in memory.
+            Router::Cluster(_) => self.tables.load(table, &mut apply),
+        }
+    }
+
+    /// If the subscription has outlived its session, returns the row that deletes it.
+    fn load_subscription(
+        &self,
+        position: Position,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Option<Row>, StorageError> {
+        if self.subscriptions.load(position, key, value)? {
+            return Ok(None);
+        }
+        let (client_id, filter) = SubscriptionRow::parse_key(key)?;
+        let incarnation = SubscriptionRow::decode(value)?.incarnation;
+        Ok(Some(self.engine.subscription_deletion(&client_id, &filter, incarnation)))
     }
 
     /// Restores the packet IDs of the open QoS 2 exchanges found during log replay.
     pub(crate) async fn restore_qos2_exchanges(&self) {
-        let (dedup, registry) = (&self.dedup, &self.registry);
+        let Some(local) = self.router.local() else { return };
+        let (dedup, registry) = (&local.dedup, &self.registry);
         let open = dedup.open_exchanges();
         let mut clients: Vec<_> = open.iter().map(|(key, ..)| key.clone()).collect();
         if clients.iter().any(Deduplicator::is_hash) {
@@ -118,7 +140,8 @@ impl Loader {
         }
         for (key, incarnation, _) in open {
             if !restored.contains(&incarnation) {
-                self.engine.handle_unowned_exchanges(dedup, &key, incarnation);
+                // The session has ended.
+                dedup.remove_session(&key, incarnation);
             }
         }
     }

@@ -2,12 +2,15 @@
 //!
 //! * `timers`: when Wills are due and sessions expire
 //! * `wills`: publishes Wills
-//! * `groups`: returns unacknowledged messages to shared groups
+//! * `groups`: the members of shared groups, with `group_returns` on a single node, and
+//!   `group_leases` in a cluster
 //! * `transitions`: takes a session from connected to offline, and to its end
 //! * `panic`: ends a connection whose task has panicked
 //! * `wall_clock`: stores offline sessions again after the clock has jumped
 //! * `loading`: loads the stored sessions at startup
 
+mod group_leases;
+mod group_returns;
 pub(crate) mod groups;
 pub(crate) mod loading;
 pub(crate) mod panic;

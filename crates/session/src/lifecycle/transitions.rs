@@ -15,9 +15,10 @@ use sluice_delivery::SessionHandles;
 use sluice_events::history::ClientEventKind;
 use sluice_mqtt::codec::{Disconnect, Packet};
 use sluice_mqtt::{ClientId, ReasonCode};
-use sluice_storage::{Epoch, NodeId, Position, Row, StorageError, is_integration};
+use sluice_storage::{Epoch, NodeId, Row, StorageError, is_integration};
 use sluice_telemetry::{clock, metrics, task};
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::groups::GroupMembers;
@@ -42,7 +43,8 @@ pub(crate) struct Lifecycle {
     registry: Arc<Registry>,
     engine: Arc<dyn Engine>,
     members: Arc<GroupMembers>,
-    wills: Arc<Wills>,
+    /// `None` in a cluster, where no node appends a Will.
+    wills: Option<Arc<Wills>>,
     events: Arc<Events>,
     drain: Arc<Drain>,
     data: SessionData,
@@ -56,7 +58,7 @@ impl Lifecycle {
         registry: &Arc<Registry>,
         engine: &Arc<dyn Engine>,
         members: &Arc<GroupMembers>,
-        wills: &Arc<Wills>,
+        wills: Option<Arc<Wills>>,
         events: &Arc<Events>,
         drain: &Arc<Drain>,
     ) -> Arc<Self> {
@@ -66,7 +68,7 @@ impl Lifecycle {
             registry: Arc::clone(registry),
             engine: Arc::clone(engine),
             members: Arc::clone(members),
-            wills: Arc::clone(wills),
+            wills,
             events: Arc::clone(events),
             drain: Arc::clone(drain),
             data: SessionData::new(dependencies),
@@ -77,15 +79,15 @@ impl Lifecycle {
 
     /// Loads one session. If its client was connected when the process ended, the client counts as
     /// offline after `will_grace`. In that case, returns the updated row for the caller to store. A
-    /// session that another node owns is not added to the registry, and its row is not updated.
+    /// cluster node only adds the session to its directory.
     pub(super) fn load_session(
         &self,
         client_id: &ClientId,
-        (position, value): (Position, &[u8]),
+        value: &[u8],
         will_grace: Duration,
     ) -> Result<Option<Row>, StorageError> {
         let mut row = SessionRow::decode(value)?;
-        if !self.engine.load(client_id, &row, position, value) {
+        if !self.engine.load(client_id, &row, value) {
             return Ok(None);
         }
         let was_connected = row.offline_since_ms.is_none();
@@ -140,6 +142,10 @@ impl Lifecycle {
         let mut locked = self.registry.lock(client_id).await;
         if !locked.is_current(conn) {
             return;
+        }
+        if let Some(session) = locked.session() {
+            let deadline = Instant::now() + self.config.append_timeout;
+            self.engine.wait_for_appends(session, deadline).await;
         }
         if self.engine.is_superseded(client_id, conn.epoch) {
             return self.leave_to_other_node(client_id, &mut locked);
@@ -211,7 +217,7 @@ impl Lifecycle {
         }
         self.publish_wills(client_id, session);
         if !session.pending_wills.is_empty() {
-            // `will_stored` calls this function again. Until then, the row must contain the Will.
+            // This function runs again once the Will is stored. Until then, the row contains it.
             return self.timers.set(&mut session.timer_ms, None, client_id);
         }
         if !session.has_expired() {
@@ -241,18 +247,24 @@ impl Lifecycle {
     /// Appends all pending Wills of a session that was taken over, so that they precede the
     /// messages of its new connection (WIL-1).
     pub(crate) fn publish_wills_now(self: &Arc<Self>, client_id: &ClientId, session: &mut Session) {
-        self.wills.retry_now(session);
+        if let Some(wills) = &self.wills {
+            wills.retry_now(session);
+        }
         self.publish_wills(client_id, session);
     }
 
     /// Publishes the pending Wills of the session, unless this node is already doing so.
     fn publish_wills(self: &Arc<Self>, client_id: &ClientId, session: &mut Session) {
+        if session.pending_wills.is_empty() {
+            return;
+        }
+        let Some(wills) = &self.wills else { return self.engine.store(client_id, session) };
         for pending in &session.pending_wills {
             let epoch = pending.epoch;
             if session.is_publishing_will(epoch) {
                 continue;
             }
-            let (in_progress, stored) = self.wills.publish(client_id, pending);
+            let (in_progress, stored) = wills.publish(client_id, pending);
             session.wills_in_progress.push(in_progress);
             let lifecycle = Arc::clone(self);
             let client_id = client_id.clone();
@@ -273,16 +285,27 @@ impl Lifecycle {
         let mut locked = self.registry.lock(client_id).await;
         let Some(session) = locked.session() else { return };
         session.wills_in_progress.retain(|in_progress| in_progress.epoch != epoch);
-        let count_before = session.pending_wills.len();
         session.pending_wills.retain(|pending| pending.epoch != epoch);
-        if session.pending_wills.len() == count_before {
-            // Meanwhile, the session moved to another node and back, and that node published the
-            // Will.
-            return;
-        }
         match session.conn {
             Some(_) => self.engine.store(client_id, session),
             None => self.handle_offline_session(client_id, &mut locked, true),
+        }
+    }
+
+    /// In a cluster: lets an offline session continue once the stored `row` shows that its pending
+    /// Wills have become due.
+    pub(crate) fn row_stored(
+        self: &Arc<Self>,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        row: SessionRow,
+    ) {
+        let Some(session) = locked.session() else { return };
+        let row = row.without_due_wills();
+        let count_before = session.pending_wills.len();
+        session.pending_wills.retain(|pending| row.has_will(pending));
+        if session.pending_wills.len() < count_before {
+            self.handle_offline_session(client_id, locked, false);
         }
     }
 
@@ -368,20 +391,14 @@ impl Lifecycle {
         // The other node continues the session, so its data must not be deleted.
         let resumes = true;
         self.displace(client_id, locked.session().take(), resumes);
-        self.members.forget(client_id);
     }
 
     /// Uses a row from the log to rebuild a session that another node owned.
-    pub(crate) fn session_of_other_node(&self, client_id: &ClientId, row: SessionRow) -> Session {
+    pub(crate) fn session_of_other_node(&self, row: SessionRow) -> Session {
         if row.will.is_some() {
             metrics::LAST_WILL_CLIENTS.inc();
         }
-        if row.has_left_group() {
-            self.members.track_former_member(client_id);
-        }
-        let session = self.registry.existing_session(row);
-        self.data.add_open_exchanges(client_id, &session);
-        session
+        self.registry.existing_session(row)
     }
 
     /// Ends the connection after a panic. Otherwise, the session would stay connected, keep

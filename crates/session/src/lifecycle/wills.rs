@@ -4,6 +4,9 @@
 //! time, the session's row contains the Will, and the session does not end. Therefore, neither a
 //! storage failure nor a crash can lose it (WIL-9). If it is published more than once, the
 //! dispatcher drops all copies but the first (WIL-1).
+//!
+//! Only a single node appends Wills. In a cluster, storing the row makes its pending Wills due, and
+//! the dispatcher of the client's partition routes them (docs/decisions/018).
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -12,8 +15,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
-use sluice_storage::{PendingAppend, Publisher};
-use sluice_telemetry::{Direction, DropReason, metrics};
+use sluice_storage::PendingAppend;
+use sluice_telemetry::{Direction, DropReason, clock, metrics};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -45,7 +48,7 @@ fn is_allowed(session: &Session, will: &WillRow) -> bool {
     session.grant.as_ref().is_none_or(|grant| grant.may_publish_will(will.topic()))
 }
 
-fn count_denied() {
+pub(crate) fn count_denied() {
     metrics::AUTHORIZATION_PUBLISH.inc();
     sluice_telemetry::dropped(DropReason::NotAuthorized, Direction::Inbound, 1);
 }
@@ -135,11 +138,8 @@ impl Wills {
         client_id: &ClientId,
         pending: &PendingWill,
     ) -> (Arc<WillInProgress>, impl Future<Output = bool> + Send + use<>) {
-        let PendingWill { incarnation, epoch, will } = pending;
-        let incarnation = *incarnation;
-        let epoch = *epoch;
-        let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch };
-        let batch = will.batch(Arc::new(publisher));
+        let PendingWill { epoch, ref will, .. } = *pending;
+        let batch = pending.batch(client_id, clock::wall_ms());
         let mut appends = Vec::new();
         let mut is_retained = false;
         if self.publisher.try_charge_quota(&batch) {

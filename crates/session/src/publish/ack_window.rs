@@ -21,7 +21,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::budget::Budget;
-use super::overload::BatchPermit;
 use crate::client::conn::{Conn, EndReason};
 
 /// If the list of pending appends has not grown beyond this, the publisher is probably idle most of
@@ -113,7 +112,6 @@ pub(super) struct Append {
     pub(super) retained: Vec<MessageRef>,
     /// The amount charged to the quota for the batch.
     pub(super) charge: Charge,
-    pub(super) permit: Option<BatchPermit>,
 }
 
 impl AckWindow {
@@ -157,7 +155,7 @@ impl AckWindow {
             is_awaiting_reader: false,
             since,
         });
-        self.conn.set_oldest_append(inner.oldest_unconfirmed());
+        self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
         if is_complete && inner.pending.len() == 1 {
             self.send_completed(&mut inner);
         }
@@ -179,14 +177,13 @@ impl AckWindow {
         self.inner.lock().oldest_unconfirmed()
     }
 
-    /// Exempts a stored append from the append timeout. Such an append only waits for this node to
-    /// read it back from the log, and the log reader stops while routing is stalled. A stall must
-    /// pause publishers (IN-8), not disconnect them.
+    /// Exempts a stored append from the append timeout. Such an append waits for its checks, which
+    /// can depend on a dispatcher. A stall must pause publishers (IN-8), not disconnect them.
     pub(super) fn stop_timeout(&self, append_id: u64) {
         let mut inner = self.inner.lock();
         let Some(pending) = inner.get_mut(append_id) else { return };
         pending.is_awaiting_reader = true;
-        self.conn.set_oldest_append(inner.oldest_unconfirmed());
+        self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
     }
 
     /// Sends the acknowledgements of all completed appends at the front, in order and under one
@@ -224,7 +221,7 @@ impl AckWindow {
         if !ready.is_empty() && !self.conn.is_ended() {
             self.conn.outbox.send_acks(&ready);
         }
-        self.conn.set_oldest_append(inner.oldest_unconfirmed());
+        self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
         self.progress.notify_one();
     }
 
@@ -305,7 +302,6 @@ impl AppendCallback for AckWindow {
             pending.failed = Some(AppendOutcome::InDoubt);
         }
         self.budget.release(append.bytes);
-        append.permit = None;
         tracing::trace!(
             step = 7, client = %self.conn.client_id, append_id, ?outcome, "append completed"
         );
@@ -333,7 +329,7 @@ impl AppendCallback for AckWindow {
         if append_id == first {
             self.send_completed(&mut inner);
         } else {
-            self.conn.set_oldest_append(inner.oldest_unconfirmed());
+            self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
         }
     }
 }

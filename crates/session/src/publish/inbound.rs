@@ -20,15 +20,14 @@ use sluice_storage::{
 use sluice_telemetry::{CountGuard, Direction, DropReason, clock, metrics};
 
 use super::ack_window::{AckWindow, Acks, Append, PendingTotals, release_retained};
+use super::admission::{Admission, BatchSize, Ticket};
+use super::cluster_append::ClusterAppend;
 use super::flow::FlowControl;
 use super::limiter::{LimitDecision, PublishLimiter};
-use super::overload::{BatchPermit, PublishAllowance};
-use super::ownership_check::OwnershipCheck;
 use crate::client::conn::{Conn, EndReason};
 use crate::client::inbound_state::ExchangeState;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
-use crate::directory::Directory;
 
 const ALIAS_OUT_OF_RANGE: DecodeError =
     DecodeError::protocol("topic alias above the announced maximum (MQTT-3.3.2-9)")
@@ -62,16 +61,10 @@ pub(crate) struct Publishing {
     retained: Arc<RetainedTable>,
     subscriptions: Arc<Subscriptions>,
     limits: Arc<RateLimits>,
-    /// Present if other nodes can append messages of the same client.
-    directory: Option<Arc<Directory>>,
 }
 
 impl Publishing {
-    pub(crate) fn new(
-        dependencies: &Dependencies,
-        flow: &Arc<FlowControl>,
-        directory: Option<Arc<Directory>>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(dependencies: &Dependencies, flow: &Arc<FlowControl>) -> Arc<Self> {
         Arc::new(Self {
             config: dependencies.config.clone(),
             flow: Arc::clone(flow),
@@ -80,7 +73,6 @@ impl Publishing {
             retained: Arc::clone(&dependencies.retained),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             limits: Arc::clone(&dependencies.limits),
-            directory,
         })
     }
 
@@ -112,12 +104,11 @@ pub(crate) struct Inbound {
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
-    /// Limits how much the client may publish while a cluster node is overloaded.
-    pub(crate) allowance: PublishAllowance,
-    /// Whether each new QoS 2 message is preceded in the log by a PUBREL for its packet ID. Set for
-    /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
-    /// ID from an earlier connection.
-    prepends_pubrel: bool,
+    /// `None` on a single node.
+    admission: Option<Box<Admission>>,
+    /// The session was resumed in a cluster, so the dispatcher may know of open QoS 2 exchanges
+    /// that this node does not.
+    may_have_moved: bool,
     /// How many more PUBRELs this connection may store for rejected QoS 2 retransmissions. Such a
     /// PUBREL frees the packet ID, in case another node has stored the original PUBLISH. The number
     /// is limited, because any client can set DUP, and rate limits do not apply to these PUBRELs.
@@ -148,7 +139,7 @@ enum DuplicateAction {
 
 /// The messages from the current socket read and their acknowledgements, until the messages are
 /// appended to the log.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct CurrentRead {
     batch: Option<BatchBuilder>,
     acks: Acks,
@@ -156,9 +147,6 @@ struct CurrentRead {
     has_repeats: bool,
     /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
     needs_sync: bool,
-    /// The batch contains a QoS 2 message or a PUBREL. That includes a PUBREL that Sluice stores on
-    /// the client's behalf.
-    has_qos2: bool,
     /// The indexes of the retained messages in the batch.
     retained: Vec<usize>,
     /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
@@ -174,7 +162,7 @@ struct CurrentRead {
     exchanges: usize,
     /// The amount charged to the quota for the batch.
     charge: Charge,
-    permit: Option<BatchPermit>,
+    ticket: Option<Ticket>,
 }
 
 impl Inbound {
@@ -198,10 +186,10 @@ impl Inbound {
             &shared.retained,
             shared.limits.throughput.clone(),
         );
-        let may_have_moved = resumed && shared.directory.is_some();
+        let may_have_moved = resumed && shared.flow.gate().is_some();
         Self {
             limiter: PublishLimiter::new(&shared.limits, &conn.client_id, resends),
-            prepends_pubrel: may_have_moved,
+            may_have_moved,
             releases_left: if may_have_moved { resends } else { 0 },
             shared: Arc::clone(shared),
             conn: Arc::clone(conn),
@@ -216,7 +204,10 @@ impl Inbound {
             pending: window.pending(),
             window,
             has_published: false,
-            allowance: PublishAllowance::new(),
+            admission: shared
+                .flow
+                .gate()
+                .map(|gate| Box::new(Admission::new(gate, &shared.config))),
             repeated_ids: None,
         }
     }
@@ -224,14 +215,6 @@ impl Inbound {
     /// Adds a PUBLISH to the batch, rejects it, or acknowledges it as a duplicate.
     pub(crate) fn publish(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
         self.has_published = true;
-        let result = self.check_and_add(publish)?;
-        if result == PublishResult::Done {
-            self.allowance.count_publish(self.shared.flow.overload(), publish.payload.len());
-        }
-        Ok(result)
-    }
-
-    fn check_and_add(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
         let resolved = self.resolve_alias(publish)?;
         if let Some(topic) = &resolved {
             // A short alias can stand for a long topic, so the size of a read does not limit the
@@ -261,7 +244,7 @@ impl Inbound {
                 return Err(RECEIVE_MAXIMUM);
             }
         }
-        if self.prepends_pubrel && publish.dup && publish.qos == QoS::ExactlyOnce {
+        if self.may_have_moved && publish.dup && publish.qos == QoS::ExactlyOnce {
             // Another node may have stored the first copy, even if this node has no record of it.
             self.current().has_repeats = true;
         }
@@ -482,7 +465,7 @@ impl Inbound {
         let is_new = publish.qos == QoS::ExactlyOnce
             && !publish.dup
             && matches!(exchange, None | Some(ExchangeState::InDoubt));
-        if let Some(id) = publish.packet_id.filter(|_| self.prepends_pubrel && is_new) {
+        if let Some(id) = publish.packet_id.filter(|_| self.may_have_moved && is_new) {
             // A PUBLISH of an earlier connection may have reached the log late and marked this ID
             // as in use. Release the ID, so that the new message is not dropped as a duplicate.
             batch.push_release(id);
@@ -511,7 +494,6 @@ impl Inbound {
         if publish.qos == QoS::ExactlyOnce {
             let state = if repeated { ExchangeState::Repeated } else { ExchangeState::Received };
             current.staged.push((id, state));
-            current.has_qos2 = true;
         }
         let kind = ack_of(publish.qos);
         let reason = ReasonCode::Success;
@@ -527,7 +509,8 @@ impl Inbound {
 
     /// Handles PUBREL, which is stored in the log like the PUBLISH (docs/decisions/015).
     pub(crate) fn release(&mut self, id: PacketId) {
-        let state = self.exchange_state(id);
+        let unknown = self.may_have_moved.then_some(ExchangeState::InDoubt);
+        let state = self.exchange_state(id).or(unknown);
         let reason = match state {
             None if self.conn.version.is_v5() => ReasonCode::PacketIdentifierNotFound,
             None | Some(_) => ReasonCode::Success,
@@ -550,18 +533,18 @@ impl Inbound {
         });
         batch.push_release(id);
         current.needs_sync = true;
-        current.has_qos2 = true;
     }
 
     /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it must
-    /// wait for a [`BatchPermit`], or does not fit into the node's memory budget for messages
+    /// wait for a [`Ticket`], or does not fit into the node's memory budget for messages
     /// awaiting storage. Fails if a newer connection owns the session.
     pub(crate) fn try_flush(&mut self) -> Result<bool, EndReason> {
-        if let Some(weight) = self.required_permit_weight() {
-            let Some(permit) = self.shared.flow.overload().try_acquire(weight) else {
-                return Ok(false);
-            };
-            self.current().permit = Some(permit);
+        if let Some(size) = self.size_to_admit()
+            && let Some(admission) = &mut self.admission
+        {
+            let ticket = admission.try_admit(size, self.shared.flow.is_late());
+            let Some(ticket) = ticket else { return Ok(false) };
+            self.current().ticket = Some(ticket);
         }
         let bytes = self.batch().map(BatchBuilder::bytes);
         let has_memory = bytes.is_none_or(|bytes| self.shared.flow.budget().try_take(bytes));
@@ -579,31 +562,21 @@ impl Inbound {
         let conn = Arc::clone(&self.conn);
         let _pause = conn.mark_paused();
         let _counted = CountGuard::new(&metrics::PAUSED_READERS);
-        if let Some(weight) = self.required_permit_weight() {
-            tokio::select! {
-                biased;
-                permit = self.shared.flow.wait_for_batch_permit(weight) => {
-                    self.current().permit = Some(permit);
-                }
-                // The take-over would discard the batch, so append it without a permit.
-                () = conn.takeover_requested(), if self.allowance.can_extend() => {
-                    self.allowance.extend_for_takeover();
-                }
-            }
+        if let Some(size) = self.size_to_admit()
+            && let Some(admission) = &mut self.admission
+        {
+            let ticket = admission.admit(size, conn.takeover_requested()).await;
+            self.current().ticket = Some(ticket);
         }
         let bytes = self.batch().map_or(0, BatchBuilder::bytes);
         self.shared.flow.budget().take(bytes).await;
         self.append(bytes)
     }
 
-    /// If the batch needs a [`BatchPermit`] and has none yet, returns its *weight*: the number of
-    /// bytes that the permit must cover.
-    fn required_permit_weight(&self) -> Option<u32> {
-        let current = self.current.as_ref()?;
-        if self.shared.directory.is_none() || current.permit.is_some() {
-            return None;
-        }
-        self.allowance.required_permit_weight(current.batch.as_ref()?)
+    /// Returns the size of the batch, unless it already has a [`Ticket`].
+    fn size_to_admit(&self) -> Option<BatchSize> {
+        let current = self.current.as_ref().filter(|current| current.ticket.is_none())?;
+        current.batch.as_ref().map(BatchSize::of)
     }
 
     /// Appends the batch, for which `bytes` were taken from the budget. Fails if a newer connection
@@ -631,14 +604,16 @@ impl Inbound {
 
     /// Submits the batch to the log, without waiting for the outcome. `bytes` is its size.
     fn append_batch(&mut self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
-        self.allowance.start_cooldown_if_large(&batch);
         let batch = batch.finish();
         metrics::PUBLISHED_TOTAL.add(current.publishes);
         self.update_qos2_exchanges(&current.staged);
         let durability =
             if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
         let retained = std::mem::take(&mut current.retained);
-        let callback = self.callback_for(&current);
+        let callback: Arc<dyn AppendCallback> = match current.ticket.take() {
+            Some(ticket) => Arc::new(ClusterAppend::new(&self.window, ticket)),
+            None => Arc::clone(&self.window) as _,
+        };
         // The `AckWindow` holds back the acknowledgements until this append completes.
         let append_id = self.hold_acks(&batch, current, &retained, bytes);
         if retained.is_empty() {
@@ -646,15 +621,6 @@ impl Inbound {
         } else {
             self.append_with_retained(batch, &retained, durability, callback, append_id);
         }
-    }
-
-    fn callback_for(&self, current: &CurrentRead) -> Arc<dyn AppendCallback> {
-        if current.has_qos2
-            && let Some(directory) = &self.shared.directory
-        {
-            return Arc::new(OwnershipCheck::new(directory, &self.conn, &self.window));
-        }
-        Arc::clone(&self.window) as Arc<dyn AppendCallback>
     }
 
     fn update_qos2_exchanges(&self, staged: &[(PacketId, ExchangeState)]) {
@@ -686,7 +652,6 @@ impl Inbound {
             pending_outcomes: if has_separate_rows { 2 } else { 1 },
             retained: messages_at(batch, retained).collect(),
             charge: current.charge,
-            permit: current.permit,
         });
         let client = &self.publisher.client_id;
         let messages = batch.len();
@@ -738,16 +703,10 @@ impl Inbound {
         }
     }
 
-    /// Whether to stop reading because routing is lagging, or a node is overloaded (IN-8). Clients
-    /// that only subscribe are never paused: their acknowledgements reduce the backlog.
+    /// Whether to stop reading because routing is lagging (IN-8). Clients that only subscribe are
+    /// never paused: their acknowledgements reduce the backlog.
     pub(crate) fn must_wait_for_routing(&self) -> bool {
-        (self.has_published && self.shared.flow.is_lagging())
-            || self.allowance.must_pause(self.shared.flow.overload())
-    }
-
-    /// Records that the client has acknowledged a message that it received.
-    pub(crate) fn count_ack(&mut self) {
-        self.allowance.count_ack(self.shared.flow.overload());
+        self.has_published && self.shared.flow.is_lagging()
     }
 
     /// Whether reading has to pause, because the messages of this connection that await storage
@@ -759,8 +718,11 @@ impl Inbound {
 
     /// Whether the batch has to be appended before further messages are added.
     pub(crate) fn batch_is_full(&self) -> bool {
-        self.batch()
-            .is_some_and(|batch| batch.bytes() >= BATCH_BYTES || batch.len() >= BATCH_MESSAGES)
+        self.batch().is_some_and(|batch| {
+            batch.bytes() >= BATCH_BYTES
+                || batch.len() >= BATCH_MESSAGES
+                || self.admission.as_ref().is_some_and(|gate| gate.is_full(BatchSize::of(batch)))
+        })
     }
 
     /// Like [`Self::read_ahead_is_full`], but uses the cached totals, which needs no lock. Called

@@ -1,18 +1,19 @@
 //! Appends messages to the log, and decides when publishers have to wait.
 //!
 //! * `budget`: the memory for messages that are not in the log yet
-//! * `overload`: chooses the clients to pause while a cluster node is overloaded
+//! * `gate`, `admission`: limit the messages that a cluster has not routed yet
 //! * `flow`: pauses and resumes publishers
 //! * `limiter`: the rate limits and the quota, for one connection
-//! * `ack_window`, `ownership_check`: acknowledge messages once they are stored
+//! * `ack_window`, `cluster_append`: acknowledge messages once they are stored
 //! * `inbound`: handles the PUBLISH and PUBREL packets of one connection
 //! * `server`: publishes Wills, and messages of administrators and integrations
 
 mod ack_window;
+mod admission;
 pub(crate) mod budget;
+mod cluster_append;
 pub(crate) mod flow;
+mod gate;
 pub(crate) mod inbound;
 pub(crate) mod limiter;
-mod overload;
-mod ownership_check;
 pub(crate) mod server;

@@ -172,7 +172,7 @@ impl ServerPublisher {
         })
     }
 
-    /// Waits while the dispatcher lags behind the log. Does not wait for a cluster overload to end,
+    /// Waits while the dispatcher lags behind the log. Does not wait at the gate of a cluster,
     /// because a remote broker may drop messages while its bridge is paused. Cancel safe: yes.
     pub async fn wait_for_routing(&self) {
         self.flow.wait_for_routing().await;

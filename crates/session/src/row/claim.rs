@@ -8,7 +8,7 @@ use sluice_storage::{Epoch, Incarnation, Row};
 use sluice_telemetry::clock;
 
 use super::format::{ClaimFields, ClientDetails, SessionRow};
-use super::will::PendingWill;
+use super::will::{PendingWill, WillStamp};
 
 /// The epoch that a claim expects if its node knows of no session for the client (see
 /// [`Claim::expecting`]).
@@ -50,18 +50,13 @@ impl Claim {
     /// Whether this claim would resume the session `known`.
     pub(crate) fn would_resume(&self, known: &SessionRow) -> bool {
         let clean_start = self.0.claim.is_some_and(|claim| claim.clean_start);
-        // A session with an expiry interval of 0 cannot be resumed by a new connection, but it can
-        // move to another node before it ends.
         !clean_start && (known.expiry_s > 0 || is_transfer_only(&self.0))
     }
 
-    /// Turns the claim into one that only moves the existing session to the claiming node, without
-    /// connecting the client. The session keeps the expiry interval that it has when the claim is
-    /// evaluated: a DISCONNECT may change it until then.
-    pub(crate) fn transfer_only(self) -> Self {
-        let claim = self.0.claim.map(|claim| ClaimFields { clean_start: false, ..claim });
-        let offline_since_ms = Some(clock::wall_ms());
-        Self(SessionRow { claim, offline_since_ms, expiry_s: 0, will: None, ..self.0 })
+    /// Like [`SessionRow::stamped`], but discards the Will of the connection with the epoch
+    /// `denied`.
+    pub(crate) fn stamped(self, denied: Option<Epoch>) -> Self {
+        Self(SessionRow { stamp: Some(WillStamp { at_ms: clock::wall_ms(), denied }), ..self.0 })
     }
 
     /// Makes the claim conditional: it takes effect only if the session has no claim newer than
@@ -105,10 +100,23 @@ impl Claim {
             row = row.with_application(before.is_application());
             row = row.with_left_group(before.has_left_group());
         }
-        Some(row.with_pending_wills(wills_after_claim(before, resumes, claim.at_ms)))
+        let mut wills = wills_after_claim(before, resumes, claim.at_ms);
+        let denied = row.stamp.and_then(|stamp| stamp.denied);
+        wills.retain(|pending| Some(pending.epoch) != denied);
+        Some(row.with_pending_wills(wills))
     }
 }
 
+/// Whether the claim that led from `before` to `after` has discarded a Will that was due.
+pub(crate) fn has_denied_will(before: &SessionRow, after: &SessionRow) -> bool {
+    let Some(WillStamp { at_ms, denied: Some(denied) }) = after.stamp else { return false };
+    let resumes = before.incarnation == after.incarnation;
+    before.will.is_some()
+        && wills_after_claim(before, resumes, at_ms).iter().any(|will| will.epoch == denied)
+}
+
+/// Whether a claim only moves the session to another node. The log of an earlier release can
+/// contain such claims.
 fn is_transfer_only(row: &SessionRow) -> bool {
     row.offline_since_ms.is_some() && row.expiry_s == 0
 }
@@ -120,7 +128,7 @@ fn is_transfer_only(row: &SessionRow) -> bool {
 /// resumes the session before the delay is over (MQTT-3.1.3-9). After a node restarts, its
 /// clients have a grace period in which reconnecting cancels their Wills, even with a clean
 /// start.
-pub(crate) fn wills_after_claim(row: &SessionRow, resumes: bool, now_ms: u64) -> Vec<PendingWill> {
+fn wills_after_claim(row: &SessionRow, resumes: bool, now_ms: u64) -> Vec<PendingWill> {
     let mut pending_wills = row.pending_wills.clone();
     let Some(will) = &row.will else { return pending_wills };
     let is_due = match row.offline_since_ms {

@@ -9,7 +9,7 @@ use sluice_mqtt::{ClientId, ProtocolVersion};
 use sluice_storage::{Epoch, Incarnation, Row, StorageError, Table, decode_row, encode_row};
 use sluice_telemetry::clock;
 
-use super::will::{PendingWill, WillRow};
+use super::will::{PendingWill, WillRow, WillStamp};
 
 /// A session with this Session Expiry Interval never expires (MQTT 5 section 3.1.2.11.2).
 pub(crate) const NEVER: u32 = u32::MAX;
@@ -33,23 +33,31 @@ pub(crate) struct SessionRow {
     pub(crate) offline_since_ms: Option<u64>,
     pub(crate) will: Option<Box<WillRow>>,
     /// Wills of earlier connections that are not stored in the log yet. Their number is limited by
-    /// `will::MAX_PENDING_WILLS`.
+    /// `will::MAX_PENDING_WILLS`. See also `stamp`.
     pub(crate) pending_wills: Vec<PendingWill>,
     /// Present if this row is a claim that has not been evaluated yet. Only a cluster stores such
     /// rows. Their effect depends on the rows before them in the log.
     pub(super) claim: Option<ClaimFields>,
     /// In a cluster: details of the client for the other nodes.
     pub(crate) client: Option<Box<ClientDetails>>,
-    /// In a cluster: a command that an administrator has sent from another node.
+    /// In a cluster: a command from another node.
     pub(crate) command: Option<SessionCommand>,
-    /// The authenticated identity, such as a user name, that owns the session. This field must stay
-    /// the last one, because rows written by earlier builds do not have it.
+    /// The authenticated identity, such as a user name, that owns the session. Rows of earlier
+    /// builds end before this field.
     #[serde(deserialize_with = "missing_as_none")]
     pub(crate) owner: Option<Arc<str>>,
+    /// If present, this row makes its `pending_wills` due, and a dispatcher of the cluster routes
+    /// them. A single node and earlier builds omit this field, so it must stay the last one.
+    #[serde(deserialize_with = "missing_as_none", skip_serializing_if = "Option::is_none")]
+    pub(super) stamp: Option<WillStamp>,
 }
 
-/// Reads the last field, which is missing in rows of earlier builds.
-fn missing_as_none<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Arc<str>>, D::Error> {
+/// Reads a field before which a row may end.
+fn missing_as_none<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
     Ok(Option::deserialize(from).unwrap_or_default())
 }
 
@@ -73,6 +81,9 @@ pub(crate) enum SessionCommand {
     Disconnect,
     /// End the session.
     Remove,
+    /// The client is connecting to another node. Handle the packets that it has sent, and then
+    /// store the row again, which removes the command.
+    HandOver,
 }
 
 /// The CONNECT's Clean Start flag and wall-clock time, which determine the effect of its claim.
@@ -123,6 +134,7 @@ impl SessionRow {
             client: None,
             command: None,
             owner: None,
+            stamp: None,
         }
     }
 
@@ -132,6 +144,24 @@ impl SessionRow {
 
     pub(crate) fn with_pending_wills(self, pending_wills: Vec<PendingWill>) -> Self {
         Self { pending_wills, ..self }
+    }
+
+    /// Makes the pending Wills due when this row takes effect in a cluster.
+    pub(crate) fn stamped(self) -> Self {
+        Self { stamp: Some(WillStamp { at_ms: clock::wall_ms(), denied: None }), ..self }
+    }
+
+    /// Removes the Wills that this row has made due. They no longer concern the session.
+    pub(crate) fn without_due_wills(mut self) -> Self {
+        if self.stamp.take().is_some() {
+            self.pending_wills.clear();
+        }
+        self
+    }
+
+    /// Whether the row still contains this Will, pending or not.
+    pub(crate) fn has_will(&self, pending: &PendingWill) -> bool {
+        self.pending_wills.contains(pending) || (pending.epoch == self.epoch && self.will.is_some())
     }
 
     /// When the session expires if the client does not reconnect. `None` if the client is

@@ -4,12 +4,15 @@
 //! * `will`: Wills, as a row contains them
 //! * `format`: the row of a session, and its encoding
 //! * `claim`: the rules by which a new connection replaces that row
-//! * `updates`: the effect of a row that is read from the log of a cluster
+//! * `updates`, `subscriptions`: the effect of a row that is read from the log of a cluster
+//! * `route`: what a row means for the dispatchers of a cluster
 //! * `offline`: rows for imports and backups
 
 pub(crate) mod claim;
 pub(crate) mod format;
 pub(crate) mod offline;
+pub(crate) mod route;
+pub(crate) mod subscriptions;
 pub(crate) mod updates;
 pub(crate) mod will;
 

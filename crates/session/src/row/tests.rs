@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::{ClientId, ProtocolVersion};
+use sluice_mqtt::{ClientId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter};
+use sluice_routing::SubscriptionRow;
 use sluice_storage::{Epoch, Incarnation, LogOffset, Position, Row};
 use sluice_telemetry::clock;
 
 use super::claim::Claim;
 use super::format::{ClientDetails, NEVER, SessionCommand, SessionRow};
-use super::updates::{command_row, end_row, resolve_row};
+use super::route::{session_route, without_wills};
+use super::subscriptions::resolve_subscription;
+use super::updates::{command_row, end_row, resolve_session};
 use super::will::{PendingWill, WillRow};
 
 fn claim(clean_start: bool, node: &str, expiry_s: u32) -> Row {
@@ -26,27 +29,38 @@ fn claim(clean_start: bool, node: &str, expiry_s: u32) -> Row {
     Claim::new(row, clean_start).row(&ClientId::new("c"))
 }
 
+fn will(delay_s: u32) -> WillRow {
+    WillRow {
+        delay_s,
+        topic: "w".into(),
+        payload: vec![1],
+        qos: 1,
+        retain: false,
+        expiry_s: None,
+        properties: vec![],
+    }
+}
+
 fn at(offset: u64) -> Position {
     Position { partition: 0, offset: LogOffset::new(offset) }
 }
 
 fn resolved(before: Option<&Row>, position: u64, row: Row) -> Option<Row> {
     let before = before.and_then(|row| row.value.as_deref());
-    resolve_row(at(position), before, row).map(|found| found.row)
+    resolve_session(at(position), before, row)
 }
 
 fn read(row: &Row) -> SessionRow {
     SessionRow::decode(row.value.as_ref().expect("not a tombstone")).expect("the row is valid")
 }
 
-/// SHR-5: a claim that only moves a session to another node does not end the session, whatever
-/// its expiry interval. Otherwise, its messages would never be returned to their shared groups.
+/// SHR-5: earlier releases wrote claims that only move a session to another node. Such a claim
+/// does not end the session, whatever its expiry interval.
 #[test]
 fn a_transfer_keeps_a_session_whose_expiry_has_changed_meanwhile() {
     let client_id = ClientId::new("c");
     let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
-    let transfer =
-        Claim(read(&claim(true, "b", 300))).transfer_only().expecting(Some(Epoch::new(10)));
+    let transfer = SessionRow { offline_since_ms: Some(6), ..read(&claim(false, "b", 0)) };
     for expiry_s in [0, 60, 90] {
         let offline = SessionRow { offline_since_ms: Some(5), expiry_s, ..read(&first) };
         let moved = resolved(Some(&offline.row(&client_id)), 20, transfer.row(&client_id));
@@ -191,15 +205,7 @@ fn late_rows_of_an_earlier_connection_are_ignored() {
 #[test]
 fn a_late_row_does_not_undo_a_disconnect() {
     let client = ClientId::new("c");
-    let will = WillRow {
-        delay_s: 0,
-        topic: "w".into(),
-        payload: vec![1],
-        qos: 1,
-        retain: false,
-        expiry_s: None,
-        properties: vec![],
-    };
+    let will = will(0);
     let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
     let late = SessionRow { will: Some(Box::new(will)), ..read(&first) }.with_left_group(true);
     let offline = SessionRow { offline_since_ms: Some(5), expiry_s: 90, ..read(&first) };
@@ -240,15 +246,7 @@ fn a_claim_keeps_the_will_of_the_displaced_connection() {
 
     let version = ProtocolVersion::V5;
     let with_will = |delay_s, state: ClientState| {
-        let will = WillRow {
-            delay_s,
-            topic: "w".into(),
-            payload: vec![1],
-            qos: 1,
-            retain: false,
-            expiry_s: None,
-            properties: vec![],
-        };
+        let will = will(delay_s);
         let will = Some(Box::new(will));
         let since_ms = match state {
             Connected => None,
@@ -316,4 +314,81 @@ fn a_session_row_survives_encoding() {
     let owned = row.owned_by(Some("user:u".into()));
     let stored = owned.row(&ClientId::new("c")).value.expect("not a tombstone");
     assert_eq!(SessionRow::decode(&stored).expect("the row is valid"), owned);
+}
+
+/// The rows of a connection with epoch 10: while it has a Will, and once that is pending.
+fn rows_with_will() -> (SessionRow, SessionRow) {
+    let row = read(&resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid"));
+    let will = Box::new(will(0));
+    let pending =
+        PendingWill { incarnation: row.incarnation, epoch: row.epoch, will: will.clone() };
+    let offline = SessionRow { offline_since_ms: Some(5), ..row.clone() };
+    (SessionRow { will: Some(will), ..row }, offline.with_pending_wills(vec![pending]))
+}
+
+/// Applies `rows` after `first`, and returns how many Wills each makes due.
+fn due_wills(first: &SessionRow, rows: &[&Row]) -> Vec<usize> {
+    let client = ClientId::new("c");
+    let mut current = first.row(&client);
+    let apply = |(row, position): (&&Row, u64)| {
+        let Some(row) = resolved(Some(&current), position, Row::clone(row)) else { return 0 };
+        current = row;
+        let value = current.value.as_ref().expect("not a tombstone");
+        session_route(&client, value).expect("the row is valid").due_wills.len()
+    };
+    rows.iter().zip(11..).map(apply).collect()
+}
+
+/// WIL-1: rows are repeated after a failure, and can then reach the log in any order.
+#[test]
+fn only_one_row_makes_a_will_due() {
+    let client = ClientId::new("c");
+    let (connected, pending) = rows_with_will();
+    let stamped = |row: SessionRow| row.stamped().row(&client);
+    let due = stamped(pending.clone());
+    let cancelled = stamped(pending.with_pending_wills(Vec::new()));
+    let delayed = stamped(SessionRow { offline_since_ms: Some(5), ..connected.clone() });
+    let command = command_row(&client, connected.epoch, SessionCommand::Disconnect);
+    let claim = |denied| Claim(read(&claim(false, "b", 60))).stamped(denied).row(&client);
+    let (claim, denying) = (claim(None), claim(Some(connected.epoch)));
+    assert_eq!(due_wills(&connected, &[&delayed, &due, &due, &delayed, &claim]), [0, 1, 0, 0, 0]);
+    assert_eq!(due_wills(&connected, &[&due, &command, &claim]), [1, 0, 0]);
+    assert_eq!(due_wills(&connected, &[&claim, &due, &claim]), [1, 0, 0]);
+    assert_eq!(due_wills(&connected, &[&cancelled, &due, &claim]), [0, 0, 0]);
+    assert_eq!(due_wills(&connected, &[&denying, &due]), [0, 0]);
+}
+
+/// WIL-9: rows of earlier releases have no stamp.
+#[test]
+fn a_pending_will_of_an_earlier_release_becomes_due_unless_it_was_published() {
+    let client = ClientId::new("c");
+    let (connected, pending) = rows_with_will();
+    let (earlier, due) = (pending.row(&client), pending.stamped().row(&client));
+    let claim = Claim(read(&claim(false, "b", 60))).stamped(None).row(&client);
+    assert_eq!(due_wills(&connected, &[&earlier, &due, &due]), [0, 1, 0]);
+    assert_eq!(due_wills(&connected, &[&earlier, &claim, &claim]), [0, 1, 0]);
+    let value = without_wills(earlier.value.as_ref().expect("not a tombstone"), |_| true).ok();
+    assert_eq!(due_wills(&read(&Row { value, ..earlier }), &[&due, &claim]), [0, 0]);
+}
+
+#[test]
+fn late_subscription_rows_do_not_affect_the_current_connection() {
+    let (client, filter) = (ClientId::new("c"), TopicFilter::new("t").expect("a valid filter"));
+    let first = resolved(None, 10, claim(false, "a", 60));
+    let session = resolved(first.as_ref(), 20, claim(false, "b", 60)).and_then(|row| row.value);
+    let deletion = |number| SubscriptionRow::deletion(&client, &filter, Incarnation::new(number));
+    let addition = |number| {
+        let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
+        let row = SubscriptionRow { options, incarnation: Incarnation::new(number), since: None };
+        Row { value: Some(row.encode()), ..deletion(number) }
+    };
+    let replaces = |before: Row, row: Row| {
+        resolve_subscription(session.as_deref(), before.value.as_deref(), row).is_some()
+    };
+    for row in [addition(10), deletion(10)] {
+        assert!(!replaces(addition(10), SubscriptionRow::with_epoch(row.clone(), Epoch::new(10))));
+        assert!(replaces(addition(10), SubscriptionRow::with_epoch(row, Epoch::new(20))));
+    }
+    assert!(!replaces(addition(10), addition(5)) && !replaces(addition(10), deletion(5)));
+    assert!(replaces(addition(5), deletion(5)), "the subscription of an ended session");
 }

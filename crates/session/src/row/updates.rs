@@ -1,10 +1,8 @@
 //! The rows that end a session or carry a command, and the effect of each row in a cluster's log.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use sluice_mqtt::ClientId;
-use sluice_storage::{Epoch, Position, ResolvedRow, Row, Table, encode_row};
+use sluice_storage::{Epoch, Position, Row, Table, encode_row};
 
 use super::claim::Claim;
 use super::format::{SessionCommand, SessionRow, session_key};
@@ -27,6 +25,7 @@ pub(crate) fn command_row(client_id: &ClientId, epoch: Epoch, command: SessionCo
     let code = match command {
         SessionCommand::Disconnect => 0,
         SessionCommand::Remove => 1,
+        SessionCommand::HandOver => 2,
     };
     let value = Bytes::from([&[COMMAND, code], &epoch.get().to_le_bytes()[..]].concat());
     Row { table: Table::Sessions, key: session_key(client_id), value: Some(value) }
@@ -38,8 +37,16 @@ pub(crate) fn command_row(client_id: &ClientId, epoch: Epoch, command: SessionCo
 fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
     let (&code, epoch) = value.split_first()?;
     let epoch = Epoch::new(u64::from_le_bytes(epoch.try_into().ok()?));
-    let command = if code == 0 { SessionCommand::Disconnect } else { SessionCommand::Remove };
     let known = known.filter(|known| known.epoch == epoch)?;
+    let command = match code {
+        0 => SessionCommand::Disconnect,
+        1 => SessionCommand::Remove,
+        // The other commands end the connection, and must not be replaced.
+        2 if known.command.is_none() && known.offline_since_ms.is_none() => {
+            SessionCommand::HandOver
+        }
+        _ => return None,
+    };
     Some(SessionRow { command: Some(command), ..known })
 }
 
@@ -48,48 +55,52 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
 ///
 /// A claim is evaluated with its log offset as the epoch. A tombstone always takes effect. Any
 /// other row takes effect only if it has the epoch of the newest claim.
-pub(crate) fn resolve_row(
-    position: Position,
-    before: Option<&[u8]>,
-    row: Row,
-) -> Option<ResolvedRow> {
+pub fn resolve_session(position: Position, before: Option<&[u8]>, row: Row) -> Option<Row> {
+    let Some(value) = &row.value else { return Some(row) };
     let known = before.and_then(|value| SessionRow::decode(value).ok());
-    let Some(value) = &row.value else { return Some(ResolvedRow { row, claimant: None }) };
-    if let Some((&ENDED, epoch)) = value.split_first() {
-        let epoch = Epoch::new(u64::from_le_bytes(epoch.try_into().ok()?));
-        known.filter(|known| known.epoch == epoch)?;
-        return Some(ResolvedRow { row: Row { value: None, ..row }, claimant: None });
-    }
-    if let Some((&COMMAND, command)) = value.split_first() {
-        let value = encode_row(&with_command(known, command)?);
-        return Some(ResolvedRow { row: Row { value: Some(value), ..row }, claimant: None });
-    }
-    let mut new_row = SessionRow::decode(value).ok()?;
-    if new_row.claim.is_none() {
-        let known = known.filter(|known| known.epoch == new_row.epoch)?;
-        if known.offline_since_ms.is_some() && new_row.offline_since_ms.is_none() {
-            // This row shows an offline client as connected, but only a claim can reconnect a
-            // client. The row is therefore outdated: its append was in doubt, and reached the log
-            // late. Keep only its `LEFT_GROUP` flag, because the UNSUBSCRIBE in the same record
-            // still takes effect.
-            new_row = known.clone().with_left_group(new_row.has_left_group());
+    let known = known.map(SessionRow::without_due_wills);
+    let new_row = match value.split_first()? {
+        (&ENDED, epoch) => {
+            let epoch = Epoch::new(u64::from_le_bytes(epoch.try_into().ok()?));
+            return (known?.epoch == epoch).then_some(Row { value: None, ..row });
         }
-        // The node that wrote this row may not yet have read the row that set `LEFT_GROUP`.
-        if known.has_left_group() {
-            new_row = new_row.with_left_group(true);
-        }
-        if known.has_queue() && !new_row.has_queue() {
-            new_row.keep_queue();
-        }
-        // A node may write this row on behalf of one that has left the cluster. Keep the node, the
-        // client details and the owner that the claim recorded.
-        new_row.node = known.node;
-        new_row.client = known.client;
-        new_row.owner = known.owner;
-        let row = Row { value: Some(encode_row(&new_row)), ..row };
-        return Some(ResolvedRow { row, claimant: None });
+        (&COMMAND, command) => with_command(known, command)?,
+        _ => match SessionRow::decode(value).ok()? {
+            claim if claim.claim.is_some() => {
+                Claim(claim).evaluate(known.as_ref(), Epoch::at(position.offset))?
+            }
+            update => updated(known.filter(|known| known.epoch == update.epoch)?, update),
+        },
+    };
+    Some(Row { value: Some(encode_row(&new_row)), ..row })
+}
+
+/// Applies a row of the session's newest connection.
+fn updated(known: SessionRow, mut new_row: SessionRow) -> SessionRow {
+    if new_row.stamp.is_some() {
+        // Rows are repeated, can be late, and can come from two nodes. Only the first one that
+        // cancels a Will or makes it due counts.
+        new_row.pending_wills.retain(|pending| known.has_will(pending));
+        new_row.will = new_row.will.filter(|_| known.will.is_some());
     }
-    let new_row = Claim(new_row).evaluate(known.as_ref(), Epoch::at(position.offset))?;
-    let claimant = Some(Arc::from(&*new_row.node));
-    Some(ResolvedRow { row: Row { value: Some(encode_row(&new_row)), ..row }, claimant })
+    if known.offline_since_ms.is_some() && new_row.offline_since_ms.is_none() {
+        // This row shows an offline client as connected, but only a claim can reconnect a
+        // client. The row is therefore outdated: its append was in doubt, and reached the log
+        // late. Keep only its `LEFT_GROUP` flag, because the UNSUBSCRIBE in the same record
+        // still takes effect.
+        new_row = known.clone().with_left_group(new_row.has_left_group());
+    }
+    // The node that wrote this row may not yet have read the row that set `LEFT_GROUP`.
+    if known.has_left_group() {
+        new_row = new_row.with_left_group(true);
+    }
+    if known.has_queue() && !new_row.has_queue() {
+        new_row.keep_queue();
+    }
+    // A node may write this row on behalf of one that has left the cluster. Keep the node, the
+    // client details and the owner that the claim recorded.
+    new_row.node = known.node;
+    new_row.client = known.client;
+    new_row.owner = known.owner;
+    new_row
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::QoS;
+use sluice_mqtt::{ClientId, QoS};
 use sluice_routing::RetainedTable;
 use sluice_storage::{
     Batch, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
 };
-use sluice_telemetry::{Direction, DropReason, clock};
+use sluice_telemetry::{Direction, DropReason};
 
 /// A session with this many pending Wills cannot be taken over. Otherwise, every take-over would
 /// add one while storage is unavailable.
@@ -52,10 +52,10 @@ impl WillRow {
         self.topic.len() + self.payload.len() + self.properties.len()
     }
 
-    /// Returns a batch with the Will. Its expiry counts from now, the time of its publication
+    /// Returns a batch with the Will. Its expiry counts from `at_ms`, the time of its publication
     /// (MQTT 5 section 3.1.3.2.4).
-    pub(crate) fn batch(&self, publisher: Arc<Publisher>) -> Arc<Batch> {
-        let mut builder = BatchBuilder::new(publisher, clock::wall_ms());
+    pub(crate) fn batch(&self, publisher: Arc<Publisher>, at_ms: u64) -> Arc<Batch> {
+        let mut builder = BatchBuilder::new(publisher, at_ms);
         builder.push(&MessageView {
             kind: MessageKind::Will,
             qos: QoS::from_bits(self.qos).unwrap_or(QoS::AtMostOnce),
@@ -100,6 +100,24 @@ pub(crate) struct PendingWill {
     /// The epoch of the connection that set the Will.
     pub(crate) epoch: Epoch,
     pub(crate) will: Box<WillRow>,
+}
+
+impl PendingWill {
+    /// See [`WillRow::batch`].
+    pub(crate) fn batch(&self, client_id: &ClientId, at_ms: u64) -> Arc<Batch> {
+        let Self { incarnation, epoch, .. } = *self;
+        let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch };
+        self.will.batch(Arc::new(publisher), at_ms)
+    }
+}
+
+/// What only the writer of a row knows about the Wills that the row makes due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct WillStamp {
+    /// Their time of publication.
+    pub(super) at_ms: u64,
+    /// In a claim: the connection with this epoch may no longer publish its Will.
+    pub(super) denied: Option<Epoch>,
 }
 
 /// Whether a session with these pending Wills accepts a connection that has a Will.

@@ -22,6 +22,8 @@ pub(crate) struct Deadlines {
     pub(super) read: Instant,
     /// For the end of a previous connection to another node.
     pub(crate) disconnect: Instant,
+    /// In a cluster: for the last messages of the previous connection to be stored, on any node.
+    pub(crate) hand_over: Instant,
     /// For the claim as a whole.
     pub(crate) claim: Instant,
 }
@@ -30,10 +32,16 @@ impl Deadlines {
     pub(crate) fn from_now(config: &Config) -> Self {
         let now = Instant::now();
         let claim_timeout = config.claim_timeout;
-        // Leave at least half of the time for storing the claim.
+        // Leave time for storing the claim.
         let read = now + READ_WAIT.min(claim_timeout / 2);
         let disconnect = now + config.disconnect_wait.min(claim_timeout / 2);
-        Self { read, disconnect, claim: now + claim_timeout }
+        let hand_over = now + claim_timeout * 3 / 4;
+        Self { read, disconnect, hand_over, claim: now + claim_timeout }
+    }
+
+    /// The deadlines of the node that a client is leaving.
+    pub(crate) fn for_hand_over(config: &Config) -> Self {
+        Self { read: Instant::now() + config.claim_timeout / 2, ..Self::from_now(config) }
     }
 
     /// Returns the `read` deadline, extended if less than [`MIN_READ_WAIT`] is left. The extension

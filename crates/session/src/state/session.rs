@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_security::Grant;
-use sluice_storage::{Epoch, Incarnation, NodeId, QueueKey, Row};
+use sluice_storage::{Epoch, Incarnation, NodeId, QueueKey};
 use sluice_telemetry::clock;
 use thin_vec::ThinVec;
 use tokio::task::JoinHandle;
@@ -78,6 +78,7 @@ impl Session {
         permit: Arc<SessionPermit>,
         application: Option<Arc<SessionPermit>>,
     ) -> Self {
+        let row = row.without_due_wills();
         Self {
             incarnation: row.incarnation,
             epoch: row.epoch,
@@ -188,9 +189,9 @@ impl Session {
     }
 
     /// Returns the table row to store for the session, which has a durable row from here on.
-    pub(crate) fn prepare_store(&mut self, client_id: &ClientId, node: &NodeId) -> Row {
+    pub(crate) fn prepare_store(&mut self, client_id: &ClientId, node: &NodeId) -> SessionRow {
         self.has_durable_row = true;
         self.update_memory_use(client_id);
-        self.row(&node.0).row(client_id)
+        self.row(&node.0)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sluice_limits::BATCH_BYTES;
-use sluice_routing::RetainedTable;
+use sluice_routing::{RetainedTable, Router};
 use sluice_storage::{
     AppendCallback, AppendOutcome, Durability, PendingAppend, Position, Row, TableStore,
     WarnOnFailure, pending_append,
@@ -15,11 +15,14 @@ use crate::dependencies::Dependencies;
 
 /// The maximum number of rows in one write of [`TableWriter::put_in_parts`].
 const MAX_ROWS_PER_WRITE: usize = 1000;
+/// The pause before markers that could not be stored are appended again.
+const MARKER_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Writes table rows, with or without waiting for the result.
 pub(crate) struct TableWriter {
     tables: Arc<dyn TableStore>,
     retained: Arc<RetainedTable>,
+    router: Router,
     append_timeout: Duration,
 }
 
@@ -28,6 +31,7 @@ impl TableWriter {
         Self {
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),
+            router: dependencies.router.clone(),
             append_timeout: dependencies.config.append_timeout,
         }
     }
@@ -85,6 +89,29 @@ impl TableWriter {
     ) -> Option<Position> {
         let pending = self.retained.with_exclusive_order_lock(|| self.begin_put(rows, durability));
         self.wait(pending).await
+    }
+
+    /// Like [`Self::put_ordered`], but also waits until the rows apply to all later messages.
+    pub(crate) async fn put_subscriptions(
+        &self,
+        rows: Vec<Row>,
+        durability: Durability,
+    ) -> Option<Position> {
+        let in_effect = async {
+            let position = self.put_ordered(rows, durability).await?;
+            self.wait_until_in_effect().await;
+            Some(position)
+        };
+        tokio::time::timeout(self.append_timeout, in_effect).await.ok()?
+    }
+
+    /// Waits until the rows that are stored by now apply to every message that is published from
+    /// then on. A single node has one log for both, so it need not wait. Cancel safe: yes.
+    pub(crate) async fn wait_until_in_effect(&self) {
+        let Router::Cluster(cluster) = &self.router else { return };
+        while cluster.mark_all().await.is_err() {
+            tokio::time::sleep(MARKER_RETRY_PAUSE).await;
+        }
     }
 
     async fn wait(&self, mut pending: PendingAppend) -> Option<Position> {

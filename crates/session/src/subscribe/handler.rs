@@ -14,7 +14,7 @@ use sluice_mqtt::{
 use sluice_routing::{
     GroupQuota, GroupReservation, SubscriptionRow, Subscriptions, subscription_bytes,
 };
-use sluice_storage::{Durability, NodeId, Row, Table};
+use sluice_storage::{Durability, NodeId, Position, Row, Table};
 use sluice_telemetry::metrics;
 
 use super::pipelined::SubscriptionChange;
@@ -124,7 +124,10 @@ impl SubscribeHandler<'_> {
     /// Locks the session while its subscriptions change. A row from this connection therefore
     /// cannot follow the claim of a newer connection to this node, and the session cannot end while
     /// a row is being stored. The lock is held no longer than the timeout of one append.
-    async fn lock(&self) -> Result<Locked<'_>, EndReason> {
+    async fn lock(&self, changes_groups: bool) -> Result<Locked<'_>, EndReason> {
+        if changes_groups {
+            self.conn.attached().await?;
+        }
         let locked = self.shared.registry.lock(self.client_id()).await;
         if locked.is_current(self.conn) { Ok(locked) } else { Err(EndReason::TakenOver) }
     }
@@ -132,7 +135,8 @@ impl SubscribeHandler<'_> {
     /// Stores the subscriptions in one write, answers each packet with a SUBACK, and starts to send
     /// retained messages. No filter may occur in two of the packets.
     pub(crate) async fn subscribe(&self, packets: &[Subscribe]) -> Result<(), EndReason> {
-        let _locked = self.lock().await?;
+        let changes_groups = has_shared_filter(packets);
+        let _locked = self.lock(changes_groups).await?;
         let is_v5 = self.conn.version == ProtocolVersion::V5;
         let forbids_shares = is_v5 && !self.shared.config.shared_subscriptions;
         let is_allowed = |packet: &&Subscribe| {
@@ -171,19 +175,21 @@ impl SubscribeHandler<'_> {
             answers
                 .push((Suback { packet_id: packet.packet_id, codes, properties: None }, retained));
         }
-        let is_stored = rows.is_empty() || self.put(rows).await;
+        let stored = if rows.is_empty() { None } else { self.put(rows).await };
         drop(new_groups);
-        self.shared.members.update_group_gauge(self.conn);
+        if changes_groups {
+            self.shared.members.subscriptions_changed(self.conn).await;
+        }
         let all_are_allowed = answers.len() == packets.len();
         for (mut suback, retained) in answers {
-            if !is_stored {
+            if stored.is_none() {
                 for code in suback.codes.iter_mut().filter(|code| !code.is_error()) {
                     *code = ReasonCode::UnspecifiedError;
                 }
             }
             self.conn.outbox.control(&Packet::Suback(suback));
-            if let Some((filters, sender)) = retained.filter(|_| is_stored) {
-                self.shared.replayer.replay(self.conn, handle.id(), filters, sender);
+            if let (Some((filters, sender)), Some(position)) = (retained, stored) {
+                self.shared.replayer.replay(self.conn, handle.id(), filters, sender, position);
             }
         }
         if all_are_allowed { Ok(()) } else { Err(EndReason::ProtocolError(SHARES_DISABLED)) }
@@ -314,14 +320,14 @@ impl SubscribeHandler<'_> {
         is_required.then(|| filter.clone())
     }
 
-    /// Stores the rows. Returns `false` if they are not stored, if the outcome is in doubt, or if a
+    /// Stores the rows. Returns `None` if they are not stored, if the outcome is in doubt, or if a
     /// connection to another node has claimed the session meanwhile.
-    async fn put(&self, rows: Vec<Row>) -> bool {
+    async fn put(&self, rows: Vec<Row>) -> Option<Position> {
         let rows = self.shared.engine.fence_subscriptions(rows, self.conn.epoch);
         // In the log, a subscription must not come between a retained PUBLISH and its table row: it
         // would be too late to receive the message live, and its replay would miss the row.
-        let stored = self.shared.tables.put_ordered(rows, self.durability()).await;
-        stored.is_some() && self.owns_session()
+        let stored = self.shared.tables.put_subscriptions(rows, self.durability()).await;
+        stored.filter(|_| self.owns_session())
     }
 
     /// Returns `false` if this cluster node has read a newer claim of the session from the log.
@@ -335,7 +341,8 @@ impl SubscribeHandler<'_> {
 
     /// Deletes the subscriptions in one write, and answers each packet with an UNSUBACK.
     pub(crate) async fn unsubscribe(&self, packets: &[Unsubscribe]) -> Result<(), EndReason> {
-        let mut locked = self.lock().await?;
+        let changes_groups = has_shared_filter(packets);
+        let mut locked = self.lock(changes_groups).await?;
         let handle = self.shared.session_handles.ensure(self.client_id());
         let mut rows = Vec::new();
         let mut deleted = HandledFilters::default();
@@ -363,7 +370,7 @@ impl SubscribeHandler<'_> {
             rows.insert(0, session.row(&self.shared.node.0).row(self.client_id()));
             self.shared.members.track_former_member(self.client_id());
         }
-        if !rows.is_empty() && !self.put(rows).await {
+        if !rows.is_empty() && self.put(rows).await.is_none() {
             if !self.conn.version.is_v5() {
                 // An MQTT 3.x UNSUBACK has no reason codes, so it would report success.
                 return Err(if self.owns_session() {
@@ -376,7 +383,9 @@ impl SubscribeHandler<'_> {
                 *code = ReasonCode::UnspecifiedError;
             }
         }
-        self.shared.members.update_group_gauge(self.conn);
+        if changes_groups {
+            self.shared.members.subscriptions_changed(self.conn).await;
+        }
         let mut remaining_codes = codes.into_iter();
         for packet in packets {
             let codes = remaining_codes.by_ref().take(packet.filters.len()).collect();
@@ -385,6 +394,10 @@ impl SubscribeHandler<'_> {
         }
         Ok(())
     }
+}
+
+fn has_shared_filter<P: SubscriptionChange>(packets: &[P]) -> bool {
+    packets.iter().flat_map(P::filters).flatten().any(TopicFilter::is_shared)
 }
 
 fn granted_code(qos: QoS) -> ReasonCode {

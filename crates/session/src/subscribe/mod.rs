@@ -1,9 +1,10 @@
 //! Changes the subscriptions of connected clients.
 //!
 //! * `pipelined`: collects consecutive packets, so that one write stores them
-//! * `retained_replay`: sends retained messages to new subscriptions
+//! * `replay_queue`, `retained_replay`: send retained messages to new subscriptions
 //! * `handler`: checks, stores and answers SUBSCRIBE and UNSUBSCRIBE
 
 pub(crate) mod handler;
 pub(crate) mod pipelined;
+mod replay_queue;
 mod retained_replay;

@@ -9,33 +9,19 @@
 //! replays do not delay other connections.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use sluice_delivery::{HandleId, Outgoing, RetainedSender};
 use sluice_events::system_topics::SystemTopics;
-use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions, TopicFilter};
-use sluice_routing::{Progress, RateLimits, RetainedTable, Subscriptions};
-use sluice_storage::{
-    AddressedCopy, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin, MessageRef,
-    PendingAppend, PublishLog, QueueInspector, QueueKey, pending_append,
-};
-use sluice_telemetry::{Direction, DropReason, clock, record_dropped, task};
+use sluice_routing::{RateLimits, RetainedTable, Router, Subscriptions};
+use sluice_storage::{LogOffset, MessageRef, Position};
+use sluice_telemetry::task;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::replay_queue::{QueueFiller, QueueTarget, RetainedCopy};
 use crate::client::conn::Conn;
 use crate::client::replays::ReplayRequest;
 use crate::dependencies::Dependencies;
-
-/// How many bytes a replay may append to the log before it waits for them to reach the session's
-/// queue. The last batch may exceed this limit.
-const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
-/// How often a replay checks whether the session's queue has space. The interval doubles after each
-/// check, up to [`MAX_POLL_INTERVAL`].
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
-/// Pause before copies that could not be stored are appended again.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A replay counts as short until it has found this many messages. After that, each of its steps
 /// needs a permit, which limits how many steps run at the same time.
@@ -50,11 +36,9 @@ pub(super) struct Replayer {
     retained: Arc<RetainedTable>,
     system_topics: Arc<SystemTopics>,
     subscriptions: Arc<Subscriptions>,
-    log: Arc<dyn PublishLog>,
-    progress: Arc<Progress>,
-    queues: Arc<dyn QueueInspector>,
+    router: Router,
+    target: Arc<QueueTarget>,
     limits: Arc<RateLimits>,
-    refill_limit: u64,
 }
 
 impl Replayer {
@@ -64,27 +48,26 @@ impl Replayer {
             retained: Arc::clone(&dependencies.retained),
             system_topics: Arc::clone(&dependencies.system_topics),
             subscriptions: Arc::clone(&dependencies.subscriptions),
-            log: Arc::clone(&dependencies.log),
-            progress: Arc::clone(&dependencies.progress),
-            queues: Arc::clone(&dependencies.queues.inspect),
+            router: dependencies.router.clone(),
+            target: QueueTarget::new(dependencies),
             limits: Arc::clone(&dependencies.limits),
-            refill_limit: dependencies.refill_limit,
         })
     }
 
     /// Sends the retained messages for these filters, once the replays for earlier SUBSCRIBEs are
     /// done. `sender` was created before the subscriptions took effect, so that the outbox knows
-    /// which topics the client has already received live.
+    /// which topics the client has already received live. `stored` is the position of their rows.
     pub(super) fn replay(
         self: &Arc<Self>,
         conn: &Arc<Conn>,
         handle_id: HandleId,
         filters: Vec<TopicFilter>,
         sender: RetainedSender,
+        stored: Position,
     ) {
-        let log_end = self.log.end(0).offset;
+        let since = self.router.local().map_or(stored, |local| local.log.end(0)).offset;
         let sender = Arc::new(sender);
-        let request = |filter| ReplayRequest { filter, sender: Arc::clone(&sender), log_end };
+        let request = |filter| ReplayRequest { filter, sender: Arc::clone(&sender), since };
         if conn.replays.add(filters.into_iter().map(request)) {
             // A replay task is already running, and will also handle these filters.
             return;
@@ -111,24 +94,6 @@ struct ReplayTask {
     work: usize,
 }
 
-type RetainedCopy = (MessageRef, Delivery);
-
-/// How much may be appended to the session's queue before its length has to be checked again.
-#[derive(Default)]
-struct QueueSpace {
-    copies: usize,
-    bytes: usize,
-    /// Appends whose result is not known yet.
-    appends: Vec<(QueueRecord, PendingAppend)>,
-}
-
-/// A log record with copies for the session's queue.
-struct QueueRecord {
-    filter: TopicFilter,
-    batch: Arc<Batch>,
-    copies: Arc<[AddressedCopy]>,
-}
-
 impl ReplayTask {
     async fn run(mut self) {
         let conn = Arc::clone(&self.conn);
@@ -140,30 +105,41 @@ impl ReplayTask {
     }
 
     async fn send_all(&mut self) {
-        let mut space = QueueSpace::default();
+        let mut filler = QueueFiller::new(&self.shared.target, &self.conn, self.handle_id);
         loop {
             if self.conn.replays.len() == 0 {
                 // Finish pending appends before this task ends: the next task would not count them
                 // when it checks the queue for space.
-                self.store_all(&mut space).await;
+                filler.store_all().await;
             }
             let Some(request) = self.conn.replays.next() else { return };
-            self.shared.progress.wait_routed(request.log_end).await;
-            self.send_matching(&request, &mut space).await;
+            self.send_matching(&request, &mut filler).await;
         }
     }
 
-    async fn send_matching(&mut self, request: &ReplayRequest, space: &mut QueueSpace) {
+    async fn send_matching(&mut self, request: &ReplayRequest, filler: &mut QueueFiller) {
+        let before = match &self.shared.router {
+            Router::Local(local) => {
+                local.progress.wait_routed(request.since).await;
+                LogOffset::MAX
+            }
+            Router::Cluster(cluster) => {
+                cluster.wait_for_retained(request.since).await;
+                // The table can be ahead of the live messages, which bring the newer values.
+                request.since
+            }
+        };
         self.send_broker_state(request).await;
         let filter = &request.filter;
         let mut from = None;
         loop {
             let permit = self.work_permit().await;
-            let (page, next) = self.shared.retained.page(Some(filter.plain()), from.as_ref());
+            let (page, next) =
+                self.shared.retained.page_before(Some(filter.plain()), from.as_ref(), before);
             drop(permit);
             self.work += SEARCH_COST + page.len();
             let Some(options) = self.subscription(filter) else { return };
-            if !self.send_page(request, options, page, space).await {
+            if !self.send_page(request, options, page, filler).await {
                 return;
             }
             let Some(next) = next else { return };
@@ -208,7 +184,7 @@ impl ReplayTask {
         request: &ReplayRequest,
         options: SubscriptionOptions,
         page: Vec<MessageRef>,
-        space: &mut QueueSpace,
+        filler: &mut QueueFiller,
     ) -> bool {
         // No Local (MQTT-3.8.3-3) also applies to the client's own retained messages.
         let is_own =
@@ -232,7 +208,7 @@ impl ReplayTask {
             copies.into_iter().partition(is_queued);
         let subscription_ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
         self.send(request, &unqueued, &subscription_ids).await
-            && self.enqueue(request, &queued, &subscription_ids, space).await
+            && self.enqueue(request, &queued, &subscription_ids, filler).await
             && !is_quota_exhausted
     }
 
@@ -284,158 +260,17 @@ impl ReplayTask {
         request: &ReplayRequest,
         mut copies: &[RetainedCopy],
         subscription_ids: &Arc<[u32]>,
-        space: &mut QueueSpace,
+        filler: &mut QueueFiller,
     ) -> bool {
         while !copies.is_empty() {
-            if space.copies == 0 || space.bytes == 0 {
-                self.wait_for_space(space).await;
-            }
+            filler.wait_for_space().await;
             let _permit = self.work_permit().await;
             if self.subscription(&request.filter).is_none() {
                 return false;
             }
-            let appended = self.append(request, copies, subscription_ids, space);
+            let appended = filler.append(request, copies, subscription_ids);
             copies = &copies[appended..];
         }
         true
     }
-
-    /// Waits until all previous messages are in the queue and it has space for more.
-    async fn wait_for_space(&self, space: &mut QueueSpace) {
-        self.store_all(space).await;
-        self.shared.progress.wait_stored(self.shared.log.end(0).offset).await;
-        let queue = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
-        let limit = self.shared.refill_limit;
-        let mut pause = POLL_INTERVAL;
-        loop {
-            let depth = self.shared.queues.depth(&queue);
-            // Prefer to wait until at most half of `limit` is used, so that many messages fit at
-            // once. The queue of a busy client may never get that short, so accept any free space
-            // once the poll interval has reached its maximum.
-            if depth <= limit / 2 || (depth < limit && pause == MAX_POLL_INTERVAL) {
-                space.copies = (limit - depth) as usize;
-                space.bytes = MAX_IN_FLIGHT_BYTES;
-                return;
-            }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_POLL_INTERVAL);
-        }
-    }
-
-    /// Appends messages for the session's queue to the log (docs/decisions/017) while there is
-    /// space. Skips a message if a newer one on its topic has been sent live. Returns the number of
-    /// appended and skipped messages.
-    fn append(
-        &self,
-        request: &ReplayRequest,
-        copies: &[RetainedCopy],
-        subscription_ids: &Arc<[u32]>,
-        space: &mut QueueSpace,
-    ) -> usize {
-        let now_ms = clock::wall_ms();
-        // Kafka rejects a record that is too large. A message above `max_bytes` gets a batch of its
-        // own, so that no other message is dropped with it.
-        let max_bytes = BATCH_BYTES.min(self.shared.log.max_message_bytes());
-        let mut rest = copies;
-        while let Some((first, _)) = rest.first()
-            && space.copies > 0
-            && space.bytes > 0
-        {
-            // All messages of a batch have the same publisher and time of receipt, from which their
-            // expiry is calculated.
-            let received_at_ms = time_of_receipt(first, now_ms);
-            let mut bytes = 0;
-            let is_same_batch = |(message, _): &&RetainedCopy| {
-                bytes += message.batch().message_bytes(message.index());
-                bytes <= max_bytes
-                    && message.batch().publisher() == first.batch().publisher()
-                    && time_of_receipt(message, now_ms) == received_at_ms
-            };
-            let count = rest.iter().take(space.copies).take_while(is_same_batch).count();
-            let (chunk, later) = rest.split_at(count.max(1));
-            rest = later;
-            let is_current =
-                |(message, _): &&RetainedCopy| !request.sender.was_sent_live(message.view().topic);
-            let chunk: Vec<&RetainedCopy> = chunk.iter().filter(is_current).collect();
-            if chunk.is_empty() {
-                continue;
-            }
-            let batch = batch_of(first, received_at_ms, &chunk);
-            space.copies -= chunk.len();
-            space.bytes = space.bytes.saturating_sub(batch.body().len());
-            let addressed = |(_, delivery): &&RetainedCopy| AddressedCopy {
-                delivery: *delivery,
-                subscription_ids: Arc::clone(subscription_ids),
-                origin: CopyOrigin::RetainedOrImported,
-            };
-            let filter = request.filter.clone();
-            let record =
-                QueueRecord { filter, batch, copies: chunk.iter().map(addressed).collect() };
-            space.appends.push(self.append_record(record));
-        }
-        copies.len() - rest.len()
-    }
-
-    fn append_record(&self, record: QueueRecord) -> (QueueRecord, PendingAppend) {
-        let (callback, pending) = pending_append();
-        let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
-        let (batch, copies) = (Arc::clone(&record.batch), Arc::clone(&record.copies));
-        let addressed = AddressedRecord::new(to, self.conn.incarnation, batch, copies);
-        // When the dispatcher reaches the copy in the log, it checks that the original is still the
-        // topic's retained message. The copy must therefore not be written between a newer retained
-        // PUBLISH and the table row that stores it.
-        self.shared.retained.with_exclusive_order_lock(|| {
-            self.shared.log.append_addressed(addressed, callback, 0);
-        });
-        (record, pending)
-    }
-
-    /// Waits until all appends are in the log. Repeats a failed append as long as its subscription
-    /// exists. If an append was in doubt, the client may get its messages twice.
-    async fn store_all(&self, space: &mut QueueSpace) {
-        while !space.appends.is_empty() {
-            let mut failed = Vec::new();
-            for (record, mut pending) in std::mem::take(&mut space.appends) {
-                let is_stored = matches!(pending.outcome().await, AppendOutcome::Stored(_));
-                if !is_stored && !self.drop_if_too_large(&record.batch) {
-                    failed.push(record);
-                }
-            }
-            if !failed.is_empty() {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            failed.retain(|record| self.subscription(&record.filter).is_some());
-            space.appends.extend(failed.into_iter().map(|record| self.append_record(record)));
-        }
-    }
-
-    /// Counts a message as dropped, and returns `true`, if it is too large for the log. This
-    /// happens if the packet size limit has been lowered since the message was published. Such a
-    /// message is alone in its batch.
-    fn drop_if_too_large(&self, batch: &Batch) -> bool {
-        let is_too_large = batch.message_bytes(0) > self.shared.log.max_message_bytes();
-        if is_too_large {
-            let (client, topic) = (self.conn.client_id.as_str(), batch.view(0).topic);
-            record_dropped(DropReason::PacketTooLarge, Direction::Outbound, client, topic, 1);
-        }
-        is_too_large
-    }
-}
-
-/// The time of receipt for a copy of `message`. If the message has a Message Expiry Interval, the
-/// copy keeps the original time, from which the interval counts. Other copies get `now_ms`: the
-/// retained message may be older than the queue's time to live, and a copy with the original time
-/// would then expire at once.
-fn time_of_receipt(message: &MessageRef, now_ms: u64) -> u64 {
-    if message.expires_at_ms().is_some() { message.batch().received_at_ms() } else { now_ms }
-}
-
-/// Builds a batch with the publisher of `first`.
-fn batch_of(first: &MessageRef, received_at_ms: u64, copies: &[&RetainedCopy]) -> Arc<Batch> {
-    let publisher = Arc::clone(first.batch().publisher());
-    let mut builder = BatchBuilder::new(publisher, received_at_ms);
-    for (message, _) in copies {
-        builder.push(&message.view());
-    }
-    builder.finish()
 }

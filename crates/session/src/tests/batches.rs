@@ -8,8 +8,8 @@ use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
     AddressedRecord, AppendCallback, AppendOutcome, AppendSource, Batch, BatchBuilder, Committed,
-    Durability, Epoch, Incarnation, LogConsumer, MessageKind, MessageRef, MessageView, Position,
-    PublishLog, Publisher, RetainingLog, retained_row,
+    Durability, Epoch, Incarnation, LocalLog, LogConsumer, MessageKind, MessageRef, MessageView,
+    Position, PublishLog, Publisher, RetainingLog, retained_row,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::clock;
@@ -38,22 +38,11 @@ const PINGRESP: u8 = 0xd0;
 /// `append_addressed`, which retained replays use, also rejects a batch that is too large, as Kafka
 /// does.
 struct RecordingLog {
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
     sizes: Arc<Mutex<Vec<(usize, usize)>>>,
 }
 
-impl PublishLog for RecordingLog {
-    fn append(
-        &self,
-        batch: Arc<Batch>,
-        durability: Durability,
-        callback: Arc<dyn AppendCallback>,
-        append_id: u64,
-    ) {
-        self.sizes.lock().push((batch.len(), batch.body().len()));
-        self.log.append(batch, durability, callback, append_id);
-    }
-
+impl LocalLog for RecordingLog {
     fn append_addressed(
         &self,
         record: AddressedRecord,
@@ -69,6 +58,27 @@ impl PublishLog for RecordingLog {
         self.log.append_addressed(record, callback, append_id);
     }
 
+    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
+        self.log.consumer(partition)
+    }
+
+    fn end(&self, partition: u32) -> Position {
+        self.log.end(partition)
+    }
+}
+
+impl PublishLog for RecordingLog {
+    fn append(
+        &self,
+        batch: Arc<Batch>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        self.sizes.lock().push((batch.len(), batch.body().len()));
+        self.log.append(batch, durability, callback, append_id);
+    }
+
     fn max_message_bytes(&self) -> usize {
         MAX_MESSAGE_BYTES
     }
@@ -82,14 +92,6 @@ impl PublishLog for RecordingLog {
     }
 
     fn set_source(&self, _: Weak<dyn AppendSource>) {}
-
-    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
-        self.log.consumer(partition)
-    }
-
-    fn end(&self, partition: u32) -> Position {
-        self.log.end(partition)
-    }
 
     fn lag(&self) -> (u64, u64) {
         self.log.lag()

@@ -8,8 +8,8 @@ use std::time::Duration;
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_security::{Block, BlockType};
 use sluice_storage::{
-    AddressedRecord, AppendCallback, AppendSource, Batch, Committed, Durability, LogConsumer,
-    Position, PublishLog, RetainingLog,
+    AddressedRecord, AppendCallback, AppendSource, Batch, Committed, Durability, LocalLog,
+    LogConsumer, Position, PublishLog, RetainingLog,
 };
 use sluice_storage_testing::contract::RecordedRows;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -158,8 +158,27 @@ async fn blocking_a_user_name_disconnects_an_anonymous_client_that_sent_it() {
 
 /// A log whose next append panics once `panics` is set.
 struct PanickingLog {
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
     panics: Arc<AtomicBool>,
+}
+
+impl LocalLog for PanickingLog {
+    fn append_addressed(
+        &self,
+        record: AddressedRecord,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        self.log.append_addressed(record, callback, append_id);
+    }
+
+    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
+        self.log.consumer(partition)
+    }
+
+    fn end(&self, partition: u32) -> Position {
+        self.log.end(partition)
+    }
 }
 
 impl PublishLog for PanickingLog {
@@ -172,15 +191,6 @@ impl PublishLog for PanickingLog {
     ) {
         assert!(!self.panics.swap(false, Ordering::Relaxed), "on purpose");
         self.log.append(batch, durability, callback, append_id);
-    }
-
-    fn append_addressed(
-        &self,
-        record: AddressedRecord,
-        callback: Arc<dyn AppendCallback>,
-        append_id: u64,
-    ) {
-        self.log.append_addressed(record, callback, append_id);
     }
 
     fn max_message_bytes(&self) -> usize {
@@ -196,14 +206,6 @@ impl PublishLog for PanickingLog {
     }
 
     fn set_source(&self, _: Weak<dyn AppendSource>) {}
-
-    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
-        self.log.consumer(partition)
-    }
-
-    fn end(&self, partition: u32) -> Position {
-        self.log.end(partition)
-    }
 
     fn lag(&self) -> (u64, u64) {
         self.log.lag()

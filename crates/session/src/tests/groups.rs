@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_storage::{
     AddressedCopy, AddressedRecord, AppendCallback, AppendSource, Batch, Committed, Durability,
-    LogConsumer, Position, PublishLog, QueueKey, RetainingLog,
+    LogConsumer, Position, LocalLog, PublishLog, QueueKey, RetainingLog,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
@@ -32,7 +32,7 @@ const EXPIRE_NOW: [u8; 7] = [0, 5, 0x11, 0, 0, 0, 0];
 
 /// Forwards to `log`, but delays some of the records that are addressed to a queue.
 struct SlowCopies {
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
     delay: Duration,
     is_slow: fn(&AddressedCopy) -> bool,
 }
@@ -51,17 +51,7 @@ fn is_move(copy: &AddressedCopy) -> bool {
     !matches!(copy.origin, sluice_storage::CopyOrigin::Decided(_))
 }
 
-impl PublishLog for SlowCopies {
-    fn append(
-        &self,
-        batch: Arc<Batch>,
-        durability: Durability,
-        callback: Arc<dyn AppendCallback>,
-        append_id: u64,
-    ) {
-        self.log.append(batch, durability, callback, append_id);
-    }
-
+impl LocalLog for SlowCopies {
     fn append_addressed(
         &self,
         record: AddressedRecord,
@@ -77,6 +67,27 @@ impl PublishLog for SlowCopies {
         });
     }
 
+    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
+        self.log.consumer(partition)
+    }
+
+    fn end(&self, partition: u32) -> Position {
+        self.log.end(partition)
+    }
+}
+
+impl PublishLog for SlowCopies {
+    fn append(
+        &self,
+        batch: Arc<Batch>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        self.log.append(batch, durability, callback, append_id);
+    }
+
+
     fn max_message_bytes(&self) -> usize {
         usize::MAX
     }
@@ -91,13 +102,7 @@ impl PublishLog for SlowCopies {
 
     fn set_source(&self, _: Weak<dyn AppendSource>) {}
 
-    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
-        self.log.consumer(partition)
-    }
 
-    fn end(&self, partition: u32) -> Position {
-        self.log.end(partition)
-    }
 
     fn lag(&self) -> (u64, u64) {
         self.log.lag()
@@ -207,7 +212,7 @@ async fn a_crash_loses_no_message_of_a_session_that_is_about_to_end() {
         publisher.expect(PUBACK).await;
         tokio::time::sleep(delay / 2).await;
         // The assignment reaches the log, but the message does not reach the queue.
-        node.dispatcher.abort();
+        node.stop_dispatcher();
         if !is_resumed {
             ending.send(DISCONNECT, &EXPIRE_NOW).await;
         }
@@ -237,7 +242,7 @@ async fn a_crash_loses_no_message_of_a_former_member_that_is_being_removed() {
     publisher.expect(PUBACK).await;
     tokio::time::sleep(delay / 2).await;
     // The assignment reaches the log, but the message does not reach the queue.
-    node.dispatcher.abort();
+    node.stop_dispatcher();
     tokio::time::sleep(delay).await;
     // This is the first step of `Lifecycle::remove`. The connection has not ended yet.
     let mut locked = node.components().registry.lock(&ClientId::new("a")).await;

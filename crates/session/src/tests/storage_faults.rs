@@ -9,7 +9,6 @@ use sluice_routing::RetainedTable;
 use sluice_storage::{
     AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Incarnation, QueueKey, pending_append,
 };
-use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
@@ -87,7 +86,7 @@ async fn a_qos2_exchange_survives_a_restart_if_the_client_id_is_long() {
     let incarnation =
         components.registry.lock(&client_id).await.session().as_ref().unwrap().incarnation;
     // The second exchange belongs to a session that has ended.
-    let dedup = &node.dependencies.dedup;
+    let dedup = &node.local().dedup;
     for (client_id, incarnation) in
         [(client_id, incarnation), (ClientId::new(&"e".repeat(100)), Incarnation::new(99))]
     {
@@ -272,7 +271,7 @@ async fn publishers_are_paused_while_routing_is_behind() {
     let node = Node::with(Config { dispatch_lag_max_bytes: 200, ..config(1 << 20) });
     let tasks = node.sessions.start();
     let mut client = node.connect(5, b'p').await;
-    node.dispatcher.abort();
+    node.stop_dispatcher();
     for id in 1..=5 {
         client.publish(false, id, &[b'm'; 100]).await;
         client.expect(PUBREC).await;
@@ -287,158 +286,6 @@ async fn publishers_are_paused_while_routing_is_behind() {
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
     node.components().flow.set_lagging(false);
     assert_eq!(client.expect(PUBREC).await[..2], [0, 7]);
-}
-
-/// IN-8: a *heavy publisher* has exceeded its *allowance*, the number of messages that it may
-/// publish in a 2-second *period* without being paused (see `overload.rs`).
-#[tokio::test(start_paused = true)]
-async fn an_overload_pauses_only_heavy_publishers_and_only_for_one_period() {
-    let node = Node::new(1 << 20);
-    let mut responder = node.connect(5, b'r').await;
-    responder.subscribe().await;
-    let mut heavy = node.connect(5, b'h').await;
-    node.components().flow.update_overload(true);
-    for id in 1..=11 {
-        heavy.publish(false, id, b"m").await;
-        heavy.expect(PUBREC).await;
-        let message = responder.expect(PUBLISH_QOS1).await;
-        responder.send(PUBACK, &message[3..5]).await;
-        responder.send(PUBLISH_QOS1, &[0, 1, b'u', 0, id, 0]).await;
-        responder.expect(PUBACK).await;
-    }
-    // A lag pauses all publishers. When it ends, only the heavy one stays paused.
-    node.components().flow.set_lagging(true);
-    responder.send(PINGREQ, &[]).await;
-    responder.expect(PINGRESP).await;
-    responder.send(PINGREQ, &[]).await;
-    responder.expect_silence().await;
-    node.components().flow.set_lagging(false);
-    responder.expect(PINGRESP).await;
-    heavy.send(PINGREQ, &[]).await;
-    heavy.expect_silence().await;
-
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    node.components().flow.update_overload(true);
-    heavy.expect(PINGRESP).await;
-}
-
-/// Unlike [`Node::in_cluster`], this node has enough inbound memory for many large messages.
-async fn cluster_node(cluster: &Cluster) -> (Node, ClusterNode) {
-    let storage = cluster.start("a").await;
-    let unused = Memory::new(MemoryConfig::default());
-    (Node::with_stores(unused, &storage.stores(), config(256 << 20), Duration::ZERO), storage)
-}
-
-/// IN-8: if every paused publisher could append a batch, a thousand of them would fill the buffer
-/// between the log and the dispatcher.
-#[tokio::test(start_paused = true)]
-async fn heavy_publishers_take_turns_during_an_overload() {
-    let cluster = Cluster::new(1);
-    let (node, _storage) = cluster_node(&cluster).await;
-    let payload = vec![b'm'; 1_000_000];
-    let mut clients = Vec::new();
-    for id in b'a'..=b'l' {
-        let mut client = node.connect(5, id).await;
-        client.publish(false, 1, &payload).await;
-        client.expect(PUBREC).await;
-        clients.push(client);
-    }
-    // Begin a new period, so that the clients are not paused before their second message.
-    node.components().flow.update_overload(false);
-    node.components().flow.update_overload(true);
-    let mut waiting = Vec::new();
-    for mut client in clients {
-        client.publish(false, 2, &payload).await;
-        waiting.push(task::spawn("publisher", async move { client.expect(PUBREC).await }));
-    }
-    // A single large message does not wait behind the others.
-    let mut occasional = node.connect(5, b'o').await;
-    occasional.publish(false, 1, &payload).await;
-    occasional.expect(PUBREC).await;
-    for expected in [0, 4, 8, 12] {
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(waiting.iter().filter(|client| client.is_finished()).count(), expected);
-        node.components().flow.update_overload(true);
-    }
-}
-
-/// The body of an MQTT 5 PUBLISH on topic `t`. Its payload consists of `size` copies of `byte`.
-fn qos0_message(size: usize, byte: u8) -> Vec<u8> {
-    [vec![0, 1, b't', 0], vec![byte; size]].concat()
-}
-
-/// Connects a subscriber and the heavy publisher `p`, and then begins an overload.
-async fn overload_with_heavy_publisher(node: &Node, large_messages: usize) -> (Client, Client) {
-    let mut subscriber = node.connect(5, b's').await;
-    subscriber.subscribe().await;
-    let mut publisher = node.connect(5, b'p').await;
-    for _ in 0..large_messages {
-        publisher.send(PUBLISH_QOS0, &qos0_message(200_000, 1)).await;
-        subscriber.expect(PUBLISH_QOS0).await;
-    }
-    node.components().flow.update_overload(true);
-    (subscriber, publisher)
-}
-
-/// IN-8
-#[tokio::test(start_paused = true)]
-async fn a_takeover_lets_a_paused_publisher_finish_its_last_messages() {
-    // A large second message waits for a permit. A small one is appended before the pause.
-    for size in [10_000, 1] {
-        let cluster = Cluster::new(1);
-        let (node, _storage) = cluster_node(&cluster).await;
-        let (mut subscriber, mut old) = overload_with_heavy_publisher(&node, 1).await;
-        old.send(PUBLISH_QOS0, &qos0_message(size, 2)).await;
-        old.expect_silence().await;
-        old.send(PUBLISH_QOS0, &qos0_message(1, 3)).await;
-        old.send(DISCONNECT, &[]).await;
-        let _new = node.connect(5, b'p').await;
-        for byte in [2, 3] {
-            assert_eq!(subscriber.expect(PUBLISH_QOS0).await.last(), Some(&byte));
-        }
-    }
-}
-
-/// IN-8: otherwise, a client could avoid every pause by reconnecting.
-#[tokio::test(start_paused = true)]
-async fn a_takeover_does_not_resume_a_publisher_that_is_far_above_its_allowance() {
-    let cluster = Cluster::new(1);
-    let (node, _storage) = cluster_node(&cluster).await;
-    let (_subscriber, mut old) = overload_with_heavy_publisher(&node, 10).await;
-    old.send(PUBLISH_QOS0, &qos0_message(1, 2)).await;
-    old.expect_silence().await;
-    old.send(PINGREQ, &[]).await;
-    let _new = node.connect(5, b'p').await;
-    old.expect(DISCONNECT).await;
-}
-
-/// IN-8
-#[tokio::test(start_paused = true)]
-async fn the_batch_before_a_disconnect_needs_no_permit() {
-    let cluster = Cluster::new(1);
-    let (node, _storage) = cluster_node(&cluster).await;
-    let (mut subscriber, mut publisher) = overload_with_heavy_publisher(&node, 1).await;
-    publisher.send(PUBLISH_QOS0, &qos0_message(10_000, 2)).await;
-    publisher.send(DISCONNECT, &[]).await;
-    subscriber.expect(PUBLISH_QOS0).await;
-}
-
-/// The session task yields once the topics that it has looked up by alias add up to `BATCH_BYTES`.
-/// It then decodes the current packet again.
-#[tokio::test(start_paused = true)]
-async fn a_message_that_is_decoded_twice_uses_the_allowance_once() {
-    let node = Node::with(Config { topic_alias_max: 1, ..config(1 << 20) });
-    let mut client = node.connect(5, b'c').await;
-    node.components().flow.update_overload(true);
-    let alias_property = [3, 0x23, 0, 1];
-    let long_topic = [&60_000_u16.to_be_bytes()[..], &vec![b't'; 60_000]].concat();
-    for id in 1..=10 {
-        let topic = if id == 1 { &long_topic[..] } else { &[0, 0] };
-        client.send(PUBLISH_QOS1, &[topic, &[0, id], &alias_property].concat()).await;
-        client.expect(PUBACK).await;
-    }
-    client.send(PINGREQ, &[]).await;
-    client.expect(PINGRESP).await;
 }
 
 /// IN-5
@@ -623,7 +470,7 @@ async fn an_outdated_retained_message_is_not_delivered() {
         let (to, batch) = (QueueKey::Device(client_id.clone()), Arc::clone(value.batch()));
         let (callback, mut pending) = pending_append();
         let record = AddressedRecord::new(to, incarnation, batch, copies);
-        node.dependencies.log.append_addressed(record, callback, 0);
+        node.local().log.append_addressed(record, callback, 0);
         pending.outcome().await;
     }
     let retained = subscriber.expect(PUBLISH_QOS1 | RETAIN).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sluice_storage::Stores;
+use sluice_routing::LocalRouting;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -35,7 +35,7 @@ impl Node {
     /// Crashes the node, and restarts it with the data that has survived. Storage faults are turned
     /// off.
     pub(crate) fn crash(mut self, will_grace: Duration) -> Self {
-        self.dispatcher.abort();
+        self.stop_dispatcher();
         self.clear_faults();
         let memory = Memory::new(MemoryConfig::default());
         let memory = std::mem::replace(&mut self.memory, memory).crash();
@@ -44,16 +44,14 @@ impl Node {
 
     /// Shuts the node down, and restarts it.
     pub(crate) fn restart(mut self) -> Self {
-        self.dispatcher.abort();
+        self.stop_dispatcher();
         let memory = Memory::new(MemoryConfig::default());
         let memory = std::mem::replace(&mut self.memory, memory).restart();
         Self::with_storage(memory, config(1 << 20), Duration::ZERO)
     }
 
-    /// A node of a cluster. Its field `memory` is not used.
-    pub(crate) fn in_cluster(stores: &Stores) -> Self {
-        let memory = Memory::new(MemoryConfig::default());
-        Self::with_stores(memory, stores, config(1 << 20), Duration::ZERO)
+    pub(crate) fn local(&self) -> &LocalRouting {
+        self.dependencies.router.local().expect("a single node")
     }
 
     pub(crate) fn reject_appends(&self) {

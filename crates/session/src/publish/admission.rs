@@ -1,0 +1,284 @@
+//! Decides when the batches of one connection may enter the log of a cluster (docs/decisions/034).
+//!
+//! A *light* client has caused only a few copies recently, and never waits. The batches of a
+//! *heavy* client need a permit from the [`Gate`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use sluice_storage::BatchBuilder;
+use tokio::sync::Notify;
+
+use super::gate::{BATCH_COST, Gate, Permit, RecentCost};
+use crate::config::Config;
+
+/// A client is light while its cost in about this time does not exceed [`LIGHT_COST`].
+const ACTIVITY_PERIOD: Duration = Duration::from_secs(2);
+const LIGHT_COST: f64 = 8.0;
+/// This many bytes of a batch cost as much as one copy.
+const BYTES_PER_COPY: usize = 1024;
+/// The copies per message that a permit must cover until a dispatcher reports the real number.
+const ASSUMED_FAN_OUT: u64 = 16;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchSize {
+    pub(super) messages: usize,
+    pub(super) bytes: usize,
+}
+
+impl BatchSize {
+    pub(super) fn of(batch: &BatchBuilder) -> Self {
+        Self { messages: batch.len(), bytes: batch.bytes() }
+    }
+
+    fn cost(self, fan_out: u64) -> u64 {
+        self.messages as u64 * fan_out + (self.bytes / BYTES_PER_COPY) as u64
+    }
+}
+
+/// What the tickets of a connection report back to it.
+#[derive(Default)]
+struct Feedback {
+    /// The cost of all its tickets.
+    unrouted: AtomicU64,
+    /// Copies per message, or 0 before the first report.
+    fan_out: AtomicU64,
+    ticket_returned: Notify,
+}
+
+/// Admits one batch. It is kept until the batch is routed, or has failed.
+pub(super) struct Ticket {
+    feedback: Arc<Feedback>,
+    size: BatchSize,
+    cost: u64,
+    permit: Option<Permit>,
+}
+
+impl Ticket {
+    /// Whether other batches may be waiting for this one.
+    pub(super) fn has_permit(&self) -> bool {
+        self.permit.is_some()
+    }
+
+    pub(super) fn routed(mut self, copies: u64) {
+        let fan_out = copies.div_ceil(self.size.messages.max(1) as u64).max(1);
+        // The estimate falls slowly, because a client may alternate between topics.
+        let earlier = self.feedback.fan_out.load(Ordering::Relaxed);
+        self.feedback.fan_out.store(fan_out.max(earlier / 2), Ordering::Relaxed);
+        if let Some(permit) = self.permit.take() {
+            permit.routed(self.size.cost(fan_out));
+        }
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.feedback.unrouted.fetch_sub(self.cost, Ordering::Relaxed);
+        self.feedback.ticket_returned.notify_one();
+    }
+}
+
+/// One connection's access to the gate.
+pub(super) struct Admission {
+    gate: Arc<Gate>,
+    feedback: Arc<Feedback>,
+    activity: RecentCost,
+    /// How much more may skip the wait when a newer connection takes over.
+    takeover_allowance: BatchSize,
+}
+
+impl Admission {
+    pub(super) fn new(gate: &Arc<Gate>, config: &Config) -> Self {
+        Self {
+            gate: Arc::clone(gate),
+            feedback: Arc::default(),
+            activity: RecentCost::new(ACTIVITY_PERIOD),
+            takeover_allowance: BatchSize {
+                messages: config.read_ahead_messages,
+                bytes: config.read_ahead_bytes,
+            },
+        }
+    }
+
+    /// Whether a batch must not get more messages.
+    pub(super) fn is_full(&self, size: BatchSize) -> bool {
+        self.cost(size) >= BATCH_COST
+    }
+
+    /// Admits a batch if it need not wait. While routing `is_late`, no client counts as light.
+    pub(super) fn try_admit(&mut self, size: BatchSize, is_late: bool) -> Option<Ticket> {
+        if !is_late && self.activity_with(size).get() <= LIGHT_COST {
+            return Some(self.ticket(size, None));
+        }
+        if self.has_used_its_share() {
+            return None;
+        }
+        let permit = self.gate.try_acquire(self.cost(size))?;
+        Some(self.ticket(size, Some(permit)))
+    }
+
+    /// Waits until the batch is admitted. Once `takeover` has completed, one read-ahead of messages
+    /// skips the wait, so that the connection gets to a DISCONNECT behind them. Cancel safe: yes.
+    pub(super) async fn admit(
+        &mut self,
+        size: BatchSize,
+        takeover: impl Future<Output = ()>,
+    ) -> Ticket {
+        let in_turn = async {
+            while self.has_used_its_share() {
+                self.feedback.ticket_returned.notified().await;
+            }
+            self.gate.acquire(self.cost(size), self.activity_with(size)).await
+        };
+        let out_of_turn = async {
+            takeover.await;
+            self.gate.try_acquire_reserve(self.cost(size))
+        };
+        let BatchSize { messages, bytes } = self.takeover_allowance;
+        let permit = tokio::select! {
+            biased;
+            permit = in_turn => permit,
+            Some(permit) = out_of_turn, if messages > 0 && bytes > 0 => {
+                self.takeover_allowance = BatchSize {
+                    messages: messages.saturating_sub(size.messages),
+                    bytes: bytes.saturating_sub(size.bytes),
+                };
+                permit
+            }
+        };
+        self.ticket(size, Some(permit))
+    }
+
+    /// One connection gets half of the limit, so that it cannot close the gate on its own.
+    fn has_used_its_share(&self) -> bool {
+        self.feedback.unrouted.load(Ordering::Relaxed) >= self.gate.limit() / 2
+    }
+
+    fn fan_out(&self) -> Option<u64> {
+        Some(self.feedback.fan_out.load(Ordering::Relaxed)).filter(|fan_out| *fan_out > 0)
+    }
+
+    fn cost(&self, size: BatchSize) -> u64 {
+        size.cost(self.fan_out().unwrap_or(ASSUMED_FAN_OUT))
+    }
+
+    fn activity_with(&self, size: BatchSize) -> RecentCost {
+        self.activity.plus(size.cost(self.fan_out().unwrap_or(1)))
+    }
+
+    fn ticket(&mut self, size: BatchSize, permit: Option<Permit>) -> Ticket {
+        self.activity = self.activity_with(size);
+        let cost = self.cost(size);
+        self.feedback.unrouted.fetch_add(cost, Ordering::Relaxed);
+        Ticket { feedback: Arc::clone(&self.feedback), size, cost, permit }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+    use std::iter::from_fn;
+
+    use tokio::time::{advance, timeout};
+
+    use super::*;
+    use crate::testing::config;
+
+    const MOMENT: Duration = Duration::from_millis(1);
+
+    fn client(gate: &Arc<Gate>) -> Admission {
+        Admission::new(gate, &config(1 << 20))
+    }
+
+    fn batch(messages: usize) -> BatchSize {
+        BatchSize { messages, bytes: 0 }
+    }
+
+    /// Admits full batches until the gate is closed.
+    fn fill(gate: &Arc<Gate>) -> Vec<Ticket> {
+        from_fn(|| client(gate).try_admit(batch(BATCH_COST as usize), false)).collect()
+    }
+
+    /// IN-8
+    #[tokio::test(start_paused = true)]
+    async fn a_client_passes_a_closed_gate_while_it_causes_few_copies() {
+        let gate = Gate::new();
+        let (_tickets, mut sensor) = (fill(&gate), client(&gate));
+        assert!(sensor.try_admit(batch(1), true).is_none(), "routing is late");
+        for copies in [1, 1, 1, 1, 1, 1, 1, 1, 1, 100] {
+            sensor.try_admit(batch(1), false).expect("the client is light").routed(copies);
+            advance(Duration::from_secs(1)).await;
+        }
+        assert!(sensor.try_admit(batch(1), false).is_none());
+        assert!(sensor.is_full(batch(11)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_client_cannot_close_the_gate() {
+        let gate = Gate::new();
+        let mut heavy = client(&gate);
+        heavy.try_admit(batch(1), false).expect("the client is light").routed(1_000_000);
+        let tickets: Vec<Ticket> = from_fn(|| heavy.try_admit(batch(1), false)).collect();
+        assert_eq!(tickets.len(), 1);
+        assert!(!fill(&gate).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_least_active_client_is_first_unless_another_has_waited_long() {
+        for (waited, is_heavy_first) in [(Duration::ZERO, false), (3 * ACTIVITY_PERIOD, true)] {
+            let gate = Gate::new();
+            let (mut tickets, mut heavy, mut modest) = (fill(&gate), client(&gate), client(&gate));
+            let mut heavy = Box::pin(heavy.admit(batch(1000), pending()));
+            assert!(timeout(waited + MOMENT, &mut heavy).await.is_err());
+            let mut modest = Box::pin(modest.admit(batch(100), pending()));
+            assert!(timeout(MOMENT, &mut modest).await.is_err());
+            tickets.pop();
+            let (heavy, modest) = (timeout(MOMENT, heavy).await, timeout(MOMENT, modest).await);
+            assert_eq!((heavy.is_ok(), modest.is_ok()), (is_heavy_first, !is_heavy_first));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_limit_follows_the_speed_of_routing() {
+        let gate = Gate::new();
+        let at_first = fill(&gate).len();
+        for (lag_ms, has_grown) in [(50, true), (2000, false)] {
+            for _ in 0..5 {
+                for ticket in fill(&gate) {
+                    advance(Duration::from_millis(lag_ms) / at_first as u32).await;
+                    ticket.routed(BATCH_COST);
+                }
+            }
+            assert_eq!(fill(&gate).len() > at_first, has_grown);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_that_are_never_routed_do_not_keep_the_gate_closed() {
+        let gate = Gate::new();
+        let stalled = fill(&gate);
+        advance(Duration::from_secs(2)).await;
+        gate.expire_permits();
+        let later = fill(&gate);
+        assert_eq!(later.len(), stalled.len());
+        drop(stalled);
+        assert!(fill(&gate).is_empty(), "an expired permit is not returned twice");
+    }
+
+    /// IN-8: otherwise, a client could avoid the gate by reconnecting.
+    #[tokio::test(start_paused = true)]
+    async fn takeovers_skip_the_wait_only_within_their_limits() {
+        let gate = Gate::new();
+        let read_ahead = batch(config(0).read_ahead_messages);
+        let skip =
+            async |old: &mut Admission| timeout(MOMENT, old.admit(read_ahead, ready(()))).await;
+        let (mut tickets, mut old) = (fill(&gate), client(&gate));
+        tickets.push(skip(&mut old).await.expect("the first read-ahead passes"));
+        assert!(skip(&mut old).await.is_err());
+        while let Ok(ticket) = skip(&mut client(&gate)).await {
+            tickets.push(ticket);
+            assert!(tickets.len() < 1000);
+        }
+    }
+}

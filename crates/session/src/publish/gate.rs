@@ -1,0 +1,192 @@
+//! Limits the work that the heavy publishers of a cluster node have waiting to be routed
+//! (docs/decisions/034). The *cost* of work is counted in copies.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// The limit is about as much as was routed in this time, so this is the lag that it causes.
+const TARGET_LAG: Duration = Duration::from_millis(500);
+const MIN_LIMIT: u64 = 4 * BATCH_COST;
+const MAX_LIMIT: u64 = 256 * BATCH_COST;
+/// A batch is full at this cost. None takes more of the limit, so that one message with many
+/// recipients does not keep all others waiting.
+pub(super) const BATCH_COST: u64 = 1024;
+/// How far the last messages of connections that are being taken over may exceed the limit.
+const TAKEOVER_RESERVE: u64 = 256 * BATCH_COST;
+/// After this time, a permit no longer counts. Otherwise, the batches for one stalled partition
+/// would close the gate for all others.
+const PERMIT_TTL: Duration = Duration::from_secs(2);
+
+/// A sum whose terms fade exponentially. At a steady rate, it is the total of one `period`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecentCost {
+    period: Duration,
+    cost: f64,
+    updated: Instant,
+}
+
+impl RecentCost {
+    pub(super) fn new(period: Duration) -> Self {
+        Self { period, cost: 0.0, updated: Instant::now() }
+    }
+
+    pub(super) fn get(self) -> f64 {
+        self.cost * (-self.updated.elapsed().div_duration_f64(self.period)).exp()
+    }
+
+    #[must_use]
+    pub(super) fn plus(self, cost: u64) -> Self {
+        Self { cost: self.get() + cost as f64, updated: Instant::now(), ..self }
+    }
+
+    /// When the sum will have faded to 1. Sums with the same period are in this order at any time.
+    pub(super) fn fades_at(self) -> Instant {
+        self.updated + self.period.mul_f64(self.cost.max(1.0).ln())
+    }
+}
+
+/// Hands out permits up to a limit that follows the speed of routing.
+pub(super) struct Gate(Mutex<GateState>);
+
+struct GateState {
+    /// The time of issue and the cost of each permit, by its number.
+    permits: BTreeMap<u64, (Instant, u64)>,
+    /// The cost of all `permits`.
+    unrouted: u64,
+    routed: RecentCost,
+    /// At most one for each connection. The number makes the key unique.
+    waiting: BTreeMap<(Instant, u64), Waiter>,
+    last_number: u64,
+}
+
+struct Waiter {
+    cost: u64,
+    sender: oneshot::Sender<Permit>,
+}
+
+impl GateState {
+    fn limit(&self) -> u64 {
+        (self.routed.get() as u64).clamp(MIN_LIMIT, MAX_LIMIT)
+    }
+}
+
+/// A part of the limit, which a batch holds until it is routed.
+pub(super) struct Permit {
+    gate: Arc<Gate>,
+    number: u64,
+    cost: u64,
+}
+
+impl Permit {
+    /// Returns the permit, and lets the limit grow by the work that was really done.
+    pub(super) fn routed(self, cost: u64) {
+        let mut state = self.gate.0.lock();
+        state.routed = state.routed.plus(cost.min(self.cost));
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut state = self.gate.0.lock();
+        if state.permits.remove(&self.number).is_some() {
+            state.unrouted -= self.cost;
+        }
+        drop(state);
+        self.gate.admit_waiters();
+    }
+}
+
+/// Removes a waiter whose future is dropped.
+struct WaitGuard<'a> {
+    gate: &'a Gate,
+    key: (Instant, u64),
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        self.gate.0.lock().waiting.remove(&self.key);
+    }
+}
+
+impl Gate {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self(Mutex::new(GateState {
+            permits: BTreeMap::new(),
+            unrouted: 0,
+            routed: RecentCost::new(TARGET_LAG),
+            waiting: BTreeMap::new(),
+            last_number: 0,
+        })))
+    }
+
+    pub(super) fn limit(&self) -> u64 {
+        self.0.lock().limit()
+    }
+
+    pub(super) fn try_acquire(self: &Arc<Self>, cost: u64) -> Option<Permit> {
+        let mut state = self.0.lock();
+        let is_open = state.waiting.is_empty() && state.unrouted < state.limit();
+        is_open.then(|| self.issue(&mut state, cost))
+    }
+
+    /// Passes all waiters, as long as the [`TAKEOVER_RESERVE`] lasts.
+    pub(super) fn try_acquire_reserve(self: &Arc<Self>, cost: u64) -> Option<Permit> {
+        let mut state = self.0.lock();
+        (state.unrouted < state.limit() + TAKEOVER_RESERVE).then(|| self.issue(&mut state, cost))
+    }
+
+    /// Waits for a permit. The connection with the least `activity` is first, and activity fades
+    /// while a connection waits. Cancel safe: yes.
+    pub(super) async fn acquire(self: &Arc<Self>, cost: u64, activity: RecentCost) -> Permit {
+        let (sender, permit) = oneshot::channel();
+        let _guard = {
+            let mut state = self.0.lock();
+            state.last_number += 1;
+            let key = (activity.fades_at(), state.last_number);
+            state.waiting.insert(key, Waiter { cost, sender });
+            WaitGuard { gate: self, key }
+        };
+        self.admit_waiters();
+        permit.await.expect("the gate removes a waiter only to send its permit")
+    }
+
+    /// Applies the [`PERMIT_TTL`]. Call this regularly.
+    pub(super) fn expire_permits(self: &Arc<Self>) {
+        let mut state = self.0.lock();
+        while let Some(oldest) = state.permits.first_entry()
+            && oldest.get().0.elapsed() >= PERMIT_TTL
+        {
+            let (_, cost) = oldest.remove();
+            state.unrouted -= cost;
+        }
+        drop(state);
+        self.admit_waiters();
+    }
+
+    fn issue(self: &Arc<Self>, state: &mut GateState, cost: u64) -> Permit {
+        let cost = cost.min(BATCH_COST);
+        state.unrouted += cost;
+        state.last_number += 1;
+        state.permits.insert(state.last_number, (Instant::now(), cost));
+        Permit { gate: Arc::clone(self), number: state.last_number, cost }
+    }
+
+    fn admit_waiters(self: &Arc<Self>) {
+        loop {
+            let mut state = self.0.lock();
+            if state.unrouted >= state.limit() {
+                return;
+            }
+            let Some((_, waiter)) = state.waiting.pop_first() else { return };
+            let permit = self.issue(&mut state, waiter.cost);
+            // If the waiter has just given up, dropping its permit needs the lock.
+            drop(state);
+            drop(waiter.sender.send(permit));
+        }
+    }
+}
