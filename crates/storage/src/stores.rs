@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use crate::bucket::TokenBucket;
-use crate::log::PublishLog;
+use crate::lease::Leases;
+use crate::log::{LocalLog, PublishLog};
 use crate::peers::Peers;
 use crate::queue::QueueHandles;
 use crate::tables::TableStore;
@@ -12,8 +13,12 @@ use crate::tables::TableStore;
 #[derive(Clone)]
 pub struct Stores {
     pub log: Arc<dyn PublishLog>,
+    /// The same log, for the dispatcher of a single node. `None` in a cluster.
+    pub local_log: Option<Arc<dyn LocalLog>>,
     pub tables: Arc<dyn TableStore>,
     pub queues: QueueHandles,
+    /// The queues of shared groups. `None` for a single node.
+    pub leases: Option<Arc<dyn Leases>>,
     /// For the throughput quota, which limits the messages received and delivered (QUO-1).
     pub quota_bucket: Arc<dyn TokenBucket>,
     /// Limits the rate at which messages are stored in DEVICE queues (DEV-7).

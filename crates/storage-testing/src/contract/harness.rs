@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
     AppendCallback, AppendOutcome, Appended, Batch, BatchBuilder, Committed, Durability, Epoch,
-    Incarnation, LogBatch, LogConsumer, MessageKind, MessageRef, MessageView, PacketIdRange, Page,
-    Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row, SourceId, Stores, Table,
-    TableObserver,
+    Incarnation, LocalLog, LogBatch, LogConsumer, MessageKind, MessageRef, MessageView,
+    PacketIdRange, Page, Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row, SourceId,
+    Stores, Table, TableObserver,
 };
 use tokio::sync::Notify;
 
@@ -213,7 +213,7 @@ impl Harness {
     pub async fn with(factory: &dyn Factory, options: Options) -> Self {
         let backend = factory.make(options).await;
         let stores = backend.stores();
-        let (committed, consumer) = stores.log.consumer(0);
+        let (committed, consumer) = local_log(&stores).consumer(0);
         let read = committed.position;
         let (outcomes, last_published) = (Arc::default(), Position::default());
         let last_append_id = 0;
@@ -223,7 +223,7 @@ impl Harness {
 
     fn reopen_stores(&mut self) {
         let stores = self.backend.stores();
-        let (committed, consumer) = stores.log.consumer(0);
+        let (committed, consumer) = local_log(&stores).consumer(0);
         self.read = committed.position;
         self.committed = committed;
         self.stores = OpenStores(Some((stores, consumer)));
@@ -239,6 +239,10 @@ impl Harness {
         self.stores = OpenStores(None);
         self.backend.restart().await;
         self.reopen_stores();
+    }
+
+    pub fn local_log(&self) -> &Arc<dyn LocalLog> {
+        local_log(&self.stores)
     }
 
     pub fn next_append_id(&mut self) -> u64 {
@@ -420,6 +424,10 @@ impl Harness {
         );
         self.outcomes.stored(append_id).await;
     }
+}
+
+fn local_log(stores: &Stores) -> &Arc<dyn LocalLog> {
+    stores.local_log.as_ref().expect("the backend has a local log")
 }
 
 /// Assigns `count` packet IDs, from `first_id` on, to the entries from `first_seq` on.

@@ -26,7 +26,7 @@ pub async fn appends_complete_and_are_consumed_in_order(factory: &dyn Factory) {
         let position = harness.outcomes.stored(*append_id).await;
         assert!(Some(position) > last, "positions increase in the order of the calls");
         last = Some(position);
-        assert!(position < harness.stores.log.end(0), "stored records are below the end");
+        assert!(position < harness.local_log().end(0), "stored records are below the end");
     }
     let completed: Vec<u64> = harness.outcomes.all().iter().map(|completed| completed.0).collect();
     assert_eq!(completed, append_ids, "each completes once, in the order of the calls");
@@ -77,9 +77,9 @@ pub async fn positions_increase_across_crashes(factory: &dyn Factory) {
     let mut last = harness.publish(&["0"]).await;
     for n in 1..5 {
         harness.append(&["may be lost"], Durability::Unsynced);
-        let end = harness.stores.log.end(0);
+        let end = harness.local_log().end(0);
         harness.crash().await;
-        assert!(harness.stores.log.end(0) >= end, "the end never decreases");
+        assert!(harness.local_log().end(0) >= end, "the end never decreases");
         let position = harness.publish(&[&n.to_string()]).await;
         assert!(position > last && position >= end, "{position:?} after {last:?}, {end:?}");
         last = position;
@@ -141,7 +141,7 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
     let batch = batch_of("node", &["a", "b"], Some(9));
     let (to, callback) = (device_queue("c"), harness.callback());
     let record = AddressedRecord::new(to, Incarnation::new(5), batch, Arc::clone(&copies));
-    harness.stores.log.append_addressed(record, callback, append_id);
+    harness.local_log().append_addressed(record, callback, append_id);
     harness.outcomes.stored(append_id).await;
     harness.outcomes.stored(before).await;
     for round in 0..2 {
@@ -182,7 +182,7 @@ pub async fn group_members_chosen_since_the_commit_are_restored(factory: &dyn Fa
         let (append_id, batch) = (harness.next_append_id(), batch_of("publisher", &["copy"], None));
         let (to, callback) = (device_queue("c"), harness.callback());
         let record = AddressedRecord::new(to, Incarnation::new(5), batch, Arc::from(copies));
-        harness.stores.log.append_addressed(record, callback, append_id);
+        harness.local_log().append_addressed(record, callback, append_id);
         stored_decisions.push((harness.outcomes.stored(append_id).await, decision));
     }
     harness.crash().await;
@@ -197,7 +197,7 @@ pub async fn group_members_chosen_since_the_commit_are_restored(factory: &dyn Fa
 
 pub async fn a_second_consumer_of_a_partition_panics(factory: &dyn Factory) {
     let harness = Harness::new(factory).await;
-    let log = Arc::clone(&harness.stores.log);
+    let log = Arc::clone(harness.local_log());
     let second = std::panic::AssertUnwindSafe(|| drop(log.consumer(0)));
     assert!(std::panic::catch_unwind(second).is_err());
 }
@@ -235,7 +235,7 @@ pub async fn the_consumer_reaches_the_end_of_the_log(factory: &dyn Factory) {
         if crashed {
             harness.crash().await;
         }
-        let end = harness.stores.log.end(0);
+        let end = harness.local_log().end(0);
         while harness.read < end {
             assert!(harness.next_or_empty().await.items.is_empty());
         }

@@ -16,7 +16,8 @@ use tokio::sync::Notify;
 
 use super::queue::MemoryQueue;
 use super::{Faults, MemoryConfig};
-use crate::offsets::FIRST_OFFSET;
+
+const FIRST_OFFSET: LogOffset = LogOffset::new(1);
 
 const MAX_SNAPSHOTS: usize = 4;
 
@@ -68,20 +69,11 @@ struct Snapshot {
 
 /// A linear congruential generator.
 #[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
+pub(super) struct Rng(u64);
 
 impl Rng {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    /// Derives an independent generator from this one. Its seed combines two draws of 31 bits.
-    pub(crate) fn fork(&mut self) -> Self {
-        Self(self.below(u64::MAX) << 31 ^ self.below(u64::MAX))
-    }
-
     /// A random number below `bound` and below 2^31. Returns 0 if `bound` is 0.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
         // The high bits of this generator are more random than the low ones.
         (self.0 >> 33) % bound.max(1)

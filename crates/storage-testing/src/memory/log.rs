@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 
 use sluice_storage::{
     AddressedRecord, AppendCallback, AppendSource, Batch, BoxFuture, Committed, DecisionKey,
-    Durability, LogBatch, LogConsumer, LogItem, LogOffset, Position, PublishLog, RetainingLog, Row,
-    StorageError, Table, TableObserver,
+    Durability, LocalLog, LogBatch, LogConsumer, LogItem, LogOffset, Position, PublishLog,
+    RetainingLog, Row, StorageError, Table, TableObserver,
 };
 use sluice_telemetry::clock::wall_ms;
 
@@ -45,32 +45,6 @@ impl PublishLog for MemoryLog {
         );
     }
 
-    fn append_addressed(
-        &self,
-        record: AddressedRecord,
-        callback: Arc<dyn AppendCallback>,
-        append_id: u64,
-    ) {
-        let item = LogItem::Addressed(record);
-        self.engine.submit(MemoryRecord::Item(item), Durability::Durable, callback, append_id);
-    }
-
-    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
-        assert_eq!(partition, 0, "memory storage has one partition");
-        let mut state = self.engine.state.lock();
-        assert!(!state.consumer_opened, "a partition has one consumer");
-        state.consumer_opened = true;
-        let (offset, encoded) = state.commit.clone();
-        let uncommitted = state.log.iter().filter(|logged| logged.offset >= offset);
-        let decided = uncommitted.flat_map(group_decisions).collect();
-        let committed = Committed { position: at(offset), state: encoded, decided };
-        (committed, Box::new(MemoryConsumer { engine: Arc::clone(&self.engine) }))
-    }
-
-    fn end(&self, _partition: u32) -> Position {
-        at(self.engine.state.lock().end)
-    }
-
     fn lag(&self) -> (u64, u64) {
         let state = self.engine.state.lock();
         let waiting = state.log.iter().filter(|logged| logged.offset >= state.processed);
@@ -100,6 +74,34 @@ impl PublishLog for MemoryLog {
 
     /// This log does not poll.
     fn set_source(&self, _source: Weak<dyn AppendSource>) {}
+}
+
+impl LocalLog for MemoryLog {
+    fn append_addressed(
+        &self,
+        record: AddressedRecord,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        let item = LogItem::Addressed(record);
+        self.engine.submit(MemoryRecord::Item(item), Durability::Durable, callback, append_id);
+    }
+
+    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
+        assert_eq!(partition, 0, "memory storage has one partition");
+        let mut state = self.engine.state.lock();
+        assert!(!state.consumer_opened, "a partition has one consumer");
+        state.consumer_opened = true;
+        let (offset, encoded) = state.commit.clone();
+        let uncommitted = state.log.iter().filter(|logged| logged.offset >= offset);
+        let decided = uncommitted.flat_map(group_decisions).collect();
+        let committed = Committed { position: at(offset), state: encoded, decided };
+        (committed, Box::new(MemoryConsumer { engine: Arc::clone(&self.engine) }))
+    }
+
+    fn end(&self, _partition: u32) -> Position {
+        at(self.engine.state.lock().end)
+    }
 }
 
 fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
@@ -170,12 +172,7 @@ impl EngineState {
             return LogRead::Nothing;
         }
         self.batch_end = self.next;
-        LogRead::Batch(LogBatch {
-            incarnation: self.incarnation,
-            changes: Vec::new(),
-            items,
-            end: at(self.next),
-        })
+        LogRead::Batch(LogBatch { incarnation: self.incarnation, items, end: at(self.next) })
     }
 }
 

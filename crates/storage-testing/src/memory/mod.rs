@@ -17,11 +17,8 @@ use sluice_storage::{LocalBucket, QueueHandles, Stores, Window};
 use sluice_telemetry::task;
 
 use self::engine::Engine;
-pub(crate) use self::engine::Rng;
 use self::log::MemoryLog;
-pub(crate) use self::queue::MemoryQueue;
 use self::queues::MemoryQueues;
-pub(crate) use self::queues::no_integrations;
 use self::tables::MemoryTables;
 
 /// Faults to inject. By default, there are none.
@@ -89,8 +86,10 @@ impl Memory {
         let engine = || Arc::clone(&self.engine);
         Stores {
             log: Arc::new(MemoryLog { engine: engine() }),
+            local_log: Some(Arc::new(MemoryLog { engine: engine() })),
             tables: Arc::new(MemoryTables { engine: engine() }),
             queues: QueueHandles::new(Arc::new(MemoryQueues { engine: engine() })),
+            leases: None,
             quota_bucket: Arc::new(LocalBucket::new(&self.config.quota_windows)),
             device_bucket: Arc::new(LocalBucket::new(&[])),
             peers: None,

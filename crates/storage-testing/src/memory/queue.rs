@@ -3,16 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sluice_storage::{
-    Appended, Epoch, Incarnation, LogIncarnation, PacketIdRange, Page, QueueEntry, QueueState,
+    Appended, Incarnation, LogIncarnation, PacketIdRange, Page, QueueEntry, QueueState,
     QueueSummary, QueuedMessage, SourceId,
 };
 use sluice_telemetry::{Direction, DropReason, dropped};
 
 #[derive(Clone, Debug)]
-pub(crate) struct MemoryQueue {
-    pub(crate) incarnation: Incarnation,
-    /// The epoch of the newest connection. Only used if several nodes share the queue.
-    epoch: Epoch,
+pub(super) struct MemoryQueue {
+    pub(super) incarnation: Incarnation,
     next_seq: u64,
     entries: BTreeMap<u64, QueueEntry>,
     /// The last message that was appended from each log incarnation and partition. Messages up to
@@ -26,15 +24,15 @@ pub(crate) struct MemoryQueue {
     /// as dropped yet, because the client may still acknowledge them.
     trimmed: BTreeSet<u64>,
     /// The connection has reported that it has sent all entries below this sequence number.
-    pub(crate) sent_below: u64,
+    pub(super) sent_below: u64,
     /// Whether the connection reported `sent_below` when it ended. If so, no entry from
     /// `sent_below` on was sent.
     sent_below_exact: bool,
-    /// The end of the reserved ranges at the last crash or failover. Entries below it count as
+    /// The end of the reserved ranges at the last crash. Entries below it count as
     /// sent, unless `sent_below` is exact.
     maybe_sent_below: u64,
     /// The queue's removal was requested, but is not stored yet.
-    pub(crate) removal_pending: bool,
+    pub(super) removal_pending: bool,
 }
 
 /// The first sequence number after the range.
@@ -43,10 +41,9 @@ fn end_seq(range: &PacketIdRange) -> u64 {
 }
 
 impl MemoryQueue {
-    pub(crate) fn new(incarnation: Incarnation) -> Self {
+    pub(super) fn new(incarnation: Incarnation) -> Self {
         Self {
             incarnation,
-            epoch: Epoch::NONE,
             next_seq: 1,
             entries: BTreeMap::new(),
             last_sources: BTreeMap::new(),
@@ -60,40 +57,20 @@ impl MemoryQueue {
         }
     }
 
-    /// Returns whether a newer connection has replaced the one with this epoch, and records the
-    /// highest epoch seen. [`Epoch::NONE`] means that the caller is not a connection, and is never
-    /// fenced.
-    pub(crate) fn record_epoch_and_check_fenced(&mut self, epoch: Epoch) -> bool {
-        let is_fenced = epoch != Epoch::NONE && epoch < self.epoch;
-        self.epoch = self.epoch.max(epoch);
-        is_fenced
-    }
-
-    /// Stops treating `sent_below` as exact, because a connection may send any entry with a
-    /// reserved packet ID without reporting it.
-    pub(crate) fn mark_sent_below_inexact(&mut self) {
-        self.sent_below_exact = false;
-    }
-
-    /// The next entry gets at least this sequence number.
-    pub(crate) fn continue_at(&mut self, next_seq: u64) {
-        self.next_seq = self.next_seq.max(next_seq);
-    }
-
     /// Counts all entries as dropped, because the queue is removed or replaced.
-    pub(crate) fn count_discarded(&self) {
+    pub(super) fn count_discarded(&self) {
         let lost = self.entries.len() + self.trimmed.len();
         dropped(DropReason::SessionEnded, Direction::Outbound, lost as u64);
     }
 
     /// Called after a crash or a failover: all entries with reserved packet IDs now count as sent.
-    pub(crate) fn after_recovery(&mut self) {
+    pub(super) fn after_recovery(&mut self) {
         self.sent_below_exact = false;
         self.maybe_sent_below = self.id_ranges.values().map(end_seq).max().unwrap_or(0);
         self.removal_pending = false;
     }
 
-    pub(crate) fn append(&mut self, entries: Vec<QueueEntry>, limit: u64) -> Appended {
+    pub(super) fn append(&mut self, entries: Vec<QueueEntry>, limit: u64) -> Appended {
         let first_seq = self.next_seq;
         let mut skipped = 0;
         for entry in entries {
@@ -130,7 +107,7 @@ impl MemoryQueue {
         self.entries.keys().next().copied().unwrap_or(self.next_seq)
     }
 
-    pub(crate) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
+    pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
         for seq in seqs {
             self.entries.remove(seq);
             self.trimmed.remove(seq);
@@ -143,23 +120,23 @@ impl MemoryQueue {
         self.pubrecs.retain(|seq| *seq >= next || entries.contains_key(seq));
     }
 
-    pub(crate) fn close(&mut self, sent_below: u64) {
+    pub(super) fn close(&mut self, sent_below: u64) {
         self.ack(&[], sent_below);
         self.sent_below_exact = true;
     }
 
-    pub(crate) fn mark_sent(&mut self, sent_below: u64) {
+    pub(super) fn mark_sent(&mut self, sent_below: u64) {
         self.sent_below = self.sent_below.max(sent_below);
         self.sent_below_exact = false;
     }
 
-    pub(crate) fn remove_entries(&mut self, seqs: &[u64]) {
+    pub(super) fn remove_entries(&mut self, seqs: &[u64]) {
         for seq in seqs {
             self.entries.remove(seq);
         }
     }
 
-    pub(crate) fn mark_received(&mut self, seqs: &[u64]) {
+    pub(super) fn mark_received(&mut self, seqs: &[u64]) {
         let (entries, next) = (&self.entries, self.next_seq);
         // After a crash, a PUBREC can be recovered before the replay restores its entry.
         let unacked = seqs.iter().copied().filter(|seq| *seq >= next || entries.contains_key(seq));
@@ -168,7 +145,7 @@ impl MemoryQueue {
 
     /// Reserves a range of packet IDs, replacing all ranges whose sequence numbers overlap with it.
     /// Ignores a range that is empty, or that lies entirely below the oldest unacknowledged entry.
-    pub(crate) fn reserve(&mut self, range: PacketIdRange) {
+    pub(super) fn reserve(&mut self, range: PacketIdRange) {
         if range.count > 0 && end_seq(&range) > self.lowest_unacked() {
             self.id_ranges.retain(|_, known| {
                 end_seq(known) <= range.first_seq || end_seq(&range) <= known.first_seq
@@ -179,7 +156,7 @@ impl MemoryQueue {
     }
 
     /// Opens the queue for a new connection. Trimmed entries now count as dropped.
-    pub(crate) fn attach(&mut self) -> QueueState {
+    pub(super) fn attach(&mut self) -> QueueState {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
         dropped(DropReason::QueueLimitExceeded, Direction::Outbound, lost);
         let reserved_below =
@@ -200,7 +177,7 @@ impl MemoryQueue {
         }
     }
 
-    pub(crate) fn page(&mut self, after: u64, max_messages: usize, max_bytes: usize) -> Page {
+    pub(super) fn page(&mut self, after: u64, max_messages: usize, max_bytes: usize) -> Page {
         // This connection has sent nothing above `after`, so trimmed entries above it can no longer
         // be acknowledged. Count them as dropped.
         let lost = self.trimmed.split_off(&after.saturating_add(1)).len();
@@ -226,11 +203,11 @@ impl MemoryQueue {
         Page { messages, next_seq: self.next_seq }
     }
 
-    pub(crate) fn depth(&self) -> u64 {
+    pub(super) fn depth(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    pub(crate) fn summary(&self) -> QueueSummary {
+    pub(super) fn summary(&self) -> QueueSummary {
         let first = self.entries.values().next();
         let oldest_ms = first.map(|first| first.message.batch().received_at_ms());
         QueueSummary { messages: self.depth(), oldest_ms }

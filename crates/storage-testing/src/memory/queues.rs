@@ -21,7 +21,7 @@ fn unavailable(reason: &str) -> StorageError {
     StorageError::Unavailable(reason.into())
 }
 
-pub(crate) fn no_integrations() -> StorageError {
+pub(super) fn no_integrations() -> StorageError {
     StorageError::Rejected("this storage engine does not support integrations".into())
 }
 

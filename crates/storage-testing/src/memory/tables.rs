@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    AppendCallback, Durability, Position, Resolver, Row, StorageError, Table, TableObserver,
-    TableStore,
+    AppendCallback, Durability, Position, Row, StorageError, Table, TableObserver, TableStore,
 };
 
 use super::engine::{Engine, MemoryRecord};
@@ -62,7 +61,4 @@ impl TableStore for MemoryTables {
         }
         state.observers.insert(table, observer);
     }
-
-    /// Only this node writes the tables, so there are no conflicts to resolve.
-    fn set_resolver(&self, _table: Table, _resolver: Resolver) {}
 }

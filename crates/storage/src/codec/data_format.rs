@@ -11,10 +11,12 @@
 
 use crate::operation::StorageError;
 
-/// The newest data format that this release can read.
+/// The newest format of a data folder or a backup that this release can read.
 const READABLE_FORMAT: u32 = 1;
-/// The data format that this release writes.
+/// The format in which this release writes them.
 const WRITTEN_FORMAT: u32 = 1;
+/// The format of the data in Kafka and Redis.
+const CLUSTER_FORMAT: u32 = 2;
 
 const _: () = assert!(WRITTEN_FORMAT <= READABLE_FORMAT);
 
@@ -29,6 +31,10 @@ pub struct DataFormat {
 impl DataFormat {
     pub fn current() -> Self {
         Self { number: WRITTEN_FORMAT, release: env!("CARGO_PKG_VERSION").to_owned() }
+    }
+
+    pub fn cluster() -> Self {
+        Self { number: CLUSTER_FORMAT, ..Self::current() }
     }
 
     /// Encodes the format as a line of text, for example `1 0.1.0`.
@@ -50,12 +56,21 @@ impl DataFormat {
 
     /// Returns an error if this release cannot read the data in `location`.
     pub fn check(&self, location: &str) -> Result<(), StorageError> {
-        if self.number <= READABLE_FORMAT {
+        self.check_up_to(READABLE_FORMAT, location)
+    }
+
+    /// Returns an error if this release can neither read nor convert the data of a cluster.
+    pub fn check_cluster(&self) -> Result<(), StorageError> {
+        self.check_up_to(CLUSTER_FORMAT, "the data in Kafka and Redis")
+    }
+
+    fn check_up_to(&self, readable: u32, location: &str) -> Result<(), StorageError> {
+        if self.number <= readable {
             return Ok(());
         }
         Err(StorageError::Rejected(format!(
             "{location} was written by Sluice {} in data format {}, and Sluice {} reads only \
-             formats up to {READABLE_FORMAT}: start the newer release again, or restore a \
+             formats up to {readable}: start the newer release again, or restore a \
              backup from before the upgrade. Nothing was changed",
             self.release,
             self.number,

@@ -7,4 +7,4 @@ pub use retained::{
     retained_message, retained_row, retained_row_with_publisher, retained_rows_for_put,
     stored_value,
 };
-pub use store::{Resolve, ResolvedRow, Resolver, Row, Table, TableObserver, TableStore};
+pub use store::{Row, Table, TableObserver, TableStore};

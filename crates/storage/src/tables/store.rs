@@ -1,11 +1,11 @@
-//! Table rows, the trait that stores them, and the observers and resolvers that receive them.
+//! Table rows, the trait that stores them, and the observers that receive them.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::append::{AppendCallback, Durability};
-use crate::ids::{LogOffset, Position};
+use crate::ids::Position;
 use crate::operation::StorageError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -68,34 +68,6 @@ pub trait TableObserver: Send + Sync {
         self.apply(position, row);
         true
     }
-
-    /// Returns the log offset and the value of the key's current row. Implement this only if the
-    /// table's resolver needs the previous value.
-    fn current_value(&self, _key: &[u8]) -> Option<(LogOffset, Bytes)> {
-        None
-    }
-}
-
-/// The result of conflict resolution for a row (see [`Resolve`]).
-#[derive(Clone, Debug)]
-pub struct ResolvedRow {
-    pub row: Row,
-    /// The node that has claimed the session, if the row is a claim.
-    pub claimant: Option<Arc<str>>,
-}
-
-/// Decides what a row changes, given its position and the previous value of the key. Returns `None`
-/// if the row is outdated. All nodes must get the same result.
-pub type Resolve = dyn Fn(Position, Option<&[u8]>, Row) -> Option<ResolvedRow> + Send + Sync;
-
-/// Resolves conflicts in a table that several nodes write.
-#[derive(Clone)]
-pub struct Resolver {
-    pub resolve: Arc<Resolve>,
-    /// Whether `resolve` always needs the key's previous value. If not, `resolve` gets that value
-    /// only until the table has an observer. From then on, it gets `None` and must consult the
-    /// observer's state.
-    pub needs_previous: bool,
 }
 
 /// Tables of key-value rows.
@@ -108,10 +80,12 @@ pub struct Resolver {
 ///   other record for that topic between them.
 /// * `load` visits the newest row of every key, with its position. Call it before `observe`, and
 ///   both before the first `put`. A cluster backup also calls `load` later, on a running node.
-/// * For subscriptions and retained messages, `load` visits the rows that were valid at the
+/// * On a single node, `load` visits the subscriptions and retained messages that were valid at the
 ///   consumer's last commit. Later durable rows follow in order: subscriptions when `observe` is
 ///   called, and retained messages when the consumer reaches them. This ensures that the records
 ///   after the commit are routed as they were the first time.
+/// * A cluster resolves conflicts between the rows of its nodes. A stored row can thus reach the
+///   observer changed, or not at all.
 pub trait TableStore: Send + Sync {
     fn put(
         &self,
@@ -137,9 +111,6 @@ pub trait TableStore: Send + Sync {
         table: Table,
         visit: &mut dyn FnMut(Position, &[u8], &[u8]),
     ) -> Result<(), StorageError>;
-
-    /// Sets the resolver of a table that several nodes write. Call it before `load`.
-    fn set_resolver(&self, table: Table, resolver: Resolver);
 
     /// Sets the table's only observer.
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>);

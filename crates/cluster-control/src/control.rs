@@ -1,0 +1,332 @@
+//! The handle through which the other parts of a node use the control log.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sluice_cluster_services::{Layout, LogId, LogReader, ReadFrom, Services};
+use sluice_storage::{
+    BoxFuture, LogIncarnation, LogOffset, Peers, RunId, StorageError, Table, TableStore,
+};
+use tokio::task::JoinHandle;
+
+use crate::checkpoint::{self, Checkpoint};
+use crate::downlink::{self, Downlink};
+use crate::losses::{self, GuardedReader};
+use crate::reader::ControlReader;
+use crate::record::{Body, Progress};
+use crate::run::Run;
+use crate::settings::Settings;
+use crate::startup::{self, in_time};
+use crate::state::Address;
+use crate::tables::{Feed, RetainedTopic};
+use crate::workers::{self, Assignment, Work};
+use crate::{first_state, liveness, table_writer, trimming, witness};
+
+/// One run of a node. Clones share it.
+///
+/// Call [`open`](Self::open), [`join`](Self::join), [`start`](Self::start) and
+/// [`work`](Self::work), in this order. End with [`stop`](Self::stop) or [`abort`](Self::abort),
+/// also after an error.
+#[derive(Clone)]
+pub struct Control {
+    run: Arc<Run>,
+    incarnation: LogIncarnation,
+    downlink: Arc<Downlink>,
+    parts: Arc<Mutex<Parts>>,
+}
+
+/// What each step of startup leaves for a later one.
+#[derive(Default)]
+struct Parts {
+    feed: Option<Arc<dyn Feed>>,
+    joined: Option<Joined>,
+    supervisors: Vec<JoinHandle<()>>,
+}
+
+struct Joined {
+    control: ControlReader,
+    downlink: GuardedReader,
+    gaps: Vec<Range<LogOffset>>,
+}
+
+impl Control {
+    // === starting and stopping ===
+
+    /// Loads the table topics, or founds a new cluster.
+    pub async fn open(services: Services, settings: Settings) -> Result<Self, StorageError> {
+        let downlink = Arc::new(Downlink::new(Arc::clone(&services.logs)));
+        let run = startup::load(services, settings).await?;
+        let incarnation = run.state.lock().incarnation();
+        Ok(Self { run, incarnation, downlink, parts: Arc::default() })
+    }
+
+    /// Call this before [`Self::join`].
+    pub fn set_feed(&self, feed: Arc<dyn Feed>) {
+        self.parts.lock().feed = Some(feed);
+    }
+
+    /// Replays the control log, joins the cluster and starts the heartbeats. The tables then stand
+    /// still until [`Self::start`], so that the caller can load and observe them.
+    pub async fn join(&self) -> Result<(), StorageError> {
+        let feed = self.parts.lock().feed.take();
+        let mut control = ControlReader::new(&self.run, feed)?;
+        let gaps = startup::join(&self.run, &mut control).await?;
+        self.spawn("heartbeat", liveness::send_heartbeats(Arc::clone(&self.run)));
+        let downlink = self.downlink.open(&self.run).await?;
+        self.parts.lock().joined = Some(Joined { control, downlink, gaps });
+        Ok(())
+    }
+
+    /// Follows the control log and the downlink, and waits until this node has caught up. Further
+    /// calls only wait.
+    pub async fn start(&self) -> Result<(), StorageError> {
+        self.spawn_tasks();
+        self.read_back().await.map(drop)
+    }
+
+    fn spawn_tasks(&self) {
+        let Some(joined) = self.parts.lock().joined.take() else { return };
+        let (run, handlers) = (|| Arc::clone(&self.run), self.downlink.take_handlers());
+        self.spawn("control reader", joined.control.follow());
+        self.spawn("downlink", downlink::receive(run(), joined.downlink, handlers));
+        self.spawn("witness", witness::keep_witness(run(), joined.gaps));
+        self.spawn("table writer", table_writer::write_tables(run()));
+        self.spawn("trimming", trimming::trim_logs(run()));
+    }
+
+    /// Takes a share of the partitions, and runs `work` for each. A worker that returns before it
+    /// is stopped is started again.
+    pub async fn work(
+        &self,
+        work: impl Fn(Assignment) -> BoxFuture<'static, Result<(), StorageError>>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Result<(), StorageError> {
+        let work: Work = Arc::new(work);
+        self.run.offers_work.store(true, Ordering::Release);
+        for log in self.layout().worked_logs() {
+            let supervise = workers::supervise(Arc::clone(&self.run), log, Arc::clone(&work));
+            let supervisor = self.run.spawn("worker", supervise);
+            self.parts.lock().supervisors.push(supervisor);
+        }
+        // If this record is lost, the failure detector repeats it.
+        self.run.appender.announce(Body::Ready);
+        self.read_back().await.map(drop)
+    }
+
+    /// Stops the workers, leaves the cluster, and ends all tasks. After an error, the other nodes
+    /// recover as after a crash.
+    pub async fn stop(&self, timeout: Duration) -> Result<(), StorageError> {
+        self.spawn_tasks();
+        self.run.workers.change(|_| self.run.offers_work.store(false, Ordering::Release));
+        let supervisors = std::mem::take(&mut self.parts.lock().supervisors);
+        let leave = async {
+            for supervisor in supervisors {
+                // The error only says that the task was aborted.
+                drop(supervisor.await);
+            }
+            self.run.appender.submit(Body::Leave).await
+        };
+        let left = in_time(timeout, leave).await;
+        self.abort();
+        left.map_err(|error| {
+            let text = format!("cannot tell the other nodes that this node has left ({error})");
+            StorageError::Unavailable(text)
+        })
+    }
+
+    /// Ends all tasks, as a crash does.
+    pub fn abort(&self) {
+        self.run.end();
+        // The feed and the handlers can refer to this handle.
+        let parts = std::mem::take(&mut *self.parts.lock());
+        drop((parts, self.downlink.take_handlers()));
+    }
+
+    /// Starts a task that ends with the run. If it panics, the process exits.
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.run.spawn(name, task);
+    }
+
+    /// Ends the run, and makes the process exit.
+    pub fn fence(&self, reason: &str) {
+        self.run.fence(reason);
+    }
+
+    /// Gives the cluster a new layout, with a checkpoint for every log that has records. This run
+    /// must have been the last one, and must have stopped.
+    pub async fn save_with_layout(
+        &self,
+        layout: Layout,
+        checkpoints: Vec<(LogId, Checkpoint)>,
+    ) -> Result<(), StorageError> {
+        first_state::save_with_layout(&self.run, layout, checkpoints).await
+    }
+
+    // === the cluster ===
+
+    pub fn services(&self) -> &Services {
+        &self.run.services
+    }
+
+    pub fn layout(&self) -> Layout {
+        self.run.layout
+    }
+
+    pub fn incarnation(&self) -> LogIncarnation {
+        self.incarnation
+    }
+
+    pub fn run(&self) -> RunId {
+        self.run.settings.run
+    }
+
+    pub fn peers(&self) -> &Arc<Peers> {
+        &self.run.peers
+    }
+
+    /// Why this node is not ready.
+    pub fn problem(&self) -> Option<String> {
+        let is_stalled = self.run.is_stalled.load(Ordering::Relaxed);
+        let stalled = || is_stalled.then(|| "heartbeats do not return from Kafka".to_owned());
+        self.run.services.logs.problem().or_else(stalled)
+    }
+
+    /// A worker that keeps failing, or records that Kafka has lost in the last hour.
+    pub fn damage(&self) -> Option<String> {
+        let describe = |(log, error)| format!("the worker of the log {log} keeps failing: {error}");
+        let failing = self.run.worker_errors.lock().clone().pop_first().map(describe);
+        failing.or_else(|| losses::describe(&self.run))
+    }
+
+    /// Reports that the payload log lacks a record. No run exits.
+    pub fn report_damage(&self, log: LogId) {
+        // This position lets at most one report per minute count.
+        let position = self.run.state.lock().last_settle();
+        losses::report(&self.run, log, position, LogOffset::ZERO);
+    }
+
+    /// A reader that reports a lost tail, and returns no records in its place. If the reader has
+    /// returned lost records, this run exits.
+    pub fn reader(&self, log: LogId, from: ReadFrom) -> Box<dyn LogReader> {
+        Box::new(GuardedReader::new(&self.run, log, from))
+    }
+
+    // === the control log and the tables ===
+
+    /// The last record that this node has applied.
+    pub fn position(&self) -> LogOffset {
+        self.run.position()
+    }
+
+    /// Waits until this node has applied the log up to a position. Cancel safe: yes.
+    pub async fn wait_for(&self, position: LogOffset) {
+        loop {
+            let advanced = self.run.advanced.notified();
+            if self.position() >= position {
+                return;
+            }
+            advanced.await;
+        }
+    }
+
+    /// Waits until this node has applied a record that it has written after this call, and thus
+    /// all records that were stored before the call. Callers share such records. Returns the
+    /// position reached, or [`StorageError::Fenced`] if the run has ended. There is no time limit.
+    pub fn read_back(
+        &self,
+    ) -> impl Future<Output = Result<LogOffset, StorageError>> + Send + use<> {
+        self.run.appender.read_back()
+    }
+
+    /// The lowest control position of the dispatchers' checkpoints.
+    pub fn floor(&self) -> LogOffset {
+        self.run.floor()
+    }
+
+    /// All tables except for [`Table::Retained`].
+    pub fn tables(&self) -> Arc<dyn TableStore> {
+        Arc::<Run>::clone(&self.run)
+    }
+
+    /// The position and the value of a key's current row.
+    pub fn row(&self, table: Table, key: &[u8]) -> Option<(LogOffset, Bytes)> {
+        self.run.rows.lock().get(table, key).cloned()
+    }
+
+    pub fn retained(&self) -> &RetainedTopic {
+        &self.run.retained
+    }
+
+    // === workers ===
+
+    /// `None` if no node is ready to work.
+    pub fn worker_of(&self, log: LogId) -> Option<Address> {
+        self.run.workers.borrow().by_log.get(&log).copied()
+    }
+
+    /// Rises whenever a partition moves.
+    pub fn placement_version(&self) -> u64 {
+        self.run.workers.borrow().version
+    }
+
+    /// Waits for a later version than `known`, and returns it. Cancel safe: yes.
+    pub async fn placement_changed(&self, known: u64) -> u64 {
+        self.run.workers.wait_for(|now| (now.version > known).then_some(now.version)).await
+    }
+
+    /// The last report of a log's worker.
+    pub fn progress(&self, log: LogId) -> Progress {
+        self.run.progress(log)
+    }
+
+    /// The newest checkpoint that Kafka still has. Before the first one, the state is empty. The
+    /// control position is at least the floor.
+    pub async fn load_checkpoint(&self, log: LogId) -> Result<Checkpoint, StorageError> {
+        checkpoint::load(&self.run, log).await
+    }
+
+    /// Returns once this checkpoint or a later one counts. The records up to its position are then
+    /// deleted in a few minutes.
+    pub async fn save_checkpoint(&self, log: LogId, new: Checkpoint) -> Result<(), StorageError> {
+        checkpoint::save(&self.run, log, new).await
+    }
+
+    pub fn checkpoint_position(&self, log: LogId) -> LogOffset {
+        checkpoint::newest_position(&self.run, log)
+    }
+
+    // === the downlink ===
+
+    pub fn downlink(&self) -> &Downlink {
+        &self.downlink
+    }
+
+    /// # Panics
+    ///
+    /// Before [`Self::join`] has returned.
+    pub fn address(&self) -> Address {
+        self.downlink.address()
+    }
+
+    /// `None` unless the run is alive.
+    pub fn address_of(&self, run: RunId) -> Option<Address> {
+        self.run.state.lock().address_of(run)
+    }
+
+    /// The addresses of all live runs.
+    pub fn addresses(&self) -> Vec<Address> {
+        self.run.state.lock().addresses().collect()
+    }
+
+    /// The address of the node's live run.
+    pub fn address_of_node(&self, node: &str) -> Option<Address> {
+        let state = self.run.state.lock();
+        state.address_of(state.members().get(node)?.run)
+    }
+}

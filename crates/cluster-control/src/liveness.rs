@@ -1,0 +1,131 @@
+//! Heartbeats, and failure detection.
+//!
+//! A node measures the silence of others in *rounds*: heartbeats of its own that went to Kafka and
+//! back, one after the other. An outage of Kafka, or a pause of this node or of the whole machine,
+//! thus counts as one round, however long it takes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use sluice_cluster_services::LogId;
+use sluice_storage::{PartitionStatus, RunId};
+use sluice_telemetry::metrics;
+use tokio::time::sleep;
+
+use crate::record::{Body, Progress};
+use crate::run::Run;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The partitions of a run move when it has not read on for this long. A mistake is cheap, because
+/// two workers on one partition do no harm.
+const ROUNDS_TO_RELIEVE: u32 = 4;
+/// A run has failed when it has written nothing for this long.
+const ROUNDS_TO_FAIL: u32 = 12;
+/// A relieved run waits this long before it asks for partitions again.
+const ROUNDS_TO_RETURN: u32 = 20;
+
+pub(crate) async fn send_heartbeats(run: Arc<Run>) {
+    loop {
+        let own = logs_of(&run, run.settings.run).into_iter().map(|log| (log, run.progress(log)));
+        let progress = own.filter(|(_, progress)| *progress != Progress::default()).collect();
+        run.appender.announce(Body::Heartbeat { read_to: run.position(), progress });
+        run.appender.run_callbacks();
+        sleep(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+fn logs_of(run: &Run, worker: RunId) -> Vec<LogId> {
+    let workers = run.workers.borrow();
+    workers.by_log.iter().filter(|(_, at)| at.run() == worker).map(|(log, _)| *log).collect()
+}
+
+/// Takes the progress from the heartbeat of another run.
+pub(crate) fn note_progress(run: &Run, worker: RunId, reported: &[(LogId, Progress)]) {
+    for log in logs_of(run, worker) {
+        let found = reported.iter().find(|(reported, _)| *reported == log);
+        run.progress.lock().insert(log, found.map(|(_, progress)| *progress).unwrap_or_default());
+    }
+}
+
+/// Shows each partition's node and lag in [`Peers`](sluice_storage::Peers).
+pub(crate) fn show_partitions(run: &Run) {
+    let members = run.peers.members();
+    let status = |log: LogId| {
+        let worker = run.workers.borrow().by_log.get(&log).copied();
+        let node = worker.and_then(|at| members.by_run(at.run())).map(|(node, _)| node.to_owned());
+        let Progress { lag_records, lag_bytes, lag_ms, .. } = run.progress(log);
+        let (log, partition) = (log.topic.name(), log.partition);
+        PartitionStatus { log, partition, node, lag_records, lag_bytes, lag_ms }
+    };
+    metrics::CLUSTER_PARTITIONS.set(logs_of(run, run.settings.run).len() as i64);
+    run.peers.set_partitions(run.layout.worked_logs().map(status).collect());
+}
+
+#[derive(Default)]
+pub(crate) struct FailureDetector {
+    /// The round ends with this run's first heartbeat above this sequence number.
+    round_began: u64,
+    others: BTreeMap<RunId, Silence>,
+    rounds_without_work: u32,
+}
+
+/// In rounds.
+#[derive(Default)]
+struct Silence {
+    without_record: u32,
+    without_progress: u32,
+}
+
+impl FailureDetector {
+    /// Call this for each record of another run.
+    pub(crate) fn heard(&mut self, other: RunId, shows_progress: bool) {
+        if let Some(silence) = self.others.get_mut(&other) {
+            silence.without_record = 0;
+            if shows_progress {
+                silence.without_progress = 0;
+            }
+        }
+    }
+
+    pub(crate) fn heard_own_heartbeat(&mut self, run: &Run, sequence: u64) {
+        if sequence <= self.round_began {
+            return;
+        }
+        self.round_began = run.appender.appended();
+        let members = run.peers.members();
+        self.others.retain(|other, _| members.is_active(*other));
+        let mut silent = Vec::new();
+        for (node, other) in members.alive().filter(|(_, other)| other.run != run.settings.run) {
+            let silence = self.others.entry(other.run).or_default();
+            silence.without_record += 1;
+            silence.without_progress += 1;
+            if silence.without_record >= ROUNDS_TO_FAIL {
+                tracing::warn!(node, "a node has missed its heartbeats, declaring it failed");
+                run.appender.announce(Body::Fail(other.run));
+            }
+            if silence.without_progress >= ROUNDS_TO_RELIEVE {
+                silent.push(other.run);
+            }
+        }
+        if run.offers_work.load(Ordering::Acquire) {
+            self.move_partitions(run, &silent);
+        }
+        run.peers.set_silent(silent);
+    }
+
+    fn move_partitions(&mut self, run: &Run, silent: &[RunId]) {
+        let (stuck, working): (Vec<_>, Vec<_>) =
+            run.state.lock().placement().ready().partition(|ready| silent.contains(ready));
+        if working.contains(&run.settings.run) {
+            self.rounds_without_work = 0;
+        } else if working.is_empty() || self.rounds_without_work >= ROUNDS_TO_RETURN {
+            run.appender.announce(Body::Ready);
+        } else {
+            self.rounds_without_work += 1;
+            return;
+        }
+        stuck.into_iter().for_each(|other| run.appender.announce(Body::Relieve(other)));
+    }
+}

@@ -1,0 +1,230 @@
+//! Applies the control log to this node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use sluice_cluster_services::{LogId, LogReader, Read, ReadFrom, Record, RecordNumber};
+use sluice_storage::{AppendOutcome, LogOffset, Row, RunId, StorageError};
+use sluice_telemetry::metrics;
+use tokio::task::coop::consume_budget;
+
+use crate::liveness::{self, FailureDetector};
+use crate::losses::{self, GuardedReader};
+use crate::record::{Body, ControlRecord, decode};
+use crate::run::{Run, Workers, control_position};
+use crate::tables::{FED_TABLES, Feed};
+
+pub(crate) struct ControlReader {
+    run: Arc<Run>,
+    log: GuardedReader,
+    feed: Option<Arc<dyn Feed>>,
+    detector: FailureDetector,
+    has_joined: bool,
+}
+
+/// The next records of the control log. Cancel safe: yes.
+pub(crate) async fn next_records(log: &mut dyn LogReader) -> Result<Vec<Record>, StorageError> {
+    match log.next().await? {
+        Read::Records(records) => Ok(records),
+        Read::TailLost | Read::Trimmed => Err(StorageError::Damaged(
+            "the control log no longer contains the next record that this node must read: the \
+             node was suspended or cut off from Kafka, or another program has deleted records"
+                .into(),
+        )),
+    }
+}
+
+pub(crate) fn decode_record(record: &Record) -> Result<ControlRecord, StorageError> {
+    Ok(decode(&record.value, "a record of the control log")?.0)
+}
+
+impl ControlReader {
+    /// Passes the loaded tables to the feed.
+    pub(crate) fn new(run: &Arc<Run>, feed: Option<Arc<dyn Feed>>) -> Result<Self, StorageError> {
+        let log = GuardedReader::new(run, LogId::CONTROL, ReadFrom::After(run.position()));
+        if let Some(feed) = &feed {
+            feed.members(run.position(), &run.peers.members());
+            for table in FED_TABLES {
+                run.rows.lock().of(table).try_for_each(|saved| feed.load(&saved))?;
+            }
+            feed.floor(run.floor());
+        }
+        let detector = FailureDetector::default();
+        Ok(Self { run: Arc::clone(run), log, feed, detector, has_joined: false })
+    }
+
+    pub(crate) fn has_joined(&self) -> bool {
+        self.has_joined
+    }
+
+    pub(crate) fn next_number(&self) -> RecordNumber {
+        self.log.next_number()
+    }
+
+    /// Cancel safe: yes.
+    pub(crate) async fn next(&mut self) -> Result<Vec<Record>, StorageError> {
+        next_records(&mut self.log).await
+    }
+
+    /// Reads until the run ends. A node that cannot read on must not keep its clients.
+    pub(crate) async fn follow(mut self) {
+        loop {
+            match self.next().await.and_then(|records| self.apply_all(&records)) {
+                Ok(()) => consume_budget().await,
+                Err(StorageError::Fenced) => return self.run.end(),
+                Err(error) => return self.run.fence(&error.to_string()),
+            }
+        }
+    }
+
+    /// Returns [`StorageError::Fenced`] at the record that ends this run.
+    pub(crate) fn apply_all(&mut self, records: &[Record]) -> Result<(), StorageError> {
+        let mut own_sequence = None;
+        for stored in records {
+            let record = decode_record(stored)?;
+            if record.run == self.run.settings.run {
+                own_sequence = own_sequence.max(Some(record.sequence));
+            }
+            self.apply(stored.position, record)?;
+        }
+        self.run.advanced.notify_waiters();
+        if let Some(sequence) = own_sequence {
+            self.run.appender.set_read(sequence, self.run.position());
+        }
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        position: LogOffset,
+        mut record: ControlRecord,
+    ) -> Result<(), StorageError> {
+        let run = Arc::clone(&self.run);
+        let counts = run.state.lock().apply(position, &record);
+        let (is_own, sequence) = (record.run == run.settings.run, record.sequence);
+        let shows_progress = counts && matches!(record.body, Body::Heartbeat { .. } | Body::Ready);
+        self.detector.heard(record.run, shows_progress);
+        let mut is_alive = true;
+        match &mut record.body {
+            Body::Heartbeat { .. } if is_own => {
+                self.show_members();
+                self.detector.heard_own_heartbeat(&run, sequence);
+            }
+            Body::Rows(rows) if !counts => rows.clear(),
+            _ if !counts => {}
+            Body::Rows(rows) => *rows = self.apply_rows(position, std::mem::take(rows))?,
+            Body::Heartbeat { progress, .. } => liveness::note_progress(&run, record.run, progress),
+            Body::Messages(body) => {
+                self.feed.iter().try_for_each(|feed| feed.messages(position, body))?;
+            }
+            Body::Checkpoint(..) => self.raise_floor(),
+            // Kafka may have lost a save that was announced before this run loaded the tables.
+            Body::Saved(up_to) if self.has_joined => {
+                run.unsaved.lock().forget_up_to(up_to.control);
+                run.retained.forget_up_to(up_to.retained);
+            }
+            Body::Found { .. } | Body::Probe | Body::Saved(_) | Body::Settle { .. } => {}
+            Body::Join { .. }
+            | Body::Leave
+            | Body::Fail(_)
+            | Body::Ready
+            | Body::Relieve(_)
+            | Body::Lost(_) => is_alive = self.apply_change_of_runs(position, &record),
+        }
+        if !record.body.is_transient() {
+            run.unsaved.lock().push(position, record);
+        }
+        run.position.store(position, Ordering::Release);
+        if is_own {
+            let stored = AppendOutcome::Stored(control_position(position));
+            run.appender.complete(sequence, if counts { stored } else { AppendOutcome::NotStored });
+        }
+        if is_alive { Ok(()) } else { Err(StorageError::Fenced) }
+    }
+
+    /// Returns the resolved rows.
+    fn apply_rows(&self, position: LogOffset, rows: Vec<Row>) -> Result<Vec<Row>, StorageError> {
+        let changes = self.run.rows.lock().apply(position, rows, self.run.settings.resolve);
+        for (row, previous) in &changes {
+            if let Some(feed) = self.feed.as_ref().filter(|_| FED_TABLES.contains(&row.table)) {
+                feed.apply(position, row, previous.as_ref())?;
+            }
+            let observer = self.run.observers.lock().get(&row.table).cloned();
+            if let Some(observer) = observer {
+                observer.apply(control_position(position), row);
+            }
+        }
+        Ok(changes.into_iter().map(|(row, _)| row).collect())
+    }
+
+    fn raise_floor(&self) {
+        let floor = self.run.state.lock().floor();
+        if self.run.floor.fetch_max(floor, Ordering::AcqRel) < floor
+            && let Some(feed) = &self.feed
+        {
+            feed.floor(floor);
+        }
+    }
+
+    /// Returns `false` if the record ends this run.
+    fn apply_change_of_runs(&mut self, position: LogOffset, record: &ControlRecord) -> bool {
+        self.show_workers();
+        self.show_members();
+        let members = self.run.peers.members();
+        if let Some(feed) = self.feed.as_ref().filter(|_| members.last_change() == position) {
+            feed.members(position, &members);
+        }
+        let is_member = members.is_active(self.run.settings.run);
+        self.has_joined |= is_member;
+        self.log_change(record);
+        if is_member || !self.has_joined {
+            return true;
+        }
+        let reason = match &record.body {
+            Body::Leave => return false,
+            Body::Join { .. } => "another process has joined under this node's name".into(),
+            Body::Lost(loss) => losses::exit_reason(loss.log),
+            _ => "the other nodes timed out waiting for this node's heartbeats".into(),
+        };
+        self.run.peers.fence(&format!("the cluster has excluded this node because {reason}"));
+        false
+    }
+
+    fn show_workers(&self) {
+        let by_log: BTreeMap<_, _> = {
+            let state = self.run.state.lock();
+            let workers = state.placement().workers();
+            workers.filter_map(|(log, run)| Some((log, state.address_of(run)?))).collect()
+        };
+        if self.run.workers.borrow().by_log != by_log {
+            self.run.workers.change(|old| *old = Workers { version: old.version + 1, by_log });
+        }
+    }
+
+    fn show_members(&self) {
+        let members = self.run.state.lock().members().clone();
+        self.run.peers.set_members(members);
+        liveness::show_partitions(&self.run);
+    }
+
+    fn log_change(&self, record: &ControlRecord) {
+        let members = self.run.peers.members();
+        let log = |run: RunId, event: &str| {
+            let nodes = members.alive().map(|(node, _)| node).collect::<Vec<_>>().join(" ");
+            tracing::info!(node = members.by_run(run).map(|(node, _)| node), nodes, "{event}");
+        };
+        match &record.body {
+            Body::Lost(loss) if losses::is_recent(loss) => {
+                metrics::CLUSTER_LOST_TAILS.inc();
+                tracing::error!(log = %loss.log, "Kafka has lost records that it had confirmed");
+            }
+            _ if !self.has_joined => {}
+            Body::Join { .. } => log(record.run, "a node has joined the cluster"),
+            Body::Leave => log(record.run, "a node has left the cluster"),
+            Body::Fail(run) => log(*run, "a node was declared failed"),
+            Body::Relieve(run) => log(*run, "moving the partitions of a silent node"),
+            _ => {}
+        }
+    }
+}

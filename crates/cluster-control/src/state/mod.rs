@@ -1,0 +1,9 @@
+//! The state of the cluster as a function of the control log. This module performs no I/O and
+//! reads no clock. Its rules are part of the stored format, because all nodes must agree.
+
+mod cluster;
+mod generations;
+mod placement;
+
+pub use cluster::Address;
+pub(crate) use cluster::{ClusterState, RecordedCheckpoint};

@@ -1,0 +1,34 @@
+//! The history of sessions and subscriptions, for the dispatchers.
+
+use bytes::Bytes;
+use sluice_cluster_services::SavedRow;
+use sluice_storage::cluster::Members;
+use sluice_storage::{LogOffset, Row, StorageError, Table};
+
+pub(crate) const FED_TABLES: [Table; 2] = [Table::Sessions, Table::Subscriptions];
+
+/// Receives the resolved rows of sessions and subscriptions, in the order of the control log. Each
+/// call comes before [`Control::position`](crate::Control::position) reaches its record. An error
+/// stops the node.
+pub trait Feed: Send + Sync {
+    /// A row of the table topics, which are not ahead of the floor. Sessions come first.
+    fn load(&self, saved: &SavedRow) -> Result<(), StorageError>;
+
+    fn apply(
+        &self,
+        position: LogOffset,
+        row: &Row,
+        previous: Option<&Bytes>,
+    ) -> Result<(), StorageError>;
+
+    /// The members from this position on. The first call precedes all rows.
+    fn members(&self, _position: LogOffset, _members: &Members) {}
+
+    /// The body of a batch from a [`messages_record`](crate::messages_record).
+    fn messages(&self, _position: LogOffset, _body: &[u8]) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// No dispatcher will start below this position. One that still runs below it must stop.
+    fn floor(&self, floor: LogOffset);
+}

@@ -1,0 +1,103 @@
+//! Failure detection, fencing and isolation (CLU-1, CLU-3).
+
+use std::time::Duration;
+
+use sluice_cluster_services::memory::{Servers, Traffic};
+use sluice_cluster_services::{LogId, NewRecord, write};
+
+use super::node::{Node, sleep_ms};
+
+#[tokio::test(start_paused = true)]
+async fn partitions_move_after_two_seconds_and_sessions_after_six() {
+    let (a, b) = Node::pair(&Servers::new(1)).await;
+    b.block(Traffic::ALL);
+    for (ms, expected) in
+        [(1000, (false, true)), (1000, (true, true)), (3000, (true, true)), (1000, (true, false))]
+    {
+        sleep_ms(ms).await;
+        assert_eq!((a.works_on_all(), a.peers().members().is_alive("b")), expected);
+    }
+    b.block(&[Traffic::ControlReads]);
+    b.put("late").await;
+    assert_eq!(a.value(), b"", "the rows of a failed node do not count");
+    b.block(&[]);
+    assert!(b.peers().fenced().await.contains("timed out"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitions_move_at_once_after_a_clean_stop() {
+    let (a, b) = Node::pair(&Servers::new(1)).await;
+    b.stop(Duration::from_secs(1)).await.unwrap();
+    a.read_back().await.unwrap();
+    assert!(a.works_on_all() && !b.peers().is_fenced());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_run_replaces_the_old_one_but_not_the_other_way_round() {
+    let servers = Servers::new(1);
+    let old = Node::start(&servers, "a").await;
+    let records_of_old = servers.records(LogId::CONTROL);
+    let new = Node::start(&servers, "a").await;
+    assert!(new.works_on_all());
+    assert!(old.peers().fenced().await.contains("under this node's name"));
+    let writer = new.services().logs.writer(LogId::CONTROL);
+    for late in records_of_old {
+        write(&*writer, NewRecord::new(late.value)).await.unwrap();
+    }
+    new.read_back().await.unwrap();
+    assert!(new.works_on_all());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_cannot_read_loses_its_partitions_for_a_while() {
+    let (a, b) = Node::pair(&Servers::new(1)).await;
+    b.block(&[Traffic::ControlReads]);
+    sleep_ms(3000).await;
+    assert!(a.works_on_all() && a.peers().is_silent("b"));
+    b.block(&[]);
+    sleep_ms(5000).await;
+    assert!(a.works_on_all() && !a.peers().is_silent("b"));
+    sleep_ms(7000).await;
+    assert!(!a.works_on_all());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_alone_loses_kafka_is_isolated() {
+    for blocked in [Traffic::KAFKA, Traffic::ALL] {
+        let (a, b) = Node::pair(&Servers::new(1)).await;
+        b.block(blocked);
+        sleep_ms(9000).await;
+        assert!(b.problem().is_none() && !b.peers().is_isolated());
+        sleep_ms(4000).await;
+        assert!(b.problem().is_some() && b.peers().is_isolated() && a.problem().is_none());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_of_kafka_moves_nothing_and_isolates_nobody() {
+    let nodes: [Node; 2] = Node::pair(&Servers::new(1)).await.into();
+    let version = nodes[0].placement_version();
+    nodes.iter().for_each(|node| node.block(Traffic::KAFKA));
+    sleep_ms(60_000).await;
+    assert!(nodes.iter().all(|node| node.problem().is_some() && !node.peers().is_isolated()));
+    nodes.iter().for_each(|node| node.block(&[]));
+    sleep_ms(10_000).await;
+    assert!(nodes.iter().all(|node| node.problem().is_none() && !node.peers().is_fenced()));
+    assert_eq!(nodes[0].placement_version(), version);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_share_the_records_that_they_read_back() {
+    let servers = Servers::new(1);
+    let (a, b) = Node::pair(&servers).await;
+    b.block(&[Traffic::ControlReads]);
+    a.put("x").await;
+    let before = servers.end(LogId::CONTROL).get();
+    let waiters: Vec<_> = (0..100).map(|_| b.read_back()).collect();
+    b.block(&[]);
+    for waiter in waiters {
+        waiter.await.unwrap();
+        assert_eq!(b.value(), b"x");
+    }
+    assert_eq!(servers.end(LogId::CONTROL).get() - before, 2);
+}

@@ -1,0 +1,112 @@
+//! Starts and stops the workers of this node.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use sluice_cluster_services::LogId;
+use sluice_storage::{BoxFuture, StorageError};
+use sluice_telemetry::metrics;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::record::Progress;
+use crate::run::{Run, Workers};
+
+/// The time for a last checkpoint.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a restart doubles within these limits while a worker keeps failing.
+const MIN_RESTART_PAUSE: Duration = Duration::from_millis(50);
+const MAX_RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// A worker that has run for this long has recovered.
+const RECOVERED_AFTER: Duration = Duration::from_secs(5);
+
+pub(crate) type Work =
+    Arc<dyn Fn(Assignment) -> BoxFuture<'static, Result<(), StorageError>> + Send + Sync>;
+
+/// The order to work on one log. Another node can work on it at the same time.
+#[derive(Clone)]
+pub struct Assignment {
+    run: Arc<Run>,
+    log: LogId,
+    stop: CancellationToken,
+}
+
+impl Assignment {
+    pub fn log(&self) -> LogId {
+        self.log
+    }
+
+    /// Waits until the partition has moved, or the node shuts down. The worker then has two seconds
+    /// to save a checkpoint. Cancel safe: yes.
+    pub async fn stopped(&self) {
+        self.stop.cancelled().await;
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.stop.is_cancelled()
+    }
+
+    /// Sets what the next heartbeats say about this log.
+    pub fn report(&self, progress: Progress) {
+        self.run.progress.lock().insert(self.log, progress);
+    }
+}
+
+/// Runs the worker of a log whenever it is placed on this node, until the node stops working.
+pub(crate) async fn supervise(run: Arc<Run>, log: LogId, work: Work) {
+    let is_stopping = || !run.offers_work.load(Ordering::Acquire);
+    let is_here = |workers: &Workers| {
+        workers.by_log.get(&log).is_some_and(|worker| worker.run() == run.settings.run)
+    };
+    loop {
+        run.workers.wait_for(|workers| (is_stopping() || is_here(workers)).then_some(())).await;
+        if is_stopping() {
+            return;
+        }
+        tracing::debug!(%log, "starting a worker");
+        let assignment = Assignment { run: Arc::clone(&run), log, stop: CancellationToken::new() };
+        let mut working = Box::pin(work_until_stopped(&assignment, &work));
+        tokio::select! {
+            biased;
+            () = run.workers.wait_for(|now| (is_stopping() || !is_here(now)).then_some(())) => {}
+            () = &mut working => unreachable!("the assignment is stopped only below"),
+        }
+        assignment.stop.cancel();
+        if timeout(STOP_TIMEOUT, working).await.is_err() {
+            tracing::debug!(%log, "a worker did not stop in time");
+        }
+        run.worker_errors.lock().remove(&log);
+    }
+}
+
+async fn work_until_stopped(assignment: &Assignment, work: &Work) {
+    let Assignment { run, log, .. } = assignment;
+    let (mut pause, mut last_warning) = (MIN_RESTART_PAUSE, None::<Instant>);
+    while !assignment.is_stopped() {
+        let mut worker = work(assignment.clone());
+        let outcome = match timeout(RECOVERED_AFTER, &mut worker).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                pause = MIN_RESTART_PAUSE;
+                run.worker_errors.lock().remove(log);
+                worker.await
+            }
+        };
+        if assignment.is_stopped() {
+            return;
+        }
+        metrics::CLUSTER_WORKER_RESTARTS.inc();
+        if let Err(error) = outcome {
+            if last_warning.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
+                last_warning = Some(Instant::now());
+                tracing::warn!(%log, %error, "restarting a worker from its checkpoint");
+            }
+            if pause == MAX_RESTART_PAUSE {
+                run.worker_errors.lock().insert(*log, error);
+            }
+        }
+        timeout(pause, assignment.stopped()).await.ok();
+        pause = (pause * 2).min(MAX_RESTART_PAUSE);
+    }
+}
