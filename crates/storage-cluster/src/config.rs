@@ -21,6 +21,10 @@ pub struct KafkaConfig {
     pub replication_factor: Option<usize>,
     /// The highest `max.message.bytes` that Kafka allows for a topic. `None`: ask Kafka.
     pub max_record_bytes: Option<usize>,
+    /// The number of publish partitions. `None`: the number that the cluster has, or the default.
+    pub publish_partitions: Option<u32>,
+    /// The same for queue partitions.
+    pub queue_partitions: Option<u32>,
     pub topics: Topics,
 }
 
@@ -93,7 +97,7 @@ pub struct TopicConfig {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topics {
-    /// The publish log.
+    /// The control log. The other logs share its settings, and add a suffix to its name.
     pub log: TopicConfig,
     pub retained: TopicConfig,
     pub sessions: TopicConfig,
@@ -102,7 +106,7 @@ pub struct Topics {
     pub blocked: TopicConfig,
     pub settings: TopicConfig,
     pub integrations: TopicConfig,
-    /// The log position that each node has committed, and properties that are fixed at the
+    /// The state that belongs to the table topics, and properties that are fixed at the
     /// cluster's first start.
     pub state: TopicConfig,
     /// The logs of APPLICATION clients and integrations. `name` is the prefix of their topic names.
@@ -150,6 +154,8 @@ impl Default for KafkaConfig {
             command_timeout: Duration::from_secs(30),
             replication_factor: None,
             max_record_bytes: None,
+            publish_partitions: None,
+            queue_partitions: None,
             topics: Topics::default(),
         }
     }

@@ -1,5 +1,5 @@
-//! The storage engine of a cluster. Apache Kafka holds the log, the tables, and the queues of
-//! APPLICATION clients and integrations. Redis holds the other queues and the token buckets.
+//! The services of a cluster. Apache Kafka holds the logs, the tables, and the queues of APPLICATION
+//! clients and integrations. Redis holds the cache, the token buckets and data for operators.
 //!
 //! Without the `engine` feature, this crate contains only the settings. Every build can therefore
 //! check the configuration of a cluster, but only those with the engine compile librdkafka.
@@ -21,4 +21,4 @@ pub use need::UnmetNeed;
 pub use redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
 #[cfg(feature = "engine")]
-pub use self::redis::{DeliveryStateStore, DeviceQueues, Redis};
+pub use self::redis::Redis;

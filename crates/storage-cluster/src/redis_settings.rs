@@ -23,7 +23,7 @@ pub enum RedisKind {
     Cluster {
         /// Seed nodes, from which the others are discovered.
         nodes: Vec<RedisAddress>,
-        /// How many times an append follows a redirection before it fails.
+        /// How many times a command follows a redirection before it fails.
         max_redirects: usize,
     },
 }
@@ -86,15 +86,8 @@ pub struct RedisSettings {
     pub connect_timeout: Duration,
     /// After this time without a reply, a call fails and its connection is closed.
     pub read_timeout: Duration,
-    /// The maximum time until a write reaches a replica. Until then, a failover can lose it. This
-    /// node therefore replays the writes of this period after each failover.
-    pub replica_lag: Duration,
     /// The prefix of all keys. It must not contain braces, because they would form a hash tag.
     pub prefix: Arc<str>,
-    /// The maximum number of messages in a queue, not counting those already sent (DEV-5).
-    pub queue_limit: u64,
-    /// The time to live of messages without an expiry of their own (DEV-6).
-    pub queue_ttl: Duration,
     /// The limits of the throughput quota (QUO-1). Empty: no limit.
     pub quota_windows: Vec<Window>,
     /// The rate limit for messages that are added to DEVICE queues. Empty: no limit.
@@ -113,10 +106,7 @@ impl Default for RedisSettings {
             client_name: None,
             connect_timeout: Duration::from_secs(2),
             read_timeout: Duration::from_secs(3),
-            replica_lag: Duration::from_secs(5),
             prefix: Arc::from(""),
-            queue_limit: 10_000,
-            queue_ttl: Duration::from_secs(7 * 24 * 3600),
             quota_windows: Vec::new(),
             device_rate_windows: Vec::new(),
         }

@@ -18,10 +18,10 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use sluice_storage::{RetentionLimits, StorageError};
 use tokio::time::Instant;
 
-use super::KafkaSettings;
 use super::health::{HealthCallbacks, KafkaHealth, unavailable};
 use super::native_admin::{AclOperation, Refusal, Request};
 use super::scan::watermarks;
+use super::settings::KafkaSettings;
 use super::topic_spec::{Properties, RequiredTopic, TopicKind, TopicSpec, number, sizes_to_raise};
 use crate::TopicConfig;
 
@@ -218,14 +218,12 @@ impl TopicAdmin {
         Ok(Ok(spec))
     }
 
-    /// Returns `None` if the topic does not exist, has an error, or a partition has no leader yet.
-    fn partition_count(&self, topic: &str) -> Result<Option<u32>, StorageError> {
+    /// Counts partitions with or without a leader. `None`: the topic does not exist, or this client
+    /// may not see it.
+    pub(super) fn partition_count(&self, topic: &str) -> Result<Option<u32>, StorageError> {
         let metadata = self.metadata(topic)?;
-        let usable = metadata.topics().iter().find(|topic| {
-            let has_leaders = topic.partitions().iter().all(|partition| partition.leader() >= 0);
-            topic.error().is_none() && !topic.partitions().is_empty() && has_leaders
-        });
-        Ok(usable.map(|topic| topic.partitions().len() as u32))
+        let count = metadata.topics().first().map(|topic| topic.partitions().len() as u32);
+        Ok(count.filter(|count| *count > 0))
     }
 
     /// Whether a broker answers.
@@ -235,10 +233,18 @@ impl TopicAdmin {
 
     /// The first offset of a topic with one partition, and the offset of its next record.
     pub(super) fn watermarks(&self, topic: &str) -> Result<(u64, u64), StorageError> {
-        watermarks(self.client.inner(), topic, 0, self.timeout)
+        self.partition_watermarks(topic, 0)
     }
 
-    /// Creates missing topics. Returns the number of partitions of each topic.
+    pub(super) fn partition_watermarks(
+        &self,
+        topic: &str,
+        partition: u32,
+    ) -> Result<(u64, u64), StorageError> {
+        watermarks(self.client.inner(), topic, partition as i32, self.timeout)
+    }
+
+    /// Creates missing topics, in one request. Returns the number of partitions of each topic.
     pub(super) fn ensure_topics(
         &self,
         settings: &KafkaSettings,
@@ -247,11 +253,11 @@ impl TopicAdmin {
         let mut partitions = BTreeMap::new();
         let mut missing = Vec::new();
         for topic in required {
-            let name = settings.topic_name(topic.config);
+            let name = topic.name.clone();
             if let Some(count) = self.partition_count(&name)? {
                 partitions.insert(name, count);
             } else {
-                missing.push((name, *topic));
+                missing.push(topic.clone());
             }
         }
         if missing.is_empty() {
@@ -259,21 +265,21 @@ impl TopicAdmin {
         }
         self.create(settings, &missing, self.expected_brokers(settings)?)?;
         let deadline = Instant::now() + self.timeout;
-        for (name, _) in missing {
-            let count = self.await_leaders(&name, deadline)?;
+        for RequiredTopic { name, .. } in missing {
+            let count = self.await_topic(&name, deadline)?;
             partitions.insert(name, count);
         }
         Ok(partitions)
     }
 
-    /// Waits until all partitions of a new topic have a leader, and returns their number.
-    fn await_leaders(&self, topic: &str, deadline: Instant) -> Result<u32, StorageError> {
+    /// Waits until Kafka shows a new topic, and returns its number of partitions.
+    fn await_topic(&self, topic: &str, deadline: Instant) -> Result<u32, StorageError> {
         loop {
             if let Some(count) = self.partition_count(topic)? {
                 return Ok(count);
             }
             if Instant::now() > deadline {
-                return Err(StorageError::Unavailable(format!("topic {topic} has no leader yet")));
+                return Err(StorageError::Unavailable(format!("topic {topic} is not ready yet")));
             }
             std::thread::sleep(LEADER_POLL_INTERVAL);
         }
@@ -288,9 +294,9 @@ impl TopicAdmin {
         kind: TopicKind,
     ) -> Result<(), StorageError> {
         let name = settings.topic_name(config);
-        let topic = [(name.clone(), RequiredTopic { config, kind })];
+        let topic = [RequiredTopic::new(settings, config, kind)];
         let live_brokers = self.broker_count(settings)?;
-        // Metadata lists only live brokers. The publish log's replica count shows whether there are
+        // Metadata lists only live brokers. The control log's replica count shows whether there are
         // more brokers.
         let log = settings.topic_name(&settings.config.topics.log);
         let unknown = || StorageError::Unavailable(format!("cannot look up topic {log}"));
@@ -364,7 +370,7 @@ impl TopicAdmin {
     fn create(
         &self,
         settings: &KafkaSettings,
-        topics: &[(String, RequiredTopic<'_>)],
+        topics: &[RequiredTopic<'_>],
         brokers: usize,
     ) -> Result<(), StorageError> {
         let created = self.try_create(settings, topics, brokers)?;
@@ -374,11 +380,11 @@ impl TopicAdmin {
     fn try_create(
         &self,
         settings: &KafkaSettings,
-        topics: &[(String, RequiredTopic<'_>)],
+        topics: &[RequiredTopic<'_>],
         brokers: usize,
     ) -> CreateResult {
         let mut specs = Vec::new();
-        for (name, topic) in topics {
+        for topic @ RequiredTopic { name, .. } in topics {
             match self.negotiate(name, TopicSpec::new(settings, topic, brokers)?)? {
                 Ok(spec) => specs.push((name, spec)),
                 Err(refusal) if refusal.code == RDKafkaErrorCode::TopicAlreadyExists => {}
@@ -412,16 +418,17 @@ impl TopicAdmin {
         Ok(Ok(()))
     }
 
-    /// Deletes the records below an offset from a single-partition topic.
-    pub(super) fn delete_records_below(
+    /// Deletes the records below an offset from a partition.
+    pub(super) fn trim_partition(
         &self,
         topic: &str,
+        partition: u32,
         offset: u64,
     ) -> Result<(), StorageError> {
         let failed = |error| unavailable(&format!("cannot delete records of {topic}"), &error);
         let mut list = TopicPartitionList::new();
         let offset = Offset::Offset(i64::try_from(offset).unwrap_or(i64::MAX));
-        list.add_partition_offset(topic, 0, offset).map_err(failed)?;
+        list.add_partition_offset(topic, partition as i32, offset).map_err(failed)?;
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
         let results = block_on(self.client.delete_records(&list, &options)).map_err(failed)?;
         for result in results.elements() {

@@ -1,9 +1,8 @@
 //! Writes records to Kafka, optionally in a transaction, and waits until they are durable.
 //!
-//! The dispatcher's commits and the heartbeats need no transactions, because each node writes only
-//! its own. Only one node at a time may copy rows to the table topics, but a node that has lost
-//! this role may not know it yet. So rows are copied in transactions, and each new writer first
-//! fences all earlier ones (docs/decisions/019).
+//! Only one node at a time may copy rows to the table topics, but a node that has lost this role
+//! may not know it yet. So rows are copied in transactions, and each new writer first fences all
+//! earlier ones (docs/decisions/019).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use sluice_storage::StorageError;
 use sluice_telemetry::fail_point;
 use tokio::time::Instant;
 
-use super::format::RecordHeader;
+use super::format::{RecordHeader, RecordKind};
 use super::health::{KafkaHealth, log_line, unavailable};
 
 /// How often a write checks whether it was cancelled.
@@ -32,12 +31,14 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 const VISIBILITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const VISIBILITY_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The offset of the last delivered record, by topic and partition.
+type LastOffsets = BTreeMap<(String, i32), i64>;
+
 /// Collects the outcomes of a producer's records.
 struct BlockingDeliveryReports {
     /// The number of records that were not delivered.
     failed: Arc<AtomicU64>,
-    /// The offset of the last delivered record, by topic and partition.
-    last_offsets: Mutex<BTreeMap<(String, i32), i64>>,
+    last_offsets: Mutex<LastOffsets>,
     health: Arc<KafkaHealth>,
 }
 
@@ -139,13 +140,32 @@ impl BlockingWriter {
         records: &[OutgoingRecord],
         cancelled: &dyn Fn() -> bool,
     ) -> Result<(), StorageError> {
+        self.begin()?;
+        self.send(records, cancelled)?;
+        self.commit(cancelled)
+    }
+
+    /// The first step of [`Self::write`].
+    pub(super) fn begin(&mut self) -> Result<(), StorageError> {
+        if self.is_transactional()
+            && let Err(error) = self.producer()?.begin_transaction()
+        {
+            return Err(self.discard_producer("cannot write rows", &error));
+        }
+        Ok(())
+    }
+
+    /// The second step, which can be repeated. Returns the last offset of each partition that the
+    /// transaction has written to.
+    pub(super) fn send(
+        &mut self,
+        records: &[OutgoingRecord],
+        cancelled: &dyn Fn() -> bool,
+    ) -> Result<LastOffsets, StorageError> {
         let failed = Arc::clone(&self.failed);
         let failed_before = failed.load(Ordering::Relaxed);
         let is_transactional = self.is_transactional();
         let producer = self.producer()?;
-        if is_transactional && let Err(error) = producer.begin_transaction() {
-            return Err(self.discard_producer("cannot write rows", &error));
-        }
         let mut send_error = None;
         for record in records {
             let base_record: BaseRecord<'_, [u8], [u8]> = BaseRecord {
@@ -163,7 +183,9 @@ impl BlockingWriter {
                 break;
             }
         }
-        if is_transactional {
+        if is_transactional
+            && records.iter().any(|record| record.header.kind == RecordKind::TableRow)
+        {
             fail_point::hit("rows.sent");
         }
         while producer.in_flight_count() > 0 && !cancelled() {
@@ -174,18 +196,23 @@ impl BlockingWriter {
             && failed.load(Ordering::Relaxed) == failed_before
             && producer.in_flight_count() == 0;
         if is_complete {
-            if !is_transactional {
-                return Ok(());
-            }
-            if let Err(error) = producer.commit_transaction(TRANSACTION_TIMEOUT) {
-                return Err(self.discard_producer("cannot write rows", &error));
-            }
-            return wait_until_visible(producer, cancelled);
+            return Ok(producer.client().context().last_offsets.lock().clone());
         }
         // A record may have been lost, so this producer must not be reused (docs/decisions/020).
         self.producer = None;
         Err(send_error
             .unwrap_or_else(|| StorageError::Unavailable("Kafka did not confirm records".into())))
+    }
+
+    /// The last step.
+    pub(super) fn commit(&mut self, cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        if !self.is_transactional() {
+            return Ok(());
+        }
+        if let Err(error) = self.producer()?.commit_transaction(TRANSACTION_TIMEOUT) {
+            return Err(self.discard_producer("cannot write rows", &error));
+        }
+        wait_until_visible(self.producer()?, cancelled)
     }
 }
 

@@ -12,7 +12,7 @@ use rdkafka::producer::BaseProducer;
 use rdkafka::types::RDKafkaConfRes;
 use sluice_storage::Table;
 
-use super::KafkaSettings;
+use super::settings::KafkaSettings;
 
 const TRUST_STORE_ADVICE: &str = "export a Java trust store with `keytool -list -rfc`, and name \
                                   the PEM file in ssl.ca.location";

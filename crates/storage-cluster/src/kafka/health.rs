@@ -12,7 +12,7 @@ use sluice_telemetry::Throttle;
 
 static CONNECTION_FAILURE_THROTTLE: Throttle = Throttle::per_minute();
 
-/// The current problem with Kafka, if any. The Kafka clients of the publish log and the tables
+/// The current problem with Kafka, if any. The Kafka clients of the logs
 /// share one instance, and those of the application logs share another.
 #[derive(Debug, Default)]
 pub(super) struct KafkaHealth {
@@ -24,10 +24,6 @@ pub(super) struct KafkaHealth {
 impl KafkaHealth {
     pub(super) fn problem(&self) -> Option<String> {
         self.problem.lock().clone()
-    }
-
-    pub(super) fn has_problem(&self) -> bool {
-        self.problem.lock().is_some()
     }
 
     /// Reports a problem, unless there is one already.

@@ -65,17 +65,24 @@ impl From<RDKafkaErrorCode> for Refusal {
 }
 
 /// A pointer that is not null, and the function that destroys its object.
-struct Owned<T>(*mut T, unsafe extern "C" fn(*mut T));
+pub(super) struct Owned<T>(*mut T, unsafe extern "C" fn(*mut T));
 
 impl<T> Owned<T> {
     /// # Safety
     ///
     /// `pointer` must be null, or an object that the caller may pass to `destroy`.
-    unsafe fn new(pointer: *mut T, destroy: unsafe extern "C" fn(*mut T)) -> KafkaResult<Self> {
+    pub(super) unsafe fn new(
+        pointer: *mut T,
+        destroy: unsafe extern "C" fn(*mut T),
+    ) -> KafkaResult<Self> {
         if pointer.is_null() {
             return Err(KafkaError::AdminOp(RDKafkaErrorCode::InvalidArgument));
         }
         Ok(Self(pointer, destroy))
+    }
+
+    pub(super) fn get(&self) -> *mut T {
+        self.0
     }
 }
 
@@ -221,7 +228,7 @@ fn check(code: sys::rd_kafka_resp_err_t) -> KafkaResult<()> {
 /// # Safety
 ///
 /// `error` must be null, which means success, or be owned by the caller.
-unsafe fn check_owned(error: *mut sys::rd_kafka_error_t) -> KafkaResult<()> {
+pub(super) unsafe fn check_owned(error: *mut sys::rd_kafka_error_t) -> KafkaResult<()> {
     // SAFETY: guaranteed by the caller.
     unsafe {
         let Ok(error) = Owned::new(error, sys::rd_kafka_error_destroy) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Creates consumers for single topics, and scans a topic from an offset to its end.
+//! Scans a topic from an offset to its end, and classifies the errors of consumers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,34 +21,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A record that Sluice has written.
 pub(super) struct StoredRecord<'a> {
-    /// The Kafka offset, which starts at 0. Sluice's log positions start at 1.
+    pub(super) partition: u32,
     pub(super) offset: u64,
     pub(super) header: RecordHeader,
     pub(super) key: &'a [u8],
     pub(super) payload: Option<&'a [u8]>,
-}
-
-/// Creates a consumer that reads the first `partitions` partitions of a topic, starting at `from`.
-pub(super) fn open_consumer(
-    config: &ClientConfig,
-    health: &Arc<KafkaHealth>,
-    topic: &str,
-    partitions: u32,
-    from: Offset,
-) -> Result<BaseConsumer<HealthCallbacks>, StorageError> {
-    let failed = |error: KafkaError| unreadable(topic, &error);
-    let callbacks = HealthCallbacks(Arc::clone(health));
-    let consumer: BaseConsumer<HealthCallbacks> =
-        BaseConsumer::from_config_and_context(config, callbacks).map_err(failed)?;
-    let mut assignment = TopicPartitionList::new();
-    for partition in 0..partitions {
-        assignment.add_partition_offset(topic, partition as i32, from).map_err(failed)?;
-    }
-    // Look up the leaders first: if one is unknown when its partition is assigned, librdkafka
-    // pauses for half a second. A failed lookup costs only that pause.
-    consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).ok();
-    consumer.assign(&assignment).map_err(failed)?;
-    Ok(consumer)
 }
 
 pub(super) fn unreadable(topic: &str, error: &KafkaError) -> StorageError {
@@ -73,11 +50,17 @@ pub(super) fn parse<'a>(
         return Ok(None);
     };
     let key = message.key().unwrap_or_default();
-    Ok(Some(StoredRecord { offset, header, key, payload: message.payload() }))
+    Ok(Some(StoredRecord {
+        partition: partition as u32,
+        offset,
+        header,
+        key,
+        payload: message.payload(),
+    }))
 }
 
-/// Visits Sluice's records from `from` up to the current end of the topic, and possibly some newer
-/// ones. Blocks. Fails if Kafka does not answer for `timeout`.
+/// Visits Sluice's records from `from` up to the current end of the topic. Blocks.
+/// Fails if Kafka does not answer for `timeout`.
 pub(super) fn scan_topic(
     config: &ClientConfig,
     health: &Arc<KafkaHealth>,
@@ -87,31 +70,53 @@ pub(super) fn scan_topic(
     timeout: Duration,
     visit: &mut dyn FnMut(StoredRecord<'_>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
+    let from = vec![from; partitions as usize];
+    scan_partitions(config, health, topic, &from, timeout, visit).map(drop)
+}
+
+/// Like [`scan_topic`], with a start for each partition. Returns the offset of each partition below
+/// which all records were visited. An open transaction ends a partition.
+pub(super) fn scan_partitions(
+    config: &ClientConfig,
+    health: &Arc<KafkaHealth>,
+    topic: &str,
+    from: &[Offset],
+    timeout: Duration,
+    visit: &mut dyn FnMut(StoredRecord<'_>) -> Result<(), StorageError>,
+) -> Result<Vec<u64>, StorageError> {
+    let failed = |error: KafkaError| unreadable(topic, &error);
     let mut config = config.clone();
     // librdkafka reports the end of a partition when a fetch returns no records. A short wait time
     // makes such a fetch return almost at once.
     config.set("fetch.wait.max.ms", "10");
-    let consumer = open_consumer(&config, health, topic, partitions, from)?;
-    // Under steady traffic there may never be an end-of-partition event, so compare offsets, too.
-    let end_offsets: Vec<u64> = (0..partitions as i32)
-        .map(|partition| {
-            watermarks(consumer.client(), topic, partition, timeout).map(|(_, end)| end)
-        })
-        .collect::<Result<_, _>>()?;
-    let mut is_done = vec![false; partitions as usize];
+    let callbacks = HealthCallbacks(Arc::clone(health));
+    let consumer: BaseConsumer<HealthCallbacks> =
+        BaseConsumer::from_config_and_context(&config, callbacks).map_err(failed)?;
+    let mut assignment = TopicPartitionList::new();
+    let (mut end_offsets, mut is_done) = (Vec::new(), Vec::new());
+    // Look up the leaders first: if one is unknown, librdkafka pauses for up to half a second.
+    consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).ok();
+    for (partition, from) in (0..).zip(from) {
+        let (first, end) = watermarks(consumer.client(), topic, partition, timeout)?;
+        let from = if *from == Offset::Beginning { Offset::Offset(first as i64) } else { *from };
+        assignment.add_partition_offset(topic, partition, from).map_err(failed)?;
+        end_offsets.push(end);
+        is_done.push(from == Offset::Offset(end as i64));
+    }
+    consumer.assign(&assignment).map_err(failed)?;
     let mut last_answer = Instant::now();
     while is_done.contains(&false) {
         match consumer.poll(POLL_TIMEOUT) {
             Some(Ok(message)) => {
                 last_answer = Instant::now();
-                if let Some(record) = parse(topic, &message)? {
+                let (partition, offset) = (message.partition() as usize, message.offset() as u64);
+                if offset < end_offsets[partition]
+                    && let Some(record) = parse(topic, &message)?
+                {
                     visit(record)?;
                 }
-                let partition = message.partition() as usize;
-                let next_offset = u64::try_from(message.offset() + 1).unwrap_or(0);
-                if end_offsets.get(partition).is_some_and(|end| next_offset >= *end) {
-                    is_done[partition] = true;
-                }
+                // Under steady traffic, there may never be an end-of-partition event.
+                is_done[partition] |= offset + 1 >= end_offsets[partition];
             }
             Some(Err(KafkaError::PartitionEOF(partition))) => {
                 last_answer = Instant::now();
@@ -130,7 +135,7 @@ pub(super) fn scan_topic(
             Some(Err(_)) | None => {}
         }
     }
-    Ok(())
+    Ok(end_offsets)
 }
 
 /// Returns the first offset of a partition, and the offset of its next record. Waits until the

@@ -3,25 +3,28 @@
 use std::time::Duration;
 
 use rdkafka::config::ClientConfig;
+use sluice_cluster_services::Topic;
 use sluice_storage::Table;
 
 use crate::{KafkaConfig, TopicConfig};
 
-/// The maximum size of a record in the state topic, which stores the dispatcher's commits.
+/// The maximum size of a record in the state topic.
 const STATE_BYTES: usize = 16 << 20;
 /// The replication factor of a new topic, unless it is configured or there are fewer brokers.
 const DEFAULT_REPLICAS: usize = 3;
 /// The highest `message.max.bytes` that librdkafka allows.
 const PRODUCER_MAX_BYTES: usize = 1_000_000_000;
 
-/// The log producer's `linger.ms`. Compared with 1 ms, this halves the CPU time of Kafka and the
-/// node at 5,000 messages per second.
+/// The `linger.ms` of the logs' producers, which sets the pace of their requests.
 const LOG_LINGER_MS: &str = "3";
 /// The `linger.ms` of the other producers. The producer of application logs overrides this value,
 /// because that producer is [flushed](super::flush) explicitly.
 const LINGER_MS: &str = "1";
 /// The consumers' `fetch.wait.max.ms`: how long Kafka holds a fetch request that finds no records.
 const FETCH_WAIT_MS: &str = "500";
+/// The same for the logs. librdkafka has one fetch request in flight per broker, so a new reader,
+/// or one whose buffer was full, waits up to this long while the other logs are idle.
+const LOG_FETCH_WAIT_MS: &str = "100";
 /// The same for consumers of application logs. librdkafka omits a log whose buffer is full from the
 /// next fetch request. If the other logs are idle, Kafka holds that request for this long, so a log
 /// with a backlog gets only one fetch response per wait. A shorter wait costs more CPU time while
@@ -32,6 +35,8 @@ const APPLICATION_FETCH_WAIT_MS: &str = "100";
 const INTEGRATION_FETCH_WAIT_MS: &str = "25";
 /// The space that a Kafka record needs for its key and its header, in addition to the payload.
 const KEY_AND_HEADER_BYTES: usize = 3 * 65_536;
+/// An upper bound for what Kafka adds to the key and value of a single record.
+const BATCH_HEADER_BYTES: usize = 1024;
 
 /// Settings that operators cannot change: durability, ordering and fencing depend on them. The list
 /// includes librdkafka's aliases.
@@ -91,42 +96,36 @@ const JAVA_ONLY_SETTINGS: &[&str] = &[
 #[derive(Clone, Debug)]
 pub struct KafkaSettings {
     pub config: KafkaConfig,
-    /// This node's name. If two processes use the same name, the later one fences the earlier.
-    pub node: String,
-    /// The name of the log's consumer. It is part of Kafka's `client.id`, `group.id` and
-    /// `transactional.id`, and of the keys under which commits are stored.
+    /// Part of Kafka's `client.id`, `group.id` and `transactional.id`.
     pub consumer_name: String,
     /// The maximum size of a log record: the messages from one socket read, and their metadata.
     pub max_record_bytes: usize,
     /// The size of the largest MQTT packet for which `max_record_bytes` was calculated.
     pub max_packet_bytes: usize,
-    /// The minimum time between two commits.
-    pub commit_interval: Duration,
-    /// How long log records are kept after the last node has processed them.
-    pub log_retention: Duration,
-    pub heartbeat_interval: Duration,
-    /// A node that sends no heartbeat for this long is declared failed.
-    pub failure_timeout: Duration,
+    /// An append to a log fails if Kafka has not confirmed it within this time.
+    pub append_timeout: Duration,
 }
 
 impl KafkaSettings {
     pub fn new(config: KafkaConfig) -> Self {
         Self {
             config,
-            node: "node".into(),
             consumer_name: "dispatcher".into(),
             max_record_bytes: 1 << 20,
             max_packet_bytes: 1 << 19,
-            commit_interval: Duration::from_millis(50),
-            log_retention: Duration::from_secs(60),
-            heartbeat_interval: Duration::from_secs(1),
-            failure_timeout: Duration::from_secs(6),
+            append_timeout: Duration::from_secs(30),
         }
     }
 
     /// The topic's name in Kafka, with the prefix.
     pub(super) fn topic_name(&self, topic: &TopicConfig) -> String {
         format!("{}{}", self.config.prefix, topic.name)
+    }
+
+    /// The name of a log's topic in Kafka.
+    pub fn log_topic(&self, topic: Topic) -> String {
+        let control = self.topic_name(&self.config.topics.log);
+        if topic == Topic::Control { control } else { format!("{control}.{}", topic.name()) }
     }
 
     pub(super) fn table_topic(&self, table: Table) -> &TopicConfig {
@@ -168,10 +167,15 @@ impl KafkaSettings {
         admin
     }
 
-    /// The producer of the log. Its `linger.ms` and `batch.size` configure the
-    /// [`RecordAccumulator`](super::accumulator::RecordAccumulator).
     pub(super) fn log_producer(&self) -> ClientConfig {
         self.producer_with_linger(LOG_LINGER_MS, &self.config.topics.log)
+    }
+
+    /// A consumer of the logs. It has no group, so it needs no group coordinator.
+    pub(super) fn log_consumer(&self) -> ClientConfig {
+        let mut consumer = self.consumer_with_wait(LOG_FETCH_WAIT_MS, &self.config.topics.log);
+        consumer.remove("group.id").set("topic.auto.commit.enable", "false");
+        consumer
     }
 
     /// A producer that never stores a record after an earlier one has failed, so that the topic has
@@ -210,7 +214,7 @@ impl KafkaSettings {
         self.large_record_producer(&self.config.topics.application, PRODUCER_MAX_BYTES)
     }
 
-    /// The producer of commits and membership records. [`Self::row_producer`] inherits this
+    /// The producer of the state topic. [`Self::row_producer`] inherits this
     /// configuration, so its `batch.size` must not exceed the size limit of the table topics.
     pub(super) fn state_producer(&self) -> ClientConfig {
         let max_bytes = self.max_message_bytes().max(self.max_state_bytes());
@@ -255,7 +259,7 @@ impl KafkaSettings {
             .set("fetch.wait.max.ms", fetch_wait_ms)
             .set("fetch.error.backoff.ms", "100")
             .set("fetch.queue.backoff.ms", "10")
-            .set("queued.min.messages", "10000")
+            .set("queued.min.messages", "50000")
             .set("queued.max.messages.kbytes", "16384");
         apply(&mut consumer, &self.config.common);
         apply(&mut consumer, &self.config.consumer);
@@ -318,6 +322,11 @@ impl KafkaSettings {
     /// The same for the state topic.
     pub(super) fn max_state_bytes(&self) -> usize {
         STATE_BYTES.min(self.config.max_record_bytes.unwrap_or(usize::MAX))
+    }
+
+    /// The limit for the key and value of a record in a log.
+    pub(super) fn max_log_record_bytes(&self) -> usize {
+        self.max_message_bytes() - BATCH_HEADER_BYTES
     }
 
     /// Lowers the size limits until no topic needs a `max.message.bytes` above `bytes`.
@@ -393,11 +402,6 @@ fn split_jaas_value(text: &str) -> (String, &str) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use sluice_storage::RunId;
-
-    use super::super::writer::LogWriter;
     use super::*;
 
     fn settings(common: &[(&str, &str)]) -> KafkaSettings {
@@ -503,16 +507,6 @@ mod tests {
             settings.row_producer(),
         ] {
             assert_eq!(producer.get("allow.auto.create.topics"), Some("false"));
-        }
-    }
-
-    #[test]
-    fn an_invalid_linger_time_is_rejected() {
-        for invalid in ["soon", "-1", "1e300", "inf"] {
-            let config = settings(&[("linger.ms", invalid)]).log_producer();
-            let writer = LogWriter::new(config, "t".into(), RunId::new(1), 1, Arc::default());
-            let text = writer.err().expect(invalid).to_string();
-            assert!(text.contains("linger.ms"), "{invalid}: {text}");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sluice_cluster_services::{Layout, Topic};
 use sluice_storage::{StorageError, Table};
 
 use super::settings::KafkaSettings;
@@ -13,29 +14,47 @@ pub(super) type Properties = BTreeMap<String, String>;
 /// What a topic contains. This determines some of its settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TopicKind {
-    /// The publish log. Its records are deleted only when no node needs them.
-    Log,
+    /// Logs, whose records are deleted only when no node needs them.
+    Log { partitions: u32 },
+    /// The payload logs, which are compacted.
+    Payloads { partitions: u32 },
     /// The rows of a table, compacted to the newest one of each key.
     Table,
-    /// Commits and other state: compacted, with few but large records.
+    /// The state topic: compacted, with few but large records.
     State,
     /// The queue of an APPLICATION client, of a shared group of such clients, or of an integration.
     /// Its retention is configurable (APP-3).
     Application,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RequiredTopic<'a> {
+    /// The name in Kafka.
+    pub(super) name: String,
     pub(super) config: &'a TopicConfig,
     pub(super) kind: TopicKind,
 }
 
+impl<'a> RequiredTopic<'a> {
+    pub(super) fn new(settings: &KafkaSettings, config: &'a TopicConfig, kind: TopicKind) -> Self {
+        Self { name: settings.topic_name(config), config, kind }
+    }
+}
+
 /// The topics that every cluster has.
-pub(super) fn required_topics(settings: &KafkaSettings) -> Vec<RequiredTopic<'_>> {
+pub(super) fn required_topics(settings: &KafkaSettings, layout: Layout) -> Vec<RequiredTopic<'_>> {
     let topics = &settings.config.topics;
-    let tables = Table::ALL.map(|table| (settings.table_topic(table), TopicKind::Table));
-    let all = [(&topics.log, TopicKind::Log), (&topics.state, TopicKind::State)];
-    all.into_iter().chain(tables).map(|(config, kind)| RequiredTopic { config, kind }).collect()
+    let logs = Topic::ALL.map(|topic| {
+        let partitions = layout.partitions(topic);
+        let kind = match topic {
+            Topic::Payload => TopicKind::Payloads { partitions },
+            _ => TopicKind::Log { partitions },
+        };
+        RequiredTopic { name: settings.log_topic(topic), config: &topics.log, kind }
+    });
+    let state = RequiredTopic::new(settings, &topics.state, TopicKind::State);
+    let table = |table| RequiredTopic::new(settings, settings.table_topic(table), TopicKind::Table);
+    logs.into_iter().chain([state]).chain(Table::ALL.map(table)).collect()
 }
 
 pub(super) const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
@@ -71,10 +90,8 @@ impl TopicSpec {
         brokers: usize,
     ) -> Result<Self, StorageError> {
         let max_message_bytes = match topic.kind {
-            TopicKind::Log | TopicKind::Table | TopicKind::Application => {
-                settings.max_message_bytes()
-            }
             TopicKind::State => settings.max_state_bytes(),
+            _ => settings.max_message_bytes(),
         };
         let mut spec = Self {
             partitions: 1,
@@ -101,13 +118,16 @@ impl TopicSpec {
             }
         }
         match topic.kind {
-            // Records must have a total order.
-            TopicKind::Log => spec.partitions = 1,
-            TopicKind::Table | TopicKind::State => {
-                for (key, value) in COMPACTION_SETTINGS {
-                    spec.set_optional(key, value);
-                }
+            TopicKind::Log { partitions } => {
+                spec.partitions = partitions as i32;
+                // Kafka frees the space of deleted records only in whole segments.
+                spec.set_optional("segment.bytes", SEGMENT_BYTES);
             }
+            TopicKind::Payloads { partitions } => {
+                spec.partitions = partitions as i32;
+                spec.compact_soon();
+            }
+            TopicKind::Table | TopicKind::State => spec.compact_soon(),
             TopicKind::Application => {
                 spec.partitions = 1;
                 // Kafka deletes whole segments, so they must be small compared with the retention.
@@ -149,6 +169,12 @@ impl TopicSpec {
         self.settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
     }
 
+    fn compact_soon(&mut self) {
+        for (key, value) in COMPACTION_SETTINGS {
+            self.set_optional(key, value);
+        }
+    }
+
     fn set_optional(&mut self, key: &'static str, value: &str) {
         if !self.settings.contains_key(key) {
             self.optional.push(key);
@@ -163,10 +189,10 @@ impl TopicKind {
     pub(super) fn retention_settings(self) -> &'static [(&'static str, &'static str)] {
         match self {
             // Records must not be deleted by age or size.
-            Self::Log => {
+            Self::Log { .. } => {
                 &[("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")]
             }
-            Self::Table | Self::State => &[("cleanup.policy", "compact")],
+            Self::Payloads { .. } | Self::Table | Self::State => &[("cleanup.policy", "compact")],
             Self::Application => &[("cleanup.policy", "delete")],
         }
     }
@@ -201,13 +227,14 @@ mod tests {
         let properties = properties.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let config = TopicConfig { properties: properties.to_vec(), ..TopicConfig::default() };
         let spec = |config, kind, brokers| {
-            TopicSpec::new(&settings, &RequiredTopic { config, kind }, brokers).expect("is valid")
+            TopicSpec::new(&settings, &RequiredTopic::new(&settings, config, kind), brokers)
+                .expect("is valid")
         };
         let table = spec(&config, TopicKind::Table, 3);
         assert_eq!((table.partitions, table.replication), (4, 3));
         assert_eq!(table.settings["min.insync.replicas"], "2");
         assert_eq!(table.settings["segment.bytes"], "2097152");
-        let log = spec(&config, TopicKind::Log, 3);
+        let log = spec(&config, TopicKind::Log { partitions: 1 }, 3);
         assert_eq!((log.partitions, &*log.settings["retention.ms"]), (1, "-1"));
         let default = spec(&TopicConfig::default(), TopicKind::Table, 1);
         assert_eq!((default.partitions, default.replication), (1, 1));
@@ -227,10 +254,10 @@ mod tests {
             (&default, TopicKind::Application),
             (&default, TopicKind::Table),
             (&configured, TopicKind::Application),
-            (&configured, TopicKind::Log),
+            (&configured, TopicKind::Log { partitions: 1 }),
             (&configured, TopicKind::State),
         ] {
-            let topic = RequiredTopic { config, kind };
+            let topic = RequiredTopic::new(&settings, config, kind);
             let spec = TopicSpec::new(&settings, &topic, 1).expect("is valid");
             let max_message_bytes = &spec.settings[MAX_MESSAGE_BYTES_KEY];
             assert_eq!(&spec.settings["segment.bytes"], max_message_bytes, "{kind:?}");

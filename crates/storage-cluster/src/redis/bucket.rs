@@ -3,26 +3,23 @@
 
 use std::sync::Arc;
 
-use redis::{Pipeline, Value};
+use redis::Pipeline;
 use sluice_storage::{BoxFuture, StorageError, TokenBucket, Window};
 
-use super::keys::slot;
-use super::script::Script;
-use super::shards::{ConnectionPurpose, Shards};
+use super::script;
+use super::shards::Shards;
+use super::shared_keys::SharedKeys;
 
 pub(super) struct RedisBucket {
-    shards: Arc<Shards>,
-    windows: Vec<Window>,
+    keys: SharedKeys,
     key: Vec<u8>,
-    /// The Redis Cluster hash slot of `key`.
-    slot: u16,
+    windows: Vec<Window>,
 }
 
 impl RedisBucket {
-    /// All buckets have the hash tag `{sluice}`, so they are on the same master.
     pub(super) fn new(shards: Arc<Shards>, name: &str, windows: Vec<Window>) -> Self {
-        let key = format!("{}{{sluice}}{name}", shards.settings.prefix).into_bytes();
-        Self { shards, windows, key, slot: slot(b"sluice") }
+        let keys = SharedKeys::new(shards);
+        Self { key: keys.key(name), keys, windows }
     }
 
     /// Puts `returned` tokens back and takes up to `wanted`. Returns how many were taken.
@@ -31,19 +28,14 @@ impl RedisBucket {
             return Ok(wanted);
         }
         let mut call = Pipeline::new();
-        call.cmd("EVALSHA").arg(Script::Bucket.sha()).arg(1).arg(&self.key);
+        call.cmd("EVALSHA").arg(script::bucket_sha()).arg(1).arg(&self.key);
         call.arg(wanted).arg(returned);
         for window in &self.windows {
             let micros = window.period.as_micros().max(1);
             call.arg(window.capacity).arg(u64::try_from(micros).unwrap_or(u64::MAX));
         }
-        call.ignore_errors();
-        match self.shards.run_script(self.slot, ConnectionPurpose::General, &call).await? {
-            (Value::Int(taken), _) => Ok(taken as u64),
-            _ => Err(StorageError::Damaged(
-                "Redis sent an unexpected reply for a token bucket".into(),
-            )),
-        }
+        let (taken,) = self.keys.run(&call).await?;
+        Ok(taken)
     }
 }
 

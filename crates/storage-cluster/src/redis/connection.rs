@@ -1,64 +1,29 @@
 //! A connection to one Redis master.
-//!
-//! A *term* is the time during which one server process is the master with one replication history.
-//! All commands of a connection go to the same process. As long as the term stays the same, no
-//! write sent over the connection has been lost.
 
-use std::fmt;
 use std::path::Path;
-use std::time::Duration;
 
-use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, ClientTlsConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind,
-    FromRedisValue, IntoConnectionInfo, Pipeline, RedisConnectionInfo, RedisError, RedisResult,
-    TlsCertificates, Value,
+    FromRedisValue, IntoConnectionInfo, Pipeline, RedisConnectionInfo, RedisError, TlsCertificates,
+    Value,
 };
-use sha2::{Digest, Sha256};
-use sluice_storage::{StorageError, StorageUse};
-use tokio::time::Instant;
+use sluice_cluster_services::CacheMemory;
+use sluice_storage::StorageError;
 
 use super::info::ServerInfo;
-use super::script::SCRIPTS;
 use super::tls_name;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
-/// With Sentinel, how long writes keep waiting for a replica after the last replica has
-/// disappeared. That replica may have been promoted to master, which Sentinel announces within this
-/// time.
-const PROMOTION_DELAY: Duration = Duration::from_secs(4);
-
-/// Identifies a *term*: the time during which one Redis process is the master without interruption.
-/// The value is a hash of the server's `run_id` and `master_replid`. A value of all zeros means "no
-/// term".
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct MasterTerm(pub(super) [u8; 8]);
-
 pub(super) struct MasterConnection {
     connection: MultiplexedConnection,
-    pub(super) address: RedisAddress,
-    pub(super) term: MasterTerm,
-    /// When the server last reported a replica. `None` means that writes need not wait for one.
-    replica_seen: Mutex<Option<Instant>>,
-    uses_sentinel: bool,
-}
-
-/// The replication state of a server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ServerRole {
-    pub(super) is_master: bool,
-    pub(super) term: MasterTerm,
-    pub(super) replicas: u64,
+    address: RedisAddress,
+    /// Identifies the server's process.
+    run_id: String,
 }
 
 pub(super) fn unavailable(text: impl Into<String>) -> StorageError {
     StorageError::Unavailable(text.into())
-}
-
-/// The error for a command that the server has refused.
-pub(super) fn refused(error: impl fmt::Display) -> StorageError {
-    unavailable(format!("Redis refused a command: {error}"))
 }
 
 /// Converts an error of the Redis client.
@@ -175,7 +140,7 @@ fn read_certificates(tls: &RedisTls) -> Result<TlsCertificates, StorageError> {
 }
 
 impl MasterConnection {
-    /// Connects to a server, checks that it is a master, and loads the scripts.
+    /// Connects to a server, and checks that it is a master.
     pub(super) async fn open(
         settings: &RedisSettings,
         address: &RedisAddress,
@@ -183,54 +148,38 @@ impl MasterConnection {
         let password = settings.password.as_ref();
         let username = settings.username.as_deref();
         let connection = connect(settings, address, password, username).await?;
-        let connection = Self {
-            connection,
-            address: address.clone(),
-            term: MasterTerm::default(),
-            replica_seen: Mutex::default(),
-            uses_sentinel: matches!(settings.kind, RedisKind::Sentinel { .. }),
-        };
-        let role = connection.role().await?;
-        if !role.is_master {
+        let mut connection = Self { connection, address: address.clone(), run_id: String::new() };
+        if !connection.is_master().await? {
             let cause = wrong_mode(connection.connection, &settings.kind, address).await;
             let text = cause.unwrap_or_else(|| format!("Redis at {address} is not a master"));
             return Err(unavailable(text));
         }
-        connection.load_scripts().await?;
+        connection.run_id = connection.info(&["server"]).await?.text("run_id").unwrap_or("").into();
         if let Some(name) = &settings.client_name {
             // The name only helps operators, so it does not matter if the server refuses it.
             drop(connection.query_one::<()>(redis::cmd("CLIENT").arg("SETNAME").arg(name)).await);
         }
-        Ok(Self { term: role.term, ..connection })
+        Ok(connection)
     }
 
-    /// Sends a pipeline of `count` commands. The returned values may contain server errors.
-    pub(super) async fn run(
-        &self,
-        pipeline: &Pipeline,
-        count: usize,
-    ) -> Result<Vec<Value>, StorageError> {
+    pub(super) fn address(&self) -> &RedisAddress {
+        &self.address
+    }
+
+    pub(super) fn run_id(&self) -> &str {
+        &self.run_id
+    }
+
+    /// Sends a pipeline. The returned values may contain server errors.
+    pub(super) async fn run(&self, pipeline: &Pipeline) -> Result<Vec<Value>, StorageError> {
         let mut connection = self.connection.clone();
-        let values = connection.send_packed_commands(pipeline, 0, count).await;
+        let values = connection.send_packed_commands(pipeline, 0, pipeline.len()).await;
         values.map_err(|error| failed(&error))
-    }
-
-    /// Sends commands. Returns their replies, except those marked with `Pipeline::ignore`.
-    pub(super) async fn query<T: FromRedisValue>(&self, commands: &Pipeline) -> RedisResult<T> {
-        commands.query_async(&mut self.connection.clone()).await
     }
 
     async fn query_one<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, StorageError> {
         let mut connection = self.connection.clone();
         command.query_async(&mut connection).await.map_err(|error| failed(&error))
-    }
-
-    pub(super) async fn load_scripts(&self) -> Result<(), StorageError> {
-        let mut pipeline = Pipeline::with_capacity(SCRIPTS.len());
-        for (_, text) in SCRIPTS {
-            pipeline.cmd("SCRIPT").arg("LOAD").arg(text);
-        }
-        self.query(&pipeline).await.map_err(|error| failed(&error))
     }
 
     /// Asks for one section of INFO after another, because Redis 6 accepts only one at a time.
@@ -242,80 +191,24 @@ impl MasterConnection {
         Ok(ServerInfo::new(reply))
     }
 
-    /// Asks the server for its current role, and remembers whether it has replicas.
-    pub(super) async fn role(&self) -> Result<ServerRole, StorageError> {
-        let role = parse_role(&self.info(&["server", "replication"]).await?);
-        let mut replica_seen = self.replica_seen.lock();
-        *replica_seen = match role.replicas {
-            0 => replica_seen.filter(|time| self.uses_sentinel && time.elapsed() < PROMOTION_DELAY),
-            _ => Some(Instant::now()),
-        };
-        Ok(role)
+    pub(super) async fn is_master(&self) -> Result<bool, StorageError> {
+        Ok(self.info(&["replication"]).await?.text("role") == Some("master"))
     }
 
-    /// Asks the server how much of its memory is in use.
-    pub(super) async fn memory(&self) -> Result<StorageUse, StorageError> {
+    pub(super) async fn memory(&self) -> Result<CacheMemory, StorageError> {
         let info = self.info(&["memory"]).await?;
-        let used_bytes = info.number("used_memory").unwrap_or(0);
-        let limit = info.number("maxmemory").filter(|limit| *limit > 0);
-        Ok(StorageUse {
-            used_bytes,
-            free_bytes: limit.map(|limit| limit.saturating_sub(used_bytes)),
+        let number = |name| info.number(name).unwrap_or(0);
+        Ok(CacheMemory {
+            // The buffers of replicas and of the append-only file do not count towards the limit.
+            used_bytes: number("used_memory").saturating_sub(number("mem_not_counted_for_evict")),
+            max_bytes: info.number("maxmemory").filter(|limit| *limit > 0),
         })
-    }
-
-    /// Waits until a replica has all writes of this connection. Returns `false` after the timeout.
-    /// Without replicas, returns `true` at once.
-    pub(super) async fn wait_for_replica(&self, timeout: Duration) -> Result<bool, StorageError> {
-        if self.replica_seen.lock().is_none() {
-            return Ok(true);
-        }
-        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let count: u64 = self.query_one(redis::cmd("WAIT").arg(1).arg(timeout_ms)).await?;
-        Ok(count >= 1)
-    }
-}
-
-fn parse_role(info: &ServerInfo) -> ServerRole {
-    let mut hash = Sha256::new();
-    for name in ["run_id", "master_replid"] {
-        hash.update(info.text(name).unwrap_or_default());
-        hash.update([0]);
-    }
-    let digest: [u8; 32] = hash.finalize().into();
-    let mut term = [0; 8];
-    term.copy_from_slice(&digest[..8]);
-    // Set a bit, because a value of all zeros means "no term".
-    term[0] |= 1;
-    ServerRole {
-        is_master: info.text("role") == Some("master"),
-        term: MasterTerm(term),
-        replicas: info.number("connected_slaves").unwrap_or(0),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn info(run_id: &str, replication_id: &str) -> ServerInfo {
-        ServerInfo::new(format!(
-            "# Server\r\nrun_id:{run_id}\r\n# Replication\r\nrole:master\r\nconnected_slaves:2\r\n\
-             master_replid:{replication_id}\r\n"
-        ))
-    }
-
-    /// A restarted server and a promoted replica are new masters (docs/decisions/013).
-    #[test]
-    fn a_restart_or_a_promotion_begins_a_new_term() {
-        let role = parse_role(&info("a", "b"));
-        assert!(role.is_master && role.replicas == 2);
-        assert_eq!(role, parse_role(&info("a", "b")));
-        assert_ne!(role.term, parse_role(&info("a", "c")).term);
-        assert_ne!(role.term, parse_role(&info("c", "b")).term);
-        assert!(!parse_role(&ServerInfo::new("role:slave\r\n".into())).is_master);
-        assert_ne!(role.term, MasterTerm::default());
-    }
 
     #[test]
     fn errors_do_not_quote_a_key_without_line_breaks() {

@@ -1,19 +1,14 @@
-//! The health of Redis: which masters are unavailable, and when a master was last replaced.
+//! The health of Redis: which masters are unavailable.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use super::connection::MasterTerm;
-
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RedisHealth {
-    /// The period after a write during which Redis may still lose it.
-    replica_lag: Duration,
     inner: Mutex<Inner>,
 }
 
@@ -21,20 +16,14 @@ pub(super) struct RedisHealth {
 struct Inner {
     /// Unavailable masters, each with the start of its outage and the reason.
     unavailable: BTreeMap<String, (Instant, String)>,
-    /// All terms that this node has seen. A term is the period during which one server process is a
-    /// master (see [`super::connection`]).
-    terms: Vec<MasterTerm>,
-    /// Set once this node has connected to all masters. From then on, a new term indicates a
+    /// The `run_id` of each master's process.
+    processes: BTreeMap<String, String>,
+    /// Set once this node has connected to all masters. From then on, a new process indicates a
     /// failover, a restart or an added master.
     is_started: bool,
-    last_master_change: Option<Instant>,
 }
 
 impl RedisHealth {
-    pub(super) fn new(replica_lag: Duration) -> Self {
-        Self { replica_lag, inner: Mutex::default() }
-    }
-
     pub(super) fn master_unavailable(&self, master: &str, error: &StorageError) {
         let mut inner = self.inner.lock();
         if inner.unavailable.contains_key(master) {
@@ -44,8 +33,7 @@ impl RedisHealth {
         if inner.is_started {
             tracing::warn!(
                 master, %error,
-                "a Redis master is unavailable: holding messages for its queues, and rejecting \
-                 clients that need one of them"
+                "a Redis master is unavailable; older queued messages wait until it is back"
             );
         }
         inner.unavailable.insert(master.to_owned(), (Instant::now(), error.to_string()));
@@ -66,6 +54,7 @@ impl RedisHealth {
     /// Forgets the outages of servers that are not among `masters`.
     pub(super) fn retain(&self, masters: &[String]) {
         let mut inner = self.inner.lock();
+        inner.processes.retain(|master, _| masters.contains(master));
         inner.unavailable.retain(|master, _| masters.contains(master));
         metrics::REDIS_MASTERS_UNAVAILABLE.set(inner.unavailable.len() as i64);
     }
@@ -86,29 +75,12 @@ impl RedisHealth {
         self.inner.lock().is_started = true;
     }
 
-    /// Records the term of a master that has answered.
-    pub(super) fn saw_term(&self, term: MasterTerm) {
+    pub(super) fn saw_process(&self, master: &str, run_id: &str) {
         let mut inner = self.inner.lock();
-        if inner.terms.contains(&term) {
-            return;
+        let previous = inner.processes.insert(master.to_owned(), run_id.to_owned());
+        if inner.is_started && previous.as_deref() != Some(run_id) {
+            metrics::REDIS_MASTER_CHANGES.inc();
+            tracing::warn!(master, "Redis has a new master");
         }
-        inner.terms.push(term);
-        if !inner.is_started {
-            return;
-        }
-        inner.last_master_change = Some(Instant::now());
-        metrics::REDIS_MASTER_CHANGES.inc();
-        tracing::warn!("Redis has a new master; replaying recent writes that it may have lost");
-    }
-
-    /// The number of terms that this node has seen.
-    pub(super) fn master_term_count(&self) -> usize {
-        self.inner.lock().terms.len()
-    }
-
-    /// Whether another node may still have to replay its writes after a failover.
-    pub(super) fn is_recovering(&self) -> bool {
-        let last_change = self.inner.lock().last_master_change;
-        last_change.is_some_and(|time| time.elapsed() < self.replica_lag)
     }
 }

@@ -9,9 +9,9 @@ use sluice_storage::StorageError;
 
 use super::connection::MasterConnection;
 use super::info::ServerInfo;
-use super::keys::slot;
 use super::permissions::Refusals;
 use super::shards::{ConnectionPurpose, Shard, Shards};
+use super::slots::slot;
 use crate::need::{UnmetNeed, shell_quote};
 use crate::redis_settings::{RedisKind, RedisSettings};
 
@@ -34,23 +34,21 @@ impl RedisNeeds {
         let mut needs = Vec::new();
         for shard in self.shards.masters() {
             let connection = self.shards.connection(&shard, ConnectionPurpose::General).await?;
-            let info = connection.info(&["server", "memory", "persistence", "replication"]).await?;
+            let info = connection.info(&["server", "memory"]).await?;
             let master = Master { settings: &self.shards.settings, connection: &connection, info };
             needs.extend(master.mode());
             needs.extend(master.eviction());
-            needs.extend(master.persistence());
             needs.extend(master.permissions(&self.key_on(&shard)).await?);
-            needs.extend(master.wait().await?);
         }
         Ok(needs)
     }
 
-    /// A key that looks like that of a queue, in a slot of this shard.
+    /// A key that looks like that of a shelf, in a slot of this shard.
     fn key_on(&self, shard: &Arc<Shard>) -> String {
         let is_on_shard =
             |tag: &String| Arc::ptr_eq(&self.shards.of_slot(slot(tag.as_bytes())), shard);
         let tag = (0..TAGS).map(|tag| tag.to_string()).find(is_on_shard).unwrap_or_default();
-        format!("{}{{{tag}}}m", self.shards.settings.prefix)
+        format!("{}{{{tag}}}c", self.shards.settings.prefix)
     }
 }
 
@@ -64,32 +62,20 @@ impl Master<'_> {
     /// The node still connects, because a Redis Cluster works like a standalone server as long as
     /// one master has all slots.
     fn mode(&self) -> Option<UnmetNeed> {
-        self.info.wrong_mode(&self.settings.kind, &self.connection.address)
+        self.info.wrong_mode(&self.settings.kind, self.connection.address())
     }
 
-    /// The `volatile-*` policies evict only keys with an expiry, which no queue has.
+    /// The `volatile-*` policies evict only keys with an expiry, which no shelf has.
     fn eviction(&self) -> Option<UnmetNeed> {
         let policy =
             self.info.text("maxmemory_policy").filter(|name| name.starts_with("allkeys"))?;
         let has_limit = self.info.number("maxmemory") != Some(0);
         let when = if has_limit { "when its memory is full" } else { "if maxmemory is ever set" };
-        let need = self.need(
-            "redis-eviction",
-            &format!("has maxmemory-policy {policy}, so it deletes queued messages {when}"),
-            self.command("CONFIG SET maxmemory-policy noeviction"),
+        let problem = format!(
+            "has maxmemory-policy {policy}, so it deletes the audit log and cached messages {when}"
         );
-        Some(if has_limit { need.destroying_data() } else { need })
-    }
-
-    fn persistence(&self) -> Option<UnmetNeed> {
-        let lacks = |field| self.info.number(field) == Some(0);
-        (lacks("aof_enabled") && lacks("connected_slaves")).then(|| {
-            self.need(
-                "redis-persistence",
-                "has neither an append-only file nor a replica, so a crash loses queued messages",
-                self.command("CONFIG SET appendonly yes"),
-            )
-        })
+        let remedy = self.command("CONFIG SET maxmemory-policy noeviction");
+        Some(self.need("redis-eviction", &problem, remedy))
     }
 
     async fn permissions(&self, key: &str) -> Result<Vec<UnmetNeed>, StorageError> {
@@ -99,21 +85,11 @@ impl Master<'_> {
             let mut slots = redis::cmd("CLUSTER");
             refusals.attempt::<()>(self.connection, "cluster|slots", slots.arg("SLOTS")).await?;
         }
-        Ok(self.refused("redis-permissions", &refusals, "which Sluice needs"))
+        Ok(self.refused(&refusals))
     }
 
-    async fn wait(&self) -> Result<Vec<UnmetNeed>, StorageError> {
-        let mut refusals = Refusals::default();
-        if self.info.number("connected_slaves").is_some_and(|replicas| replicas > 0) {
-            // Waiting for no replica returns at once.
-            let mut wait = redis::cmd("WAIT");
-            refusals.attempt::<()>(self.connection, "wait", wait.arg(0).arg(1)).await?;
-        }
-        let consequence = "but has a replica, so persistent sessions receive no queued messages";
-        Ok(self.refused("redis-wait", &refusals, consequence))
-    }
-
-    fn refused(&self, id: &'static str, refusals: &Refusals, consequence: &str) -> Vec<UnmetNeed> {
+    fn refused(&self, refusals: &Refusals) -> Vec<UnmetNeed> {
+        let id = "redis-permissions";
         let mut needs = Vec::new();
         let mut rules: Vec<_> = refusals.denied.iter().map(|name| format!("+{name}")).collect();
         if refusals.denies_keys {
@@ -122,7 +98,7 @@ impl Master<'_> {
         if !rules.is_empty() {
             let user = shell_quote(self.settings.username.as_deref().unwrap_or("default"));
             let rules = rules.iter().map(|rule| shell_quote(rule)).collect::<Vec<_>>().join(" ");
-            let problem = format!("does not grant {rules} to the user {user}, {consequence}");
+            let problem = format!("does not grant {rules} to the user {user}, which Sluice needs");
             needs.push(self.need(
                 id,
                 &problem,
@@ -132,18 +108,22 @@ impl Master<'_> {
         if !refusals.unknown.is_empty() {
             let names = refusals.unknown.join(", ").replace('|', " ").to_uppercase();
             let remedy = format!("enable {names} (see rename-command), or use another service");
-            needs.push(self.need(id, &format!("does not support {names}, {consequence}"), remedy));
+            needs.push(self.need(
+                id,
+                &format!("does not support {names}, which Sluice needs"),
+                remedy,
+            ));
         }
         needs
     }
 
     fn need(&self, id: &'static str, problem: &str, remedy: String) -> UnmetNeed {
-        UnmetNeed::new(id, format!("Redis at {} {problem}", self.connection.address), remedy)
+        UnmetNeed::new(id, format!("Redis at {} {problem}", self.connection.address()), remedy)
     }
 
     /// A command line for an administrator, who must add their own credentials.
     fn command(&self, arguments: &str) -> String {
-        let address = &self.connection.address;
+        let address = self.connection.address();
         let tls = if self.settings.tls.is_some() { " --tls" } else { "" };
         format!("redis-cli -h {} -p {}{tls} {arguments}", shell_quote(&address.host), address.port)
     }

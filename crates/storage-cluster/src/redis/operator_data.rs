@@ -128,7 +128,10 @@ impl ClusterNodeReports {
         Ok(StorageUse {
             used_bytes: masters.iter().map(|master| master.used_bytes).sum(),
             // `None` if any master has no memory limit.
-            free_bytes: masters.iter().map(|master| master.free_bytes).sum(),
+            free_bytes: masters
+                .iter()
+                .map(|master| Some(master.max_bytes?.saturating_sub(master.used_bytes)))
+                .sum(),
         })
     }
 }

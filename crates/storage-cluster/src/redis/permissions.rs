@@ -47,7 +47,7 @@ impl Refusals {
     ) -> Result<Option<T>, StorageError> {
         let mut commands = Pipeline::new();
         commands.add_command(command.clone()).ignore_errors();
-        let reply = master.run(&commands, 1).await?.pop().unwrap_or(Value::Nil);
+        let reply = master.run(&commands).await?.pop().unwrap_or(Value::Nil);
         let Value::ServerError(error) = reply else {
             let unexpected = |_| unavailable(format!("Redis sent an unexpected reply to {name}"));
             return T::from_redis_value(reply).map(Some).map_err(unexpected);

@@ -1,8 +1,22 @@
-//! Parses the replies in which Redis Cluster tells where a hash slot is.
+//! The hash slots of Redis Cluster, and the replies that tell where a slot is.
 
 use redis::Value;
 
 use crate::redis_settings::RedisAddress;
+
+pub(super) const SLOTS: u16 = 16_384;
+
+/// The slot of a hash tag: its CRC16 (XMODEM) modulo 16 384.
+pub fn slot(tag: &[u8]) -> u16 {
+    let mut crc: u16 = 0;
+    for byte in tag {
+        crc ^= u16::from(*byte) << 8;
+        for _ in 0..8 {
+            crc = if crc & 0x8000 != 0 { crc << 1 ^ 0x1021 } else { crc << 1 };
+        }
+    }
+    crc % SLOTS
+}
 
 /// The first and last slot of a range, and the address of its master.
 pub(super) type SlotRange = (u16, u16, RedisAddress);
@@ -28,9 +42,9 @@ pub(super) fn parse_slots(value: &Value, sender: &RedisAddress) -> Option<Vec<Sl
     Some(parsed)
 }
 
-/// Parses the target of `ASK <slot> <host>:<port>`. An IPv6 address has no brackets here.
+/// Parses `<slot> <host>:<port>` from an ASK reply. An IPv6 address has no brackets here.
 pub(super) fn parse_redirection(error: &str, sender: &RedisAddress) -> Option<RedisAddress> {
-    let (host, port) = error.split(' ').nth(2)?.rsplit_once(':')?;
+    let (host, port) = error.split(' ').nth(1)?.rsplit_once(':')?;
     Some(address(host, port.parse().ok()?, sender))
 }
 
@@ -39,4 +53,16 @@ pub(super) fn parse_redirection(error: &str, sender: &RedisAddress) -> Option<Re
 fn address(host: &str, port: u16, sender: &RedisAddress) -> RedisAddress {
     let host = if host.is_empty() { &sender.host } else { host };
     RedisAddress { host: host.to_owned(), port }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The examples of the Redis Cluster specification.
+    #[test]
+    fn slots_match_the_specification() {
+        assert_eq!(slot(b"123456789"), 0x31C3);
+        assert_eq!(slot(b"user1000"), 3443);
+    }
 }

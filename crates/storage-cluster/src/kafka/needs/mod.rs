@@ -13,8 +13,8 @@ use sluice_storage::StorageError;
 use self::survey::Survey;
 use super::admin::{TopicAdmin, await_broker};
 use super::duties::Duties;
+use super::partitions::Partitions;
 use super::settings::KafkaSettings;
-use super::topic_spec::required_topics;
 use crate::UnmetNeed;
 
 /// The outcome of [`prepare`].
@@ -31,7 +31,7 @@ pub struct Prepared {
 /// Writes no record. Blocks.
 pub fn prepare(settings: KafkaSettings) -> Result<Prepared, StorageError> {
     let (admin, settings) = connect(settings)?;
-    admin.ensure_topics(&settings, &required_topics(&settings))?;
+    Partitions::ensure(&admin, &settings)?;
     // The first node writes to the state topic before it stores anything else.
     let (_, end) = admin.watermarks(&settings.topic_name(&settings.config.topics.state))?;
     let is_new_cluster = end == 0;
@@ -100,6 +100,14 @@ pub struct KafkaNeeds {
 impl KafkaNeeds {
     pub(super) fn new(settings: Arc<KafkaSettings>, duties: Arc<Duties>) -> Self {
         Self { settings, duties, is_transaction_log_settled: Arc::default() }
+    }
+
+    /// The permissions that Kafka denies on the topics that every cluster has. Blocks.
+    pub(super) fn missing_permissions(&self) -> Result<Vec<UnmetNeed>, StorageError> {
+        let admin = TopicAdmin::new(&self.settings, Arc::default())?;
+        let mut needs = Survey::take(&admin, &self.settings)?.needs(&self.settings);
+        needs.retain(|need| need.id() == rules::PERMISSIONS);
+        Ok(needs)
     }
 
     /// Changes nothing, and uses a connection of its own. Fails if Kafka is unavailable. Blocks.

@@ -1,6 +1,7 @@
 //! Decides which needs Kafka does not meet, and how an operator can correct them.
 
 use rdkafka::error::RDKafkaErrorCode;
+use sluice_cluster_services::Topic;
 use sluice_storage::StorageError;
 
 use crate::kafka::duties::Duty;
@@ -17,10 +18,12 @@ const UNCLEAN_ELECTION: &str = "kafka-unclean-election";
 const REPLICAS: &str = "kafka-replicas";
 const MIN_IN_SYNC: &str = "kafka-min-insync-replicas";
 const RECORD_SIZE: &str = "kafka-record-size";
-const PERMISSIONS: &str = "kafka-permissions";
+pub(super) const PERMISSIONS: &str = "kafka-permissions";
 const TOPIC_CREATION: &str = "kafka-topic-creation";
 const TRANSACTIONS: &str = "kafka-transactions";
 const LOG_CLEANUP: &str = "kafka-log-cleanup";
+
+const PREFIXED_TOPIC: &str = "--resource-pattern-type prefixed --topic";
 
 /// Takes the place of the client or group in the name of an application log.
 pub(super) const EXAMPLE_NAME: &str = "example";
@@ -138,14 +141,14 @@ impl TopicFacts {
             (AclOperation::RD_KAFKA_ACL_OPERATION_WRITE, "Write"),
             (AclOperation::RD_KAFKA_ACL_OPERATION_DESCRIBE_CONFIGS, "DescribeConfigs"),
         ];
-        if self.kind == TopicKind::Log {
+        if matches!(self.kind, TopicKind::Log { .. }) {
             needed.push((AclOperation::RD_KAFKA_ACL_OPERATION_DELETE, "Delete"));
         }
         let missing = needed.into_iter().filter(|(operation, _)| !granted.contains(operation));
         let missing: Vec<&str> = missing.map(|(_, name)| name).collect();
         (!missing.is_empty()).then(|| {
             let problem = format!("Kafka denies {} on topic {}", missing.join(", "), self.name);
-            UnmetNeed::new(PERMISSIONS, problem, grant(settings, "--topic", &self.name, &missing))
+            UnmetNeed::new(PERMISSIONS, problem, grant_on_topic(settings, &self.name, &missing))
         })
     }
 }
@@ -173,16 +176,16 @@ pub(super) fn refused_topic(
     topic: &RequiredTopic<'_>,
     refusal: &Refusal,
 ) -> Option<UnmetNeed> {
-    let name = settings.topic_name(topic.config);
+    let name = &topic.name;
     let (id, remedy) = match refusal.code {
         RDKafkaErrorCode::TopicAuthorizationFailed
         | RDKafkaErrorCode::ClusterAuthorizationFailed => {
-            let (resource, name) = if topic.kind == TopicKind::Application {
-                ("--resource-pattern-type prefixed --topic", name.trim_end_matches(EXAMPLE_NAME))
+            let remedy = if topic.kind == TopicKind::Application {
+                grant(settings, PREFIXED_TOPIC, name.trim_end_matches(EXAMPLE_NAME), &["Create"])
             } else {
-                ("--topic", name.as_str())
+                grant_on_topic(settings, name, &["Create"])
             };
-            (PERMISSIONS, grant(settings, resource, name, &["Create"]))
+            (PERMISSIONS, remedy)
         }
         RDKafkaErrorCode::InvalidReplicationFactor => {
             let remedy = "start more brokers, or lower TB_KAFKA_REPLICATION_FACTOR or the \
@@ -218,15 +221,11 @@ pub(super) fn transaction_log(replicas: usize, brokers: usize) -> Option<UnmetNe
 
 /// Describes background work that keeps failing.
 pub(super) fn failing(settings: &KafkaSettings, duty: Duty, error: &StorageError) -> UnmetNeed {
-    let topics = &settings.config.topics;
-    let log = settings.topic_name(&topics.log);
+    let log = settings.log_topic(match duty {
+        Duty::WriteTables => Topic::Control,
+        Duty::DeleteRecords(topic) => topic,
+    });
     let (id, work, permission, other_remedy) = match duty {
-        Duty::WriteCommits => (
-            LOG_CLEANUP,
-            "save its position",
-            grant(settings, "--topic", &settings.topic_name(&topics.state), &["Write"]),
-            "check the in-sync replicas and the max.message.bytes of the state topic",
-        ),
         Duty::WriteTables => (
             TRANSACTIONS,
             "complete transactions",
@@ -234,10 +233,10 @@ pub(super) fn failing(settings: &KafkaSettings, duty: Duty, error: &StorageError
             "run as many brokers as Kafka's transaction.state.log.replication.factor and \
              transaction.state.log.min.isr require, or lower these settings",
         ),
-        Duty::DeleteRecords => (
+        Duty::DeleteRecords(_) => (
             LOG_CLEANUP,
             "delete old records",
-            grant(settings, "--topic", &log, &["Delete"]),
+            grant_on_topic(settings, &log, &["Delete"]),
             "check that the topic has cleanup.policy=delete, and that Kafka supports DeleteRecords",
         ),
     };
@@ -250,6 +249,16 @@ pub(super) fn failing(settings: &KafkaSettings, duty: Duty, error: &StorageError
 
 fn tool(settings: &KafkaSettings, name: &str) -> String {
     format!("{name} --bootstrap-server {}", shell_quote(&settings.config.servers))
+}
+
+/// One grant covers all logs whose names extend that of the control log.
+fn grant_on_topic(settings: &KafkaSettings, topic: &str, operations: &[&str]) -> String {
+    let prefix = format!("{}.", settings.log_topic(Topic::Control));
+    if topic.starts_with(&prefix) {
+        grant(settings, PREFIXED_TOPIC, &prefix, operations)
+    } else {
+        grant(settings, "--topic", topic, operations)
+    }
 }
 
 /// The principal is a placeholder, because only Kafka knows how it maps credentials to one.
@@ -282,7 +291,7 @@ mod tests {
             let config = KafkaConfig { replication_factor, ..KafkaConfig::default() };
             let topic = TopicFacts {
                 name: "t".into(),
-                kind: TopicKind::Log,
+                kind: TopicKind::Table,
                 wanted: Properties::new(),
                 replicas,
                 settings: [(MIN_IN_SYNC_KEY.to_owned(), in_sync.to_string())].into(),

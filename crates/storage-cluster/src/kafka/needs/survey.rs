@@ -5,6 +5,7 @@ use sluice_storage::StorageError;
 
 use super::rules::{self, TopicFacts};
 use crate::kafka::admin::TopicAdmin;
+use crate::kafka::partitions::wanted_layout;
 use crate::kafka::settings::KafkaSettings;
 use crate::kafka::topic_spec::{
     MAX_MESSAGE_BYTES_KEY, RequiredTopic, TopicKind, TopicSpec, number, required_topics,
@@ -29,8 +30,8 @@ impl Survey {
         let live_brokers = admin.broker_count(settings)?;
         let mut survey = Self { live_brokers, topics: Vec::new(), absent: Vec::new() };
         let mut missing = Vec::new();
-        for topic in required_topics(settings) {
-            let name = settings.topic_name(topic.config);
+        for topic in required_topics(settings, wanted_layout(admin, settings)?) {
+            let name = topic.name.clone();
             let Some(replicas) = admin.replica_count(&name)? else {
                 missing.push(topic);
                 continue;
@@ -76,7 +77,7 @@ pub(super) fn application_logs(
     };
     let mut needs = Vec::new();
     for config in &[&topics.application, &topics.application_shared].map(example) {
-        let topic = RequiredTopic { config, kind: TopicKind::Application };
+        let topic = RequiredTopic::new(settings, config, TopicKind::Application);
         needs.extend(new_topic(admin, settings, &topic, brokers, live_brokers)?);
     }
     Ok(needs)
@@ -91,7 +92,7 @@ fn new_topic(
     brokers: usize,
     fallback: usize,
 ) -> Result<Option<UnmetNeed>, StorageError> {
-    let name = settings.topic_name(topic.config);
+    let name = topic.name.clone();
     match admin.negotiate(&name, TopicSpec::new(settings, topic, brokers)?)? {
         Ok(spec) => Ok(rules::new_topic(&name, &spec)),
         Err(refusal)
@@ -123,7 +124,7 @@ pub(super) fn record_limit(
     }
     // Kafka validates only topics that do not exist, and another node may be creating the others.
     let name = settings.topic_name(&example(&topics.application));
-    let topic = RequiredTopic { config: &topics.state, kind: TopicKind::State };
+    let topic = RequiredTopic::new(settings, &topics.state, TopicKind::State);
     let spec = TopicSpec::new(settings, &topic, admin.broker_count(settings)?)?;
     let is_refused = |bytes| {
         let refusal = admin.validate(&name, &spec.with_only_record_limit(bytes));

@@ -4,13 +4,11 @@ if not redis.acl_check_cmd then return { {}, {} } end
 
 local key = KEYS[1]
 local commands = {
-  { 'ping' }, { 'time' },
+  { 'time' },
   { 'del', key }, { 'exists', key }, { 'expire', key, '0' },
   { 'get', key }, { 'incr', key }, { 'set', key, '' },
-  { 'lindex', key, '0' }, { 'lrange', key, '0', '0' }, { 'lset', key, '0', '' },
-  { 'ltrim', key, '0', '0' }, { 'rpush', key, '' },
-  { 'hdel', key, '' }, { 'hexists', key, '' }, { 'hget', key, '' }, { 'hgetall', key },
-  { 'hkeys', key }, { 'hscan', key, '0' }, { 'hset', key, '', '' }, { 'hvals', key },
+  { 'hdel', key, '' }, { 'hgetall', key }, { 'hlen', key }, { 'hmget', key, '' },
+  { 'hscan', key, '0' }, { 'hset', key, '', '' }, { 'hvals', key },
   { 'sadd', key, '' }, { 'smembers', key }, { 'srem', key, '' },
   { 'xadd', key, '*', '', '' }, { 'xrange', key, '-', '+' },
 }

@@ -1,0 +1,53 @@
+//! Implements [`TableTopics`] on one compacted topic per table, and the state topic.
+//!
+//! A save is one transaction. Kafka makes it visible in one partition after another, so its record
+//! in the state topic lists where each partition ends. A load reads exactly that far.
+
+mod load;
+mod writer;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sluice_cluster_services::{SavedTables, TableTopics, TableWriter};
+use sluice_storage::{BoxFuture, StorageError};
+
+use self::writer::Writer;
+use super::duties::Duties;
+use super::partitions::Partitions;
+use super::settings::KafkaSettings;
+use super::threads::blocking;
+
+#[derive(Clone)]
+pub(super) struct KafkaTables {
+    settings: Arc<KafkaSettings>,
+    partitions: Partitions,
+    duties: Arc<Duties>,
+}
+
+impl KafkaTables {
+    pub(super) fn new(
+        settings: Arc<KafkaSettings>,
+        partitions: Partitions,
+        duties: Arc<Duties>,
+    ) -> Self {
+        Self { settings, partitions, duties }
+    }
+}
+
+impl TableTopics for KafkaTables {
+    fn load(&self) -> BoxFuture<'_, Result<SavedTables, StorageError>> {
+        let Self { settings, partitions, .. } = self.clone();
+        Box::pin(blocking(move || load::load(&settings, &partitions)))
+    }
+
+    fn take_over(
+        &self,
+    ) -> BoxFuture<'_, Result<(Box<dyn TableWriter>, Option<Bytes>), StorageError>> {
+        let Self { settings, partitions, duties } = self.clone();
+        Box::pin(blocking(move || {
+            let (writer, state) = Writer::take_over(settings, partitions, duties)?;
+            Ok((Box::new(writer) as Box<dyn TableWriter>, state))
+        }))
+    }
+}
