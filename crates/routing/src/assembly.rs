@@ -1,11 +1,12 @@
-//! Builds the pipeline at startup. It chooses the parts for a single node or for a cluster.
+//! Builds the pipeline at startup. A cluster node gets only the tables.
 
 use std::sync::Arc;
 
 use sluice_delivery::SessionHandles;
-use sluice_storage::{Committed, LogOffset, PublishLog, QueueHandles, StorageError, Stores};
+use sluice_storage::{Committed, LocalLog, LogOffset, QueueHandles, StorageError};
 
 use crate::addressed::decisions::{Decisions, StoredDecisions};
+use crate::cluster::ClusterRouting;
 use crate::config::Config;
 use crate::dedup::deduplicator::Deduplicator;
 use crate::dedup::filter::DuplicateFilter;
@@ -21,18 +22,12 @@ use crate::matching::matcher::Matcher;
 use crate::moves::redelivery::{GroupRedelivery, Mover};
 use crate::moves::returns::Returns;
 use crate::output::addressed::AddressedReader;
-use crate::output::cluster::ClusterOutput;
 use crate::output::direct::DirectSender;
-use crate::output::engine::Output;
-use crate::output::failover::lost_queues::LostQueues;
-use crate::output::failover::takeover::ClusterRouting;
 use crate::output::limits::OutputLimits;
-use crate::output::local::LocalOutput;
+use crate::output::local::Output;
 use crate::output::picks::PickLog;
-use crate::output::queue_writer::QueueWriter;
 use crate::output::stages::Stages;
 use crate::output::store::QueueStore;
-use crate::ownership::{Ownership, SingleNode};
 use crate::progress::Progress;
 use crate::rate_limits::RateLimits;
 use crate::replay::Replay;
@@ -42,18 +37,14 @@ use crate::subscriptions::shares::SharedSubscriptions;
 use crate::subscriptions::table::Subscriptions;
 use crate::unlogged::UnloggedSender;
 
-/// The parts of routing that other crates use. Each user keeps only those that it needs.
+/// The parts of routing that every node has. Each user keeps only those that it needs.
+#[derive(Clone)]
 pub struct Routing {
     pub session_handles: Arc<SessionHandles>,
     pub subscriptions: Arc<Subscriptions>,
     pub retained: Arc<RetainedTable>,
-    pub dedup: Arc<Deduplicator>,
-    pub progress: Arc<Progress>,
     pub live_messages: Arc<LiveMessages>,
     pub limits: Arc<RateLimits>,
-    pub backlogs: Arc<GroupBacklogs>,
-    pub queue_writer: Arc<QueueWriter>,
-    pub groups: GroupRedelivery,
     pub group_quota: Arc<GroupQuota>,
     pub unlogged: Arc<UnloggedSender>,
     /// Retained messages and messages from backlogs are added to a client's queue only while it has
@@ -61,36 +52,83 @@ pub struct Routing {
     pub refill_limit: u64,
 }
 
+/// The log of a single node, and the state that its dispatcher shares.
+#[derive(Clone)]
+pub struct LocalRouting {
+    pub log: Arc<dyn LocalLog>,
+    pub dedup: Arc<Deduplicator>,
+    pub progress: Arc<Progress>,
+    pub backlogs: Arc<GroupBacklogs>,
+    pub groups: GroupRedelivery,
+}
+
+/// Who routes the messages of this node.
+#[derive(Clone)]
+pub enum Router {
+    Local(LocalRouting),
+    Cluster(Arc<dyn ClusterRouting>),
+}
+
+impl Router {
+    /// `None` in a cluster.
+    pub fn local(&self) -> Option<&LocalRouting> {
+        match self {
+            Self::Local(local) => Some(local),
+            Self::Cluster(_) => None,
+        }
+    }
+}
+
 impl Routing {
     /// Restores the state of the last commit. The caller loads the tables, and then starts the
     /// dispatcher.
-    pub fn new(
+    pub fn for_single_node(
         config: &Config,
-        stores: &Stores,
+        log: &Arc<dyn LocalLog>,
+        queues: &QueueHandles,
         committed: &Committed,
         limits: Arc<RateLimits>,
         refill_limit: u64,
-    ) -> Result<(Self, Dispatcher), StorageError> {
-        let log_end = stores.log.end(committed.position.partition).offset;
-        let engine = Engine::of(stores);
+    ) -> Result<(Self, LocalRouting, Dispatcher), StorageError> {
+        let log_end = log.end(committed.position.partition).offset;
         let assembly =
-            Assembly::new(config, stores, engine, committed, log_end, limits, refill_limit)?;
-        Ok((assembly.routing(), assembly.dispatcher()))
+            Assembly::new(config, log, queues, committed, log_end, limits, refill_limit)?;
+        Ok((assembly.routing(), assembly.local_routing(), assembly.dispatcher()))
     }
-}
 
-pub(crate) enum Engine {
-    SingleNode,
-    Cluster(Arc<ClusterRouting>),
-}
-
-impl Engine {
-    pub(crate) fn of(stores: &Stores) -> Self {
-        match &stores.peers {
-            None => Self::SingleNode,
-            Some(peers) => Self::Cluster(Arc::new(ClusterRouting::new(Arc::clone(peers)))),
+    /// Creates empty tables. The subscriptions always show the newest rows, because the dispatchers
+    /// of a cluster keep their own versions.
+    pub fn for_cluster(config: &Config, limits: Arc<RateLimits>, refill_limit: u64) -> Self {
+        let session_handles = Arc::default();
+        let subscriptions = Arc::new(subscriptions(config, &session_handles).without_dispatcher());
+        let retained = RetainedTable::new(config.retained_max_count, config.retained_max_bytes);
+        let group_quota = GroupQuota::new(Arc::clone(&subscriptions), Some(GROUP_FILTERS_BYTES));
+        let sender = DirectSender::new(Arc::clone(&limits), Replay::below(LogOffset::ZERO));
+        let unlogged = UnloggedSender::new(
+            Arc::clone(&session_handles),
+            Arc::clone(&subscriptions),
+            Arc::new(sender),
+        );
+        Self {
+            session_handles,
+            subscriptions,
+            retained: Arc::new(retained),
+            live_messages: Arc::default(),
+            limits,
+            group_quota: Arc::new(group_quota),
+            unlogged: Arc::new(unlogged),
+            refill_limit,
         }
     }
+}
+
+fn subscriptions(config: &Config, session_handles: &Arc<SessionHandles>) -> Subscriptions {
+    let shares = SharedSubscriptions::new(
+        config.shared_policy,
+        config.shared_skip_non_writable,
+        config.shared_skip_non_writable_apps,
+    );
+    Subscriptions::new(Arc::clone(session_handles)).with_shared(Arc::new(shares))
 }
 
 /// The components that several stages share. It exists only during startup: each stage gets the
@@ -102,13 +140,10 @@ pub(crate) struct Assembly {
     pub(crate) progress: Arc<Progress>,
     pub(crate) backlog_queues: Arc<BacklogQueues>,
     pub(crate) returns: Arc<Returns>,
-    pub(crate) log: Arc<dyn PublishLog>,
+    pub(crate) log: Arc<dyn LocalLog>,
     pub(crate) queues: QueueHandles,
-    pub(crate) queue_writer: Arc<QueueWriter>,
     pub(crate) state: DurableState,
     stored_decisions: StoredDecisions,
-    engine: Engine,
-    ownership: Arc<dyn Ownership>,
     members: Arc<GroupMembers>,
     sender: Arc<DirectSender>,
     store: Arc<QueueStore>,
@@ -122,35 +157,25 @@ pub(crate) struct Assembly {
 impl Assembly {
     pub(crate) fn new(
         config: &Config,
-        stores: &Stores,
-        engine: Engine,
+        log: &Arc<dyn LocalLog>,
+        queues: &QueueHandles,
         committed: &Committed,
         log_end: LogOffset,
         limits: Arc<RateLimits>,
         refill_limit: u64,
     ) -> Result<Self, StorageError> {
-        let Stores { log, queues, .. } = stores;
         let (state, stored_decisions) = DurableState::decode(committed, log_end)?;
         state.moves.unacknowledged_without_queue.lower_limit(config.shared_unacknowledged_bytes);
         let replay = Replay::below(log_end);
         let progress = Arc::new(Progress::starting_at(committed.position));
-        let ownership: Arc<dyn Ownership> = match &engine {
-            Engine::SingleNode => Arc::new(SingleNode),
-            Engine::Cluster(cluster) => Arc::clone(cluster) as _,
-        };
 
         let session_handles = Arc::new(SessionHandles::default());
-        let shares =
-            SharedSubscriptions::new(config.shared_policy, config.shared_skip_non_writable_apps);
-        let subscriptions = Arc::new(
-            Subscriptions::new(Arc::clone(&session_handles)).with_shared(Arc::new(shares)),
-        );
+        let subscriptions = Arc::new(subscriptions(config, &session_handles));
         let retained = RetainedTable::new(config.retained_max_count, config.retained_max_bytes);
         let members = Arc::new(GroupMembers::new(
             Arc::clone(&session_handles),
             Arc::clone(&subscriptions),
             Arc::clone(&state.backlogs),
-            Arc::clone(&ownership),
             Arc::clone(&queues.inspect),
             refill_limit,
         ));
@@ -159,10 +184,7 @@ impl Assembly {
         let appender = || Arc::clone(&queues.append);
         let backlog_queues = Arc::new(BacklogQueues::new(Arc::clone(&state.backlogs), appender()));
         let store = Arc::new(QueueStore::new(appender(), Arc::clone(&backlog_queues)));
-        let lost_queues = LostQueues::new(appender(), Arc::clone(&session_handles));
-        let queue_writer =
-            QueueWriter::new(Arc::clone(&store), lost_queues, Arc::clone(&progress), replay);
-        let sender = DirectSender::new(Arc::clone(&limits), Arc::clone(&ownership), replay);
+        let sender = DirectSender::new(Arc::clone(&limits), replay);
         Ok(Self {
             session_handles,
             subscriptions,
@@ -172,11 +194,8 @@ impl Assembly {
             returns: Arc::new(returns),
             log: Arc::clone(log),
             queues: queues.clone(),
-            queue_writer: Arc::new(queue_writer),
             state,
             stored_decisions,
-            engine,
-            ownership,
             members,
             sender: Arc::new(sender),
             store,
@@ -192,10 +211,7 @@ impl Assembly {
     }
 
     pub(crate) fn dispatcher(&self) -> Dispatcher {
-        let mut decisions = match self.engine {
-            Engine::SingleNode => Decisions::default(),
-            Engine::Cluster(_) => Decisions::for_cluster(),
-        };
+        let mut decisions = Decisions::default();
         decisions.restore(&self.stored_decisions);
         Dispatcher::new(
             Arc::new(self.matcher()),
@@ -212,29 +228,17 @@ impl Assembly {
             Arc::clone(&self.members),
             Arc::clone(&self.state.backlogs),
             Arc::clone(&self.state.moves),
-            Arc::clone(&self.ownership),
             self.eligible,
             self.replay,
         );
         Matcher::new(
             Arc::clone(&self.session_handles),
             Arc::clone(&self.subscriptions),
-            self.duplicate_filter(),
+            DuplicateFilter::new(Arc::clone(&self.state.dedup)),
             groups,
             Arc::clone(&self.live_messages),
-            Arc::clone(&self.ownership),
             self.replay,
         )
-    }
-
-    pub(crate) fn duplicate_filter(&self) -> DuplicateFilter {
-        let dedup = Arc::clone(&self.state.dedup);
-        match self.engine {
-            Engine::SingleNode => DuplicateFilter::new(dedup),
-            Engine::Cluster(_) => {
-                DuplicateFilter::with_late_publishes(dedup, Arc::clone(&self.session_handles))
-            }
-        }
     }
 
     pub(crate) fn output(&self) -> Output {
@@ -242,20 +246,7 @@ impl Assembly {
         let sessions = Arc::clone(&self.session_handles);
         let moves = Arc::clone(&self.state.moves);
         let progress = Arc::clone(&self.progress);
-        match &self.engine {
-            Engine::SingleNode => {
-                Output::Local(LocalOutput::new(stages, sessions, moves, progress, self.replay))
-            }
-            Engine::Cluster(cluster) => Output::Cluster(ClusterOutput::new(
-                stages,
-                sessions,
-                moves,
-                progress,
-                self.replay,
-                Arc::clone(cluster),
-                Arc::clone(&self.queue_writer),
-            )),
-        }
+        Output::new(stages, sessions, moves, progress, self.replay)
     }
 
     pub(crate) fn stages(&self) -> Stages {
@@ -263,7 +254,6 @@ impl Assembly {
             limits: OutputLimits::new(
                 Arc::clone(&self.limits),
                 Arc::clone(&self.session_handles),
-                Arc::clone(&self.ownership),
                 Arc::clone(&self.log),
             ),
             addressed: AddressedReader::new(
@@ -271,7 +261,6 @@ impl Assembly {
                 Arc::clone(&self.retained),
                 Arc::clone(&self.state.backlogs),
                 Arc::clone(&self.backlog_queues),
-                Arc::clone(&self.state.moves),
                 Arc::clone(&self.returns),
                 self.replay,
             ),
@@ -292,7 +281,6 @@ impl Assembly {
         Mover {
             session_handles: Arc::clone(&self.session_handles),
             subscriptions: Arc::clone(&self.subscriptions),
-            ownership: Arc::clone(&self.ownership),
             members: Arc::clone(&self.members),
             backlogs: Arc::clone(&self.state.backlogs),
             backlog_queues: Arc::clone(&self.backlog_queues),
@@ -302,22 +290,21 @@ impl Assembly {
             log: Arc::clone(&self.log),
             session_queues: Arc::clone(&self.queues.session),
             appender: Arc::clone(&self.queues.append),
-            inspector: Arc::clone(&self.queues.inspect),
-            eligible: self.eligible,
-            is_clustered: matches!(self.engine, Engine::Cluster(_)),
+        }
+    }
+
+    fn local_routing(&self) -> LocalRouting {
+        LocalRouting {
+            log: Arc::clone(&self.log),
+            dedup: Arc::clone(&self.state.dedup),
+            progress: Arc::clone(&self.progress),
+            backlogs: Arc::clone(&self.state.backlogs),
+            groups: GroupRedelivery::new(self.mover()),
         }
     }
 
     fn routing(&self) -> Routing {
-        let max_filter_bytes = match self.engine {
-            Engine::SingleNode => None,
-            Engine::Cluster(_) => Some(GROUP_FILTERS_BYTES),
-        };
-        let group_quota = GroupQuota::new(
-            Arc::clone(&self.subscriptions),
-            Arc::clone(&self.state.backlogs),
-            max_filter_bytes,
-        );
+        let group_quota = GroupQuota::new(Arc::clone(&self.subscriptions), None);
         let unlogged = UnloggedSender::new(
             Arc::clone(&self.session_handles),
             Arc::clone(&self.subscriptions),
@@ -327,13 +314,8 @@ impl Assembly {
             session_handles: Arc::clone(&self.session_handles),
             subscriptions: Arc::clone(&self.subscriptions),
             retained: Arc::clone(&self.retained),
-            dedup: Arc::clone(&self.state.dedup),
-            progress: Arc::clone(&self.progress),
             live_messages: Arc::clone(&self.live_messages),
             limits: Arc::clone(&self.limits),
-            backlogs: Arc::clone(&self.state.backlogs),
-            queue_writer: Arc::clone(&self.queue_writer),
-            groups: GroupRedelivery::new(self.mover()),
             group_quota: Arc::new(group_quota),
             unlogged: Arc::new(unlogged),
             refill_limit: self.refill_limit,

@@ -5,8 +5,11 @@
 //! ```
 //!
 //! Matching does no I/O. The output stores or sends the copies, and never waits for a slow client.
-//! The [`Dispatcher`] drives both, and neither calls it. [`Routing::new`] builds the pipeline, and
-//! chooses the output of a single node or that of a cluster.
+//! The [`Dispatcher`] drives both, and neither calls it. [`Routing::for_single_node`] builds the
+//! pipeline.
+//!
+//! A cluster node uses only the tables of this crate ([`Routing::for_cluster`]). Its dispatchers
+//! are in `crates/cluster-routing`, behind [`ClusterRouting`].
 //!
 //! # Modules
 //!
@@ -16,7 +19,7 @@
 //! |---|---|
 //! | `parallel` | runs jobs on all worker threads |
 //! | `progress`, `replay` | the dispatcher's position, and the end of the log at startup |
-//! | `ownership` | which sessions and groups this node serves |
+//! | `cluster` | the interface between sessions and the routing of a cluster |
 //! | `rate_limits` | the configured rate limits |
 //! | `live_messages` | the administrators who watch messages |
 //! | `retained` | the retained messages |
@@ -44,7 +47,6 @@
 //!   copy, so that a replay has the same result.
 //! * A *pick* is a decision that assigns a group's message to a member or to the backlog.
 //! * A `GroupId` is the hash of a shared group's filter, and identifies the group.
-//! * A group's *coordinator* is the cluster node that picks its members and delivers its backlog.
 //!
 //! Labels such as DEV-7 and SHR-1 refer to `docs/requirements.md`.
 //!
@@ -54,7 +56,6 @@
 //! |---|---|---|
 //! | dispatcher | 1 | routes all messages in log order |
 //! | dispatcher helper | 1 per worker thread during a large batch | adds copies of messages to queues and outboxes (docs/decisions/027) |
-//! | queue writer | in a cluster, 1 per Redis master and 1 for APPLICATION clients, while messages wait | writes messages to their queues |
 //!
 //! While matching is slow, it also runs on Tokio's blocking threads.
 //!
@@ -91,9 +92,7 @@
 //!
 //! * For QoS 0, or a session that ends with its connection, no durable queue is involved. Step 9
 //!   calls `offer_unqueued`, which passes the copy straight to the outbox.
-//! * In a cluster, step 6 happens in `crates/storage-cluster/src/kafka/writer.rs` and does not
-//!   appear in the trace log. In step 9, `crates/routing/src/output/cluster.rs` hands the copy to
-//!   the queue writer, which writes it to Redis.
+//! * In a cluster, `crates/cluster-routing` and `crates/cluster-queues` replace steps 6, 8 and 9.
 //! * On a single node under steady load, steps 2 to 5 and 12 of plain TCP connections run on the
 //!   log thread (docs/decisions/031).
 //! * With many publishers or subscribers, steps 8 to 11 run on several threads
@@ -101,6 +100,7 @@
 
 mod addressed;
 mod assembly;
+mod cluster;
 mod config;
 mod dedup;
 mod dispatcher;
@@ -109,7 +109,6 @@ mod live_messages;
 mod matching;
 mod moves;
 mod output;
-mod ownership;
 mod parallel;
 mod progress;
 mod rate_limits;
@@ -118,16 +117,15 @@ mod retained;
 mod subscriptions;
 mod unlogged;
 
-pub use assembly::Routing;
+pub use assembly::{LocalRouting, Router, Routing};
+pub use cluster::{ClusterRouting, DecodeSession, RetainedReplay, SessionRoute};
 pub use config::Config;
 pub use dedup::deduplicator::Deduplicator;
-pub use dispatcher::stored_state::{backlogs_in_dispatcher_state, dispatcher_state_with_backlogs};
 pub use dispatcher::task::Dispatcher;
 pub use groups::backlogs::GroupBacklogs;
 pub use groups::quota::{GroupQuota, GroupReservation};
 pub use live_messages::{LiveMessage, LiveMessages, LiveSubscription};
 pub use moves::redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
-pub use output::queue_writer::QueueWriter;
 pub use progress::Progress;
 pub use rate_limits::RateLimits;
 pub use retained::RetainedTable;

@@ -1,11 +1,11 @@
 //! The dispatcher's position in the log, for tasks that wait for it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use sluice_storage::{AtomicLogOffset, LogOffset, Position};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 /// The number of new waits between two cleanups, which remove the cancelled waits.
 const WAITS_PER_CLEANUP: u64 = 1024;
@@ -17,10 +17,6 @@ pub struct Progress {
     routed: WaitableOffset,
     /// Everything below this offset is also stored in its queues. Never above `routed`.
     stored: WaitableOffset,
-    /// The highest offset that was passed to [`Self::wait_stored`].
-    awaited: AtomicLogOffset,
-    awaited_changed: Notify,
-    pending_pick_bytes: AtomicUsize,
 }
 
 impl Progress {
@@ -29,7 +25,6 @@ impl Progress {
         Self {
             routed: WaitableOffset::at(committed.offset),
             stored: WaitableOffset::at(committed.offset),
-            ..Self::default()
         }
     }
 
@@ -40,34 +35,11 @@ impl Progress {
 
     /// Waits until everything below `offset` is routed and stored in its queues. Cancel safe: yes.
     pub async fn wait_stored(&self, offset: LogOffset) {
-        self.awaited.fetch_max(offset, Ordering::AcqRel);
-        self.awaited_changed.notify_waiters();
         self.stored.wait(offset).await;
-    }
-
-    /// Returns once a task waits for messages that are not stored yet. Cancel safe: yes.
-    pub(crate) async fn wait_for_store_waiter(&self) {
-        loop {
-            let changed = self.awaited_changed.notified();
-            if self.awaited.load(Ordering::Acquire) > self.stored_offset() {
-                return;
-            }
-            changed.await;
-        }
     }
 
     pub fn routed_offset(&self) -> LogOffset {
         self.routed.get()
-    }
-
-    /// In a cluster: the memory used by shared group messages that wait for another node to pick
-    /// their recipient.
-    pub fn pending_pick_bytes(&self) -> usize {
-        self.pending_pick_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_pending_pick_bytes(&self, bytes: usize) {
-        self.pending_pick_bytes.store(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn stored_offset(&self) -> LogOffset {

@@ -13,13 +13,12 @@ use sluice_delivery::{
 use sluice_mqtt::{ClientId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     AppendCallback, AppendOutcome, Batch, BatchBuilder, Committed, Durability, Epoch, Incarnation,
-    LogBatch, LogIncarnation, LogItem, LogOffset, MessageKind, MessageView, Position, Publisher,
-    Row, Stores, Table, TableObserver,
+    LocalLog, LogBatch, LogIncarnation, LogItem, LogOffset, MessageKind, MessageView, Position,
+    Publisher, Row, Stores, Table, TableObserver,
 };
 
-use crate::assembly::{Assembly, Engine};
+use crate::assembly::Assembly;
 use crate::config::Config;
-use crate::output::failover::takeover::ClusterRouting;
 use crate::subscriptions::row::SubscriptionRow;
 use crate::subscriptions::table::Subscriptions;
 
@@ -30,10 +29,19 @@ pub(crate) fn at(offset: u64) -> Position {
     Position { partition: 0, offset: LogOffset::new(offset) }
 }
 
+pub(crate) trait LocalStores {
+    fn local(&self) -> &Arc<dyn LocalLog>;
+}
+
+impl LocalStores for Stores {
+    fn local(&self) -> &Arc<dyn LocalLog> {
+        self.local_log.as_ref().expect("a single node")
+    }
+}
+
 /// The arguments of [`Assembly::new`]. The default is a single node at its first start.
 pub(crate) struct Setup {
     pub(crate) config: Config,
-    pub(crate) engine: Engine,
     pub(crate) committed: Committed,
     pub(crate) log_end: LogOffset,
     pub(crate) refill_limit: u64,
@@ -43,7 +51,6 @@ impl Default for Setup {
     fn default() -> Self {
         Self {
             config: Config::for_test(),
-            engine: Engine::SingleNode,
             committed: Committed::default(),
             log_end: LogOffset::ZERO,
             refill_limit: 100,
@@ -54,7 +61,11 @@ impl Default for Setup {
 impl Setup {
     /// A single node that resumes at this commit.
     pub(crate) fn restarted(stores: &Stores, committed: &Committed) -> Self {
-        Self { committed: committed.clone(), log_end: stores.log.end(0).offset, ..Self::default() }
+        Self {
+            committed: committed.clone(),
+            log_end: stores.local().end(0).offset,
+            ..Self::default()
+        }
     }
 
     /// A single node whose groups pick only available members.
@@ -64,19 +75,23 @@ impl Setup {
     }
 
     pub(crate) fn build(self, stores: &Stores) -> Assembly {
-        let Self { config, engine, committed, log_end, refill_limit } = self;
-        Assembly::new(&config, stores, engine, &committed, log_end, Arc::default(), refill_limit)
-            .expect("the state decodes")
+        let Self { config, committed, log_end, refill_limit } = self;
+        Assembly::new(
+            &config,
+            stores.local(),
+            &stores.queues,
+            &committed,
+            log_end,
+            Arc::default(),
+            refill_limit,
+        )
+        .expect("the state decodes")
     }
 }
 
 /// Routing without sessions and subscriptions.
 pub(crate) fn single_node(stores: &Stores) -> Assembly {
     Setup::default().build(stores)
-}
-
-pub(crate) fn cluster_node(stores: &Stores, cluster: Arc<ClusterRouting>) -> Assembly {
-    Setup { engine: Engine::Cluster(cluster), ..Setup::default() }.build(stores)
 }
 
 pub(crate) struct IgnoreOutcome;
@@ -104,7 +119,7 @@ pub(crate) fn batch(payload: &str) -> Arc<Batch> {
 
 pub(crate) fn log_batch(payload: &str) -> LogBatch {
     let items = vec![(at(10), LogItem::Publishes(batch(payload)))];
-    LogBatch { incarnation: LogIncarnation::new(1), changes: Vec::new(), items, end: at(11) }
+    LogBatch { incarnation: LogIncarnation::new(1), items, end: at(11) }
 }
 
 pub(crate) fn append(stores: &Stores, payload: &str) {

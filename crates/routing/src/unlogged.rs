@@ -38,7 +38,7 @@ impl UnloggedSender {
         // mistakes them for messages that it is replaying from the log after a restart.
         let end = Position { partition: 0, offset: LogOffset::MAX };
         let items = vec![(end, LogItem::Publishes(messages))];
-        let batch = LogBatch { incarnation: LogIncarnation::NONE, changes: Vec::new(), items, end };
+        let batch = LogBatch { incarnation: LogIncarnation::NONE, items, end };
         let mut tokens = TokenReservation::UNLIMITED;
         for recipient in matches.iter() {
             if let Some(handle) = self.session_handles.by_id(recipient.handle_id) {

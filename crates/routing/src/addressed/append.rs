@@ -11,11 +11,9 @@ use std::time::Duration;
 
 use sluice_mqtt::{ClientId, Delivery};
 use sluice_storage::{
-    AddressedCopy, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Fence,
-    Incarnation, MessageRef, MessageView, PendingAppend, Position, PublishLog, QueueKey,
-    pending_append,
+    AddressedCopy, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Incarnation,
+    LocalLog, MessageRef, MessageView, PendingAppend, Position, QueueKey, pending_append,
 };
-use sluice_telemetry::clock;
 
 use super::decisions::Decisions;
 
@@ -106,16 +104,6 @@ impl AddressedAppend {
         Some(Self(Record::Built(record)))
     }
 
-    /// Creates a record that fences a member's queue (see `queue_fences`).
-    pub(crate) fn fence(to: Destination, fence: Fence) -> Self {
-        Self(Record::Built(AddressedRecord::fence(
-            to.queue,
-            to.incarnation,
-            fence,
-            clock::wall_ms(),
-        )))
-    }
-
     /// The approximate size of the record, or 0 if it is already built.
     fn bytes_to_build(&self) -> usize {
         match &self.0 {
@@ -148,7 +136,7 @@ impl AddressedAppend {
         }
     }
 
-    fn start(&self, log: &dyn PublishLog) -> PendingAppend {
+    fn start(&self, log: &dyn LocalLog) -> PendingAppend {
         let (callback, pending) = pending_append();
         // The callback serves only this append, so any ID will do.
         let append_id = 0;
@@ -182,7 +170,7 @@ struct AppendAttempt<'a> {
 /// A record can contain decisions, such as which member of a shared group gets a message. If a
 /// retry may have stored a decision twice, `decisions` is told so that it can detect the duplicate.
 pub(crate) async fn append_all(
-    log: &dyn PublishLog,
+    log: &dyn LocalLog,
     mut appends: &[AddressedAppend],
     mut decisions: Option<&mut Decisions>,
 ) -> Position {
@@ -205,10 +193,9 @@ fn count_within_limit(appends: &[AddressedAppend]) -> usize {
     last.map_or(appends.len(), |last| last + 1)
 }
 
-/// Like [`append_all`], but starts all appends at once, so that they share a disk sync or a round
-/// trip to Kafka.
+/// Like [`append_all`], but starts all appends at once, so that they share a disk sync.
 async fn append_together(
-    log: &dyn PublishLog,
+    log: &dyn LocalLog,
     appends: &[AddressedAppend],
     mut decisions: Option<&mut Decisions>,
 ) -> Position {

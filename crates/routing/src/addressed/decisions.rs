@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::recent_moves::RecentMoves;
 
-/// How many decisions, and how many moves of messages between queues, are stored with a commit. A
+/// How many moves of messages between queues are stored with a commit. A
 /// duplicate follows its original closely, so the newest ones are kept.
 const MAX_STORED: usize = 4096;
 
@@ -40,11 +40,11 @@ struct PossibleDuplicate {
     earlier_was_read: bool,
 }
 
-/// Decisions and moves that precede a commit. They are stored because duplicates of them may follow
+/// Moves that precede a commit. They are stored because duplicates of them may follow
 /// the commit in the log.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct StoredDecisions {
-    /// The log offset and the index of each message, and its group.
+    /// Always empty, but part of the stored format.
     seen: Vec<(LogOffset, u32, DecisionSubject)>,
     /// The hash of the source queue and the sequence number of each moved entry.
     moves: Vec<(u64, u64)>,
@@ -55,12 +55,7 @@ pub(crate) struct Decisions {
     /// Decisions that were made before the restart about messages that are now routed again.
     /// Bounded by the lag of the dispatcher when the previous process ended.
     recovered: BTreeSet<DecisionKey>,
-    /// Whether this node is part of a cluster. If two nodes make a decision about the same message,
-    /// all nodes use the first one in the log.
-    clustered: bool,
-    /// In a cluster: decisions that were read from the log. Bounded by the lag of the slowest node.
-    seen: BTreeSet<DecisionKey>,
-    /// On a single node: decisions that may be in the log twice. An entry is removed once the
+    /// Decisions that may be in the log twice. An entry is removed once the
     /// dispatcher has read past both records. Only appends with an unknown outcome add entries.
     possible_duplicates: HashMap<DecisionKey, PossibleDuplicate>,
     moves: RecentMoves,
@@ -69,10 +64,6 @@ pub(crate) struct Decisions {
 }
 
 impl Decisions {
-    pub(crate) fn for_cluster() -> Self {
-        Self { clustered: true, ..Self::default() }
-    }
-
     /// Adds the decisions of an earlier run. `decided` lists them in log order, each with its
     /// position.
     pub(crate) fn recover(&mut self, decided: Vec<(Position, DecisionKey)>) {
@@ -83,42 +74,29 @@ impl Decisions {
         }
     }
 
-    /// Whether other nodes append decisions and moves too, so that a duplicate can always follow.
-    pub(crate) fn has_other_writers(&self) -> bool {
-        self.clustered
-    }
-
     pub(crate) fn routed_offset(&self) -> LogOffset {
         self.routed_offset
     }
 
     pub(crate) fn to_stored(&self) -> StoredDecisions {
-        let newest = self.seen.iter().rev().take(MAX_STORED);
-        let seen = newest.map(|seen| (seen.position.offset, seen.index, seen.subject)).collect();
-        StoredDecisions { seen, moves: self.moves.last(MAX_STORED) }
+        StoredDecisions { seen: Vec::new(), moves: self.moves.last(MAX_STORED) }
     }
 
     pub(crate) fn restore(&mut self, stored: &StoredDecisions) {
-        for &(offset, index, subject) in &stored.seen {
-            let position = Position { partition: 0, offset };
-            self.seen.insert(DecisionKey { position, index, subject });
-        }
         for &(queue, seq) in &stored.moves {
             // Called only for its side effect: it records the move.
             self.moves.is_first(queue, seq);
         }
     }
 
-    /// Whether an earlier run has stored this decision in the log or, in a cluster, the dispatcher
-    /// has read it there.
+    /// Whether an earlier run has stored this decision in the log.
     pub(crate) fn is_decided(&self, decision: &DecisionKey) -> bool {
-        (!self.recovered.is_empty() && self.recovered.contains(decision))
-            || (!self.seen.is_empty() && self.seen.contains(decision))
+        !self.recovered.is_empty() && self.recovered.contains(decision)
     }
 
     /// Whether [`Self::is_decided`] is `false` for all decisions.
     pub(crate) fn is_empty(&self) -> bool {
-        self.recovered.is_empty() && self.seen.is_empty()
+        self.recovered.is_empty()
     }
 
     /// Records that all messages below `position` have been routed, and forgets the recovered
@@ -130,22 +108,11 @@ impl Decisions {
         }
     }
 
-    /// Discards the decisions about messages below this log offset. No duplicate can follow,
-    /// because this node has read every decision that any node has made about these messages.
-    pub(crate) fn prune_seen_below(&mut self, offset: Option<LogOffset>) {
-        let Some(offset) = offset else { return };
-        while self.seen.first().is_some_and(|first| first.position.offset < offset) {
-            self.seen.pop_first();
-        }
-    }
-
     /// Records that the decision was appended again, at `last`, because the outcome of the first
-    /// append was unknown. Does nothing in a cluster, where `seen` detects all duplicates.
+    /// append was unknown.
     pub(super) fn record_reappend(&mut self, decision: DecisionKey, last: Position) {
-        if !self.clustered {
-            self.possible_duplicates
-                .insert(decision, PossibleDuplicate { last, earlier_was_read: false });
-        }
+        self.possible_duplicates
+            .insert(decision, PossibleDuplicate { last, earlier_was_read: false });
     }
 
     /// Whether the log may repeat a decision after the current position. If so, a single node must
@@ -156,7 +123,7 @@ impl Decisions {
     }
 
     /// Records that an entry was moved out of its queue, and returns `false` if that was already
-    /// recorded. If Redis loses a queue, its sequence numbers start again; `received_at_ms` then
+    /// recorded. If a queue is recreated, its sequence numbers start again; `received_at_ms` then
     /// tells old and new entries apart.
     pub(crate) fn is_first_move(&mut self, moved_from: &MovedFrom, received_at_ms: u64) -> bool {
         let SourceQueue { queue, incarnation, .. } = &*moved_from.from;
@@ -189,9 +156,6 @@ impl Decisions {
     /// Notes that the record at `position` has been read, and returns whether it is the first one
     /// with this decision.
     pub(crate) fn is_first(&mut self, decision: &DecisionKey, position: Position) -> bool {
-        if self.clustered {
-            return self.seen.insert(*decision);
-        }
         let Some(duplicate) = self.possible_duplicates.get_mut(decision) else { return true };
         if position < duplicate.last {
             // There may be several earlier records with this decision.

@@ -1,7 +1,6 @@
 //! Remembers which entries were recently moved from one queue to another, for example from the
 //! backlog of a shared group to the queue of a member. If several log records move the same entry,
-//! only the first one counts. This happens when the outcome of an append was unknown, or when two
-//! nodes briefly coordinated the same shared group.
+//! only the first one counts. This happens when the outcome of an append was unknown.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -23,7 +22,7 @@ impl RecentMoves {
     /// `source_hash` is a hash of the old queue, its incarnation, and the time at which the message
     /// was received. `seq` is the entry's sequence number in that queue.
     ///
-    /// On a single node, the arguments differ if a member without a durable queue returns a message
+    /// The arguments differ if a member without a durable queue returns a message
     /// to its group. `source_hash` is then a hash of the group and of the log record from which the
     /// member got the message, and `seq` is the message's index in that record.
     pub(super) fn is_first(&mut self, source_hash: u64, seq: u64) -> bool {

@@ -1,6 +1,6 @@
 //! Encodes and decodes the state that the dispatcher stores with each commit: the state of the
-//! deduplicator (which detects duplicate QoS 2 messages and Wills), recent routing decisions (such
-//! as which member of a group got a message), the backlogs, and the parts of [`MoveState`] that
+//! deduplicator (which detects duplicate QoS 2 messages and Wills), the recent moves,
+//! the backlogs, and the parts of [`MoveState`] that
 //! must survive a restart.
 
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use sluice_storage::{
 use crate::addressed::decisions::{Decisions, StoredDecisions};
 use crate::dedup::deduplicator::Deduplicator;
 use crate::groups::backlogs::GroupBacklogs;
-use crate::moves::queue_fences::QueueFences;
 use crate::moves::state::MoveState;
 
 /// The first byte of a [`StoredDispatcherState`]. Earlier builds stored only the state of the
@@ -51,12 +50,13 @@ struct StateWithMessages<'a> {
 /// got it, and the message's index in that record.
 type Sources = Vec<(LogOffset, u32)>;
 
-/// The state that lets a node recognize late and duplicate log records after a restart. It is
-/// the last part of the encoded state. A cluster always stores it. A single node stores it only if
+/// The state that lets a node recognize duplicate log records after a restart. It is
+/// the last part of the encoded state, and is stored only if
 /// the log may still contain a duplicate of a record that moves a message between queues.
 #[derive(Serialize, Deserialize)]
 struct ReplayState {
-    fences: QueueFences,
+    /// Always 0, but part of the stored format.
+    reserved: u8,
     decisions: StoredDecisions,
 }
 
@@ -67,22 +67,6 @@ impl<'a> StoredDispatcherState<'a> {
             .map(|(key, incarnation)| (key.name(), *incarnation, key.is_application()));
         Self { dedup, backlogs: backlogs.collect() }
     }
-}
-
-/// Encodes a dispatcher state that contains only these backlogs, each with its incarnation.
-pub fn dispatcher_state_with_backlogs(queues: &[(QueueKey, Incarnation)]) -> Vec<u8> {
-    let dedup = Deduplicator::default().encode();
-    let state = StoredDispatcherState::new(&dedup, queues);
-    [&[STATE], &encode_row(&state)[..]].concat()
-}
-
-/// The backlogs in an encoded dispatcher state, each with its incarnation.
-pub fn backlogs_in_dispatcher_state(
-    state: Vec<u8>,
-) -> Result<Vec<(QueueKey, Incarnation)>, StorageError> {
-    let committed = Committed { state, ..Committed::default() };
-    let (state, _) = DurableState::decode(&committed, LogOffset::ZERO)?;
-    Ok(state.backlogs.queues())
 }
 
 /// The shared state that each commit stores, together with the dispatcher's own [`Decisions`].
@@ -112,11 +96,8 @@ impl DurableState {
             let state = StateWithMessages { state, unacknowledged };
             [&[STATE_WITH_SOURCES], &encode_row(&state)[..], &encode_row(&sources)[..]].concat()
         };
-        if decisions.has_other_writers()
-            || self.moves.move_appends.may_repeat_from(decisions.routed_offset())
-        {
-            let fences = self.moves.fences.lock().clone();
-            let replay = ReplayState { fences, decisions: decisions.to_stored() };
+        if self.moves.move_appends.may_repeat_from(decisions.routed_offset()) {
+            let replay = ReplayState { reserved: 0, decisions: decisions.to_stored() };
             encoded.extend_from_slice(&encode_row(&replay));
         }
         encoded
@@ -158,7 +139,6 @@ impl DurableState {
         let mut decisions = StoredDecisions::default();
         if !rest.is_empty() {
             let replay: ReplayState = decode_row(rest, ROW_KIND)?;
-            *moves.fences.lock() = replay.fences;
             decisions = replay.decisions;
         }
         let dedup = Arc::new(Deduplicator::decode(state.dedup)?);

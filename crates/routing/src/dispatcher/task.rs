@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Batch, DecisionKey, LogBatch, LogConsumer, LogItem, Position, PublishLog};
+use sluice_storage::{Batch, DecisionKey, LocalLog, LogBatch, LogConsumer, LogItem, Position};
 use sluice_telemetry::{fail_point, metrics, task};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -21,7 +21,7 @@ use crate::matching::copies::MatchedCopies;
 use crate::matching::group_picker::LatePick;
 use crate::matching::matcher::Matcher;
 use crate::matching::parallel::ParallelMatching;
-use crate::output::engine::Output;
+use crate::output::local::Output;
 use crate::output::picks::Picks;
 use crate::subscriptions::table::Subscriptions;
 
@@ -44,7 +44,7 @@ pub struct Dispatcher {
     matcher: Arc<Matcher>,
     output: Output,
     subscriptions: Arc<Subscriptions>,
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
     state: DurableState,
     decisions: Decisions,
     matching: ParallelMatching,
@@ -59,7 +59,7 @@ impl Dispatcher {
         matcher: Arc<Matcher>,
         output: Output,
         subscriptions: Arc<Subscriptions>,
-        log: Arc<dyn PublishLog>,
+        log: Arc<dyn LocalLog>,
         state: DurableState,
         decisions: Decisions,
     ) -> Self {
@@ -161,10 +161,6 @@ impl Dispatcher {
 
     /// Matches the messages of a batch, and delivers their copies.
     async fn route_batch(&mut self, batch: &Arc<LogBatch>) {
-        // In a cluster, this node may have taken over sessions from other nodes, or messages for
-        // which a shared group member has yet to be picked.
-        let taken_over = self.output.take_over(batch, &mut self.decisions).await;
-        self.route_late(taken_over, LatePick::TakenOver).await;
         let mut messages = 0;
         for range in ranges_by_kind(batch) {
             let Self { matcher, matching, output, matches, decisions, picks, .. } = self;
@@ -204,9 +200,9 @@ impl Dispatcher {
     fn commit(&mut self, consumer: &mut dyn LogConsumer, end: Position) {
         // After a crash, only a replay of the log can bring back held messages.
         let is_holding = self.state.moves.held.lock().has_messages();
-        let may_commit_end = !is_holding && !self.decisions.expects_duplicate();
-        let encode_state = || self.state.encode(&self.decisions);
-        self.output.commit(consumer, may_commit_end.then_some(end), encode_state);
+        if !is_holding && !self.decisions.expects_duplicate() {
+            consumer.commit(end, &mut || self.state.encode(&self.decisions));
+        }
     }
 }
 

@@ -14,26 +14,21 @@ use sluice_mqtt::codec::AckKind;
 use sluice_mqtt::{
     ClientId, Delivery, PacketId, QoS, ReasonCode, SubscriptionOptions, TopicFilter,
 };
-use sluice_storage::cluster::Members;
 use sluice_storage::{
-    AddressedCopy, AddressedRecord, BatchBuilder, CopyOrigin, DecisionKey, Epoch, GroupId,
-    LogBatch, LogIncarnation, LogItem, LogOffset, MessageRef, MessageView, Peers, Position,
-    Publisher, QueueKey, Row, RunId, Stores, Table, TableObserver, retained_row,
+    AddressedCopy, AddressedRecord, BatchBuilder, CopyOrigin, DecisionKey, GroupId, LogBatch,
+    LogIncarnation, LogItem, LogOffset, MessageRef, MessageView, Position, QueueKey, Row, Stores,
+    Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::task::ranges_by_kind;
 use crate::addressed::decisions::Decisions;
-use crate::dedup::deduplicator::Deduplicator;
-use crate::dedup::filter::DuplicateFilter;
 use crate::matching::copies::{MatchedCopies, MessageCopy};
-use crate::moves::queue_fences::NoFences;
-use crate::output::failover::takeover::ClusterRouting;
 use crate::output::picks::Picks;
 use crate::subscriptions::row::SubscriptionRow;
 use crate::test_support::{
-    CountingSocket, FIRST, IgnoreOutcome, Setup, append, batch, cluster_node, connect,
+    CountingSocket, FIRST, IgnoreOutcome, LocalStores, Setup, append, batch, connect,
     connect_and_discard_output, delivery_config, log_batch, outbox_settings, single_node,
     subscribe,
 };
@@ -47,7 +42,7 @@ fn append_addressed(stores: &Stores, queue: &QueueKey, payload: &str) {
     }]);
     let (to, callback) = (queue.clone(), Arc::new(IgnoreOutcome));
     let record = AddressedRecord::new(to, FIRST, batch(payload), copies);
-    stores.log.append_addressed(record, callback, 0);
+    stores.local().append_addressed(record, callback, 0);
 }
 
 /// INV-2: a batch can contain both published messages and addressed copies. They must enter a queue
@@ -81,10 +76,10 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     }
     // Everything is in the log before the dispatcher starts, so a batch contains several items.
     tokio::time::sleep(Duration::from_millis(10)).await;
-    let (_, consumer) = stores.log.consumer(0);
+    let (_, consumer) = stores.local().consumer(0);
     let progress = Arc::clone(&routing.progress);
     let task = routing.dispatcher().start(consumer, Vec::new());
-    progress.wait_routed(stores.log.end(0).offset).await;
+    progress.wait_routed(stores.local().end(0).offset).await;
     task.abort();
 
     let page =
@@ -117,7 +112,7 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
     let (log, reader) = (log_batch("replaced"), routing.stages().addressed);
     let is_queued = || {
         let (position, decisions) = (log.items[0].0, &mut Decisions::default());
-        reader.read(&log, position, &record, &NoFences, decisions, &mut Vec::new()).is_some()
+        reader.read(&log, position, &record, decisions, &mut Vec::new()).is_some()
     };
     assert!(is_queued(), "an expired message is queued until a row in the log deletes it");
 
@@ -153,11 +148,11 @@ async fn the_picks_of_a_batch_are_appended_together() {
     tokio::time::sleep(Duration::from_millis(10)).await;
     memory.set_faults(Faults { delay: Duration::from_millis(20), ..Faults::default() });
 
-    let (end, progress) = (stores.log.end(0), Arc::clone(&routing.progress));
-    let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
+    let (end, progress) = (stores.local().end(0), Arc::clone(&routing.progress));
+    let task = routing.dispatcher().start(stores.local().consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
     routed.await.expect("the appends are concurrent: 500 in sequence, averaging 10 ms, take 5 s");
-    assert!(stores.log.end(0).offset >= end.offset + 500, "every pick is in the log");
+    assert!(stores.local().end(0).offset >= end.offset + 500, "every pick is in the log");
     task.abort();
 }
 
@@ -186,16 +181,16 @@ async fn the_returns_of_a_batch_are_appended_together() {
         }]);
         let (to, callback) = (QueueKey::Device(member.clone()), Arc::new(IgnoreOutcome));
         let record = AddressedRecord::new(to, FIRST, batch("picked"), copies);
-        stores.log.append_addressed(record, callback, 0);
+        stores.local().append_addressed(record, callback, 0);
     }
     tokio::time::sleep(Duration::from_millis(10)).await;
     memory.set_faults(Faults { delay: Duration::from_millis(20), ..Faults::default() });
 
-    let (end, progress) = (stores.log.end(0), Arc::clone(&routing.progress));
-    let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
+    let (end, progress) = (stores.local().end(0), Arc::clone(&routing.progress));
+    let task = routing.dispatcher().start(stores.local().consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
     routed.await.expect("the appends are concurrent: 500 in sequence, averaging 10 ms, take 5 s");
-    assert!(stores.log.end(0).offset >= end.offset + 500, "every return is in the log");
+    assert!(stores.local().end(0).offset >= end.offset + 500, "every return is in the log");
     task.abort();
 }
 
@@ -324,7 +319,7 @@ async fn steady_qos0_delivery_allocates_nothing() {
     }
     let log = Arc::new(log_batch("payload"));
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
-    let (matcher, mut output) = (routing.matcher(), routing.output());
+    let (matcher, output) = (routing.matcher(), routing.output());
     let mut route = async |rounds| {
         for range in (0..rounds).flat_map(|_| ranges_by_kind(&log)) {
             matcher.match_messages(&log, range.clone(), Arc::make_mut(&mut matches), &decisions);
@@ -336,40 +331,6 @@ async fn steady_qos0_delivery_allocates_nothing() {
     // The fixed header, the length of the topic, the topic and the payload.
     let packet_bytes = (2 + 2 + "t".len() + "payload".len()) as u64;
     assert_eq!(socket.0.load(Ordering::Relaxed), 110 * SUBSCRIBERS * packet_bytes);
-}
-
-/// QOS-1, CLU-1: a QoS 2 PUBLISH from an old connection may reach the log after a newer connection
-/// has repeated it and finished the exchange. The late PUBLISH is not a new message, and does not
-/// begin a new exchange.
-#[tokio::test]
-async fn a_late_publish_of_a_finished_exchange_is_ignored() {
-    let stores = Memory::new(MemoryConfig::default()).stores();
-    let peers =
-        Arc::new(Peers::new("a", RunId::new(1), Members::default(), LogOffset::new(0), 1000));
-    let routing = cluster_node(&stores, Arc::new(ClusterRouting::new(peers)));
-    let filter = routing.duplicate_filter();
-    let client_id = ClientId::new("publisher");
-    routing.session_handles.ensure(&client_id);
-    let exchange = |epoch| {
-        let publisher = Publisher { client_id: client_id.clone(), incarnation: FIRST, epoch };
-        let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
-        let message = batch("once");
-        let packet_id = Some(PacketId::MIN);
-        builder.push(&MessageView { qos: QoS::ExactlyOnce, packet_id, ..message.view(0) });
-        builder.push_release(PacketId::MIN);
-        builder.finish()
-    };
-    let (late, new) = (exchange(Epoch::new(1)), exchange(Epoch::new(2)));
-    assert!(filter.is_new_message(&new, 0));
-    assert!(!filter.is_new_message(&new, 1), "a PUBREL is not a message");
-    assert!(!filter.is_new_message(&late, 0));
-    assert!(filter.is_new_message(&new, 0), "the next message with this id");
-    assert!(!filter.is_new_message(&new, 1));
-
-    let dedup = Deduplicator::decode(&routing.state.dedup.encode()).expect("decodes").into();
-    let restarted = DuplicateFilter::with_late_publishes(dedup, Arc::default());
-    assert!(!restarted.is_new_message(&late, 0), "after a restart");
-    assert!(restarted.is_new_message(&new, 0));
 }
 
 /// SHR-5: while the dispatcher lags behind, a new member can join a shared group and the old one
@@ -404,14 +365,13 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
     }
 }
 
-/// A Kafka record can hold only one large message. Kafka would reject a record with two, and the
-/// dispatcher would retry it forever.
+/// A record may hold only one large message.
 #[tokio::test(start_paused = true)]
 async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     let memory = Memory::new(MemoryConfig::default());
     let stores = memory.stores();
     let routing = single_node(&stores);
-    let (_, mut consumer) = stores.log.consumer(0);
+    let (_, mut consumer) = stores.local().consumer(0);
     let member = routing.session_handles.ensure(&ClientId::new("member"));
     member.set(SessionSnapshot {
         incarnation: FIRST,
@@ -428,8 +388,7 @@ async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     }
     let end = Position::default();
     let items = vec![(end, LogItem::Publishes(message))];
-    let read =
-        Arc::new(LogBatch { incarnation: LogIncarnation::new(1), changes: Vec::new(), items, end });
+    let read = Arc::new(LogBatch { incarnation: LogIncarnation::new(1), items, end });
     let (mut decisions, mut picks) = (Decisions::default(), Picks::default());
     routing.output().deliver(&read, 0..1, &Arc::new(matches), &mut decisions, &mut picks).await;
     routing.output().append_picks(picks, &mut decisions).await;

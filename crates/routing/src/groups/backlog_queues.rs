@@ -29,7 +29,7 @@ impl BacklogQueues {
         if backlogs.is_open(filter, incarnation) || !backlogs.exists(filter, incarnation) {
             return Ok(());
         }
-        // The incarnation also serves as the epoch, so that a lagging node cannot open an earlier
+        // The incarnation also serves as the epoch, so that a late call cannot open an earlier
         // incarnation.
         let opened =
             self.queues.open_with_epoch(queue, incarnation, incarnation.first_epoch()).await;
@@ -40,7 +40,7 @@ impl BacklogQueues {
             return Ok(());
         }
         match opened {
-            Ok(_) => backlogs.set_open(filter, incarnation, true),
+            Ok(_) => backlogs.set_open(filter, incarnation),
             Err(StorageError::Fenced) => {}
             Err(error) => return Err(error),
         }
@@ -54,16 +54,5 @@ impl BacklogQueues {
         {
             self.queues.remove(&queue, incarnation);
         }
-    }
-
-    /// Handles an append that found no queue. Returns `true` if storage has lost an open backlog.
-    /// The next call of [`Self::open`] then recreates it.
-    pub(crate) fn mark_lost(&self, queue: &QueueKey, incarnation: Incarnation) -> bool {
-        let Some(filter) = queue.group_filter() else { return false };
-        let was_open = self.backlogs.is_open(filter, incarnation);
-        if was_open {
-            self.backlogs.set_open(filter, incarnation, false);
-        }
-        was_open
     }
 }

@@ -4,7 +4,7 @@
 //! and 2 messages must queue behind them.
 //!
 //! Log records create and remove a backlog, and its existence is part of the dispatcher's stored
-//! state. So all nodes know the same backlogs at the same log position, even after a restart.
+//! state. So a replay finds the same backlogs at the same log position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +13,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use sluice_storage::{Incarnation, LogOffset, Position, QueueKey};
 use tokio::sync::Notify;
-
-use crate::subscriptions::index::group_bytes;
 
 /// The value of [`BacklogState::end`] while an append is in progress.
 const APPENDING: LogOffset = LogOffset::MAX;
@@ -28,8 +26,6 @@ pub struct GroupBacklogs {
     /// The number of backlogs that may contain messages. It is usually 0, and then no lock is
     /// needed.
     nonempty: AtomicUsize,
-    /// The sum of [`group_bytes`] over all backlogs.
-    filter_bytes: AtomicUsize,
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_denied: AtomicBool,
     /// The number of calls to [`Self::retry_denied`]. Accessed only while `backlogs` is locked.
@@ -77,16 +73,6 @@ fn queue_key(filter: &Arc<str>, application: bool) -> QueueKey {
 }
 
 impl GroupBacklogs {
-    /// Counts a backlog that the caller is adding, and returns its initial state.
-    fn new_backlog(&self, filter: &str) -> BacklogState {
-        self.filter_bytes.fetch_add(group_bytes(filter), Ordering::AcqRel);
-        BacklogState::default()
-    }
-
-    pub(super) fn filter_bytes(&self) -> usize {
-        self.filter_bytes.load(Ordering::Acquire)
-    }
-
     fn set_may_have_messages(&self, backlog: &mut BacklogState, value: bool) {
         match (backlog.may_have_messages, value) {
             (false, true) => _ = self.nonempty.fetch_add(1, Ordering::AcqRel),
@@ -105,7 +91,7 @@ impl GroupBacklogs {
         self.changed.notify_one();
     }
 
-    // === called by matching and the outputs ===
+    // === called by matching and the output ===
 
     /// Whether messages may be waiting for the group. If so, a new message at QoS 1 or 2 has to
     /// wait as well.
@@ -127,8 +113,7 @@ impl GroupBacklogs {
     /// Records that a message for the backlog is about to be appended to the log.
     pub(crate) fn append_started(&self, filter: &Arc<str>) {
         let mut backlogs = self.backlogs.lock();
-        let backlog =
-            backlogs.entry(Arc::clone(filter)).or_insert_with(|| self.new_backlog(filter));
+        let backlog = backlogs.entry(Arc::clone(filter)).or_default();
         backlog.end = APPENDING;
         self.set_may_have_messages(backlog, true);
     }
@@ -156,8 +141,7 @@ impl GroupBacklogs {
         position: Position,
     ) -> (QueueKey, Incarnation) {
         let mut backlogs = self.backlogs.lock();
-        let backlog =
-            backlogs.entry(Arc::clone(filter)).or_insert_with(|| self.new_backlog(filter));
+        let backlog = backlogs.entry(Arc::clone(filter)).or_default();
         if backlog.incarnation.is_none() {
             backlog.application = to.is_application();
         }
@@ -188,7 +172,6 @@ impl GroupBacklogs {
         }
         self.set_may_have_messages(backlog, false);
         backlogs.remove(filter);
-        self.filter_bytes.fetch_sub(group_bytes(filter), Ordering::AcqRel);
         Some(queue)
     }
 
@@ -203,12 +186,12 @@ impl GroupBacklogs {
         backlog.is_some_and(|known| known.is_open && known.incarnation == Some(incarnation))
     }
 
-    pub(crate) fn set_open(&self, filter: &str, incarnation: Incarnation, is_open: bool) {
+    pub(crate) fn set_open(&self, filter: &str, incarnation: Incarnation) {
         let mut backlogs = self.backlogs.lock();
         if let Some(backlog) = backlogs.get_mut(filter)
             && backlog.incarnation == Some(incarnation)
         {
-            backlog.is_open = is_open;
+            backlog.is_open = true;
         }
     }
 
@@ -311,7 +294,7 @@ impl GroupBacklogs {
             application,
             incarnation: Some(incarnation),
             end: log_end,
-            ..self.new_backlog(filter)
+            ..BacklogState::default()
         };
         // `may_have_messages` is not stored, so assume there are messages until the first read.
         self.set_may_have_messages(&mut backlog, true);
@@ -436,7 +419,6 @@ mod tests {
         );
         assert_eq!(restored.remove(&filter("g"), Incarnation::new(5)), None);
         assert!(!restored.may_have_messages("g") && restored.may_have_messages("app"));
-        assert_eq!(restored.filter_bytes(), group_bytes("app"));
         let old = Committed { state: Deduplicator::default().encode(), ..Committed::default() };
         let (none, _) = DurableState::decode(&old, LogOffset::new(30))
             .expect("decodes an earlier version's state");

@@ -1,17 +1,14 @@
-//! Answers who can take a message of a shared group: the state of each member as far as this node
-//! knows it, the next member according to the group's policy, and the group's backlog. All answers
+//! Answers who can take a message of a shared group: the state of each member,
+//! the next member according to the group's policy, and the group's backlog. All answers
 //! come from memory.
 
 use std::sync::Arc;
 
 use sluice_delivery::{HandleId, Outbox, SessionHandles, SessionSnapshot};
-use sluice_mqtt::ClientId;
-use sluice_storage::{GroupId, Incarnation, QueueInspector, QueueKey};
+use sluice_storage::{GroupId, QueueInspector, QueueKey};
 use sluice_topic_index::Subscriber;
 
 use super::backlogs::GroupBacklogs;
-use super::denied_topics::DeniedTopics;
-use crate::ownership::Ownership;
 use crate::subscriptions::shared_group::{
     Eligible, Group, MemberState, Pick, Policy, Selection, rendezvous,
 };
@@ -21,25 +18,15 @@ use crate::subscriptions::table::{GroupMember, SubscriptionEntry, Subscriptions}
 /// unsent messages than this is skipped when a recipient is picked.
 const MAX_APPLICATION_UNSENT: u64 = 1024;
 
-/// How many waiting messages a member can take.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Capacity {
-    Known(usize),
-    /// The session with this incarnation has no queue, and is connected to another node.
-    Unknown(Incarnation),
-}
-
 pub(crate) struct GroupMembers {
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     backlogs: Arc<GroupBacklogs>,
-    ownership: Arc<dyn Ownership>,
     /// Used only for the cached depths of queues.
     queues: Arc<dyn QueueInspector>,
     /// A member gets messages from the backlogs of its groups while its queue has fewer messages
     /// than this.
     refill_limit: u64,
-    denied_topics: DeniedTopics,
 }
 
 impl GroupMembers {
@@ -47,19 +34,10 @@ impl GroupMembers {
         session_handles: Arc<SessionHandles>,
         subscriptions: Arc<Subscriptions>,
         backlogs: Arc<GroupBacklogs>,
-        ownership: Arc<dyn Ownership>,
         queues: Arc<dyn QueueInspector>,
         refill_limit: u64,
     ) -> Self {
-        Self {
-            session_handles,
-            subscriptions,
-            backlogs,
-            ownership,
-            queues,
-            refill_limit,
-            denied_topics: DeniedTopics::default(),
-        }
+        Self { session_handles, subscriptions, backlogs, queues, refill_limit }
     }
 
     /// Picks a member according to the group's policy.
@@ -93,26 +71,12 @@ impl GroupMembers {
         self.session_handles.by_id(member).map(|handle| handle.snapshot()).unwrap_or_default()
     }
 
-    pub(crate) fn is_connected_remotely(&self, member: HandleId) -> bool {
-        self.ownership.is_connected_remotely(&self.session_handles, member)
-    }
-
-    /// Whether a connected member is allowed to receive the topic, as far as this node knows.
+    /// Whether a member is allowed to receive the topic. An offline member might be.
     pub(crate) fn may_receive(&self, member: HandleId, topic: &str) -> bool {
-        let Some(handle) = self.session_handles.by_id(member) else { return true };
-        match handle.snapshot().outbox {
-            Some(outbox) => outbox.may_receive(topic),
-            None => !self.denied_topics.contains(handle.client_id().as_str(), topic),
-        }
+        self.session(member).outbox.is_none_or(|outbox| outbox.may_receive(topic))
     }
 
-    /// Records that a member on another node is not allowed to receive the topic.
-    pub(crate) fn deny(&self, client_id: &ClientId, topic: &str) {
-        self.denied_topics.insert(client_id.as_str(), topic);
-    }
-
-    /// The number of messages that a member has not acknowledged. Returns `None` if it is offline
-    /// or connected to another node.
+    /// The number of messages that a member has not acknowledged. Returns `None` if it is offline.
     pub(crate) fn unacknowledged(&self, member: HandleId) -> Option<u64> {
         let handle = self.session_handles.by_id(member)?;
         let session = handle.snapshot();
@@ -139,30 +103,15 @@ impl GroupMembers {
     }
 
     /// How many waiting messages a member can take now.
-    pub(crate) fn capacity(&self, member: HandleId) -> Capacity {
-        let Some(handle) = self.session_handles.by_id(member) else { return Capacity::Known(0) };
-        let SessionSnapshot { incarnation, persistent, application, outbox, .. } =
-            handle.snapshot();
-        let is_writable = match &outbox {
-            Some(outbox) => outbox.is_writable(),
-            None => self.is_connected_remotely(member),
-        };
-        if !is_writable {
-            return Capacity::Known(0);
+    pub(crate) fn capacity(&self, member: HandleId) -> usize {
+        let Some(handle) = self.session_handles.by_id(member) else { return 0 };
+        let SessionSnapshot { persistent, application, outbox, .. } = handle.snapshot();
+        let Some(outbox) = outbox.filter(|outbox| outbox.is_writable()) else { return 0 };
+        if !persistent {
+            return usize::from(outbox.available_credit());
         }
-        if persistent && application && outbox.is_none() {
-            // Only the member's own node knows the depth of an APPLICATION queue. The depth cached
-            // here is not updated, so a high value would hold back the backlog forever.
-            return Capacity::Known(self.refill_limit as usize);
-        }
-        if persistent {
-            let depth = self.queues.depth(&QueueKey::of(handle.client_id(), application));
-            return Capacity::Known(self.refill_limit.saturating_sub(depth) as usize);
-        }
-        match outbox {
-            Some(outbox) => Capacity::Known(usize::from(outbox.available_credit())),
-            None => Capacity::Unknown(incarnation),
-        }
+        let depth = self.queues.depth(&QueueKey::of(handle.client_id(), application));
+        self.refill_limit.saturating_sub(depth) as usize
     }
 
     /// The key of a group's backlog. If the group has APPLICATION members, a new backlog is stored

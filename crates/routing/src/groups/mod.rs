@@ -2,12 +2,10 @@
 //!
 //! * `backlogs`: which backlogs exist, and which may contain messages.
 //! * `backlog_queues`: their queues in storage.
-//! * `denied_topics`: the topics that members on other nodes are not allowed to receive.
 //! * `members`: who can take a message now.
 //! * `quota`: the limit on the filters of all groups.
 
 pub(crate) mod backlog_queues;
 pub(crate) mod backlogs;
-mod denied_topics;
 pub(crate) mod members;
 pub(crate) mod quota;

@@ -1,7 +1,5 @@
-//! In a cluster, limits the total size of the filters of shared groups. Each commit of the
-//! dispatcher is one Kafka record, which lists the filter of every group that has a backlog (see
-//! `stored_state`). If that record is too large, no node can commit. The limit applies to all
-//! groups, because any of them can get a backlog.
+//! In a cluster, limits the total size of the filters of shared groups. Each group is part of the
+//! state and the checkpoints of a queue partition, even while it has no messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,19 +7,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use sluice_delivery::HandleId;
 use sluice_mqtt::TopicFilter;
 
-use super::backlogs::GroupBacklogs;
 use crate::subscriptions::index::group_bytes;
 use crate::subscriptions::table::Subscriptions;
 
 /// In a cluster, bytes of the filters of all shared groups. One client may use half of this. Above
-/// it, a subscription that would create a group is refused with 0x97 (v3: 0x80). The filters must
-/// fit into the dispatcher's commit, which is a Kafka record of at most 16 MiB.
+/// it, a subscription that would create a group is refused with 0x97 (v3: 0x80).
 pub(crate) const GROUP_FILTERS_BYTES: usize = 4 << 20;
 
 /// Limits the total size of the filters of shared groups.
 pub struct GroupQuota {
     subscriptions: Arc<Subscriptions>,
-    backlogs: Arc<GroupBacklogs>,
     /// `None` means no limit.
     max_bytes: Option<usize>,
     /// The bytes that SUBSCRIBEs in progress on this node have reserved.
@@ -29,12 +24,8 @@ pub struct GroupQuota {
 }
 
 impl GroupQuota {
-    pub(crate) fn new(
-        subscriptions: Arc<Subscriptions>,
-        backlogs: Arc<GroupBacklogs>,
-        max_bytes: Option<usize>,
-    ) -> Self {
-        Self { subscriptions, backlogs, max_bytes, reserved_bytes: AtomicUsize::new(0) }
+    pub(crate) fn new(subscriptions: Arc<Subscriptions>, max_bytes: Option<usize>) -> Self {
+        Self { subscriptions, max_bytes, reserved_bytes: AtomicUsize::new(0) }
     }
 
     /// Returns an empty reservation for the groups that this session is about to create.
@@ -65,10 +56,7 @@ impl GroupReservation<'_> {
         if subscriptions.group_bytes_of(self.handle) + self.bytes + bytes > max_bytes / 2 {
             return false;
         }
-        // A backlog outlives its group for a moment, so a client could accumulate backlogs by
-        // replacing its groups. Checking the filters of the backlogs too keeps their total size
-        // below twice the limit.
-        let used = subscriptions.group_bytes().max(quota.backlogs.filter_bytes());
+        let used = subscriptions.group_bytes();
         // The read lock keeps other reservations from turning into groups in the meantime.
         let reserved = quota.reserved_bytes.fetch_add(bytes, Ordering::AcqRel);
         if used + reserved + bytes > max_bytes {

@@ -7,15 +7,14 @@ use std::sync::Arc;
 
 use sluice_delivery::HandleId;
 use sluice_mqtt::QoS;
-use sluice_storage::{Batch, DecisionKey, GroupId, MessageView, Position, QueueKey};
+use sluice_storage::{Batch, DecisionKey, MessageView, Position, QueueKey};
 use sluice_telemetry::{Direction, DropReason};
 
 use super::copies::MatchedCopies;
 use crate::addressed::decisions::Decisions;
 use crate::groups::backlogs::GroupBacklogs;
-use crate::groups::members::{Capacity, GroupMembers};
+use crate::groups::members::GroupMembers;
 use crate::moves::state::MoveState;
-use crate::ownership::Ownership;
 use crate::replay::Replay;
 use crate::subscriptions::shared_group::{Eligible, Group, MemberState, Pick};
 use crate::subscriptions::table::{GroupMember, SubscriptionEntry};
@@ -32,8 +31,6 @@ pub(crate) enum GroupRecipient {
 /// Why the recipient of a group's message is picked later, rather than in `Matcher::route`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LatePick {
-    /// This node has become the group's coordinator, for example because the previous one failed.
-    TakenOver,
     /// The message was held in memory so that the group's backlog could become empty (see
     /// `held_messages`). It goes to a member if possible, and otherwise to the backlog.
     Released,
@@ -46,7 +43,6 @@ pub(crate) struct GroupPicker {
     members: Arc<GroupMembers>,
     backlogs: Arc<GroupBacklogs>,
     moves: Arc<MoveState>,
-    ownership: Arc<dyn Ownership>,
     /// Which members can be picked, as set by `mqtt.shared-subscriptions.skip-non-writable`.
     eligible: Eligible,
     replay: Replay,
@@ -57,15 +53,14 @@ impl GroupPicker {
         members: Arc<GroupMembers>,
         backlogs: Arc<GroupBacklogs>,
         moves: Arc<MoveState>,
-        ownership: Arc<dyn Ownership>,
         eligible: Eligible,
         replay: Replay,
     ) -> Self {
-        Self { members, backlogs, moves, ownership, eligible, replay }
+        Self { members, backlogs, moves, eligible, replay }
     }
 
-    /// Returns `true` if the message needs no pick now: another node picks its member, the log
-    /// already names one, or the message is held until [`Self::release_held`] returns it.
+    /// Returns `true` if the message needs no pick now: the log already names its member,
+    /// or the message is held until [`Self::release_held`] returns it.
     pub(super) fn try_defer(
         &self,
         decision: DecisionKey,
@@ -73,20 +68,14 @@ impl GroupPicker {
         qos: QoS,
         decisions: &Decisions,
     ) -> bool {
-        self.ownership.leave_to_coordinator(&decision, batch)
-            || decisions.is_decided(&decision)
+        decisions.is_decided(&decision)
             || qos.is_acknowledged() && self.moves.held.lock().try_hold(decision, batch)
     }
 
     /// Returns the held messages (see `held_messages`) that need not wait any longer.
     pub(super) fn release_held(&self) -> Vec<(DecisionKey, Arc<Batch>)> {
-        // A group's held messages wait until its backlog is empty. Only the group's coordinator
-        // finds out when that happens, so the other nodes must not wait.
-        let must_wait = |filter: &str| {
-            self.backlogs.may_have_messages(filter)
-                && self.ownership.coordinates(GroupId::of(filter))
-        };
-        self.moves.held.lock().release(must_wait)
+        // A group's held messages wait until its backlog is empty.
+        self.moves.held.lock().release(|filter| self.backlogs.may_have_messages(filter))
     }
 
     pub(super) fn pick_recipient(
@@ -163,7 +152,7 @@ impl GroupPicker {
     }
 
     /// The number of messages that a member has not acknowledged, including those that it gets from
-    /// this batch. Returns `None` if it is offline or connected to another node.
+    /// this batch. Returns `None` if it is offline.
     fn member_load(&self, member: HandleId, matches: &MatchedCopies) -> Option<u64> {
         Some(self.members.unacknowledged(member)? + matches.copies_for(member) as u64)
     }
@@ -187,23 +176,7 @@ impl GroupPicker {
         let qos = message.qos.min(member.entry.options.qos);
         let can_queue = session.persistent && qos.is_acknowledged();
         let Some(outbox) = session.outbox else {
-            if !self.members.is_connected_remotely(member.key) {
-                return MemberState::Offline { can_queue };
-            }
-            if !self.members.may_receive(member.key, message.topic) {
-                denied.set(true);
-                return MemberState::EXCLUDED;
-            }
-            // This node cannot see the member's socket, but a long queue shows that the member is
-            // slow.
-            let is_slow = self.eligible == Eligible::Available
-                && session.persistent
-                && self.members.capacity(member.key) == Capacity::Known(0);
-            return if is_slow {
-                MemberState::Congested { can_queue }
-            } else {
-                MemberState::Available
-            };
+            return MemberState::Offline { can_queue };
         };
         if !outbox.may_receive(message.topic) {
             denied.set(true);

@@ -17,7 +17,6 @@ use super::group_picker::{GroupPicker, GroupRecipient, LatePick};
 use crate::addressed::decisions::Decisions;
 use crate::dedup::filter::DuplicateFilter;
 use crate::live_messages::LiveMessages;
-use crate::ownership::Ownership;
 use crate::replay::Replay;
 use crate::subscriptions::table::{SubscriptionEntry, SubscriptionState, Subscriptions};
 
@@ -28,7 +27,6 @@ pub(crate) struct Matcher {
     duplicates: DuplicateFilter,
     groups: GroupPicker,
     live_messages: Arc<LiveMessages>,
-    ownership: Arc<dyn Ownership>,
     replay: Replay,
 }
 
@@ -39,18 +37,9 @@ impl Matcher {
         duplicates: DuplicateFilter,
         groups: GroupPicker,
         live_messages: Arc<LiveMessages>,
-        ownership: Arc<dyn Ownership>,
         replay: Replay,
     ) -> Self {
-        Self {
-            session_handles,
-            subscriptions,
-            duplicates,
-            groups,
-            live_messages,
-            ownership,
-            replay,
-        }
+        Self { session_handles, subscriptions, duplicates, groups, live_messages, replay }
     }
 
     /// Prepares `matches` for the next messages.
@@ -213,7 +202,7 @@ impl Matcher {
         // If no member of a group can take the message, `pick_recipient` counts the drop.
         // A retained message is not lost: it is stored for later subscribers.
         let is_lost = copies == 0 && !has_group && !view.retain;
-        if is_lost && self.ownership.counts_unmatched() && !self.replay.contains(position) {
+        if is_lost && !self.replay.contains(position) {
             let reason = DropReason::NoSubscribers;
             let client = client.as_str();
             sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
@@ -274,12 +263,7 @@ impl Matcher {
         }
         // All fields except `items` are placeholders. They are not needed, because a group's copies
         // are appended to the log again before they are queued.
-        LogBatch {
-            incarnation: LogIncarnation::NONE,
-            changes: Vec::new(),
-            items,
-            end: Position::default(),
-        }
+        LogBatch { incarnation: LogIncarnation::NONE, items, end: Position::default() }
     }
 
     /// Whether this subscription belongs to `client_id`.

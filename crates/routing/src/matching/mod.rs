@@ -2,7 +2,7 @@
 //!
 //! Matching reads and writes only memory. Besides producing copies, it updates the state that
 //! depends on the order of messages: the deduplicator, each group's next member, and the lists of
-//! group messages that wait for a backlog or a coordinator.
+//! group messages that wait for a backlog.
 //!
 //! * `copies`: the result, grouped by recipient.
 //! * `group_picker`: chooses the recipient within a shared group.

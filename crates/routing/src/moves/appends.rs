@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sluice_storage::{AtomicLogOffset, LogOffset, Position, PublishLog};
+use sluice_storage::{AtomicLogOffset, LocalLog, LogOffset, Position};
 
 use crate::addressed::append::{AddressedAppend, append_all};
 
@@ -24,7 +24,7 @@ impl MoveAppends {
     ///
     /// Cancel safe: no. The moves may still reach the log at any offset, so a cancelled append
     /// counts as in progress forever. A single node cancels it only at shutdown.
-    pub(crate) async fn append(&self, log: &dyn PublishLog, moves: &[AddressedAppend]) -> Position {
+    pub(crate) async fn append(&self, log: &dyn LocalLog, moves: &[AddressedAppend]) -> Position {
         self.in_progress.fetch_add(1, Ordering::AcqRel);
         let last = append_all(log, moves, None).await;
         self.end.fetch_max(last.offset + 1, Ordering::AcqRel);

@@ -17,7 +17,7 @@ use super::redelivery::GroupRedelivery;
 use crate::assembly::Assembly;
 use crate::subscriptions::row::SubscriptionRow;
 use crate::test_support::{
-    FIRST, Setup, append, batch, delivery_config, outbox_settings, subscribe,
+    FIRST, LocalStores, Setup, append, batch, delivery_config, outbox_settings, subscribe,
 };
 
 const MEMBER: &str = "member";
@@ -48,7 +48,7 @@ impl Node {
     /// Starts at the last commit. [`MEMBER`] is an offline member of `group_count` groups.
     async fn start(memory: Memory, group_count: usize) -> Self {
         let stores = memory.stores();
-        let (committed, consumer) = stores.log.consumer(0);
+        let (committed, consumer) = stores.local().consumer(0);
         let setup = Setup { refill_limit: REFILL_LIMIT, ..Setup::restarted(&stores, &committed) };
         let routing = setup.build(&stores);
         add_session(&routing, MEMBER).await;
@@ -219,19 +219,6 @@ fn large_messages_for_many_groups_need_little_memory() {
             assert_eq!(last_bytes, b"12");
         }
     });
-}
-
-/// The incarnations of sessions and of backlogs are both log offsets. So a backlog can have the
-/// same incarnation as a member that a new connection has replaced. If the dispatcher confused the
-/// two, it would return each message to the backlog again and again.
-#[tokio::test(start_paused = true)]
-async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
-    let node = Node::new(1, 1).await;
-    let (backlog, incarnation) = node.routing.state.backlogs.queues().remove(0);
-    node.groups.member_replaced(incarnation);
-    node.publish(1);
-    settle().await;
-    assert_eq!(node.stores.queues.inspect.depth(&backlog), 2);
 }
 
 /// Each pass waits until its moves are stored in the log, so the number of messages per pass limits

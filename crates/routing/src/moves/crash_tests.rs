@@ -8,8 +8,8 @@ use std::time::Duration;
 use sluice_delivery::{Outbox, SessionHandle, SessionSnapshot};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    CopyOrigin, Durability, Epoch, GroupId, Incarnation, LogConsumer, LogOffset, MessageRef,
-    MovedFrom, Position, QueueKey, SourceQueue, pending_append,
+    CopyOrigin, Durability, GroupId, Incarnation, LogConsumer, LogOffset, MessageRef, MovedFrom,
+    Position, QueueKey, SourceQueue, pending_append,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 
@@ -22,7 +22,7 @@ use crate::dispatcher::task::ranges_by_kind;
 use crate::matching::copies::MatchedCopies;
 use crate::output::picks::Picks;
 use crate::test_support::{
-    FIRST, Setup, batch, delivery_config, outbox_settings, single_node, subscribe,
+    FIRST, LocalStores, Setup, batch, delivery_config, outbox_settings, single_node, subscribe,
 };
 
 const FILTER: &str = "$share/g/t";
@@ -60,7 +60,7 @@ impl Node {
         join(&routing, "offline", true);
         join(&routing, MEMBER, false).attach(FIRST, Arc::clone(&outbox));
         routing.subscriptions.apply_changes_before(LogOffset::new(1));
-        let (committed, consumer) = stores.log.consumer(0);
+        let (committed, consumer) = stores.local().consumer(0);
         let decisions = Decisions::default();
         Self { memory, routing, consumer, decisions, routed: committed.position, outbox }
     }
@@ -100,26 +100,24 @@ impl Node {
         let messages = self.outbox.close_and_list_group_messages();
         assert_eq!(messages.len(), 1, "the member holds the message");
         let groups = GroupRedelivery::new(self.routing.mover());
-        groups
-            .store_returned(groups.prepare_return(&ClientId::new(MEMBER), Epoch::new(1), &messages))
-            .await;
+        groups.store_returned(groups.prepare_return(&ClientId::new(MEMBER), &messages)).await;
     }
 
     /// Restarts from the last commit, and returns the number of messages in the group's backlog.
     async fn backlog_after_crash(self) -> u64 {
         let memory = self.memory.restart();
         let stores = memory.stores();
-        let (committed, consumer) = stores.log.consumer(0);
-        let replay_end = stores.log.end(0).offset;
+        let (committed, consumer) = stores.local().consumer(0);
+        let replay_end = stores.local().end(0).offset;
         let routing = Setup::restarted(&stores, &committed).build(&stores);
         join(&routing, "offline", true);
         routing.subscriptions.apply_changes_before(LogOffset::new(1));
-        GroupRedelivery::new(routing.mover()).return_after_crash(committed.position).await;
+        GroupRedelivery::new(routing.mover()).return_after_crash().await;
         let task = routing.dispatcher().start(consumer, committed.decided);
         tokio::time::sleep(Duration::from_secs(5)).await;
         task.abort();
         let depth = stores.queues.inspect.depth(&QueueKey::DeviceGroup(FILTER.into()));
-        let (committed, _) = memory.restart().stores().log.consumer(0);
+        let (committed, _) = memory.restart().stores().local().consumer(0);
         assert!(committed.position.offset >= replay_end, "the dispatcher commits again");
         depth
     }

@@ -1,16 +1,13 @@
 //! Moves messages of shared groups between queues, through the log (docs/decisions/010).
 //!
 //! Everything in this folder exists because a group's message is stored in the queue of the member
-//! that gets it. `redelivery` plans moves for the sessions. The outputs use `returns` and
+//! that gets it. `redelivery` plans moves for the sessions. The output uses `returns` and
 //! `removals`. `state` holds the data that all of them share, and the other modules are its parts.
 
 mod appends;
 mod held_messages;
-mod member_pacing;
-pub(crate) mod queue_fences;
 pub(crate) mod redelivery;
 pub(crate) mod removals;
-mod replaced_members;
 pub(crate) mod returns;
 pub(crate) mod state;
 mod unacknowledged_without_queue;

@@ -11,26 +11,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use sluice_delivery::{HandleId, ReturnedMessage, SessionHandles, SessionSnapshot};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
 use sluice_storage::{
-    AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Fence, GroupId, Incarnation, MessageRef,
-    MovedFrom, Position, PublishLog, QueueAppender, QueueInspector, QueueKey, QueuedMessage,
-    SessionQueues, SourceQueue, StorageError, pending_append,
+    AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Incarnation, LocalLog, MessageRef,
+    MovedFrom, QueueAppender, QueueKey, QueuedMessage, SessionQueues, SourceQueue, StorageError,
+    pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock};
 
-use super::returns::{NO_QUEUE, NOT_DELIVERED, Returns};
+use super::returns::{NO_QUEUE, Returns};
 use super::state::MoveState;
-use crate::addressed::append::{AddressedAppend, Destination, append_all, backlog_copy};
+use crate::addressed::append::{AddressedAppend, Destination, backlog_copy};
 use crate::groups::backlog_queues::BacklogQueues;
 use crate::groups::backlogs::{BacklogSnapshot, GroupBacklogs};
-use crate::groups::members::{Capacity, GroupMembers};
-use crate::ownership::{Ownership, handle_of};
+use crate::groups::members::GroupMembers;
 use crate::progress::Progress;
 use crate::subscriptions::shared_group::{Eligible, Group, MemberState, Pick, Policy};
 use crate::subscriptions::table::{GroupMember, SubscriptionEntry, Subscriptions};
@@ -48,8 +47,6 @@ const CONCURRENT_BACKLOGS: usize = 64;
 /// How often, and for how long, [`GroupRedelivery::wait_for_commit`] checks for the commit.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_COMMIT_WAIT: Duration = Duration::from_secs(3);
-/// Higher than all sequence numbers of a queue.
-const SEQ_BEYOND_END: u64 = 1 << 47;
 
 /// The queue of a member that returns its messages to the groups.
 #[derive(Clone, Debug)]
@@ -75,19 +72,15 @@ pub struct GroupRedelivery {
 pub(crate) struct Mover {
     pub(crate) session_handles: Arc<SessionHandles>,
     pub(crate) subscriptions: Arc<Subscriptions>,
-    pub(crate) ownership: Arc<dyn Ownership>,
     pub(crate) members: Arc<GroupMembers>,
     pub(crate) backlogs: Arc<GroupBacklogs>,
     pub(crate) backlog_queues: Arc<BacklogQueues>,
     pub(crate) moves: Arc<MoveState>,
     pub(crate) returns: Arc<Returns>,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) log: Arc<dyn PublishLog>,
+    pub(crate) log: Arc<dyn LocalLog>,
     pub(crate) session_queues: Arc<dyn SessionQueues>,
     pub(crate) appender: Arc<dyn QueueAppender>,
-    pub(crate) inspector: Arc<dyn QueueInspector>,
-    pub(crate) eligible: Eligible,
-    pub(crate) is_clustered: bool,
 }
 
 /// What one call of [`GroupRedelivery::deliver_backlogs`] remembers for the next.
@@ -144,20 +137,10 @@ impl GroupRedelivery {
     pub fn prepare_return(
         &self,
         client_id: &ClientId,
-        epoch: Epoch,
         messages: &[ReturnedMessage],
     ) -> ReturnedCopies {
-        // The client has no queue, so in a cluster, `from` serves only to detect duplicate moves.
-        // On a single node, each move instead names the log record from which the client got the
-        // message. This lets crash recovery skip the messages that were already returned.
-        let queue = QueueKey::Device(client_id.clone());
-        let from = Arc::new(SourceQueue {
-            queue,
-            incarnation: Incarnation::starting_with(epoch),
-            epoch: None,
-        });
         let mut plan = MovePlan::default();
-        for (number, (message, source)) in messages.iter().enumerate() {
+        for (message, source) in messages {
             let Some(backlog) = self.mover.members.backlog_of(source.group()) else {
                 let client = client_id.as_str();
                 let topic = message.view().topic;
@@ -165,12 +148,9 @@ impl GroupRedelivery {
                 sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
                 continue;
             };
-            let moved_from = if self.mover.is_clustered {
-                let seq = NOT_DELIVERED | number as u64;
-                MovedFrom { from: Arc::clone(&from), seq, group: source.group() }
-            } else {
-                MovedFrom::returned(*source)
-            };
+            // The client has no queue, so the move names the log record from which it got the
+            // message. This lets crash recovery skip the messages that were already returned.
+            let moved_from = MovedFrom::returned(*source);
             let copy = backlog_copy(message, CopyOrigin::Moved(moved_from));
             plan.add(Destination::backlog(backlog), message, copy);
         }
@@ -178,16 +158,15 @@ impl GroupRedelivery {
     }
 
     /// Moves messages back to their groups if members without a queue had not acknowledged them
-    /// when the previous run ended. `committed` is the last commit of that run.
-    pub async fn return_after_crash(&self, committed: Position) {
+    /// when the previous run ended.
+    pub async fn return_after_crash(&self) {
         let unacknowledged = &self.mover.moves.unacknowledged_without_queue;
         let messages = unacknowledged.recovered();
         if messages.is_empty() {
             return;
         }
         // The members are gone, so their client IDs are unknown.
-        let returned =
-            self.prepare_return(&ClientId::new(""), Epoch::at(committed.offset), &messages);
+        let returned = self.prepare_return(&ClientId::new(""), &messages);
         self.store_returned(returned).await;
         unacknowledged.forget_recovered();
     }
@@ -210,14 +189,11 @@ impl GroupRedelivery {
         self.mover.returns.append(&copies).await;
     }
 
-    /// On a single node, waits until the messages of all moves planned so far are in their new
-    /// queues. Call this before returning the messages of an offline member: new plans skip such a
-    /// member, but an earlier plan may still add to its queue. In a cluster, this returns at once;
-    /// there, a fence (see `queue_fences`) closes the queue of a session that ends.
+    /// Waits until the messages of all moves planned so far are in their new queues. Call this
+    /// before returning the messages of an offline member: new plans skip such a member, but an
+    /// earlier plan may still add to its queue.
     pub async fn wait_for_planned_moves(&self) {
-        if !self.mover.is_clustered {
-            drop(self.mover.moves.planned_moves.write().await);
-        }
+        drop(self.mover.moves.planned_moves.write().await);
     }
 
     /// Waits for a call of [`Self::notify`] or a new message in a backlog. Cancel safe: yes.
@@ -230,72 +206,7 @@ impl GroupRedelivery {
         self.mover.backlogs.notify();
     }
 
-    /// Records that a new connection has ended the session of a local member that has no queue.
-    /// Call this before the member's handle is assigned to the new session.
-    pub fn member_replaced(&self, incarnation: Incarnation) {
-        self.mover.moves.replaced_members.lock().insert(incarnation);
-    }
-
-    /// Prevents the earlier owners of a resumed session from moving messages out of its queue, and
-    /// waits until the messages that they have already moved are removed from it. In a cluster,
-    /// call this after the dispatcher has read the session's claim, and before the session reads
-    /// its queue.
-    pub async fn fence_earlier_owners(
-        &self,
-        queue: &QueueKey,
-        incarnation: Incarnation,
-        epoch: Epoch,
-    ) {
-        let Mover { moves, progress, .. } = &*self.mover;
-        // An owner appends a fence before its first move (see `fence_as_owner`).
-        if moves.fences.lock().get(incarnation).is_none() {
-            return;
-        }
-        self.append_fence(queue, incarnation, Fence { epoch, is_closed: false }).await;
-        let moves_end = moves.fences.lock().moves_end(incarnation);
-        progress.wait_stored(moves_end).await;
-    }
-
-    /// In a cluster, appends a fence (see `queue_fences`) unless the queue has one for this epoch
-    /// or a later one, and checks that no later connection has claimed the session. Call this
-    /// before moving messages out of a member's queue: the next owner fences the queue only if it
-    /// finds an earlier fence in the log.
-    async fn fence_as_owner(&self, member: &MemberQueue) -> Result<(), StorageError> {
-        if !self.mover.is_clustered {
-            return Ok(());
-        }
-        let fence = Fence { epoch: member.epoch, is_closed: false };
-        let known = self.mover.moves.fences.lock().get(member.incarnation);
-        if known < Some(fence) {
-            self.append_fence(&member.queue, member.incarnation, fence).await;
-        }
-        let claim =
-            handle_of(&self.mover.session_handles, &member.queue).and_then(|handle| handle.claim());
-        let is_owner = claim.is_some_and(|(_, epoch)| Epoch::at(epoch) == member.epoch);
-        if is_owner { Ok(()) } else { Err(StorageError::Fenced) }
-    }
-
-    /// Redirects further copies for this member back to their groups, and waits until earlier ones
-    /// are in its queue.
-    async fn close_queue(&self, member: &MemberQueue) -> Result<(), StorageError> {
-        self.fence_as_owner(member).await?;
-        let fence = Fence { epoch: member.epoch, is_closed: true };
-        self.append_fence(&member.queue, member.incarnation, fence).await;
-        let progress = &self.mover.progress;
-        progress.wait_stored(progress.routed_offset()).await;
-        Ok(())
-    }
-
-    /// Appends a fence to the log, and waits until the dispatcher has read it.
-    async fn append_fence(&self, queue: &QueueKey, incarnation: Incarnation, fence: Fence) {
-        let Mover { log, progress, .. } = &*self.mover;
-        let append =
-            AddressedAppend::fence(Destination { queue: queue.clone(), incarnation }, fence);
-        let position = append_all(&**log, &[append], None).await;
-        progress.wait_routed(position.offset + 1).await;
-    }
-
-    /// Delivers one page of each backlog that this node coordinates. Returns:
+    /// Delivers one page of each backlog. Returns:
     ///
     /// * `Some(true)` if any message has left a backlog,
     /// * `Some(false)` if messages are waiting, but none could be delivered yet,
@@ -306,7 +217,6 @@ impl GroupRedelivery {
     pub async fn deliver_backlogs(&self) -> Result<Option<bool>, StorageError> {
         let mover = &self.mover;
         let mut backlogs = mover.backlogs.nonempty();
-        backlogs.retain(|backlog| mover.coordinates(&backlog.filter));
         // The backlogs share the limits of a pass, so they take turns at going first.
         let PassHistory { count, active_backlogs } = *self.passes.lock();
         let first = count % backlogs.len().max(1);
@@ -357,28 +267,11 @@ impl GroupRedelivery {
     pub async fn remove_unused_backlogs(&self) {
         let remove_if_unused = |backlog: BacklogSnapshot| async move {
             let Some(incarnation) = backlog.incarnation else { return };
-            if self.mover.coordinates(&backlog.filter) && self.mover.is_unused(&backlog) {
+            if self.mover.is_unused(&backlog) {
                 self.mover.delete_backlog(&backlog, incarnation).await;
             }
         };
         join_all(self.mover.backlogs.all().into_iter().map(remove_if_unused)).await;
-    }
-
-    /// Reads the queue depths of members on other nodes, so that slow ones can be skipped. Does
-    /// nothing unless `mqtt.shared-subscriptions.skip-non-writable` is set.
-    pub async fn detect_slow_members(&self) {
-        let mover = &self.mover;
-        if !mover.is_clustered || mover.eligible != Eligible::Available {
-            return;
-        }
-        let filter = |group: &Group<_, _>| group.filter().clone();
-        let mut filters: Vec<TopicFilter> =
-            mover.subscriptions.read().index().groups().iter().map(filter).collect();
-        filters.retain(|filter| mover.coordinates(filter.as_str()));
-        for filters in filters.chunks(CONCURRENT_BACKLOGS) {
-            join_all(filters.iter().map(|filter| mover.update_remote_depths(filter.as_str())))
-                .await;
-        }
     }
 
     /// Whether a connected member of one of this client's groups can take messages now. Returns
@@ -403,7 +296,7 @@ impl GroupRedelivery {
         results.max().flatten()
     }
 
-    /// Persistent members that are not connected to this node. They may have messages to return.
+    /// Persistent members that are not connected. They may have messages to return.
     pub fn offline_members(&self) -> Vec<ClientId> {
         let subscriptions = self.mover.subscriptions.read();
         let members = subscriptions.index().groups().iter().flat_map(Group::members);
@@ -418,20 +311,6 @@ impl GroupRedelivery {
     /// read the queue meanwhile. Returns `false` if some messages have to stay, because no other
     /// member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
-        if self.mover.is_clustered {
-            if member.session_ended {
-                self.close_queue(member).await?;
-            }
-            // Opening a queue that does not exist would create one, which may never be deleted.
-            let handle = handle_of(&self.mover.session_handles, &member.queue);
-            if !member.queue.is_application() && handle.is_none_or(|handle| !handle.is_persistent())
-            {
-                let summary = self.mover.inspector.summary(&member.queue, member.incarnation);
-                if summary.await?.messages == 0 {
-                    return Ok(true);
-                }
-            }
-        }
         let queue = &member.queue;
         let incarnation = member.incarnation;
         let queues = &self.mover.session_queues;
@@ -467,9 +346,6 @@ impl GroupRedelivery {
             let capacities = Capacities::default();
             let plan = self.mover.plan(&from, &page.messages, Some(returning), &capacities);
             all_returned &= !plan.has_waiting;
-            if !plan.moves.is_empty() {
-                self.fence_as_owner(member).await?;
-            }
             self.mover.execute(&from, plan).await?;
             if after + 1 >= *initial_end.get_or_insert(page.next_seq) {
                 return Ok(all_returned);
@@ -479,11 +355,6 @@ impl GroupRedelivery {
 }
 
 impl Mover {
-    /// Whether this node coordinates a group. A single node coordinates all groups.
-    fn coordinates(&self, filter: &str) -> bool {
-        self.ownership.coordinates(GroupId::of(filter))
-    }
-
     /// Whether the group has no members, and all records for its backlog have been processed.
     fn is_unused(&self, backlog: &BacklogSnapshot) -> bool {
         self.progress.stored_offset() >= backlog.end
@@ -519,13 +390,9 @@ impl Mover {
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
         let mut after = backlog.last_denied_seq;
         loop {
-            // Send both requests at once. Otherwise, a group with members on other nodes would
-            // always be slower than a local group. If a client is a member of both, the local group
-            // would use up all of its capacity.
             let page =
                 self.session_queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
-            let (page, ()) = join(page, self.update_remote_depths(&backlog.filter)).await;
-            let page = match page {
+            let page = match page.await {
                 Ok(page) => page,
                 Err(StorageError::Fenced) => return Ok(None),
                 Err(error) => return Err(error),
@@ -535,9 +402,6 @@ impl Mover {
                 return Ok((!is_empty).then_some(false));
             }
             let _planned = self.moves.planned_moves.read().await;
-            if !self.coordinates(&backlog.filter) {
-                return Ok(None);
-            }
             if after > 0 && !self.backlogs.still_skips(&backlog.filter, after) {
                 // A member has connected in the meantime, and must get the skipped messages first.
                 return Ok(Some(false));
@@ -578,36 +442,9 @@ impl Mover {
             persistent || outbox.is_none_or(|outbox| outbox.status().buffered == 0)
         };
         let members = group.members().map(|member| member.key).filter(has_space);
-        let capacity: usize = members.map(|member| self.capacity(member)).sum();
+        let capacity: usize = members.map(|member| self.members.capacity(member)).sum();
         let size = capacity.max(PAGE_MESSAGES);
         self.has_connected_member(group).then_some(size)
-    }
-
-    /// Asks Redis how many messages wait for the persistent DEVICE members that are connected to
-    /// other nodes. [`Self::capacity`] uses the result.
-    async fn update_remote_depths(&self, filter: &str) {
-        if !self.is_clustered {
-            return;
-        }
-        let members: Vec<HandleId> = {
-            let subscriptions = self.subscriptions.read();
-            let group = subscriptions.index().groups().by_filter(filter);
-            group.into_iter().flat_map(Group::members).map(|member| member.key).collect()
-        };
-        let mut reads = Vec::new();
-        for member in
-            members.into_iter().filter(|member| self.members.is_connected_remotely(*member))
-        {
-            let Some(handle) = self.session_handles.by_id(member) else { continue };
-            let SessionSnapshot { incarnation, persistent, application, .. } = handle.snapshot();
-            if persistent && !application {
-                let queue = QueueKey::of(handle.client_id(), application);
-                // Reading beyond the end returns no messages, but updates the cached depth of the
-                // queue.
-                reads.push(self.session_queues.read(&queue, incarnation, SEQ_BEYOND_END, 1, 1));
-            }
-        }
-        join_all(reads).await;
     }
 
     /// Decides where the messages of a page go. They come from the queue of `returning`, or from a
@@ -629,8 +466,8 @@ impl Mover {
         let now_ms = clock::expiry_ms();
         let subscriptions = self.subscriptions.read();
         let groups = subscriptions.index().groups();
-        let handle = returning
-            .and_then(|returning| handle_of(&self.session_handles, &returning.member.queue));
+        let handle =
+            returning.and_then(|returning| self.session_handles.by_queue(&returning.member.queue));
         for message in messages {
             let Some(filter_hash) = message.group else { continue };
             let Some(group) = groups.by_filter_hash(filter_hash) else { continue };
@@ -656,8 +493,7 @@ impl Mover {
                 let SessionSnapshot { incarnation, application, persistent, .. } =
                     handle.snapshot();
                 let queue = QueueKey::of(handle.client_id(), application);
-                let needs_flag = !persistent && !self.is_clustered;
-                let incarnation = if needs_flag {
+                let incarnation = if !persistent {
                     Incarnation::new(incarnation.get() | NO_QUEUE)
                 } else {
                     incarnation
@@ -666,9 +502,6 @@ impl Mover {
                 plan.add(Destination { queue, incarnation }, &message.message, copy);
                 if let Some(capacity) = capacities.lock().get_mut(&recipient.key) {
                     *capacity = capacity.saturating_sub(1);
-                    if *capacity == 0 && !persistent && self.ownership.is_remote(&handle) {
-                        self.moves.member_pacing.capacity_used(incarnation);
-                    }
                 }
                 continue;
             }
@@ -771,13 +604,7 @@ impl Mover {
     /// state and the permissions come from the same snapshot, because the member can connect or
     /// disconnect at any time.
     fn permission(&self, member: HandleId, topic: &str) -> Option<bool> {
-        match self.session_handles.by_id(member)?.snapshot().outbox {
-            Some(outbox) => Some(outbox.may_receive(topic)),
-            None => self
-                .members
-                .is_connected_remotely(member)
-                .then(|| self.members.may_receive(member, topic)),
-        }
+        Some(self.session_handles.by_id(member)?.snapshot().outbox?.may_receive(topic))
     }
 
     fn has_connected_member(&self, group: &Group<HandleId, SubscriptionEntry>) -> bool {
@@ -786,26 +613,16 @@ impl Mover {
 
     /// Whether any member can take a message now.
     fn has_capacity(&self, group: &Group<HandleId, SubscriptionEntry>) -> bool {
-        group.members().any(|member| self.capacity(member.key) > 0)
+        group.members().any(|member| self.members.capacity(member.key) > 0)
     }
 
-    /// Whether a member is connected to any node.
     fn is_connected(&self, member: HandleId) -> bool {
         self.session_handles.by_id(member).is_some_and(|handle| handle.is_connected())
-            || self.members.is_connected_remotely(member)
     }
 
     /// How many more messages a member can take, besides those already planned for it.
     fn remaining_capacity(&self, member: HandleId, capacities: &Capacities) -> usize {
-        *capacities.lock().entry(member).or_insert_with(|| self.capacity(member))
-    }
-
-    /// How many waiting messages a member can take now.
-    fn capacity(&self, member: HandleId) -> usize {
-        match self.members.capacity(member) {
-            Capacity::Known(capacity) => capacity,
-            Capacity::Unknown(incarnation) => self.moves.member_pacing.capacity(incarnation),
-        }
+        *capacities.lock().entry(member).or_insert_with(|| self.members.capacity(member))
     }
 
     /// Executes a plan, and waits until the dispatcher has processed the moves. Returns `true` if
@@ -816,16 +633,8 @@ impl Mover {
             self.appender.remove_entries(&from.queue, from.incarnation, &plan.dropped).await?;
         }
         if !plan.moves.is_empty() {
-            let seqs = plan.moved_seqs();
             let last = self.moves.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
-            // Every node saves the list of entries removed from an APPLICATION group's backlog.
-            // This node may have loaded an outdated list from another node, and so moved some
-            // entries a second time. The dispatcher ignores a repeated move, so remove the entries
-            // here. Otherwise, they would block the backlog.
-            if matches!(from.queue, QueueKey::ApplicationGroup(_)) {
-                self.appender.remove_entries(&from.queue, from.incarnation, &seqs).await?;
-            }
         }
         Ok(has_effect)
     }
@@ -892,7 +701,7 @@ impl MovePlan {
         for (to, copies) in self.moves {
             let mut bytes = 0;
             // A batch has one publisher and one time of receipt, from which expiry is calculated.
-            // Kafka rejects a record that exceeds `BATCH_BYTES` by more than one message.
+            // A record may exceed `BATCH_BYTES` by at most one message.
             let can_share_batch =
                 |(a, _): &(MessageRef, AddressedCopy), (b, _): &(MessageRef, AddressedCopy)| {
                     bytes += a.batch().message_bytes(a.index());
@@ -925,25 +734,19 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 
 #[cfg(test)]
 mod tests {
-    use sluice_delivery::{Outbox, OutboxSettings, SessionHandle};
+    use sluice_delivery::{Outbox, OutboxSettings};
     use sluice_storage::{
-        DecisionKey, LogIncarnation, LogOffset, QueueAppend, QueueEntry, SourceId,
+        GroupId, LogIncarnation, LogOffset, Position, QueueAppend, QueueEntry, SourceId,
     };
-    use sluice_storage_testing::cluster::{Cluster, LinkFaults};
     use sluice_storage_testing::contract::text;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
     use tokio::time::Instant;
 
     use super::*;
-    use crate::addressed::decisions::Decisions;
-    use crate::assembly::{Assembly, Engine};
-    use crate::matching::copies::MatchedCopies;
-    use crate::matching::group_picker::LatePick;
     use crate::test_support::{
-        FIRST, Setup, at, batch, delivery_config, outbox_settings, single_node, subscribe,
+        FIRST, LocalStores, batch, delivery_config, outbox_settings, single_node, subscribe,
     };
 
-    /// Kafka refuses a record that exceeds `BATCH_BYTES` by more than one message.
     #[tokio::test]
     async fn large_moves_are_split_into_several_records() {
         let message = MessageRef::new(batch(&"x".repeat(BATCH_BYTES * 2 / 3)), 0);
@@ -953,57 +756,6 @@ mod tests {
             plan.add(to.clone(), &message, backlog_copy(&message, CopyOrigin::RetainedOrImported));
         }
         assert_eq!(plan.into_appends().len(), 3);
-    }
-
-    /// In a cluster, a new coordinator can load an outdated delivery state, in which a moved
-    /// message is still in the backlog. The coordinator must neither deliver the message again nor
-    /// retry the move forever.
-    #[tokio::test(start_paused = true)]
-    async fn a_message_that_was_already_moved_leaves_an_application_backlog() {
-        let memory = Memory::new(MemoryConfig::default());
-        let stores = memory.stores();
-        let (routing, queues) = (single_node(&stores), &stores.queues);
-        let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
-        let backlog = QueueKey::ApplicationGroup("$share/g/t".into());
-        let member = QueueKey::Device(ClientId::new("member"));
-        let seq = queues.session.open(&backlog, FIRST).await.expect("the backlog opens").next_seq;
-        queues.session.open(&member, FIRST).await.expect("the queue opens");
-        let from =
-            Arc::new(SourceQueue { queue: backlog.clone(), incarnation: FIRST, epoch: None });
-        let message = MessageRef::new(batch("moved"), 0);
-        let plan = || {
-            let origin = CopyOrigin::Moved(MovedFrom {
-                from: Arc::clone(&from),
-                seq,
-                group: GroupId::new(7),
-            });
-            let copy = backlog_copy(&message, origin);
-            let mut plan = MovePlan::default();
-            plan.add(Destination { queue: member.clone(), incarnation: FIRST }, &message, copy);
-            plan
-        };
-        routing.mover().execute(&from, plan()).await.expect("moves the message");
-
-        // Store the entry only now, as if its removal had been lost.
-        let entry = QueueEntry {
-            source: SourceId {
-                incarnation: LogIncarnation::new(1),
-                position: Position::default(),
-                index: 0,
-            },
-            message: message.clone(),
-            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
-            subscription_ids: Arc::from([]),
-            expires_at_ms: None,
-            group: Some(GroupId::new(7)),
-        };
-        let append =
-            QueueAppend { queue: backlog.clone(), incarnation: FIRST, entries: vec![entry] };
-        queues.append.append(vec![append]).await.expect("the message is stored");
-        assert_eq!(queues.inspect.depth(&backlog), 1);
-        routing.mover().execute(&from, plan()).await.expect("repeats the move");
-        assert_eq!((queues.inspect.depth(&backlog), queues.inspect.depth(&member)), (0, 1));
-        task.abort();
     }
 
     /// Each pass waits until its moves are stored in the log, and new messages queue behind the
@@ -1056,7 +808,7 @@ mod tests {
         queues.append.append(vec![append]).await.expect("the messages are stored");
         assert_eq!(queues.inspect.depth(&backlog), 600);
 
-        let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
+        let task = routing.dispatcher().start(stores.local().consumer(0).1, Vec::new());
         let moved = GroupRedelivery::new(routing.mover()).deliver_backlogs().await;
         assert_eq!(moved.expect("the backlog is readable"), Some(true));
         assert_eq!(
@@ -1111,7 +863,7 @@ mod tests {
         subscribe(&routing.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         backlogs.retry_denied();
 
-        let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
+        let task = routing.dispatcher().start(stores.local().consumer(0).1, Vec::new());
         let pass = BacklogPass {
             capacities: Capacities::default(),
             max_page_size: PAGE_MESSAGES,
@@ -1129,82 +881,6 @@ mod tests {
         let payloads: Vec<_> = page.messages.iter().map(|queued| text(&queued.message)).collect();
         assert_eq!(payloads, ["denied", "later"]);
         task.abort();
-    }
-
-    /// Adds a persistent member that is connected to another node.
-    fn add_remote_member(routing: &Assembly, name: &str, filter: &str) -> Arc<SessionHandle> {
-        let client_id = ClientId::new(name);
-        let handle = routing.session_handles.ensure(&client_id);
-        handle.set(SessionSnapshot { incarnation: FIRST, persistent: true, ..Default::default() });
-        handle.set_connected_remotely(true);
-        subscribe(&routing.subscriptions, &client_id, filter, QoS::AtLeastOnce);
-        handle
-    }
-
-    /// The queue depths are read for every page of a backlog, so slow reads would delay delivery.
-    #[tokio::test(start_paused = true)]
-    async fn the_depths_of_remote_members_are_read_concurrently() {
-        const FILTER: &str = "$share/g/t";
-        let node = Cluster::new(1).start("a").await;
-        let stores = node.stores();
-        let routing = Setup { engine: Engine::of(&stores), ..Setup::default() }.build(&stores);
-        for number in 0..100 {
-            add_remote_member(&routing, &format!("member{number}"), FILTER);
-        }
-        let delay = Duration::from_millis(10);
-        node.set_faults(LinkFaults { delay, ..LinkFaults::default() });
-
-        let started = Instant::now();
-        routing.mover().update_remote_depths(FILTER).await;
-        assert!(!started.elapsed().is_zero(), "no request was made");
-        assert!(started.elapsed() < delay * 20, "took {:?}", started.elapsed());
-    }
-
-    /// SHR-2: if it were not skipped, a stalled member on another node would get its share of the
-    /// messages until its queue overflows.
-    #[tokio::test(start_paused = true)]
-    async fn a_member_on_another_node_is_skipped_while_its_queue_is_long() {
-        const FILTER: &str = "$share/g/t";
-        let cluster = Cluster::new(1);
-        let (node, other) = (cluster.start("a").await, cluster.start("b").await);
-        let stores = node.stores();
-        let engine = Engine::of(&stores);
-        let routing =
-            Setup { engine, refill_limit: 1, ..Setup::skipping_slow_members() }.build(&stores);
-        let [stalled, healthy] =
-            ["stalled", "healthy"].map(|name| add_remote_member(&routing, name, FILTER));
-        let (queues, queue) = (other.stores().queues, QueueKey::of(stalled.client_id(), false));
-        queues.session.open(&queue, FIRST).await.expect("the queue opens");
-        let message = batch("unacknowledged");
-        let entry = QueueEntry {
-            source: SourceId {
-                incarnation: LogIncarnation::new(1),
-                position: Position::default(),
-                index: 0,
-            },
-            message: MessageRef::new(Arc::clone(&message), 0),
-            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
-            subscription_ids: Arc::from([]),
-            expires_at_ms: None,
-            group: None,
-        };
-        let append = QueueAppend { queue, incarnation: FIRST, entries: vec![entry] };
-        queues.append.append(vec![append]).await.expect("the message is stored");
-
-        routing.mover().update_remote_depths(FILTER).await;
-        let group = GroupId::of(FILTER);
-        let messages = (1..=4).map(|offset| {
-            let position = at(offset);
-            (DecisionKey::for_group(position, 0, group), Arc::clone(&message))
-        });
-        let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
-        routing.matcher().pick_late(
-            messages.collect(),
-            LatePick::TakenOver,
-            &mut matches,
-            &decisions,
-        );
-        assert_eq!([stalled, healthy].map(|member| matches.copies_for(member.id())), [0, 4]);
     }
 
     /// The task that removes backlogs also delivers them, so a slow removal would delay all groups.

@@ -8,10 +8,9 @@ use sluice_delivery::{Outbox, OutboxSettings, SessionSnapshot};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
     CopyOrigin, Durability, Epoch, GroupId, LogIncarnation, LogOffset, MessageRef, MovedFrom,
-    PacketIdRange, Position, QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, Stores,
+    PacketIdRange, Position, QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue,
     pending_append,
 };
-use sluice_storage_testing::cluster::Cluster;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
 use super::redelivery::{GroupRedelivery, MemberQueue};
@@ -21,7 +20,7 @@ use crate::assembly::Assembly;
 use crate::matching::copies::MatchedCopies;
 use crate::output::picks::Picks;
 use crate::test_support::{
-    FIRST, Setup, at, batch, delivery_config, outbox_settings, single_node, subscribe,
+    FIRST, LocalStores, Setup, at, batch, delivery_config, outbox_settings, single_node, subscribe,
 };
 
 const FILTER: &str = "$share/g/t";
@@ -62,11 +61,9 @@ async fn queue_unsent_message(routing: &Assembly, queue: &QueueKey) {
 /// message must not count as sent. Otherwise, it would be lost when the session ends.
 #[tokio::test(start_paused = true)]
 async fn an_unsent_message_is_returned_after_a_cancelled_attempt() {
-    let (memory, cluster) = (Memory::new(MemoryConfig::default()), Cluster::new(1));
-    let (stores, node) = (memory.stores(), cluster.start("a").await);
-    // Use the queues of a cluster, because they forget which messages were sent whenever they are
-    // opened. The queues of `memory` do not.
-    let routing = single_node(&Stores { queues: node.stores().queues, ..stores.clone() });
+    let memory = Memory::new(MemoryConfig::default());
+    let stores = memory.stores();
+    let routing = single_node(&stores);
     for client_id in ["ending", "other"].map(ClientId::new) {
         let session =
             SessionSnapshot { incarnation: FIRST, persistent: true, ..SessionSnapshot::default() };
@@ -78,7 +75,7 @@ async fn an_unsent_message_is_returned_after_a_cancelled_attempt() {
     let member =
         MemberQueue { queue, incarnation: FIRST, epoch: Epoch::new(1), session_ended: true };
     let groups = GroupRedelivery::new(routing.mover());
-    let task = routing.dispatcher().start(stores.log.consumer(0).1, Vec::new());
+    let task = routing.dispatcher().start(stores.local().consumer(0).1, Vec::new());
 
     memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
     let returned = tokio::time::timeout(Duration::from_secs(1), groups.return_messages(&member));
@@ -89,8 +86,7 @@ async fn an_unsent_message_is_returned_after_a_cancelled_attempt() {
     rejected.outcome().await;
     memory.set_faults(Faults::default());
     assert!(groups.return_messages(&member).await.expect("the queues are available"));
-    let backlogs = cluster.backlogs();
-    assert!(matches!(&backlogs[..], [(queue, 1)] if queue.contains(FILTER)), "{backlogs:?}");
+    assert_eq!(stores.queues.inspect.depth(&QueueKey::DeviceGroup(FILTER.into())), 1);
     task.abort();
 }
 
@@ -253,15 +249,15 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
     let moves = [AddressedAppend::moved(to, std::iter::once((message, copy))).expect("one copy")];
 
     // Run the dispatcher's steps by hand, so that the commit covers only the first record.
-    let (_, mut consumer) = stores.log.consumer(0);
-    routing.state.moves.move_appends.append(&*stores.log, &moves).await;
+    let (_, mut consumer) = stores.local().consumer(0);
+    routing.state.moves.move_appends.append(&**stores.local(), &moves).await;
     let first = loop {
         let read = consumer.next().await.expect("the log is readable");
         if !read.items.is_empty() {
             break Arc::new(read);
         }
     };
-    let repeated = routing.state.moves.move_appends.append(&*stores.log, &moves).await;
+    let repeated = routing.state.moves.move_appends.append(&**stores.local(), &moves).await;
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
     routing.matcher().match_messages(&first, 0..1, Arc::make_mut(&mut matches), &decisions);
     routing.output().deliver(&first, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
@@ -271,7 +267,7 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
 
     let memory = memory.restart();
     let stores = memory.stores();
-    let (committed, consumer) = stores.log.consumer(0);
+    let (committed, consumer) = stores.local().consumer(0);
     assert_eq!(committed.position, repeated, "routing resumes at the second record");
     let routing = Setup::restarted(&stores, &committed).build(&stores);
     let progress = Arc::clone(&routing.progress);

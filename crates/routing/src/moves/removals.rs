@@ -10,7 +10,7 @@ use sluice_storage::{
 
 use super::returns::NOT_DELIVERED;
 
-/// Redis blocks all other commands while it removes entries, so each request must be small.
+/// A queue is locked while entries are removed, so each request must be small.
 const MAX_REMOVALS_PER_REQUEST: usize = 1024;
 
 /// For each queue that copies were moved from, the sequence numbers of the entries to remove.

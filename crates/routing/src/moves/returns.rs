@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    CopyOrigin, Incarnation, MessageRef, MovedFrom, PublishLog, QueueAppend, QueueEntry, QueueKey,
-    SourceId, SourceQueue,
+    CopyOrigin, Incarnation, LocalLog, MovedFrom, QueueAppend, QueueEntry, QueueKey, SourceId,
+    SourceQueue,
 };
 use sluice_telemetry::{Direction, DropReason};
 
@@ -17,26 +17,25 @@ use crate::groups::members::GroupMembers;
 /// set.
 pub(crate) const NOT_DELIVERED: u64 = 1 << 63;
 
-/// Like [`NOT_DELIVERED`], but also tells the other nodes that the member is not allowed to receive
-/// the topic.
+/// Like [`NOT_DELIVERED`], for a member that is not allowed to receive the topic.
 pub(crate) const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
 /// A flag in the [`Destination::incarnation`] of a moved copy: the receiving group member has no
-/// durable queue. The flag is never set in a cluster.
+/// durable queue.
 pub(crate) const NO_QUEUE: u64 = 1 << 63;
 
-/// Builds, appends and reads the log records that return copies.
+/// Builds and appends the log records that return copies.
 pub(crate) struct Returns {
     members: Arc<GroupMembers>,
     moves: Arc<MoveState>,
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
 }
 
 impl Returns {
     pub(crate) fn new(
         members: Arc<GroupMembers>,
         moves: Arc<MoveState>,
-        log: Arc<dyn PublishLog>,
+        log: Arc<dyn LocalLog>,
     ) -> Self {
         Self { members, moves, log }
     }
@@ -80,19 +79,6 @@ impl Returns {
         entries: &[QueueEntry],
     ) -> Vec<AddressedAppend> {
         self.build(&append.queue, append.incarnation, entries, NOT_DELIVERED)
-    }
-
-    /// If this move returns a message that a member could not take, records why. A busy member is
-    /// then skipped for a while, and an unauthorized member is skipped for this topic.
-    pub(crate) fn record(&self, message: &MessageRef, MovedFrom { from, seq, .. }: &MovedFrom) {
-        let Some(client_id) = from.queue.client() else { return };
-        match seq & NOT_AUTHORIZED {
-            NOT_AUTHORIZED => {
-                self.members.deny(client_id, message.view().topic);
-            }
-            NOT_DELIVERED => self.moves.member_pacing.message_returned(from.incarnation),
-            _ => {}
-        }
     }
 
     /// Returns copies to the backlogs of their shared groups, by appending them to the log.

@@ -6,9 +6,6 @@ use tokio::sync::RwLock;
 
 use super::appends::MoveAppends;
 use super::held_messages::HeldMessages;
-use super::member_pacing::MemberPacing;
-use super::queue_fences::QueueFences;
-use super::replaced_members::ReplacedMembers;
 use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
 
 /// The state that the pipeline and `redelivery` share for all groups. `stored_state`
@@ -16,15 +13,12 @@ use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
 #[derive(Debug, Default)]
 pub(crate) struct MoveState {
     pub(crate) held: Mutex<HeldMessages>,
-    pub(crate) fences: Mutex<QueueFences>,
     /// Tracks this node's log appends of moves. A *move* transfers messages from one queue to
     /// another through the log, for example from a group's backlog to the queue of a member.
     pub(crate) move_appends: MoveAppends,
     /// Read-locked from planning a move until the moved messages are in their new queues. Taking
     /// the write lock waits for all such moves.
     pub(super) planned_moves: RwLock<()>,
-    pub(crate) replaced_members: Mutex<ReplacedMembers>,
-    pub(super) member_pacing: MemberPacing,
     pub(crate) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
 }
 

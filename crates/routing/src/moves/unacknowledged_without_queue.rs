@@ -3,8 +3,7 @@
 //! When such a member disconnects, its messages are *returned*: they go back to their groups. So
 //! that they can also be returned after a crash, a broker in single-node mode stores them in the
 //! dispatcher's state, which is committed together with a log position. After a crash, messages
-//! beyond this position are routed again anyway. A cluster does not store the unacknowledged
-//! messages, because its dispatcher state is one Kafka record, which is too small for them.
+//! beyond this position are routed again anyway.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};

@@ -15,11 +15,8 @@ use crate::addressed::append::AddressedAppend;
 use crate::addressed::decisions::Decisions;
 use crate::groups::backlog_queues::BacklogQueues;
 use crate::groups::backlogs::GroupBacklogs;
-use crate::moves::queue_fences::Fencing;
 use crate::moves::removals::{Removals, add_removal};
 use crate::moves::returns::{NO_QUEUE, NOT_AUTHORIZED, NOT_DELIVERED, Returns};
-use crate::moves::state::MoveState;
-use crate::ownership::handle_of;
 use crate::replay::Replay;
 use crate::retained::RetainedTable;
 
@@ -43,7 +40,7 @@ pub(crate) struct AcceptedCopies {
 pub(super) enum Unqueued {
     None,
     Connected(Arc<Outbox>, Vec<QueueEntry>),
-    /// The session has no connection to this node.
+    /// The session has no connection.
     Disconnected(Vec<QueueEntry>),
 }
 
@@ -53,7 +50,6 @@ pub(crate) struct AddressedReader {
     retained: Arc<RetainedTable>,
     backlogs: Arc<GroupBacklogs>,
     backlog_queues: Arc<BacklogQueues>,
-    moves: Arc<MoveState>,
     returns: Arc<Returns>,
     replay: Replay,
 }
@@ -64,11 +60,10 @@ impl AddressedReader {
         retained: Arc<RetainedTable>,
         backlogs: Arc<GroupBacklogs>,
         backlog_queues: Arc<BacklogQueues>,
-        moves: Arc<MoveState>,
         returns: Arc<Returns>,
         replay: Replay,
     ) -> Self {
-        Self { session_handles, retained, backlogs, backlog_queues, moves, returns, replay }
+        Self { session_handles, retained, backlogs, backlog_queues, returns, replay }
     }
 
     /// Applies the record at `position` of the batch, and returns its copies if any take effect.
@@ -78,14 +73,13 @@ impl AddressedReader {
         batch: &LogBatch,
         position: Position,
         record: &AddressedRecord,
-        fences: &impl Fencing,
         decisions: &mut Decisions,
         returned: &mut Vec<AddressedAppend>,
     ) -> Option<AcceptedCopies> {
         match record.kind() {
             AddressedKind::Copies => {
-                let write = self.valid_copies(batch, position, record, fences, decisions)?;
-                return Some(self.find_recipient(write, position, fences, decisions, returned));
+                let write = self.valid_copies(batch, position, record, decisions)?;
+                return Some(self.find_recipient(write, position, decisions, returned));
             }
             AddressedKind::Refusals => {
                 for decision in record.copies().iter().filter_map(AddressedCopy::decision) {
@@ -93,9 +87,8 @@ impl AddressedReader {
                     decisions.is_first(&decision, position);
                 }
             }
-            AddressedKind::Fence(fence) => {
-                self.moves.fences.lock().add(record.incarnation(), fence, position);
-            }
+            // The log of a single node has no such records.
+            AddressedKind::Fence(_) => {}
             AddressedKind::BacklogDeletion => {
                 self.backlog_queues.remove(record.to(), record.incarnation());
             }
@@ -111,7 +104,6 @@ impl AddressedReader {
         batch: &LogBatch,
         position: Position,
         record: &AddressedRecord,
-        fences: &impl Fencing,
         decisions: &mut Decisions,
     ) -> Option<QueueWrite> {
         let messages = record.batch();
@@ -124,19 +116,15 @@ impl AddressedReader {
             let is_valid = match &copy.origin {
                 CopyOrigin::RetainedOrImported => self.is_newest_retained(&message),
                 CopyOrigin::Decided(decision) => decisions.is_first(decision, position),
-                CopyOrigin::Moved(moved_from) => {
-                    fences.may_move_from(&moved_from.from, position)
-                        && match moved_from.returned_source() {
-                            Some(source) => decisions.is_first_return(&source, position),
-                            None => decisions.is_first_move(moved_from, messages.received_at_ms()),
-                        }
-                }
+                CopyOrigin::Moved(moved_from) => match moved_from.returned_source() {
+                    Some(source) => decisions.is_first_return(&source, position),
+                    None => decisions.is_first_move(moved_from, messages.received_at_ms()),
+                },
             };
             if !is_valid {
                 continue;
             }
             if let CopyOrigin::Moved(moved_from) = &copy.origin {
-                self.returns.record(&message, moved_from);
                 add_removal(&mut removals, moved_from);
             }
             live |= copy.origin != CopyOrigin::RetainedOrImported;
@@ -162,7 +150,6 @@ impl AddressedReader {
         &self,
         mut write: QueueWrite,
         position: Position,
-        fences: &impl Fencing,
         decisions: &Decisions,
         returned: &mut Vec<AddressedAppend>,
     ) -> AcceptedCopies {
@@ -183,17 +170,9 @@ impl AddressedReader {
             }
             None => *incarnation = Incarnation::new(incarnation.get() & !NO_QUEUE),
         }
-        // Take the snapshot before calling `is_replaced`. In the opposite order, a new
-        // connection could replace the member between the two calls: `is_replaced` would return
-        // `false`, but the snapshot would show the new session.
-        let handle = handle_of(&self.session_handles, queue);
+        let handle = self.session_handles.by_queue(queue);
         let session = handle.as_ref().map(|handle| handle.snapshot()).unwrap_or_default();
-        // Every node returns the copies for a closed queue, because its session may have no
-        // owner any more. Only the return that reaches the log first takes effect.
-        let is_gone = || fences.is_closed(*incarnation) || self.is_replaced(*incarnation);
-        // Ask `is_gone` only about a client's queue: a backlog can have the same incarnation as
-        // a session, and would be mistaken for it.
-        if session_has_ended || write.live && queue.client().is_some() && is_gone() {
+        if session_has_ended {
             let entries = std::mem::take(entries);
             returned.extend(self.returns.build(queue, *incarnation, &entries, NOT_DELIVERED));
         } else {
@@ -213,7 +192,7 @@ impl AddressedReader {
         let entries = std::mem::take(&mut append.entries);
         let is_current = session.incarnation == append.incarnation;
         let outbox = session.outbox.filter(|_| is_current);
-        // Another node may have picked this member without knowing the member's permissions.
+        // The member's permissions may have changed since it was picked.
         let is_denied = |entry: &QueueEntry| {
             let topic = entry.message.view().topic;
             entry.delivery.qos.is_acknowledged()
@@ -242,12 +221,6 @@ impl AddressedReader {
             Some(outbox) => Unqueued::Connected(outbox, unqueued),
             None => Unqueued::Disconnected(unqueued),
         }
-    }
-
-    /// Whether this session was a group member without a durable queue, and has been replaced by a
-    /// new connection with the same client ID.
-    fn is_replaced(&self, incarnation: Incarnation) -> bool {
-        self.moves.replaced_members.lock().contains(incarnation)
     }
 
     /// Whether `copy` is still the retained message of its topic. This ignores `received_at_ms`,

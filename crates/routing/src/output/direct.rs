@@ -11,7 +11,6 @@ use sluice_telemetry::DropReason;
 
 use super::drops::count_dropped;
 use crate::matching::copies::{MatchedCopies, MessageCopy, source_of};
-use crate::ownership::Ownership;
 use crate::parallel;
 use crate::rate_limits::RateLimits;
 use crate::replay::Replay;
@@ -37,17 +36,12 @@ pub(super) fn split_into_jobs(
 /// Offers copies to outboxes. It never waits for one (INV-4).
 pub(crate) struct DirectSender {
     limits: Arc<RateLimits>,
-    ownership: Arc<dyn Ownership>,
     replay: Replay,
 }
 
 impl DirectSender {
-    pub(crate) fn new(
-        limits: Arc<RateLimits>,
-        ownership: Arc<dyn Ownership>,
-        replay: Replay,
-    ) -> Self {
-        Self { limits, ownership, replay }
+    pub(crate) fn new(limits: Arc<RateLimits>, replay: Replay) -> Self {
+        Self { limits, replay }
     }
 
     /// Sends the copies that bypass the durable queue to the connection. Returns the shared-group
@@ -60,9 +54,6 @@ impl DirectSender {
         copies: impl Iterator<Item = &'a MessageCopy> + Clone,
         tokens: &mut TokenReservation,
     ) -> Vec<&'a MessageCopy> {
-        if self.ownership.is_remote(handle) {
-            return Vec::new();
-        }
         let unqueued = copies.filter(|copy| !copy.is_queueable() || !session.persistent);
         let Some(outbox) = session.outbox else {
             if session.persistent {

@@ -13,15 +13,12 @@ use std::sync::Arc;
 use sluice_delivery::{SessionHandle, SessionHandles, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::ClientId;
-use sluice_storage::{
-    AddressedCopy, CopyOrigin, DecisionKey, DecisionSubject, LogBatch, PublishLog,
-};
+use sluice_storage::{AddressedCopy, CopyOrigin, DecisionKey, DecisionSubject, LocalLog, LogBatch};
 use sluice_telemetry::fail_point;
 
 use crate::addressed::append::{AddressedAppend, append_all};
 use crate::addressed::decisions::Decisions;
 use crate::matching::copies::{MatchedCopies, MessageCopy, source_of};
-use crate::ownership::Ownership;
 use crate::parallel;
 use crate::rate_limits::RateLimits;
 
@@ -61,7 +58,7 @@ impl QueueAdmission {
         session: &SessionSnapshot,
         copies: &'a [MessageCopy],
         decisions: &Decisions,
-        mut on_refused: impl FnMut(&MessageCopy, DecisionKey),
+        mut on_refused: impl FnMut(&MessageCopy),
     ) -> Cow<'a, [MessageCopy]> {
         if !session.persistent || session.application || self.admits_all(decisions) {
             return Cow::Borrowed(copies);
@@ -79,7 +76,7 @@ impl QueueAdmission {
             } else if self.take_token(copy) {
                 admitted.push(copy.clone());
             } else {
-                on_refused(copy, decision);
+                on_refused(copy);
                 let copy = copy.clone();
                 let client_id = handle.client_id().clone();
                 self.refused.push(RefusedCopy { copy, decision, client_id });
@@ -126,21 +123,19 @@ impl QueueAdmission {
 pub(crate) struct OutputLimits {
     limits: Arc<RateLimits>,
     session_handles: Arc<SessionHandles>,
-    ownership: Arc<dyn Ownership>,
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
 }
 
 impl OutputLimits {
     pub(crate) fn new(
         limits: Arc<RateLimits>,
         session_handles: Arc<SessionHandles>,
-        ownership: Arc<dyn Ownership>,
-        log: Arc<dyn PublishLog>,
+        log: Arc<dyn LocalLog>,
     ) -> Self {
-        Self { limits, session_handles, ownership, log }
+        Self { limits, session_handles, log }
     }
 
-    /// Takes a token for each copy that goes to the DEVICE queue of one of this node's sessions
+    /// Takes a token for each copy that goes to the DEVICE queue of a persistent session
     /// (DEV-7). If there are too few tokens, earlier messages have priority. Messages that are
     /// replayed after a restart need no tokens: their copies were already stored, or the refusals
     /// are in the log (INV-2).
@@ -159,9 +154,6 @@ impl OutputLimits {
         let mut copies: Vec<(u32, u32)> = Vec::new();
         for recipient in matches.iter() {
             let Some(handle) = self.session_handles.by_id(recipient.handle_id) else { continue };
-            if self.ownership.is_remote(&handle) {
-                continue;
-            }
             let SessionSnapshot { persistent, application, .. } = handle.snapshot();
             if persistent && !application {
                 let queued = recipient.copies.iter().filter(|copy| copy.is_queueable());

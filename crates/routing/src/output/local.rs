@@ -21,7 +21,6 @@ use super::store::{QueueStore, offer_stored, offer_stored_in_order};
 use crate::addressed::append::AddressedAppend;
 use crate::addressed::decisions::Decisions;
 use crate::matching::copies::{MatchedCopies, MessageCopy};
-use crate::moves::queue_fences::NoFences;
 use crate::moves::state::MoveState;
 use crate::parallel;
 use crate::progress::Progress;
@@ -32,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 static QUEUES_UNAVAILABLE: Throttle = Throttle::per_minute();
 
-pub(crate) struct LocalOutput {
+pub(crate) struct Output {
     stages: Stages,
     session_handles: Arc<SessionHandles>,
     moves: Arc<MoveState>,
@@ -40,7 +39,7 @@ pub(crate) struct LocalOutput {
     replay: Replay,
 }
 
-impl LocalOutput {
+impl Output {
     pub(crate) fn new(
         stages: Stages,
         session_handles: Arc<SessionHandles>,
@@ -51,10 +50,14 @@ impl LocalOutput {
         Self { stages, session_handles, moves, progress, replay }
     }
 
+    /// Delivers a range of the batch: the copies for matching subscriptions, and the addressed
+    /// copies, whose log records already name their queues. The caller must pass `picks` to
+    /// [`Self::append_picks`] before it calls [`Self::mark_routed`] or commits.
+    ///
     /// Copies for a durable queue go through `enqueue`, and all others through `offer_unqueued`.
     /// For a large fan-out, `deliver_in_parallel` does both. Shared-group copies go through the log
     /// only if they are for a durable queue.
-    pub(super) async fn deliver(
+    pub(crate) async fn deliver(
         &self,
         batch: &Arc<LogBatch>,
         range: Range<usize>,
@@ -92,7 +95,7 @@ impl LocalOutput {
             }
             if session.persistent {
                 let admitted =
-                    admission.filter(batch, &handle, &session, copies, decisions, |copy, _| {
+                    admission.filter(batch, &handle, &session, copies, decisions, |copy| {
                         metrics::LIMITED_DEVICE.inc();
                         count_dropped(DropReason::RateLimits, &handle, batch, copy);
                     });
@@ -129,11 +132,11 @@ impl LocalOutput {
         picks.add_backlogged(batch, &pick_log.to_backlogs(batch, undelivered));
     }
 
-    pub(super) async fn append_picks(&self, picks: Picks, decisions: &mut Decisions) {
+    pub(crate) async fn append_picks(&self, picks: Picks, decisions: &mut Decisions) {
         self.stages.pick_log.append(picks, decisions).await;
     }
 
-    pub(super) fn mark_routed(&self, offset: LogOffset) {
+    pub(crate) fn mark_routed(&self, offset: LogOffset) {
         self.progress.set_routed(offset);
         self.progress.set_stored(offset);
     }
@@ -149,9 +152,7 @@ impl LocalOutput {
         for (position, item) in &batch.items[range] {
             let LogItem::Addressed(record) = item else { continue };
             let (reader, returned) = (&self.stages.addressed, &mut work.returned);
-            if let Some(copies) =
-                reader.read(batch, *position, record, &NoFences, decisions, returned)
-            {
+            if let Some(copies) = reader.read(batch, *position, record, decisions, returned) {
                 self.deliver_addressed(copies, &mut work);
             }
         }
@@ -266,8 +267,7 @@ impl LocalOutput {
 /// Repeats [`QueueStore::append`] until it succeeds.
 async fn append_with_retry(store: &QueueStore, writes: &[QueueWrite]) -> Vec<Appended> {
     loop {
-        match store.append(writes).await.and_then(|answered| store.finish_append(writes, answered))
-        {
+        match store.append(writes).await {
             Ok(appended) => return appended,
             Err(error) => wait_for_retry(&error).await,
         }

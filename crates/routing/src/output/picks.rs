@@ -1,12 +1,12 @@
-//! Writes the recipients of shared-group messages to the log, so that a replay or another node
-//! does not pick different ones (INV-2).
+//! Writes the recipients of shared-group messages to the log, so that a replay does not pick
+//! different ones (INV-2).
 
 use std::sync::Arc;
 
 use sluice_delivery::{SessionHandle, SessionSnapshot};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_storage::{
-    AddressedCopy, CopyOrigin, DecisionKey, LogBatch, MessageRef, PublishLog, QueueKey,
+    AddressedCopy, CopyOrigin, DecisionKey, LocalLog, LogBatch, MessageRef, QueueKey,
 };
 
 use super::drops::count_without_recipient;
@@ -72,7 +72,7 @@ impl Picks {
     ) {
         let copies: Vec<&MessageCopy> = copies.filter(|copy| copy.group.is_some()).collect();
         // A member of several groups gets a copy for each, so the copies can outgrow the original
-        // log record. Split them like a publisher's batches, or Kafka may reject them as too large.
+        // log record. Split them like a publisher's batches, which bounds the size of a record.
         let (mut bytes, mut count) = (0, 0);
         let by_record = copies.chunk_by(move |a, b| {
             bytes += source_of(batch, a).1.message_bytes(a.index as usize);
@@ -103,7 +103,7 @@ impl Picks {
 
 /// Appends [`Picks`] to the log.
 pub(crate) struct PickLog {
-    log: Arc<dyn PublishLog>,
+    log: Arc<dyn LocalLog>,
     members: Arc<GroupMembers>,
     backlogs: Arc<GroupBacklogs>,
     returns: Arc<Returns>,
@@ -112,7 +112,7 @@ pub(crate) struct PickLog {
 
 impl PickLog {
     pub(crate) fn new(
-        log: Arc<dyn PublishLog>,
+        log: Arc<dyn LocalLog>,
         members: Arc<GroupMembers>,
         backlogs: Arc<GroupBacklogs>,
         returns: Arc<Returns>,
@@ -121,8 +121,8 @@ impl PickLog {
         Self { log, members, backlogs, returns, replay }
     }
 
-    /// Appends the picks to the log, and waits until they are stored. This takes a disk sync or a
-    /// round trip to Kafka, so the dispatcher collects as many picks as it can first.
+    /// Appends the picks to the log, and waits until they are stored. This takes a disk sync,
+    /// so the dispatcher collects as many picks as it can first.
     pub(crate) async fn append(&self, picks: Picks, decisions: &mut Decisions) {
         // Returned messages are older, so they go first.
         self.returns.append(&picks.returned).await;

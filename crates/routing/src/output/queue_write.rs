@@ -30,12 +30,6 @@ impl QueueWrite {
     pub(super) fn is_empty(&self) -> bool {
         self.append.entries.is_empty() && self.removals.is_empty()
     }
-
-    /// Whether `next`, a later write for the same queue, can be merged into this one.
-    pub(super) fn can_merge(&self, next: &Self) -> bool {
-        let key = |write: &Self| (write.append.incarnation, write.live, write.handle.is_some());
-        key(self) == key(next)
-    }
 }
 
 /// Returns the append that stores the QoS 1 and 2 copies in the session's queue, if it has one.

@@ -1,4 +1,4 @@
-//! The stages that both outputs are made of.
+//! The stages that the output is made of.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::picks::PickLog;
 use super::store::QueueStore;
 use crate::moves::returns::Returns;
 
-/// Each output decides which copies go through which stage. No stage knows the engine.
+/// The output decides which copies go through which stage.
 pub(crate) struct Stages {
     pub(crate) limits: OutputLimits,
     pub(crate) addressed: AddressedReader,

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use sluice_delivery::{SessionHandle, SessionSnapshot};
 use sluice_storage::{
-    Appended, LogBatch, QueueAppend, QueueAppender, QueueKey, QueuePointer, StorageError,
-    is_integration,
+    Appended, LogBatch, QueueAppend, QueueAppender, QueuePointer, StorageError, is_integration,
 };
 use sluice_telemetry::{fail_point, metrics};
 use tokio::time::Instant;
@@ -15,20 +14,6 @@ use crate::groups::backlog_queues::BacklogQueues;
 use crate::matching::copies::MessageCopy;
 use crate::moves::removals::remove_moved;
 use crate::parallel;
-
-/// An append that the queues have answered. Pass it to [`QueueStore::finish_append`].
-#[must_use]
-pub(crate) struct AnsweredAppend {
-    started: Instant,
-    results: Vec<Appended>,
-}
-
-impl AnsweredAppend {
-    /// The result of each write, for a caller that repeats some of them.
-    pub(super) fn results_mut(&mut self) -> &mut [Appended] {
-        &mut self.results
-    }
-}
 
 /// Makes single attempts to change the queues. The caller decides when to retry.
 pub(crate) struct QueueStore {
@@ -45,7 +30,7 @@ impl QueueStore {
     pub(super) async fn append(
         &self,
         writes: &[QueueWrite],
-    ) -> Result<AnsweredAppend, StorageError> {
+    ) -> Result<Vec<Appended>, StorageError> {
         let started = Instant::now();
         for QueueWrite { append: QueueAppend { queue, incarnation, .. }, .. } in writes {
             if queue.group_filter().is_some() {
@@ -55,35 +40,13 @@ impl QueueStore {
         let appends = writes.iter().map(|write| write.append.clone()).collect();
         fail_point::hit("queue.appending");
         let results = self.queues.append(appends).await?;
-        Ok(AnsweredAppend { started, results })
-    }
-
-    /// Returns the results of an append, in the order of its writes.
-    ///
-    /// Returns an error if Redis has lost the backlog of a group, so that the append is retried.
-    /// Marks all lost backlogs as not open, so that a single retry recreates them.
-    pub(super) fn finish_append(
-        &self,
-        writes: &[QueueWrite],
-        AnsweredAppend { started, results }: AnsweredAppend,
-    ) -> Result<Vec<Appended>, StorageError> {
-        let mut any_lost = false;
-        for (QueueWrite { append, .. }, result) in writes.iter().zip(&results) {
-            if *result == Appended::NoQueue {
-                any_lost |= self.backlog_queues.mark_lost(&append.queue, append.incarnation);
-            }
-        }
-        if any_lost {
-            let reason = "the backlog of a shared group does not exist";
-            return Err(StorageError::Unavailable(reason.into()));
-        }
         fail_point::hit("queue.appended");
         metrics::DEVICE_BATCH_TIME.observe(started.elapsed());
         Ok(results)
     }
 
     /// Tries to store only the messages' log positions in the queue, and returns whether it did.
-    /// This happens only on a single node, for an integration that lags behind. It saves memory,
+    /// This happens only for an integration that lags behind. It saves memory,
     /// because no connection needs the messages now.
     pub(super) fn try_append_pointers(
         &self,
@@ -113,16 +76,6 @@ impl QueueStore {
     pub(super) async fn remove_moved(&self, writes: &[QueueWrite]) -> Result<(), StorageError> {
         let removals = writes.iter().flat_map(|write| &write.removals);
         remove_moved(&*self.queues, removals).await.map(drop)
-    }
-
-    /// The part of the store that holds this queue. See [`QueueAppender::shard`].
-    pub(super) fn shard(&self, queue: &QueueKey) -> usize {
-        self.queues.shard(queue)
-    }
-
-    /// See [`QueueAppender::durable_before`].
-    pub(super) fn durable_before(&self) -> Option<Instant> {
-        self.queues.durable_before()
     }
 }
 
@@ -169,8 +122,7 @@ pub(super) fn offer_stored_in_order(stored: Vec<(QueueWrite, Appended)>) -> Vec<
         if let Some(outbox) = write.handle.as_ref().and_then(|handle| handle.snapshot().outbox) {
             let new = &append.entries[skipped..];
             if new.is_empty() {
-                // The queue already contains all these copies, for example because another node
-                // has stored them.
+                // The queue already contains all these copies, because the log is being replayed.
                 outbox.queue_extended(append.incarnation, first_seq);
                 continue;
             }

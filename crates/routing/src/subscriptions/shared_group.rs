@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ahash::RandomState;
 use sluice_mqtt::TopicFilter;
+pub use sluice_storage::Policy;
 use sluice_storage::{GroupId, LogOffset};
 use sluice_topic_index::{IdTable, Slab, Subscriber};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -38,7 +39,7 @@ pub(crate) struct GroupSlot(u32);
 pub(crate) enum MemberState {
     /// Connected, and not known to be slow.
     Available,
-    /// Connected to this node and out of buffer space, or known to be slow on another node.
+    /// Connected and out of buffer space.
     Congested { can_queue: bool },
     /// Not connected, or treated as such: the member is [`Self::EXCLUDED`], or it is a slow
     /// APPLICATION client and `mqtt.shared-subscriptions.app-leave-when-non-writable` is `true`
@@ -60,43 +61,6 @@ pub(crate) enum Eligible {
     Connected,
     /// Available members only.
     Available,
-}
-
-/// How a group distributes its messages (`mqtt.shared-subscriptions.processing-type`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Policy {
-    #[default]
-    RoundRobin,
-    /// All messages go to one member as long as it is available.
-    Sticky,
-    /// Messages of the same publisher go to the same member.
-    HashClient,
-    /// Messages with the same topic go to the same member.
-    HashTopic,
-    /// The member with the fewest unacknowledged and queued messages is next.
-    LeastInflight,
-}
-
-impl Policy {
-    /// Stored rows refer to a policy by its index in this list, so add new policies at the end.
-    pub const NAMES: [(&'static str, Policy); 5] = [
-        ("ROUND_ROBIN", Policy::RoundRobin),
-        ("STICKY", Policy::Sticky),
-        ("HASH_CLIENT", Policy::HashClient),
-        ("HASH_TOPIC", Policy::HashTopic),
-        ("LEAST_INFLIGHT", Policy::LeastInflight),
-    ];
-
-    pub fn name(self) -> &'static str {
-        let entry = Self::NAMES.iter().find(|(_, policy)| *policy == self);
-        entry.map_or("", |(name, _)| name)
-    }
-
-    /// Ignores case, and accepts dashes instead of underscores.
-    pub fn parse(text: &str) -> Option<Self> {
-        let normalized = text.trim().to_ascii_uppercase().replace('-', "_");
-        Self::NAMES.into_iter().find(|(name, _)| *name == normalized).map(|(_, policy)| policy)
-    }
 }
 
 /// How [`Group::pick`] compares members: a [`Policy`], with its score or load function if it has

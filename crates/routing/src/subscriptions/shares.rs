@@ -97,6 +97,7 @@ impl SharedSubscription {
 #[derive(Debug, Default)]
 pub struct SharedSubscriptions {
     default_policy: Policy,
+    skips_slow_members: bool,
     excludes_slow_applications: bool,
     shares: RwLock<Shares>,
     writes: Mutex<()>,
@@ -112,13 +113,22 @@ impl SharedSubscriptions {
     /// If `excludes_slow_applications` is set, groups exclude APPLICATION members that are not
     /// writable or have too many unsent messages (SHR-4,
     /// `mqtt.shared-subscriptions.app-leave-when-non-writable`).
-    pub fn new(default_policy: Policy, excludes_slow_applications: bool) -> Self {
-        Self { default_policy, excludes_slow_applications, ..Self::default() }
+    pub fn new(
+        default_policy: Policy,
+        skips_slow_members: bool,
+        excludes_slow_applications: bool,
+    ) -> Self {
+        Self { default_policy, skips_slow_members, excludes_slow_applications, ..Self::default() }
     }
 
     /// Hold this lock while changing a share, so that changes cannot overwrite each other.
     pub async fn lock_writes(&self) -> MutexGuard<'_, ()> {
         self.writes.lock().await
+    }
+
+    /// Whether groups skip a member of this type while it is slow.
+    pub fn skips_slow(&self, application: bool) -> bool {
+        self.skips_slow_members || (application && self.excludes_slow_applications)
     }
 
     pub(crate) fn excludes_slow_applications(&self) -> bool {
@@ -191,7 +201,7 @@ mod tests {
     /// group takes precedence.
     #[test]
     fn a_share_is_found_by_group_or_by_filter() {
-        let shared = SharedSubscriptions::new(Policy::HashTopic, false);
+        let shared = SharedSubscriptions::new(Policy::HashTopic, false, false);
         let position = Position::default();
         let for_all_groups = share("a/+", Some(Policy::Sticky));
         let for_one_group = share("$share/g/a/+", Some(Policy::LeastInflight));
