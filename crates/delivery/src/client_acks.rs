@@ -1,5 +1,5 @@
-//! Acknowledgements from the client. After a PUBREC for a queued message, Sluice sends PUBREL only
-//! once the PUBREC has been stored.
+//! Acknowledgements from the client. After a PUBREC for a queued or leased message, Sluice sends
+//! PUBREL only once the PUBREC has been stored.
 
 use std::collections::VecDeque;
 
@@ -59,6 +59,15 @@ struct AckedMessages {
     finished: Vec<u64>,
     /// Messages for which the client has sent PUBREC.
     pubrecs: Vec<(PacketId, u64)>,
+    /// The same for the leases of shared groups.
+    finished_leases: usize,
+    lease_pubrecs: Vec<PacketId>,
+}
+
+impl AckedMessages {
+    fn len(&self) -> usize {
+        self.finished.len() + self.pubrecs.len() + self.finished_leases + self.lease_pubrecs.len()
+    }
 }
 
 impl Outbox {
@@ -74,16 +83,18 @@ impl Outbox {
         let mut pubcomps = 0;
         let mut result = Ok(());
         for ack in acks {
-            let before = acked.finished.len();
+            let before = acked.len();
             result = Self::acknowledge_one(&mut state, *ack, &mut acked);
             if result.is_err() {
                 break;
             }
             if ack.kind == AckKind::Pubcomp {
-                pubcomps += acked.finished.len() - before;
+                pubcomps += acked.len() - before;
             }
         }
-        let AckedMessages { finished, pubrecs } = acked;
+        let publish_acks = acked.len() - pubcomps;
+        let AckedMessages { finished, pubrecs, lease_pubrecs, .. } = acked;
+        state.serve_groups();
         state.send_delayed(&self.config);
         state.resume_if_drained();
         let reservation = state.reserve_ids();
@@ -108,7 +119,7 @@ impl Outbox {
         self.store_reservation(reservation);
         if let Some((queue, incarnation, sent_below)) = queue {
             if queue.is_application() {
-                metrics::APP_PUBLISH_ACKS.add((finished.len() + pubrecs.len() - pubcomps) as u64);
+                metrics::APP_PUBLISH_ACKS.add(publish_acks as u64);
                 metrics::APP_PUBREL_ACKS.add(pubcomps as u64);
             }
             if !finished.is_empty() {
@@ -118,6 +129,9 @@ impl Outbox {
             if !pubrecs.is_empty() {
                 self.store_pubrecs(&queue, incarnation, &pubrecs);
             }
+        }
+        if !lease_pubrecs.is_empty() {
+            self.store_lease_pubrecs(&lease_pubrecs);
         }
         if wake_waiters {
             self.changed.notify_waiters();
@@ -149,6 +163,14 @@ impl Outbox {
                     state.ids.set_stage(ack.id, Stage::StoringPubrec);
                     acked.pubrecs.push((ack.id, entry.seq));
                 }
+                _ if state
+                    .leases
+                    .as_ref()
+                    .is_some_and(|leases| leases.in_flight(ack.id).is_some()) =>
+                {
+                    state.ids.set_stage(ack.id, Stage::StoringPubrec);
+                    acked.lease_pubrecs.push(ack.id);
+                }
                 _ => {
                     state.ids.set_stage(ack.id, Stage::Pubcomp);
                     send_pubrel(state, ack.id, ReasonCode::Success);
@@ -162,7 +184,8 @@ impl Outbox {
             // Ignore the PUBREC: after a PUBREL, the client would mistake the resent PUBLISH for a
             // new message.
             (AckKind::Pubrec, None)
-                if state.queue.as_deref().is_some_and(|queue| queue.may_resend(ack.id)) => {}
+                if state.queue.as_deref().is_some_and(|queue| queue.may_resend(ack.id))
+                    || state.leases.as_ref().is_some_and(|leases| leases.may_resend(ack.id)) => {}
             // Answer an unknown PUBREC, so that the client can end the exchange.
             (AckKind::Pubrec, None) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::PacketIdentifierNotFound);
@@ -183,6 +206,8 @@ impl Outbox {
         }
         if entry.is_queued() {
             acked.finished.push(entry.seq);
+        } else if let Some(leases) = &mut state.leases {
+            acked.finished_leases += usize::from(leases.acknowledged(id));
         }
     }
 
@@ -206,13 +231,35 @@ impl Outbox {
         while let Some((_, ids)) =
             pubrecs.pending.pop_front_if(|(pending, _)| *pending <= append_id)
         {
-            for id in ids {
-                if state.ids.get(id).is_some_and(|entry| entry.stage == Stage::StoringPubrec) {
-                    state.ids.set_stage(id, Stage::Pubcomp);
-                    send_pubrel(state, id, ReasonCode::Success);
-                }
-            }
+            ids.into_iter().for_each(|id| pubrec_stored(state, id));
         }
+    }
+
+    /// Runs `next` after a write of delivery state has succeeded.
+    pub(super) fn continue_if_stored(
+        &self,
+        outcome: AppendOutcome,
+        next: impl FnOnce(&mut WriteState),
+    ) {
+        if !matches!(outcome, AppendOutcome::Stored(_)) {
+            // The session cannot continue safely. The client may connect again.
+            tracing::warn!(?outcome, "cannot store delivery state; closing connection");
+            return self.close(None);
+        }
+        let mut state = self.state.lock();
+        if state.closing {
+            // Nothing may follow a DISCONNECT. The next connection reads what was stored.
+            return;
+        }
+        next(&mut state);
+        self.flush(state);
+    }
+}
+
+pub(super) fn pubrec_stored(state: &mut WriteState, id: PacketId) {
+    if state.ids.get(id).is_some_and(|entry| entry.stage == Stage::StoringPubrec) {
+        state.ids.set_stage(id, Stage::Pubcomp);
+        send_pubrel(state, id, ReasonCode::Success);
     }
 }
 
@@ -225,23 +272,12 @@ pub(super) fn send_pubrel(state: &mut WriteState, id: PacketId, reason: ReasonCo
 
 impl AppendCallback for Outbox {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
-        if !matches!(outcome, AppendOutcome::Stored(_)) {
-            // The session cannot continue safely. The client may connect again.
-            tracing::warn!(?outcome, "cannot store delivery state; closing connection");
-            return self.close(None);
-        }
-        let mut state = self.state.lock();
-        if state.closing {
-            // Nothing may follow a DISCONNECT. The next connection reads what was stored.
-            return;
-        }
-        if append_id == RESERVATION_APPEND_ID {
-            if let Some(queue) = state.queue.as_deref_mut() {
+        self.continue_if_stored(outcome, |state| {
+            if append_id != RESERVATION_APPEND_ID {
+                self.pubrecs_stored(state, append_id);
+            } else if let Some(queue) = state.queue.as_deref_mut() {
                 queue.reservation_stored();
             }
-        } else {
-            self.pubrecs_stored(&mut state, append_id);
-        }
-        self.flush(state);
+        });
     }
 }

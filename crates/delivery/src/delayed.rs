@@ -206,6 +206,7 @@ impl WriteState {
         }) && !self.closing
             && self.watermark.is_writable()
             && self.credit.left() > 0
+            && self.ids.has_free()
     }
 
     /// Fails if a limit on delayed messages is reached.
@@ -280,6 +281,7 @@ impl WriteState {
                 continue;
             }
             self.send_now(&copy);
+            self.end_lease_streak();
         }
         if self.delayed_count() == 0 {
             self.delayed = None;

@@ -5,6 +5,10 @@
 //! writes to the socket in order, as far as the client's credit and the water marks of the write
 //! buffer allow. It does not decide who receives a message, and never waits for the session task.
 //!
+//! QoS 1 and 2 messages have three sources: the session's queue (`queue_delivery`), memory if the
+//! session has no queue (`delayed`), and in a cluster the leases of shared groups
+//! (`lease_delivery`).
+//!
 //! Labels such as OUT-1 and RM-2 refer to docs/requirements.md.
 //!
 //! # Tasks
@@ -34,6 +38,10 @@ mod config;
 mod connection_metrics;
 mod credit;
 mod delayed;
+mod group_cursor;
+mod group_leases;
+mod id_set;
+mod lease_delivery;
 mod live_topics;
 mod lock;
 mod out_buffer;
@@ -57,6 +65,8 @@ mod direct_write_tests;
 #[cfg(test)]
 mod interleave;
 #[cfg(test)]
+mod lease_tests;
+#[cfg(test)]
 mod stalled_tests;
 #[cfg(test)]
 mod tests;
@@ -70,6 +80,7 @@ pub use backlog_memory::BacklogMemory;
 pub use client_acks::{ClientAck, WrongAck};
 pub use config::DeliveryConfig;
 pub use delayed::DelayedMemory;
+pub use group_leases::GroupSettings;
 pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
 pub use send_limits::SendLimits;
 pub use session_handles::{

@@ -125,11 +125,12 @@ impl Outbox {
         if state.closing {
             return;
         }
-        let cursor = QueueCursor::new(queue, queue_state);
+        let cursor = QueueCursor::new(queue, queue_state, self.queues.max_reserved_ids());
         if let Some(id) = cursor.last_id() {
             state.ids.continue_after(id);
         }
         state.attach_queue(cursor);
+        state.serve_groups();
         self.wake_writer(state);
     }
 
@@ -170,7 +171,9 @@ impl Outbox {
     /// Writes as much as the socket accepts, and wakes the writer task for the rest. Must be called
     /// after every change that adds something to send.
     pub(super) fn flush(&self, mut state: MutexGuard<'_, WriteState>) {
+        state.serve_groups();
         let has_space = state.write_now();
+        state.report_pace();
         state.recycle_output();
         // A writer task that is writing checks for more work when it has finished. Waking it
         // earlier would cost a system call for each message to a client that does not read.

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 
 use sluice_mqtt::PacketId;
 use sluice_mqtt::codec::AckKind;
+use sluice_storage::IdBlock;
+
+use super::id_set::IdSet;
 
 /// The acknowledgement that an exchange waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +63,12 @@ pub(super) struct PacketIds {
     len: usize,
     /// Where the search for a free ID begins.
     next: Option<PacketId>,
+    /// IDs that belong to shared groups. They are never allocated.
+    aside: Option<Box<IdSet>>,
 }
+
+/// Groups get no more credit once this many IDs are set aside or in flight.
+const MAX_TAKEN_FOR_CREDIT: usize = 60_000;
 
 /// The initial size of the table. Must be a power of two.
 const MIN_ENTRIES: usize = 16;
@@ -156,21 +164,79 @@ impl PacketIds {
     /// Returns the first of up to `max_count` consecutive free IDs, and their number. IDs wrap
     /// around from 65 535 to 1.
     pub(super) fn allocate_range(&mut self, max_count: u16) -> Option<(PacketId, u16)> {
-        if self.len >= usize::from(u16::MAX) || max_count == 0 {
+        if !self.has_free() || max_count == 0 {
             return None;
         }
         let mut first = self.next.unwrap_or(PacketId::MIN);
-        while self.get(first).is_some() {
+        while !self.is_free(first) {
             first = first.next();
         }
         let mut end = first.next();
         let mut count = 1;
-        while count < max_count && end != first && self.get(end).is_none() {
+        while count < max_count && end != first && self.is_free(end) {
             end = end.next();
             count += 1;
         }
         self.next = Some(end);
         Some((first, count))
+    }
+
+    fn is_free(&self, id: PacketId) -> bool {
+        self.get(id).is_none() && self.aside.as_ref().is_none_or(|aside| !aside.contains(id))
+    }
+
+    /// How many IDs are in flight or set aside. An ID that is both counts twice.
+    pub(super) fn taken(&self) -> usize {
+        self.len + self.aside.as_ref().map_or(0, |aside| aside.len())
+    }
+
+    /// Whether [`Self::allocate`] would succeed.
+    pub(super) fn has_free(&self) -> bool {
+        self.taken() < usize::from(u16::MAX)
+    }
+
+    pub(super) fn set_aside(&mut self, id: PacketId) {
+        self.aside.get_or_insert_default().insert(id);
+    }
+
+    pub(super) fn put_back(&mut self, id: PacketId) {
+        if let Some(aside) = &mut self.aside {
+            aside.remove(id);
+        }
+    }
+
+    /// Sets `count` consecutive IDs aside that are free and not reserved, or else as many as there
+    /// are. The search begins at the IDs that have been unused for the longest time.
+    pub(super) fn set_block_aside(
+        &mut self,
+        count: u16,
+        is_reserved: impl Fn(PacketId) -> bool,
+    ) -> Option<IdBlock> {
+        if self.taken() >= MAX_TAKEN_FOR_CREDIT {
+            return None;
+        }
+        let start = self.next.unwrap_or(PacketId::MIN).get();
+        let (mut run, mut longest) = (IdBlock::default(), IdBlock::default());
+        for id in (start..=u16::MAX).chain(1..start).filter_map(PacketId::new) {
+            if !self.is_free(id) || is_reserved(id) {
+                continue;
+            }
+            if run.first.checked_add(run.count) != Some(id.get()) {
+                run = IdBlock { first: id.get(), count: 0 };
+            }
+            run.count += 1;
+            if run.count > longest.count {
+                longest = run;
+            }
+            if run.count == count {
+                break;
+            }
+        }
+        longest.ids().for_each(|id| self.set_aside(id));
+        if longest.first == start {
+            self.next = longest.ids().last().map(PacketId::next);
+        }
+        (longest.count > 0).then_some(longest)
     }
 
     /// Continues after `id`, the last one that earlier connections of the session have reserved.

@@ -12,9 +12,7 @@ use super::ack_timer::AckTimer;
 use super::pause::Pause;
 
 /// Packet IDs are reserved in bulk, because each reservation costs a durable write.
-pub(super) const IDS_PER_RESERVATION: u16 = 1024;
-/// Another range is reserved when fewer unused IDs than this are left.
-const RESERVE_BELOW: u64 = 512;
+const MIN_RESERVATION: u16 = 1024;
 
 /// A cursor is *behind* while the queue has messages that were not sent, *reading* while a page is
 /// read, and *following* when everything was sent:
@@ -43,6 +41,8 @@ pub(super) struct QueueCursor {
     id_ranges: VecDeque<PacketIdRange>,
     /// A reservation that is being stored.
     reserving: Option<PacketIdRange>,
+    /// The most IDs in one reservation.
+    max_reservation: u16,
     /// A page of the queue is being read.
     pub reading: bool,
     /// The writer task has read a page, and has not begun to write it yet.
@@ -62,7 +62,7 @@ pub(super) struct QueueCursor {
 }
 
 impl QueueCursor {
-    pub(super) fn new(queue: QueueKey, state: &QueueState) -> Self {
+    pub(super) fn new(queue: QueueKey, state: &QueueState, max_reservation: u16) -> Self {
         Self {
             ack_timer: AckTimer::new(queue.is_application()),
             queue,
@@ -76,6 +76,7 @@ impl QueueCursor {
             first_unreported: None,
             id_ranges: state.id_ranges.iter().copied().collect(),
             reserving: None,
+            max_reservation,
             reading: false,
             page_is_buffered: false,
             read_was_postponed: false,
@@ -129,13 +130,18 @@ impl QueueCursor {
     /// Whether `id` belongs to a message that an earlier connection may have sent, and that this
     /// connection has not reached yet.
     pub(super) fn may_resend(&self, id: PacketId) -> bool {
-        // `steps` is the distance from a range's first ID to `id`. IDs wrap around.
-        let ids = u64::from(u16::MAX);
-        self.id_ranges.iter().any(|range| {
-            let steps = (ids + u64::from(id.get()) - u64::from(range.first_id.get())) % ids;
-            steps < u64::from(range.count)
-                && (self.next_seq..self.dup_below).contains(&(range.first_seq + steps))
-        })
+        let mut seqs = self.id_ranges.iter().filter_map(|range| seq_with(range, id));
+        seqs.any(|seq| (self.next_seq..self.dup_below).contains(&seq))
+    }
+
+    /// Whether `id` is reserved for a message of the queue.
+    pub(super) fn is_reserved(&self, id: PacketId) -> bool {
+        self.id_ranges.iter().chain(&self.reserving).any(|range| seq_with(range, id).is_some())
+    }
+
+    /// How many messages are known to wait for this connection.
+    pub(super) fn unsent(&self) -> u64 {
+        if self.must_read { 0 } else { self.end_seq.saturating_sub(self.next_seq) }
     }
 
     /// The *send position*, which is stored with the queue: messages from this sequence number on
@@ -165,7 +171,7 @@ impl QueueCursor {
     }
 
     /// The number of messages between `next_seq` and the first reserved range. They have no packet
-    /// IDs. Such a gap appears in a cluster if Redis has lost older ranges, but kept newer ones.
+    /// IDs. Such a gap appears if storage has lost older ranges, but kept newer ones.
     pub(super) fn missing_ids(&self) -> Option<u16> {
         let missing = self.id_ranges.front()?.first_seq.checked_sub(self.next_seq)?;
         (missing > 0).then(|| u16::try_from(missing).unwrap_or(u16::MAX))
@@ -211,7 +217,14 @@ impl QueueCursor {
             return Some(self.next_seq);
         }
         let end = self.reserved_end();
-        (end < self.next_seq + RESERVE_BELOW).then_some(end)
+        (end < self.next_seq + u64::from(self.reservation_size() / 2)).then_some(end)
+    }
+
+    /// How many IDs to reserve at once. A client gets at most this many messages while a reservation
+    /// is stored, so the size grows with its backlog.
+    pub(super) fn reservation_size(&self) -> u16 {
+        let wanted = u16::try_from(self.unsent().saturating_mul(2)).unwrap_or(u16::MAX);
+        wanted.max(MIN_RESERVATION).min(self.max_reservation)
     }
 
     /// The sequence number after the last reserved range, and at least `next_seq`.
@@ -250,6 +263,13 @@ fn id_at(range: &PacketIdRange, seq: u64) -> PacketId {
     PacketId::new(zero_based as u16 + 1).unwrap_or(PacketId::MIN)
 }
 
+/// The message to which `range` assigns `id`.
+fn seq_with(range: &PacketIdRange, id: PacketId) -> Option<u64> {
+    let ids = u64::from(u16::MAX);
+    let steps = (ids + u64::from(id.get()) - u64::from(range.first_id.get())) % ids;
+    (steps < u64::from(range.count)).then_some(range.first_seq + steps)
+}
+
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::ClientId;
@@ -268,7 +288,7 @@ mod tests {
             sent_below,
             id_ranges,
         };
-        QueueCursor::new(queue, &state)
+        QueueCursor::new(queue, &state, 16 * MIN_RESERVATION)
     }
 
     /// FLO-5: packet IDs wrap from 65 535 to 1.
@@ -306,7 +326,7 @@ mod tests {
         assert!(cursor.has_more());
     }
 
-    /// STO-3: if Redis loses packet IDs, new ones are reserved up to the first surviving range.
+    /// STO-3: if storage loses packet IDs, new ones are reserved up to the first surviving range.
     #[test]
     fn lost_ids_are_reserved_again() {
         let mut cursor = cursor(vec![range(900, 7, 1024)], 400, 1);
@@ -348,5 +368,9 @@ mod tests {
         assert_eq!(cursor.next_reservation(), None);
         cursor.reached_end(600);
         assert_eq!(cursor.next_reservation(), Some(1027));
+        for (unsent, size) in [(10, 1024), (3000, 6000), (100_000, 16_384)] {
+            cursor.extended_to(600 + unsent);
+            assert_eq!(cursor.reservation_size(), size);
+        }
     }
 }

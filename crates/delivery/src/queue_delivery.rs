@@ -156,6 +156,11 @@ impl Outbox {
         // When a connection becomes writable again, delivery from the queue stays paused for a
         // while, so that the client can catch up (DEV-3).
         state.check_whether_to_resume();
+        if state.leases.is_some() {
+            state.serve_groups();
+            state.report_pace();
+            state.update_metrics();
+        }
         let is_read_due = state.is_read_due();
         let out = if is_read_due && !state.should_postpone_read(&self.config) {
             None
@@ -206,6 +211,7 @@ impl Outbox {
         // A paused session checks periodically whether delivery can resume (DEV-3). Check here too,
         // because on a slow link, writing one buffer can take longer than that period.
         state.check_whether_to_resume();
+        state.report_pace();
         let drained = state.watermark.buffered() == 0;
         metrics::SENT_BYTES.add(released.sent as u64);
         if writable_again || drained {
@@ -216,6 +222,7 @@ impl Outbox {
     /// Sends as many messages as possible from a page that the writer task has read.
     pub(super) fn page_read(&self, page: Result<Page, StorageError>) {
         let mut state = self.state.lock();
+        state.end_lease_streak();
         let Some(cursor) = state.queue.as_deref_mut() else { return };
         cursor.reading = false;
         let page = match page {
@@ -257,6 +264,7 @@ impl Outbox {
         }
         self.report_send_position_if_due(&mut state);
         let reservation = state.reserve_ids();
+        state.report_pace();
         state.update_metrics();
         drop(state);
         self.store_reservation(reservation);

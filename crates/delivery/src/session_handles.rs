@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use sluice_mqtt::{ByClientId, ClientId, HasClientId};
-use sluice_storage::{AtomicEpoch, Epoch, Incarnation, LogOffset};
+use sluice_storage::{Incarnation, QueueKey};
 
 use super::Outbox;
 
@@ -32,24 +32,9 @@ pub struct SessionHandle {
     state: Mutex<SessionSnapshot>,
     /// The number that the session got when it began, see [`last_session_number`].
     session_number: AtomicU64,
-    /// Another node owns the session and delivers its messages, according to the part of the log
-    /// that the dispatcher has read.
-    remote: AtomicBool,
-    /// The client is connected to another node. Unlike `remote`, this is `false` while it is
-    /// offline.
+    /// The client is connected to another node.
     connected_remotely: AtomicBool,
-    /// The session's latest claim (the row that makes a connection its owner) that the dispatcher
-    /// has read from the log. Only in a cluster.
-    claim: Mutex<Option<Box<NodeClaim>>>,
-    /// The epoch of the client's newest connection that has completed a QoS 2 exchange as the
-    /// publisher, according to the part of the log that the dispatcher has read. The dispatcher
-    /// ignores a QoS 2 PUBLISH from an older connection, because the message may be a duplicate.
-    /// Only in a cluster.
-    finished_epoch: AtomicEpoch,
 }
-
-/// The node that claimed a session, and the log offset of the claim.
-type NodeClaim = (Arc<str>, LogOffset);
 
 /// The state of a session at one moment, as far as routing needs it.
 #[derive(Clone, Default)]
@@ -97,37 +82,12 @@ impl SessionHandle {
         self.state.lock().outbox.is_some()
     }
 
-    pub fn is_remote(&self) -> bool {
-        self.remote.load(Ordering::Relaxed)
-    }
-
-    pub fn set_remote(&self, remote: bool) {
-        self.remote.store(remote, Ordering::Relaxed);
-    }
-
     pub fn is_connected_remotely(&self) -> bool {
         self.connected_remotely.load(Ordering::Relaxed)
     }
 
     pub fn set_connected_remotely(&self, connected: bool) {
         self.connected_remotely.store(connected, Ordering::Relaxed);
-    }
-
-    pub fn claim(&self) -> Option<NodeClaim> {
-        self.claim.lock().as_deref().cloned()
-    }
-
-    pub fn set_claim(&self, node: &Arc<str>, offset: LogOffset) {
-        *self.claim.lock() = Some(Box::new((Arc::clone(node), offset)));
-    }
-
-    pub fn finished_epoch(&self) -> Epoch {
-        self.finished_epoch.load(Ordering::Relaxed)
-    }
-
-    /// Has no effect if a higher epoch is already set.
-    pub fn set_finished_epoch(&self, epoch: Epoch) {
-        self.finished_epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
     /// Replaces the state. A different incarnation is a new session, which gets the next number.
@@ -195,10 +155,7 @@ impl SessionHandles {
             client_id: client_id.clone(),
             state: Mutex::default(),
             session_number: AtomicU64::new(0),
-            remote: AtomicBool::new(false),
             connected_remotely: AtomicBool::new(false),
-            claim: Mutex::default(),
-            finished_epoch: AtomicEpoch::default(),
         });
         inner.by_client.insert(ByClientId(Arc::clone(&handle)));
         if id as usize == inner.by_id.len() {
@@ -210,6 +167,11 @@ impl SessionHandles {
 
     pub fn by_client(&self, client_id: &str) -> Option<Arc<SessionHandle>> {
         self.inner.read().by_client.get(client_id).map(|handle| Arc::clone(&handle.0))
+    }
+
+    /// The session that reads this queue. The backlog of a shared group has none.
+    pub fn by_queue(&self, queue: &QueueKey) -> Option<Arc<SessionHandle>> {
+        self.by_client(queue.client()?.as_str())
     }
 
     pub fn by_id(&self, id: HandleId) -> Option<Arc<SessionHandle>> {

@@ -13,10 +13,11 @@ use super::backlog_memory::BacklogShare;
 use super::connection_metrics::ConnectionMetrics;
 use super::credit::Credit;
 use super::delayed::DelayedMessages;
+use super::group_leases::GroupLeases;
 use super::live_topics::LiveTopics;
 use super::out_buffer::{MAX_COPIED_PAYLOAD_BYTES, OutBuffer};
 use super::packet_ids::{InFlight, PacketIds, Stage};
-use super::queue_cursor::{IDS_PER_RESERVATION, QueueCursor};
+use super::queue_cursor::QueueCursor;
 use super::socket::DirectSocket;
 use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages, pins_other_messages};
 use super::watermark::{Crossing, Watermark};
@@ -52,6 +53,8 @@ pub(super) struct WriteState {
     pub(super) delayed: Option<Box<DelayedMessages>>,
     /// The position in the session's queue, if it has one.
     pub(super) queue: Option<Box<QueueCursor>>,
+    /// Set in a cluster, from when the client joins a shared group until the outbox is closed.
+    pub(super) leases: Option<Box<GroupLeases>>,
     /// Set while retained messages are replayed: the topics that the replay must skip, because the
     /// client was sent a newer retained message for them.
     pub(super) live_topics: Option<Box<LiveTopics>>,
@@ -106,6 +109,7 @@ impl WriteState {
             aliases: Aliases::new(alias_max, config.topic_alias_min_bytes),
             delayed: None,
             queue: None,
+            leases: None,
             live_topics: None,
             unacked_group_messages: UnackedGroupMessages::default(),
             closing: false,
@@ -173,7 +177,9 @@ impl WriteState {
 
     fn update_backlog(&mut self) {
         let delayed = self.delayed.as_ref().map_or(0, |delayed| delayed.unreserved_bytes());
-        self.backlog.set(self.watermark.buffered() + delayed + self.unacked_group_messages.bytes());
+        let leased = self.leases.as_ref().map_or(0, |leases| leases.waiting_bytes());
+        let of_groups = leased + self.unacked_group_messages.bytes();
+        self.backlog.set(self.watermark.buffered() + delayed + of_groups);
     }
 
     // === pausing the queue after the connection was non-writable (DEV-3) ===
@@ -271,7 +277,10 @@ impl WriteState {
 
     /// Whether there is work for the writer task.
     pub(super) fn has_work(&self) -> bool {
-        self.has_output() || self.should_read_queue() || self.can_send_delayed()
+        self.has_output()
+            || self.should_read_queue()
+            || self.can_send_delayed()
+            || self.leases.as_ref().is_some_and(|leases| self.can_send_lease(leases))
     }
 
     /// Allocates another range of packet IDs when few are left. The caller must store the result
@@ -279,16 +288,20 @@ impl WriteState {
     pub(super) fn reserve_ids(&mut self) -> Option<IdReservation> {
         let cursor = self.queue.as_deref_mut()?;
         let first_seq = cursor.next_reservation()?;
+        if self.leases.as_ref().is_some_and(|leases| leases.is_resuming()) {
+            return None;
+        }
+        let size = cursor.reservation_size();
         let missing = cursor.missing_ids();
         // The new range must not overlap IDs that are reserved or in flight. If too few IDs are
         // free, postpone the reservation: acknowledgements free more IDs while the reserved ones
         // are used up. Do not postpone it if the next message has no ID, or delivery would stall.
-        let taken = cursor.unused_ids() as usize + self.ids.len();
-        let ids_are_scarce = taken + usize::from(IDS_PER_RESERVATION) > usize::from(u16::MAX);
+        let taken = cursor.unused_ids() as usize + self.ids.taken();
+        let ids_are_scarce = taken + usize::from(size) > usize::from(u16::MAX);
         if ids_are_scarce && cursor.unused_ids() > 0 && missing.is_none() {
             return None;
         }
-        let count = missing.unwrap_or(IDS_PER_RESERVATION).min(IDS_PER_RESERVATION);
+        let count = missing.unwrap_or(size).min(size);
         let (first_id, count) = self.ids.allocate_range(count)?;
         let range = PacketIdRange { first_seq, first_id, count };
         cursor.reservation_started(range);
@@ -508,6 +521,9 @@ impl WriteState {
         if std::mem::replace(&mut self.closing, true) {
             return;
         }
+        if let Some(leases) = self.leases.take() {
+            leases.close();
+        }
         if let Some(mut delayed) = self.delayed.take() {
             delayed.keep_group_messages(|topic| {
                 self.count_dropped_topic(DropReason::SessionEnded, topic);
@@ -553,7 +569,10 @@ impl WriteState {
     /// Whether there is buffer space and credit for a QoS 1 or 2 message, and no delayed message
     /// has to be sent first.
     pub(super) fn has_capacity(&self) -> bool {
-        self.watermark.is_writable() && self.credit.left() > 0 && self.delayed_count() == 0
+        self.watermark.is_writable()
+            && self.credit.left() > 0
+            && self.ids.has_free()
+            && self.delayed_count() == 0
     }
 }
 

@@ -4,13 +4,14 @@
 //! record that an administrator creates to configure one or more groups. The REST API and the user
 //! documentation call it a "shared subscription". Some API fields and settings say "entity".
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sluice_delivery::SessionHandles;
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{Policy, SharedSubscription, Subscriptions};
 use sluice_security::ClientType;
-use sluice_storage::{QueueInspector, QueueKey};
+use sluice_storage::{Leases, QueueInspector, QueueKey};
 use sluice_telemetry::clock;
 
 use crate::dependencies::Dependencies;
@@ -121,6 +122,7 @@ pub struct Shares {
     subscriptions: Arc<Subscriptions>,
     session_handles: Arc<SessionHandles>,
     queues: Arc<dyn QueueInspector>,
+    leases: Option<Arc<dyn Leases>>,
     tables: TableWriter,
 }
 
@@ -130,6 +132,7 @@ impl Shares {
             subscriptions: Arc::clone(&dependencies.subscriptions),
             session_handles: Arc::clone(&dependencies.session_handles),
             queues: Arc::clone(&dependencies.queues.inspect),
+            leases: dependencies.leases.clone(),
             tables: TableWriter::new(dependencies),
         })
     }
@@ -198,7 +201,11 @@ impl Shares {
 
     /// Returns the shared groups of the cluster with their members and the number of waiting
     /// messages.
-    pub fn groups(&self) -> Vec<GroupView> {
+    pub async fn groups(&self) -> Vec<GroupView> {
+        let in_cluster = match &self.leases {
+            Some(leases) => leases.backlogs().await,
+            None => BTreeMap::new(),
+        };
         let shares = self.subscriptions.shared();
         let groups = self.subscriptions.groups().into_iter();
         let group_view = |(filter, members): (TopicFilter, Vec<_>)| {
@@ -219,14 +226,17 @@ impl Shares {
                 })
             };
             let name: Arc<str> = Arc::from(filter.as_str());
-            // A group has at most one backlog, which can be stored under either key.
+            let counted = in_cluster.get(&name).copied();
+            // On a single node, a group has at most one backlog, under either key.
             let backlogs =
                 [QueueKey::DeviceGroup(Arc::clone(&name)), QueueKey::ApplicationGroup(name)];
             GroupView {
                 policy: shares.policy(&filter),
                 share: shares.find(&filter),
                 members: members.into_iter().filter_map(member_view).collect(),
-                waiting: backlogs.iter().map(|backlog| self.queues.depth(backlog)).sum(),
+                waiting: counted.unwrap_or_else(|| {
+                    backlogs.iter().map(|backlog| self.queues.depth(backlog)).sum()
+                }),
                 filter,
             }
         };
