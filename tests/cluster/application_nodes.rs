@@ -158,6 +158,34 @@ fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
     }
 }
 
+/// SHR-4: a large backlog overflows into a topic, and comes back in order, with later messages
+/// behind it. The topic is deleted with the group.
+#[test]
+fn the_overflow_of_a_group_survives_a_crash_and_keeps_its_order() {
+    let Some(services) = services() else { return };
+    let prefix = services.prefix();
+    let Some(mut nodes) = nodes(&prefix) else { return };
+    let mut member = Client::connect(&nodes[1], &app());
+    member.subscribe("$share/g/t", 1);
+    member.disconnect();
+    let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
+    let payload = |number: usize| format!("{number:60000}");
+    (0..250).for_each(|number| _ = publisher.publish("t", payload(number), 1));
+    let topics = || application_topics(services.kafka(), &prefix);
+    nodes[1].eventually("the group has a topic", |_| topics().len() == 2);
+    nodes[0].kill();
+    let mut member = Client::connect(&nodes[1], &app());
+    for number in 0..300 {
+        assert_eq!(member.recv_and_ack().payload().trim(), number.to_string());
+        if number < 50 {
+            publisher.publish("t", payload(250 + number), 1);
+        }
+    }
+    member.disconnect();
+    Client::connect(&nodes[1], &Connect::v5("mover/1").user("app")).disconnect();
+    nodes[1].eventually("the topics are deleted", |_| topics().is_empty());
+}
+
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A Kafka consumer with the group ID of APPLICATION sessions. It does not join the group.

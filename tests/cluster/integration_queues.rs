@@ -1,22 +1,27 @@
 //! The queues of integrations, which store many messages in each Kafka record (docs/decisions/032).
 
+use std::future::ready;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
-use sluice_mqtt::ClientId;
+use sluice_cluster_queues::application::{DeliveryStates, ReaderId, TopicReaders, TopicState};
+use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    Epoch, IntegrationProgress, QueueAppend, QueueHandles, QueueKey, RetentionLimits,
+    AppendOutcome, BatchBuilder, BoxFuture, Epoch, Incarnation, IntegrationProgress,
+    LogIncarnation, LogOffset, MessageRef, PacketIdRange, Position, QueueEntry, QueueKey,
+    RetentionLimits, SourceId, StorageError, pending_append,
 };
-use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaConfig, KafkaSettings, Redis};
-use sluice_storage_testing::contract::{FIRST, batch_of};
+use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaConfig, KafkaSettings};
+use sluice_storage_testing::contract::{FIRST, batch_of, text};
+use tokio::time::Instant;
 
 use crate::application_nodes::{application_topics, committed_offset};
-use crate::redis_helpers::{all, copy, texts, wait_until};
-use crate::redis_server::RedisServer;
 use crate::services::services;
 
 const KEEP_EVERYTHING: RetentionLimits =
@@ -30,17 +35,53 @@ fn numbers(range: Range<u64>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
+fn entry(offset: u64, payload: &str) -> QueueEntry {
+    let position = Position { partition: 3, offset: LogOffset::new(offset) };
+    QueueEntry {
+        source: SourceId { incarnation: LogIncarnation::new(5), position, index: 0 },
+        message: MessageRef::new(batch_of("publisher", &[payload], None), 0),
+        delivery: Delivery { qos: QoS::ExactlyOnce, retain: false },
+        subscription_ids: Arc::from([]),
+        expires_at_ms: None,
+        group: None,
+    }
+}
+
+/// The delivery state of a test's only queue, in place of the queue log.
+#[derive(Default)]
+struct SavedState(Mutex<Vec<u8>>);
+
+impl DeliveryStates for SavedState {
+    fn claim(&self, reader: &ReaderId) -> BoxFuture<'static, Result<TopicState, StorageError>> {
+        let (queue, delivery) = (reader.queue.clone(), self.0.lock().clone());
+        Box::pin(ready(Ok(TopicState { queue, incarnation: FIRST, delivery, end: 1 })))
+    }
+
+    fn save(
+        &self,
+        _reader: &ReaderId,
+        delivery: Vec<u8>,
+        _end: u64,
+    ) -> BoxFuture<'static, Result<(), StorageError>> {
+        *self.0.lock() = delivery;
+        Box::pin(ready(Ok(())))
+    }
+
+    fn remove(&self, _queue: &QueueKey, _incarnation: Incarnation) {
+        self.0.lock().clear();
+    }
+}
+
 struct Cluster {
     settings: KafkaSettings,
-    redis: Redis,
-    server: RedisServer,
-    /// Creates the topic of the publish log, from which new topics take their replica count.
+    state: Arc<SavedState>,
+    /// Creates the topic of the control log, from which new topics take their replica count.
     _kafka: Kafka,
 }
 
 struct Node {
-    queues: QueueHandles,
-    _logs: ApplicationLogs,
+    queues: Arc<dyn TopicReaders>,
+    logs: ApplicationLogs,
 }
 
 impl Cluster {
@@ -48,18 +89,15 @@ impl Cluster {
         let services = services()?;
         let (servers, prefix) = (services.kafka().to_owned(), services.prefix());
         let settings = KafkaSettings::new(KafkaConfig { servers, prefix, ..Default::default() });
-        let server = RedisServer::start();
-        let redis = Redis::connect(server.settings()).await.unwrap();
         let for_kafka = settings.clone();
         let kafka = tokio::task::spawn_blocking(move || Kafka::open(for_kafka));
-        Some(Self { settings, redis, server, _kafka: kafka.await.unwrap().unwrap() })
+        Some(Self { settings, state: Arc::default(), _kafka: kafka.await.unwrap().unwrap() })
     }
 
     fn node(&self) -> Node {
-        let (states, devices) = (self.redis.delivery_states(), self.redis.queues());
         let runtime = tokio::runtime::Handle::current();
-        let logs = ApplicationLogs::open(self.settings.clone(), states, devices, runtime).unwrap();
-        Node { queues: logs.queues(), _logs: logs }
+        let logs = ApplicationLogs::open(self.settings.clone(), runtime).unwrap();
+        Node { queues: logs.topics().readers(Arc::clone(&self.state) as _), logs }
     }
 
     /// Starts a node that takes over the integration.
@@ -94,7 +132,7 @@ impl Cluster {
         let topic = self.topic();
         for number in numbers {
             let batch = batch_of("publisher", &[&number.to_string()], None);
-            // The format version, the same `SourceId` as in `redis_helpers::copy` (four bytes),
+            // The format version, the same `SourceId` as in `entry` (four bytes),
             // QoS 1, no retain flag, no subscription IDs, no expiry, and the length of the batch.
             let fields = [1, 5, 3, number, 0, 1, 0, 0, 0, batch.body().len() as u8];
             let payload = [&fields[..], batch.body()].concat();
@@ -106,31 +144,45 @@ impl Cluster {
 
 impl Node {
     async fn open(&self, epoch: u64) {
-        self.queues.integration.open_with_epoch(&queue(), FIRST, Epoch::new(epoch)).await.unwrap();
+        self.queues.open_with_epoch(&queue(), FIRST, Epoch::new(epoch)).await.unwrap();
     }
 
     async fn append(&self, numbers: Range<u64>) {
-        let entries = numbers.flat_map(|n| copy(&queue(), n, &n.to_string()).entries).collect();
-        let append = QueueAppend { queue: queue(), incarnation: FIRST, entries };
-        self.queues.append.append(vec![append]).await.unwrap();
+        self.store(&Vec::from_iter(numbers.map(|n| entry(n, &n.to_string())))).await;
+    }
+
+    async fn store(&self, entries: &[QueueEntry]) {
+        self.logs.append_unrouted(&queue(), FIRST, entries).await.unwrap();
+    }
+
+    /// The sequence numbers and payloads of all unsent messages.
+    async fn all(&self) -> Vec<(u64, String)> {
+        let (mut after, mut found) = (0, Vec::new());
+        loop {
+            let page = self.queues.read(&queue(), FIRST, after, 50, 1 << 20).await.unwrap();
+            let Some(last) = page.messages.last() else { return found };
+            after = last.seq;
+            found.extend(page.messages.iter().map(|read| (read.seq, text(&read.message))));
+        }
+    }
+
+    async fn texts(&self) -> Vec<String> {
+        self.all().await.into_iter().map(|(_, text)| text).collect()
     }
 
     async fn progress(&self) -> IntegrationProgress {
-        self.queues.integration.apply_retention(&queue(), FIRST, KEEP_EVERYTHING).await.unwrap()
+        self.queues.apply_retention(&queue(), FIRST, KEEP_EVERYTHING).await.unwrap()
     }
 
     async fn lag_and_lost(&self) -> (u64, u64) {
         let progress = self.progress().await;
-        self.queues.integration.flush_position(&queue(), FIRST).await.unwrap();
-        (
-            self.queues.integration.count_from(&queue(), FIRST, progress.position).unwrap(),
-            progress.lost,
-        )
+        self.queues.flush_position(&queue(), FIRST).await.unwrap();
+        (self.queues.count_from(&queue(), FIRST, progress.position).unwrap(), progress.lost)
     }
 
     async fn move_to(&self, position: u64) {
-        self.queues.integration.set_position(&queue(), FIRST, position);
-        self.queues.integration.flush_position(&queue(), FIRST).await.unwrap();
+        self.queues.set_position(&queue(), FIRST, position);
+        self.queues.flush_position(&queue(), FIRST).await.unwrap();
     }
 }
 
@@ -140,63 +192,21 @@ async fn another_node_resumes_inside_a_pack_with_the_same_sequence_numbers() {
     let Some(cluster) = Cluster::start().await else { return };
     let old = cluster.owner(1).await;
     old.append(0..3000).await;
-    let before = all(&*old.queues.integration, &queue()).await;
+    let before = old.all().await;
     old.move_to(before[2600].0).await;
 
     let new = cluster.owner(2).await;
     assert_eq!(new.lag_and_lost().await, (400, 0));
     new.append(2000..3100).await;
-    assert_eq!(texts(&*new.queues.integration, &queue()).await, numbers(2600..3100));
-    let after = all(&*new.queues.integration, &queue()).await;
+    assert_eq!(new.texts().await, numbers(2600..3100));
+    let after = new.all().await;
     assert_eq!(after[..400], before[2600..]);
     new.move_to(after[499].0 + 1).await;
     assert_eq!(new.lag_and_lost().await, (0, 0));
 
-    new.move_to(new.queues.integration.find_by_time(&queue(), FIRST, 0).await.unwrap()).await;
+    new.move_to(new.queues.find_by_time(&queue(), FIRST, 0).await.unwrap()).await;
     let rewound = cluster.owner(3).await;
-    assert_eq!(
-        all(&*rewound.queues.integration, &queue()).await,
-        [&before[..2600], &after].concat()
-    );
-}
-
-/// INT-1, APP-3: duplicates count towards the size limit, so they would push out unsent messages.
-#[tokio::test]
-async fn a_node_skips_most_messages_that_another_node_has_stored() {
-    let Some(cluster) = Cluster::start().await else { return };
-    let payload = |number: u64| format!("{number:10000}");
-    for queue in [queue(), QueueKey::Application(ClientId::new("backend"))] {
-        let append = async |node: &Node, numbers: Range<u64>| {
-            let entries = numbers.flat_map(|n| copy(&queue, n, &payload(n)).entries).collect();
-            let append = QueueAppend { queue: queue.clone(), incarnation: FIRST, entries };
-            node.queues.append.append(vec![append]).await.unwrap();
-        };
-        let (owner, other) = (cluster.node(), cluster.node());
-        owner.queues.integration.open_with_epoch(&queue, FIRST, Epoch::new(1)).await.unwrap();
-        append(&owner, 0..1000).await;
-        // The other node overtakes the owner in small steps. Then the owner catches up in one.
-        for first in (0..2000).step_by(20) {
-            append(&other, first..first + 20).await;
-        }
-        append(&owner, 1000..2010).await;
-        let stored = owner.queues.inspect.depth(&queue);
-        assert!((2010..2600).contains(&stored), "{queue} has {stored} messages");
-        assert!(
-            texts(&*owner.queues.integration, &queue).await.into_iter().eq((0..2010).map(payload))
-        );
-    }
-}
-
-#[tokio::test]
-async fn a_node_that_does_not_run_an_integration_appends_only_missing_messages() {
-    let Some(cluster) = Cluster::start().await else { return };
-    let (owner, other) = (cluster.owner(1).await, cluster.node());
-    owner.append(0..10).await;
-    other.append(0..5).await;
-    owner.append(10..20).await;
-    other.append(5..30).await;
-    assert_eq!(owner.lag_and_lost().await, (30, 0));
-    assert_eq!(texts(&*owner.queues.integration, &queue()).await, numbers(0..30));
+    assert_eq!(rewound.all().await, [&before[..2600], &after].concat());
 }
 
 /// INT-4: the nodes take turns, so each writes its pack without knowing of the previous pack.
@@ -208,19 +218,19 @@ async fn lag_and_drops_are_exact_if_several_nodes_append() {
         node.append(10 * pack..10 * pack + 10).await;
     }
     assert_eq!(nodes[0].lag_and_lost().await, (120, 0));
-    nodes[0].move_to(all(&*nodes[0].queues.integration, &queue()).await[13].0).await;
+    nodes[0].move_to(nodes[0].all().await[13].0).await;
 
     cluster.delete_below(5).await;
     let owner = cluster.owner(2).await;
     assert_eq!(owner.lag_and_lost().await, (70, 37));
-    assert_eq!(texts(&*owner.queues.integration, &queue()).await, numbers(50..120));
+    assert_eq!(owner.texts().await, numbers(50..120));
 
     cluster.delete_below(12).await;
     let owner = cluster.owner(3).await;
     assert_eq!(owner.lag_and_lost().await, (0, 70));
     owner.append(120..125).await;
     assert_eq!(owner.lag_and_lost().await, (5, 70));
-    assert_eq!(texts(&*owner.queues.integration, &queue()).await, numbers(120..125));
+    assert_eq!(owner.texts().await, numbers(120..125));
 }
 
 /// INT-4: the integration has read only small messages, but its backlog consists of large ones.
@@ -229,14 +239,10 @@ async fn the_size_of_a_backlog_includes_messages_that_were_never_read() {
     let Some(cluster) = Cluster::start().await else { return };
     let nodes = [cluster.owner(1).await, cluster.node()];
     nodes[0].append(0..10).await;
-    nodes[0].move_to(all(&*nodes[0].queues.integration, &queue()).await[9].0 + 1).await;
+    nodes[0].move_to(nodes[0].all().await[9].0 + 1).await;
     assert_eq!(nodes[0].progress().await.unsent_bytes, 0);
     let append_100_kb = async |node: &Node, number| {
-        node.queues
-            .append
-            .append(vec![copy(&queue(), number, &"x".repeat(100_000))])
-            .await
-            .unwrap();
+        node.store(&[entry(number, &"x".repeat(100_000))]).await;
     };
     // Rounded down to 10 kB, because the size includes headers.
     let unsent_kb = async |node: &Node| node.progress().await.unsent_bytes / 10_000 * 10;
@@ -260,7 +266,7 @@ async fn a_restarted_integration_reads_from_its_position() {
     node.append(0..20_000).await;
     for _ in 0..20 {
         node.open(1).await;
-        let page = node.queues.integration.read(&queue(), FIRST, 0, 1, 1).await.unwrap();
+        let page = node.queues.read(&queue(), FIRST, 0, 1, 1).await.unwrap();
         assert_eq!(page.messages[0].message.view().payload, b"0");
     }
 }
@@ -272,7 +278,7 @@ async fn packs_that_are_removed_ahead_of_the_reader_are_counted_in_messages() {
     let node = cluster.owner(1).await;
     node.append(0..100_000).await;
     cluster.delete_below(35).await;
-    let read = all(&*node.queues.integration, &queue()).await.len() as u64;
+    let read = node.all().await.len() as u64;
     assert!(read < 100_000);
     assert_eq!(node.progress().await.lost, 100_000 - read);
 }
@@ -287,11 +293,7 @@ async fn the_drops_of_a_paused_integration_are_counted_once() {
     }
     for deleted in [0, 3, 6] {
         cluster.delete_below(deleted as i64).await;
-        node.queues
-            .integration
-            .read(&queue(), FIRST, node.progress().await.position - 1, 1, 1)
-            .await
-            .unwrap();
+        node.queues.read(&queue(), FIRST, node.progress().await.position - 1, 1, 1).await.unwrap();
         assert_eq!(node.lag_and_lost().await, (90 - 10 * deleted, 10 * deleted));
     }
     node.open(2).await;
@@ -308,34 +310,79 @@ async fn single_messages_of_earlier_builds_keep_their_sequence_numbers() {
     cluster.delete_below(2).await;
 
     let node = cluster.owner(2).await;
-    assert_eq!(texts(&*node.queues.integration, &queue()).await, numbers(2..5));
+    assert_eq!(node.texts().await, numbers(2..5));
     node.append(5..10).await;
     cluster.append_singles(10..12);
     assert_eq!(node.lag_and_lost().await, (10, 1));
-    assert_eq!(texts(&*node.queues.integration, &queue()).await, numbers(2..12));
-    let messages = all(&*node.queues.integration, &queue()).await;
+    assert_eq!(node.texts().await, numbers(2..12));
+    let messages = node.all().await;
     assert_eq!((messages[0].0, messages[2].0), (3, 5));
-    assert_eq!(node.queues.integration.find_by_time(&queue(), FIRST, 0).await.unwrap(), 3);
+    assert_eq!(node.queues.find_by_time(&queue(), FIRST, 0).await.unwrap(), 3);
 }
 
 #[tokio::test]
-async fn an_integration_resumes_at_its_first_unfinished_pack_if_redis_loses_its_position() {
+async fn the_first_unfinished_pack_is_committed_to_kafka() {
     let Some(cluster) = Cluster::start().await else { return };
     let old = cluster.owner(1).await;
     for pack in 0..3 {
         old.append(10 * pack..10 * pack + 10).await;
     }
-    let messages = all(&*old.queues.integration, &queue()).await;
+    let messages = old.all().await;
     let KafkaConfig { servers, prefix, .. } = &cluster.settings.config;
     for (last_sent, offset) in [(9, 1), (28, 2)] {
-        wait_until("the commit", async || {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while committed_offset(servers, prefix, &cluster.topic()) != Some(Offset::Offset(offset)) {
+            assert!(Instant::now() < deadline, "offset {offset} was not committed");
             old.move_to(messages[last_sent].0 + 1).await;
-            committed_offset(servers, prefix, &cluster.topic()) == Some(Offset::Offset(offset))
-        })
-        .await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
-    cluster.server.command(&["FLUSHALL"]);
-    let new = cluster.owner(2).await;
-    assert_eq!(new.lag_and_lost().await, (10, 0));
-    assert_eq!(all(&*new.queues.integration, &queue()).await, messages[20..]);
+}
+
+/// INT-2: a rewind makes an integration resend its messages from a given time. It uses the time at
+/// which a message was received, not appended. So if a failover has appended a message twice, the
+/// rewind begins at the first copy.
+#[tokio::test]
+async fn a_rewind_finds_messages_by_receive_time() {
+    let Some(cluster) = Cluster::start().await else { return };
+    let node = cluster.owner(1).await;
+    let start_ms = sluice_telemetry::clock::wall_ms() - 60_000;
+    let example = batch_of("publisher", &["text"], None);
+    let received = |offset| {
+        let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), start_ms + offset);
+        batch.push(&example.view(0));
+        QueueEntry { message: MessageRef::new(batch.finish(), 0), ..entry(offset, "") }
+    };
+    node.store(&[10, 20, 10, 20, 30].map(received)).await;
+    let page = node.queues.read(&queue(), FIRST, 0, 10, 1 << 20).await.unwrap();
+    let (first, end) = (page.messages[0].seq, page.next_seq);
+    for (since_ms, seq) in
+        [(0, first), (start_ms + 20, first + 1), (start_ms + 21, first + 4), (start_ms + 31, end)]
+    {
+        assert_eq!(node.queues.find_by_time(&queue(), FIRST, since_ms).await.unwrap(), seq);
+    }
+}
+
+/// APP-2: a connection that uses packet IDs reserved by the previous connection saves nothing when
+/// it sends messages. If its node crashes, these messages must still be resent with DUP, so the
+/// final send position (`sent_below`) that the previous connection saved must no longer apply.
+#[tokio::test]
+async fn the_final_send_position_of_an_application_log_is_used_only_once() {
+    let Some(cluster) = Cluster::start().await else { return };
+    let queue = QueueKey::Application(ClientId::new("a"));
+    let sent_below = async |node: &Node, epoch| {
+        node.queues.open_with_epoch(&queue, FIRST, Epoch::new(epoch)).await.unwrap().sent_below
+    };
+    let node = cluster.node();
+    sent_below(&node, 1).await;
+    let entries = Vec::from_iter((0..10).map(|number| entry(number, "")));
+    node.logs.append_unrouted(&queue, FIRST, &entries).await.unwrap();
+    let (callback, mut reserved) = pending_append();
+    let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: 1024 };
+    node.queues.reserve_ids(&queue, FIRST, range, callback, 0);
+    assert!(matches!(reserved.outcome().await, AppendOutcome::Stored(_)));
+    node.queues.close(&queue, FIRST, 4);
+    assert_eq!(sent_below(&node, 2).await, 4);
+    // Assume that the second connection sends the messages from 4 to 10, and its node crashes.
+    assert_eq!(sent_below(&cluster.node(), 3).await, 11, "all messages may have been sent");
 }

@@ -435,7 +435,6 @@ mod tests {
     use sluice_mqtt::{ClientId, QoS};
     use sluice_storage::{
         AppendCallback, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
-        Resolver,
     };
     use sluice_storage_testing::contract::{batch_of, text};
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -582,10 +581,6 @@ mod tests {
 
         fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
             self.0.observe(table, observer);
-        }
-
-        fn set_resolver(&self, table: Table, resolver: Resolver) {
-            self.0.set_resolver(table, resolver);
         }
     }
 

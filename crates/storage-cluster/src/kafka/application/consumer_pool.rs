@@ -24,7 +24,7 @@ use crate::kafka::KafkaSettings;
 use crate::kafka::health::{HealthCallbacks, KafkaHealth, unavailable};
 use crate::kafka::scan::{is_unsupported, unreadable, watermarks, watermarks_or_give_up};
 
-/// The indexes of the consumers that read the logs of clients and shared groups.
+/// The indexes of the consumers that read the logs of clients.
 const CLIENT_CONSUMERS: Range<usize> = 0..4;
 /// Integrations have their own consumers, which prefetch more. There must be at least two, for
 /// [`ConsumerPool::open_replacement`].
@@ -42,12 +42,12 @@ pub(super) struct ConsumerPool {
     /// A separate consumer for metadata requests and offset commits. An offset commit in progress
     /// would delay the start of a [`LogStream`] on the same consumer.
     control: Arc<SharedConsumer>,
-    /// A separate consumer for [`Self::look_up`]. The topic may already be assigned to one of
+    /// A separate consumer for [`Self::scan`]. The topic may already be assigned to one of
     /// `consumers`, and cannot be assigned to it twice.
     lookup: Arc<SharedConsumer>,
     /// Held during a lookup.
     lookup_lock: Mutex<()>,
-    /// Selects the consumer for the next stream of a client or group, round-robin.
+    /// Selects the consumer for the next stream of a client, round-robin.
     next_consumer: AtomicUsize,
     /// How long to wait for a new topic to become readable, or for the list of all topics.
     command_timeout: Duration,
@@ -60,8 +60,6 @@ pub(super) struct LogBounds {
     pub(super) low: u64,
     /// One past the last record.
     pub(super) end: u64,
-    /// The position that the consumer group has committed.
-    pub(super) committed: u64,
 }
 
 impl ConsumerPool {
@@ -125,7 +123,7 @@ impl ConsumerPool {
     /// Returns the bounds of a topic. Blocks until the topic can be read, or until a timeout.
     pub(super) fn bounds(&self, topic: &str) -> Result<LogBounds, StorageError> {
         let (low, end) = watermarks(self.control.client(), topic, 0, self.command_timeout)?;
-        Ok(self.bounds_with_committed(topic, low, end))
+        Ok(LogBounds { low: low + 1, end: end + 1 })
     }
 
     /// Like [`Self::bounds`], but returns `None` if the topic is deleted. A new topic can look like
@@ -146,12 +144,7 @@ impl ConsumerPool {
             return Ok(None);
         }
         let (low, end) = offsets?;
-        Ok(Some(self.bounds_with_committed(topic, low, end)))
-    }
-
-    /// Converts Kafka offsets to record numbers, and adds the committed position. Blocks.
-    fn bounds_with_committed(&self, topic: &str, low: u64, end: u64) -> LogBounds {
-        LogBounds { low: low + 1, end: end + 1, committed: self.committed(topic) }
+        Ok(Some(LogBounds { low: low + 1, end: end + 1 }))
     }
 
     /// The number of the first record whose timestamp is `time_ms` or later. Blocks.
@@ -171,11 +164,6 @@ impl ConsumerPool {
         }
     }
 
-    /// The number of the last record that was appended, or 0 if there is none. Blocks.
-    pub(super) fn newest_record(&self, topic: &str) -> Result<u64, StorageError> {
-        Ok(watermarks(self.control.client(), topic, 0, METADATA_TIMEOUT)?.1)
-    }
-
     /// Reads the existing records with these numbers, and applies `extract` to each. Stops early at
     /// a record that is damaged or was just removed. Blocks.
     pub(super) fn look_up<T>(
@@ -185,51 +173,54 @@ impl ConsumerPool {
         extract: impl Fn(Record) -> T,
     ) -> Result<Vec<T>, StorageError> {
         let (low, end) = watermarks(self.lookup.client(), topic, 0, METADATA_TIMEOUT)?;
-        let mut unread = numbers.start.max(low + 1)..numbers.end.min(end + 1);
+        let existing = numbers.start.max(low + 1)..numbers.end.min(end + 1);
         let mut found = Vec::new();
+        let scanned = self.scan(topic, existing, |record| {
+            found.push(extract(record));
+            true
+        });
+        match scanned {
+            Ok(()) | Err(StorageError::Damaged(_)) => Ok(found),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Visits the records with these numbers, while `visit` returns `true`. Stops early at a record
+    /// that was just removed. Blocks.
+    pub(super) fn scan(
+        &self,
+        topic: &str,
+        mut unread: Range<u64>,
+        mut visit: impl FnMut(Record) -> bool,
+    ) -> Result<(), StorageError> {
         if unread.is_empty() {
-            return Ok(found);
+            return Ok(());
         }
         let _guard = self.lookup_lock.lock();
         let stream = self.open_stream_on(self.consumers.len(), topic, unread.start)?;
         let deadline = Instant::now() + METADATA_TIMEOUT;
-        while !unread.is_empty() {
+        let scanned = loop {
             match stream.next() {
                 Ok(NextRecord::Record(record)) if record.number == unread.start => {
                     unread.start += 1;
-                    found.push(extract(record));
+                    if !visit(record) || unread.is_empty() {
+                        break Ok(());
+                    }
                 }
-                Ok(NextRecord::Removed | NextRecord::Closed) | Err(_) => break,
+                Ok(NextRecord::Removed | NextRecord::Closed) => break Ok(()),
+                Err(error) => break Err(error),
                 Ok(NextRecord::Record(_) | NextRecord::None) if Instant::now() > deadline => {
-                    stream.close();
-                    let text = format!("timed out reading topic {topic}");
-                    return Err(StorageError::Unavailable(text));
+                    break Err(StorageError::Unavailable(format!(
+                        "timed out reading topic {topic}"
+                    )));
                 }
                 // The record was fetched for an earlier lookup.
                 Ok(NextRecord::Record(_)) => {}
                 Ok(NextRecord::None) => std::thread::sleep(LOOKUP_POLL_INTERVAL),
             }
-        }
+        };
         stream.close();
-        Ok(found)
-    }
-
-    /// The position that the consumer group has committed, as a record number. Returns 1 if there
-    /// is none, or if it cannot be read.
-    fn committed(&self, topic: &str) -> u64 {
-        let mut list = TopicPartitionList::new();
-        list.add_partition(topic, 0);
-        match self.control.committed_offsets(list, METADATA_TIMEOUT) {
-            Ok(committed) => match committed.elements().first().map(|partition| partition.offset())
-            {
-                Some(Offset::Offset(offset)) => u64::try_from(offset).unwrap_or(0) + 1,
-                Some(_) | None => 1,
-            },
-            Err(error) => {
-                tracing::info!(topic, %error, "cannot read the committed offset of a topic");
-                1
-            }
-        }
+        scanned
     }
 
     /// The names of all topics in Kafka. Blocks.
@@ -444,7 +435,7 @@ mod tests {
             mock.create_topic("new", 1, 1).expect("creates a topic");
             bounds.join().expect("no panic")
         });
-        let expected = LogBounds { low: 1, end: 1, committed: 1 };
+        let expected = LogBounds { low: 1, end: 1 };
         assert_eq!(bounds.expect("can be read"), expected);
     }
 
@@ -461,7 +452,7 @@ mod tests {
             created.call_once(|| mock.create_topic("new", 1, 1).expect("creates a topic"));
             false
         });
-        let expected = LogBounds { low: 1, end: 1, committed: 1 };
+        let expected = LogBounds { low: 1, end: 1 };
         assert_eq!(bounds.expect("can be read"), Some(expected));
     }
 

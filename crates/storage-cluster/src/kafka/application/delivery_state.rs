@@ -2,7 +2,7 @@
 //! Messages are identified by [sequence numbers](super::numbering), derived from Kafka offsets.
 //!
 //! After a failover, another node may have appended some messages again. Each record has a source:
-//! the position of its message in the publish log. Sources normally increase, so a record whose
+//! the position of its message in the queue log. Sources normally increase, so a record whose
 //! source is not above all earlier ones is skipped as a duplicate. This depends only on the
 //! contents of the application log, so all readers skip the same records.
 //!
@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use sluice_cluster_queues::application::FORWARDED;
 use sluice_mqtt::PacketId;
 use sluice_storage::{Incarnation, PacketIdRange, QueueState, SeqSet, SourceId, StorageError};
 
@@ -23,8 +24,6 @@ use crate::kafka::format::{damaged, decode_state, encode_state};
 
 /// [`DeliveryState::window`] is not compacted while it has fewer records than this.
 const MIN_RECORDS_TO_COMPACT: usize = 1024;
-/// With more acknowledged ranges than this, a state [is fragmented](DeliveryState::is_fragmented).
-const MAX_UNFRAGMENTED_RANGES: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DeliveryState {
@@ -43,8 +42,7 @@ pub(super) struct DeliveryState {
     /// The smallest length of `window` since it was last compacted.
     min_window_len: usize,
     /// Acknowledged sequence numbers from `acked_below` on. There can be millions, because
-    /// `acked_below` cannot pass a message that no member of a group is authorized to receive, nor
-    /// a record that this node has not read.
+    /// `acked_below` cannot pass a message that the client leaves unacknowledged.
     acked: SeqSet,
     /// Unacknowledged sequence numbers whose PUBREC has arrived.
     pubrecs: BTreeSet<u64>,
@@ -68,7 +66,7 @@ struct ReadRecord {
     source: SourceId,
 }
 
-/// The part of a [`DeliveryState`] that is stored in Redis.
+/// The part of a [`DeliveryState`] that is saved.
 #[derive(Serialize, Deserialize)]
 struct StoredState {
     acked_below: u64,
@@ -172,22 +170,6 @@ impl DeliveryState {
         discarded
     }
 
-    /// Whether the acknowledged records form many separate ranges. This happens on a node that
-    /// removes records without reading them, because each duplicate leaves a gap.
-    pub(super) fn is_fragmented(&self) -> bool {
-        self.acked.range_count() > MAX_UNFRAGMENTED_RANGES
-    }
-
-    /// Advances `acked_below` to that of `other`, if it is higher. `other` is another node's state
-    /// of the same log.
-    pub(super) fn advance_to(&mut self, other: &Self) {
-        let skips_unread = other.acked_below > self.read_below;
-        self.discard_below(other.acked_below);
-        if skips_unread {
-            self.last_source = other.last_source;
-        }
-    }
-
     /// Skips the unread records below `seq`. Returns how many of them were not acknowledged.
     fn skip_unread(&mut self, seq: u64) -> u64 {
         let from = self.read_below;
@@ -208,12 +190,6 @@ impl DeliveryState {
         }
         self.advance();
         removed
-    }
-
-    /// The first record from `seq` on that is not acknowledged, or was never read. A reader must
-    /// not skip unread records, because it needs their sources to recognize duplicates.
-    pub(super) fn next_to_read(&self, seq: u64) -> u64 {
-        self.acked.next_missing(seq.max(self.acked_below)).min(self.read_below).max(seq)
     }
 
     /// Sets the position of an integration: everything below `seq` was sent. The position may move
@@ -325,6 +301,9 @@ impl DeliveryState {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, StorageError> {
+        if value.is_empty() {
+            return Ok(Self::new());
+        }
         let (stored, marks) = decode_with_marks(value)?;
         let decode_range = |(first_seq, first_id, count)| {
             let first_id =
@@ -367,9 +346,12 @@ fn decode_with_marks(value: &[u8]) -> Result<(StoredState, Option<[Mark; 2]>), S
 }
 
 /// Whether a record is new rather than a duplicate. `last` is the source of the last new record.
-/// Positions from different incarnations of the publish log cannot be compared.
-pub(super) fn is_new_record(source: SourceId, last: Option<SourceId>) -> bool {
-    last.is_none_or(|last| last.incarnation != source.incarnation || last < source)
+/// Earlier releases wrote positions of the publish log, which cannot be compared across its
+/// incarnations.
+fn is_new_record(source: SourceId, last: Option<SourceId>) -> bool {
+    last.is_none_or(|last| {
+        last < source || ![source.incarnation, FORWARDED].contains(&last.incarnation)
+    })
 }
 
 #[cfg(test)]
@@ -491,7 +473,6 @@ mod tests {
         assert_eq!((state.acked_below(), state.depth(2 * HUGE_NUMBER + 1)), (2 * HUGE_NUMBER, 1));
     }
 
-    /// Only one node reads the backlog of a group. The others remove entries without reading them.
     #[test]
     fn consecutive_removals_do_not_grow_the_state() {
         let mut state = DeliveryState::new();
@@ -505,24 +486,14 @@ mod tests {
         assert!(format!("{loaded:?}").len() < 1000);
     }
 
-    /// Every even record is a duplicate of the one before it.
+    /// STO-14: the third record is from a suspended node of an earlier release.
     #[test]
-    fn advancing_to_the_state_of_another_node_prunes_acknowledged_ranges() {
-        let (mut reader, mut state) = (DeliveryState::new(), DeliveryState::new());
-        for seq in 1..1000_u64 {
-            if reader.register_record(seq, source(seq.div_ceil(2))).is_some() {
-                reader.remove_entries(&[seq]);
-                state.remove_entries(&[seq]);
-            }
-        }
-        state.remove_entries(&[1003]);
-        assert!(state.is_fragmented());
-        state.advance_to(&reader);
-        state.advance_to(&DeliveryState::new());
-        assert_eq!(state.acked.to_ranges(), [(1003, 1004)]);
-        assert_eq!(state.next_to_read(1), 1000);
-        assert_eq!(state.register_record(1000, source(500)), None, "a duplicate");
-        assert_eq!(state.register_record(1001, source(501)), Some(false));
+    fn forwarded_messages_rank_above_those_of_earlier_releases() {
+        let forwarded = |number| SourceId { incarnation: FORWARDED, ..source(number) };
+        let mut state = DeliveryState::new();
+        let log = (1..).zip([source(9), forwarded(1), source(9), forwarded(1), forwarded(2)]);
+        let delivered = log.filter(|(seq, source)| state.register_record(*seq, *source).is_some());
+        assert!(delivered.map(|(seq, _)| seq).eq([1, 2, 5]));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The log of one APPLICATION client, shared group or integration: a Kafka topic with its messages.
 //!
-//! The log keeps the client's delivery state in memory and saves it in Redis. Acknowledgements are
-//! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs, reserved packet IDs and
-//! removals are saved at once, because the caller waits for them.
+//! The log keeps the client's delivery state in memory and saves it in the queue log.
+//! Acknowledgements are collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs and reserved
+//! packet IDs are saved at once, because the caller waits for them.
 //!
 //! A *record number* is a Kafka offset plus 1. A *position* is the sequence number of the next
 //! message to read. The two differ only for integrations, whose records can hold many messages (see
@@ -14,24 +14,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_cluster_queues::application::{DeliveryStates, ReaderId};
 use sluice_storage::{
-    AppendCallback, AppendOutcome, AtomicEpoch, Incarnation, PacketIdRange, Page, Position,
-    QueueEntry, QueueKey, QueuedMessage, RetentionLimits, StorageError,
+    AppendCallback, AppendOutcome, AtomicEpoch, BoxFuture, Incarnation, PacketIdRange, Page,
+    Position, QueueEntry, QueueKey, QueuedMessage, RetentionLimits, StorageError,
 };
-use sluice_telemetry::{Direction, DropReason, FullQueue, Throttle, record_dropped, task};
+use sluice_telemetry::{Direction, DropReason, FullQueue, record_dropped, task};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::consumer_pool::{ConsumerPool, LogStream, NextRecord};
 use super::counts::MessageCounts;
 use super::delivery_state::DeliveryState;
-use super::duplicates::OtherWriters;
 use super::numbering::Numbering;
-use crate::redis::{DeliveryStateStore, SessionRef};
+use crate::kafka::threads::blocking;
 
 /// The interval between saves, unless a caller is waiting for one.
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
-/// The delay between retries while Redis is unavailable.
+/// The delay before a failed save is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The minimum time between two commits to Kafka's consumer group, except when a connection ends.
 const GROUP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,12 +39,6 @@ const GROUP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to poll a stream, in case a notification was missed.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// If at least this many acknowledged records follow, the reader skips them by opening a new
-/// stream. If there are fewer, it reads and discards them, because a new stream may have to wait
-/// for its consumer's current fetch request.
-const MIN_SEEK_RECORDS: u64 = 10_000;
-
-static DAMAGED_BACKLOG_LOG: Throttle = Throttle::per_minute();
 
 /// The callback and append ID of a caller that waits until a change is saved.
 type Waiter = (Arc<dyn AppendCallback>, u64);
@@ -72,12 +66,19 @@ struct ReadAhead {
 
 impl ReadAhead {
     /// Discards the messages up to `last_sent`, and later ones that were removed from the queue.
-    /// A shared group removes messages out of order: it skips a message that no connected member
-    /// is authorized to receive.
     fn discard_finished(&mut self, last_sent: u64, state: &DeliveryState) {
         self.messages.retain(|message| message.seq > last_sent && !state.is_acked(message.seq));
         self.last_sent = self.last_sent.max(last_sent);
     }
+}
+
+/// How this node's last append to a topic ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum WriteHealth {
+    #[default]
+    Unknown,
+    Working,
+    Failing,
 }
 
 pub(super) struct ApplicationLog {
@@ -92,7 +93,7 @@ pub(super) struct ApplicationLog {
     pub(super) state: Mutex<DeliveryState>,
     /// Used only for an integration. To hold both locks, take `state` first.
     pub(super) counts: Mutex<MessageCounts>,
-    pub(super) other_writers: Mutex<OtherWriters>,
+    pub(super) write_health: Mutex<WriteHealth>,
     pending_save: Mutex<PendingSave>,
     /// Starts the next save at once.
     save_now: Notify,
@@ -103,8 +104,6 @@ pub(super) struct ApplicationLog {
     read_ahead: tokio::sync::Mutex<ReadAhead>,
     /// The number of messages that retention has removed before they were delivered.
     pub(super) lost_to_retention: AtomicU64,
-    #[cfg(test)]
-    pub(super) records_read: AtomicU64,
     /// For an integration, the retention limits that were last applied to the topic.
     pub(super) limits: Mutex<Option<RetentionLimits>>,
 }
@@ -112,7 +111,7 @@ pub(super) struct ApplicationLog {
 /// Resources shared by all logs on a node.
 #[derive(Clone)]
 pub(super) struct LogContext {
-    pub(super) states: DeliveryStateStore,
+    pub(super) states: Arc<dyn DeliveryStates>,
     pub(super) consumers: Arc<ConsumerPool>,
     pub(super) runtime: tokio::runtime::Handle,
 }
@@ -123,8 +122,6 @@ enum PageFillResult {
     Done,
     /// Retention has removed the next records.
     Removed,
-    /// Many acknowledged records follow. The stream should continue at [`ReadAhead::next`].
-    Seek,
     /// The next record cannot be read.
     Damaged(StorageError),
     Closed,
@@ -141,27 +138,30 @@ impl ApplicationLog {
             epoch: AtomicEpoch::default(),
             end: AtomicU64::new(1),
             state: Mutex::new(DeliveryState::new()),
-            other_writers: Mutex::default(),
+            write_health: Mutex::default(),
             pending_save: Mutex::default(),
             save_now: Notify::new(),
             save_done: Notify::new(),
             stream: Mutex::new(None),
             read_ahead: tokio::sync::Mutex::default(),
             lost_to_retention: AtomicU64::new(0),
-            #[cfg(test)]
-            records_read: AtomicU64::new(0),
             limits: Mutex::default(),
         }
     }
 
-    fn session(&self) -> SessionRef {
+    pub(super) fn reader(&self) -> ReaderId {
         let epoch = self.epoch.load(Ordering::Acquire);
-        SessionRef { queue: self.queue.clone(), incarnation: self.incarnation, epoch }
+        ReaderId { queue: self.queue.clone(), incarnation: self.incarnation, epoch }
     }
 
     /// The position after the last message.
     pub(super) fn end(&self) -> u64 {
-        self.numbering.end(self.end.load(Ordering::Acquire))
+        self.numbering.end(self.end_record())
+    }
+
+    /// One past the number of the last record.
+    pub(super) fn end_record(&self) -> u64 {
+        self.end.load(Ordering::Acquire)
     }
 
     /// Advances the known end of the log to `end`, which is one past its last record number.
@@ -231,13 +231,6 @@ impl ApplicationLog {
                 // The messages before the damaged record can still be delivered.
                 PageFillResult::Damaged(_) if !read_ahead.messages.is_empty() => {}
                 PageFillResult::Damaged(error) => {
-                    // Clients and integrations report the error, but a shared group only retries.
-                    if self.queue.group_filter().is_some() && DAMAGED_BACKLOG_LOG.ready().is_some()
-                    {
-                        let offset = record_of(read_ahead.next).saturating_sub(1);
-                        let kafka_topic = &self.topic;
-                        tracing::error!(kafka_topic, offset, %error, "cannot read a group's backlog");
-                    }
                     // Fetch the record again for the next read. Another replica may have an intact
                     // copy, or retention may remove the record.
                     self.reopen_stream(consumers, &stream, read_ahead.next).await?;
@@ -246,10 +239,6 @@ impl ApplicationLog {
                 PageFillResult::Closed => return Err(StorageError::Fenced),
                 PageFillResult::Removed => {
                     stream = self.skip_removed(consumers, &stream, &mut read_ahead).await?;
-                    continue;
-                }
-                PageFillResult::Seek => {
-                    stream = self.reopen_stream(consumers, &stream, read_ahead.next).await?;
                     continue;
                 }
             }
@@ -288,10 +277,8 @@ impl ApplicationLog {
             };
             if self.numbering == Numbering::Packed {
                 self.counts.lock().register(record.summary());
-                self.extend_to(record.number + 1);
             }
-            #[cfg(test)]
-            self.records_read.fetch_add(1, Ordering::Relaxed);
+            self.extend_to(record.number + 1);
             let mut state = self.state.lock();
             for (source, mut message) in record.read_from(self.numbering, &mut read_ahead.next) {
                 if let Some(has_pubrec) = state.register_record(message.seq, source) {
@@ -299,11 +286,6 @@ impl ApplicationLog {
                     bytes += size(&message);
                     read_ahead.messages.push_back(message);
                 }
-            }
-            let next = state.next_to_read(read_ahead.next);
-            if next - read_ahead.next >= MIN_SEEK_RECORDS {
-                read_ahead.next = next;
-                return PageFillResult::Seek;
             }
         }
         PageFillResult::Done
@@ -369,13 +351,17 @@ impl ApplicationLog {
         let reason = DropReason::QueueLimitExceeded;
         record_dropped(reason, Direction::Outbound, self.queue.name(), "", count);
         if count > 0 {
-            let limit = match self.queue.group_filter() {
-                Some(_) => FullQueue::ApplicationGroup,
-                None if self.queue.is_integration() => FullQueue::Integration,
-                None => FullQueue::Application,
+            let limit = if self.queue.is_integration() {
+                FullQueue::Integration
+            } else {
+                FullQueue::Application
             };
             limit.warn(self.queue.name());
         }
+    }
+
+    pub(super) fn deleted(&self) -> StorageError {
+        StorageError::Unavailable(format!("topic {} was deleted", self.topic))
     }
 
     // === appending ===
@@ -390,8 +376,8 @@ impl ApplicationLog {
         StorageError::Unavailable(format!("no permission to write to Kafka topic {}", self.topic))
     }
 
-    /// Drops a message that the topic will never accept (IN-9).
-    pub(super) fn drop_rejected(&self, entry: &QueueEntry) {
+    /// Reports a message that the topic will never accept (IN-9).
+    pub(super) fn warn_rejected(&self, entry: &QueueEntry) {
         let view = entry.message.view();
         tracing::warn!(
             kafka_topic = self.topic,
@@ -399,8 +385,6 @@ impl ApplicationLog {
             bytes = view.payload.len(),
             "Kafka rejected a message, dropping it"
         );
-        let reason = DropReason::DeliveryFailed;
-        record_dropped(reason, Direction::Outbound, self.queue.name(), view.topic, 1);
     }
 
     // === saving the delivery state ===
@@ -419,17 +403,9 @@ impl ApplicationLog {
 
     pub(super) fn close(self: &Arc<Self>, context: &LogContext, sent_below: u64) {
         self.state.lock().close(sent_below);
+        // Do not wait for a running save: the client may be about to connect to another node.
+        drop(self.start_save(context, &mut self.state.lock()));
         self.save(context, None);
-    }
-
-    pub(super) fn remove_entries(
-        self: &Arc<Self>,
-        context: &LogContext,
-        seqs: &[u64],
-        waiter: Waiter,
-    ) {
-        self.state.lock().remove_entries(seqs);
-        self.save(context, Some(waiter));
     }
 
     pub(super) fn mark_received(
@@ -472,8 +448,7 @@ impl ApplicationLog {
         // After a panic, `is_running` would stay set, so the state would never be saved again.
         let _essential = task::ExitOnPanic("application log");
         loop {
-            self.follow_stored_position(&context).await;
-            let (waiters, value, acked_below, is_final) = {
+            let (waiters, written, acked_below, is_final) = {
                 let mut pending = self.pending_save.lock();
                 if !pending.is_changed {
                     pending.is_running = false;
@@ -483,20 +458,16 @@ impl ApplicationLog {
                 }
                 pending.is_changed = false;
                 let mut state = self.state.lock();
-                state.marks = self.marks_to_save(state.acked_below());
                 (
                     std::mem::take(&mut pending.waiters),
-                    state.encode(),
+                    self.start_save(&context, &mut state),
                     state.acked_below(),
                     state.is_send_position_final(),
                 )
             };
-            // Wait for a Redis replica only if a caller depends on this save.
-            let durable = !waiters.is_empty();
-            let written = context.states.write(&self.session(), &value, durable).await;
-            let outcome = match written {
+            let outcome = match written.await {
                 Ok(()) => AppendOutcome::Stored(Position::default()),
-                // The state in Redis belongs to a newer connection, or to another session.
+                // The saved state belongs to a newer connection, or to another session.
                 Err(StorageError::Fenced) => AppendOutcome::NotStored,
                 Err(error) => {
                     tracing::debug!(kafka_topic = self.topic, %error, "cannot save delivery state");
@@ -512,7 +483,7 @@ impl ApplicationLog {
             for (callback, append_id) in waiters {
                 callback.on_complete(append_id, outcome);
             }
-            // If Redis has refused the state, this node's position may be far behind the client's.
+            // If the state was refused, this node's position may be far behind the client's.
             if matches!(outcome, AppendOutcome::Stored(_)) {
                 self.commit_to_consumer_group(&context, acked_below, is_final);
             }
@@ -523,28 +494,16 @@ impl ApplicationLog {
         }
     }
 
-    /// Keeps the state of a group's backlog small. All nodes remove entries and save their state
-    /// under the same key, but only the coordinator reads the log and can move its position past
-    /// duplicates. Before saving, each node therefore advances to the position stored in Redis.
-    async fn follow_stored_position(&self, context: &LogContext) {
-        let is_needed = matches!(self.queue, QueueKey::ApplicationGroup(_))
-            && self.state.lock().is_fragmented()
-            && self.pending_save.lock().is_changed;
-        // After an error, the next save tries again.
-        if is_needed
-            && let Ok(Some(stored)) = context.states.read(&self.session()).await
-            && let Ok(stored) = DeliveryState::decode(&stored)
-        {
-            self.state.lock().advance_to(&stored);
-        }
+    fn start_save(
+        &self,
+        context: &LogContext,
+        state: &mut DeliveryState,
+    ) -> BoxFuture<'static, Result<(), StorageError>> {
+        state.marks = self.marks_to_save(state.acked_below());
+        context.states.save(&self.reader(), state.encode(), self.end_record())
     }
 
-    /// Commits the client's position to Kafka's consumer group. Lag monitoring tools can see it
-    /// there, and the client resumes from it if Redis loses the delivery state.
-    ///
-    /// `acked_below` must be the position that was saved in Redis, not a newer one. Otherwise, the
-    /// next node to open this log would skip the records between the two positions without reading
-    /// them, and could not recognize duplicates of them.
+    /// Commits the client's position to Kafka's consumer group, for tools that monitor lag.
     fn commit_to_consumer_group(&self, context: &LogContext, acked_below: u64, is_final: bool) {
         let mut pending = self.pending_save.lock();
         let is_recent =
@@ -573,28 +532,14 @@ impl ApplicationLog {
     }
 }
 
-/// Runs a blocking librdkafka call on Tokio's blocking thread pool.
-pub(super) async fn blocking<T: Send + 'static>(
-    call: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, StorageError> {
-    tokio::task::spawn_blocking(call).await.map_err(|error| {
-        StorageError::Unavailable(format!("a call to the Kafka client failed: {error}"))
-    })?
-}
-
 #[cfg(test)]
 mod tests {
-    use rdkafka::config::ClientConfig;
     use rdkafka::mocking::MockCluster;
-    use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
-    use sluice_mqtt::{ClientId, Delivery, QoS};
-    use sluice_storage::{LogIncarnation, LogOffset, MessageRef, SourceId};
-    use sluice_storage_testing::contract::batch_of;
+    use sluice_mqtt::ClientId;
 
     use super::*;
     use crate::KafkaConfig;
     use crate::kafka::KafkaSettings;
-    use crate::kafka::application::record;
 
     #[tokio::test]
     async fn a_stream_can_be_reopened_whichever_consumer_the_pool_picks_next() {
@@ -618,51 +563,5 @@ mod tests {
             log.set_stream(None);
             assert!(reopened.is_ok(), "after {others} other streams: {reopened:?}");
         }
-    }
-
-    fn append_messages(servers: &str, topic: &str, count: u64) {
-        let producer: BaseProducer =
-            ClientConfig::new().set("bootstrap.servers", servers).create().expect("a producer");
-        for offset in 0..count {
-            let position = Position { partition: 0, offset: LogOffset::new(offset) };
-            let payload = record::encode(&QueueEntry {
-                source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
-                message: MessageRef::new(batch_of("publisher", &["text"], None), 0),
-                delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
-                subscription_ids: Arc::from([]),
-                expires_at_ms: None,
-                group: None,
-            });
-            let message = BaseRecord::<(), [u8]>::to(topic).partition(0).payload(&payload);
-            assert!(producer.send(message).is_ok());
-        }
-        producer.flush(PAGE_TIMEOUT).expect("the messages are stored");
-    }
-
-    /// ACL-1: the first message stays in a group's backlog, because no connected member may receive
-    /// it. Each read therefore starts at the beginning, and must still reach the later messages.
-    #[tokio::test]
-    async fn a_page_does_not_contain_messages_that_were_removed_after_an_earlier_read() {
-        let mock = MockCluster::new(1).expect("creates a mock cluster");
-        mock.create_topic("log", 1, 1).expect("creates a topic");
-        let servers = mock.bootstrap_servers();
-        append_messages(&servers, "log", 5);
-        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
-        let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
-        let pool = Arc::new(pool);
-        let queue = QueueKey::ApplicationGroup(Arc::from("$share/g/t"));
-        let log = Arc::new(ApplicationLog::new(queue, Incarnation::new(1), "log".into()));
-        let stream = pool.open_stream("log", 1).expect("opens a stream");
-        let deadline = Instant::now() + PAGE_TIMEOUT;
-        let mut moved: Vec<u64> = Vec::new();
-        while moved.len() < 4 && Instant::now() < deadline {
-            let page = log.read_page(&pool, Arc::clone(&stream), 0, 3, usize::MAX).await;
-            let messages = page.expect("can be read").messages;
-            moved.extend(messages.iter().map(|message| message.seq).filter(|seq| *seq > 1));
-            log.state.lock().remove_entries(&moved);
-            stream.wait(STREAM_POLL_INTERVAL).await;
-        }
-        stream.close();
-        assert_eq!(moved, [2, 3, 4, 5]);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests application logs with librdkafka's mock cluster, and without Redis.
+//! Tests application logs with librdkafka's mock cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,21 +7,22 @@ use std::time::Duration;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
-use sluice_mqtt::{Delivery, QoS};
+use sluice_cluster_queues::application::TopicState;
+use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    Appended, LogIncarnation, LogOffset, MessageRef, Position, QueueAppend, QueueEntry, QueueKey,
-    SourceId, StorageError,
+    LogIncarnation, LogOffset, MessageRef, Page, Position, QueueEntry, QueueKey, SourceId,
+    StorageError,
 };
 use sluice_storage_testing::contract::{FIRST, batch_of};
 use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
 
 use super::ApplicationLogs;
-use super::log::ApplicationLog;
+use super::log::{ApplicationLog, WriteHealth};
 use super::producer::LogRecord;
 use crate::kafka::damaged_batch::{store_damaged_batch, store_wrong_version};
-use crate::{KafkaConfig, KafkaSettings, Redis, RedisAddress, RedisKind, RedisSettings};
+use crate::{KafkaConfig, KafkaSettings};
 
-/// A mock Kafka cluster with one application log: the backlog of a shared group.
+/// A mock Kafka cluster with one application log.
 struct Fixture {
     log: Arc<ApplicationLog>,
     logs: ApplicationLogs,
@@ -39,25 +40,25 @@ impl Fixture {
         let servers = mock.bootstrap_servers();
         let mut settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
         configure(&mut settings);
-        // Nothing listens on this port: these tests never need a reply from Redis.
-        let kind = RedisKind::Standalone(RedisAddress { host: "127.0.0.1".into(), port: 1 });
-        let redis = Redis::start(RedisSettings { kind, ..RedisSettings::default() });
         let runtime = tokio::runtime::Handle::current();
-        let logs =
-            ApplicationLogs::open(settings, redis.delivery_states(), redis.queues(), runtime)
-                .expect("creates its clients");
-        let queue = QueueKey::ApplicationGroup("$share/g/t".into());
-        let log = logs.inner.get_or_register_log(&queue, FIRST).expect("is the newest log");
+        let logs = ApplicationLogs::open(settings, runtime).expect("creates its clients");
+        let queue = QueueKey::Application(ClientId::new("a"));
+        let log = logs.registry.register(&queue, FIRST).expect("is the newest log");
         mock.create_topic(&log.topic, 1, 1).expect("creates a topic");
         Self { log, logs, mock }
     }
 
-    /// Appends `count` messages whose payloads have this size.
-    async fn append(&self, count: u64, bytes: usize) -> Result<Vec<Appended>, StorageError> {
-        self.logs.queues().append.append(vec![self.messages(count, bytes)]).await
+    fn topic(&self) -> TopicState {
+        let (queue, end) = (self.log.queue.clone(), self.log.end());
+        TopicState { queue, incarnation: FIRST, delivery: Vec::new(), end }
     }
 
-    fn messages(&self, count: u64, bytes: usize) -> QueueAppend {
+    /// Appends `count` messages whose payloads have this size.
+    async fn append(&self, count: u64, bytes: usize) -> Result<(), StorageError> {
+        self.logs.append_unrouted(&self.log.queue, FIRST, &self.messages(count, bytes)).await
+    }
+
+    fn messages(&self, count: u64, bytes: usize) -> Vec<QueueEntry> {
         let batch = batch_of("p", &[&"x".repeat(bytes)], None);
         let entry = |offset| QueueEntry {
             source: SourceId {
@@ -72,15 +73,13 @@ impl Fixture {
             group: None,
         };
         let end = self.log.end();
-        let entries = (end..end + count).map(entry).collect();
-        QueueAppend { queue: self.log.queue.clone(), incarnation: FIRST, entries }
+        (end..end + count).map(entry).collect()
     }
 
-    /// Repeats the appends until they succeed, as the task that writes to the queues does.
-    async fn append_with_retry(&self, appends: &[QueueAppend]) {
-        let queues = self.logs.queues();
+    /// Repeats an append until it succeeds, as the owner of a queue does.
+    async fn append_with_retry(&self) {
         let retry = async {
-            while queues.append.append(appends.to_vec()).await.is_err() {
+            while self.append(1, 1).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
@@ -90,26 +89,25 @@ impl Fixture {
     /// The number of records in the log's topic, including duplicates.
     fn records(&self, log: &ApplicationLog) -> u64 {
         // `end` is a record number, not a Kafka offset. Record numbers start at 1.
-        self.logs.inner.context.consumers.bounds(&log.topic).expect("can be read").end - 1
+        self.logs.registry.consumers.bounds(&log.topic).expect("can be read").end - 1
     }
 
     fn open_stream(&self) {
-        let stream = self.logs.inner.context.consumers.open_stream(&self.log.topic, 1);
+        let stream = self.logs.registry.consumers.open_stream(&self.log.topic, 1);
         self.log.set_stream(Some(stream.expect("opens a stream")));
     }
 
-    /// Reads the whole backlog, as a node does when it retries denied messages: those that no
-    /// member of the group was authorized to receive. Returns the sequence numbers.
+    async fn read(&self, after: u64) -> Result<Page, StorageError> {
+        let stream = self.log.stream().expect("is open");
+        self.log.read_page(&self.logs.registry.consumers, stream, after, 256, 1 << 20).await
+    }
+
+    /// Returns the sequence numbers of all unacknowledged messages.
     async fn read_all(&self) -> Vec<u64> {
-        let queues = self.logs.queues();
         let mut seqs: Vec<u64> = Vec::new();
         loop {
             let after = seqs.last().copied().unwrap_or(0);
-            let page = queues
-                .session
-                .read(&self.log.queue, FIRST, after, 256, 1 << 20)
-                .await
-                .expect("reads");
+            let page = self.read(after).await.expect("reads");
             if page.messages.is_empty() {
                 return seqs;
             }
@@ -129,11 +127,9 @@ async fn an_append_of_several_kafka_batches_keeps_its_order_and_needs_no_busy_lo
     // Connects to the leader.
     fixture.append(1, 1).await.expect("appends");
     fixture.mock.broker_round_trip_time(LEADER, ROUND_TRIP).expect("slows the broker down");
-    let appended = fixture.append(150, 1000).await.expect("appends");
+    fixture.append(150, 1000).await.expect("appends");
     assert_no_busy_loop(LEADER);
-    // Stored messages are reported as skipped, so that the connection reads them from Kafka.
-    // `first_seq` is then the end of the log (see `all_skipped`).
-    assert_eq!(appended, [Appended::Added { first_seq: 152, skipped: 150 }]);
+    assert_eq!(fixture.log.end(), 152);
 
     fixture.mock.broker_round_trip_time(LEADER, Duration::ZERO).expect("speeds the broker up");
     fixture.open_stream();
@@ -146,7 +142,9 @@ async fn an_append_of_several_kafka_batches_keeps_its_order_and_needs_no_busy_lo
 #[tokio::test]
 async fn an_append_is_flushed() {
     let fixture = Fixture::new(|_| {});
-    fixture.logs.inner.producer.set_linger(ENDLESS_LINGER_MS);
+    for producer in fixture.logs.appender.producers() {
+        producer.set_linger(ENDLESS_LINGER_MS);
+    }
     // The first flushes can end before the producer has connected.
     for _ in 0..60 {
         if let Ok(appended) = tokio::time::timeout(ROUND_TRIP, fixture.append(1, 1)).await {
@@ -165,11 +163,15 @@ async fn an_append_fails_unless_the_controller_confirms_that_the_topic_is_missin
         settings.config.command_timeout = Duration::from_secs(1);
         settings.config.producer.push(("topic.metadata.propagation.max.ms".into(), "0".into()));
     });
+    *fixture.log.write_health.lock() = WriteHealth::Working;
     let unknown = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
     fixture.mock.topic_error(&fixture.log.topic, unknown).expect("hides the topic");
     let appended = fixture.append(1, 1).await;
     assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{appended:?}");
-    assert!(fixture.logs.inner.log(&fixture.log.queue, FIRST).is_some(), "the log is still in use");
+    assert!(
+        fixture.logs.registry.log(&fixture.log.queue, FIRST).is_some(),
+        "the log is still in use"
+    );
 }
 
 const DENIED: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED;
@@ -179,13 +181,12 @@ const DENIED: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZA
 async fn a_message_that_an_acl_denies_is_not_dropped() {
     let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));
     fixture.mock.request_errors(RDKafkaApiKey::Produce, &[DENIED; 8]);
-    let appends = [fixture.messages(1, 1)];
-    let error = fixture.logs.queues().append.append(appends.to_vec()).await.expect_err("is denied");
+    let error = fixture.append(1, 1).await.expect_err("is denied");
     let text = error.to_string();
     assert!(text.contains("permission") && text.contains(&fixture.log.topic), "{text}");
 
     fixture.mock.clear_request_errors(RDKafkaApiKey::Produce);
-    fixture.append_with_retry(&appends).await;
+    fixture.append_with_retry().await;
     assert_eq!(fixture.records(&fixture.log), 1);
 }
 
@@ -194,38 +195,38 @@ async fn a_message_that_an_acl_denies_is_not_dropped() {
 #[tokio::test]
 async fn retries_for_a_denied_topic_do_not_fill_other_topics_with_duplicates() {
     let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));
-    let queue = QueueKey::ApplicationGroup("$share/denied/t".into());
-    let denied = fixture.logs.inner.get_or_register_log(&queue, FIRST).expect("is the newest log");
-    fixture.mock.create_topic(&denied.topic, 1, 1).expect("creates a topic");
-    fixture.mock.topic_error(&denied.topic, DENIED).expect("denies the topic");
-    let appends = [fixture.messages(1, 1), QueueAppend { queue, ..fixture.messages(1, 1) }];
-    for _ in 0..6 {
-        fixture.logs.queues().append.append(appends.to_vec()).await.expect_err("is denied");
+    let queue = QueueKey::Application(ClientId::new("other"));
+    let other = fixture.logs.registry.register(&queue, FIRST).expect("is the newest log");
+    fixture.mock.create_topic(&other.topic, 1, 1).expect("creates a topic");
+    *fixture.log.write_health.lock() = WriteHealth::Working;
+    fixture.mock.topic_error(&fixture.log.topic, DENIED).expect("denies the topic");
+    fixture.append(1, 1).await.expect_err("is denied");
+    for entry in fixture.messages(6, 1).chunks(1) {
+        let (denied, stored) =
+            tokio::join!(fixture.append(1, 1), fixture.logs.append_unrouted(&queue, FIRST, entry));
+        assert!(denied.is_err() && stored.is_ok(), "{denied:?}, {stored:?}");
     }
-    let records = fixture.records(&fixture.log);
-    assert!(records <= 2, "the other topic has {records} records");
+    assert_eq!(fixture.records(&other), 6);
 
     let allowed = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR;
-    fixture.mock.topic_error(&denied.topic, allowed).expect("allows the topic");
-    fixture.append_with_retry(&appends).await;
-    assert_eq!(fixture.records(&denied), 1);
+    fixture.mock.topic_error(&fixture.log.topic, allowed).expect("allows the topic");
+    fixture.append_with_retry().await;
+    assert_eq!(fixture.records(&fixture.log), 1);
 }
 
 /// The message was accepted by another node, or before the packet limit was lowered.
 #[tokio::test]
 async fn a_message_above_the_packet_limit_of_this_node_is_stored() {
     let fixture = Fixture::new(|settings| settings.max_record_bytes = 1 << 16);
-    let appended = fixture.append(1, 500_000).await.expect("appends");
-    // Stored messages are reported as skipped, so that the connection reads them from Kafka.
-    // `first_seq` is then the end of the log (see `all_skipped`).
-    assert_eq!(appended, [Appended::Added { first_seq: 2, skipped: 1 }]);
+    fixture.append(1, 500_000).await.expect("appends");
+    assert_eq!(fixture.log.end(), 2);
 }
 
-/// APP-3: no member of the group may receive message 1, so it stays in the backlog until retention
+/// APP-3: the client does not acknowledge message 1, so it stays in the backlog until retention
 /// removes it. Of the ten messages, only message 2 is delivered, so each of the other nine is
 /// either counted as lost or still in the backlog.
 #[tokio::test]
-async fn a_denied_message_that_retention_has_removed_is_counted_once() {
+async fn an_unacknowledged_message_that_retention_has_removed_is_counted_once() {
     let fixture = Fixture::new(|_| {});
     fixture.append(2, 1).await.expect("appends");
     fixture.open_stream();
@@ -242,20 +243,38 @@ async fn a_denied_message_that_retention_has_removed_is_counted_once() {
     fixture.log.set_stream(None);
 }
 
-/// No member of the group may receive the first message, so each read starts there.
+/// INV-2: Kafka has lost the records 3 to 9. The client has acknowledged most of them.
 #[tokio::test]
-async fn retrying_a_denied_message_skips_the_delivered_messages_behind_it() {
-    const LAST: u64 = 12_000;
+async fn messages_after_a_lost_tail_are_delivered() {
+    for count in [1, 20] {
+        let fixture = Fixture::new(|_| {});
+        fixture.append(2, 1).await.expect("appends");
+        fixture.log.state.lock().remove_entries(&[1, 3, 4, 6, 9]);
+        let topic = TopicState { end: 10, ..fixture.topic() };
+        fixture.logs.topics().append(&topic, &fixture.messages(count, 1)).await.expect("appends");
+        fixture.open_stream();
+        let seqs = fixture.read_all().await;
+        assert!(seqs.len() as u64 == 1 + count && seqs[0] == 2 && seqs[1] >= 10, "{seqs:?}");
+        fixture.log.set_stream(None);
+    }
+}
+
+#[tokio::test]
+async fn pages_for_a_group_or_backup_skip_duplicates_and_end_at_a_lost_tail() {
     let fixture = Fixture::new(|_| {});
-    fixture.append(LAST, 1).await.expect("appends");
-    fixture.open_stream();
-    let seqs = fixture.read_all().await;
-    fixture.log.state.lock().remove_entries(&seqs[1..seqs.len() - 1]);
-    fixture.log.records_read.store(0, Ordering::Relaxed);
-    assert_eq!(fixture.read_all().await, [1, LAST]);
-    let read = fixture.log.records_read.load(Ordering::Relaxed);
-    assert!(read < 10, "read {read} records");
-    fixture.log.set_stream(None);
+    let entries = fixture.messages(6, 100);
+    for part in [&entries[..4], &entries[1..]] {
+        fixture.logs.append_unrouted(&fixture.log.queue, FIRST, part).await.expect("appends");
+    }
+    let mut topic = TopicState { end: 20, ..fixture.topic() };
+    let (mut seqs, mut next) = (Vec::new(), 1);
+    while next < topic.end {
+        let page = fixture.logs.topics().read(&topic, 300).await.expect("reads");
+        assert!(page.next > next && page.messages.len() <= 2);
+        seqs.extend(page.messages.iter().map(|(message, _)| message.seq));
+        (topic.delivery, next) = (page.delivery, page.next);
+    }
+    assert_eq!(seqs, [1, 2, 3, 4, 8, 9]);
 }
 
 /// Stores a message, a damaged record and another message, and checks that reading stops at the
@@ -266,8 +285,7 @@ async fn assert_reading_stops_at(store_damage: impl AsyncFnOnce(&Fixture)) {
     store_damage(&fixture).await;
     fixture.append(1, 1).await.expect("appends");
     fixture.open_stream();
-    let queues = fixture.logs.queues();
-    let read = |after| queues.session.read(&fixture.log.queue, FIRST, after, 256, 1 << 20);
+    let read = |after| fixture.read(after);
     // Reading repeatedly gives the stream time to fetch the damaged record.
     for _ in 0..20 {
         assert_eq!(read(0).await.expect("the first message is intact").messages.len(), 1);
@@ -308,9 +326,9 @@ async fn a_batch_in_an_unknown_format_is_not_skipped() {
 #[tokio::test]
 async fn a_record_that_cannot_be_decoded_is_not_skipped() {
     assert_reading_stops_at(async |fixture| {
-        let producer = &fixture.logs.inner.producer;
+        let producer = &fixture.logs.appender.producers()[0];
         let record = LogRecord { payload: vec![0xFF], ..Default::default() };
-        producer.result(&producer.enqueue(&fixture.log.topic, &[record])).await;
+        producer.send(&fixture.log.topic, vec![record]).await;
     })
     .await;
 }

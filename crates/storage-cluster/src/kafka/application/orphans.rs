@@ -1,24 +1,23 @@
 //! Finds and deletes Kafka topics whose session or shared group no longer exists.
 //!
-//! A topic is left over if Kafka was unavailable when its session ended, or if the node died at
-//! that moment. The caller supplies the list of existing sessions and groups. This module
+//! A topic is left over if a delayed node creates it after its session has ended, or if Kafka has
+//! lost part of the queue log. The caller lists the existing sessions and groups. This module
 //! ignores topics whose names do not follow Sluice's scheme, such as those of other programs.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use sluice_mqtt::ClientId;
 use sluice_storage::{
-    ApplicationTopics, BoxFuture, Epoch, Incarnation, QueueKey, StorageError, TopicOwner,
+    ApplicationTopics, BoxFuture, Incarnation, QueueKey, StorageError, TopicOwner,
 };
 
-use super::log::blocking;
-use super::{GROUP_DIGEST_BYTES, Inner, client_topic_part, group_topic_part};
-use crate::redis::SessionRef;
+use super::names::{GROUP_DIGEST_BYTES, client_topic_part, group_topic_part};
+use super::registry::Registry;
+use crate::kafka::threads::blocking;
 
 /// The topics of APPLICATION clients and groups.
 #[derive(Clone)]
-pub(super) struct KafkaApplicationTopics(pub(super) Arc<Inner>);
+pub(super) struct KafkaApplicationTopics(pub(super) Arc<Registry>);
 
 /// The prefixes of the topic names.
 #[derive(Clone, Debug)]
@@ -107,24 +106,10 @@ impl KafkaApplicationTopics {
     }
 
     async fn list_topics(&self) -> Result<Vec<String>, StorageError> {
-        let consumers = Arc::clone(&self.0.context.consumers);
+        let consumers = Arc::clone(&self.0.consumers);
         let topics = blocking(move || consumers.topics()).await?;
         let prefixes = self.prefixes();
         Ok(topics.into_iter().filter(|topic| prefixes.parse(topic).is_some()).collect())
-    }
-
-    /// Deletes an orphaned topic. For a client's topic, also deletes the delivery state.
-    async fn delete_topic(&self, topic: String) -> Result<(), StorageError> {
-        if let Some(ParsedTopic::Client(owner, incarnation)) = self.prefixes().parse(&topic) {
-            // If the topic name contains a hash instead of the client ID, the delivery state cannot
-            // be found. It then stays in Redis, where it takes about a hundred bytes.
-            let queue = QueueKey::Application(ClientId::new(owner));
-            // Removing ignores the epoch.
-            let session = SessionRef { queue, incarnation, epoch: Epoch::MAX };
-            self.0.context.states.remove(&session).await?;
-        }
-        let inner = Arc::clone(&self.0);
-        blocking(move || inner.admin.delete_topic(&topic)).await
     }
 }
 
@@ -138,12 +123,14 @@ impl ApplicationTopics for KafkaApplicationTopics {
     }
 
     fn remove(&self, topic: String) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(self.delete_topic(topic))
+        Box::pin(self.0.delete_topic(topic))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use sluice_mqtt::ClientId;
+
     use super::*;
 
     /// APP-1: topics of other programs with the same prefix, such as TBMQ's, are not orphans.

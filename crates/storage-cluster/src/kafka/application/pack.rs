@@ -33,13 +33,15 @@ const VERSION: u8 = 2;
 const ESTIMATED_HEADER_BYTES: usize = 96;
 /// The name of the Kafka header that holds [`Mark::bytes`], as a big-endian `u64`.
 const BYTES_HEADER: &str = "bytes";
+/// The name of the Kafka header that holds the lowest number at which a record counts.
+const MIN_NUMBER_HEADER: &str = "min";
 /// Kafka's overhead per pack. Each pack is alone in its Kafka batch.
-pub(super) const KAFKA_OVERHEAD_BYTES: usize = 85;
+pub(super) const KAFKA_OVERHEAD_BYTES: usize = 98;
 
 /// The fields that the messages of a run have in common.
 #[derive(Serialize, Deserialize)]
 struct RunHeader<'a> {
-    /// The location of the first message in the publish log. [`SourceId::index`] increases by 1
+    /// The location of the first message in the queue log. [`SourceId::index`] increases by 1
     /// with each further message.
     source: SourceId,
     qos: u8,
@@ -99,13 +101,19 @@ pub(super) fn encode(mark: Mark, entries: &[QueueEntry], max_bytes: usize) -> (V
     (pack, count)
 }
 
-/// The Kafka headers for a pack with this mark.
-pub(super) fn kafka_headers(mark: Mark) -> OwnedHeaders {
-    OwnedHeaders::new().insert(Header { key: BYTES_HEADER, value: Some(&mark.bytes.to_be_bytes()) })
+/// The Kafka headers of a record, or of a pack with this mark. If the record gets a number below
+/// `min_number`, it counts as empty.
+pub(super) fn kafka_headers(min_number: u64, mark: Option<Mark>) -> OwnedHeaders {
+    let values = [(MIN_NUMBER_HEADER, min_number)]
+        .into_iter()
+        .chain(mark.map(|mark| (BYTES_HEADER, mark.bytes)));
+    values.fold(OwnedHeaders::new(), |headers, (key, value)| {
+        headers.insert(Header { key, value: Some(&value.to_be_bytes()) })
+    })
 }
 
-fn read_bytes_header(message: &impl Message) -> Option<u64> {
-    let header = message.headers()?.iter().find(|header| header.key == BYTES_HEADER)?;
+fn read_header(message: &impl Message, key: &str) -> Option<u64> {
+    let header = message.headers()?.iter().find(|header| header.key == key)?;
     Some(u64::from_be_bytes(header.value?.try_into().ok()?))
 }
 
@@ -133,9 +141,10 @@ fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, StorageError> {
 impl Record {
     pub(super) fn from_kafka(message: &impl Message) -> Result<Self, StorageError> {
         let number = u64::try_from(message.offset()).unwrap_or(0) + 1;
-        let mut record = Self::decode(number, message.payload())?;
+        let counts = read_header(message, MIN_NUMBER_HEADER).is_none_or(|min| number >= min);
+        let mut record = Self::decode(number, message.payload().filter(|_| counts))?;
         if let Some(mark) = &mut record.mark {
-            mark.bytes = read_bytes_header(message).unwrap_or(0);
+            mark.bytes = read_header(message, BYTES_HEADER).unwrap_or(0);
         }
         Ok(record)
     }
@@ -144,9 +153,8 @@ impl Record {
         let stored_bytes = payload.map_or(0, <[u8]>::len) + KAFKA_OVERHEAD_BYTES;
         let messages = match payload {
             Some([VERSION, fields @ ..]) => return Self::decode_pack(number, stored_bytes, fields),
+            None | Some([]) => Vec::new(),
             Some(single) => vec![record::decode(number, single)?],
-            // Sluice never writes such records.
-            None => Vec::new(),
         };
         Ok(Self { number, stored_bytes, mark: None, messages })
     }
@@ -184,10 +192,6 @@ impl Record {
             }
         }
         Ok(Self { number, stored_bytes, mark, messages })
-    }
-
-    pub(super) fn last_source(&self) -> Option<SourceId> {
-        self.messages.last().map(|(source, _)| *source)
     }
 
     pub(super) fn summary(&self) -> RecordSummary {

@@ -7,14 +7,15 @@
 
 use std::sync::Arc;
 
-use sluice_storage::{QueueEntry, StorageError};
+use sluice_storage::StorageError;
 
 use super::consumer_pool::{ConsumerPool, LogBounds};
 use super::counts::Mark;
 use super::delivery_state::DeliveryState;
-use super::log::{ApplicationLog, blocking};
+use super::log::ApplicationLog;
 use super::numbering::Numbering;
 use super::pack::KAFKA_OVERHEAD_BYTES;
+use crate::kafka::threads::blocking;
 
 /// How many records on each side of a record are searched for a mark, in successive attempts. The
 /// first attempt is enough unless several nodes have appended there.
@@ -26,7 +27,7 @@ impl ApplicationLog {
         self.counts.lock().between(position, self.end())
     }
 
-    /// Restores an integration's message and byte counts from the [`Mark`]s saved in Redis.
+    /// Restores an integration's message and byte counts from its saved [`Mark`]s.
     pub(super) fn restore_message_counts(&self, state: &DeliveryState) {
         if let Some([position, end]) = state.marks {
             let mut counts = self.counts.lock();
@@ -102,21 +103,15 @@ impl ApplicationLog {
         Ok(())
     }
 
-    /// Advances the end of the log after this node has appended `entries`. `record` is the number
-    /// of the last appended record. For an integration, that record is a pack with all the entries.
+    /// Advances the end of the log after this node has appended messages. `record` is the number
+    /// of the last appended record. For an integration, that record is a pack with all of them.
     pub(super) async fn appended(
         self: &Arc<Self>,
         consumers: &Arc<ConsumerPool>,
         record: u64,
-        entries: &[QueueEntry],
+        messages: usize,
         payload_bytes: usize,
     ) {
-        let messages = entries.len();
-        let first_record = match self.numbering {
-            Numbering::Consecutive => (record + 1).saturating_sub(messages as u64),
-            Numbering::Packed => record,
-        };
-        self.other_writers.lock().appended(first_record..=record, entries);
         if self.numbering == Numbering::Packed {
             let bytes = payload_bytes + KAFKA_OVERHEAD_BYTES;
             let known = self.counts.lock().get(record);

@@ -1,4 +1,4 @@
-//! The Kafka producer with which this node writes to all application logs.
+//! A Kafka producer that many application logs share.
 //!
 //! It never leaves a gap in a log. After a fatal error it is replaced (docs/decisions/020), and the
 //! callers append their messages again. Readers skip any resulting duplicates.
@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Message, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext, PurgeConfig};
 use sluice_storage::StorageError;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -27,8 +27,10 @@ use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 /// How long a replaced producer may take to report its last deliveries.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
-/// An upper bound for the bytes that a record adds to its payload, including its Kafka header.
-const RECORD_OVERHEAD: usize = 56;
+/// How long a round waits for its flush, which also waits for the records of stalled topics.
+const MAX_ROUND_TIME: Duration = Duration::from_millis(20);
+/// An upper bound for the bytes that a record adds to its payload, including its Kafka headers.
+const RECORD_OVERHEAD: usize = 72;
 /// The size of the header of a Kafka batch.
 const BATCH_OVERHEAD: usize = 61;
 
@@ -42,13 +44,11 @@ pub(super) struct LogRecord {
 
 /// Collects Kafka's delivery reports for records that were sent together to one log.
 #[derive(Debug)]
-pub(super) struct PendingDelivery {
+struct PendingDelivery {
     /// The number of records that still await a delivery report.
     pending: AtomicU64,
     /// The highest record number (Kafka offset plus 1) of the records stored so far.
     last_record: AtomicU64,
-    /// The total size of the records' payloads.
-    pub(super) payload_bytes: usize,
     has_failed: AtomicBool,
     topic_is_missing: AtomicBool,
     is_denied: AtomicBool,
@@ -67,9 +67,7 @@ pub(super) enum AppendResult {
     /// A Kafka ACL denies writes to the topic. The append can be retried, and succeeds once an
     /// operator has granted the permission.
     Denied,
-    /// Kafka has permanently rejected a record, because it is too large or invalid (IN-9). The
-    /// rejected record may belong to a concurrent append. Some of the other records may have been
-    /// stored.
+    /// Kafka has permanently rejected a record, because it is too large or invalid (IN-9).
     Rejected,
     /// The topic does not exist.
     NoTopic,
@@ -79,7 +77,6 @@ impl PendingDelivery {
     fn new(records: &[LogRecord], generation: u64) -> Arc<Self> {
         Arc::new(Self {
             pending: AtomicU64::new(records.len() as u64),
-            payload_bytes: records.iter().map(|record| record.payload.len()).sum(),
             last_record: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
             topic_is_missing: AtomicBool::new(false),
@@ -172,6 +169,13 @@ fn is_rejection(reason: &str) -> bool {
     })
 }
 
+/// A Kafka batch that waits for the next round.
+struct WaitingBatch {
+    topic: String,
+    records: Vec<LogRecord>,
+    enqueued: oneshot::Sender<Arc<PendingDelivery>>,
+}
+
 pub(super) struct ApplicationProducer {
     config: ClientConfig,
     /// The producer's `batch.size`.
@@ -181,9 +185,13 @@ pub(super) struct ApplicationProducer {
     producer: RwLock<Option<BaseProducer<ApplicationDeliveryReports>>>,
     /// Increases each time the producer is replaced.
     generation: AtomicU64,
-    /// The generation of the last producer that failed because a topic rejected a record, or
-    /// `u64::MAX` if none has.
-    rejected_generation: AtomicU64,
+    /// The generation of the last producer that failed because a topic rejected a record, and the
+    /// reason, which names the topic.
+    rejection: Mutex<Option<(u64, String)>>,
+    /// At most one for each log.
+    waiting: Mutex<Vec<WaitingBatch>>,
+    /// Held during a round.
+    round: tokio::sync::Mutex<()>,
 }
 
 impl ApplicationProducer {
@@ -199,7 +207,9 @@ impl ApplicationProducer {
             health,
             producer: RwLock::new(None),
             generation: AtomicU64::new(0),
-            rejected_generation: AtomicU64::new(u64::MAX),
+            rejection: Mutex::default(),
+            waiting: Mutex::default(),
+            round: tokio::sync::Mutex::default(),
         };
         *producer.producer.write() = Some(producer.create_producer()?);
         Ok(producer)
@@ -239,15 +249,43 @@ impl ApplicationProducer {
         batch
     }
 
+    /// Sends one Kafka batch. Concurrent calls share a *round*: one of them enqueues all their
+    /// records, and flushes the producer once.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        topic: &str,
+        records: Vec<LogRecord>,
+    ) -> AppendResult {
+        let (enqueued, delivery) = oneshot::channel();
+        self.waiting.lock().push(WaitingBatch { topic: topic.to_owned(), records, enqueued });
+        // Lets the other recipients of a message join the round.
+        tokio::task::yield_now().await;
+        let round = self.round.lock().await;
+        if delivery.is_empty() {
+            let waiting = std::mem::take(&mut *self.waiting.lock());
+            for batch in waiting {
+                drop(batch.enqueued.send(self.enqueue(&batch.topic, batch.records)));
+            }
+            // A flush that is still running would send the first records of the next round early.
+            drop(tokio::time::timeout(MAX_ROUND_TIME, self.flush()).await);
+        }
+        drop(round);
+        match delivery.await {
+            Ok(delivery) => self.result(topic, &delivery).await,
+            Err(_) => AppendResult::Failed,
+        }
+    }
+
     /// Enqueues records for a topic. Call [`Self::flush`] to send them.
-    pub(super) fn enqueue(&self, topic: &str, records: &[LogRecord]) -> Arc<PendingDelivery> {
+    fn enqueue(&self, topic: &str, records: Vec<LogRecord>) -> Arc<PendingDelivery> {
         let producer = self.producer.read();
-        let delivery = PendingDelivery::new(records, self.generation.load(Ordering::Acquire));
-        for (index, LogRecord { payload, time_ms, headers }) in records.iter().enumerate() {
+        let delivery = PendingDelivery::new(&records, self.generation.load(Ordering::Acquire));
+        let count = records.len();
+        for (index, LogRecord { payload, time_ms, headers }) in records.into_iter().enumerate() {
             let record = BaseRecord::<(), [u8], _>::with_opaque_to(topic, Arc::clone(&delivery));
-            let record = BaseRecord { timestamp: *time_ms, headers: headers.clone(), ..record };
+            let record = BaseRecord { timestamp: time_ms, headers, ..record };
             let sent = producer.as_ref().map(|producer| {
-                producer.send(record.partition(0).payload(payload)).map_err(|(error, _)| error)
+                producer.send(record.partition(0).payload(&payload)).map_err(|(error, _)| error)
             });
             match sent {
                 Some(Ok(())) => continue,
@@ -258,14 +296,14 @@ impl ApplicationProducer {
                 None => delivery.has_failed.store(true, Ordering::Release),
             }
             // Fail the remaining records too, so that the log has no gap.
-            delivery.complete((records.len() - index) as u64);
+            delivery.complete((count - index) as u64);
             break;
         }
         delivery
     }
 
     /// Starts sending the enqueued records. The returned task ends when the flush is complete.
-    pub(super) fn flush(self: &Arc<Self>) -> JoinHandle<()> {
+    fn flush(self: &Arc<Self>) -> JoinHandle<()> {
         let this = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
             if let Some(producer) = &*this.producer.read() {
@@ -279,7 +317,7 @@ impl ApplicationProducer {
     /// If a topic rejects one record, librdkafka reports the same error for all records in flight.
     /// The reason is known only when the producer is replaced, so after a failure this method also
     /// waits for the replacement.
-    pub(super) async fn result(&self, delivery: &PendingDelivery) -> AppendResult {
+    async fn result(&self, topic: &str, delivery: &PendingDelivery) -> AppendResult {
         let result = delivery.wait().await;
         if result != AppendResult::Failed {
             return result;
@@ -291,11 +329,10 @@ impl ApplicationProducer {
         {
             tokio::time::sleep(POLL_TIMEOUT).await;
         }
-        if self.rejected_generation.load(Ordering::Acquire) == delivery.generation {
-            AppendResult::Rejected
-        } else {
-            AppendResult::Failed
-        }
+        let is_rejected = self.rejection.lock().as_ref().is_some_and(|(generation, reason)| {
+            *generation == delivery.generation && reason.contains(&format!(" {topic} ["))
+        });
+        if is_rejected { AppendResult::Rejected } else { AppendResult::Failed }
     }
 
     /// Handles delivery reports until `stopped` returns true; runs on its own thread.
@@ -316,7 +353,7 @@ impl ApplicationProducer {
                 tracing::info!(%code, reason, "replacing the failed producer of application logs");
                 if is_rejection(&reason) {
                     let generation = self.generation.load(Ordering::Acquire);
-                    self.rejected_generation.store(generation, Ordering::Release);
+                    *self.rejection.lock() = Some((generation, reason));
                 }
                 self.replace_producer();
             }
