@@ -36,15 +36,16 @@ pub enum AppendOutcome {
 pub trait AppendCallback: Send + Sync {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome);
 
-    /// Whether a clustered engine reports `Stored` only after this node has read the record back
-    /// from the log. The [table observers](crate::TableObserver) have then seen all earlier session
-    /// rows, including those of other nodes. Later appends with other callbacks do not wait, and
-    /// may complete first.
-    fn waits_for_read_back(&self) -> bool {
+    /// Called before `on_complete` if a cluster has stored and checked an append, which now waits
+    /// only for its retained messages to reach this node's table. That wait has no time limit.
+    fn on_awaiting_read_back(&self, _append_id: u64) {}
+
+    /// Whether a cluster should call [`Self::on_routed`] promptly, which costs more records.
+    fn waits_for_routing(&self) -> bool {
         false
     }
 
-    /// Called before `on_complete` if the log has stored the messages, and the append now waits
-    /// only for the read-back (see [`Self::waits_for_read_back`]). That wait has no time limit.
-    fn on_awaiting_read_back(&self, _append_id: u64) {}
+    /// A cluster calls this once for each append of messages, before or after `on_complete`, with
+    /// the number of their copies. The number is unknown if the append has failed or was lost.
+    fn on_routed(&self, _append_id: u64, _copies: Option<u64>) {}
 }

@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::ClientId;
-
 use super::addressed::AddressedRecord;
 use super::copy_origin::DecisionKey;
-use crate::cluster::Members;
 use crate::ids::{LogIncarnation, Position};
 use crate::operation::{BoxFuture, StorageError};
 use crate::record::Batch;
@@ -32,21 +29,10 @@ impl LogItem {
 #[derive(Clone, Debug)]
 pub struct LogBatch {
     pub incarnation: LogIncarnation,
-    /// Changes that apply before the items are routed, in order.
-    pub changes: Vec<(Position, ClusterChange)>,
     /// In log order. Empty if the log contained only table rows; `end` still advances.
     pub items: Vec<(Position, LogItem)>,
     /// The position to commit after all items are processed.
     pub end: Position,
-}
-
-/// A change in the cluster that affects which node is responsible for a session or a shared group.
-#[derive(Clone, Debug)]
-pub enum ClusterChange {
-    /// The nodes that are alive from here on, and how far each of them has routed.
-    Nodes(Arc<Members>),
-    /// From here on, the node `claimant` owns the client's session.
-    Claimed { client: ClientId, claimant: Arc<str> },
 }
 
 /// The last commit of the consumer's previous run.
@@ -72,10 +58,7 @@ pub trait LogConsumer: Send {
     /// Cancel safe: yes.
     fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>>;
 
-    /// Called when all items of the last batch, which ends at `end`, are routed. A clustered engine
-    /// now applies the batch's retained messages. It must also exclude the batch from
-    /// [`PublishLog::lag`](crate::PublishLog::lag) from now on, because the commit may follow much
-    /// later.
+    /// Called when all items of the last batch, which ends at `end`, are routed.
     fn routed(&mut self, end: Position);
 
     /// Commits everything below `position`. `state` is a function that encodes the dispatcher's

@@ -6,6 +6,6 @@ mod copy_origin;
 mod publish;
 
 pub use addressed::{AddressedCopy, AddressedKind, AddressedRecord, Fence};
-pub use consumer::{ClusterChange, Committed, LogBatch, LogConsumer, LogItem};
+pub use consumer::{Committed, LogBatch, LogConsumer, LogItem};
 pub use copy_origin::{CopyOrigin, DecisionKey, MovedFrom, SourceQueue};
-pub use publish::{AppendSource, PublishLog, RetainingLog};
+pub use publish::{AppendSource, LocalLog, PublishLog, RetainingLog};

@@ -12,9 +12,9 @@ use crate::record::Batch;
 /// (IN-1).
 ///
 /// * The appends of one publisher are stored in the order of the calls. They complete, and reach
-///   the consumer, in the same order (for an exception, see
-///   [`AppendCallback::waits_for_read_back`]). `append` never blocks, so the caller must limit the
-///   number of pending appends.
+///   the consumer, in the same order (in a cluster, an append can complete before an earlier one
+///   that retains a message). `append` never blocks, so the caller must limit the number of
+///   pending appends.
 /// * A `Durable` append completes once the record would survive a crash, and an `Unsynced` one when
 ///   its position is known. The consumer sees a batch only once it has the requested durability.
 ///   It may also see a batch whose append completes as `InDoubt`.
@@ -43,6 +43,23 @@ pub trait PublishLog: Send + Sync {
     /// between them.
     fn retaining(&self) -> Option<&dyn RetainingLog>;
 
+    /// The size in bytes of the records awaiting dispatch, and the age of the oldest one in
+    /// milliseconds. If either is too high, clients are slowed down (IN-8). In a cluster, this
+    /// covers the records of this node.
+    fn lag(&self) -> (u64, u64);
+
+    /// Why the log cannot store messages, or `None` if it can.
+    fn problem(&self) -> Option<String>;
+
+    /// Describes data lost to unreadable records, if any. The rest of the store remains usable.
+    fn damage(&self) -> Option<String>;
+
+    /// Offers the log an [`AppendSource`] to poll. The log may ignore it, and uses at most one.
+    fn set_source(&self, source: Weak<dyn AppendSource>);
+}
+
+/// The log of a single node, which has one order for all records, and is read by the same process.
+pub trait LocalLog: PublishLog {
     /// Appends a record for one queue or session. The append is durable.
     fn append_addressed(
         &self,
@@ -60,19 +77,6 @@ pub trait PublishLog: Send + Sync {
 
     /// The position of the next record. The records of all completed appends are below it.
     fn end(&self, partition: u32) -> Position;
-
-    /// The size in bytes of the records awaiting dispatch, and the age of the oldest one in
-    /// milliseconds. If either is too high, clients are slowed down (IN-8).
-    fn lag(&self) -> (u64, u64);
-
-    /// Why the log cannot store messages, or `None` if it can.
-    fn problem(&self) -> Option<String>;
-
-    /// Describes data lost to unreadable records, if any. The rest of the store remains usable.
-    fn damage(&self) -> Option<String>;
-
-    /// Offers the log an [`AppendSource`] to poll. The log may ignore it, and uses at most one.
-    fn set_source(&self, source: Weak<dyn AppendSource>);
 }
 
 /// A log that stores retained messages and their table rows in one record.
