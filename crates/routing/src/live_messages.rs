@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::TopicFilter;
-use sluice_storage::{Batch, BatchBuilder, MessageRef, MessageView};
-use tokio::sync::mpsc;
+use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView};
+use tokio::sync::{Notify, mpsc};
 
 /// The maximum number of messages buffered per observer. Further messages are skipped and counted.
 const MAX_BUFFERED_MESSAGES: usize = 100;
@@ -43,6 +43,7 @@ impl LiveMessage {
 pub struct LiveMessages {
     is_observed: AtomicBool,
     observers: Mutex<Vec<Arc<LiveObserver>>>,
+    subscribed: Notify,
 }
 
 #[derive(Debug)]
@@ -68,7 +69,27 @@ impl LiveMessages {
         let observer = Arc::new(LiveObserver { filter, publisher, messages: sender, skipped });
         self.observers.lock().push(Arc::clone(&observer));
         self.is_observed.store(true, Ordering::Release);
+        self.subscribed.notify_one();
         LiveSubscription { observer, messages }
+    }
+
+    pub fn is_observed(&self) -> bool {
+        self.observers().is_some_and(|observers| !observers.is_empty())
+    }
+
+    /// Waits until somebody watches. Only one task may wait. Cancel safe: yes.
+    pub async fn observed(&self) {
+        while !self.is_observed() {
+            self.subscribed.notified().await;
+        }
+    }
+
+    /// Shows all messages of a batch.
+    pub fn offer(&self, batch: &Batch) {
+        let Some(observers) = self.observers() else { return };
+        for index in (0..batch.len()).filter(|&index| batch.kind(index) != MessageKind::Release) {
+            observers.iter().for_each(|observer| observer.offer(batch, index));
+        }
     }
 
     /// Locks the list of observers, unless nobody is watching. The dispatcher does this once per

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, RwLock};
 use sluice_limits::DataLimit;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    MessageRef, Position, Row, StorageError, Table, TableObserver, retained_message,
+    LogOffset, MessageRef, Position, Row, StorageError, Table, TableObserver, retained_message,
 };
 use sluice_telemetry::{clock, metrics};
 use sluice_topic_index::{Retained, RetainedCursor};
@@ -36,10 +36,15 @@ pub struct RetainedTable {
 
 /// An encoded message. It is decoded when it is read, because a decoded one needs almost twice the
 /// memory.
-type EncodedMessage = Arc<[u8]>;
+#[derive(Clone, Debug)]
+struct EncodedMessage {
+    bytes: Arc<[u8]>,
+    /// The position of its row. In a cluster: the control position at which it was matched.
+    position: LogOffset,
+}
 
 fn decode(value: &EncodedMessage) -> Result<MessageRef, StorageError> {
-    retained_message(&Bytes::from_owner(Arc::clone(value)))
+    retained_message(&Bytes::from_owner(Arc::clone(&value.bytes)))
 }
 
 /// The number and size of each publisher's retained messages, keyed by a hash of its client ID.
@@ -226,7 +231,7 @@ impl RetainedTable {
 
     /// Decodes the value of a stored row, and adds the message to the table.
     pub fn load(&self, value: &[u8]) -> Result<(), StorageError> {
-        let value = EncodedMessage::from(value);
+        let value = EncodedMessage { bytes: value.into(), position: LogOffset::ZERO };
         let message = decode(&value)?;
         self.insert(value, &message);
         Ok(())
@@ -264,9 +269,15 @@ impl RetainedTable {
     }
 
     /// Like [`Self::get`], but also returns an expired message until its deletion is applied.
-    pub(crate) fn get_including_expired(&self, topic: &str) -> Option<MessageRef> {
-        let value = self.messages.read().get(topic, 0).cloned()?;
-        decode(&value).ok()
+    pub fn get_including_expired(&self, topic: &str) -> Option<MessageRef> {
+        self.get_before(topic, LogOffset::MAX)
+    }
+
+    /// Like [`Self::get_including_expired`], but only if the message precedes a subscription that
+    /// began at `since`.
+    pub fn get_before(&self, topic: &str, since: LogOffset) -> Option<MessageRef> {
+        let value = self.messages.read().get(topic, 0).cloned();
+        decode(&value.filter(|value| value.position < since)?).ok()
     }
 
     /// Returns one page of the messages that match a non-shared filter, and where the next page
@@ -276,10 +287,25 @@ impl RetainedTable {
         filter: Option<&str>,
         from: Option<&RetainedCursor>,
     ) -> (Vec<MessageRef>, Option<RetainedCursor>) {
+        self.page_before(filter, from, LogOffset::MAX)
+    }
+
+    /// Like [`Self::page`], but only the messages that precede a subscription that began at
+    /// `since`. The subscription receives later ones live.
+    pub fn page_before(
+        &self,
+        filter: Option<&str>,
+        from: Option<&RetainedCursor>,
+        since: LogOffset,
+    ) -> (Vec<MessageRef>, Option<RetainedCursor>) {
         let started = Instant::now();
         let mut values = Vec::new();
         let messages = self.messages.read();
-        let visit = |_: &str, value: &EncodedMessage| values.push(Arc::clone(value));
+        let visit = |_: &str, value: &EncodedMessage| {
+            if value.position < since {
+                values.push(value.clone());
+            }
+        };
         let next = match filter {
             Some(filter) => messages.page(filter, from, PAGE, clock::wall_ms(), visit),
             None => messages.page_of_all(from, PAGE, clock::wall_ms(), visit),
@@ -293,8 +319,7 @@ impl RetainedTable {
 
     /// Returns the rows that delete the next `EXPIRE_PAGE` expired messages. The messages stay in
     /// memory until the rows are applied, so that the dispatcher sees the same table in a replay.
-    /// Each row is returned only once, because a repeated one could delete a newer message that
-    /// another node has stored.
+    /// Each row is returned only once.
     ///
     /// Call this and append the rows within one call of [`Self::with_exclusive_order_lock`]. An
     /// expired message is kept while a new message for its topic is pending. Otherwise, the
@@ -322,14 +347,14 @@ fn update_metrics(messages: &Retained<EncodedMessage>) {
 }
 
 impl TableObserver for RetainedTable {
-    fn apply(&self, _position: Position, row: &Row) {
+    fn apply(&self, position: Position, row: &Row) {
         let Some(value) = &row.value else {
             if let Ok(topic) = std::str::from_utf8(&row.key) {
                 self.remove(topic);
             }
             return;
         };
-        let value = EncodedMessage::from(&value[..]);
+        let value = EncodedMessage { bytes: value[..].into(), position: position.offset };
         match decode(&value) {
             Ok(message) if message.view().payload.is_empty() => self.remove(message.view().topic),
             Ok(message) => self.insert(value, &message),
@@ -368,10 +393,9 @@ impl TableObserver for RetainedTable {
 mod tests {
     use sluice_mqtt::QoS;
     use sluice_storage::{
-        Batch, BatchBuilder, Epoch, MessageKind, MessageView, Publisher, pending_append,
-        retained_row, retained_row_with_publisher,
+        Batch, BatchBuilder, Epoch, MessageKind, MessageView, Publisher, retained_row,
+        retained_row_with_publisher,
     };
-    use sluice_storage_testing::cluster::Cluster;
 
     use super::*;
     use crate::test_support::FIRST;
@@ -411,14 +435,9 @@ mod tests {
     }
 
     /// RET-18, CLU-1.
-    #[tokio::test(start_paused = true)]
-    async fn a_late_deletion_does_not_remove_a_message_of_a_later_connection() {
-        let cluster = Cluster::new(1);
-        let node = cluster.start("a").await;
-        let stores = node.stores();
-        let table = Arc::new(RetainedTable::new(None, None));
-        stores.tables.observe(Table::Retained, Arc::<RetainedTable>::clone(&table));
-        let (_, mut consumer) = stores.log.consumer(0);
+    #[test]
+    fn a_late_deletion_does_not_remove_a_message_of_a_later_connection() {
+        let table = RetainedTable::new(None, None);
         // Each message, and whether the topic has a retained message afterwards.
         for (kind, client, epoch, payload, is_retained) in [
             (MessageKind::Publish, "p", 2, "online", true),
@@ -428,20 +447,8 @@ mod tests {
             (MessageKind::Publish, "p", 3, "online", true),
             (MessageKind::Will, "q", 1, "", false),
         ] {
-            let (callback, _pending) = pending_append();
-            stores.log.retaining().expect("the log of a cluster retains").append_and_retain(
-                batch(kind, client, epoch, "t", payload),
-                &[0],
-                callback,
-                0,
-            );
-            loop {
-                let read = consumer.next().await.expect("the log is readable");
-                consumer.routed(read.end);
-                if !read.items.is_empty() {
-                    break;
-                }
-            }
+            let message = MessageRef::new(batch(kind, client, epoch, "t", payload), 0);
+            table.accept(Position::default(), &retained_row_with_publisher(&message));
             assert_eq!(
                 table.get("t").is_some(),
                 is_retained,
@@ -480,8 +487,7 @@ mod tests {
         }
     }
 
-    /// MEM-8: several messages for one topic can be pending, because a cluster updates the table
-    /// only after it has acknowledged a message.
+    /// MEM-8: several messages for one topic can be pending.
     #[test]
     fn a_topic_counts_once_while_its_messages_are_pending() {
         let limit = Some(DataLimit { total: 10, per_client: 10 });

@@ -6,12 +6,8 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, PacketId};
-use sluice_storage::{
-    Epoch, Incarnation, Publisher, StorageError, decode_leading_row, decode_row, encode_row,
-};
+use sluice_storage::{Epoch, Incarnation, Publisher, StorageError, decode_row, encode_row};
 use xxhash_rust::xxh3::xxh3_128;
-
-use super::recent_resumptions::RecentResumptions;
 
 /// How many published Wills to remember in order to detect duplicates, which occur only after a
 /// crash. Above this limit, the oldest are forgotten.
@@ -34,8 +30,6 @@ struct Inner {
     wills: VecDeque<(ClientId, Epoch)>,
     /// The entries of `wills` as a set, for lookups.
     known_wills: HashSet<(ClientId, Epoch), ahash::RandomState>,
-    /// Connections that have recently resumed a session. Used only in a cluster.
-    resumptions: RecentResumptions,
 }
 
 /// The open QoS 2 exchanges of one publisher: those whose PUBLISH is in the log, but whose PUBREL
@@ -48,8 +42,7 @@ struct PublisherExchanges {
     ids: HashSet<PacketId, ahash::RandomState>,
 }
 
-/// The serialized form of the deduplicator, which is stored with each commit. If there are
-/// [`RecentResumptions`], they are encoded separately and appended.
+/// The serialized form of the deduplicator, which is stored with each commit.
 #[derive(Serialize, Deserialize)]
 struct StoredDeduplicator<'a> {
     /// Client ID (or its hash, see [`session_key`]), incarnation, epoch and packet IDs.
@@ -123,16 +116,6 @@ impl Deduplicator {
         }
     }
 
-    /// See [`RecentResumptions::record`].
-    pub(super) fn record_finished_exchange(&self, publisher: &Publisher) {
-        self.inner.lock().resumptions.record(publisher);
-    }
-
-    /// See [`RecentResumptions::has_later_connection`].
-    pub(super) fn has_later_connection(&self, publisher: &Publisher) -> bool {
-        self.inner.lock().resumptions.has_later_connection(publisher)
-    }
-
     /// Removes the exchanges of a session that has ended.
     pub fn remove_session(&self, client_id: &ClientId, incarnation: Incarnation) {
         let key = session_key(client_id, incarnation);
@@ -186,20 +169,14 @@ impl Deduplicator {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut inner = self.inner.lock();
-        inner.resumptions.remove_expired();
+        let inner = self.inner.lock();
         let exchanges = inner.exchanges.iter().map(|(client_id, open)| {
             let ids = open.ids.iter().map(|id| id.get()).collect();
             (client_id.as_str(), open.incarnation, open.epoch, ids)
         });
         let wills = inner.wills.iter().map(|(client_id, epoch)| (client_id.as_str(), *epoch));
         let state = StoredDeduplicator { exchanges: exchanges.collect(), wills: wills.collect() };
-        let mut encoded = encode_row(&state).to_vec();
-        let resumptions = inner.resumptions.to_stored();
-        if !resumptions.is_empty() {
-            encoded.extend_from_slice(&encode_row(&resumptions));
-        }
-        encoded
+        encode_row(&state).to_vec()
     }
 
     /// Decodes the state that an earlier run stored with its commit. At the first start, `bytes` is
@@ -208,12 +185,8 @@ impl Deduplicator {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
-        let (state, rest) =
-            decode_leading_row::<StoredDeduplicator<'_>>(bytes, "dispatcher state")?;
+        let state = decode_row::<StoredDeduplicator<'_>>(bytes, "dispatcher state")?;
         let mut inner = Inner::default();
-        if !rest.is_empty() {
-            inner.resumptions.restore(decode_row(rest, "dispatcher state")?);
-        }
         for (client_id, incarnation, epoch, ids) in state.exchanges {
             let ids = ids.into_iter().filter_map(PacketId::new).collect();
             let open = PublisherExchanges { incarnation, epoch, ids };

@@ -3,4 +3,3 @@
 
 pub(crate) mod deduplicator;
 pub(crate) mod filter;
-mod recent_resumptions;
