@@ -1,0 +1,88 @@
+//! The limits that a dispatcher applies.
+//!
+//! Two dispatchers of a log can decide differently, and the first output to be stored counts. So a
+//! limit never changes a source, the number of a part, or whether a publisher takes the detour.
+//! A record that may be a repeat needs no tokens, because an earlier dispatcher may have paid.
+
+use sluice_cluster_queues::Recipient;
+use sluice_cluster_services::RecordNumber;
+use sluice_routing::RetainedTable;
+use sluice_storage::MessageRef;
+use sluice_telemetry::fail_point;
+
+use super::context::Context;
+use super::round::{Round, Subject};
+
+/// Takes a token for each copy for a DEVICE queue (DEV-7). Earlier messages have priority.
+pub(super) async fn limit_device_copies(
+    node: &Context,
+    round: &mut Round,
+    first_new: RecordNumber,
+) {
+    let Some(quota) = &node.limits.device_queues else { return };
+    let mut copies = Vec::new();
+    for part in round.queued.values_mut().flatten() {
+        if part.is_live && RecordNumber::at(part.source.position) >= first_new {
+            let devices =
+                part.recipients.iter_mut().filter(|to| matches!(to, Recipient::Device(_)));
+            copies.extend(devices.map(|to| (part.source, to)));
+        }
+    }
+    let tokens = quota.reserve_up_to(copies.len() as u64).await.available();
+    if tokens >= copies.len() as u64 {
+        return;
+    }
+    copies.sort_by_key(|(source, _)| *source);
+    for (_, recipient) in copies.into_iter().skip(tokens as usize) {
+        if let Recipient::Device(copy) = recipient {
+            *recipient = Recipient::RateLimited(copy.client_id.clone());
+        }
+    }
+    fail_point::hit("copies.refused");
+}
+
+/// Charges a Will to the throughput quota, as a session does for a PUBLISH (QUO-2).
+pub(super) fn charge_will(node: &Context, will: &Subject) -> bool {
+    let Some(quota) = node.limits.throughput.as_ref().filter(|_| !will.may_repeat) else {
+        return true;
+    };
+    let (view, publisher) = (will.message.view(), &will.message.batch().publisher().client_id);
+    quota.take_now(1 + node.subscriptions.fan_out(view.topic, view.qos, publisher)).is_some()
+}
+
+/// Space in the retained table for Wills on their way there. The table releases it when it stores a
+/// Will, but a forward can also fail, or be a repeat.
+pub(super) struct WillReservations<'a> {
+    table: &'a RetainedTable,
+    wills: Vec<MessageRef>,
+}
+
+impl<'a> WillReservations<'a> {
+    pub(super) fn new(table: &'a RetainedTable) -> Self {
+        Self { table, wills: Vec::new() }
+    }
+
+    /// Whether the limits of the table allow this Will. A deletion needs no space.
+    pub(super) fn admit(&mut self, will: &MessageRef) -> bool {
+        let (view, publisher) = (will.view(), &will.batch().publisher().client_id);
+        if view.payload.is_empty() {
+            return true;
+        }
+        let fits =
+            self.table.admit(publisher, view.topic, view.payload.len() + view.properties.len());
+        self.wills.extend(fits.then(|| will.clone()));
+        fits
+    }
+
+    pub(super) fn release(&mut self) {
+        for will in std::mem::take(&mut self.wills) {
+            self.table.abandon(will.view().topic);
+        }
+    }
+}
+
+impl Drop for WillReservations<'_> {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

@@ -1,0 +1,140 @@
+//! Writes a dispatcher's copies to the queue logs and the downlinks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sluice_cluster_control::{Address, Channel, DownlinkSender};
+use sluice_cluster_queues::{AppendRecord, Copies, Source};
+use sluice_cluster_services::{LogId, LogWriter, OnWritten, Topic, Written};
+use sluice_storage::LogOffset;
+use sluice_telemetry::fail_point;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::completion::SentRound;
+use super::context::Context;
+use super::round::{Round, cost, item_bytes, queued_bytes};
+use super::window::{Destination, Window};
+use crate::notice::{Item, Notice};
+use crate::record::{Content, Entry};
+use crate::split::split;
+
+/// While this much output is not stored, the dispatcher waits. A larger record goes alone.
+const MAX_UNSTORED_BYTES: usize = 4 << 20;
+
+/// Keeps its writers for life, so that the output has no gaps. If one fails, the dispatcher starts
+/// again from its checkpoint. Copies for this node take the downlink too, because they would
+/// otherwise overtake those of the log's previous dispatcher.
+pub(super) struct Output<'a> {
+    node: &'a Context,
+    queue_logs: Vec<Arc<dyn LogWriter>>,
+    downlink: DownlinkSender,
+    windows: BTreeMap<Destination, Window>,
+    unstored_bytes: Arc<Semaphore>,
+    /// The appends of the current round.
+    writes: Vec<oneshot::Receiver<Written>>,
+    sent: mpsc::Sender<SentRound>,
+}
+
+impl<'a> Output<'a> {
+    pub(super) fn new(node: &'a Context, sent: mpsc::Sender<SentRound>) -> Self {
+        let writer = |log| node.control.services().logs.writer(log);
+        Self {
+            node,
+            queue_logs: node.control.layout().logs(Topic::Queue).map(writer).collect(),
+            downlink: node.control.downlink().sender(Channel::Routing),
+            windows: BTreeMap::new(),
+            unstored_bytes: Arc::new(Semaphore::new(MAX_UNSTORED_BYTES)),
+            writes: Vec::new(),
+            sent,
+        }
+    }
+
+    /// Appends a marker as part of the next round.
+    pub(super) async fn mark(&mut self, log: LogId, control: LogOffset) {
+        let on_written = self.track(0, drop).await;
+        let marker = Entry::new(control, Content::Marker).encode();
+        self.node.control.services().logs.writer(log).append(marker, on_written);
+    }
+
+    pub(super) async fn send(&mut self, round: Round, control: LogOffset) {
+        let queued_at = (!round.queued.is_empty()).then(Instant::now);
+        for (address, items) in round.direct {
+            for items in split(items, item_bytes) {
+                self.send_direct(address, items).await;
+            }
+        }
+        for (partition, parts) in round.queued {
+            for parts in split(parts, queued_bytes) {
+                self.send_queued(partition, &parts, control).await;
+            }
+        }
+        let forward_bytes = round.sequel.forwards.iter().map(|record| record.value.len()).sum();
+        let sent = SentRound {
+            forward_memory: self.reserve(forward_bytes).await,
+            writes: std::mem::take(&mut self.writes),
+            queued_at,
+            sequel: round.sequel,
+        };
+        // The receiver ends only together with this dispatcher.
+        self.sent.send(sent).await.ok();
+    }
+
+    pub(super) fn forget_stopped_nodes(&mut self) {
+        self.windows.retain(|destination, _| match destination {
+            Destination::Queue(_) => true,
+            Destination::Node(address) => self.node.control.address_of(address.run()).is_some(),
+        });
+    }
+
+    async fn send_queued(&mut self, partition: u32, parts: &[Copies], control: LogOffset) {
+        let mut record = AppendRecord::default();
+        parts.iter().for_each(|part| record.push(part));
+        let copies = parts.iter().map(|part| part.recipients.len()).sum();
+        let window = self.admit(Destination::Queue(partition), cost(copies, record.bytes())).await;
+        let on_stored = |number| _ = window.map(|window| window.send(number));
+        let on_written = self.track(record.bytes(), on_stored).await;
+        let record = record.finish(self.node.control.address(), control, self.node.queues.limits());
+        fail_point::hit("queue.appending");
+        self.queue_logs[partition as usize].append(record, on_written);
+    }
+
+    async fn send_direct(&mut self, address: Address, items: Vec<(Source, Item)>) {
+        let copies = items.iter().map(|(_, item)| item.copies()).sum();
+        let bytes = items.iter().map(item_bytes).sum();
+        let window = self.admit(Destination::Node(address), cost(copies, bytes)).await;
+        let milestone = window.is_some().then(|| self.node.milestones.issue());
+        let on_stored = move |_| _ = window.zip(milestone).map(|(window, it)| window.send(it));
+        let on_written = self.track(bytes, on_stored).await;
+        self.downlink.send(address, &Notice::Output { items, milestone }.encode(), on_written);
+    }
+
+    async fn admit(&mut self, to: Destination, cost: usize) -> Option<oneshot::Sender<u64>> {
+        self.windows.entry(to).or_insert_with(|| Window::new(to)).admit(self.node, cost).await
+    }
+
+    /// Returns the callback for an append of this round. `on_stored` gets the record's number.
+    async fn track(
+        &mut self,
+        bytes: usize,
+        on_stored: impl FnOnce(u64) + Send + 'static,
+    ) -> OnWritten {
+        let memory = self.reserve(bytes).await;
+        let (sender, receiver) = oneshot::channel();
+        self.writes.push(receiver);
+        Box::new(move |written| {
+            drop(memory);
+            if let Ok(number) = written {
+                on_stored(number.get());
+            }
+            // The dispatcher may have stopped.
+            sender.send(written).ok();
+        })
+    }
+
+    async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
+        let permits = bytes.min(MAX_UNSTORED_BYTES) as u32;
+        let acquired = Arc::clone(&self.unstored_bytes).acquire_many_owned(permits).await;
+        acquired.expect("the semaphore is never closed")
+    }
+}

@@ -1,0 +1,123 @@
+//! Tells publishers' nodes and other dispatchers which output is stored, and saves checkpoints.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sluice_cluster_control::{Address, Channel, Checkpoint, Control};
+use sluice_cluster_services::{LogId, OnWritten, WriteError};
+use sluice_storage::{LogOffset, StorageError};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use super::round::Sequel;
+use crate::notice::Notice;
+use crate::record::{Content, Entry};
+use crate::sources::HighestSources;
+use crate::split::split;
+
+/// The shortest time between two reports.
+const URGENT_INTERVAL: Duration = Duration::from_millis(25);
+/// How long receipts are collected if nobody waits for them.
+const ROUTINE_DELAY: Duration = Duration::from_millis(250);
+const RECEIPT_BYTES: usize = 20;
+
+/// Reports are stored before the checkpoint that covers them, so the next dispatcher repeats any
+/// that may be missing.
+pub(super) async fn report(
+    control: &Control,
+    mut stored: mpsc::Receiver<Sequel>,
+    checkpoints: mpsc::Sender<Checkpoint>,
+) -> Result<(), StorageError> {
+    let mut reports = Reports::new();
+    loop {
+        let due = reports.next_due();
+        let sequel = tokio::select! {
+            biased;
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                reports.send(control, Instant::now()).await?;
+                continue;
+            }
+            sequel = stored.recv() => sequel,
+        };
+        let Some(sequel) = sequel else { return Ok(()) };
+        reports.add(&sequel);
+        if let Some(checkpoint) = sequel.checkpoint {
+            reports.send(control, Instant::now() + ROUTINE_DELAY).await?;
+            // If two are still being saved, routing goes on, and a later one takes its place.
+            checkpoints.try_send(checkpoint).ok();
+        }
+    }
+}
+
+pub(super) async fn save(
+    control: &Control,
+    log: LogId,
+    mut checkpoints: mpsc::Receiver<Checkpoint>,
+) {
+    while let Some(checkpoint) = checkpoints.recv().await {
+        if let Err(error) = control.save_checkpoint(log, checkpoint).await {
+            tracing::warn!(%log, %error, "cannot save the checkpoint of a dispatcher; will retry");
+        }
+    }
+}
+
+struct Reports {
+    /// The receipts for each node, and when they are due.
+    receipts: BTreeMap<Address, (Instant, Vec<(u64, u64)>)>,
+    routed: HighestSources,
+    next_urgent: Instant,
+}
+
+impl Reports {
+    fn new() -> Self {
+        let next_urgent = Instant::now();
+        Self { receipts: BTreeMap::new(), routed: HighestSources::default(), next_urgent }
+    }
+
+    fn add(&mut self, sequel: &Sequel) {
+        let routine = Instant::now() + ROUTINE_DELAY;
+        for (ticket, copies) in &sequel.receipts {
+            let (due, receipts) = self.receipts.entry(ticket.node).or_insert((routine, Vec::new()));
+            receipts.push((ticket.number, *copies));
+            if ticket.is_urgent {
+                *due = self.next_urgent;
+            }
+        }
+        for source in &sequel.routed {
+            self.routed.advance(*source);
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        let routed = self.routed.iter().next().map(|_| self.next_urgent);
+        let first = self.receipts.values().map(|(due, _)| *due).chain(routed).min()?;
+        Some(first.max(self.next_urgent))
+    }
+
+    async fn send(&mut self, control: &Control, due_by: Instant) -> Result<(), StorageError> {
+        self.next_urgent = Instant::now() + URGENT_INTERVAL;
+        for source in std::mem::take(&mut self.routed).iter() {
+            // This is not awaited, because a partition without a leader must not hold up the
+            // others. If it is lost, a detour lasts until the partition's next forward is routed.
+            let entry = Entry::new(LogOffset::ZERO, Content::Routed(source));
+            control.services().logs.writer(source.log).append(entry.encode(), Box::new(drop));
+        }
+        let downlink = control.downlink().sender(Channel::Routing);
+        let mut writes = Vec::new();
+        for (node, (_, receipts)) in self.receipts.extract_if(.., |_, (due, _)| *due <= due_by) {
+            if control.address_of(node.run()).is_none() {
+                continue;
+            }
+            for receipts in split(receipts, |_| RECEIPT_BYTES) {
+                let (sender, written) = oneshot::channel();
+                let on_written: OnWritten = Box::new(|written| _ = sender.send(written).ok());
+                downlink.send(node, &Notice::Receipts(receipts).encode(), on_written);
+                writes.push(written);
+            }
+        }
+        for written in writes {
+            written.await.unwrap_or(Err(WriteError::InDoubt))?;
+        }
+        Ok(())
+    }
+}

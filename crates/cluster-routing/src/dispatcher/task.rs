@@ -1,0 +1,149 @@
+//! Reads a log for its dispatcher, and decides when to write markers and checkpoints.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::try_join4;
+use sluice_cluster_control::{Assignment, Progress};
+use sluice_cluster_services::{LogReader, Read, Record};
+use sluice_storage::{LogOffset, StorageError};
+use sluice_telemetry::{clock, fail_point, metrics};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use super::completion::{MAX_ROUNDS, complete};
+use super::context::Context;
+use super::output::Output;
+use super::reports::{report, save};
+use super::rules::Dispatcher;
+use crate::record::{Content, Entry};
+use crate::resume::resume;
+
+/// A busy dispatcher saves a checkpoint this often, so that its successor has little to repeat.
+const TICK: Duration = Duration::from_secs(1);
+/// A dispatcher is busy if its output since the last checkpoint has reached this cost.
+const BUSY_COST: usize = 1024;
+/// Other dispatchers save this often. An idle one marks its log first, so that the floor can rise.
+const QUIET_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Routes a log from its newest checkpoint, until the assignment ends or an append fails.
+pub(crate) async fn work(node: &Context, assignment: &Assignment) -> Result<(), StorageError> {
+    let (control, log) = (&node.control, assignment.log());
+    // In this order, the checkpoint covers everything that Sluice had deleted from the log.
+    let bounds = control.services().logs.bounds(log).await?;
+    let checkpoint = control.load_checkpoint(log).await?;
+    let (sent, to_complete) = mpsc::channel(MAX_ROUNDS);
+    let (stored, to_report) = mpsc::channel(MAX_ROUNDS);
+    let (checkpoints, to_save) = mpsc::channel(1);
+    let task = ReadingTask {
+        node,
+        assignment,
+        reader: resume(control, log, checkpoint.position, bounds),
+        dispatcher: Dispatcher::new(node, log, &checkpoint, bounds.end, Output::new(node, sent))?,
+        marked: LogOffset::ZERO,
+        saved_at: Instant::now(),
+        unsaved_bytes: 0,
+    };
+    // When the first stage ends, each of the others finishes its work, and ends too.
+    let stages = try_join4(
+        task.run(),
+        complete(control, to_complete, stored),
+        report(control, to_report, checkpoints),
+        save(control, log, to_save).map(Ok),
+    );
+    match stages.await {
+        // A dispatcher that another has overtaken simply starts again.
+        Ok(_) | Err(StorageError::Fenced) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+struct ReadingTask<'a> {
+    node: &'a Context,
+    assignment: &'a Assignment,
+    reader: Box<dyn LogReader>,
+    dispatcher: Dispatcher<'a>,
+    /// The control position in this dispatcher's last marker.
+    marked: LogOffset,
+    saved_at: Instant,
+    /// The size of the records since the last checkpoint.
+    unsaved_bytes: u64,
+}
+
+impl ReadingTask<'_> {
+    async fn run(mut self) -> Result<(), StorageError> {
+        let log = self.assignment.log();
+        let mut ticks = interval_at(Instant::now() + TICK, TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let control = self.dispatcher.control_position();
+            tokio::select! {
+                biased;
+                () = self.assignment.stopped() => return self.checkpoint().await,
+                _ = ticks.tick() => self.tick().await?,
+                due = self.node.tables.will_after(log, control), if self.marked <= control => {
+                    self.mark(due).await;
+                }
+                read = self.reader.next() => match read? {
+                    Read::Records(records) => self.route(records).await?,
+                    // Another dispatcher has saved a later checkpoint.
+                    Read::Trimmed | Read::TailLost => return Err(StorageError::Fenced),
+                },
+            }
+        }
+    }
+
+    async fn route(&mut self, records: Vec<Record>) -> Result<(), StorageError> {
+        let started = Instant::now();
+        let count = records.len().max(1) as u64;
+        let bytes: u64 = records.iter().map(|record| record.value.len() as u64).sum();
+        let mut received_at_ms = None;
+        for record in records {
+            let entry = Entry::decode(&record.value)?;
+            if let Content::Publish { messages, .. } | Content::Forward { messages, .. } =
+                &entry.content
+            {
+                received_at_ms = Some(messages.batch.received_at_ms());
+            }
+            self.dispatcher.process(record.position, entry).await?;
+        }
+        self.dispatcher.send().await;
+        self.unsaved_bytes += bytes;
+        fail_point::hit("batch.dispatched");
+        metrics::CONSUMED_BATCH_TIME.observe(started.elapsed());
+
+        let lag_records = self.reader.known_end().get() - self.reader.next_number().get();
+        let waiting_since_ms = received_at_ms.filter(|_| lag_records > 0);
+        self.assignment.report(Progress {
+            lag_records,
+            lag_bytes: lag_records * (bytes / count),
+            lag_ms: waiting_since_ms
+                .map_or(0, |since_ms| clock::wall_ms().saturating_sub(since_ms)),
+            ..Progress::default()
+        });
+        Ok(())
+    }
+
+    async fn tick(&mut self) -> Result<(), StorageError> {
+        let is_due = self.saved_at.elapsed() >= QUIET_INTERVAL;
+        if is_due && self.unsaved_bytes == 0 {
+            self.mark(self.node.control.position()).await;
+        } else if is_due || self.dispatcher.cost_since_checkpoint() >= BUSY_COST {
+            self.checkpoint().await?;
+        }
+        Ok(())
+    }
+
+    async fn mark(&mut self, control: LogOffset) {
+        self.marked = control;
+        self.dispatcher.mark(control).await;
+    }
+
+    async fn checkpoint(&mut self) -> Result<(), StorageError> {
+        if std::mem::take(&mut self.unsaved_bytes) == 0 {
+            return Ok(());
+        }
+        self.saved_at = Instant::now();
+        self.dispatcher.checkpoint().await
+    }
+}

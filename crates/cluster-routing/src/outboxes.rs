@@ -1,0 +1,124 @@
+//! Offers the copies from this node's downlink to the outboxes of its clients.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sluice_cluster_queues::SessionCopy;
+use sluice_delivery::{Outgoing, SendLimits, SessionHandles};
+use sluice_limits::quota::TokenReservation;
+use sluice_routing::{RateLimits, Routing};
+use sluice_storage::MessageRef;
+use sluice_telemetry::{Direction, DropReason, metrics, record_dropped};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::notice::DirectCopies;
+
+/// The size of the records that may wait for tokens of the throughput quota. The copies of further
+/// records are dropped, and counted as `Rate limits`.
+const MAX_WAITING_BYTES: usize = 64 << 20;
+
+type DirectCopy<'a> = (&'a MessageRef, &'a SessionCopy);
+
+/// Never waits for an outbox (INV-4).
+pub(crate) struct Outboxes {
+    sessions: Arc<SessionHandles>,
+    limits: Arc<RateLimits>,
+    waiting: Mutex<WaitingRecords>,
+    has_waiting: Notify,
+}
+
+#[derive(Default)]
+struct WaitingRecords {
+    records: VecDeque<(Vec<DirectCopies>, usize)>,
+    bytes: usize,
+}
+
+impl Outboxes {
+    pub(crate) fn new(routing: &Routing) -> Self {
+        Self {
+            sessions: Arc::clone(&routing.session_handles),
+            limits: Arc::clone(&routing.limits),
+            waiting: Mutex::default(),
+            has_waiting: Notify::new(),
+        }
+    }
+
+    /// Delivers the copies of one record, whose size is `bytes`.
+    pub(crate) fn deliver(&self, record: Vec<DirectCopies>, bytes: usize) {
+        if self.limits.throughput.is_none() {
+            return self.offer(&record, &mut { TokenReservation::UNLIMITED });
+        }
+        // Tokens can take a round trip to Redis, for which the downlink must not wait.
+        let mut waiting = self.waiting.lock();
+        if waiting.bytes >= MAX_WAITING_BYTES {
+            return copies_of(&record).for_each(|copy| count_dropped(DropReason::RateLimits, copy));
+        }
+        waiting.bytes += bytes;
+        waiting.records.push_back((record, bytes));
+        self.has_waiting.notify_one();
+    }
+
+    /// Charges waiting copies to the throughput quota (QUO-4), if there is one.
+    pub(crate) async fn run(&self) {
+        let Some(quota) = &self.limits.throughput else { return };
+        loop {
+            self.has_waiting.notified().await;
+            let records = std::mem::take(&mut self.waiting.lock().records);
+            for (record, bytes) in records {
+                let copies = copies_of(&record).count() as u64;
+                let mut tokens = quota.reserve_up_to(copies).await;
+                self.offer(&record, &mut tokens);
+                quota.release(tokens);
+                self.waiting.lock().bytes -= bytes;
+            }
+        }
+    }
+
+    /// Writes to each socket once.
+    fn offer(&self, record: &[DirectCopies], tokens: &mut TokenReservation) {
+        let started = Instant::now();
+        let mut copies: Vec<DirectCopy<'_>> = copies_of(record).collect();
+        copies.sort_by_key(|(_, to)| (to.incarnation, &to.client_id));
+        let is_same_session = |(_, a): &DirectCopy<'_>, (_, b): &DirectCopy<'_>| {
+            a.incarnation == b.incarnation && a.client_id == b.client_id
+        };
+        for copies in copies.chunk_by(is_same_session) {
+            self.offer_to_session(copies, tokens);
+        }
+        metrics::BATCH_DELIVERY_TIME.observe(started.elapsed());
+    }
+
+    fn offer_to_session(&self, copies: &[DirectCopy<'_>], tokens: &mut TokenReservation) {
+        let SessionCopy { client_id, incarnation, .. } = copies[0].1;
+        let session = self.sessions.by_client(client_id.as_str()).map(|handle| handle.snapshot());
+        let session = session.filter(|it| it.incarnation == *incarnation).unwrap_or_default();
+        let Some(outbox) = session.outbox else {
+            // A persistent session is owed no QoS 0 messages once its connection has ended.
+            if !session.persistent {
+                copies.iter().for_each(|copy| count_dropped(DropReason::SessionEnded, *copy));
+            }
+            return;
+        };
+        let outgoing = copies.iter().map(|(message, to)| Outgoing {
+            batch: message.batch(),
+            index: message.index(),
+            delivery: to.delivery,
+            subscription_ids: &to.subscription_ids,
+            quota_charged: false,
+            group: None,
+        });
+        let rates = self.limits.outgoing.as_ref();
+        let subscriber = rates.map(|rates| (rates, rates.key(client_id.as_str())));
+        outbox.offer(outgoing, &mut SendLimits { subscriber, tokens });
+    }
+}
+
+fn copies_of(record: &[DirectCopies]) -> impl Iterator<Item = DirectCopy<'_>> {
+    record.iter().flat_map(|copies| copies.recipients.iter().map(|to| (&copies.message.0, to)))
+}
+
+fn count_dropped(reason: DropReason, (message, to): DirectCopy<'_>) {
+    record_dropped(reason, Direction::Outbound, to.client_id.as_str(), message.view().topic, 1);
+}

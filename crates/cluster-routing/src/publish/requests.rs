@@ -1,0 +1,69 @@
+//! Writes the records that come from no publisher, such as markers.
+
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use sluice_cluster_control::Control;
+use sluice_cluster_services::{LogId, Topic, write};
+use sluice_storage::{LogOffset, StorageError};
+use tokio::sync::{Mutex, oneshot};
+
+use super::tickets::{Tickets, Waiter};
+use crate::record::{Content, Entry, Ticket};
+
+/// Requests need no order among themselves, so each has a writer of its own.
+pub(crate) struct Requests {
+    control: Control,
+    tickets: Arc<Tickets>,
+    /// All logs have reached this control position. Locked while markers are being written.
+    marked: Mutex<LogOffset>,
+}
+
+impl Requests {
+    pub(crate) fn new(control: &Control, tickets: &Arc<Tickets>) -> Self {
+        Self { control: control.clone(), tickets: Arc::clone(tickets), marked: Mutex::default() }
+    }
+
+    /// Raises the control position of every log to this node's. All callers that arrive while
+    /// markers are on their way share the next ones. Cancel safe: yes.
+    pub(crate) async fn mark_all(&self) -> Result<(), StorageError> {
+        let needed = self.control.position();
+        let mut marked = self.marked.lock().await;
+        if *marked < needed {
+            let position = self.control.position();
+            let marker = Entry::new(position, Content::Marker).encode();
+            let logs = self.control.layout().logs(Topic::Publish).chain([LogId::RETAINED]);
+            let mark = |log| write(&*self.control.services().logs.writer(log), marker.clone());
+            try_join_all(logs.map(mark)).await?;
+            *marked = position;
+        }
+        Ok(())
+    }
+
+    /// Appends a record, and waits until the output for it and for all earlier records of its log
+    /// is stored. Cancel safe: yes.
+    pub(crate) async fn route(&self, log: LogId, content: Content) -> Result<(), StorageError> {
+        let (sender, routed) = oneshot::channel();
+        let number = self.tickets.open(0, Waiter::Task(sender));
+        let ticket = Some(Ticket { node: self.control.address(), number, is_urgent: true });
+        let entry = Entry { control: self.control.position(), ticket, content };
+        let _open = CloseOnDrop(&self.tickets, number);
+        write(&*self.control.services().logs.writer(log), entry.encode()).await?;
+        routed.await.map_err(|_| StorageError::Unavailable(format!("{log} has lost a record")))
+    }
+
+    /// Waits until the output for every record that was stored before the call is stored.
+    pub(crate) async fn route_all(&self) -> Result<(), StorageError> {
+        let logs = self.control.layout().logs(Topic::Publish);
+        try_join_all(logs.map(|log| self.route(log, Content::Marker))).await?;
+        self.route(LogId::RETAINED, Content::Marker).await
+    }
+}
+
+struct CloseOnDrop<'a>(&'a Tickets, u64);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.close(self.1, None);
+    }
+}

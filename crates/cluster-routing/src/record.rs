@@ -1,0 +1,109 @@
+//! The records of the publish log and of the retained log.
+//!
+//! Postcard stores a variant as its index and a field by its place, so add variants at the end.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sluice_cluster_control::Address;
+use sluice_cluster_queues::{Recipient, Source};
+use sluice_cluster_services::NewRecord;
+use sluice_storage::{Batch, LogOffset, MessageView, StorageError, decode_row, encode_row};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    /// The writer had applied the control log up to here.
+    pub(crate) control: LogOffset,
+    pub(crate) ticket: Option<Ticket>,
+    pub(crate) content: Content,
+}
+
+/// Asks for a receipt, once the output for a record is stored.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Ticket {
+    pub(crate) node: Address,
+    pub(crate) number: u64,
+    /// Somebody waits for the receipt.
+    pub(crate) is_urgent: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Content {
+    /// Only raises the control position of its log.
+    Marker,
+    /// In a publish log. Checked messages count only if their connection has not ended.
+    Publish { messages: Messages, is_checked: bool },
+    /// In a publish log: the output for its forwards up to this one is stored.
+    Routed(Source),
+    /// In the retained log: messages that take the detour.
+    Forward { source: Source, messages: Messages },
+    /// In the retained log: asks for the values of these topics, if they still precede `since`.
+    Replay { since: LogOffset, now_ms: u64, copies: Vec<(String, Recipient)> },
+    /// In the retained log: sets or deletes values, without publishing them.
+    Rows(Vec<(Vec<u8>, Option<Vec<u8>>)>),
+    /// In the retained log: deletes the values of these topics, if they expire by `now_ms`.
+    Expire { now_ms: u64, topics: Vec<Vec<u8>> },
+}
+
+/// A publisher's batch. Both lists contain indices of its messages, in ascending order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Messages {
+    #[serde(serialize_with = "serialize_batch", deserialize_with = "deserialize_batch")]
+    pub(crate) batch: Arc<Batch>,
+    /// These replace the retained messages of their topics, unless they are skipped.
+    pub(crate) retained: Vec<u32>,
+    /// A dispatcher has ruled these out: PUBRELs, duplicates, and Wills above the quota.
+    pub(crate) skipped: Vec<u32>,
+}
+
+impl Messages {
+    pub(crate) fn new(batch: Arc<Batch>, retained: Vec<u32>) -> Self {
+        Self { batch, retained, skipped: Vec::new() }
+    }
+
+    pub(crate) fn is_skipped(&self, index: usize) -> bool {
+        self.skipped.binary_search(&(index as u32)).is_ok()
+    }
+}
+
+impl Entry {
+    pub(crate) fn new(control: LogOffset, content: Content) -> Self {
+        Self { control, ticket: None, content }
+    }
+
+    pub(crate) fn encode(&self) -> NewRecord {
+        NewRecord::new(encode_row(self))
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
+        decode_row(value, "publish log")
+    }
+}
+
+fn serialize_batch<S: Serializer>(batch: &Arc<Batch>, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_bytes(batch.body())
+}
+
+fn deserialize_batch<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<Batch>, D::Error> {
+    let body = Bytes::copy_from_slice(<&[u8]>::deserialize(from)?);
+    Batch::parse(body).map(Arc::new).map_err(D::Error::custom)
+}
+
+/// Describes a record of a publish partition or of the retained log in one line, for debugging.
+pub fn describe_record(value: &[u8]) -> String {
+    let Entry { control, content, .. } = match Entry::decode(value) {
+        Ok(entry) => entry,
+        Err(error) => return error.to_string(),
+    };
+    let mut line = format!("control={control} {content:?}");
+    if let Content::Publish { messages, .. } | Content::Forward { messages, .. } = content {
+        line += &format!(" epoch={}", messages.batch.publisher().epoch);
+        for MessageView { kind, qos, packet_id, topic, payload, .. } in messages.batch.views() {
+            let payload = payload[..payload.len().min(16)].escape_ascii();
+            line += &format!(" [{kind:?} {qos:?} {packet_id:?} {topic} {payload}]");
+        }
+    }
+    line
+}

@@ -1,0 +1,126 @@
+//! Matches messages against the tables at one control position.
+
+use sluice_mqtt::{ClientId, Delivery, QoS, SubscriptionOptions, TopicFilter};
+use sluice_storage::{LogOffset, MessageView, Publisher, is_integration};
+use sluice_topic_index::Subscriber;
+
+use super::clients::{Client, Clients, Session, Slot};
+use super::subscriptions::{Entry, Subscriptions};
+
+/// All results, and their order, are the same on every node.
+#[derive(Clone, Copy)]
+pub(crate) struct Snapshot<'a> {
+    clients: &'a Clients,
+    subscriptions: &'a Subscriptions,
+    position: LogOffset,
+}
+
+/// A session's copy of a message.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Match<'a> {
+    pub(crate) client: &'a ClientId,
+    pub(crate) session: &'a Session,
+    pub(crate) queue_partition: u32,
+    pub(crate) delivery: Delivery,
+    pub(crate) subscription_ids: Vec<u32>,
+}
+
+impl Match<'_> {
+    pub(crate) fn is_queued(&self) -> bool {
+        self.session.has_queue && self.delivery.qos.is_acknowledged()
+    }
+
+    /// Incarnations rarely repeat, so a sort rarely has to compare client IDs.
+    fn order(&self) -> impl Ord {
+        (self.session.incarnation, self.client, &self.subscription_ids)
+    }
+
+    /// Several subscriptions give one copy, with the highest QoS and all identifiers (CLI-1).
+    fn merge(&mut self, other: &Self) {
+        self.delivery.qos = self.delivery.qos.max(other.delivery.qos);
+        self.delivery.retain |= other.delivery.retain;
+        if self.subscription_ids.last() != other.subscription_ids.last() {
+            self.subscription_ids.extend(&other.subscription_ids);
+        }
+    }
+}
+
+impl<'a> Snapshot<'a> {
+    pub(super) fn new(
+        clients: &'a Clients,
+        subscriptions: &'a Subscriptions,
+        position: LogOffset,
+    ) -> Self {
+        Self { clients, subscriptions, position }
+    }
+
+    pub(crate) fn session(self, client: &ClientId) -> Option<&'a Session> {
+        self.clients.session(client, self.position)
+    }
+
+    /// Whether this connection is open, and owns its session.
+    pub(crate) fn is_connected(self, publisher: &Publisher) -> bool {
+        self.session(&publisher.client_id)
+            .is_some_and(|session| session.epoch == publisher.epoch && session.node.is_some())
+    }
+
+    /// The sessions with a matching subscription that is not shared.
+    pub(crate) fn sessions(
+        self,
+        publisher: &ClientId,
+        message: &MessageView<'_>,
+    ) -> Vec<Match<'a>> {
+        let mut matches = Vec::new();
+        self.subscriptions.plain().matches(message.topic, &mut |subscriber| {
+            let Some((client, session, options)) = self.resolve(subscriber) else { return };
+            // MQTT-3.8.3-3. No Local applies to the client ID, not to the connection (SUB-5).
+            if options.no_local && client.id == *publisher {
+                return;
+            }
+            let mut qos = message.qos.min(options.qos);
+            // An integration reads all its messages from its queue.
+            if qos == QoS::AtMostOnce && is_integration(client.id.as_str()) {
+                qos = QoS::AtLeastOnce;
+            }
+            matches.push(Match {
+                client: &client.id,
+                session,
+                queue_partition: client.queue_partition,
+                delivery: Delivery { qos, retain: message.retain && options.retain_as_published },
+                subscription_ids: options.subscription_id.into_iter().collect(),
+            });
+        });
+        matches.sort_unstable_by(|a, b| a.order().cmp(&b.order()));
+        matches.dedup_by(|next, kept| {
+            let is_same = std::ptr::eq(next.client, kept.client);
+            if is_same {
+                kept.merge(next);
+            }
+            is_same
+        });
+        matches
+    }
+
+    /// The matching shared groups that have a member.
+    pub(crate) fn groups(self, topic: &str) -> Vec<TopicFilter> {
+        let mut groups = Vec::new();
+        self.subscriptions.groups().matches(topic, &mut |group| {
+            if group.entry.as_slice().iter().any(|member| self.resolve(member).is_some()) {
+                groups.push(group.key.clone());
+            }
+        });
+        groups.sort_unstable();
+        groups
+    }
+
+    fn resolve(
+        self,
+        subscriber: &Subscriber<Slot, Entry>,
+    ) -> Option<(&'a Client, &'a Session, SubscriptionOptions)> {
+        let subscription = subscriber.entry.at(self.position)?;
+        let client = self.clients.get(subscriber.key);
+        let session = client.sessions.at(self.position)?;
+        let is_current = session.incarnation == subscription.incarnation;
+        is_current.then_some((client, session, subscription.options))
+    }
+}

@@ -1,0 +1,161 @@
+//! What subscribers receive, and what publishers are told.
+
+use std::time::Duration;
+
+use sluice_cluster_services::memory::{LinkFaults, Servers};
+use sluice_cluster_services::{LogId, write};
+use sluice_mqtt::QoS;
+use sluice_routing::ClusterRouting;
+use sluice_storage::{AppendOutcome, LogOffset, MessageKind, MessageView};
+use sluice_telemetry::clock;
+use tokio::time::sleep;
+
+use super::support::{Observer, TestNode, message};
+use crate::record::{Content, Entry};
+
+/// A node without dispatchers, with the publisher `p` and the subscriber `s`.
+async fn start(servers: &Servers) -> (TestNode, Observer) {
+    let observer = Observer::start(servers).await;
+    let node = TestNode::start(servers, 1).await;
+    node.connect("p", 1, None).await;
+    node.subscribe("s").await;
+    (node, observer)
+}
+
+fn retained(payload: &str) -> MessageView<'_> {
+    MessageView { retain: true, ..message(payload) }
+}
+
+fn qos_2(payload: &str) -> MessageView<'_> {
+    MessageView { qos: QoS::ExactlyOnce, ..message(payload) }
+}
+
+/// ORD-1, OUT-2: also when some take the detour, appends are in doubt, and dispatchers crash.
+#[test]
+fn the_messages_of_a_publisher_arrive_once_and_in_order() {
+    for seed in 0..6 {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(publish_with_faults(seed));
+    }
+}
+
+async fn publish_with_faults(seed: u64) {
+    let servers = Servers::new(seed);
+    let (node, observer) = start(&servers).await;
+    let (delay, mut sent) = (Duration::from_millis(40), Vec::new());
+    for number in 2..5 {
+        let worker = TestNode::start(&servers, number).await;
+        worker.dispatch().await;
+        worker.connection.set_faults(LinkFaults {
+            delay,
+            in_doubt_per_mille: 10,
+            ..LinkFaults::default()
+        });
+        for step in 0..150 {
+            let payload = sent.len().to_string();
+            node.append("p", 1, MessageView { retain: step % 50 == 9, ..message(&payload) });
+            sent.push(payload);
+            sleep(Duration::from_millis(10 + 10 * seed)).await;
+        }
+        worker.connection.crash();
+        worker.control.abort();
+    }
+    node.dispatch().await;
+    node.router.wait_until_routed().await.unwrap();
+    assert_eq!(observer.received().await["s"], sent, "seed {seed}");
+    assert_eq!(node.router.log().lag(), (0, 0), "seed {seed}");
+    assert_eq!(TestNode::start(&servers, 9).await.retained().unwrap(), "409", "seed {seed}");
+}
+
+/// QOS-1, WIL-1.
+#[tokio::test(start_paused = true)]
+async fn late_records_of_an_ended_connection_are_neither_routed_nor_acknowledged() {
+    let (node, observer) = start(&Servers::new(1)).await;
+    assert!(node.publish(1, qos_2("first")).await);
+    node.connect("p", 2, Some("will")).await;
+    assert!(node.publish(2, qos_2("first")).await);
+    assert!(node.publish(2, MessageView { kind: MessageKind::Release, ..qos_2("") }).await);
+    let late = [qos_2("first"), message("follower"), retained("late")];
+    for mut pending in late.map(|message| node.append("p", 1, message)) {
+        assert_eq!(pending.outcome().await, AppendOutcome::InDoubt);
+    }
+    assert!(node.publish(2, qos_2("second")).await);
+    node.subscribe("too late").await;
+    node.dispatch().await;
+    let received = observer.received().await;
+    assert_eq!(received["s"], ["first", "will", "second"]);
+    assert_eq!((received.len(), node.retained()), (1, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_dispatcher_routes_wills_and_lets_the_floor_rise() {
+    let (node, observer) = start(&Servers::new(1)).await;
+    node.dispatch().await;
+    node.connect("p", 2, Some("will")).await;
+    assert_eq!(observer.received().await["s"], ["will"]);
+    let position = node.control.position();
+    sleep(Duration::from_secs(15)).await;
+    assert!(node.control.floor() > position);
+}
+
+/// QOS-1.
+#[tokio::test(start_paused = true)]
+async fn a_retained_duplicate_is_acknowledged_but_replaces_nothing() {
+    let (node, observer) = start(&Servers::new(1)).await;
+    node.dispatch().await;
+    let old = MessageView { retain: true, ..qos_2("old") };
+    for (message, value) in [(old, "old"), (retained("new"), "new"), (old, "new")] {
+        assert!(node.publish(1, message).await);
+        assert_eq!(node.retained().unwrap(), value);
+    }
+    assert_eq!(observer.received().await["s"], ["old", "new"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_expiry_does_not_delete_a_newer_value() {
+    let (node, _) = start(&Servers::new(1)).await;
+    node.dispatch().await;
+    assert!(node.publish(1, MessageView { expiry_s: Some(60), ..retained("new") }).await);
+    for (after_ms, is_kept) in [(0, true), (60_000, false)] {
+        let content =
+            Content::Expire { now_ms: clock::wall_ms() + after_ms, topics: vec!["t".into()] };
+        let writer = node.control.services().logs.writer(LogId::RETAINED);
+        write(&*writer, Entry::new(LogOffset::ZERO, content).encode()).await.unwrap();
+        node.router.sync_retained().await.unwrap();
+        assert_eq!(node.retained().is_some(), is_kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_largest_message_reaches_more_recipients_than_one_record_holds() {
+    let (node, observer) = start(&Servers::with_record_limit(1, 200 << 10)).await;
+    for number in 0..60 {
+        node.subscribe(&format!("{number:010000}")).await;
+    }
+    node.dispatch().await;
+    let payload = "x".repeat(node.router.log().max_message_bytes() - 1);
+    assert!(node.publish(1, message(&payload)).await);
+    let received = observer.received().await;
+    assert_eq!(received.values().filter(|payloads| **payloads == [&*payload]).count(), 61);
+}
+
+/// IN-8: otherwise, the node would pause its publishers forever.
+#[tokio::test(start_paused = true)]
+async fn a_record_that_kafka_has_lost_stops_counting_as_lag() {
+    let servers = Servers::new(1);
+    let (node, _) = start(&servers).await;
+    let log = node.control.layout().publish_log("p");
+    let end = servers.end(log);
+    let mut pending = node.append("p", 1, retained("lost"));
+    sleep(Duration::from_secs(20)).await;
+    assert!(node.router.log().lag().1 >= 20_000);
+    servers.lose_tail(log, end);
+    node.dispatch().await;
+    assert_eq!(pending.outcome().await, AppendOutcome::InDoubt);
+    assert_eq!(node.router.log().lag(), (0, 0));
+}

@@ -1,0 +1,5 @@
+//! Runs dispatchers on services in memory. `tests/simulation` covers them together with sessions
+//! and queues.
+
+mod dispatching;
+mod support;
