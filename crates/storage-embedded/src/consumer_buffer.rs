@@ -174,7 +174,6 @@ impl ConsumerBuffer {
     pub(super) fn batch(&self, items: Vec<(Position, LogItem)>, end: LogOffset) -> LogBatch {
         LogBatch {
             incarnation: self.log_incarnation,
-            changes: Vec::new(),
             items,
             end: Position { partition: 0, offset: end },
         }

@@ -12,7 +12,6 @@ use sluice_storage::{
 use sluice_storage_io::Database;
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
 use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
@@ -338,24 +337,6 @@ impl QueueAppender for EmbeddedQueues {
             self.checkpoint_trigger.request_now();
         }
         added.is_some()
-    }
-
-    /// This engine does not lose queues while it runs.
-    fn restore(
-        &self,
-        _queue: &QueueKey,
-        _incarnation: Incarnation,
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn shard(&self, _queue: &QueueKey) -> usize {
-        0
-    }
-
-    /// Queues are stored together with the commit, so a commit need not wait.
-    fn durable_before(&self) -> Option<Instant> {
-        Some(Instant::now())
     }
 
     fn remove_entries(

@@ -1,4 +1,4 @@
-//! Implements `PublishLog`: writes batches to the write-ahead log and opens the consumer.
+//! Implements `LocalLog`: writes batches to the write-ahead log and opens the consumer.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
     AddressedRecord, AppendCallback, AppendSource, AtomicLogOffset, Batch, Committed, DecisionKey,
-    Durability, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
+    Durability, LocalLog, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
 };
 use tokio::time::Instant;
 
@@ -61,6 +61,24 @@ impl PublishLog for EmbeddedLog {
         None
     }
 
+    fn lag(&self) -> (u64, u64) {
+        self.consumer_buffer.lag(self.applied.load(Ordering::Acquire))
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.wal.problem().or_else(|| self.problem.lock().clone())
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.damage.summary()
+    }
+
+    fn set_source(&self, source: Weak<dyn AppendSource>) {
+        self.wal.set_source(source);
+    }
+}
+
+impl LocalLog for EmbeddedLog {
     fn append_addressed(
         &self,
         record: AddressedRecord,
@@ -98,21 +116,5 @@ impl PublishLog for EmbeddedLog {
 
     fn end(&self, partition: u32) -> Position {
         Position { partition, offset: self.wal.end() }
-    }
-
-    fn lag(&self) -> (u64, u64) {
-        self.consumer_buffer.lag(self.applied.load(Ordering::Acquire))
-    }
-
-    fn problem(&self) -> Option<String> {
-        self.wal.problem().or_else(|| self.problem.lock().clone())
-    }
-
-    fn damage(&self) -> Option<String> {
-        self.damage.summary()
-    }
-
-    fn set_source(&self, source: Weak<dyn AppendSource>) {
-        self.wal.set_source(source);
     }
 }

@@ -256,10 +256,13 @@ fn create_stores(
         damage: Arc::clone(&checkpointer.damage),
         shared_frames: Arc::default(),
     };
+    let log = Arc::new(log);
     Stores {
-        log: Arc::new(log),
+        log: Arc::<EmbeddedLog>::clone(&log),
+        local_log: Some(log),
         tables: Arc::new(tables),
         queues: QueueHandles::new(Arc::new(queues)),
+        leases: None,
         quota_bucket: Arc::new(LocalBucket::new(&settings.quota_windows)),
         device_bucket: Arc::new(LocalBucket::new(&settings.device_rate_windows)),
         peers: None,

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Durability, LogOffset, MessageKind, Position, Resolver, Row,
-    StorageError, Table, TableObserver, TableStore, retained_message,
+    AppendCallback, AppendOutcome, Durability, LogOffset, MessageKind, Position, Row, StorageError,
+    Table, TableObserver, TableStore, retained_message,
 };
 use sluice_storage_io::{Database, Space, WriteBatch};
 
@@ -303,9 +303,6 @@ impl TableStore for EmbeddedTables {
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         self.tables.set_observer(table, observer);
     }
-
-    /// Only this node writes the tables, so there are no conflicts to resolve.
-    fn set_resolver(&self, _table: Table, _resolver: Resolver) {}
 }
 
 #[cfg(test)]

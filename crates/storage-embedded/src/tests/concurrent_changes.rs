@@ -139,7 +139,7 @@ fn queue_append(batch: &LogBatch) -> QueueAppend {
 async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let node = open(SimDisk::new(3), Arc::default());
     node.stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
-    let (_, mut consumer) = node.stores.log.consumer(0);
+    let (_, mut consumer) = node.stores.local_log.as_ref().unwrap().consumer(0);
     node.publish(&["1"]).await;
     let mut first = consumer.next().await.expect("reads");
     while first.items.is_empty() {
@@ -159,7 +159,7 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     assert!(node.database.hook.lock().is_none(), "the hook ran during the checkpoint");
     drop(consumer);
     let node = node.crash();
-    let (committed, mut consumer) = node.stores.log.consumer(0);
+    let (committed, mut consumer) = node.stores.local_log.as_ref().unwrap().consumer(0);
     assert_eq!(committed.state, b"1");
     let replayed = consumer.next().await.expect("reads");
     node.stores.queues.append.append(vec![queue_append(&replayed)]).await.expect("appends");
@@ -180,7 +180,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     node.stores.tables.put(rows, Durability::Durable, callback, 1);
     outcomes.stored(1).await;
     node.publish(&["1"]).await;
-    let (_, mut consumer) = node.stores.log.consumer(0);
+    let (_, mut consumer) = node.stores.local_log.as_ref().unwrap().consumer(0);
     let mut batch = consumer.next().await.expect("reads");
     while batch.items.is_empty() {
         batch = consumer.next().await.expect("reads");
@@ -210,7 +210,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
         offset,
         "the frame has the offset at which it was applied"
     );
-    consumer.commit(node.stores.log.end(0), &mut Vec::new);
+    consumer.commit(node.stores.local_log.as_ref().unwrap().end(0), &mut Vec::new);
     let mut node = node.crash();
     for _ in 0..2 {
         assert_eq!(node.texts().await, [(1, "1".to_owned())]);
@@ -227,7 +227,7 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     node.stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
     // With this many entries, the list of chunks has its own record.
     node.publish(&vec!["old"; 6000]).await;
-    let (_, mut consumer) = node.stores.log.consumer(0);
+    let (_, mut consumer) = node.stores.local_log.as_ref().unwrap().consumer(0);
     let mut batch = consumer.next().await.expect("reads");
     while batch.items.is_empty() {
         batch = consumer.next().await.expect("reads");

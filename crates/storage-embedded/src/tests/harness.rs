@@ -53,7 +53,7 @@ impl Harness {
     ) -> Self {
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings.clone());
         let (embedded, stores) = opened.expect("opens");
-        let (_, consumer) = stores.log.consumer(0);
+        let (_, consumer) = stores.local_log.as_ref().unwrap().consumer(0);
         let (outcomes, queue, last_append_id) = (Arc::default(), device_queue("c"), 0);
         Self {
             disk,
@@ -98,7 +98,7 @@ impl Harness {
     /// Adds all messages of the log to the queue, and commits.
     pub(super) async fn route(&mut self) {
         let mut end = Position::default();
-        while end < self.stores.log.end(0) {
+        while end < self.stores.local_log.as_ref().unwrap().end(0) {
             let batch = self.next().await;
             self.enqueue(&batch).await;
             end = batch.end;

@@ -124,7 +124,7 @@ impl Node {
         // Stop the engine's own checkpoints. They would block this thread while the test's
         // checkpoint is paused.
         embedded.checkpointer.checkpoint_trigger.stop();
-        let (_, consumer) = stores.log.consumer(0);
+        let (_, consumer) = stores.local_log.as_ref().unwrap().consumer(0);
         Self { disk, database, embedded, stores, consumer }
     }
 

@@ -20,7 +20,7 @@ fn queues() -> Vec<QueueKey> {
 
 /// Adds all messages of the log to these queues, and commits.
 async fn route_to(engine: &mut Harness, queues: &[QueueKey]) {
-    let end = engine.stores.log.end(0);
+    let end = engine.stores.local_log.as_ref().unwrap().end(0);
     loop {
         let batch = engine.next().await;
         let append = |queue: &QueueKey| QueueAppend {

@@ -59,7 +59,7 @@ impl Node {
     pub(super) fn open(folder: &Path) -> Result<Self, StorageError> {
         let settings = EmbeddedSettings { max_log_bytes: 40 << 10, ..settings() };
         let (embedded, stores) = Embedded::open(folder, settings)?;
-        let (committed, consumer) = stores.log.consumer(0);
+        let (committed, consumer) = stores.local_log.as_ref().unwrap().consumer(0);
         Ok(Self { embedded, stores, consumer, routed_to: committed.position.offset })
     }
 
@@ -81,7 +81,7 @@ impl Node {
     pub(super) async fn route_through(&mut self, last: &str) {
         self.stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
         self.publish(last).await;
-        while self.routed_to < self.stores.log.end(0).offset {
+        while self.routed_to < self.stores.local_log.as_ref().unwrap().end(0).offset {
             let batch = self.consumer.next().await.expect("reads");
             let append = QueueAppend {
                 queue: device_queue("c"),

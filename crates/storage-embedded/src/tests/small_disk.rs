@@ -120,7 +120,7 @@ async fn deleting_retained_messages_frees_a_full_disk() {
     (engine.embedded, engine.stores) =
         Embedded::simulated(engine.disk.disk(), Arc::clone(&database), engine.settings.clone())
             .expect("opens");
-    let (_, mut consumer) = engine.stores.log.consumer(0);
+    let (_, mut consumer) = engine.stores.local_log.as_ref().unwrap().consumer(0);
     sluice_telemetry::task::spawn("consumer", async move {
         while let Ok(batch) = consumer.next().await {
             consumer.commit(batch.end, &mut Vec::new);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use sluice_mqtt::Delivery;
-use tokio::time::Instant;
 
 use super::lifecycle::QueueLifecycle;
 use crate::ids::{GroupId, Incarnation, QueueKey, SourceId};
@@ -60,7 +59,8 @@ pub enum Appended {
     NoQueue,
 }
 
-/// Adds routed messages to queues.
+/// Adds routed messages to the queues of a single node. A cluster uses it only for restores and
+/// imports.
 ///
 /// * A queue contains each message ([`SourceId`]) only once. An entry is visible to `read` when the
 ///   future of `append` resolves. It becomes durable no later than the consumer commit that covers
@@ -91,23 +91,6 @@ pub trait QueueAppender: QueueLifecycle {
         batch: &LogBatch,
         pointers: &[QueuePointer],
     ) -> bool;
-
-    /// Recreates the queue of an existing session after the store has lost it. If the client is
-    /// connected to this node, the sequence numbers continue without a gap. Otherwise, they start
-    /// above all earlier ones. An existing queue keeps its messages.
-    fn restore(
-        &self,
-        queue: &QueueKey,
-        incarnation: Incarnation,
-    ) -> BoxFuture<'_, Result<(), StorageError>>;
-
-    /// The shard that stores this queue. Appends to different shards are independent.
-    fn shard(&self, queue: &QueueKey) -> usize;
-
-    /// Writes that completed before the returned time can no longer be lost, for example in a Redis
-    /// failover. Returns `None` if the store may still lose any write. A commit waits until its
-    /// writes are safe, so that a restarted node repeats any write that may have been lost.
-    fn durable_before(&self) -> Option<Instant>;
 
     /// Removes entries that were moved to another queue or dropped. Unlike
     /// [`SessionQueues::ack`](crate::SessionQueues::ack), the caller need not be the connection

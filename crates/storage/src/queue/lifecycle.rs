@@ -28,14 +28,6 @@ pub struct QueueState {
 }
 
 impl QueueState {
-    /// Returns the newest range of reserved packet IDs, if queued messages need it and it may not
-    /// be durable yet. A range is known to be durable once a connection has reported a `sent_below`
-    /// above its start, because a connection uses only durable packet IDs.
-    pub fn unconfirmed_range(&self, reported_sent_below: u64) -> Option<PacketIdRange> {
-        let unsent = reported_sent_below..self.next_seq;
-        self.id_ranges.last().copied().filter(|range| unsent.contains(&range.first_seq))
-    }
-
     /// The packet ID of an entry that may have been sent. `None` for all other entries.
     pub fn sent_id(&self, seq: u64) -> Option<PacketId> {
         if seq >= self.sent_below {
@@ -59,7 +51,7 @@ pub trait QueueLifecycle: Send + Sync {
     /// `Session ended` (DEV-8).
     ///
     /// In a cluster, several nodes can own the queue in turn. After this call, calls from earlier
-    /// connections have no effect.
+    /// connections have no effect, except for acknowledgements and PUBRECs.
     fn open_with_epoch(
         &self,
         queue: &QueueKey,

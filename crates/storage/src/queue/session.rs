@@ -22,8 +22,8 @@ pub trait SessionQueues: QueueLifecycle + QueueReader {
     fn ack(&self, queue: &QueueKey, incarnation: Incarnation, seqs: &[u64], sent_below: u64);
 
     /// Reports that the connection has ended, and guarantees that it sent nothing from `sent_below`
-    /// on. Without this call, and after a crash or a Redis failover, every message with a reserved
-    /// packet ID counts as sent.
+    /// on. Without this call, and after a crash, every message with a reserved packet ID counts as
+    /// sent.
     fn close(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64);
 
     /// Reports that the connection has sent the messages below `sent_below`, so that the queue
@@ -43,6 +43,12 @@ pub trait SessionQueues: QueueLifecycle + QueueReader {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     );
+
+    /// The most packet IDs that one range should have. An engine whose reservations take long
+    /// allows more, so that a fast client need not wait for them.
+    fn max_reserved_ids(&self) -> u16 {
+        1024
+    }
 
     /// Stores a range of packet IDs, so that its messages keep their IDs after a crash.
     fn reserve_ids(
