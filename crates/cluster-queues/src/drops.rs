@@ -1,0 +1,53 @@
+//! Dropped copies that no node has counted yet.
+//!
+//! Every replay and every second owner drops the same copies again. So the drops are part of the
+//! state, until a record hands them to its writer, which alone adds them to its metrics.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use sluice_telemetry::{Direction, DropReason, FullQueue, dropped, metrics, record_dropped};
+
+/// Further drops are counted only by their reason.
+const MAX_ROWS: usize = 4096;
+const MAX_NAME_BYTES: usize = 1024;
+
+/// Counts by reason, client and topic. A reason is stored as its label, which never changes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Drops(BTreeMap<(String, String, String), u64>);
+
+impl Drops {
+    pub(crate) fn add(&mut self, reason: DropReason, client: &str, topic: &str, count: u64) {
+        if count == 0 {
+            return;
+        }
+        let has_room = self.0.len() < MAX_ROWS && client.len() + topic.len() <= MAX_NAME_BYTES;
+        let (client, topic) = if has_room { (client, topic) } else { ("", "") };
+        *self.0.entry((reason.text().into(), client.into(), topic.into())).or_default() += count;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn total(&self, reason: DropReason) -> u64 {
+        self.0.iter().filter(|((label, ..), _)| label == reason.text()).map(|(_, n)| n).sum()
+    }
+
+    /// Adds the drops to this node's metrics.
+    pub(crate) fn count(self) {
+        for ((label, client, topic), count) in self.0 {
+            let reason = DropReason::ALL.into_iter().find(|reason| reason.text() == label);
+            let reason = reason.unwrap_or(DropReason::InternalError);
+            match client.is_empty() {
+                true => dropped(reason, Direction::Outbound, count),
+                false => record_dropped(reason, Direction::Outbound, &client, &topic, count),
+            }
+            match reason {
+                DropReason::QueueLimitExceeded => FullQueue::Device.warn(&client),
+                DropReason::RateLimits => metrics::LIMITED_DEVICE.add(count),
+                _ => {}
+            }
+        }
+    }
+}

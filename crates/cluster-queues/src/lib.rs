@@ -1,0 +1,66 @@
+//! The durable queues of a cluster, as a function of the queue log (docs/decisions/013).
+//!
+//! ```text
+//! dispatcher ──copies────┐                  ┌─▶ downlink ─▶ the connection's node
+//!                        ├─▶ queue log ─▶ owner ─▶ checkpoints: the entries
+//! connection ──requests──┘                  └─▶ payload log ─▶ cache: the messages that stay queued
+//! ```
+//!
+//! Each module uses only those above it:
+//!
+//! | module | contents |
+//! |---|---|
+//! | `codec`, `record` | the format of the queue log |
+//! | `settings`, `sessions` | what a node knows apart from that log |
+//! | `payloads`, `drops`, `effects` | what all kinds of queues in a partition share |
+//! | `bundle` | the format of the downlink |
+//! | `payload_log` | reads saved messages |
+//! | `requests` | writes a node's requests, and waits for the answers |
+//! | `device`, `group`, [`application`] | each kind of queue: its state, and a node's access to it |
+//! | `partition` | the state machine |
+//! | `owner` | runs the state machine, and does its I/O |
+//! | `node` | [`Queues`], the handle of a node |
+//! | `snapshot`, `transfer` | backups |
+//! | `import` | builds a first checkpoint from the queues of an earlier format |
+//! | `describe` | records as text |
+//!
+//! | task | per node | work |
+//! |---|---|---|
+//! | `worker` | one for each owned partition | [`Queues::work`] |
+//! | `queue requests` | one for each partition | writes requests |
+//! | `queue questions` | one | repeats questions, and enforces their time limits |
+
+pub mod application;
+mod bundle;
+mod codec;
+mod describe;
+mod device;
+mod drops;
+mod effects;
+mod group;
+mod import;
+mod node;
+mod owner;
+mod partition;
+mod payload_log;
+mod payloads;
+mod record;
+mod requests;
+mod sessions;
+mod settings;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+pub use codec::StoredMessage;
+pub use describe::describe_record;
+pub use device::QueueSink;
+pub use group::{GroupEntry, Holder};
+pub use import::{Import, ImportedQueue};
+pub use node::Queues;
+pub use payloads::PayloadId;
+pub use record::{AppendRecord, Copies, GroupCopy, Limits, Recipient, SessionCopy, Source};
+pub use sessions::{DecodeSession, SessionState};
+pub use settings::Settings;
+pub use transfer::ExportedSessions;

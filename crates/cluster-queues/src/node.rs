@@ -1,0 +1,180 @@
+//! The queues as one node sees them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_cluster_control::{Assignment, Channel, Control, Watched};
+use sluice_cluster_services::RecordNumber;
+use sluice_storage::{BoxFuture, Leases, MessageRef, QueueHandles, StorageError};
+
+use crate::application::{ApplicationNotice, ApplicationQueues, Topics};
+use crate::bundle::{Received, Receiver};
+use crate::codec::take;
+use crate::device::{DeviceQueues, QueueSink};
+use crate::effects::Addressee;
+use crate::group::{GroupClient, GroupReply};
+use crate::owner::{self, Owners};
+use crate::record::{Limits, Part};
+use crate::requests::Requests;
+use crate::sessions::{DecodeSession, Sessions};
+use crate::settings::Settings;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Clones refer to the same node.
+#[derive(Clone)]
+pub struct Queues {
+    limits: Limits,
+    requests: Requests,
+    sessions: Sessions,
+    devices: Arc<DeviceQueues>,
+    groups: GroupClient,
+    applications: ApplicationQueues,
+    owners: Arc<Owners>,
+    /// By partition.
+    applied: Arc<[Watched<RecordNumber>]>,
+}
+
+impl Queues {
+    /// Call this before [`Control::start`].
+    pub fn new(
+        control: &Control,
+        settings: Settings,
+        decode: DecodeSession,
+        topics: Arc<dyn Topics>,
+    ) -> Self {
+        let requests = Requests::new(control.clone(), settings.limits);
+        let sessions = Sessions::new(control.clone(), decode);
+        let groups = GroupClient::new(requests.clone());
+        let applications = ApplicationQueues::new(requests.clone(), Arc::clone(&topics));
+        let owners =
+            Owners::new(requests.clone(), settings, sessions.clone(), groups.clone(), topics);
+        let queues = Self {
+            limits: settings.limits,
+            devices: Arc::new(DeviceQueues::new(requests.clone(), &settings)),
+            applied: (0..requests.partitions()).map(|_| Watched::default()).collect(),
+            owners: Arc::new(owners),
+            requests,
+            sessions,
+            groups,
+            applications,
+        };
+        queues.listen(None);
+        queues
+    }
+
+    /// Call this before [`Control::start`]. The sink is dropped when the run ends.
+    pub fn set_sink(&self, sink: Arc<dyn QueueSink>) {
+        self.listen(Some(sink));
+    }
+
+    /// Starts writing requests. Call this after [`Control::join`].
+    pub fn start(&self) {
+        self.requests.start();
+        let Self { requests, sessions, devices, .. } = self.clone();
+        self.requests.control().spawn("queue questions", async move {
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                requests.check_questions();
+                devices.sweep(&sessions);
+            }
+        });
+    }
+
+    /// Owns a partition of the queue log.
+    pub fn work(&self, assignment: Assignment) -> BoxFuture<'static, Result<(), StorageError>> {
+        Box::pin(owner::work(Arc::clone(&self.owners), assignment))
+    }
+
+    /// Waits until Kafka has all requests of this node. There is no time limit.
+    pub async fn flush(&self) {
+        self.requests.flush().await;
+    }
+
+    pub fn handles(&self) -> QueueHandles {
+        self.applications.handles(Arc::clone(&self.devices))
+    }
+
+    pub fn leases(&self) -> Arc<dyn Leases> {
+        Arc::new(self.groups.clone())
+    }
+
+    pub fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// The last record that the partition's owner has applied, as far as this node has heard. It
+    /// hears of a few dozen of its own copies at once, and of fewer within half a second.
+    pub fn applied(&self, partition: u32) -> RecordNumber {
+        *self.applied[partition as usize].borrow()
+    }
+
+    /// Waits for a record of copies that this node has written. Cancel safe: yes.
+    pub async fn wait_applied(&self, partition: u32, number: RecordNumber) {
+        self.applied[partition as usize].wait_for(|now| (*now >= number).then_some(())).await;
+    }
+
+    pub(crate) fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    pub(crate) fn applications(&self) -> &ApplicationQueues {
+        &self.applications
+    }
+
+    fn listen(&self, sink: Option<Arc<dyn QueueSink>>) {
+        let (this, mut receiver) = (self.clone(), Receiver::default());
+        self.requests.control().downlink().set_handler(Channel::Queues, move |from, record| {
+            receiver.receive(from, &record, |partition, item| {
+                this.receive(partition, item, sink.as_deref())
+            })
+        });
+    }
+
+    fn receive(
+        &self,
+        partition: u32,
+        item: Received<'_>,
+        sink: Option<&dyn QueueSink>,
+    ) -> Result<(), StorageError> {
+        match item {
+            Received::Notice(Addressee::Part(part), body, payloads) => {
+                self.notify(part, body, payloads, sink)?;
+            }
+            Received::Notice(Addressee::Question(number), body, payloads) => {
+                self.requests.answered(partition, number, body, payloads);
+            }
+            Received::Applied(number) => {
+                self.applied[partition as usize].change(|known| *known = number.max(*known));
+            }
+            Received::Announced => {
+                self.requests.owner_announced(partition);
+                self.groups.owner_announced(partition);
+            }
+        }
+        Ok(())
+    }
+
+    fn notify(
+        &self,
+        part: Part,
+        mut body: &[u8],
+        payloads: Vec<MessageRef>,
+        sink: Option<&dyn QueueSink>,
+    ) -> Result<(), StorageError> {
+        match part {
+            Part::Devices => self.devices.receive(take(&mut body)?, payloads, sink),
+            Part::Groups => self.groups.receive(take::<GroupReply>(&mut body)?, payloads),
+            Part::Applications => {
+                let woken = self.applications.receive(take::<ApplicationNotice>(&mut body)?);
+                if let Some(((client_id, incarnation, end), sink)) = woken.zip(sink) {
+                    sink.extended(&client_id, incarnation, end);
+                }
+            }
+            Part::Partition => {
+                return Err(StorageError::Damaged("a notice has no addressee".into()));
+            }
+        }
+        Ok(())
+    }
+}

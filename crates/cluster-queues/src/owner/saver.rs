@@ -1,0 +1,65 @@
+//! Writes payloads to the payload log, and deletes freed ones from it.
+//!
+//! A deletion need not wait for a checkpoint. A new owner first replays the whole queue log,
+//! including the record that has freed the payload.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sluice_cluster_services::{NewRecord, write};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::shared::{Owner, TICK};
+use super::store::BATCH_KEYS;
+use crate::codec::encode_message;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) async fn save_payloads(owner: &Owner) -> Infallible {
+    loop {
+        owner.until(|core| core.store.has_unsaved()).await;
+        timeout(TICK, owner.until(|core| core.store.must_hurry())).await.ok();
+        let started = Instant::now();
+        loop {
+            let due = owner.core.borrow().store.next_to_save(started);
+            if due.is_empty() {
+                break;
+            }
+            let records = due.iter();
+            let records =
+                records.map(|(id, new)| NewRecord { key: id.key(), value: encode_message(new) });
+            write_all(owner, records.collect()).await;
+            owner.core.change(|core| due.iter().for_each(|(id, _)| core.store.saved(*id)));
+        }
+    }
+}
+
+pub(super) async fn delete_payloads(owner: &Owner) -> Infallible {
+    loop {
+        owner.until(|core| core.store.has_stale_records()).await;
+        let stale = owner.core.borrow().store.take_stale_records();
+        // Notices that were made before the payloads were freed may still have to load them.
+        sleep(TICK).await;
+        for ids in stale.chunks(BATCH_KEYS) {
+            let records = ids.iter().map(|id| NewRecord { key: id.key(), value: Bytes::new() });
+            write_all(owner, records.collect()).await;
+            owner.core.change(|core| core.store.deleted(ids));
+        }
+    }
+}
+
+/// A key has only one value, so repeats do no harm. A record that arrives after its deletion is
+/// garbage, which the scanner removes.
+async fn write_all(owner: &Owner, records: Vec<NewRecord>) {
+    let Some((last, others)) = records.split_last() else { return };
+    loop {
+        let writer = owner.logs().writer(owner.payload_log());
+        others.iter().for_each(|record| writer.append(record.clone(), Box::new(drop)));
+        // A writer leaves no gaps, so the last outcome covers all records.
+        if write(&*writer, last.clone()).await.is_ok() {
+            return;
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}

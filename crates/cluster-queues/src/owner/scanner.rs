@@ -1,0 +1,87 @@
+//! Reads the payload log: to refill the cache, to serve loads that the cache cannot, and to find
+//! garbage and lost payloads.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use sluice_storage::StorageError;
+use sluice_telemetry::Throttle;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::shared::{Core, Owner, TICK};
+use super::store::BATCH_KEYS;
+use crate::codec::decode_message;
+use crate::partition::Upkeep;
+use crate::payload_log::PayloadScan;
+
+/// Garbage is mostly left by the previous owner, so the first search for it is early.
+const FIRST_CLEANING: Duration = Duration::from_secs(10 * 60);
+const CLEANING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+
+static FAILURE_LOG: Throttle = Throttle::per_minute();
+
+fn is_needed(core: &Core) -> bool {
+    core.store.has_wanted() || core.cache.accepts_payloads() && !core.store.missing().is_empty()
+}
+
+pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
+    let mut cleaning_at = Instant::now() + FIRST_CLEANING;
+    loop {
+        timeout_at(cleaning_at, owner.until(is_needed)).await.ok();
+        let started = Instant::now();
+        let is_cleaning = cleaning_at <= started;
+        match scan(owner, is_cleaning).await {
+            Ok(()) if is_cleaning => cleaning_at = started + CLEANING_INTERVAL,
+            Ok(()) => {}
+            Err(error) => {
+                if FAILURE_LOG.ready().is_some() {
+                    tracing::warn!(log = %owner.payload_log(), %error, "cannot read queued messages");
+                }
+            }
+        }
+        // Without a cache, one scan follows the other. Leave Kafka time for its other work.
+        sleep(started.elapsed().clamp(MIN_PAUSE, 4 * TICK)).await;
+    }
+}
+
+async fn scan(owner: &Owner, is_cleaning: bool) -> Result<(), StorageError> {
+    // These were saved before the scan begins, so it must find them.
+    let mut unseen = owner.core.borrow().store.missing().clone();
+    let mut garbage = BTreeSet::new();
+    let mut scan = PayloadScan::open(owner.logs(), owner.payload_log()).await?;
+    while let Some(records) = scan.next().await? {
+        for (id, value) in records {
+            if value.is_empty() {
+                garbage.remove(&id);
+                continue;
+            }
+            unseen.remove(&id);
+            if owner.core.borrow().is_garbage(id) {
+                garbage.insert(id);
+            } else if owner.core.borrow().store.needs(id) {
+                let message = decode_message(&value)?;
+                owner.core.change(|core| core.store.found(id, message));
+                owner
+                    .until(|core| {
+                        core.store.has_room_for_refill() || !core.cache.accepts_payloads()
+                    })
+                    .await;
+            }
+        }
+        if !is_cleaning && !is_needed(&owner.core.borrow()) {
+            return Ok(());
+        }
+        tokio::task::yield_now().await;
+    }
+    let lost: Vec<_> = owner.core.change(|core| {
+        garbage.into_iter().for_each(|id| core.store.free(id));
+        unseen.intersection(core.store.missing()).copied().collect()
+    });
+    for ids in lost.chunks(BATCH_KEYS) {
+        owner.decide(&Upkeep::Lost(ids.iter().copied().collect()));
+        owner.barrier().await;
+    }
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! The owner's regular work. Whatever it decides takes effect through the queue log.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use sluice_cluster_control::{Assignment, Progress};
+use sluice_telemetry::clock;
+use tokio::time::{sleep, timeout};
+
+use super::notices;
+use super::pressure::Pressure;
+use super::shared::{Applied, MemoryUse, Owner, TICK};
+use crate::application::Forwarder;
+use crate::effects::Size;
+use crate::group::Sweep;
+use crate::partition::Upkeep;
+
+/// The shortest time between two records that count drops.
+const COUNT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Reports to dispatchers and to the cluster, makes up for lost notices, and watches the memory.
+pub(super) async fn tick(
+    owner: &Owner,
+    assignment: &Assignment,
+    forwarder: &Forwarder,
+) -> Infallible {
+    let (mut pressure, mut largest, mut measured_at) = (Pressure::default(), Size::default(), None);
+    loop {
+        let (applied, stored_bytes) = owner.core.change(|core| {
+            notices::announce(core);
+            core.links.hold_back(forwarder.is_behind());
+            core.links.flush_all();
+            if measured_at.replace(core.applied.position) != Some(core.applied.position) {
+                largest = core.state.largest();
+            }
+            owner.report_memory(MemoryUse {
+                index_bytes: core.state.payloads().index_bytes(),
+                unsaved_bytes: core.store.unsaved_bytes(),
+                longest_queue: largest.messages,
+            });
+            (core.applied, core.state.payloads().bytes())
+        });
+        assignment.report(Progress {
+            stored_bytes,
+            largest_queue_bytes: largest.bytes,
+            ..lag(applied)
+        });
+        pressure.tick(owner, largest);
+        sleep(TICK).await;
+    }
+}
+
+fn lag(applied: Applied) -> Progress {
+    let Applied { lag_records, bytes, records, written_ms, .. } = applied;
+    let lag_ms = if lag_records > 0 { clock::expiry_ms().saturating_sub(written_ms) } else { 0 };
+    let lag_bytes = lag_records * (bytes / records.max(1));
+    Progress { lag_records, lag_bytes, lag_ms, ..Progress::default() }
+}
+
+/// Compares the queues with the tables, because a crashed node closes and removes nothing.
+pub(super) async fn sweep(owner: &Owner) -> Infallible {
+    let (mut cursor, mut groups) = (String::new(), Sweep::default());
+    loop {
+        sleep(TICK).await;
+        if sweep_once(owner, &mut cursor, &mut groups) {
+            owner.barrier().await;
+        }
+    }
+}
+
+/// Returns whether it has requested anything.
+fn sweep_once(owner: &Owner, cursor: &mut String, groups: &mut Sweep) -> bool {
+    let (node, as_of, core) = (&owner.node, owner.control().position(), owner.core.borrow());
+    let state = &core.state;
+    let devices = state.devices().sweep(cursor, &node.sessions, clock::expiry_ms());
+    let roster = node.groups.roster();
+    let groups = roster.map_or(Vec::new(), |roster| groups.run(state.groups(), &*roster, as_of));
+    let is_unsure = Cell::new(false);
+    let mut applications = state.applications().sweep(state.groups(), as_of, &|client_id| {
+        let session = node.sessions.get(client_id).inspect_err(|_| is_unsure.set(true));
+        Some(session.ok()??.incarnation)
+    });
+    if is_unsure.get() {
+        applications.clear();
+    }
+    let partition = owner.log.partition;
+    devices.iter().for_each(|change| node.requests.send(partition, change));
+    groups.iter().for_each(|change| node.requests.send(partition, change));
+    applications.iter().for_each(|change| node.requests.send(partition, change));
+    devices.len() + groups.len() + applications.len() > 0
+}
+
+/// Claims the drops for this node's metrics. Returns when the owner must stop, but not while a
+/// claim is on its way, because no other node would count those drops.
+pub(super) async fn count_drops_until_stopped(owner: &Owner, assignment: &Assignment) {
+    loop {
+        tokio::select! {
+            biased;
+            () = assignment.stopped() => return,
+            () = owner.until(|core| !core.is_replaying && !core.state.drops().is_empty()) => {}
+        }
+        let before = owner.core.borrow().applied.drop_counts;
+        owner.decide(&Upkeep::CountDrops);
+        owner.until(|core| core.applied.drop_counts > before).await;
+        timeout(COUNT_PAUSE, assignment.stopped()).await.ok();
+    }
+}

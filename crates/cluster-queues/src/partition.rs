@@ -1,0 +1,230 @@
+//! The state of one queue partition, as a function of its log.
+//!
+//! Nothing here reads a clock, a setting or a table. So all nodes that have applied the same
+//! records have the same state, whichever checkpoint they have started from.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sluice_cluster_control::Address;
+use sluice_cluster_services::{LogId, Record};
+use sluice_storage::{LogOffset, StorageError};
+use sluice_telemetry::DropReason;
+
+use crate::application::Applications;
+use crate::codec::{self, take};
+use crate::device::Devices;
+use crate::drops::Drops;
+use crate::effects::{Effects, Output, Size};
+use crate::group::Groups;
+use crate::payloads::{PayloadId, Payloads};
+use crate::record::{Content, Copies, Header, OfPart, Part, Recipient, Source};
+
+/// How many runs a partition remembers, to recognise their repeated records.
+const MAX_WRITERS: usize = 1024;
+
+/// The owner's decisions about the whole partition.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Upkeep {
+    /// Answered with `()`, which shows that the writer's earlier requests are applied.
+    Barrier,
+    /// The writer counts the drops so far.
+    CountDrops,
+    /// Memory is short, so queues above this size drop their oldest messages.
+    Trim(Size),
+    /// Neither Kafka nor Redis has these payloads. An owner that lags can also report payloads that
+    /// another has freed. That does no harm, because the record that frees them precedes this one.
+    Lost(BTreeSet<PayloadId>),
+}
+
+impl OfPart for Upkeep {
+    const PART: Part = Part::Partition;
+}
+
+/// The newest record of a run.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Writer {
+    serial: u64,
+    control: LogOffset,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Parts {
+    devices: Devices,
+    groups: Groups,
+    applications: Applications,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Partition {
+    sources: BTreeMap<LogId, Source>,
+    writers: BTreeMap<Address, Writer>,
+    payloads: Payloads,
+    drops: Drops,
+    parts: Parts,
+}
+
+impl Partition {
+    /// An empty checkpoint is that of a new partition.
+    pub(crate) fn decode(checkpoint: &[u8]) -> Result<Self, StorageError> {
+        if checkpoint.is_empty() { Ok(Self::default()) } else { Ok(codec::decode(checkpoint)?.0) }
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        codec::encode(self).into()
+    }
+
+    /// Returns the record's header, and its number of copies. After an error, the state is of no
+    /// more use.
+    pub(crate) fn apply(
+        &mut self,
+        record: &Record,
+        output: &mut Output,
+    ) -> Result<(Header, usize), StorageError> {
+        let (header, mut body) = codec::decode::<Header>(&record.value)?;
+        if !self.admit(&header) {
+            return Ok((header, 0));
+        }
+        let fx =
+            &mut Effects::new(record.position, header, &mut self.payloads, &mut self.drops, output);
+        let mut count = 0;
+        while !body.is_empty() {
+            if header.content != Content::Copies {
+                self.parts.apply_request(&mut body, fx)?;
+                continue;
+            }
+            let copies: Copies = take(&mut body)?;
+            count += copies.recipients.len();
+            if self.sources.get(&copies.source.log).is_none_or(|last| *last < copies.source) {
+                self.sources.insert(copies.source.log, copies.source);
+                self.parts.append(copies, fx);
+            }
+        }
+        self.parts.devices.send_pushes(fx);
+        Ok((header, count))
+    }
+
+    /// Returns `false` for a repeated record of requests.
+    fn admit(&mut self, header: &Header) -> bool {
+        if self.writers.len() >= MAX_WRITERS
+            && !self.writers.contains_key(&header.writer)
+            && let Some((oldest, _)) = self.writers().min_by_key(|(_, control)| *control)
+        {
+            self.writers.remove(&oldest);
+        }
+        let writer = self.writers.entry(header.writer).or_default();
+        writer.control = writer.control.max(header.control);
+        match header.content {
+            Content::Requests { serial } if serial <= writer.serial => return false,
+            Content::Requests { serial } => writer.serial = serial,
+            Content::Copies => {}
+        }
+        true
+    }
+
+    /// Call this after each batch of records. It changes nothing that a checkpoint has.
+    pub(crate) fn end_batch(&mut self, output: &mut Output) {
+        self.parts.groups.push_leases(output);
+    }
+
+    /// Tells every connection what waits for it.
+    pub(crate) fn announce(&self, output: &mut Output) {
+        self.parts.devices.announce(output);
+        self.parts.groups.announce(output);
+        self.parts.applications.announce(output);
+    }
+
+    /// The most that any one queue could drop.
+    pub(crate) fn largest(&self) -> Size {
+        let Parts { devices, groups, applications } = &self.parts;
+        devices.largest(&self.payloads).max(groups.largest()).max(applications.largest())
+    }
+
+    /// The runs that have written to this partition, each with its highest control position.
+    pub(crate) fn writers(&self) -> impl Iterator<Item = (Address, LogOffset)> {
+        self.writers.iter().map(|(address, writer)| (*address, writer.control))
+    }
+
+    pub(crate) fn drops(&self) -> &Drops {
+        &self.drops
+    }
+
+    pub(crate) fn payloads(&self) -> &Payloads {
+        &self.payloads
+    }
+
+    pub(crate) fn devices(&self) -> &Devices {
+        &self.parts.devices
+    }
+
+    pub(crate) fn groups(&self) -> &Groups {
+        &self.parts.groups
+    }
+
+    pub(crate) fn applications(&self) -> &Applications {
+        &self.parts.applications
+    }
+
+    /// For building a first checkpoint.
+    pub(crate) fn parts_mut(
+        &mut self,
+    ) -> (&mut Devices, &mut Groups, &mut Applications, &mut Payloads) {
+        let Parts { devices, groups, applications } = &mut self.parts;
+        (devices, groups, applications, &mut self.payloads)
+    }
+}
+
+impl Parts {
+    fn append(&mut self, copies: Copies, fx: &mut Effects<'_>) {
+        let message = &copies.message.0;
+        fx.with_payload(message, message.expires_at_ms(), |payload, fx| {
+            for recipient in copies.recipients {
+                match recipient {
+                    Recipient::Device(copy) => {
+                        self.devices.append(copy, payload, copies.is_live, fx)
+                    }
+                    Recipient::Application(copy) => self.applications.append(&copy, payload, fx),
+                    Recipient::Group(copy) => {
+                        if !self.applications.divert(&copy, payload, &mut self.groups, fx) {
+                            self.groups.append(&copy, payload, fx);
+                        }
+                    }
+                    Recipient::RateLimited(client_id) => {
+                        fx.dropped_message(DropReason::RateLimits, client_id.as_str(), message);
+                    }
+                }
+            }
+        });
+    }
+
+    fn apply_request(
+        &mut self,
+        body: &mut &[u8],
+        fx: &mut Effects<'_>,
+    ) -> Result<(), StorageError> {
+        let Self { devices, groups, applications } = self;
+        let (part, question) = take(body)?;
+        fx.begin_request(question);
+        match part {
+            Part::Devices => devices.apply(take(body)?, fx),
+            Part::Groups => groups.apply(&take(body)?, |filter| applications.overflow(filter), fx),
+            Part::Applications => applications.apply(take(body)?, groups, fx),
+            Part::Partition => match take(body)? {
+                Upkeep::Barrier => fx.answer(&(), Vec::new()),
+                Upkeep::CountDrops => fx.hand_over_drops(),
+                Upkeep::Trim(limit) => {
+                    devices.trim(limit, fx);
+                    groups.trim(limit, fx);
+                    applications.trim(limit, fx);
+                }
+                Upkeep::Lost(lost) => {
+                    devices.lose(&lost, fx);
+                    groups.lose(&lost, fx);
+                    applications.lose(&lost, fx);
+                }
+            },
+        }
+        Ok(())
+    }
+}

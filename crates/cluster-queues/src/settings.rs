@@ -1,0 +1,41 @@
+//! The settings of a node's queues.
+
+use sluice_limits::DEFAULT_QUEUE_MESSAGES;
+
+use crate::record::Limits;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    pub limits: Limits,
+    /// The memory for the states of all partitions that this node owns. Above it, their longest
+    /// queues drop messages.
+    pub index_bytes: u64,
+    /// The memory for payloads on this node.
+    pub payload_bytes: u64,
+    /// A checkpoint is due when the log has grown by this much, and by twice the size of the last
+    /// checkpoint. A take-over replays about that much.
+    pub checkpoint_bytes: u64,
+}
+
+impl Settings {
+    /// Payloads are in memory for three reasons, each of which gets this much: they are not in the
+    /// payload log yet, they are not in the cache yet, or a connection will soon send them.
+    pub(crate) fn payload_share(&self) -> usize {
+        (self.payload_bytes / 3) as usize
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            limits: Limits {
+                messages: DEFAULT_QUEUE_MESSAGES as u64,
+                bytes: 1 << 30,
+                ttl_ms: 7 * 24 * 60 * 60 * 1000,
+            },
+            index_bytes: 1 << 30,
+            payload_bytes: 256 << 20,
+            checkpoint_bytes: 2 << 20,
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Payloads that stay queued: in the cache, in the payload log, and when memory is short.
+
+use sluice_cluster_services::RecordNumber;
+use sluice_cluster_services::memory::Traffic;
+
+use super::harness::{Cluster, Node, PAYLOAD_LOG, pass};
+
+/// A client with three messages that are no longer in the owner's memory.
+async fn backlog() -> (Cluster, Node) {
+    let mut cluster = Cluster::new(1);
+    let node = cluster.owner(&["c"]).await;
+    for text in ["a", "b", "c"] {
+        cluster.publish(&node, &["c"], text).await;
+    }
+    pass(40).await;
+    assert_eq!(cluster.saved_payloads(), 3);
+    (cluster, node)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_is_stored_once_until_its_last_acknowledgement() {
+    let (mut cluster, clients, text) = (Cluster::new(1), ["a", "b", "c"], "x".repeat(5000));
+    let node = cluster.owner(&clients).await;
+    cluster.publish(&node, &clients, &text).await;
+    for client in clients {
+        pass(3).await;
+        assert_eq!((cluster.saved_payloads(), cluster.servers.cache_bytes() / 5000), (1, 1));
+        assert_eq!(node.drain(client).await, [text.as_str()]);
+    }
+    pass(3).await;
+    assert_eq!((cluster.saved_payloads(), cluster.servers.cache_bytes() / 5000), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_cache_is_refilled_and_cleaned_without_a_reader() {
+    let (cluster, node) = backlog().await;
+    let shelf = crate::owner::shelf_name(node.control.incarnation(), 0);
+    let cached = async || node.control.services().cache.count(&shelf).await.unwrap();
+    cluster.servers.save_cache();
+    cluster.servers.empty_cache();
+    pass(3).await;
+    assert_eq!(cached().await, 3);
+    node.drain("c").await;
+    pass(3).await;
+    cluster.servers.roll_back_cache();
+    pass(35).await;
+    assert_eq!(cached().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_is_delivered_while_the_cache_is_away() {
+    let (_cluster, node) = backlog().await;
+    node.block(&[Traffic::Cache]);
+    assert_eq!(node.drain("c").await, ["a", "b", "c"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_that_others_have_filled_costs_no_message() {
+    let (cluster, node) = backlog().await;
+    cluster.servers.empty_cache();
+    let other = vec![("key".into(), vec![0; 4000].into())];
+    node.control.services().cache.put("other", other).await.unwrap();
+    cluster.servers.limit_cache(Some(4000));
+    pass(60).await;
+    assert_eq!(node.drain("c").await, ["a", "b", "c"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_payload_that_both_servers_have_lost_is_dropped_and_reported() {
+    let (mut cluster, node) = backlog().await;
+    cluster.servers.lose_tail(PAYLOAD_LOG, RecordNumber::new(3));
+    cluster.servers.empty_cache();
+    cluster.publish(&node, &["c"], "d").await;
+    assert_eq!(node.drain("c").await, ["a", "b", "d"]);
+    pass(2).await;
+    assert!(node.control.damage().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_owner_does_not_take_freed_payloads_for_lost() {
+    let (mut cluster, node) = backlog().await;
+    let stale = cluster.second_owner().await;
+    pass(1).await;
+    stale.block(&[Traffic::LogReads]);
+    node.drain("c").await;
+    cluster.publish(&node, &["c"], "d").await;
+    pass(4).await;
+    cluster.servers.compact(PAYLOAD_LOG);
+    stale.block(&[]);
+    pass(4).await;
+    assert_eq!(node.control.damage(), None);
+    assert_eq!(node.drain("c").await, ["d"]);
+}
+
+/// Gives one client 100 messages, and clients in all partitions 20 each.
+async fn flood(cluster: &mut Cluster) -> u64 {
+    let (clients, text) = (["large", "a", "b", "c", "d", "e"], "x".repeat(1000));
+    cluster.partitions = 3;
+    let node = cluster.owner(&clients).await;
+    for client in clients {
+        for _ in 0..if client == "large" { 100 } else { 20 } {
+            cluster.publish(&node, &[client], &text).await;
+        }
+    }
+    pass(30).await;
+    for client in &clients[1..] {
+        assert_eq!(node.depth(client).await, Some(20));
+    }
+    node.drain("large").await.len() as u64
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_largest_queue_gives_way_in_a_full_cache() {
+    let mut cluster = Cluster::new(1);
+    cluster.servers.limit_cache(Some(200_000));
+    let kept = flood(&mut cluster).await;
+    assert!((30..60).contains(&kept), "{kept}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_longest_queue_gives_way_in_a_full_index() {
+    let mut cluster = Cluster::new(1);
+    cluster.settings.index_bytes = 22_000;
+    let kept = flood(&mut cluster).await;
+    assert!((30..60).contains(&kept), "{kept}");
+}
