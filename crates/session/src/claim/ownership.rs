@@ -148,11 +148,12 @@ impl Ownership {
             }
             let deletions = std::mem::take(&mut work.subscription_deletions);
             self.tables.put_in_parts(deletions, "subscriptions of a session that has ended");
-            for client_id in &work.clients {
-                self.reconcile(client_id, &mut postponed).await;
-            }
+            // These come first, because `reconcile` would take them for lost connections.
             for client_id in &work.abandoned_claims {
                 self.finish_abandoned(client_id, &mut postponed);
+            }
+            for client_id in &work.clients {
+                self.reconcile(client_id, &mut postponed).await;
             }
             for (client_id, (epoch, command)) in &work.commands {
                 self.execute_command(client_id, *epoch, *command, &mut postponed).await;
@@ -332,11 +333,11 @@ impl Ownership {
 mod tests {
     use sluice_mqtt::ProtocolVersion;
     use sluice_storage::Incarnation;
-    use sluice_storage_testing::cluster::Cluster;
 
     use super::*;
     use crate::row::format::NEVER;
     use crate::testing::Node;
+    use crate::tests::cluster_support::Cluster;
 
     /// The row of a client that was connected to the node `restarted`. That node did not execute
     /// the command to remove the session.
@@ -362,9 +363,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pending_removal_ends_a_session_as_soon_as_it_is_taken_over() {
-        let cluster = Cluster::new(1);
-        let storage = cluster.start("restarted").await;
-        let (node, client_id) = (Node::in_cluster(&storage.stores()), ClientId::new("c"));
+        let (node, _storage) = Cluster::new().load("restarted").await;
+        let client_id = ClientId::new("c");
         let ownership = node.components().ownership.as_ref().expect("a cluster node");
         assert!(ownership.directory.peers().members().is_alive("restarted"));
         let mut locked = ownership.registry.lock(&client_id).await;

@@ -265,12 +265,11 @@ impl Claims {
         row.offline_since_ms = Some(clock::wall_ms());
         // The client has not received CONNACK, so its Will was not accepted.
         row.will = None;
+        // The QoS 2 exchanges are not inherited, because the old connection may still have appends
+        // that the dispatcher will ignore.
         let mut session = self.registry.existing_session(row);
         if let Some(old) = &old {
             inherit_wills(&mut session, old);
-            if resumes {
-                session.inbound_state = Arc::clone(&old.inbound_state);
-            }
         }
         *locked.session() = Some(session);
         self.lifecycle.displace(client_id, old, resumes);

@@ -75,8 +75,8 @@ mod tests {
             (|members| _ = members.end(LATER, OLD, true), true, false),
             (|members| _ = members.end(LATER, OLD, false), false, false),
             (|members| _ = members.join(LATER, "old", RunId::new(3)), true, false),
-            (|members| members.set_read_to(OLD, LogOffset::new(19)), false, true),
-            (|members| members.set_read_to(OLD, LogOffset::new(20)), false, false),
+            (|members| _ = members.set_read_to(OLD, LogOffset::new(19)), false, true),
+            (|members| _ = members.set_read_to(OLD, LogOffset::new(20)), false, false),
         ];
         for (case, (change, is_lost, can_still_be_lost)) in cases.into_iter().enumerate() {
             let mut members = Members::default();

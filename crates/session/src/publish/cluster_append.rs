@@ -9,23 +9,26 @@ use super::ack_window::AckWindow;
 use super::admission::Ticket;
 
 pub(super) struct ClusterAppend {
-    window: Arc<AckWindow>,
+    /// `None` after the outcome, so that slow routing does not keep a closed connection in memory.
+    window: Mutex<Option<Arc<AckWindow>>>,
     ticket: Mutex<Option<Ticket>>,
 }
 
 impl ClusterAppend {
     pub(super) fn new(window: &Arc<AckWindow>, ticket: Ticket) -> Self {
-        Self { window: Arc::clone(window), ticket: Mutex::new(Some(ticket)) }
+        Self { window: Mutex::new(Some(Arc::clone(window))), ticket: Mutex::new(Some(ticket)) }
     }
 }
 
 impl AppendCallback for ClusterAppend {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
-        self.window.on_complete(append_id, outcome);
+        let Some(window) = self.window.lock().take() else { return };
+        window.on_complete(append_id, outcome);
     }
 
     fn on_awaiting_read_back(&self, append_id: u64) {
-        self.window.stop_timeout(append_id);
+        let Some(window) = self.window.lock().clone() else { return };
+        window.stop_timeout(append_id);
     }
 
     fn waits_for_routing(&self) -> bool {

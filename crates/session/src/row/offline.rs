@@ -8,6 +8,7 @@ use sluice_storage::{Incarnation, NodeId, Row, StorageError};
 use sluice_telemetry::clock;
 
 use super::format::{NEVER, SessionRow};
+use super::updates::REPLACEMENT;
 
 /// A session from another broker, or from a backup.
 #[derive(Clone, Debug)]
@@ -54,5 +55,11 @@ impl OfflineSession {
             .with_application(application)
             .with_left_group(has_left_group)
             .row(client_id)
+    }
+
+    /// Like [`Self::row`], for the log of a cluster, where a plain row needs a claim before it.
+    pub fn replacement(self, client_id: &ClientId, node: &NodeId) -> Row {
+        let row = self.row(client_id, node);
+        Row { value: row.value.map(|value| [&[REPLACEMENT], &value[..]].concat().into()), ..row }
     }
 }

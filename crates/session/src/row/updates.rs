@@ -11,6 +11,8 @@ use super::format::{SessionCommand, SessionRow, session_key};
 const ENDED: u8 = 0xFF;
 /// First byte of a row that contains a command.
 const COMMAND: u8 = 0xFE;
+/// First byte of a row that replaces a session unconditionally. The session's row follows.
+pub(super) const REPLACEMENT: u8 = 0xFD;
 
 /// Returns the row that ends a session. It has no effect if the session has a claim newer than
 /// `epoch`.
@@ -53,8 +55,8 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
 /// Decides what a row from a cluster's log does to its session, whose current row is `before`.
 /// Returns the row to store, or `None` if the row has no effect.
 ///
-/// A claim is evaluated with its log offset as the epoch. A tombstone always takes effect. Any
-/// other row takes effect only if it has the epoch of the newest claim.
+/// A claim is evaluated with its log offset as the epoch. A tombstone or a replacement always takes
+/// effect. Any other row takes effect only if it has the epoch of the newest claim.
 pub fn resolve_session(position: Position, before: Option<&[u8]>, row: Row) -> Option<Row> {
     let Some(value) = &row.value else { return Some(row) };
     let known = before.and_then(|value| SessionRow::decode(value).ok());
@@ -64,6 +66,7 @@ pub fn resolve_session(position: Position, before: Option<&[u8]>, row: Row) -> O
             let epoch = Epoch::new(u64::from_le_bytes(epoch.try_into().ok()?));
             return (known?.epoch == epoch).then_some(Row { value: None, ..row });
         }
+        (&REPLACEMENT, new_row) => SessionRow::decode(new_row).ok()?,
         (&COMMAND, command) => with_command(known, command)?,
         _ => match SessionRow::decode(value).ok()? {
             claim if claim.claim.is_some() => {

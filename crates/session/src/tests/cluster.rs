@@ -4,37 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_cluster_services::memory::Traffic;
 use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::codec::Unsubscribe;
 use sluice_mqtt::{ClientId, PacketId, ReasonCode, TopicFilter};
 use sluice_storage::{
-    AppendCallback, Durability, Position, Publisher, Resolver, Row, StorageError, Table,
-    TableObserver, TableStore,
+    AppendCallback, Durability, Position, Row, StorageError, Stores, Table, TableObserver,
+    TableStore,
 };
-use sluice_storage_testing::cluster::{Cluster, ClusterNode, LinkFaults, Traffic};
-use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::time::sleep;
 
+use super::cluster_support::{Cluster, QUIET_PERIOD};
 use super::support::{Client, SUBACK, SUBSCRIBE};
 use crate::client::conn::EndReason;
 use crate::row::format::SessionCommand;
 use crate::testing::{Node, config};
-
-const PUBLISH_QOS2: u8 = 0x34;
-const PUBREC: u8 = 0x50;
-const PUBREL: u8 = 0x62;
-const PUBCOMP: u8 = 0x70;
-const DISCONNECT: u8 = 0xE0;
-const DUP: u8 = 0x08;
-
-/// Long enough for every node to read the log, and to act on it.
-const QUIET_PERIOD: Duration = Duration::from_secs(5);
-
-/// Loads a node, but does not start the background tasks of its sessions.
-async fn load(cluster: &Cluster, name: &str) -> (Node, ClusterNode) {
-    let storage = cluster.start(name).await;
-    (Node::in_cluster(&storage.stores()), storage)
-}
 
 async fn has_session(node: &Node, id: &str) -> bool {
     let client_id = ClientId::new(id);
@@ -44,10 +28,10 @@ async fn has_session(node: &Node, id: &str) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_takes_over_from_a_node_that_left_while_it_was_starting() {
-    let cluster = Cluster::new(1);
-    let (a, a_storage) = load(&cluster, "a").await;
+    let cluster = Cluster::new();
+    let (a, a_storage) = cluster.load("a").await;
     let _client = a.connect(5, b'c').await;
-    let (b, _b_storage) = load(&cluster, "b").await;
+    let (b, _b_storage) = cluster.load("b").await;
     a_storage.stop().await;
     sleep(QUIET_PERIOD).await;
     let _tasks = b.sessions.start();
@@ -62,15 +46,15 @@ async fn reopening_an_integration_reuses_a_claim_that_this_process_still_holds()
         sleep(QUIET_PERIOD).await;
         node.sessions.integrations().open("1").await.expect("opens").publisher.epoch
     };
-    let cluster = Cluster::new(1);
-    let (a, a_storage) = load(&cluster, "a").await;
-    let (b, b_storage) = load(&cluster, "b").await;
+    let cluster = Cluster::new();
+    let (a, a_storage) = cluster.load("a").await;
+    let (b, b_storage) = cluster.load("b").await;
     let first = open(&a).await;
     assert_eq!(open(&a).await, first);
     let mut epochs = vec![first, open(&b).await, open(&a).await];
     b_storage.stop().await;
     a_storage.stop().await;
-    let (restarted, _storage) = load(&cluster, "a").await;
+    let (restarted, _storage) = cluster.load("a").await;
     let _tasks = restarted.sessions.start();
     epochs.push(open(&restarted).await);
     assert!(epochs.is_sorted_by(|earlier, later| earlier < later), "{epochs:?}");
@@ -79,7 +63,7 @@ async fn reopening_an_integration_reuses_a_claim_that_this_process_still_holds()
 /// Records the key sizes of the subscription rows in each write.
 struct SubscriptionWrites {
     tables: Arc<dyn TableStore>,
-    key_sizes: Mutex<Vec<Vec<usize>>>,
+    key_sizes: Arc<Mutex<Vec<Vec<usize>>>>,
 }
 
 impl TableStore for SubscriptionWrites {
@@ -103,10 +87,6 @@ impl TableStore for SubscriptionWrites {
         self.tables.load(table, visit)
     }
 
-    fn set_resolver(&self, table: Table, resolver: Resolver) {
-        self.tables.set_resolver(table, resolver);
-    }
-
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         self.tables.observe(table, observer);
     }
@@ -117,13 +97,14 @@ impl TableStore for SubscriptionWrites {
 async fn long_subscriptions_are_deleted_in_writes_that_fit_into_a_record() {
     const FILTERS: u8 = 20;
     const FILTER_BYTES: u16 = 60_000;
-    let cluster = Cluster::new(1);
-    let storage = cluster.start("a").await;
-    let mut stores = storage.stores();
-    let tables = Arc::clone(&stores.tables);
-    let writes = Arc::new(SubscriptionWrites { tables, key_sizes: Mutex::default() });
-    stores.tables = Arc::clone(&writes) as _;
-    let node = Node::in_cluster(&stores);
+    let cluster = Cluster::new();
+    let key_sizes = Arc::<Mutex<Vec<_>>>::default();
+    let record_writes = |stores: &mut Stores| {
+        let (tables, key_sizes) = (Arc::clone(&stores.tables), Arc::clone(&key_sizes));
+        stores.tables = Arc::new(SubscriptionWrites { tables, key_sizes });
+    };
+    let (node, storage) = cluster.join("a", config(1 << 20), record_writes).await;
+    storage.work().await;
     let _tasks = node.sessions.start();
     let mut client = node.connect(4, b'c').await;
     for number in 0..FILTERS {
@@ -132,12 +113,12 @@ async fn long_subscriptions_are_deleted_in_writes_that_fit_into_a_record() {
         client.send(SUBSCRIBE, &body).await;
         assert_eq!(client.expect(SUBACK).await, [0, 1, 1]);
     }
-    writes.key_sizes.lock().clear();
+    key_sizes.lock().clear();
 
     let clean_session = [0, 4, b'M', b'Q', b'T', b'T', 4, 0x02, 0, 0, 0, 1, b'c'];
     let _replacement = node.connect_with(4, &clean_session).await;
     sleep(QUIET_PERIOD).await;
-    let key_sizes = writes.key_sizes.lock();
+    let key_sizes = key_sizes.lock();
     assert_eq!(key_sizes.iter().flatten().count(), usize::from(FILTERS));
     let fits = |write: &Vec<usize>| write.iter().sum::<usize>() <= BATCH_BYTES;
     assert!(key_sizes.iter().all(fits), "{key_sizes:?}");
@@ -146,9 +127,9 @@ async fn long_subscriptions_are_deleted_in_writes_that_fit_into_a_record() {
 /// WIL-2: the timer fires before the previous node has given up the session.
 #[tokio::test(start_paused = true)]
 async fn a_late_timer_does_not_publish_a_will_that_was_cancelled_on_another_node() {
-    let cluster = Cluster::new(1);
-    let (a, _a_storage) = load(&cluster, "a").await;
-    let (b, _b_storage) = load(&cluster, "b").await;
+    let cluster = Cluster::new();
+    let (a, _a_storage) = cluster.load("a").await;
+    let (b, _b_storage) = cluster.load("b").await;
     let mut subscriber = b.connect(5, b's').await;
     subscriber.subscribe().await;
     // A Session Expiry Interval of 256 seconds, and a Will with a delay of 20 seconds.
@@ -173,12 +154,10 @@ async fn join_long_group(client: &mut Client, number: usize) -> bool {
     code == ReasonCode::GrantedQoS1 as u8
 }
 
-/// Each commit of the dispatcher is one Kafka record of limited size, which lists the filter of
-/// every group that has a backlog.
 #[tokio::test(start_paused = true)]
 async fn the_filters_of_all_shared_groups_have_a_size_limit() {
-    let cluster = Cluster::new(1);
-    let (node, _storage) = load(&cluster, "a").await;
+    let cluster = Cluster::new();
+    let (node, _storage) = cluster.load("a").await;
     let mut number = 0;
     // 69 of these filters fit into 4 MiB, and one client may use half of that.
     for (id, expected) in [(b'a', 34), (b'b', 34), (b'c', 1)] {
@@ -202,12 +181,11 @@ async fn the_filters_of_all_shared_groups_have_a_size_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_filter_does_not_count_towards_the_size_of_shared_groups() {
-    let cluster = Cluster::new(1);
-    let storage = cluster.start("a").await;
+    let cluster = Cluster::new();
     let mut settings = config(1 << 20);
     settings.max_plus_filters = Some(0);
-    let memory = Memory::new(MemoryConfig::default());
-    let node = Node::with_stores(memory, &storage.stores(), settings, Duration::ZERO);
+    let (node, storage) = cluster.join("a", settings, |_| {}).await;
+    storage.work().await;
     let mut client = node.connect(5, b'c').await;
     // Leave space for one more group.
     for number in 0..33 {
@@ -229,12 +207,12 @@ async fn a_refused_filter_does_not_count_towards_the_size_of_shared_groups() {
 /// the node reads from the log that the session has ended.
 #[tokio::test(start_paused = true)]
 async fn a_node_does_not_take_over_a_session_that_it_has_just_ended() {
-    let cluster = Cluster::new(1);
-    let (node, storage) = load(&cluster, "a").await;
+    let cluster = Cluster::new();
+    let (node, storage) = cluster.load("a").await;
     let _tasks = node.sessions.start();
     drop(node.connect(5, b'c').await);
     sleep(QUIET_PERIOD).await;
-    storage.set_faults(LinkFaults { blocked: &[Traffic::LogWrites], ..LinkFaults::default() });
+    storage.block(&[Traffic::ControlWrites]);
     let (components, client_id) = (node.components(), ClientId::new("c"));
     let directory = components.directory.as_ref().expect("a cluster node");
     components.lifecycle.remove(&client_id, &mut components.registry.lock(&client_id).await);
@@ -244,13 +222,13 @@ async fn a_node_does_not_take_over_a_session_that_it_has_just_ended() {
     assert!(!has_session(&node, "c").await);
 }
 
-/// A session stays locked while it waits for Redis to return its messages to a shared group.
+/// A session stays locked while it waits for Kafka to store its last messages.
 #[tokio::test(start_paused = true)]
 async fn a_locked_session_does_not_delay_the_take_over_of_others() {
-    let cluster = Cluster::new(1);
-    let (a, a_storage) = load(&cluster, "a").await;
+    let cluster = Cluster::new();
+    let (a, a_storage) = cluster.load("a").await;
     let _clients = [a.connect(5, b'c').await, a.connect(5, b'd').await];
-    let (b, _b_storage) = load(&cluster, "b").await;
+    let (b, _b_storage) = cluster.load("b").await;
     let _tasks = b.sessions.start();
     let locked = b.components().registry.lock(&ClientId::new("c")).await;
     a_storage.stop().await;
@@ -263,10 +241,10 @@ async fn a_locked_session_does_not_delay_the_take_over_of_others() {
 
 #[tokio::test(start_paused = true)]
 async fn commands_and_abandoned_claims_of_a_locked_session_do_not_delay_others() {
-    let cluster = Cluster::new(1);
-    let (a, a_storage) = load(&cluster, "a").await;
+    let cluster = Cluster::new();
+    let (a, a_storage) = cluster.load("a").await;
     let _client = a.connect(5, b'd').await;
-    let (b, _b_storage) = load(&cluster, "b").await;
+    let (b, _b_storage) = cluster.load("b").await;
     let _tasks = b.sessions.start();
     drop(b.connect(5, b'c').await);
     sleep(QUIET_PERIOD).await;
@@ -291,8 +269,8 @@ async fn commands_and_abandoned_claims_of_a_locked_session_do_not_delay_others()
 #[tokio::test(start_paused = true)]
 async fn a_command_is_executed_although_the_session_is_locked_again_and_again() {
     for command in [SessionCommand::Disconnect, SessionCommand::Remove] {
-        let cluster = Cluster::new(1);
-        let (node, _storage) = load(&cluster, "a").await;
+        let cluster = Cluster::new();
+        let (node, _storage) = cluster.load("a").await;
         let _tasks = node.sessions.start();
         let mut client = node.connect(5, b'c').await;
         let (components, client_id) = (node.components(), ClientId::new("c"));
@@ -316,100 +294,12 @@ async fn a_command_is_executed_although_the_session_is_locked_again_and_again() 
     }
 }
 
-/// Marks packet ID 7 of client `p` as in use in the dispatcher, as a PUBLISH from the session's
-/// first connection does if it reaches the log late.
-async fn admit_late_publish(node: &Node) {
-    let (components, client_id) = (node.components(), ClientId::new("p"));
-    let mut locked = components.registry.lock(&client_id).await;
-    let incarnation = locked.session().as_ref().expect("the session is persistent").incarnation;
-    let publisher =
-        Publisher { client_id: client_id.clone(), incarnation, epoch: incarnation.first_epoch() };
-    assert!(node.dependencies.dedup.admit_publish(&publisher, PacketId::new(7).expect("not zero")));
-}
-
-/// QOS-1: the client considers packet ID 7 free, because its retransmission was rejected.
-#[tokio::test(start_paused = true)]
-async fn a_new_message_is_delivered_if_a_late_publish_has_left_its_id_in_doubt() {
-    let cluster = Cluster::new(1);
-    let (node, _storage) = load(&cluster, "a").await;
-    let mut subscriber = node.connect(5, b's').await;
-    subscriber.subscribe().await;
-    drop(node.connect(5, b'p').await);
-    sleep(QUIET_PERIOD).await;
-    admit_late_publish(&node).await;
-
-    let mut client = node.connect(5, b'p').await;
-    client.send(PUBLISH_QOS2, &[0, 1, b't', 0, 7, 0, b'2']).await;
-    assert_eq!(client.expect(PUBREC).await, [0, 7]);
-    assert_eq!(subscriber.receive().await, b'2');
-}
-
-/// QOS-1: the next message with this ID may arrive with DUP, if its first transmission is lost.
-#[tokio::test(start_paused = true)]
-async fn rejecting_a_retransmission_frees_the_id_of_a_late_publish() {
-    let cluster = Cluster::new(1);
-    let (node, _storage) = load(&cluster, "a").await;
-    drop(node.connect(5, b'p').await);
-    sleep(QUIET_PERIOD).await;
-    let mut client = node.connect(5, b'p').await;
-    admit_late_publish(&node).await;
-
-    client.send(PUBLISH_QOS2 | DUP, &[0, 6, b'$', b'S', b'Y', b'S', b'/', b't', 0, 7, 0]).await;
-    assert_eq!(client.expect(PUBREC).await, [0, 7, 0x90]);
-    sleep(QUIET_PERIOD).await;
-    assert!(node.dependencies.dedup.open_exchanges().is_empty());
-}
-
-/// QOS-1, INV-2: after a PUBREC with an error, the client would reuse the packet ID that the late
-/// PUBLISH has taken. The client is disconnected instead. In the second case, the topic is
-/// reserved, and the log refuses the PUBREL that Sluice stores to free the ID.
-#[tokio::test(start_paused = true)]
-async fn a_retransmission_that_the_log_refuses_is_not_rejected() {
-    for body in [&b"\0\x01t\0\x07\0"[..], b"\0\x06$SYS/t\0\x07\0"] {
-        let cluster = Cluster::new(1);
-        let (node, storage) = load(&cluster, "a").await;
-        drop(node.connect(5, b'p').await);
-        sleep(QUIET_PERIOD).await;
-        let mut client = node.connect(5, b'p').await;
-        admit_late_publish(&node).await;
-
-        storage.set_faults(LinkFaults { rejects_messages: true, ..LinkFaults::default() });
-        client.send(PUBLISH_QOS2, &[0, 1, b't', 0, 8, 0]).await;
-        assert_eq!(client.expect(PUBREC).await, [0, 8, 0x80], "a new message is rejected");
-        client.send(PUBLISH_QOS2 | DUP, body).await;
-        client.expect(DISCONNECT).await;
-    }
-}
-
-/// A node that takes over a session copies its open exchanges from the dispatcher, which may not
-/// have reached the PUBLISH yet. If the PUBREL were not stored, the packet ID would stay in use.
-#[tokio::test(start_paused = true)]
-async fn a_resumed_session_knows_the_exchanges_that_its_take_over_missed() {
-    let cluster = Cluster::new(1);
-    let (node, _storage) = load(&cluster, "a").await;
-    let mut client = node.connect(5, b'p').await;
-    client.send(PUBLISH_QOS2, &[0, 1, b't', 0, 7, 0, b'm']).await;
-    client.expect(PUBREC).await;
-    drop(client);
-    sleep(QUIET_PERIOD).await;
-    let components = node.components();
-    let mut locked = components.registry.lock(&ClientId::new("p")).await;
-    locked.session().as_mut().expect("the session is persistent").inbound_state = Arc::default();
-    drop(locked);
-
-    let mut client = node.connect(5, b'p').await;
-    client.send(PUBREL, &[0, 7]).await;
-    assert_eq!(client.expect(PUBCOMP).await, [0, 7]);
-    sleep(QUIET_PERIOD).await;
-    assert!(node.dependencies.dedup.open_exchanges().is_empty());
-}
-
 /// The old connection has already decoded its UNSUBSCRIBE when the new one claims the session.
 #[tokio::test(start_paused = true)]
 async fn an_unsubscribe_after_a_take_over_is_not_reported_as_a_storage_failure() {
-    let cluster = Cluster::new(1);
-    let (a, a_storage) = load(&cluster, "a").await;
-    let (b, _b_storage) = load(&cluster, "b").await;
+    let cluster = Cluster::new();
+    let (a, a_storage) = cluster.load("a").await;
+    let (b, _b_storage) = cluster.load("b").await;
     let mut old = a.connect(4, b'c').await;
     old.subscribe().await;
     let client_id = ClientId::new("c");
@@ -419,10 +309,10 @@ async fn an_unsubscribe_after_a_take_over_is_not_reported_as_a_storage_failure()
     let filters = vec![TopicFilter::new("t")];
     let packet = Unsubscribe { packet_id: PacketId::MIN, user_properties: Vec::new(), filters };
     let handler = a.components().subscribing.handler(&conn);
-    a_storage.set_faults(LinkFaults { blocked: &[Traffic::LogWrites], ..LinkFaults::default() });
+    a_storage.block(&[Traffic::ControlWrites]);
     let take_over = async {
         let new = b.connect(4, b'c').await;
-        a_storage.set_faults(LinkFaults::default());
+        a_storage.block(&[]);
         new
     };
     let packets = [packet];

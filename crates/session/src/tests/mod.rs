@@ -3,7 +3,9 @@
 mod batches;
 mod claims;
 mod cluster;
+pub(crate) mod cluster_support;
 mod groups;
+mod moves;
 mod storage_faults;
 mod support;
 mod wills;

@@ -9,8 +9,6 @@ use sluice_routing::RetainedTable;
 use sluice_storage::{
     AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Incarnation, QueueKey, pending_append,
 };
-use sluice_storage_testing::{Memory, MemoryConfig};
-use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
 use super::support::*;
@@ -521,7 +519,7 @@ async fn an_administrator_replaces_a_retained_message_from_another_node() {
             Some(0),
             None,
         );
-        node.components().engine.load(&ClientId::new("c"), &row, Position::default(), &[]);
+        node.components().engine.load(&ClientId::new("c"), &row, &[]);
         let message = ServerMessage {
             topic: "t".into(),
             payload: b"m".to_vec(),
