@@ -1,19 +1,29 @@
 //! Moves data into and out of Sluice: [`backup`], [`restore`] and [`import`].
 //!
-//! These three do not use each other. They share the following modules:
+//! `partitions` adds partitions to a stopped cluster.
+//!
+//! These commands do not use each other. They share the following modules:
 //!
 //! * `backup_file` opens a backup, and shows the progress of reading it
 //! * `cluster_format` encodes the contents of a cluster's backup
 //! * `folder_owner` writes to a data folder as the user who owns it
+//! * `local_log` moves imported messages from a single node's log to their queues
 //! * `offline` provides the storage of a stopped broker
+//! * `only_node` runs a stopped cluster in this process
 //! * `writer` writes rows, messages and queues to that storage
 
 pub mod backup;
 mod backup_file;
+#[cfg(feature = "cluster")]
 mod cluster_format;
 mod folder_owner;
 pub mod import;
+mod local_log;
 mod offline;
+#[cfg(feature = "cluster")]
+mod only_node;
+#[cfg(feature = "cluster")]
+pub mod partitions;
 pub mod restore;
 mod writer;
 

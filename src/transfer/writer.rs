@@ -1,5 +1,4 @@
-//! Writes the rows, messages and queues of an import. The broker is not running, so this module
-//! does the work of the dispatcher: it reads the log, and adds the messages to their queues.
+//! Writes the rows, messages and queues of an import.
 //!
 //! Restoring a cluster's backup also uses this module to write rows, but uses the module
 //! `restore::queues` to fill the queues.
@@ -11,20 +10,18 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use sluice_migration::{ImportedInFlight, ImportedMessage, ImportedQueuedMessage, ImportedSession};
 use sluice_mqtt::{ClientId, Delivery, PacketId};
-use sluice_routing::{
-    SubscriptionRow, backlogs_in_dispatcher_state, dispatcher_state_with_backlogs,
-};
+use sluice_routing::SubscriptionRow;
 use sluice_session::OfflineSession;
 use sluice_storage::{
     AddressedCopy, AddressedRecord, AppendOutcome, Appended, Batch, BatchBuilder, CopyOrigin,
-    Durability, Incarnation, LogBatch, LogConsumer, LogItem, LogOffset, MessageKind, MessageRef,
-    MessageView, NodeId, PacketIdRange, PendingAppend, Position, Publisher, QueueAppend,
-    QueueEntry, QueueKey, Row, SessionQueues, SourceId, StorageError, Stores, Table,
-    pending_append, retained_message, retained_row,
+    Durability, Epoch, Incarnation, LogIncarnation, LogOffset, MessageKind, MessageRef,
+    MessageView, NodeId, PacketIdRange, Peers, PendingAppend, Position, Publisher, QueueKey, Row,
+    SessionQueues, Stores, Table, pending_append, retained_row,
 };
 use sluice_telemetry::clock;
 use tokio::time::Instant;
 
+use super::local_log::{LogFollower, queue_append};
 use crate::broker::PARTITION;
 use crate::config::Config;
 use crate::error::BoxError;
@@ -36,8 +33,6 @@ const BATCH_MESSAGES: usize = 1000;
 pub(super) const ROW_OVERHEAD: usize = 16;
 /// When this many bytes are awaiting storage, further appends wait.
 const MAX_PENDING_BYTES: usize = 8 << 20;
-/// How long Kafka and Redis may take to make everything durable.
-const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long rows that storage has refused are offered again. Embedded storage refuses rows while
 /// too many await a checkpoint.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,18 +43,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct ImportWriter {
     stores: Stores,
     node: NodeId,
-    consumer: Box<dyn LogConsumer>,
-    /// The encoded dispatcher state that each commit stores. It changes only when the backup of a
-    /// cluster is restored (see [`Self::replace_backlogs`]).
-    dispatcher_state: Vec<u8>,
-    /// All records before this position have been processed.
-    position: Position,
+    target: Target,
     /// When the import started. Imported messages count as received at this time, and sessions
     /// without a known disconnect time count as offline since then.
     now_ms: u64,
-    /// QoS 2 messages whose publishers had not sent PUBREL yet. The dispatcher routes them when the
-    /// broker starts.
+    /// QoS 2 messages whose publishers had not sent PUBREL yet. They go to the dispatcher.
     unreleased: Vec<Unreleased>,
+}
+
+enum Target {
+    Folder(LogFollower),
+    /// This process is its only node, and works on all partitions.
+    Cluster(Arc<Peers>),
 }
 
 /// The messages of one publisher, and the row that then completes its session.
@@ -72,13 +67,11 @@ struct Unreleased {
 #[derive(Default)]
 pub(super) struct ImportAppends {
     appends: Vec<PendingAppend>,
-    bytes: usize,
 }
 
 impl ImportAppends {
     /// Waits until everything is stored.
     pub(super) async fn wait_until_stored(&mut self) -> Result<(), BoxError> {
-        self.bytes = 0;
         for mut append in self.appends.drain(..) {
             match append.outcome().await {
                 AppendOutcome::Stored(_) => {}
@@ -93,110 +86,37 @@ impl ImportAppends {
 
 impl ImportWriter {
     pub(super) fn new(config: &Config, stores: Stores) -> Self {
-        let (committed, consumer) = stores.log.consumer(PARTITION);
+        let folder = stores.local_log.clone().map(LogFollower::new).map(Target::Folder);
         Self {
+            target: folder
+                .or(stores.peers.clone().map(Target::Cluster))
+                .expect("one of the engines is open"),
             stores,
             node: NodeId(Arc::clone(&config.service.id)),
-            consumer,
-            dispatcher_state: committed.state,
-            position: committed.position,
             now_ms: clock::wall_ms(),
             unreleased: Vec::new(),
         }
     }
 
-    /// Reads the log up to its end, and adds the messages to their queues. Fails if a message is
-    /// not addressed to a queue, because only the dispatcher can find its subscribers.
+    /// On a single node, adds the messages in the log to their queues. In a cluster, fails if
+    /// another node has joined.
     pub(super) async fn process_log(&mut self) -> Result<(), BoxError> {
-        while self.position < self.stores.log.end(PARTITION) {
-            let batch = self.consumer.next().await?;
-            let appends = queue_appends(&batch)?;
-            for appended in self.stores.queues.append.append(appends).await? {
-                if appended == Appended::NoQueue {
-                    return Err("the log contains messages for a queue that does not exist".into());
-                }
+        match &mut self.target {
+            Target::Folder(follower) => follower.catch_up(&*self.stores.queues.append).await,
+            Target::Cluster(peers) if peers.members().alive().count() > 1 => {
+                Err("another node of the cluster has started".into())
             }
-            self.commit(batch.end);
+            Target::Cluster(_) => Ok(()),
         }
-        Ok(())
-    }
-
-    fn commit(&mut self, position: Position) {
-        self.consumer.routed(position);
-        let state = &self.dispatcher_state;
-        self.consumer.commit(position, &mut || state.clone());
-        self.position = position;
-    }
-
-    /// Skips the messages that are still in the log of a cluster, and waits until the end of the
-    /// log is committed, so that no node reads them again. Afterwards, all table rows in the log
-    /// have been copied to their Kafka topics.
-    pub(super) async fn discard_log(&mut self) -> Result<(), BoxError> {
-        let Some(peers) = self.stores.peers.clone() else { return Ok(()) };
-        // Wait until all stopped nodes are removed from the cluster. Otherwise, the next node to
-        // start would resume from the committed position and state of one of them.
-        self.skip_until(|| peers.members().names().count() == 1).await?;
-        let end = self.stores.log.end(PARTITION).offset;
-        self.skip_until(|| {
-            let members = peers.members();
-            members
-                .get(peers.node())
-                .is_some_and(|member| member.commit.min(member.tables_written_below) >= end)
-        })
-        .await
-    }
-
-    /// Waits until Kafka and Redis can no longer lose anything that was written.
-    pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
-        let queues = Arc::clone(&self.stores.queues.append);
-        let written_at = Instant::now();
-        // Force a commit, so that the current dispatcher state is stored.
-        self.advance_log().await?;
-        self.discard_log().await?;
-        self.skip_until(|| queues.durable_before().is_some_and(|before| before >= written_at)).await
-    }
-
-    /// Reads and commits the log without processing it, until `is_done` returns true.
-    async fn skip_until(&mut self, is_done: impl Fn() -> bool) -> Result<(), BoxError> {
-        let deadline = Instant::now() + DURABLE_TIMEOUT;
-        while !is_done() {
-            if Instant::now() > deadline {
-                return Err("timed out waiting for Kafka or Redis to confirm the writes".into());
-            }
-            if self.stores.peers.as_ref().is_some_and(|peers| peers.members().alive().count() > 1) {
-                return Err("another node of the cluster has started".into());
-            }
-            if let Ok(batch) = tokio::time::timeout(POLL_INTERVAL, self.consumer.next()).await {
-                self.commit(batch?.end);
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes the backlogs of all shared groups. From the next commit on, the state of the
-    /// dispatcher contains only the backlogs in `new`, each given by its key and incarnation.
-    pub(super) fn replace_backlogs(
-        &mut self,
-        new: &[(QueueKey, Incarnation)],
-    ) -> Result<(), BoxError> {
-        let state =
-            std::mem::replace(&mut self.dispatcher_state, dispatcher_state_with_backlogs(new));
-        for (queue, incarnation) in backlogs_in_dispatcher_state(state)? {
-            self.stores.queues.append.remove(&queue, incarnation);
-        }
-        Ok(())
-    }
-
-    /// Appends an empty record, and processes it. This causes a commit. It also moves the end of
-    /// the log, which increases [`Self::next_incarnation`].
-    pub(super) async fn advance_log(&mut self) -> Result<(), BoxError> {
-        self.put_record(Vec::new()).await
     }
 
     /// The incarnation for the next session: the offset of the end of the log. The sessions of one
     /// [`Self::put_sessions`] call get consecutive incarnations, starting with this one.
-    pub(super) fn next_incarnation(&self) -> Incarnation {
-        Incarnation::at(self.stores.log.end(PARTITION).offset.max(LogOffset::new(1)))
+    pub(super) async fn next_incarnation(&mut self) -> Result<Incarnation, BoxError> {
+        Ok(Incarnation::at(match &self.target {
+            Target::Folder(follower) => follower.log().end(PARTITION).offset.max(LogOffset::new(1)),
+            Target::Cluster(_) => self.append_rows(Vec::new()).await?.offset.next(),
+        }))
     }
 
     /// Stores rows of sessions and subscriptions. Incarnations are log offsets, so the end of the
@@ -238,13 +158,13 @@ impl ImportWriter {
     }
 
     /// Stores rows in one record, without processing the log.
-    pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+    pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<Position, BoxError> {
         let deadline = Instant::now() + REFUSAL_TIMEOUT;
         loop {
             let (callback, mut append) = pending_append();
             self.stores.tables.put(rows.clone(), Durability::Durable, callback, 0);
             match append.outcome().await {
-                AppendOutcome::Stored(_) => return Ok(()),
+                AppendOutcome::Stored(position) => return Ok(position),
                 AppendOutcome::NotStored if Instant::now() < deadline => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
@@ -272,20 +192,14 @@ impl ImportWriter {
     pub(super) async fn store_sessions(
         &mut self,
         sessions: &[ImportedSession],
-        may_exist: bool,
     ) -> Result<(), BoxError> {
-        let first_incarnation = self.next_incarnation();
+        let first_incarnation = self.next_incarnation().await?;
         let numbered: Vec<(Incarnation, &ImportedSession)> =
             incarnations_from(first_incarnation).zip(sessions).collect();
         let incomplete = numbered
             .iter()
             .map(|(incarnation, session)| self.session_row(*incarnation, session, Some(0)));
         self.put_sessions(incomplete.collect()).await?;
-        if may_exist {
-            // Cluster nodes ignore these rows in the log, because they are not claims. They must be
-            // in their table's topic before the old sessions lose their queues.
-            self.discard_log().await?;
-        }
         let subscriptions = numbered
             .iter()
             .flat_map(|(incarnation, session)| subscription_rows(*incarnation, session));
@@ -299,23 +213,20 @@ impl ImportWriter {
             .map(|((incarnation, _), key)| queues.open(key, *incarnation));
         try_join_all(opened).await?;
 
-        let mut pending = ImportAppends::default();
+        let (mut records, mut bytes, mut stored) = (Vec::new(), 0, 0);
         for (incarnation, session) in &numbered {
             for (batch, copies) in queue_batches(&session.queue, self.now_ms) {
-                let (callback, append) = pending_append();
-                pending.bytes += batch.body().len();
-                pending.appends.push(append);
-                let record = AddressedRecord::new(queue_key(session), *incarnation, batch, copies);
-                self.stores.log.append_addressed(record, callback, 0);
-                if pending.bytes > MAX_PENDING_BYTES {
-                    pending.wait_until_stored().await?;
-                    self.process_log().await?;
+                bytes += batch.body().len();
+                records.push(AddressedRecord::new(queue_key(session), *incarnation, batch, copies));
+                if bytes > MAX_PENDING_BYTES {
+                    self.enqueue(std::mem::take(&mut records), &mut stored).await?;
+                    bytes = 0;
                 }
             }
         }
-        pending.wait_until_stored().await?;
-        self.process_log().await?;
+        self.enqueue(records, &mut stored).await?;
 
+        let mut pending = ImportAppends::default();
         let mut complete = Vec::new();
         for (incarnation, session) in &numbered {
             let in_flight: Vec<ImportedInFlight> =
@@ -339,6 +250,43 @@ impl ImportWriter {
         self.put(complete).await
     }
 
+    /// Adds messages to their queues. `stored` counts the records, to give them rising sources.
+    async fn enqueue(
+        &mut self,
+        records: Vec<AddressedRecord>,
+        stored: &mut u64,
+    ) -> Result<(), BoxError> {
+        match &self.target {
+            Target::Folder(follower) => {
+                let mut pending = ImportAppends::default();
+                for record in records {
+                    let (callback, append) = pending_append();
+                    follower.log().append_addressed(record, callback, 0);
+                    pending.appends.push(append);
+                }
+                pending.wait_until_stored().await?;
+            }
+            Target::Cluster(_) => {
+                let appends = records.iter().map(|record| {
+                    *stored += 1;
+                    let position = Position { partition: 0, offset: LogOffset::new(*stored) };
+                    queue_append(record, LogIncarnation::NONE, position)
+                });
+                if self
+                    .stores
+                    .queues
+                    .append
+                    .append(appends.collect())
+                    .await?
+                    .contains(&Appended::NoQueue)
+                {
+                    return Err(NOT_STORED.into());
+                }
+            }
+        }
+        self.process_log().await
+    }
+
     fn session_row(
         &self,
         incarnation: Incarnation,
@@ -354,11 +302,20 @@ impl ImportWriter {
             offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
             owner: owner.as_deref().map(Into::into),
         };
-        offline.row(client_id, &self.node)
+        match self.target {
+            Target::Folder(_) => offline.row(client_id, &self.node),
+            Target::Cluster(_) => offline.replacement(client_id, &self.node),
+        }
     }
 
     fn unreleased_batch(&self, incarnation: Incarnation, session: &ImportedSession) -> Arc<Batch> {
-        let mut batch = BatchBuilder::new(publisher(&session.client_id, incarnation), self.now_ms);
+        let epoch = match self.target {
+            Target::Folder(_) => incarnation.first_epoch(),
+            // A cluster ignores the QoS 2 messages of a connection that has ended.
+            Target::Cluster(_) => Epoch::NONE,
+        };
+        let publisher = Publisher { client_id: session.client_id.clone(), incarnation, epoch };
+        let mut batch = BatchBuilder::new(Arc::new(publisher), self.now_ms);
         for (packet_id, message) in &session.unreleased {
             batch.push(&view(message, Some(*packet_id), self.now_ms));
         }
@@ -371,27 +328,42 @@ impl ImportWriter {
         if self.unreleased.is_empty() {
             return self.put(vec![last]).await;
         }
+        let sessions: Vec<Row> =
+            self.unreleased.iter().map(|publisher| publisher.session.clone()).collect();
+        match self.target {
+            Target::Folder(_) => {
+                self.publish_unreleased().await?;
+                // `put` would process the log, but these messages are for the dispatcher.
+                for session in sessions {
+                    self.append_rows(vec![session]).await?;
+                }
+            }
+            // The dispatchers are running, and queue messages only for complete sessions.
+            Target::Cluster(_) => {
+                self.put(sessions).await?;
+                self.publish_unreleased().await?;
+            }
+        }
+        self.append_rows(vec![last]).await.map(drop)
+    }
+
+    async fn publish_unreleased(&mut self) -> Result<(), BoxError> {
         let mut pending = ImportAppends::default();
         for Unreleased { batch, .. } in &self.unreleased {
             let (callback, append) = pending_append();
             self.stores.log.append(Arc::clone(batch), Durability::Durable, callback, 0);
             pending.appends.push(append);
-            // `TableStore` requires the rows of retained messages to follow their batch directly.
+            // A single node requires the rows of retained messages to follow their batch directly.
             let messages = (0..batch.len()).map(|index| MessageRef::new(Arc::clone(batch), index));
             let retained = messages.filter(|message| message.view().retain);
             let rows: Vec<Row> = retained.map(|message| retained_row(&message)).collect();
-            if !rows.is_empty() {
+            if !rows.is_empty() && matches!(self.target, Target::Folder(_)) {
                 let (callback, append) = pending_append();
                 self.stores.tables.put(rows, Durability::Durable, callback, 0);
                 pending.appends.push(append);
             }
         }
-        pending.wait_until_stored().await?;
-        // Do not use `put`: it would process the log, but these messages are for the dispatcher.
-        for Unreleased { session, .. } in std::mem::take(&mut self.unreleased) {
-            self.append_rows(vec![session]).await?;
-        }
-        self.append_rows(vec![last]).await
+        pending.wait_until_stored().await
     }
 }
 
@@ -439,30 +411,13 @@ pub(super) fn restore_packet_ids(
     }
 }
 
-/// Resets the publisher's epoch in the row of a retained message from another cluster. Epochs start
-/// from the beginning in the new cluster. If the row kept its higher epoch, later messages from the
-/// same client would look older, and could not replace it.
-pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
-    let Some(value) = &row.value else { return Ok(row.clone()) };
-    let message = retained_message(value)?;
-    let batch = message.batch();
-    let publisher = sessionless_publisher(&batch.publisher().client_id);
-    let mut builder = BatchBuilder::new(publisher, batch.received_at_ms());
-    builder.push(&message.view());
-    Ok(retained_row(&MessageRef::new(builder.finish(), 0)))
-}
-
-fn publisher(client_id: &ClientId, incarnation: Incarnation) -> Arc<Publisher> {
+/// Returns a publisher whose incarnation and epoch are lower than those of any real session.
+pub(super) fn sessionless_publisher(client_id: &ClientId) -> Arc<Publisher> {
     Arc::new(Publisher {
         client_id: client_id.clone(),
-        incarnation,
-        epoch: incarnation.first_epoch(),
+        incarnation: Incarnation::NONE,
+        epoch: Epoch::NONE,
     })
-}
-
-/// Returns a publisher whose incarnation and epoch are lower than those of any real session.
-fn sessionless_publisher(client_id: &ClientId) -> Arc<Publisher> {
-    publisher(client_id, Incarnation::NONE)
 }
 
 fn view(message: &ImportedMessage, packet_id: Option<PacketId>, now_ms: u64) -> MessageView<'_> {
@@ -511,36 +466,4 @@ fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {
         subscription_ids: queued.subscription_id.into_iter().collect(),
         origin: CopyOrigin::RetainedOrImported,
     }
-}
-
-/// Converts a batch from the log into the entries to append to queues.
-fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
-    let mut appends = Vec::new();
-    for (position, item) in &batch.items {
-        let LogItem::Addressed(record) = item else {
-            let text = "the broker stopped before it had routed all messages: start and stop it \
-                        before the import";
-            return Err(text.into());
-        };
-        let entry = |(index, copy): (usize, &AddressedCopy)| {
-            let message = MessageRef::new(Arc::clone(record.batch()), index);
-            let incarnation = batch.incarnation;
-            let position = *position;
-            QueueEntry {
-                source: SourceId { incarnation, position, index: index as u32 },
-                expires_at_ms: message.expires_at_ms(),
-                message,
-                delivery: copy.delivery,
-                subscription_ids: Arc::clone(&copy.subscription_ids),
-                group: None,
-            }
-        };
-        let entries = record.copies().iter().enumerate().map(entry).collect();
-        appends.push(QueueAppend {
-            queue: record.to().clone(),
-            incarnation: record.incarnation(),
-            entries,
-        });
-    }
-    Ok(appends)
 }

@@ -60,7 +60,6 @@ fn the_tables_of_a_cluster_can_be_restored() {
         return;
     }
     let start = Start::new()
-        .env("REDIS_REPLICA_LAG_MS", 100)
         .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
         .env("SECURITY_MQTT_BASIC_ENABLED", true);
     let old = start.clone().start();
@@ -92,8 +91,7 @@ fn the_tables_of_a_cluster_can_be_restored() {
     let connect = Connect::v5("stays").user("pump").persistent();
     Client::connect(&new, &connect.clone().password("x")).disconnect();
     new.stop();
-    let mut settings = new.storage_settings();
-    settings.push(("REDIS_REPLICA_LAG_MS".into(), "100".into()));
+    let settings = new.storage_settings();
     check(&sluice(&["restore", file], &settings), false, "--overwrite");
     check(&sluice(&["restore", file, "--overwrite"], &settings), true, "1 credentials");
 
@@ -120,7 +118,6 @@ impl Cluster {
             ("STORAGE_TYPE", "cluster"),
             ("TB_KAFKA_PREFIX", &prefix),
             ("CACHE_PREFIX", &prefix),
-            ("REDIS_REPLICA_LAG_MS", "100"),
             ("SECURITY_ADMIN_PASSWORD", PASSWORD),
             ("SECURITY_MQTT_BASIC_ENABLED", "true"),
         ];
@@ -249,12 +246,16 @@ fn wait_for_long_retention(cluster: &Cluster) {
     }
 }
 
-/// A restore into a new Kafka fails halfway if Redis still contains the queues of the old cluster.
-fn no_node_starts_after_a_failed_restore(old: &Cluster, backup: &[u8]) {
-    let mut mixed = Cluster::new().unwrap();
-    mixed.0.extend(old.0.iter().filter(|(name, _)| name == "CACHE_PREFIX").cloned());
-    check(&mixed.restore(backup, &[]), false, "queues of another cluster");
-    let (_, log) = mixed.node_settings("a").try_start().err().expect("the node must not start");
+/// A restore fails halfway if Kafka refuses the topics of APPLICATION clients.
+fn no_node_starts_after_a_failed_restore(backup: &[u8]) {
+    let mut cluster = Cluster::new().unwrap();
+    cluster.0.push((
+        "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES".into(),
+        "compression.type:unknown".into(),
+    ));
+    check(&cluster.restore(backup, &[]), false, "the restore is incomplete");
+    cluster.0.pop();
+    let (_, log) = cluster.node_settings("a").try_start().err().expect("the node must not start");
     assert!(log.contains("restore is incomplete"), "{log}");
 }
 
@@ -278,8 +279,8 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     let target = stalled_integration(&a);
     publish(&mut sender, "out", 0..100);
     publish(&mut sender, "t", 0..backlog_len - 100);
-    // The last messages are acknowledged, but no node queues them before the backup begins, because
-    // the node of their sessions is down.
+    // The last messages are acknowledged, but some are not queued before the backup begins, because
+    // the owner of their queues is down.
     b.kill();
     publish(&mut sender, "t", backlog_len - 100..backlog_len);
     let (started, memory_before) = (Instant::now(), a.rss_kib());
@@ -303,7 +304,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     check(&new.restore(&backup.stdout[..backup.stdout.len() - 1], &[]), false, "incomplete");
     let started = Instant::now();
     std::thread::scope(|scope| {
-        scope.spawn(|| no_node_starts_after_a_failed_restore(&old, &backup.stdout));
+        scope.spawn(|| no_node_starts_after_a_failed_restore(&backup.stdout));
         check(&new.restore(&backup.stdout, &[]), true, "restored");
         eprintln!("{:?}: restored", started.elapsed());
     });
@@ -331,9 +332,8 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     }
 }
 
-/// STO-13: a backup includes messages that return to their group's backlog after that backlog was
-/// read. With `--overwrite`, the backup replaces all sessions. A backup fails if it cannot read a
-/// queue.
+/// STO-13: a backup includes a group's messages that move to a session that began after the
+/// backup. With `--overwrite`, the backup replaces all sessions.
 #[test]
 fn messages_that_move_during_a_backup_are_restored() {
     let Some(cluster) = Cluster::new() else { return };
@@ -366,37 +366,22 @@ fn messages_that_move_during_a_backup_are_restored() {
     assert!(!session(&node, "dev-later").session_present);
     publisher(&node).publish("t", "end", 1);
     assert_eq!(take_numbers(&mut session(&node, "dev-stays"), 0), 10);
-
-    subscribe_offline(&node, "dev", "lost");
-    publisher(&node).publish("lost", "lost", 1);
-    let port = services().unwrap().redis_ports()[0];
-    let mut redis = redis::Client::open(("127.0.0.1", port)).unwrap().get_connection().unwrap();
-    let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "CACHE_PREFIX").unwrap();
-    let mut reader = session(&node, "dev");
-    reader.expect_publish();
-    node.eventually("the queue's list is deleted from Redis", |_| {
-        let pattern = format!("{prefix}*}}l");
-        let lists: Vec<String> = redis::cmd("KEYS").arg(pattern).query(&mut redis).unwrap();
-        !lists.is_empty() && redis::cmd("DEL").arg(lists).exec(&mut redis).is_ok()
-    });
-    check(&back_up(&node, Path::new("-")), false, "messages of a queue are missing");
 }
 
-/// STO-13: a backup must fail if Redis restarts, because it cannot tell a queue that Redis has lost
-/// from an empty one.
+/// STO-13: Redis is only a cache, so a backup is complete although Redis has lost everything.
 #[test]
-fn a_backup_fails_if_redis_restarts() {
-    let Some(cluster) = Cluster::new() else { return };
+fn a_backup_is_complete_after_redis_has_restarted_empty() {
+    let Some(mut cluster) = Cluster::new() else { return };
     let mut redis = RedisServer::with(&["--appendonly", "no"]);
-    let node =
-        cluster.node_settings("a").env("REDIS_PORT", redis.port()).allow_log("Redis").start();
-    let mut backup = backup_command(&node, "-");
-    // Without Redis, the dispatcher cannot commit its position, so the backup waits.
+    cluster.0.push(("REDIS_PORT".into(), redis.port().to_string()));
+    let mut node = cluster.first_node();
+    subscribe_offline(&node, "dev", "t");
+    publish(&mut publisher(&node), "t", 0..100);
+    node.stop();
     redis.kill();
-    let backup = backup.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    node.eventually("the backup has started", |node| node.log().contains("backup started"));
     redis.run();
-    check(&backup.wait_with_output().unwrap(), false, "Redis has restarted");
+    node.start_again();
+    check(&back_up(&node, Path::new("-")), true, "1 sessions with 100 waiting");
 }
 
 /// A restore or import waits until it has read its own table rows back from the log. It cannot read
@@ -405,16 +390,15 @@ fn a_backup_fails_if_redis_restarts() {
 fn a_restore_fails_if_the_log_is_damaged() {
     let Some((services, cluster)) = services().zip(Cluster::new()) else { return };
     let mut node = cluster.first_node();
-    publisher(&node).publish("t", "original", 1);
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("backup");
     assert!(back_up(&node, &file).status.success());
     node.stop();
     let restore = || command(&["restore", file.to_str().unwrap(), "--overwrite"], &cluster.0);
-    // After this restore, the log has no messages that the next one would have to route first.
+    // This restore leaves the row of its marker in the control log.
     check(&restore().output().unwrap(), true, "2 credentials");
     let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "TB_KAFKA_PREFIX").unwrap();
-    append_damaged_copy(services.kafka(), &format!("{prefix}tbmq.msg.all"), "original");
+    append_damaged_copy(services.kafka(), &format!("{prefix}tbmq.msg.all"), "incomplete-restore");
 
     let mut child = restore().stderr(Stdio::piped()).spawn().unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);

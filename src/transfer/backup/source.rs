@@ -6,16 +6,16 @@ use sluice_admin::{BackupSource, WriteBackup};
 use sluice_storage::StorageError;
 use sluice_storage_embedded::Backups;
 
+#[cfg(feature = "cluster")]
 use super::cluster::ClusterBackups;
-use crate::broker::{Node, StoredData};
+use crate::broker::StoredData;
 
-/// Returns the source of backups for a node and its storage engine.
-pub fn source(data: StoredData, node: &Node) -> Arc<dyn BackupSource> {
+/// Returns the source of backups for a storage engine.
+pub fn source(data: StoredData) -> Arc<dyn BackupSource> {
     match data {
         StoredData::Folder(backups) => Arc::new(FolderBackups(backups)),
-        StoredData::Cluster(data) => {
-            Arc::new(ClusterBackups::new(data, Arc::clone(node.backlogs())))
-        }
+        #[cfg(feature = "cluster")]
+        StoredData::Cluster(cluster) => Arc::new(ClusterBackups::new(cluster)),
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn import(
     }
     check_client_ids(&config, &import)?;
     let has_begun = Cell::new(false);
-    with_stores(config, async |config, stores| {
+    with_stores(config, async |config, stores, _| {
         store(config, stores, import, overwrite, &has_begun).await
     })
     .map_err(|error| if has_begun.get() { IncompleteImport(error).into() } else { error })
@@ -127,7 +127,7 @@ async fn store(
     }
     let mut progress = Progress::new("storing sessions", sessions.len());
     for sessions in sessions.chunks(CHUNK_SIZE) {
-        writer.store_sessions(sessions, overwrite || is_repeated).await?;
+        writer.store_sessions(sessions).await?;
         progress.advance(sessions.len());
     }
     writer.finish(IncompleteMarker::deletion()).await?;

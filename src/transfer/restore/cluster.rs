@@ -1,16 +1,19 @@
-//! Restores the backup of a cluster. The file is read twice: first to check it and to load its
-//! tables, and then to store its messages.
+//! Restores the backup of a cluster. The file is first read to check it and to load its tables,
+//! and then again to store its messages.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::{BufReader, Seek};
+use std::io::{self, BufReader, Seek};
+use std::path::Path;
 
 use bytes::Bytes;
+use sluice_cluster::Cluster;
 use sluice_mqtt::ClientId;
 use sluice_routing::SubscriptionRow;
 use sluice_session::OfflineSession;
 use sluice_storage::{
-    Incarnation, NodeId, QueueKey, Row, StorageError, Stores, Table, is_integration,
+    BatchBuilder, GroupId, Incarnation, MessageRef, NodeId, QueueKey, Row, StorageError, Stores,
+    Table, is_integration, retained_message, retained_row,
 };
 use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
 
@@ -19,12 +22,13 @@ use crate::broker::{IncompleteCommand, IncompleteMarker};
 use crate::config::Config;
 use crate::config::record_limit::max_record_bytes;
 use crate::error::BoxError;
+use crate::transfer::backup_file::{self, ProgressIndicator, STDIO, file_error, open, other_error};
 use crate::transfer::cluster_format::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::transfer::offline::{
     CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores,
 };
 use crate::transfer::writer::{
-    ImportWriter, ROW_OVERHEAD, incarnations_from, retained_without_epoch,
+    ImportWriter, ROW_OVERHEAD, incarnations_from, sessionless_publisher,
 };
 
 /// The contents of a backup, except for its messages.
@@ -35,7 +39,10 @@ struct BackupTables {
     sessions: Vec<(ClientId, OfflineSession)>,
     /// The subscriptions of each client, with the keys of their rows.
     subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow)>>,
+    /// The messages to which the limit of a DEVICE queue applies.
     queue_lengths: HashMap<QueueKey, usize>,
+    /// The groups that have a backlog.
+    backlogs: HashSet<QueueKey>,
     /// The size of the largest row or message that must fit into a Kafka record.
     largest_record: usize,
 }
@@ -48,13 +55,14 @@ impl BackupTables {
         match item {
             ClusterItem::Message { queue, message } => {
                 // Find damaged messages now, before anything is changed.
-                decode_message(message)?;
+                let (queued, packet_id) = decode_message(message)?;
+                self.largest_record = self.largest_record.max(message.len());
                 let queue = decode_queue(queue)?;
-                // Only APPLICATION queues are in Kafka, which limits the size of a record.
-                if queue.is_application() {
-                    self.largest_record = self.largest_record.max(message.len());
+                if queue.client().is_none() {
+                    self.backlogs.insert(queue);
+                } else if !queue.is_application() && queued.group.zip(packet_id).is_none() {
+                    *self.queue_lengths.entry(queue).or_default() += 1;
                 }
-                *self.queue_lengths.entry(queue).or_default() += 1;
             }
             ClusterItem::Row { table: Table::Sessions, key, value } => {
                 self.sessions.push((client_id_of(key), OfflineSession::from_row(value)?));
@@ -73,17 +81,73 @@ impl BackupTables {
         }
         Ok(())
     }
+
+    /// The queue of each group. Any APPLICATION member makes it an APPLICATION group.
+    fn groups(&self) -> Result<HashMap<GroupId, QueueKey>, StorageError> {
+        let mut queues = Vec::from_iter(self.backlogs.iter().cloned());
+        for (client_id, session) in &self.sessions {
+            let of_kind = if session.application {
+                QueueKey::ApplicationGroup
+            } else {
+                QueueKey::DeviceGroup
+            };
+            for (key, _) in self.subscriptions.get(client_id).into_iter().flatten() {
+                let (_, filter) = SubscriptionRow::parse_key(key)?;
+                queues.extend(filter.is_shared().then(|| of_kind(filter.as_str().into())));
+            }
+        }
+        queues.sort_by_key(QueueKey::is_application);
+        Ok(queues.into_iter().map(|queue| (GroupId::of(queue.name()), queue)).collect())
+    }
 }
 
 fn client_id_of(key: &[u8]) -> ClientId {
     ClientId::new(&String::from_utf8_lossy(key))
 }
 
+/// Resets the publisher's epoch in the row of a retained message from another cluster. Epochs start
+/// from the beginning in the new cluster. If the row kept its higher epoch, later messages from the
+/// same client would look older, and could not replace it.
+fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
+    let Some(value) = &row.value else { return Ok(row.clone()) };
+    let message = retained_message(value)?;
+    let batch = message.batch();
+    let publisher = sessionless_publisher(&batch.publisher().client_id);
+    let mut builder = BatchBuilder::new(publisher, batch.received_at_ms());
+    builder.push(&message.view());
+    Ok(retained_row(&MessageRef::new(builder.finish(), 0)))
+}
+
+/// Returns the name of the target for the success message, and the contents of the backup.
+pub(super) fn restore(
+    backup: &Path,
+    overwrite: bool,
+    config: Config,
+) -> backup_file::Result<(String, Contents)> {
+    let file = open_seekable(backup)?;
+    let mut progress = ProgressIndicator::new(file.metadata().map_err(other_error)?.len());
+    let contents = restore_cluster(config, file, overwrite, &mut |bytes| progress.show(bytes));
+    progress.end();
+    Ok(("the cluster".into(), contents.map_err(other_error)?))
+}
+
+/// Opens a backup so that it can be read again. A pipe is copied to a temporary file.
+fn open_seekable(path: &Path) -> backup_file::Result<File> {
+    if path != Path::new(STDIO) && path.is_file() {
+        return File::open(path).map_err(file_error(path));
+    }
+    let mut source = open(path)?;
+    let folder = std::env::temp_dir();
+    let mut copy = tempfile::tempfile_in(&folder).map_err(file_error(&folder))?;
+    io::copy(&mut source, &mut copy).and_then(|_| copy.rewind()).map_err(file_error(&folder))?;
+    Ok(copy)
+}
+
 /// Replaces the data of a cluster. A damaged backup changes nothing. `progress` receives the number
 /// of bytes that were checked.
-pub(super) fn restore_cluster(
+fn restore_cluster(
     config: Config,
-    mut file: File,
+    file: File,
     overwrite: bool,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Contents, BoxError> {
@@ -91,13 +155,12 @@ pub(super) fn restore_cluster(
     let has_sessions = backup.has_cluster_sessions();
     let mut loaded = BackupTables::default();
     let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
-    let device_queues = loaded.queue_lengths.iter().filter(|(queue, _)| !queue.is_application());
-    if let Some((queue, length)) = device_queues.max_by_key(|(_, length)| **length) {
+    if let Some((queue, length)) = loaded.queue_lengths.iter().max_by_key(|(_, length)| **length) {
         check_queue_length(&config, queue, *length)?;
     }
     check_record_size(&config, loaded.largest_record)?;
-    file.rewind()?;
-    with_stores(config, async |config, stores| {
+    with_stores(config, async |config, stores, engine| {
+        let cluster = engine.cluster().ok_or("this is the backup of a cluster")?;
         // Kafka may have lowered the limit.
         check_record_size(config, loaded.largest_record)?;
         if !overwrite {
@@ -106,10 +169,9 @@ pub(super) fn restore_cluster(
         let mut writer = ImportWriter::new(config, stores.clone());
         // Cluster backups of earlier builds contain no sessions and no queues.
         if !has_sessions {
-            writer.process_log().await?;
             return replace_tables(&mut writer, &stores, &NON_SESSION_TABLES, loaded.rows).await;
         }
-        let restored = replace_all(&mut writer, &stores, loaded, file).await;
+        let restored = replace_all(&mut writer, &stores, &cluster, loaded, file).await;
         let advice = "the restore is incomplete, repeat it with --overwrite";
         restored.map_err(|error| format!("{error}; {advice}").into())
     })?;
@@ -156,13 +218,17 @@ async fn replace_tables(
         changes.extend(removed.map(|key| Row { table, key, value: None }));
     }
     changes.extend(rows);
-    writer.put(changes).await
+    // Retained messages have a log of their own.
+    let (retained, others) = changes.into_iter().partition(|row| row.table == Table::Retained);
+    writer.put(retained).await?;
+    writer.put(others).await
 }
 
 /// Replaces all tables, sessions and queues with those of the backup.
 async fn replace_all(
     writer: &mut ImportWriter,
     stores: &Stores,
+    cluster: &Cluster,
     mut loaded: BackupTables,
     file: File,
 ) -> Result<(), BoxError> {
@@ -170,7 +236,6 @@ async fn replace_all(
     // The marker keeps nodes from starting until the restore is complete, so `replace_tables` must
     // not delete it.
     loaded.rows.push(IncompleteMarker::row(IncompleteCommand::Restore));
-    writer.discard_log().await?;
     // Delete the queues of the existing sessions.
     stores.tables.load(Table::Sessions, &mut |_, key, value| {
         if let Ok(old) = OfflineSession::from_row(value) {
@@ -181,20 +246,14 @@ async fn replace_all(
         }
     })?;
     replace_tables(writer, stores, &Table::ALL, std::mem::take(&mut loaded.rows)).await?;
+    cluster.queues().clear_groups();
 
-    let mut queues = RestoredQueues::new(stores.queues.clone());
-    let groups = loaded.queue_lengths.keys().filter(|queue| queue.client().is_none());
-    let backlogs: Vec<_> = groups.map(|key| (key.clone(), writer.next_incarnation())).collect();
-    writer.replace_backlogs(&backlogs)?;
-    queues.create(&backlogs).await?;
-    // Incarnations are log offsets. Advance the log, so that the sessions get higher incarnations
-    // than the backlogs.
-    writer.advance_log().await?;
+    let mut queues = RestoredQueues::new(cluster.queues().clone(), loaded.groups()?);
     for sessions in loaded.sessions.chunks(CHUNK_SIZE) {
         queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;
     }
-    queues.fill(file).await?;
-    writer.wait_until_durable().await?;
+    queues.fill(&file).await?;
+    cluster.queues().flush().await;
     queues.check().await?;
     writer.put(vec![IncompleteMarker::deletion()]).await
 }
@@ -211,17 +270,16 @@ async fn store_sessions(
         |(incarnation, (id, old)): (Incarnation, &(ClientId, OfflineSession))| {
             is_integration(id.as_str()) && incarnation == old.incarnation
         };
-    let mut first_incarnation = writer.next_incarnation();
+    let mut first_incarnation = writer.next_incarnation().await?;
     while incarnations_from(first_incarnation).zip(sessions).any(reuses_incarnation) {
-        writer.advance_log().await?;
-        first_incarnation = writer.next_incarnation();
+        first_incarnation = writer.next_incarnation().await?;
     }
     let node = NodeId(NODE_NAME.into());
     let mut rows = Vec::new();
     let mut queues = Vec::new();
     for (incarnation, (id, session)) in incarnations_from(first_incarnation).zip(sessions) {
         queues.push((QueueKey::of(id, session.application), incarnation));
-        rows.push(OfflineSession { incarnation, ..session.clone() }.row(id, &node));
+        rows.push(OfflineSession { incarnation, ..session.clone() }.replacement(id, &node));
         for (key, old) in loaded.subscriptions.get(id).into_iter().flatten() {
             let value = SubscriptionRow { options: old.options, incarnation, since: None }.encode();
             rows.push(Row { table: Table::Subscriptions, key: key.clone(), value: Some(value) });
@@ -272,9 +330,9 @@ mod tests {
         }
     }
 
-    /// STO-13: the queues of DEVICE clients are in Redis, where the limit does not apply.
+    /// STO-13
     #[test]
-    fn a_message_above_the_record_limit_is_refused_if_its_queue_is_in_kafka() {
+    fn a_message_above_the_record_limit_is_refused() {
         let batch = batch_of("publisher", &["x".repeat(TOO_LARGE).as_str()], None);
         let body: &[u8] = batch.body();
         // The fields of a QoS 1 message, as `cluster_format` encodes them.
@@ -282,7 +340,7 @@ mod tests {
         let message = encode_row(&(1_u8, false, Vec::<u32>::new(), none, none, 0_u16, false, body));
         for is_application in [false, true] {
             let queue = encode_row(&(true, is_application, "client"));
-            assert_eq!(is_too_large(|backup| backup.message(&queue, &message)), is_application);
+            assert!(is_too_large(|backup| backup.message(&queue, &message)));
         }
     }
 }

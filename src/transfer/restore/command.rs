@@ -1,17 +1,14 @@
 //! `sluice restore`: opens the backup, restores it, and reports the result.
 
-use std::fs::File;
-use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
 use sluice_storage_embedded::{BackupReader, Contents};
 
-use super::cluster::restore_cluster;
 use crate::config::{Config, EngineKind};
 use crate::transfer::backup_file::{
-    ProgressIndicator, Result, STDIO, describe, file_error, open, other_error, report,
+    ProgressIndicator, Result, describe, open, other_error, report,
 };
 use crate::transfer::folder_owner::as_folder_owner;
 
@@ -29,7 +26,10 @@ pub struct RestoreArgs {
 pub fn run(args: &RestoreArgs, config: Config) -> ExitCode {
     let restored = match config.storage.engine {
         EngineKind::Embedded => restore_into_folder(args, &config),
-        EngineKind::Cluster => restore_into_cluster(args, config),
+        #[cfg(feature = "cluster")]
+        EngineKind::Cluster => super::cluster::restore(&args.backup, args.overwrite, config),
+        #[cfg(not(feature = "cluster"))]
+        EngineKind::Cluster => unreachable!("the configuration is invalid without this feature"),
     };
     report(
         restored
@@ -47,24 +47,4 @@ fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, C
     let contents = as_folder_owner(folder, restore);
     progress.end();
     Ok((folder.display().to_string(), contents.map_err(other_error)?))
-}
-
-fn restore_into_cluster(args: &RestoreArgs, config: Config) -> Result<(String, Contents)> {
-    let file = open_seekable(&args.backup)?;
-    let mut progress = ProgressIndicator::new(file.metadata().map_err(other_error)?.len());
-    let contents = restore_cluster(config, file, args.overwrite, &mut |bytes| progress.show(bytes));
-    progress.end();
-    Ok(("the cluster".into(), contents.map_err(other_error)?))
-}
-
-/// Opens a backup so that it can be read twice. A pipe is copied to a temporary file.
-fn open_seekable(path: &Path) -> Result<File> {
-    if path != Path::new(STDIO) && path.is_file() {
-        return File::open(path).map_err(file_error(path));
-    }
-    let mut source = open(path)?;
-    let folder = std::env::temp_dir();
-    let mut copy = tempfile::tempfile_in(&folder).map_err(file_error(&folder))?;
-    io::copy(&mut source, &mut copy).and_then(|_| copy.rewind()).map_err(file_error(&folder))?;
-    Ok(copy)
 }

@@ -1,8 +1,10 @@
 //! Restores a backup into a stopped broker. The embedded engine restores its own folder. For a
 //! cluster, `cluster` replaces the tables, and `queues` fills the queues.
 
+#[cfg(feature = "cluster")]
 mod cluster;
 mod command;
+#[cfg(feature = "cluster")]
 mod queues;
 
 pub use command::{RestoreArgs, run};

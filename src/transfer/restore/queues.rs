@@ -1,16 +1,17 @@
-//! Fills new queues with the messages of a cluster's backup, bypassing the log.
+//! Fills new queues with the messages of a cluster's backup, bypassing the dispatchers.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::BufReader;
+use std::io::{BufReader, Seek};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use sluice_cluster_queues::Queues;
 use sluice_migration::ImportedInFlight;
 use sluice_mqtt::PacketId;
 use sluice_storage::{
-    Incarnation, LogIncarnation, LogOffset, Position, QueueAppend, QueueEntry, QueueHandles,
-    QueueKey, QueuedMessage, RetentionLimits, SourceId, StorageError,
+    GroupId, Incarnation, LogIncarnation, LogOffset, MemberId, Position, QueueAppend, QueueEntry,
+    QueueHandles, QueueKey, QueuedMessage, RetentionLimits, SourceId, StorageError,
 };
 use sluice_storage_embedded::{BackupReader, ClusterItem};
 use tokio::sync::mpsc;
@@ -19,12 +20,11 @@ use crate::error::BoxError;
 use crate::transfer::cluster_format::{decode_message, decode_queue};
 use crate::transfer::writer::{ImportAppends, restore_packet_ids};
 
-/// Limits for one *page*, the messages that are appended together. Below 1000 messages, the Redis
-/// script `append.lua` can use its fast path.
-const PAGE_MESSAGES: usize = 900;
+/// Limits for one *page*, the messages that are appended together.
+const PAGE_MESSAGES: usize = 4096;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many queues are opened or checked at the same time.
-const PARALLEL_QUEUES: usize = 32;
+const PARALLEL_QUEUES: usize = 256;
 /// The limits of an integration's queue until a node applies the configured ones. With the defaults
 /// of a new topic, Kafka could delete an old or large backlog in the meantime.
 const KEEP_EVERYTHING: RetentionLimits =
@@ -41,13 +41,15 @@ struct RestoredQueue {
 }
 
 pub(super) struct RestoredQueues {
+    cluster: Queues,
     store: QueueHandles,
+    groups: HashMap<GroupId, QueueKey>,
     queues: HashMap<QueueKey, RestoredQueue>,
 }
 
 impl RestoredQueues {
-    pub(super) fn new(store: QueueHandles) -> Self {
-        Self { store, queues: HashMap::new() }
+    pub(super) fn new(cluster: Queues, groups: HashMap<GroupId, QueueKey>) -> Self {
+        Self { store: cluster.handles(), cluster, groups, queues: HashMap::new() }
     }
 
     /// Creates empty queues with these incarnations.
@@ -60,15 +62,11 @@ impl RestoredQueues {
                 let epoch = incarnation.first_epoch();
                 self.store.session.open_with_epoch(key, *incarnation, epoch)
             });
-            match try_join_all(opened).await {
-                // Sequence numbers start at 1, so these queues have never held a message.
-                Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
-                Ok(_) | Err(StorageError::Fenced) => {
-                    let text = "Redis contains queues of another cluster: use an empty Redis or \
-                                another CACHE_PREFIX";
-                    return Err(text.into());
-                }
-                Err(error) => return Err(error.into()),
+            // Sequence numbers start at 1, so the other queues have never held a message.
+            if try_join_all(opened).await?.iter().any(|state| state.next_seq > 1) {
+                let text = "Kafka contains topics of APPLICATION clients of another cluster: delete \
+                            them, or use another TB_KAFKA_PREFIX";
+                return Err(text.into());
             }
             for (key, incarnation) in chunk.iter().cloned() {
                 if key.is_integration() {
@@ -90,13 +88,24 @@ impl RestoredQueues {
     }
 
     /// Stores all messages of the backup, with their packet IDs.
-    pub(super) async fn fill(&mut self, backup: File) -> Result<(), BoxError> {
-        let (sender, mut pages) = mpsc::channel(1);
-        let reading = tokio::task::spawn_blocking(move || read_pages(backup, &sender));
-        while let Some(page) = pages.recv().await {
-            self.append(page).await?;
+    pub(super) async fn fill(&mut self, backup: &File) -> Result<(), BoxError> {
+        // A group's messages at its members are older than its backlog, so they come first.
+        for wants_held in [true, false] {
+            let (sender, mut pages) = mpsc::channel(1);
+            let backup = backup.try_clone()?;
+            let reading = tokio::task::spawn_blocking(move || read_pages(backup, &sender));
+            while let Some(mut page) = pages.recv().await {
+                page.retain(|(key, (queued, packet_id))| {
+                    let is_held = key.client().is_some()
+                        && queued
+                            .group
+                            .is_some_and(|id| packet_id.is_some() || self.groups.contains_key(&id));
+                    is_held == wants_held
+                });
+                self.append(page).await?;
+            }
+            reading.await??;
         }
-        reading.await??;
         for chunk in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
             let mut pending = ImportAppends::default();
             for (key, RestoredQueue { incarnation, in_flight, .. }) in chunk {
@@ -115,7 +124,17 @@ impl RestoredQueues {
 
     async fn append(&mut self, page: RestoredPage) -> Result<(), BoxError> {
         let mut appends: HashMap<QueueKey, QueueAppend> = HashMap::new();
+        let mut groups = HashSet::new();
         for (key, (queued, packet_id)) in page {
+            // A message of a group that no longer exists stays in the queue of its member.
+            let group = key.group_filter().map(|filter| GroupId::of(filter)).or(queued.group);
+            if let Some(group) = group.and_then(|id| self.groups.get(&id)) {
+                let member = key.client().zip(self.queues.get(&key));
+                let member = member.map(|(id, queue)| MemberId::new(id, queue.incarnation));
+                self.cluster.restore_to_group(group, queued, member.zip(packet_id)).await?;
+                groups.insert(group);
+                continue;
+            }
             let queue = self.queues.get_mut(&key).ok_or("the backup has an unknown queue")?;
             // Keep a packet ID only if all earlier messages of the queue have one, too.
             if let Some(packet_id) = packet_id
@@ -139,6 +158,7 @@ impl RestoredQueues {
             appends.entry(key).or_insert_with_key(new_append).entries.push(entry);
         }
         self.store.append.append(appends.into_values().collect()).await?;
+        try_join_all(groups.into_iter().map(|group| self.cluster.wait_for_group(group))).await?;
         Ok(())
     }
 
@@ -161,7 +181,7 @@ impl RestoredQueues {
 }
 
 /// Reads the backup and sends its messages to `pages`. This function blocks.
-fn read_pages(backup: File, pages: &mpsc::Sender<RestoredPage>) -> Result<(), BoxError> {
+fn read_pages(mut backup: File, pages: &mpsc::Sender<RestoredPage>) -> Result<(), BoxError> {
     let cancelled = |_| StorageError::Unavailable("the restore was cancelled".into());
     let mut page = RestoredPage::new();
     let mut bytes = 0;
@@ -175,6 +195,7 @@ fn read_pages(backup: File, pages: &mpsc::Sender<RestoredPage>) -> Result<(), Bo
         }
         Ok(())
     };
+    backup.rewind()?;
     BackupReader::open(BufReader::new(backup))?.read_cluster(&mut add, &mut |_| {})?;
     Ok(pages.blocking_send(page).map_err(cancelled)?)
 }

@@ -1,0 +1,196 @@
+//! Reads all queues for a backup, and restores shared groups (docs/decisions/028). The queues of
+//! sessions are restored through their [handles](Queues::handles).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sluice_cluster_services::Topic;
+use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
+use sluice_storage::{
+    GroupId, Incarnation, MemberId, MessageRef, QueueKey, QueuedMessage, StorageError,
+};
+
+use crate::application::{ApplicationOp, TopicState};
+use crate::group::{GroupEntry, Holder};
+use crate::node::Queues;
+use crate::payloads::PayloadId;
+use crate::snapshot::Snapshot;
+
+/// The limits for the messages that are loaded together.
+const PAGE_BYTES: usize = 8 << 20;
+const PAGE_MESSAGES: usize = 8192;
+
+/// The sessions of a backup, each with its queue.
+pub type ExportedSessions = BTreeMap<ClientId, (QueueKey, Incarnation)>;
+
+impl Queues {
+    /// Visits the unacknowledged messages of all groups and of these sessions, each queue in order.
+    /// A message has a packet ID if it may have been sent. If it belongs to a group, it then counts
+    /// as part of its member's queue.
+    pub async fn export<E: From<StorageError>>(
+        &self,
+        sessions: &ExportedSessions,
+        mut visit: impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let control = self.requests().control();
+        for log in control.layout().logs(Topic::Queue) {
+            let snapshot = Snapshot::load(control, log).await?;
+            export_devices(&snapshot, sessions, &mut visit).await?;
+            export_groups(&snapshot, sessions, &mut visit).await?;
+            for topic in snapshot.applications().topics() {
+                let is_exported =
+                    |id| queue_of(sessions, id, topic.incarnation) == Some(&topic.queue);
+                if topic.queue.client().is_none_or(is_exported) {
+                    self.export_topic(topic, &mut visit).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn export_topic<E: From<StorageError>>(
+        &self,
+        mut topic: TopicState,
+        visit: &mut impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        match self.applications().client().wait_until_forwarded(&topic.queue).await? {
+            Some(now) if now.incarnation == topic.incarnation => topic.end = now.end,
+            // The queue has ended meanwhile.
+            Some(_) | None => return Ok(()),
+        }
+        let mut next = 1;
+        while next < topic.end {
+            let page = self.applications().topics().read(&topic, PAGE_BYTES).await?;
+            for (message, packet_id) in &page.messages {
+                visit(&topic.queue, message, *packet_id)?;
+            }
+            (topic.delivery, next) = (page.delivery, page.next);
+        }
+        Ok(())
+    }
+
+    /// Deletes all groups. No client may be connected to the cluster.
+    pub fn clear_groups(&self) {
+        for partition in 0..self.requests().partitions() {
+            self.requests().send(partition, &ApplicationOp::ClearGroups);
+        }
+    }
+
+    /// Adds a message to a group, whatever its limits. Follow each few MiB of messages with
+    /// [`Self::wait_for_group`].
+    pub async fn restore_to_group(
+        &self,
+        group: &QueueKey,
+        message: QueuedMessage,
+        sent_to: Option<(MemberId, PacketId)>,
+    ) -> Result<(), StorageError> {
+        self.applications().client().restore(group, message, sent_to).await
+    }
+
+    /// Waits until the restored messages are in the group, or in the topic of its overflow.
+    pub async fn wait_for_group(&self, group: &QueueKey) -> Result<(), StorageError> {
+        self.applications().client().wait_until_forwarded(group).await.map(drop)
+    }
+}
+
+fn queue_of<'a>(
+    sessions: &'a ExportedSessions,
+    client_id: &ClientId,
+    incarnation: Incarnation,
+) -> Option<&'a QueueKey> {
+    sessions.get(client_id).filter(|(_, exported)| *exported == incarnation).map(|(queue, _)| queue)
+}
+
+async fn export_devices<E: From<StorageError>>(
+    snapshot: &Snapshot,
+    sessions: &ExportedSessions,
+    visit: &mut impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
+) -> Result<(), E> {
+    let queues = snapshot.devices().filter_map(|(client_id, state, entries)| {
+        let queue = queue_of(sessions, &client_id, state.incarnation)?;
+        Some(
+            entries
+                .into_iter()
+                .map(move |(entry, id)| (id, (queue, state.sent_id(entry.seq), entry))),
+        )
+    });
+    with_messages(snapshot, queues.flatten(), |(queue, packet_id, entry), message| {
+        visit(queue, &entry.with(message), packet_id)
+    })
+    .await
+}
+
+async fn export_groups<E: From<StorageError>>(
+    snapshot: &Snapshot,
+    sessions: &ExportedSessions,
+    visit: &mut impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
+) -> Result<(), E> {
+    let groups = snapshot.groups();
+    let entries =
+        groups.entries().map(|(filter, entry, holder)| (entry.payload(), (filter, entry, holder)));
+    with_messages(snapshot, entries, |(filter, entry, holder), message| {
+        let mut queued = unleased(filter, &entry, message);
+        if let Some(Holder { member, packet_id, delivery, subscription_id, has_pubrec }) = holder {
+            if let Some(queue) =
+                queue_of(sessions, &ClientId::new(&member.client_id), member.incarnation)
+            {
+                queued.subscription_ids = subscription_id.into_iter().collect();
+                return visit(
+                    queue,
+                    &QueuedMessage { delivery, has_pubrec, ..queued },
+                    Some(packet_id),
+                );
+            }
+            // No other member may receive this message (MQTT-4.8.2-5).
+            if delivery.qos == QoS::ExactlyOnce {
+                return Ok(());
+            }
+        }
+        let is_application = groups.backlog(filter).is_some_and(|backlog| backlog.application);
+        let of_kind =
+            if is_application { QueueKey::ApplicationGroup } else { QueueKey::DeviceGroup };
+        if queued.delivery.qos.is_acknowledged() {
+            visit(&of_kind(Arc::clone(filter)), &queued, None)?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+fn unleased(filter: &str, entry: &GroupEntry, message: MessageRef) -> QueuedMessage {
+    let view = message.view();
+    QueuedMessage {
+        seq: 0,
+        delivery: Delivery { qos: view.qos, retain: view.retain },
+        subscription_ids: Arc::from([]),
+        expires_at_ms: entry.expires_at_ms(),
+        group: Some(GroupId::of(filter)),
+        has_pubrec: false,
+        message,
+    }
+}
+
+/// Visits each entry with its message, unless that was delivered or dropped since the snapshot.
+async fn with_messages<T, E: From<StorageError>>(
+    snapshot: &Snapshot,
+    mut entries: impl Iterator<Item = (PayloadId, T)>,
+    mut visit: impl FnMut(T, MessageRef) -> Result<(), E>,
+) -> Result<(), E> {
+    loop {
+        let (mut ids, mut page, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < PAGE_BYTES
+            && ids.len() < PAGE_MESSAGES
+            && let Some((id, entry)) = entries.next()
+        {
+            bytes += snapshot.payloads().info(id).bytes as usize;
+            ids.push(id);
+            page.push(entry);
+        }
+        if page.is_empty() {
+            return Ok(());
+        }
+        for (entry, message) in page.into_iter().zip(snapshot.messages(&ids).await?) {
+            message.map_or(Ok(()), |message| visit(entry, message))?;
+        }
+    }
+}
