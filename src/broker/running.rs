@@ -23,7 +23,7 @@ use crate::error::BoxError;
 
 /// Creates the source of the backups that the REST API sends. The caller provides it, so that the
 /// broker does not depend on the format of backups.
-pub type MakeBackupSource = fn(StoredData, &Node) -> Arc<dyn BackupSource>;
+pub type MakeBackupSource = fn(StoredData) -> Arc<dyn BackupSource>;
 
 fn log_startup(config: &Config) {
     let folder = &config.storage.embedded.path;
@@ -86,9 +86,13 @@ impl Broker {
         let log = Arc::clone(&stores.log);
         let tables = Arc::clone(&stores.tables);
         let peers = stores.peers.clone();
+        #[cfg(feature = "cluster")]
+        let cluster = engine.cluster().map(|cluster| cluster.for_sessions());
+        #[cfg(not(feature = "cluster"))]
+        let cluster = None;
         let node_config = config.clone();
-        let loaded =
-            tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
+        let load = move || Node::load(&node_config, &stores, cluster);
+        let loaded = tokio::task::spawn_blocking(load).await??;
         match loaded.incomplete_import_or_restore() {
             Some(command @ (IncompleteCommand::Restore | IncompleteCommand::OlderImport)) => {
                 // Leave the cluster cleanly. Otherwise, the next restore would have to wait until
@@ -99,7 +103,7 @@ impl Broker {
             Some(IncompleteCommand::Import) => accept_incomplete_import(&*tables),
             None => {}
         }
-        let node = engine.unless_fenced(loaded.start()).await?;
+        let node = engine.unless_fenced(loaded.start()).await??;
         let services = engine.services(&config);
 
         let mut background = Vec::new();
@@ -148,7 +152,7 @@ impl Broker {
             plan: plan.map(plan::info),
             drop_stats: services.drop_stats,
             topics: services.application_topics,
-            backups: backups(services.stored_data, &node),
+            backups: backups(services.stored_data),
             storage: storage::name(config.storage.engine),
             measured_storage: services.measured_storage,
             peers: peers.clone(),

@@ -1,18 +1,21 @@
 //! Runs the nodes of a cluster, and injects faults: crashes, stalled connections to storage, slow
-//! and failing storage, and queues that lose their newest writes.
+//! and failing storage, and a Redis that loses data.
 //!
 //! Independent faults would rarely coincide with the events that make them dangerous. A client can
 //! therefore make its node stall just before a request, and a crash can trigger restarts of other
 //! nodes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sluice_storage_testing::cluster::{Cluster, LinkFaults, REPLICA_LAG, Traffic};
+use sluice_cluster_services::Topic;
+use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
 use sluice_telemetry::task;
 use tokio::time::{Instant, sleep};
 
-use crate::host::{Host, NodeStorage, Running, StoppedStorage};
+use crate::cluster::ClusterNode;
+use crate::host::{Host, Running, StoppedStorage};
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
 
@@ -22,16 +25,17 @@ const MAX_STALL_MS: u64 = 12_000;
 const MAX_SHORT_STALL_MS: u64 = 3000;
 
 /// Runs a node until the end of the simulation.
-pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Cluster, mut rng: Rng) {
+pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, servers: Servers, mut rng: Rng) {
     let host = &sim.hosts[number];
-    let mut running = host.start(&sim.scenario, StoppedStorage::Cluster(cluster), &mut rng).await;
+    let mut running = host.start(&sim.scenario, StoppedStorage::Cluster(servers), &mut rng).await;
     sim.trace.note(&host.name, "runs");
     sim.subscribed().await;
     while sim.phase() == Phase::Run {
         let quiet = sleep(rng.ms(50, sim.scenario.max_fault_pause_ms));
         tokio::select! {
             biased;
-            () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
+            () = fenced(&sim, &running) => running = restart(&sim, host, running, &mut rng).await,
+            () = host.redis_changed.notified() => set_faults(&sim, &running, LinkFaults::default()),
             () = host.restart_now.notified() => {
                 running = restart_soon(&sim, host, running, &mut rng).await;
             }
@@ -39,31 +43,44 @@ pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Clust
             () = quiet => running = inject_fault(&sim, host, running, &mut rng).await,
         }
     }
-    set_faults(&running, LinkFaults::default());
+    set_faults(&sim, &running, LinkFaults::default());
     sim.trace.note(&host.name, "has no more faults");
     loop {
         tokio::select! {
             biased;
             () = sim.ended() => return,
+            () = host.redis_changed.notified() => set_faults(&sim, &running, LinkFaults::default()),
             () = host.restart_now.notified() => {
                 running = restart_soon(&sim, host, running, &mut rng).await;
             }
-            () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
+            () = fenced(&sim, &running) => running = restart(&sim, host, running, &mut rng).await,
         }
     }
 }
 
+fn node(running: &Running) -> &ClusterNode {
+    running.backend.cluster_node().expect("the node belongs to a cluster")
+}
+
 /// Waits until the other nodes have excluded this one. A real broker process would then exit.
-async fn fenced(running: &Running) {
-    if let NodeStorage::Cluster(_, storage) = &running.backend {
-        storage.fenced().await;
+async fn fenced(sim: &Simulation, running: &Running) {
+    let peers = node(running).cluster.control().peers();
+    let reason = peers.fenced().await;
+    sim.trace.note(peers.node(), &reason);
+    // Only a node that was cut off from Kafka has a reason to exit.
+    let was_cut_off = reason.contains("timed out") || reason.contains("no longer contains");
+    if !was_cut_off || !sim.scenario.faults.storage_errors {
+        sim.trace.report_violation(peers.node(), format_args!("exits: {reason}"));
     }
 }
 
-fn set_faults(running: &Running, faults: LinkFaults) {
-    if let NodeStorage::Cluster(_, storage) = &running.backend {
-        storage.set_faults(faults);
+/// Adds the faults that all nodes have.
+fn set_faults(sim: &Simulation, running: &Running, mut faults: LinkFaults) {
+    faults.delay = faults.delay.max(sim.scenario.shape.delay);
+    if faults.blocked.is_empty() && sim.redis_is_away.load(Ordering::Relaxed) {
+        faults.blocked = &[Traffic::Cache];
     }
+    node(running).set_faults(faults);
 }
 
 async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng) -> Running {
@@ -86,7 +103,7 @@ async fn restart_after(
     rng: &mut Rng,
 ) -> Running {
     sim.record_outage();
-    set_faults(&running, LinkFaults::default());
+    set_faults(sim, &running, LinkFaults::default());
     let stopped_storage = if rng.chance_per_mille(300) {
         sim.trace.note(&host.name, "stops");
         host.stop(running).await
@@ -97,6 +114,7 @@ async fn restart_after(
     sleep(downtime).await;
     let running = host.start(&sim.scenario, stopped_storage, rng).await;
     sim.record_outage();
+    set_faults(sim, &running, LinkFaults::default());
     sim.trace.note(&host.name, "runs again");
     running
 }
@@ -129,13 +147,13 @@ async fn inject_fault(
     }
     let injected = LinkFaults { delay, in_doubt_per_mille, ..LinkFaults::default() };
     sim.trace.note(&host.name, format_args!("{injected:?}"));
-    set_faults(&running, injected);
+    set_faults(sim, &running, injected);
     running
 }
 
-/// Restarts some nodes just before they would take over the work of a crashed node.
+/// Restarts some nodes at about the time when they take over the work of a crashed node.
 async fn restart_during_takeover(sim: Arc<Simulation>, mut rng: Rng) {
-    sleep(rng.ms(3500, 5500)).await;
+    sleep(rng.ms(1500, 5500)).await;
     for host in sim.hosts.iter().filter(|_| rng.chance_per_mille(500)) {
         host.restart_now.notify_waiters();
     }
@@ -146,10 +164,14 @@ async fn stall(sim: &Simulation, host: &Host, running: &Running, rng: &mut Rng) 
     let blocked = *rng.pick(&[
         Traffic::ALL,
         Traffic::ALL,
-        &[Traffic::LogWrites],
+        Traffic::KAFKA,
+        &[Traffic::ControlWrites, Traffic::LogWrites],
+        &[Traffic::ControlReads, Traffic::LogReads],
+        &[Traffic::ControlWrites],
+        &[Traffic::ControlReads],
         &[Traffic::LogWrites],
         &[Traffic::LogReads],
-        &[Traffic::Queues],
+        &[Traffic::Cache],
     ]);
     let max_ms = *rng.pick(&[MAX_SHORT_STALL_MS, MAX_STALL_MS]);
     block(blocked, rng.ms(100, max_ms), sim, host, running).await;
@@ -163,7 +185,7 @@ async fn block(
     running: &Running,
 ) {
     sim.trace.note(&host.name, format_args!("{blocked:?} are blocked for {duration:?}"));
-    set_faults(running, LinkFaults { blocked, ..LinkFaults::default() });
+    set_faults(sim, running, LinkFaults { blocked, ..LinkFaults::default() });
     let until = Instant::now() + duration;
     while Instant::now() < until {
         sim.record_outage();
@@ -171,23 +193,47 @@ async fn block(
         sleep(Duration::from_millis(500)).await;
     }
     sim.trace.note(&host.name, "reaches storage again");
-    set_faults(running, LinkFaults::default());
+    set_faults(sim, running, LinkFaults::default());
 }
 
-/// Makes the queues lose their newest writes, as happens when a lagging replica replaces a Redis
-/// master.
-pub(crate) async fn run_redis_failovers(sim: Arc<Simulation>, cluster: Cluster, mut rng: Rng) {
+/// Rolls Redis back, empties it, and takes it away from all nodes.
+pub(crate) async fn run_redis(sim: Arc<Simulation>, servers: Servers, mut rng: Rng) {
+    let set_away = |is_away| {
+        sim.trace.note("redis", if is_away { "is away" } else { "is back" });
+        sim.record_activity();
+        sim.redis_is_away.store(is_away, Ordering::Relaxed);
+        sim.hosts.iter().for_each(|host| host.redis_changed.notify_one());
+    };
     sim.subscribed().await;
-    while sim.phase() == Phase::Run && sim.scenario.has_redis_failovers {
-        let max_ms = *rng.pick(&[200, 5000, 15_000]);
-        sleep(rng.ms(0, max_ms)).await;
-        cluster.stop_replication();
-        sleep(rng.ms(0, REPLICA_LAG.as_millis() as u64 - 1000)).await;
-        if rng.chance_per_mille(700) {
-            sim.trace.note("redis", "loses its newest writes");
-            cluster.fail_over();
-        } else {
-            cluster.resume_replication();
+    while sim.phase() == Phase::Run && sim.scenario.has_redis_faults {
+        match rng.below(6) {
+            0 | 1 => servers.save_cache(),
+            2 | 3 => {
+                sim.trace.note("redis", "is rolled back");
+                servers.roll_back_cache();
+            }
+            4 => {
+                sim.trace.note("redis", "is emptied");
+                servers.empty_cache();
+            }
+            _ => {
+                set_away(true);
+                sleep(rng.ms(100, MAX_STALL_MS)).await;
+                set_away(false);
+            }
         }
+        let max_ms = *rng.pick(&[200, 2000, 5000]);
+        sleep(rng.ms(0, max_ms)).await;
+    }
+}
+
+/// Does what a healthy Kafka may do at any time: it elects leaders, and compacts the payloads.
+pub(crate) async fn run_kafka(sim: Arc<Simulation>, servers: Servers, mut rng: Rng) {
+    let layout = sim.scenario.shape.layout;
+    let logs: Vec<_> = Topic::ALL.into_iter().flat_map(|topic| layout.logs(topic)).collect();
+    while sim.phase() <= Phase::Run {
+        sleep(rng.ms(0, 4000)).await;
+        servers.elect(*rng.pick(&logs));
+        layout.logs(Topic::Payload).for_each(|log| servers.compact(log));
     }
 }

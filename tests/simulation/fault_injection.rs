@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage_testing::cluster::LinkFaults;
+use sluice_cluster_services::memory::LinkFaults;
 use sluice_storage_testing::memory::Faults;
 use tokio::time::{sleep, timeout};
 

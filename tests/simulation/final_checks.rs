@@ -1,9 +1,14 @@
 //! Checks that are possible only at the end of a run.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage_testing::cluster::Cluster;
+use parking_lot::Mutex;
+use sluice_cluster_control::describe_record;
+use sluice_cluster_services::memory::Servers;
+use sluice_cluster_services::{LogId, Record, Topic};
+use sluice_storage::Table;
 use tokio::time::{sleep, timeout};
 
 use crate::connection::open;
@@ -34,30 +39,60 @@ pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
     }
 }
 
-/// When the clients are idle, the nodes of a cluster write nothing but heartbeats, and no messages
-/// remain queued. No non-persistent session is left behind.
-async fn check_idle_cluster(sim: &Simulation, cluster: &Cluster) {
-    // Wait until all nodes are running, because a starting node writes a join record.
+/// When the clients are idle, the nodes of a cluster write nothing but heartbeats, markers and
+/// checkpoints, and no messages remain queued. All nodes have the same tables, in which no
+/// non-persistent session is left behind. No node reports a problem.
+async fn check_idle_cluster(sim: &Simulation, servers: &Servers) {
     while !sim.hosts.iter().all(Host::is_running) {
         sleep(Duration::from_millis(100)).await;
     }
-    sleep(Duration::from_secs(1)).await;
-    let before = cluster.records();
-    sleep(Duration::from_secs(5)).await;
-    let written = cluster.records() - before;
-    // A storage fault can lose an acknowledgement. The message then stays queued until its client
-    // reconnects.
-    let backlogs = if sim.scenario.faults.storage_errors { vec![] } else { cluster.backlogs() };
-    let non_persistent = sim.non_persistent.lock();
-    let left: Vec<String> =
-        cluster.sessions().into_iter().filter(|client| non_persistent.contains(client)).collect();
-    if written > 0 || !backlogs.is_empty() || !left.is_empty() {
-        let text = format!(
-            "{written} records were written while idle; backlogs: {backlogs:?}; sessions that did \
-             not end: {left:?}"
-        );
-        sim.trace.report_violation(NAME, text);
+    sleep(Duration::from_secs(3)).await;
+    let mut problems = records_while_idle(servers).await;
+    let mut tables = Vec::new();
+    for cluster in sim.hosts.iter().filter_map(Host::cluster) {
+        let control = cluster.control();
+        problems.extend(control.problem().or(control.damage()));
+        let backlogs = control.layout().worked_logs().map(|log| (log, control.progress(log)));
+        let backlogs = backlogs.filter(|(_, progress)| progress.stored_bytes > 0);
+        problems.extend(backlogs.map(|(log, progress)| format!("{log} has {progress:?}")));
+        let clients = sim.non_persistent.lock();
+        let left =
+            clients.iter().filter(|id| control.row(Table::Sessions, id.as_bytes()).is_some());
+        problems.extend(left.map(|id| format!("the session of {id} did not end")));
+        let mut rows = Vec::new();
+        for table in [Table::Sessions, Table::Subscriptions] {
+            let mut visit = |at, key: &[u8], value: &[u8]| rows.push((at, [key, value].concat()));
+            control.tables().load(table, &mut visit).expect("the table is in memory");
+        }
+        tables.push(rows);
     }
+    tables.dedup();
+    problems.extend((tables.len() > 1).then(|| "the nodes have different tables".to_owned()));
+    if let Some(problem) = problems.first() {
+        sim.trace.report_violation(NAME, problem);
+    }
+}
+
+/// Watches the logs for five seconds, and describes those with too many new records.
+async fn records_while_idle(servers: &Servers) -> Vec<String> {
+    let counts = Arc::new(Mutex::new(BTreeMap::<LogId, u32>::new()));
+    let has_rows =
+        |record: &Record| describe_record(&record.value).is_some_and(|it| it.starts_with("Rows"));
+    servers.observe({
+        let counts = Arc::clone(&counts);
+        move |log, record| {
+            *counts.lock().entry(log).or_default() +=
+                u32::from(log != LogId::CONTROL || has_rows(record));
+        }
+    });
+    sleep(Duration::from_secs(5)).await;
+    let allowed = |log: &LogId| match log.topic {
+        Topic::Publish | Topic::Retained | Topic::Checkpoint => 2,
+        Topic::Control | Topic::Queue | Topic::Downlink | Topic::Payload => 0,
+    };
+    let counts = counts.lock();
+    let busy = counts.iter().filter(|(log, count)| **count > allowed(log));
+    busy.map(|(log, count)| format!("{count} records were written to {log} while idle")).collect()
 }
 
 /// INV-2: every acknowledged message has reached every persistent session that subscribes to it

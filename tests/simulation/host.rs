@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice::broker::Node;
+use sluice::config::Config;
+use sluice_cluster::Cluster;
+use sluice_cluster_services::memory::Servers;
 use sluice_delivery::SessionHandles;
 use sluice_session::{IncomingConnection, PeerInfo, Sessions};
 use sluice_storage::{LogIncarnation, Stores};
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
-use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 use sluice_telemetry::{ListenerKind, task};
@@ -18,24 +20,37 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::cluster::ClusterNode;
 use crate::power::{CrashableDisk, Image, NodeSocket, Power};
 use crate::rng::Rng;
 use crate::scenario::{MAX_PACKET_BYTES, Scenario, StorageKind};
 use crate::shared_writer::SharedWriter;
+
+/// About the lowest limit that a real cluster can have.
+const MAX_RECORD_BYTES: usize = 320 << 10;
 
 /// The storage of a node that is not running.
 pub(crate) enum StoppedStorage {
     Disk(SimDisk, Arc<MemoryDatabase>),
     Memory(Memory),
     /// The services that all nodes share.
-    Cluster(Cluster),
+    Cluster(Servers),
 }
 
 /// The storage of a running node.
 pub(crate) enum NodeStorage {
     Disk(CrashableDisk, Embedded),
     Memory(Memory),
-    Cluster(Cluster, ClusterNode),
+    Cluster(Servers, ClusterNode),
+}
+
+impl NodeStorage {
+    pub(crate) fn cluster_node(&self) -> Option<&ClusterNode> {
+        match self {
+            Self::Cluster(_, node) => Some(node),
+            Self::Disk(..) | Self::Memory(_) => None,
+        }
+    }
 }
 
 pub(crate) struct Running {
@@ -48,6 +63,7 @@ pub(crate) struct Running {
 struct Endpoint {
     sessions: Sessions,
     session_handles: Arc<SessionHandles>,
+    cluster: Option<Cluster>,
     power: Arc<Power>,
     serving: Vec<JoinHandle<()>>,
 }
@@ -61,6 +77,8 @@ pub(crate) struct Host {
     pub(crate) stall_now: Notify,
     /// Like `stall_now`, but restarts the node.
     pub(crate) restart_now: Notify,
+    /// Redis has gone away, or is back.
+    pub(crate) redis_changed: Notify,
 }
 
 impl Host {
@@ -72,6 +90,7 @@ impl Host {
             changed: Notify::new(),
             stall_now: Notify::new(),
             restart_now: Notify::new(),
+            redis_changed: Notify::new(),
         }
     }
 
@@ -117,6 +136,11 @@ impl Host {
         Some(Arc::clone(&endpoint.session_handles))
     }
 
+    /// `None` unless the host runs a node of a cluster.
+    pub(crate) fn cluster(&self) -> Option<Cluster> {
+        self.endpoint.lock().as_ref()?.cluster.clone()
+    }
+
     pub(crate) async fn start(
         &self,
         scenario: &Scenario,
@@ -126,12 +150,16 @@ impl Host {
         let power = Arc::new(Power::default());
         let mut config = scenario.config.clone();
         config.service.id = Arc::clone(&self.name);
-        let (backend, stores) = self.open(scenario, stopped_storage, Arc::clone(&power), rng).await;
-        let loaded = Node::load(&config, &stores).expect("stored data can be loaded");
-        let node = loaded.start().await;
+        let (backend, stores) =
+            Self::open(scenario, &config, stopped_storage, Arc::clone(&power), rng).await;
+        let cluster = backend.cluster_node().map(|node| node.cluster.clone());
+        let loaded = Node::load(&config, &stores, cluster.as_ref().map(Cluster::for_sessions))
+            .expect("stored data can be loaded");
+        let node = loaded.start().await.expect("a node without faults can start");
         *self.endpoint.lock() = Some(Endpoint {
             sessions: node.sessions(),
             session_handles: Arc::clone(node.session_handles()),
+            cluster,
             power: Arc::clone(&power),
             serving: Vec::new(),
         });
@@ -140,8 +168,8 @@ impl Host {
     }
 
     async fn open(
-        &self,
         scenario: &Scenario,
+        config: &Config,
         stopped_storage: StoppedStorage,
         power: Arc<Power>,
         rng: &mut Rng,
@@ -155,8 +183,8 @@ impl Host {
                 (NodeStorage::Memory(memory), stores)
             }
             StoppedStorage::Cluster(cluster) => {
-                let node = cluster.start(&self.name).await;
-                let stores = node.stores();
+                let (node, stores) =
+                    ClusterNode::open(&cluster, config, &scenario.shape, rng).await;
                 (NodeStorage::Cluster(cluster, node), stores)
             }
         }
@@ -180,7 +208,7 @@ impl Host {
             }
             NodeStorage::Cluster(cluster, storage) => {
                 power.cut();
-                storage.crash();
+                storage.exit();
                 StoppedStorage::Cluster(cluster)
             }
         };
@@ -215,7 +243,9 @@ impl Host {
             }
             NodeStorage::Memory(memory) => StoppedStorage::Memory(memory.restart()),
             NodeStorage::Cluster(cluster, storage) => {
-                storage.stop().await;
+                // This fails if the node is fenced.
+                drop(storage.cluster.stop(Duration::from_secs(15)).await);
+                storage.exit();
                 StoppedStorage::Cluster(cluster)
             }
         };
@@ -235,7 +265,9 @@ pub(crate) fn empty_storage(scenario: &Scenario, rng: &mut Rng) -> StoppedStorag
             let config = MemoryConfig { seed: rng.next(), ..MemoryConfig::default() };
             StoppedStorage::Memory(Memory::new(config))
         }
-        StorageKind::Cluster => StoppedStorage::Cluster(Cluster::new(rng.next())),
+        StorageKind::Cluster => {
+            StoppedStorage::Cluster(Servers::with_record_limit(rng.next(), MAX_RECORD_BYTES))
+        }
     }
 }
 

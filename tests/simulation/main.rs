@@ -3,7 +3,7 @@
 //! and each run is checked for the invariants in ARCHITECTURE.md.
 //!
 //! * `SLUICE_SIMULATION_SEED=7 cargo test --test simulation seeds -- --nocapture` runs one seed and
-//!   prints all events.
+//!   prints all events, and the log of the nodes.
 //! * `SLUICE_SIMULATION_SEEDS=1000 cargo test --test simulation seeds` runs this many seeds,
 //!   beginning at `SLUICE_SIMULATION_FIRST_SEED`.
 //!
@@ -15,10 +15,11 @@
 //! once. The client `wills` receives all Wills.
 //!
 //! Threads, sockets, fjall, Kafka and Redis are not simulated. A map in memory replaces fjall, and
-//! `sluice_storage_testing::cluster` replaces Kafka and Redis.
+//! `sluice_cluster_services::memory` replaces Kafka and Redis.
 
 #![allow(clippy::print_stderr, reason = "prints all events of a single seed")]
 
+mod cluster;
 mod cluster_faults;
 mod connection;
 mod exchanges;
@@ -40,12 +41,15 @@ mod will_client;
 mod wire;
 
 use parking_lot::Mutex;
+use sluice_telemetry::LogFormat;
 
 use crate::run::Kind;
 
 /// The default number of seeds.
 const SEEDS: u64 = 200;
 const CLUSTER_SEEDS: u64 = 200;
+/// A test lists this many failing seeds before it gives up.
+const MAX_FAILURES: usize = 20;
 
 /// The drop counters and the clock are global, so only one simulation can run at a time.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -70,12 +74,17 @@ fn invariants_hold_in_a_cluster() {
 
 fn run_seeds(kind: Kind, default: u64) {
     if let Some(seed) = env_number("SLUICE_SIMULATION_SEED") {
-        run::run(kind, seed, true);
-        return;
+        // Another test may have done this already.
+        sluice_telemetry::init_logging(LogFormat::Text).ok();
+        return run::run(kind, seed, true).map_or_else(|failure| panic!("{failure}"), drop);
     }
     let first = env_number("SLUICE_SIMULATION_FIRST_SEED").unwrap_or(0);
-    for seed in first..first + env_number("SLUICE_SIMULATION_SEEDS").unwrap_or(default) {
-        run::run(kind, seed, false);
+    let seeds = first..first + env_number("SLUICE_SIMULATION_SEEDS").unwrap_or(default);
+    let failures: Vec<_> =
+        seeds.filter_map(|seed| run::run(kind, seed, false).err()).take(MAX_FAILURES).collect();
+    if let Some(first) = failures.first() {
+        let summaries: Vec<_> = failures.iter().filter_map(|text| text.lines().next()).collect();
+        panic!("{first}\n\n{}", summaries.join("\n"));
     }
 }
 

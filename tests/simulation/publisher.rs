@@ -202,7 +202,7 @@ impl Publisher {
                             self.publish(connection);
                         }
                     }
-                    next_at = Instant::now() + self.rng.ms(0, 400);
+                    next_at = Instant::now() + self.rng.ms(0, sim.scenario.max_publish_pause_ms);
                     if sim.scenario.faults.unreliable_clients && self.rng.chance_per_mille(20) {
                         // The client neither reads nor writes for a while.
                         tokio::time::sleep(self.rng.ms(100, 3000)).await;

@@ -1,10 +1,10 @@
-//! Scripted scenarios: a client publishes at QoS 2 on a node that can write to the log, but is
-//! behind in reading it. The node sends PUBREC or PUBCOMP only after it has read the record back
-//! from the log. A *displaced* connection is the older connection in a takeover.
+//! Scripted scenarios: a client publishes at QoS 2 on a node that can write to the logs, but is
+//! behind in reading the control log. It sends PUBREC or PUBCOMP only after it has caught up.
+//! A *displaced* connection is the older connection in a takeover.
 
 use std::time::Duration;
 
-use sluice_storage_testing::cluster::{Cluster, LinkFaults, Traffic};
+use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
 use sluice_telemetry::clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
@@ -77,8 +77,8 @@ fn run(scenario: impl Future<Output = ()>) {
     });
 }
 
-/// INV-2, TKO-4: once a client's newer connection has stored a QoS 2 message, the dispatcher
-/// ignores those of its older connection. The older connection must not get a PUBREC for them.
+/// INV-2, TKO-4: once a client's newer connection has claimed its session, the dispatcher ignores
+/// the QoS 2 messages of its older connection, which must not get a PUBREC for them.
 #[test]
 fn a_displaced_connection_gets_no_pubrec() {
     for resumes in [true, false] {
@@ -89,8 +89,8 @@ fn a_displaced_connection_gets_no_pubrec() {
 /// `resumes`: whether the newer connection resumes the session or starts a new one.
 async fn publish_after_takeover(resumes: bool) {
     let mut rng = Rng::new(1);
-    let scenario = Scenario::cluster(&mut rng);
-    let cluster = Cluster::new(1);
+    let scenario = Scenario::new(&mut rng);
+    let cluster = Servers::new(1);
     let (a, b) = (Host::new(1), Host::new(2));
     let running_a = a.start(&scenario, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
     let _running_b = b.start(&scenario, StoppedStorage::Cluster(cluster), &mut rng).await;
@@ -103,7 +103,7 @@ async fn publish_after_takeover(resumes: bool) {
     let persistent = Connect::v5("device").persistent();
     let mut old = Client::connect(&a, &persistent).await;
 
-    storage_a.set_faults(LinkFaults { blocked: &[Traffic::LogReads], ..LinkFaults::default() });
+    storage_a.set_faults(LinkFaults { blocked: &[Traffic::ControlReads], ..LinkFaults::default() });
     let connect = if resumes { persistent.clone() } else { Connect::v5("device").expiry(300) };
     let mut new = Client::connect(&b, &connect).await;
     new.publish(QOS_2, 1, "new").await;
@@ -142,8 +142,8 @@ fn a_displaced_connection_gets_no_pubcomp() {
 async fn release_after_takeover() {
     const PUBREL_2: [u8; 4] = [0x62, 2, 0, 2];
     let mut rng = Rng::new(1);
-    let scenario = Scenario::cluster(&mut rng);
-    let cluster = Cluster::new(1);
+    let scenario = Scenario::new(&mut rng);
+    let cluster = Servers::new(1);
     let (a, b) = (Host::new(1), Host::new(2));
     let running_a = a.start(&scenario, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
     let _running_b = b.start(&scenario, StoppedStorage::Cluster(cluster), &mut rng).await;
@@ -154,7 +154,7 @@ async fn release_after_takeover() {
     old.publish(QOS_2, 2, "old").await;
     old.expect_ack(AckKind::Pubrec).await;
 
-    storage_a.set_faults(LinkFaults { blocked: &[Traffic::LogReads], ..LinkFaults::default() });
+    storage_a.set_faults(LinkFaults { blocked: &[Traffic::ControlReads], ..LinkFaults::default() });
     let mut new = Client::connect(&b, &persistent).await;
     new.publish(QOS_2, 1, "new").await;
     new.expect_ack(AckKind::Pubrec).await;
@@ -167,9 +167,8 @@ async fn release_after_takeover() {
     assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
 }
 
-/// IN-7, IN-8: a node stops reading from Kafka while routing is stalled, which this test simulates
-/// by blocking log reads. A publisher whose messages are stored stays connected meanwhile. However,
-/// it is disconnected if the log does not confirm a write.
+/// IN-7, IN-8: while a node cannot read the control log, a publisher whose messages are stored
+/// stays connected. However, it is disconnected if the log does not confirm a write.
 #[test]
 fn only_an_unconfirmed_append_times_out() {
     run(publish_while_the_reader_is_stopped());
@@ -178,20 +177,20 @@ fn only_an_unconfirmed_append_times_out() {
 async fn publish_while_the_reader_is_stopped() {
     const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
     let mut rng = Rng::new(1);
-    let mut scenario = Scenario::cluster(&mut rng);
+    let mut scenario = Scenario::new(&mut rng);
     scenario.config.session.append_timeout = APPEND_TIMEOUT;
     // With this limit, the session task stops reading from the socket after two messages. While it
     // waits, it checks the append timeout itself, in addition to the periodic background check.
     scenario.config.session.read_ahead_messages = 2;
     let host = Host::new(1);
-    let running = host.start(&scenario, StoppedStorage::Cluster(Cluster::new(1)), &mut rng).await;
+    let running = host.start(&scenario, StoppedStorage::Cluster(Servers::new(1)), &mut rng).await;
     let NodeStorage::Cluster(_, storage) = &running.backend else { panic!("not a cluster") };
     let block = |blocked: &'static [Traffic]| {
         storage.set_faults(LinkFaults { blocked, ..LinkFaults::default() });
     };
     let mut client = Client::connect(&host, &Connect::v5("device")).await;
 
-    block(&[Traffic::LogReads]);
+    block(&[Traffic::ControlReads]);
     client.publish(QOS_2, 1, "waits for the reader").await;
     sleep(Duration::from_millis(100)).await;
     client.publish(QOS_1, 2, "waits for the first message").await;
@@ -200,10 +199,10 @@ async fn publish_while_the_reader_is_stopped() {
     client.expect_ack(AckKind::Pubrec).await;
     client.expect_ack(AckKind::Puback).await;
 
-    block(&[Traffic::LogReads]);
+    block(&[Traffic::ControlReads]);
     client.publish(QOS_2, 3, "waits for the reader").await;
     sleep(Duration::from_millis(100)).await;
-    block(&[Traffic::LogReads, Traffic::LogWrites]);
+    block(&[Traffic::ControlReads, Traffic::LogWrites]);
     client.publish(QOS_2, 4, "unconfirmed").await;
     sleep(3 * APPEND_TIMEOUT).await;
     block(&[]);

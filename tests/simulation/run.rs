@@ -3,13 +3,13 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_cluster_services::memory::Servers;
 use sluice_limits::CONTROL_PACKET_BYTES;
-use sluice_storage_testing::cluster::Cluster;
 use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far, metrics, task};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -23,7 +23,7 @@ use crate::scenario::{MAX_PACKET_BYTES, Scenario};
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
-use crate::{cluster_faults, fault_injection, final_checks, one_shot_clients};
+use crate::{cluster, cluster_faults, fault_injection, final_checks, one_shot_clients};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
@@ -56,7 +56,7 @@ pub(crate) struct Simulation {
     /// that none of these sessions remains in a cluster.
     pub(crate) non_persistent: Mutex<BTreeSet<String>>,
     /// The services that all nodes of a cluster share.
-    pub(crate) cluster: OnceLock<Cluster>,
+    pub(crate) cluster: OnceLock<Servers>,
     /// Each Will, what must happen to it, and when it became due or was cancelled, in milliseconds.
     pub(crate) wills: Mutex<Vec<(Key, ExpectedWill, u64)>>,
     /// The times at which a node stopped, restarted or was stalled, in milliseconds.
@@ -64,6 +64,8 @@ pub(crate) struct Simulation {
     /// In a single-node run, a notification makes the node crash or restart soon, if the scenario
     /// allows it. Subscribers use it to test a crash during a change of their subscriptions.
     pub(crate) crash_soon: Notify,
+    /// No node reaches Redis.
+    pub(crate) redis_is_away: AtomicBool,
     phase: AtomicU8,
     phase_changed: Notify,
     /// The number of subscribers that have made their initial subscriptions.
@@ -170,9 +172,8 @@ pub(crate) enum Kind {
     Cluster,
 }
 
-/// Runs a seed and returns [`Trace::fingerprint`]. If the run fails, panics with a message that
-/// shows how to repeat it.
-pub(crate) fn run(kind: Kind, seed: u64, print: bool) -> (u64, u64) {
+/// Runs a seed and returns [`Trace::fingerprint`]. An error shows how to repeat the run.
+pub(crate) fn run(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), String> {
     let result = catch_unwind(AssertUnwindSafe(|| {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -182,7 +183,7 @@ pub(crate) fn run(kind: Kind, seed: u64, print: bool) -> (u64, u64) {
         runtime.block_on(simulate(kind, seed, print))
     }));
     let failure = match result {
-        Ok(Ok(fingerprint)) => return fingerprint,
+        Ok(Ok(fingerprint)) => return Ok(fingerprint),
         Ok(Err(violation)) => violation,
         Err(panic) => format!("panicked: {}", text_of(&*panic)),
     };
@@ -190,10 +191,10 @@ pub(crate) fn run(kind: Kind, seed: u64, print: bool) -> (u64, u64) {
         Kind::SingleNode => "invariants_hold_for_all_seeds",
         Kind::Cluster => "invariants_hold_in_a_cluster",
     };
-    panic!(
+    Err(format!(
         "seed {seed}: {failure}\n\
          repeat it with: SLUICE_SIMULATION_SEED={seed} cargo test --test simulation {test}"
-    );
+    ))
 }
 
 fn text_of(panic: &(dyn Any + Send)) -> String {
@@ -223,6 +224,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         wills: Mutex::default(),
         outages: Mutex::default(),
         crash_soon: Notify::new(),
+        redis_is_away: AtomicBool::new(false),
         phase: AtomicU8::new(0),
         phase_changed: Notify::new(),
         ready: AtomicU32::new(0),
@@ -230,6 +232,9 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     });
     let Scenario { storage_kind, faults, .. } = sim.scenario;
     sim.trace.note("sim", format_args!("seed {seed}: {storage_kind:?}, {faults:?}"));
+    if kind == Kind::Cluster {
+        sim.trace.note("sim", format_args!("{:?}", sim.scenario.shape));
+    }
     spawn_all(&sim, &mut rng);
     let ended = run_phases(&sim).await;
     if ended && sim.trace.violation().is_none() {
@@ -252,22 +257,23 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
     let scenario = &sim.scenario;
     let mut host_rng = rng.fork();
     let stopped_storage = empty_storage(scenario, &mut host_rng);
-    if let StoppedStorage::Cluster(cluster) = &stopped_storage {
+    if let StoppedStorage::Cluster(servers) = &stopped_storage {
         if sim.trace.is_printed() {
             let sim = Arc::downgrade(sim);
-            cluster.observe(move |node, event| {
-                if let Some(sim) = sim.upgrade() {
-                    sim.trace.note(node, event);
+            servers.observe(move |log, record| {
+                if let Some((sim, text)) = sim.upgrade().zip(cluster::describe(log, record)) {
+                    sim.trace.note("kafka", text);
                 }
             });
         }
-        sim.cluster.set(cluster.clone()).expect("the cluster is set only once");
-        let failovers =
-            cluster_faults::run_redis_failovers(Arc::clone(sim), cluster.clone(), host_rng.fork());
-        task::spawn("redis failovers", failovers);
+        sim.cluster.get_or_init(|| servers.clone());
+        let redis = cluster_faults::run_redis(Arc::clone(sim), servers.clone(), host_rng.fork());
+        task::spawn("redis", redis);
+        let kafka = cluster_faults::run_kafka(Arc::clone(sim), servers.clone(), host_rng.fork());
+        task::spawn("kafka", kafka);
         for number in 0..scenario.nodes {
             let run =
-                cluster_faults::run_node(Arc::clone(sim), number, cluster.clone(), host_rng.fork());
+                cluster_faults::run_node(Arc::clone(sim), number, servers.clone(), host_rng.fork());
             task::spawn("host", run);
         }
     } else {

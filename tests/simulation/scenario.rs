@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use sluice::config::{self, Config};
+use sluice_cluster_services::Layout;
 
 use crate::rng::Rng;
 
@@ -13,7 +14,7 @@ pub(crate) enum StorageKind {
     Disk,
     /// The in-memory engine. Its appends can be delayed, be rejected, or have an unknown outcome.
     Memory,
-    /// Several nodes that share a log and queues in memory.
+    /// Several nodes that share Kafka and Redis in memory.
     Cluster,
 }
 
@@ -26,6 +27,43 @@ pub(crate) struct FaultKinds {
     pub(crate) crashes: bool,
     /// Storage returns errors, or the outcome of an append is unknown.
     pub(crate) storage_errors: bool,
+}
+
+/// The settings that only a cluster has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClusterShape {
+    pub(crate) layout: Layout,
+    /// The longest time that a request to Kafka or Redis takes without a fault.
+    pub(crate) delay: Duration,
+    /// Short, so that logs are trimmed during a run.
+    pub(crate) retention: Duration,
+    pub(crate) checkpoint_bytes: u64,
+    pub(crate) payload_bytes: u64,
+}
+
+impl Default for ClusterShape {
+    fn default() -> Self {
+        Self {
+            layout: Layout { publish: 1, queue: 1 },
+            delay: Duration::ZERO,
+            retention: Duration::from_secs(70),
+            checkpoint_bytes: 2 << 20,
+            payload_bytes: 256 << 20,
+        }
+    }
+}
+
+impl ClusterShape {
+    fn random(rng: &mut Rng) -> Self {
+        let mut partitions = || *rng.pick(&[1, 2, 2, 3]);
+        Self {
+            layout: Layout { publish: partitions(), queue: partitions() },
+            delay: Duration::from_millis(*rng.pick(&[0, 0, 5])),
+            retention: Duration::from_secs(*rng.pick(&[8, 70])),
+            checkpoint_bytes: *rng.pick(&[1 << 10, 8 << 10, 2 << 20]),
+            payload_bytes: *rng.pick(&[96 << 10, 256 << 20]),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -45,10 +83,14 @@ pub(crate) struct Scenario {
     pub(crate) messages: u32,
     /// The longest pause of a subscriber between two actions, such as disconnecting.
     pub(crate) max_client_pause_ms: u64,
-    /// In a cluster, the longest pause between two faults of a node. A node's dispatcher commits
+    /// In a cluster, the longest pause between two faults of a node. A worker saves a checkpoint
     /// only after several seconds without a fault, so some runs need long pauses.
     pub(crate) max_fault_pause_ms: u64,
-    pub(crate) has_redis_failovers: bool,
+    /// Redis is rolled back, emptied or unavailable. No check makes an exception for this.
+    pub(crate) has_redis_faults: bool,
+    /// The longest pause of a publisher between two bursts.
+    pub(crate) max_publish_pause_ms: u64,
+    pub(crate) shape: ClusterShape,
     /// The high-water mark of each connection's outbox.
     pub(crate) high_bytes: usize,
     pub(crate) config: Config,
@@ -68,7 +110,6 @@ impl Scenario {
             scenario.faults.storage_errors |= rng.chance_per_mille(600);
         }
         if scenario.faults.storage_errors {
-            scenario.has_redis_failovers = rng.chance_per_mille(650);
             // With this short timeout, a stalled node refuses a CONNECT long before it is declared
             // failed.
             scenario.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
@@ -78,7 +119,20 @@ impl Scenario {
             // is connected.
             scenario.members = 1;
         }
+        scenario.has_redis_faults = rng.chance_per_mille(650);
+        scenario.shape = ClusterShape::random(rng);
+        if rng.chance_per_mille(150) {
+            scenario.overload(rng);
+        }
         scenario
+    }
+
+    /// The publishers send faster than the cluster can route, so that it must slow them down.
+    fn overload(&mut self, rng: &mut Rng) {
+        self.messages *= 4;
+        self.max_publish_pause_ms = 2;
+        self.shape.delay = Duration::from_millis(60);
+        self.config.session.dispatch_lag_max_bytes = rng.between(1, 16) << 10;
     }
 
     pub(crate) fn new(rng: &mut Rng) -> Scenario {
@@ -105,7 +159,9 @@ impl Scenario {
             messages: rng.between(20, 60) as u32,
             max_client_pause_ms: *rng.pick(&[400, 2000]),
             max_fault_pause_ms: *rng.pick(&[4000, 4000, 16_000]),
-            has_redis_failovers: false,
+            has_redis_faults: false,
+            max_publish_pause_ms: 400,
+            shape: ClusterShape::default(),
             high_bytes,
             config: settings(rng, high_bytes),
         }

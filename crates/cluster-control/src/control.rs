@@ -24,7 +24,7 @@ use crate::startup::{self, in_time};
 use crate::state::Address;
 use crate::tables::{Feed, RetainedTopic};
 use crate::workers::{self, Assignment, Work};
-use crate::{first_state, liveness, table_writer, trimming, witness};
+use crate::{first_state, liveness, reach, table_writer, trimming, witness};
 
 /// One run of a node. Clones share it.
 ///
@@ -94,6 +94,7 @@ impl Control {
         self.spawn("control reader", joined.control.follow());
         self.spawn("downlink", downlink::receive(run(), joined.downlink, handlers));
         self.spawn("witness", witness::keep_witness(run(), joined.gaps));
+        self.spawn("reach", reach::check_reach(run(), self.address().log()));
         self.spawn("table writer", table_writer::write_tables(run()));
         self.spawn("trimming", trimming::trim_logs(run()));
     }
@@ -158,7 +159,7 @@ impl Control {
         self.run.fence(reason);
     }
 
-    /// Gives the cluster a new layout, with a checkpoint for every log that has records. This run
+    /// Gives the cluster more partitions, with a checkpoint for every log that has records. This run
     /// must have been the last one, and must have stopped.
     pub async fn save_with_layout(
         &self,
@@ -192,9 +193,12 @@ impl Control {
 
     /// Why this node is not ready.
     pub fn problem(&self) -> Option<String> {
-        let is_stalled = self.run.is_stalled.load(Ordering::Relaxed);
-        let stalled = || is_stalled.then(|| "heartbeats do not return from Kafka".to_owned());
-        self.run.services.logs.problem().or_else(stalled)
+        let problems = [
+            (&self.run.is_stalled, "heartbeats do not return from Kafka"),
+            (&self.run.is_cut_off, "this node cannot reach a Kafka broker that other nodes reach"),
+        ];
+        let own = problems.into_iter().find(|(holds, _)| holds.load(Ordering::Relaxed));
+        self.run.services.logs.problem().or(own.map(|(_, text)| text.to_owned()))
     }
 
     /// A worker that keeps failing, or records that Kafka has lost in the last hour.

@@ -17,6 +17,7 @@
 //! | `run` | what the tasks of a run share |
 //! | `losses` | notices and reports records that Kafka has lost |
 //! | `liveness` | heartbeats, and failure detection |
+//! | `reach` | finds out whether this node alone cannot reach one of Kafka's brokers |
 //! | `witness` | compares this node's position with that of the others, through the cache |
 //! | `reader` | applies the control log |
 //! | `checkpoint` | saves and loads the states of workers |
@@ -34,7 +35,7 @@
 //! |---|---|---|
 //! | control reader | 1 | applies records, and reports silent nodes |
 //! | heartbeat | 1 | writes two heartbeats per second |
-//! | witness | 1 | finds out whether this node alone has lost Kafka |
+//! | witness, reach | 1 each | find out whether this node alone has lost Kafka, or a part of it |
 //! | downlink | 1 | passes messages to their handlers |
 //! | worker | 1 per partition | runs the partition's worker while it is placed on this node |
 //! | table writer, trimming | 1 each | work only on the first node by name |
@@ -46,6 +47,7 @@ mod downlink;
 mod first_state;
 mod liveness;
 mod losses;
+mod reach;
 mod reader;
 mod record;
 mod run;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use sluice_cluster_services::LogId;
 use sluice_storage::{PartitionStatus, RunId};
 use sluice_telemetry::metrics;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::record::{Body, Progress};
 use crate::run::Run;
@@ -30,7 +30,8 @@ pub(crate) async fn send_heartbeats(run: Arc<Run>) {
     loop {
         let own = logs_of(&run, run.settings.run).into_iter().map(|log| (log, run.progress(log)));
         let progress = own.filter(|(_, progress)| *progress != Progress::default()).collect();
-        run.appender.announce(Body::Heartbeat { read_to: run.position(), progress });
+        let unreachable = run.unreachable.lock().get(&run.settings.run).copied();
+        run.appender.announce(Body::Heartbeat { read_to: run.position(), progress, unreachable });
         run.appender.run_callbacks();
         sleep(HEARTBEAT_INTERVAL).await;
     }
@@ -93,6 +94,7 @@ impl FailureDetector {
         if sequence <= self.round_began {
             return;
         }
+        *run.last_heartbeat.lock() = Instant::now();
         self.round_began = run.appender.appended();
         let members = run.peers.members();
         self.others.retain(|other, _| members.is_active(*other));
@@ -118,9 +120,14 @@ impl FailureDetector {
     fn move_partitions(&mut self, run: &Run, silent: &[RunId]) {
         let (stuck, working): (Vec<_>, Vec<_>) =
             run.state.lock().placement().ready().partition(|ready| silent.contains(ready));
+        let is_cut_off = run.is_cut_off.load(Ordering::Relaxed);
+        let may_return = !is_cut_off && self.rounds_without_work >= ROUNDS_TO_RETURN;
         if working.contains(&run.settings.run) {
             self.rounds_without_work = 0;
-        } else if working.is_empty() || self.rounds_without_work >= ROUNDS_TO_RETURN {
+            if is_cut_off && working.len() > 1 {
+                run.appender.announce(Body::Relieve(run.settings.run));
+            }
+        } else if working.is_empty() || may_return {
             run.appender.announce(Body::Ready);
         } else {
             self.rounds_without_work += 1;

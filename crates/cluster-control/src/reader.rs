@@ -44,7 +44,6 @@ impl ControlReader {
     pub(crate) fn new(run: &Arc<Run>, feed: Option<Arc<dyn Feed>>) -> Result<Self, StorageError> {
         let log = GuardedReader::new(run, LogId::CONTROL, ReadFrom::After(run.position()));
         if let Some(feed) = &feed {
-            feed.members(run.position(), &run.peers.members());
             for table in FED_TABLES {
                 run.rows.lock().of(table).try_for_each(|saved| feed.load(&saved))?;
             }
@@ -112,9 +111,13 @@ impl ControlReader {
                 self.detector.heard_own_heartbeat(&run, sequence);
             }
             Body::Rows(rows) if !counts => rows.clear(),
+            Body::Join { layout, .. } if !counts => run.check_layout(*layout)?,
             _ if !counts => {}
             Body::Rows(rows) => *rows = self.apply_rows(position, std::mem::take(rows))?,
-            Body::Heartbeat { progress, .. } => liveness::note_progress(&run, record.run, progress),
+            Body::Heartbeat { progress, unreachable, .. } => {
+                liveness::note_progress(&run, record.run, progress);
+                run.set_unreachable(record.run, *unreachable);
+            }
             Body::Messages(body) => {
                 self.feed.iter().try_for_each(|feed| feed.messages(position, body))?;
             }
@@ -130,7 +133,7 @@ impl ControlReader {
             | Body::Fail(_)
             | Body::Ready
             | Body::Relieve(_)
-            | Body::Lost(_) => is_alive = self.apply_change_of_runs(position, &record),
+            | Body::Lost(_) => is_alive = self.apply_change_of_runs(&record),
         }
         if !record.body.is_transient() {
             run.unsaved.lock().push(position, record);
@@ -168,13 +171,10 @@ impl ControlReader {
     }
 
     /// Returns `false` if the record ends this run.
-    fn apply_change_of_runs(&mut self, position: LogOffset, record: &ControlRecord) -> bool {
+    fn apply_change_of_runs(&mut self, record: &ControlRecord) -> bool {
         self.show_workers();
         self.show_members();
         let members = self.run.peers.members();
-        if let Some(feed) = self.feed.as_ref().filter(|_| members.last_change() == position) {
-            feed.members(position, &members);
-        }
         let is_member = members.is_active(self.run.settings.run);
         self.has_joined |= is_member;
         self.log_change(record);
@@ -223,7 +223,9 @@ impl ControlReader {
             Body::Join { .. } => log(record.run, "a node has joined the cluster"),
             Body::Leave => log(record.run, "a node has left the cluster"),
             Body::Fail(run) => log(*run, "a node was declared failed"),
-            Body::Relieve(run) => log(*run, "moving the partitions of a silent node"),
+            Body::Relieve(run) => {
+                log(*run, "moving the partitions of a node that is silent or cut off")
+            }
             _ => {}
         }
     }

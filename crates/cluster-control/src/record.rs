@@ -27,6 +27,7 @@ pub(crate) enum Body {
     /// of a crashed run thus cannot replace its successor.
     Join {
         node: String,
+        layout: Layout,
         read_to: LogOffset,
     },
     Leave,
@@ -34,12 +35,13 @@ pub(crate) enum Body {
     Fail(RunId),
     /// The writer offers to work on partitions.
     Ready,
-    /// The other run has been silent for so long that its partitions move.
+    /// The partitions of a run move, because it is silent, or has found itself cut off.
     Relieve(RunId),
     /// `progress` omits the workers that have nothing to report.
     Heartbeat {
         read_to: LogOffset,
         progress: Vec<(LogId, Progress)>,
+        unreachable: Option<LogId>,
     },
     /// Exists only to be read back.
     Probe,

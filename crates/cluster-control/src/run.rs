@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use sluice_cluster_services::{Layout, LogId, SavedRow, Services};
 use sluice_storage::{
-    AppendCallback, AtomicLogOffset, Durability, LogOffset, Peers, Position, Row, StorageError,
-    Table, TableObserver, TableStore,
+    AppendCallback, AtomicLogOffset, Durability, LogOffset, Peers, Position, Row, RunId,
+    StorageError, Table, TableObserver, TableStore,
 };
 use sluice_telemetry::task;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::Instant;
 
 use crate::appender::Appender;
 use crate::record::{Body, Progress};
@@ -54,6 +55,12 @@ pub(crate) struct Run {
     pub(crate) offers_work: AtomicBool,
     /// This node has not read its own heartbeats for some time.
     pub(crate) is_stalled: AtomicBool,
+    /// When it last read one.
+    pub(crate) last_heartbeat: Mutex<Instant>,
+    /// The runs that cannot reach a log.
+    pub(crate) unreachable: Mutex<BTreeMap<RunId, LogId>>,
+    /// This node cannot reach a log that others can.
+    pub(crate) is_cut_off: AtomicBool,
     /// The errors of this node's workers that keep failing.
     pub(crate) worker_errors: Mutex<BTreeMap<LogId, StorageError>>,
     runtime: Handle,
@@ -86,6 +93,9 @@ impl Run {
             progress: Mutex::default(),
             offers_work: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
+            last_heartbeat: Mutex::new(Instant::now()),
+            unreachable: Mutex::default(),
+            is_cut_off: AtomicBool::new(false),
             worker_errors: Mutex::default(),
             runtime: Handle::current(),
             tasks: Mutex::new(Some(Vec::new())),
@@ -104,6 +114,13 @@ impl Run {
 
     pub(crate) fn progress(&self, log: LogId) -> Progress {
         self.progress.lock().get(&log).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set_unreachable(&self, run: RunId, log: Option<LogId>) {
+        match log {
+            Some(log) => self.unreachable.lock().insert(run, log),
+            None => self.unreachable.lock().remove(&run),
+        };
     }
 
     pub(crate) fn spawn(
@@ -132,6 +149,15 @@ impl Run {
     pub(crate) fn fence(&self, reason: &str) {
         self.peers.fence(reason);
         self.end();
+    }
+
+    /// Ends the run if the cluster has got more partitions since this node loaded its state.
+    pub(crate) fn check_layout(&self, found: Layout) -> Result<(), StorageError> {
+        if found.worked_logs().count() > self.layout.worked_logs().count() {
+            self.fence("partitions were added while this node was starting");
+            return Err(StorageError::Fenced);
+        }
+        Ok(())
     }
 
     pub(crate) fn end(&self) {

@@ -142,7 +142,11 @@ pub(crate) async fn join(
 /// Asks again after each failure, until the future is dropped.
 async fn ask_to_join(run: &Run) -> Result<(), StorageError> {
     loop {
-        let join = Body::Join { node: run.settings.node.clone(), read_to: run.position() };
+        let join = Body::Join {
+            node: run.settings.node.clone(),
+            layout: run.layout,
+            read_to: run.position(),
+        };
         if let Err(error) = run.appender.submit(join).await {
             tracing::debug!(%error, "cannot join the cluster; will retry");
         }

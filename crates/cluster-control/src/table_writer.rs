@@ -36,6 +36,7 @@ async fn write_while_responsible(run: &Run) -> Result<(), StorageError> {
     run.appender.read_back().await?;
     let (mut writer, saved) = run.services.tables.take_over().await?;
     let mut saved = saved.as_ref().map(SavedState::decode).transpose()?;
+    saved.iter().try_for_each(|saved| run.check_layout(saved.cluster.layout()))?;
     // Read all that the earlier writers have saved.
     run.appender.read_back().await?;
     let mut due = Instant::now();

@@ -100,10 +100,10 @@ impl Stall {
             && self.ticks_left_behind >= TICKS_TO_ISOLATE
             && run.peers.members().alive().count() > 1;
         match (run.is_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
-            (false, true) => tracing::error!("this node's heartbeats do not return from Kafka"),
+            (false, true) => tracing::warn!("this node's heartbeats do not return from Kafka"),
             (true, false) => tracing::info!("this node's heartbeats return from Kafka again"),
             _ => {}
         }
-        run.peers.set_isolated(is_isolated);
+        run.peers.set_isolated(is_isolated || run.is_cut_off.load(Ordering::Relaxed));
     }
 }

@@ -18,8 +18,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a restart doubles within these limits while a worker keeps failing.
 const MIN_RESTART_PAUSE: Duration = Duration::from_millis(50);
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// A worker that has run for this long has recovered.
-const RECOVERED_AFTER: Duration = Duration::from_secs(5);
+/// The health check shows temporary errors when they have recurred for this long.
+const REPORTED_AFTER: Duration = Duration::from_secs(60);
+/// A worker that has run for this long has recovered. An append to Kafka fails sooner.
+const RECOVERED_AFTER: Duration = Duration::from_secs(40);
 
 pub(crate) type Work =
     Arc<dyn Fn(Assignment) -> BoxFuture<'static, Result<(), StorageError>> + Send + Sync>;
@@ -83,12 +85,13 @@ pub(crate) async fn supervise(run: Arc<Run>, log: LogId, work: Work) {
 async fn work_until_stopped(assignment: &Assignment, work: &Work) {
     let Assignment { run, log, .. } = assignment;
     let (mut pause, mut last_warning) = (MIN_RESTART_PAUSE, None::<Instant>);
+    let mut failing_since = None;
     while !assignment.is_stopped() {
         let mut worker = work(assignment.clone());
         let outcome = match timeout(RECOVERED_AFTER, &mut worker).await {
             Ok(outcome) => outcome,
             Err(_) => {
-                pause = MIN_RESTART_PAUSE;
+                (pause, failing_since) = (MIN_RESTART_PAUSE, None);
                 run.worker_errors.lock().remove(log);
                 worker.await
             }
@@ -102,7 +105,9 @@ async fn work_until_stopped(assignment: &Assignment, work: &Work) {
                 last_warning = Some(Instant::now());
                 tracing::warn!(%log, %error, "restarting a worker from its checkpoint");
             }
-            if pause == MAX_RESTART_PAUSE {
+            if failing_since.get_or_insert_with(Instant::now).elapsed() >= REPORTED_AFTER
+                || matches!(error, StorageError::Damaged(_) | StorageError::Rejected(_))
+            {
                 run.worker_errors.lock().insert(*log, error);
             }
         }

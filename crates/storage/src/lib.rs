@@ -14,21 +14,20 @@
 //! | `record` | [`Batch`], the format of stored messages |
 //! | `append` | [`AppendCallback`], which receives the outcome of a write |
 //! | `cluster` | membership and placement, as functions of the log |
-//! | `peers` | [`Peers`], a running node's view of the cluster, and backpressure |
+//! | `peers` | [`Peers`], a running node's view of the cluster |
 //! | `log` | [`PublishLog`] and [`LogConsumer`] |
 //! | `tables` | [`TableStore`] and its observers |
 //! | `queue` | the durable queues, with one trait for each caller ([`QueueHandles`]) |
 //! | `bucket` | [`TokenBucket`] |
 //! | `monitoring` | events, node reports and drop statistics, which a store may lose |
-//! | `export` | [`ClusterExport`], which reads a running cluster for a backup |
 //! | `stores` | [`Stores`], the handles that an engine gives to a node |
 
 mod append;
 mod bucket;
 pub mod cluster;
 mod codec;
-mod export;
 mod ids;
+mod lease;
 mod log;
 mod monitoring;
 mod operation;
@@ -38,33 +37,17 @@ pub mod record;
 mod stores;
 mod tables;
 
-pub use append::{
-    AppendCallback, AppendOutcome, Durability, PendingAppend, WarnOnFailure, pending_append,
-};
+pub use append::*;
 pub use bucket::{LocalBucket, TokenBucket, Window};
-pub use cluster::{ApplicationTopics, ReplayStart, TopicOwner};
-pub use codec::{DataFormat, FieldReader, decode_leading_row, decode_row, encode_row, put_varint};
-pub use export::{ClusterExport, ReturnedMessages, VisitQueued};
-pub use ids::{
-    AtomicEpoch, AtomicLogOffset, DecisionSubject, Epoch, GroupId, INTEGRATION_PREFIX, Incarnation,
-    LogIncarnation, LogOffset, NodeId, Position, QueueKey, RunId, SourceId, is_integration,
-};
-pub use log::{
-    AddressedCopy, AddressedKind, AddressedRecord, AppendSource, ClusterChange, Committed,
-    CopyOrigin, DecisionKey, Fence, LogBatch, LogConsumer, LogItem, MovedFrom, PublishLog,
-    RetainingLog, SourceQueue,
-};
+pub use cluster::{ApplicationTopics, TopicOwner};
+pub use codec::*;
+pub use ids::*;
+pub use lease::*;
+pub use log::*;
 pub use monitoring::{DropStats, DropStatsRow, EventLog, NodeReports, StorageUse, StoredEvent};
 pub use operation::{BoxFuture, StorageError};
-pub use peers::{Backpressure, Peers};
-pub use queue::{
-    Appended, IntegrationProgress, IntegrationQueues, PacketIdRange, Page, QueueAppend,
-    QueueAppender, QueueEntry, QueueHandles, QueueInspector, QueueLifecycle, QueuePointer,
-    QueueReader, QueueState, QueueSummary, QueuedMessage, RetentionLimits, SeqSet, SessionQueues,
-};
+pub use peers::*;
+pub use queue::*;
 pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
 pub use stores::Stores;
-pub use tables::{
-    Resolve, ResolvedRow, Resolver, Row, Table, TableObserver, TableStore, retained_message,
-    retained_row, retained_row_with_publisher, retained_rows_for_put, stored_value,
-};
+pub use tables::*;

@@ -102,7 +102,9 @@ impl ClusterState {
         match &record.body {
             Body::Found { .. } => false,
             Body::Messages(body) => !body.is_empty(),
-            Body::Join { node, read_to } => self.join(node, run, *read_to),
+            Body::Join { node, layout, read_to } => {
+                *layout == self.layout && self.join(node, run, *read_to)
+            }
             // The record with which the writer joined may be among the lost ones.
             Body::Lost(loss) => self.lose(*loss),
             _ if !is_admitted => false,

@@ -2,6 +2,8 @@
 //!
 //! The runs differ by at most one in their number of queue partitions, of dispatchers, and of both
 //! together. A partition moves only to reach this balance.
+//!
+//! Every node computes the placement itself, so a change of the result changes the data format.
 
 use std::collections::BTreeMap;
 

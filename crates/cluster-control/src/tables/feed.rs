@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use sluice_cluster_services::SavedRow;
-use sluice_storage::cluster::Members;
 use sluice_storage::{LogOffset, Row, StorageError, Table};
 
 pub(crate) const FED_TABLES: [Table; 2] = [Table::Sessions, Table::Subscriptions];
@@ -20,9 +19,6 @@ pub trait Feed: Send + Sync {
         row: &Row,
         previous: Option<&Bytes>,
     ) -> Result<(), StorageError>;
-
-    /// The members from this position on. The first call precedes all rows.
-    fn members(&self, _position: LogOffset, _members: &Members) {}
 
     /// The body of a batch from a [`messages_record`](crate::messages_record).
     fn messages(&self, _position: LogOffset, _body: &[u8]) -> Result<(), StorageError> {

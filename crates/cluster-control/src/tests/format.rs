@@ -17,7 +17,7 @@ use crate::tables::SavedState;
 /// The name, the run and the body of each record.
 fn records() -> Vec<(&'static str, u64, Body)> {
     let (at, log) = (LogOffset::new, LogId::RETAINED);
-    let join = |node: &str| Body::Join { node: node.into(), read_to: at(1) };
+    let join = |node: &str| Body::Join { node: node.into(), layout: LAYOUT, read_to: at(1) };
     let progress =
         Progress { lag_records: 1, lag_bytes: 2, stored_bytes: 3, ..Progress::default() };
     let row = |value| Row { table: Table::Blocked, key: "key".into(), value };
@@ -37,7 +37,15 @@ fn records() -> Vec<(&'static str, u64, Body)> {
         ("relieve", 1, Body::Relieve(RunId::new(3))),
         ("fail", 1, Body::Fail(RunId::new(3))),
         ("leave", 3, Body::Leave),
-        ("heartbeat", 1, Body::Heartbeat { read_to: at(4), progress: vec![(log, progress)] }),
+        (
+            "heartbeat",
+            1,
+            Body::Heartbeat {
+                read_to: at(4),
+                progress: vec![(log, progress)],
+                unreachable: Some(log),
+            },
+        ),
         ("probe", 1, Body::Probe),
         ("rows", 2, Body::Rows(vec![row(Some("value".into())), row(None)])),
         ("checkpoint", 2, Body::Checkpoint(log, stored)),

@@ -101,3 +101,21 @@ async fn waiters_share_the_records_that_they_read_back() {
     }
     assert_eq!(servers.end(LogId::CONTROL).get() - before, 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_reaches_only_the_control_log_gives_way_if_another_reaches_more() {
+    let (a, b) = Node::pair(&Servers::new(1)).await;
+    let version = a.placement_version();
+    [&a, &b].iter().for_each(|node| node.block(&[Traffic::LogReads, Traffic::LogWrites]));
+    sleep_ms(60_000).await;
+    assert!(a.placement_version() == version && a.problem().or(b.problem()).is_none());
+    a.block(&[]);
+    for ms in [12_000, 60_000] {
+        sleep_ms(ms).await;
+        assert!(a.works_on_all() && b.problem().is_some() && b.peers().is_isolated());
+        assert_eq!(a.placement_version(), version + 1);
+    }
+    b.block(&[]);
+    sleep_ms(3000).await;
+    assert!(!a.works_on_all() && b.problem().is_none() && !b.peers().is_isolated());
+}

@@ -4,11 +4,14 @@
 //! connection sends them with DUP=1.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_storage::{Appended, GroupId, QueueAppend, QueueEntry, QueueKey, StorageError};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
-use super::harness::{FIRST, RECEIVED_AT_MS, SECOND, device_queue, entries_of, id_range, text};
+use super::harness::{
+    FIRST, RECEIVED_AT_MS, SECOND, device_queue, entries_of, id_range, text, within_timeout,
+};
 use super::{Factory, Harness, Options};
 
 /// Opens the queue with incarnation 1, publishes the texts, and appends them to the queue.
@@ -22,6 +25,16 @@ async fn fill_queue(harness: &mut Harness, queue: &QueueKey, texts: &[&str]) -> 
     }
     harness.enqueue(queue, FIRST, entries.clone()).await;
     entries
+}
+
+/// A cluster counts a drop a moment after it has taken effect.
+async fn await_drops(reason: DropReason, total: u64) {
+    let counted = async {
+        while dropped_so_far(reason, Direction::Outbound) < total {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    within_timeout("drops to be counted", counted).await;
 }
 
 fn seqs(queue: &[(u64, String)]) -> Vec<u64> {
@@ -154,7 +167,7 @@ pub async fn a_new_incarnation_empties_the_queue(factory: &dyn Factory) {
     let before = dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
     let state = harness.open(&queue, SECOND).await;
     assert_eq!((state.incarnation.get(), state.next_seq), (2, 1));
-    assert!(dropped_so_far(DropReason::SessionEnded, Direction::Outbound) >= before + 2);
+    await_drops(DropReason::SessionEnded, before + 2).await;
     assert!(harness.queue(&queue, SECOND).await.is_empty());
     harness.publish(&["c"]).await;
     harness.route(&queue, SECOND).await;
@@ -176,7 +189,7 @@ pub async fn a_removed_queue_is_empty(factory: &dyn Factory) {
     // A later `open` sees an empty queue, even with the same incarnation.
     let state = harness.open(&queue, FIRST).await;
     assert_eq!(state.next_seq, 1);
-    assert!(dropped_so_far(DropReason::SessionEnded, Direction::Outbound) > before);
+    await_drops(DropReason::SessionEnded, before + 1).await;
     assert_eq!(harness.stores.queues.inspect.depth(&queue), 0);
 }
 
@@ -187,7 +200,7 @@ pub async fn the_oldest_messages_are_dropped_above_the_limit(factory: &dyn Facto
     let queue = device_queue("c");
     let before = dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound);
     fill_queue(&mut harness, &queue, &["a", "b", "c", "d", "e"]).await;
-    assert!(dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound) >= before + 2);
+    await_drops(DropReason::QueueLimitExceeded, before + 2).await;
     assert_eq!(seqs(&harness.queue(&queue, FIRST).await), [3, 4, 5]);
     harness.publish(&["f"]).await;
     harness.route(&queue, FIRST).await;

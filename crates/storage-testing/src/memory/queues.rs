@@ -8,7 +8,6 @@ use sluice_storage::{
     QueueAppender, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState,
     QueueSummary, RetentionLimits, SessionQueues, StorageError, pending_append,
 };
-use tokio::time::Instant;
 
 use super::engine::{Engine, MemoryRecord};
 
@@ -138,24 +137,6 @@ impl QueueAppender for MemoryQueues {
         _pointers: &[QueuePointer],
     ) -> bool {
         false
-    }
-
-    /// This engine does not lose queues while it runs.
-    fn restore(
-        &self,
-        _queue: &QueueKey,
-        _incarnation: Incarnation,
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn shard(&self, _queue: &QueueKey) -> usize {
-        0
-    }
-
-    /// Queues are stored together with the commit, so a commit need not wait.
-    fn durable_before(&self) -> Option<Instant> {
-        Some(Instant::now())
     }
 
     fn remove_entries(

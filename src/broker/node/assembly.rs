@@ -7,38 +7,55 @@ use std::time::Duration;
 use sluice_delivery::SessionHandles;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::WILL_GRACE_MS;
-use sluice_routing::{Dispatcher, GroupBacklogs, RateLimits, Routing, Subscriptions};
+use sluice_routing::{
+    ClusterRouting, Dispatcher, GroupBacklogs, LocalRouting, RateLimits, Router, Routing,
+    Subscriptions,
+};
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_session::{Dependencies, Sessions};
 use sluice_storage::{
-    Committed, LogConsumer, NodeId, PublishLog, QueueHandles, StorageError, Stores,
+    BoxFuture, Committed, LogConsumer, LogOffset, NodeId, QueueHandles, StorageError, Stores,
+    TokenBucket,
 };
 use tokio::task::JoinHandle;
 
-use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
+use crate::broker::incomplete_marker::{IncompleteCommand, IncompleteMarker};
+use crate::broker::limits::{rate_limits, start_quotas};
 use crate::config::Config;
 use crate::error::BoxError;
 
-/// The publish log has only one partition.
+/// The log of a single node has only one partition.
 pub(crate) const PARTITION: u32 = 0;
 /// Retained messages, and messages from the backlog of a shared subscription, are added to a
 /// client's queue only while the queue holds fewer messages than this. The rest wait. The limit is
 /// capped at half the maximum length of a DEVICE queue.
 const QUEUE_REFILL_LIMIT: u64 = 1000;
 
+/// The routing of a cluster, and the future that starts it. This names no crate of the cluster, so
+/// that the simulation needs no build with Kafka.
+type ClusterParts = (Routing, Arc<dyn ClusterRouting>, StartCluster);
+type StartCluster = BoxFuture<'static, Result<(), StorageError>>;
+
 /// A node that has loaded the stored data, but has not started its tasks.
 pub struct LoadedNode {
-    sessions: Sessions,
-    integrations: Arc<Integrations>,
-    security: Arc<Security>,
-    routing: Routing,
+    node: Node,
+    workers: Workers,
+    incomplete_marker: Arc<IncompleteMarker>,
+}
+
+/// Who will route the messages.
+enum Workers {
+    Local(Box<LocalDispatcher>),
+    Cluster(StartCluster),
+}
+
+struct LocalDispatcher {
+    routing: LocalRouting,
     dispatcher: Dispatcher,
-    queues: QueueHandles,
-    log: Arc<dyn PublishLog>,
     committed: Committed,
     consumer: Box<dyn LogConsumer>,
-    incomplete_marker: Arc<IncompleteMarker>,
+    queues: QueueHandles,
 }
 
 /// A running node, which can serve connections.
@@ -46,43 +63,50 @@ pub struct Node {
     sessions: Sessions,
     integrations: Arc<Integrations>,
     security: Arc<Security>,
-    session_handles: Arc<SessionHandles>,
-    subscriptions: Arc<Subscriptions>,
-    limits: Arc<RateLimits>,
-    backlogs: Arc<GroupBacklogs>,
+    routing: Routing,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Node {
+    /// Creates the empty tables and the rate limits with which a node joins a cluster.
+    pub fn cluster_routing(
+        config: &Config,
+        quota_bucket: &Arc<dyn TokenBucket>,
+        device_bucket: &Arc<dyn TokenBucket>,
+    ) -> Routing {
+        let limits = rate_limits(config, quota_bucket, device_bucket, LogOffset::ZERO);
+        Routing::for_cluster(&config.routing, Arc::new(limits), refill_limit(config))
+    }
+
     /// Loads the stored data. This function blocks.
-    pub fn load(config: &Config, stores: &Stores) -> Result<LoadedNode, BoxError> {
-        let (committed, consumer) = stores.log.consumer(PARTITION);
-        let (routing, dispatcher) = routing(config, stores, &committed)?;
+    pub fn load(
+        config: &Config,
+        stores: &Stores,
+        cluster: Option<ClusterParts>,
+    ) -> Result<LoadedNode, BoxError> {
+        let (routing, router, workers) = match cluster {
+            Some((routing, router, start)) => {
+                (routing, Router::Cluster(router), Workers::Cluster(start))
+            }
+            None => {
+                let (routing, local) = LocalDispatcher::load(config, stores)?;
+                (routing, Router::Local(local.routing.clone()), Workers::Local(Box::new(local)))
+            }
+        };
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
         // `security` loads the settings table. It passes each row on to `incomplete_marker`, which
         // passes all rows but its own to the shared subscriptions.
         let incomplete_marker =
             IncompleteMarker::new(Arc::clone(routing.subscriptions.shared()) as _);
         security.load(Arc::clone(&incomplete_marker) as _)?;
-        let sessions = Sessions::new(session_dependencies(config, stores, &routing, &security));
+        let sessions =
+            Sessions::new(session_dependencies(config, stores, &routing, router, &security));
         let integrations =
             Integrations::load(&sessions, config.integrations.clone(), Arc::clone(&stores.tables))?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
-        let queues = stores.queues.clone();
-        let log = Arc::clone(&stores.log);
-        Ok(LoadedNode {
-            sessions,
-            integrations,
-            security,
-            routing,
-            dispatcher,
-            queues,
-            log,
-            committed,
-            consumer,
-            incomplete_marker,
-        })
+        let node = Self { sessions, integrations, security, routing, tasks: Vec::new() };
+        Ok(LoadedNode { node, workers, incomplete_marker })
     }
 
     pub fn sessions(&self) -> Sessions {
@@ -100,19 +124,15 @@ impl Node {
 
     /// The handles through which the dispatcher delivers messages to sessions.
     pub fn session_handles(&self) -> &Arc<SessionHandles> {
-        &self.session_handles
+        &self.routing.session_handles
     }
 
-    pub(super) fn subscriptions(&self) -> &Arc<Subscriptions> {
-        &self.subscriptions
-    }
-
-    pub fn backlogs(&self) -> &Arc<GroupBacklogs> {
-        &self.backlogs
+    pub(crate) fn subscriptions(&self) -> &Arc<Subscriptions> {
+        &self.routing.subscriptions
     }
 
     pub fn limits(&self) -> &RateLimits {
-        &self.limits
+        &self.routing.limits
     }
 
     /// Disconnects the clients gradually, so that they connect to other nodes.
@@ -137,48 +157,57 @@ impl Node {
 }
 
 impl LoadedNode {
-    pub(super) fn incomplete_import_or_restore(&self) -> Option<IncompleteCommand> {
+    pub(crate) fn incomplete_import_or_restore(&self) -> Option<IncompleteCommand> {
         self.incomplete_marker.incomplete()
     }
 
-    /// Starts all tasks. Returns after routing the messages that the previous run left in the log,
-    /// so that the first clients find them in their queues.
-    pub async fn start(self) -> Node {
-        let LoadedNode {
-            sessions,
-            integrations,
-            security,
-            routing,
-            dispatcher,
-            queues,
-            log,
-            committed,
-            consumer,
-            ..
-        } = self;
-        let Routing { session_handles, subscriptions, progress, backlogs, limits, groups, .. } =
-            routing;
-        groups.return_after_crash(committed.position).await;
+    /// Starts all tasks.
+    pub async fn start(self) -> Result<Node, StorageError> {
+        let mut node = self.node;
+        match self.workers {
+            Workers::Local(local) => {
+                node.tasks = local.start(&node.routing).await;
+                node.sessions.restore_qos2_exchanges().await;
+            }
+            Workers::Cluster(start) => start.await?,
+        }
+        node.tasks.extend(node.sessions.start());
+        node.tasks.extend(node.security.start());
+        Ok(node)
+    }
+}
+
+impl LocalDispatcher {
+    fn load(config: &Config, stores: &Stores) -> Result<(Routing, Self), BoxError> {
+        let log = stores.local_log.as_ref().ok_or("a single node needs a log of its own")?;
+        let (committed, consumer) = log.consumer(PARTITION);
         let log_end = log.end(PARTITION).offset;
-        let mut tasks = super::limits::start_quotas(&limits);
+        let limits = rate_limits(config, &stores.quota_bucket, &stores.device_bucket, log_end);
+        let queues = stores.queues.clone();
+        let (shared, routing, dispatcher) = Routing::for_single_node(
+            &config.routing,
+            log,
+            &queues,
+            &committed,
+            Arc::new(limits),
+            refill_limit(config),
+        )?;
+        Ok((shared, Self { routing, dispatcher, committed, consumer, queues }))
+    }
+
+    /// Returns after routing the messages that the previous run left in the log, so that the first
+    /// clients find them in their queues.
+    async fn start(self, shared: &Routing) -> Vec<JoinHandle<()>> {
+        let Self { routing, dispatcher, committed, consumer, queues } = self;
+        routing.groups.return_after_crash().await;
+        let log_end = routing.log.end(PARTITION).offset;
+        let mut tasks = start_quotas(&shared.limits);
         tasks.push(dispatcher.start(consumer, committed.decided));
         if committed.position.offset < log_end {
-            progress.wait_routed(log_end).await;
+            routing.progress.wait_routed(log_end).await;
         }
-        remove_orphan_queues(&queues, &session_handles, &backlogs);
-        sessions.restore_qos2_exchanges().await;
-        tasks.extend(sessions.start());
-        tasks.extend(security.start());
-        Node {
-            sessions,
-            integrations,
-            security,
-            session_handles,
-            subscriptions,
-            limits,
-            backlogs,
-            tasks,
-        }
+        remove_orphan_queues(&queues, &shared.session_handles, &routing.backlogs);
+        tasks
     }
 }
 
@@ -205,17 +234,10 @@ fn remove_orphan_queues(
     }
 }
 
-fn routing(
-    config: &Config,
-    stores: &Stores,
-    committed: &Committed,
-) -> Result<(Routing, Dispatcher), StorageError> {
-    let limits = super::limits::rate_limits(config, stores, stores.log.end(PARTITION).offset);
-    // Retained messages and messages from a group's backlog may fill at most half of a client's
-    // queue, which leaves space for new messages.
-    let refill_limit =
-        (config.storage.device_queue_messages as u64 / 2).clamp(1, QUEUE_REFILL_LIMIT);
-    Routing::new(&config.routing, stores, committed, Arc::new(limits), refill_limit)
+/// Retained messages and messages from a group's backlog may fill at most half of a client's queue,
+/// which leaves space for new messages.
+fn refill_limit(config: &Config) -> u64 {
+    (config.storage.device_queue_messages as u64 / 2).clamp(1, QUEUE_REFILL_LIMIT)
 }
 
 /// Collects the components that all sessions share.
@@ -223,6 +245,7 @@ fn session_dependencies(
     config: &Config,
     stores: &Stores,
     routing: &Routing,
+    router: Router,
     security: &Arc<Security>,
 ) -> Dependencies {
     let storage = &config.storage;
@@ -239,9 +262,7 @@ fn session_dependencies(
         session_handles: Arc::clone(&routing.session_handles),
         subscriptions: Arc::clone(&routing.subscriptions),
         retained: Arc::clone(&routing.retained),
-        dedup: Arc::clone(&routing.dedup),
-        progress: Arc::clone(&routing.progress),
-        queue_writer: Arc::clone(&routing.queue_writer),
+        router,
         live_messages: Arc::clone(&routing.live_messages),
         history: Arc::default(),
         system_topics: Arc::new(SystemTopics::new(
@@ -253,7 +274,7 @@ fn session_dependencies(
         retained_expiry_period: config.routing.retained_expiry_period,
         max_message_ttl,
         peers: stores.peers.clone(),
-        groups: routing.groups.clone(),
+        leases: stores.leases.clone(),
         group_quota: Arc::clone(&routing.group_quota),
         refill_limit: routing.refill_limit,
     }

@@ -1,0 +1,55 @@
+//! Finds out whether this node alone cannot reach one of Kafka's brokers. Heartbeats do not show
+//! that, because they pass only through the leader of the control log.
+//!
+//! A node asks for the bounds of one log after the other. If it gets no answer, its heartbeats name
+//! that log, and the other nodes try it next. So if a log has no leader, all nodes soon report it,
+//! and nothing moves.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use sluice_cluster_services::LogId;
+use tokio::time::{sleep, timeout};
+
+use crate::run::Run;
+
+/// Also the time limit for an answer.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// A node is cut off after this many attempts in a row have failed only for it.
+const ATTEMPTS_TO_CUT_OFF: u32 = 4;
+
+pub(crate) async fn check_reach(run: Arc<Run>, downlink: LogId) {
+    let logs: Vec<_> = run.layout.worked_logs().chain([downlink]).collect();
+    let mut failures = 0;
+    for next in logs.into_iter().cycle() {
+        let pause = sleep(INTERVAL);
+        if run.peers.members().alive().count() > 1 || suspect(&run).is_some() {
+            let log = suspect(&run).unwrap_or(next);
+            let answer = timeout(INTERVAL, run.services.logs.bounds(log)).await;
+            let has_failed = !matches!(answer, Ok(Ok(_)));
+            run.set_unreachable(run.settings.run, has_failed.then_some(log));
+            failures = if has_failed && has_healthy_worker(&run) { failures + 1 } else { 0 };
+            if failures == ATTEMPTS_TO_CUT_OFF {
+                tracing::warn!(%log, "only this node cannot reach the Kafka broker of a log");
+            }
+            run.is_cut_off.store(failures >= ATTEMPTS_TO_CUT_OFF, Ordering::Relaxed);
+        }
+        pause.await;
+    }
+}
+
+/// The log that this node cannot reach, or else one that another node cannot reach.
+fn suspect(run: &Run) -> Option<LogId> {
+    let members = run.peers.members();
+    let mut unreachable = run.unreachable.lock();
+    unreachable.retain(|other, _| members.is_active(*other));
+    unreachable.get(&run.settings.run).or(unreachable.values().next()).copied()
+}
+
+/// Whether a node that works on partitions has just reported that it reaches its logs.
+fn has_healthy_worker(run: &Run) -> bool {
+    let ready: Vec<_> = run.state.lock().placement().ready().collect();
+    let is_current = run.last_heartbeat.lock().elapsed() < INTERVAL;
+    is_current && ready.iter().any(|worker| !run.unreachable.lock().contains_key(worker))
+}

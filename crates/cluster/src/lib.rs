@@ -1,0 +1,23 @@
+//! Starts and stops the parts of a cluster node: the control log, the dispatchers and the queue
+//! owners. The broker runs them on Kafka and Redis, and the simulation in memory.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `sessions` | what the parts need to know about sessions |
+//! | `tables` | all tables behind one [`TableStore`](sluice_storage::TableStore) |
+//! | `node` | [`Cluster`], and the order in which its parts start and stop |
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | quota | 1 per token bucket | leases tokens of the quota for this node |
+
+mod node;
+mod sessions;
+mod tables;
+
+pub use node::{Cluster, Settings};
+pub use sluice_cluster_queues::Limits as QueueLimits;
+pub use sluice_cluster_queues::application::Topics;
+pub use sluice_cluster_services::{Layout, Services};

@@ -1,0 +1,149 @@
+//! The order in which the parts of a cluster node start and stop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_cluster_control::Control;
+use sluice_cluster_queues::Queues;
+use sluice_cluster_queues::application::Topics;
+use sluice_cluster_routing::Router;
+use sluice_cluster_services::{Layout, Services, Topic};
+use sluice_routing::{ClusterRouting, Routing};
+use sluice_session::session_route;
+use sluice_storage::{BoxFuture, RunId, StorageError, Stores, TableStore, TokenBucket};
+
+use crate::sessions::{Outboxes, resolve, session_state};
+use crate::tables::Tables;
+
+#[derive(Clone)]
+pub struct Settings {
+    pub control: sluice_cluster_control::Settings,
+    pub queues: sluice_cluster_queues::Settings,
+    /// How often expired retained messages are deleted.
+    pub retained_expiry_period: Duration,
+}
+
+impl Settings {
+    pub fn new(node: &str, run: RunId, layout: Layout) -> Self {
+        Self {
+            control: sluice_cluster_control::Settings::new(node, run, layout, resolve),
+            queues: sluice_cluster_queues::Settings::default(),
+            retained_expiry_period: Duration::from_secs(60),
+        }
+    }
+}
+
+/// This node's part of the cluster. Dropping the last clone ends all tasks, as a crash does.
+#[derive(Clone)]
+pub struct Cluster {
+    control: Arc<AbortOnDrop>,
+    queues: Queues,
+    router: Router,
+    routing: Routing,
+}
+
+struct AbortOnDrop(Control);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Cluster {
+    /// Joins the cluster. The tables then stand still until [`Self::start`], so that the caller can
+    /// load and observe them.
+    pub async fn open(
+        services: Services,
+        topics: Arc<dyn Topics>,
+        routing: Routing,
+        settings: Settings,
+    ) -> Result<Self, StorageError> {
+        let control = Control::open(services, settings.control).await?;
+        let guard = Arc::new(AbortOnDrop(control.clone()));
+        let queues = Queues::new(&control, settings.queues, session_state, topics);
+        queues.set_sink(Arc::new(Outboxes(Arc::downgrade(&routing.session_handles))));
+        let expiry_period = settings.retained_expiry_period;
+        let router = Router::new(&control, &queues, &routing, session_route, expiry_period)?;
+        control.join().await?;
+        queues.start();
+        Ok(Self { control: guard, queues, router, routing })
+    }
+
+    /// Catches up with the logs that every node reads. From now on, the stores accept changes.
+    pub async fn start(&self) -> Result<(), StorageError> {
+        tokio::try_join!(self.control().start(), self.router.start()).map(drop)
+    }
+
+    /// Takes a share of the dispatchers and queue owners. Call this after [`Self::start`].
+    pub async fn work(&self) -> Result<(), StorageError> {
+        // Dispatchers need tokens until they stop, which is after the node's clients have left.
+        for quota in self.routing.limits.quotas().map(Arc::clone) {
+            self.control().spawn("quota", async move { quota.run().await });
+        }
+        let (queues, router) = (self.queues.clone(), self.router.clone());
+        let working = self.control().work(move |assignment| match assignment.log().topic {
+            Topic::Queue => queues.work(assignment),
+            _ => router.work(assignment),
+        });
+        working.await
+    }
+
+    /// What the sessions need, and a future that [starts](Self::start) this node and makes it
+    /// [work](Self::work).
+    pub fn for_sessions(
+        &self,
+    ) -> (Routing, Arc<dyn ClusterRouting>, BoxFuture<'static, Result<(), StorageError>>) {
+        let this = self.clone();
+        let start = async move {
+            this.start().await?;
+            this.work().await
+        };
+        (self.routing.clone(), Arc::new(self.router.clone()), Box::pin(start))
+    }
+
+    /// Stores the last changes to queues, hands over the partitions, and leaves the cluster.
+    pub async fn stop(&self, timeout: Duration) -> Result<(), StorageError> {
+        if tokio::time::timeout(timeout / 2, self.queues.flush()).await.is_err() {
+            tracing::warn!("cannot store the last acknowledgements; messages may be sent again");
+        }
+        self.control().stop(timeout / 2).await
+    }
+
+    pub fn stores(
+        &self,
+        quota_bucket: Arc<dyn TokenBucket>,
+        device_bucket: Arc<dyn TokenBucket>,
+    ) -> Stores {
+        Stores {
+            log: self.router.log(),
+            local_log: None,
+            tables: self.tables(),
+            queues: self.queues.handles(),
+            leases: Some(self.queues.leases()),
+            quota_bucket,
+            device_bucket,
+            peers: Some(Arc::clone(self.control().peers())),
+        }
+    }
+
+    pub fn tables(&self) -> Arc<dyn TableStore> {
+        Arc::new(Tables::new(self.control().tables(), self.router.clone()))
+    }
+
+    pub fn control(&self) -> &Control {
+        &self.control.0
+    }
+
+    pub fn queues(&self) -> &Queues {
+        &self.queues
+    }
+
+    pub fn router(&self) -> &Router {
+        &self.router
+    }
+
+    pub fn routing(&self) -> &Routing {
+        &self.routing
+    }
+}

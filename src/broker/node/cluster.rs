@@ -1,0 +1,50 @@
+//! Joins a cluster with the broker's settings.
+
+use std::sync::Arc;
+
+use sluice_cluster::{Cluster, Layout, QueueLimits, Services, Settings, Topics};
+use sluice_storage::{RunId, StorageError, Stores, TokenBucket};
+
+use super::assembly::Node;
+use crate::config::Config;
+
+/// The queue owners of a cluster node keep at most this much of new messages in memory.
+const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
+
+/// What a cluster node gets from Kafka and Redis.
+pub struct ClusterServices {
+    pub services: Services,
+    /// For APPLICATION clients and integrations.
+    pub topics: Arc<dyn Topics>,
+    pub quota_bucket: Arc<dyn TokenBucket>,
+    pub device_bucket: Arc<dyn TokenBucket>,
+}
+
+/// `run` must be a new random number for each attempt to open the cluster.
+pub fn cluster_settings(config: &Config, run: RunId, layout: Layout) -> Settings {
+    let mut settings = Settings::new(&config.service.id, run, layout);
+    settings.control.start_timeout = config.storage.kafka.command_timeout;
+    settings.retained_expiry_period = config.routing.retained_expiry_period;
+    settings.queues.limits = QueueLimits {
+        messages: config.storage.device_queue_messages as u64,
+        bytes: config.storage.device_queue_bytes,
+        ttl_ms: config.storage.device_message_ttl.as_millis() as u64,
+    };
+    if let Some(memory) = config.service.memory_bytes {
+        settings.queues.index_bytes = memory / 4;
+        settings.queues.payload_bytes = MAX_PAYLOAD_BYTES.min(memory / 8);
+    }
+    settings
+}
+
+/// Joins the cluster.
+pub async fn open_cluster(
+    config: &Config,
+    settings: Settings,
+    ClusterServices { services, topics, quota_bucket, device_bucket }: ClusterServices,
+) -> Result<(Cluster, Stores), StorageError> {
+    let routing = Node::cluster_routing(config, &quota_bucket, &device_bucket);
+    let cluster = Cluster::open(services, topics, routing, settings).await?;
+    let stores = cluster.stores(quota_bucket, device_bucket);
+    Ok((cluster, stores))
+}
