@@ -1,0 +1,242 @@
+//! STO-14: a cluster converts the data that earlier releases have stored in Kafka and Redis.
+//!
+//! `tests/data/stored` has recordings of a stopped and of a killed cluster. To record another
+//! release, run the test `record_a_release` with `--ignored`. Set `SLUICE_TESTS_RELEASE` to its
+//! name, and `SLUICE_TESTS_PROGRAM` to its binary. `tests/run upgrade` uses a running old cluster.
+
+mod check;
+mod fill;
+mod recording;
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use redis::Commands;
+use tempfile::NamedTempFile;
+
+use self::check::check;
+use self::fill::{End, node};
+use self::recording::{LOG_TOPIC, Record, Recording, Site};
+use crate::services::services;
+use crate::support::{Broker, Client, Connect, Start, TIMEOUT, free_port};
+
+const CONVERTED: &str = "converted the data of the previous release";
+/// Kinds of records in data format 1.
+const PUBLISHES: u8 = 1;
+const MEMBERSHIP: u8 = 7;
+const RETAINED: u8 = 8;
+
+fn file(release: &str, end: End) -> PathBuf {
+    let end = if end == End::Killed { "killed" } else { "stopped" };
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join(format!("tests/data/stored/{release}/cluster-{end}.json.xz"))
+}
+
+fn load(release: &str, end: End) -> Option<(Site, Recording)> {
+    let (site, recording) = (Site::new(services()?), Recording::read(&file(release, end)));
+    site.load(&recording);
+    Some((site, recording))
+}
+
+/// The keys of old queues: a hash tag of 22 characters, and a letter.
+fn old_keys(site: &Site, letters: &str) -> Vec<String> {
+    site.key_names(&format!("{{{}}}[{letters}]", "?".repeat(22)))
+}
+
+/// The last record of a kind whose value contains a text.
+fn old_record(recording: &Recording, kind: u8, text: &str) -> Record {
+    let is_wanted = |record: &&Record| {
+        let value = String::from_utf8_lossy(record.value.as_deref().unwrap());
+        record.headers[0].1[1] == kind && value.contains(text)
+    };
+    recording.log().iter().rfind(is_wanted).unwrap().clone()
+}
+
+fn is_sealed(site: &Site) -> bool {
+    let is_format_2 = |record: &Record| record.key.as_deref() == Some(b"format/2");
+    site.records("tbmq.sys.state", 1).iter().any(is_format_2)
+        || site.records(LOG_TOPIC, 1).iter().any(|record| record.headers[0].1[0] != 1)
+}
+
+fn start_together(site: &Site) -> [Broker; 3] {
+    scope(|scope| {
+        let threads = ["a", "b", "c"].map(|name| scope.spawn(move || node(site, name).start()));
+        threads.map(|thread| thread.join().unwrap())
+    })
+}
+
+/// Starts a node that aborts at a fail point, which is given with its number of hits.
+#[track_caller]
+fn abort_at(start: Start, point: &str) {
+    let trigger = NamedTempFile::new().unwrap();
+    let setting = format!("conversion.{point}:{}", trigger.path().display());
+    let Err((status, log)) = start.env("SLUICE_FAIL_POINT", setting).try_start() else {
+        panic!("the node did not reach {point}");
+    };
+    assert_eq!(status.code(), None, "{point}: {log}");
+}
+
+fn three_nodes_convert(release: &str, end: End) {
+    let Some((site, _)) = load(release, end) else { return };
+    assert!(!old_keys(&site, "p").is_empty(), "the recording has no spilled entries");
+    let nodes = start_together(&site);
+    assert_eq!(old_keys(&site, "mlpi"), [""; 0]);
+    check(&nodes);
+    assert_eq!(nodes.iter().filter(|node| node.log().contains(CONVERTED)).count(), 1);
+}
+
+#[test]
+#[ignore = "writes to tests/data/stored"]
+fn record_a_release() {
+    let variable = |name| std::env::var(name).expect(name);
+    let (release, program) = (variable("SLUICE_TESTS_RELEASE"), variable("SLUICE_TESTS_PROGRAM"));
+    for end in [End::Stopped, End::Killed] {
+        let path = file(&release, end);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fill::record(&Site::new(services().unwrap()), program.as_ref(), end).write(&path);
+    }
+}
+
+#[test]
+fn a_stopped_cluster_of_e96d0f33_is_converted() {
+    three_nodes_convert("e96d0f33", End::Stopped);
+}
+
+#[test]
+fn a_killed_cluster_of_e96d0f33_is_converted() {
+    three_nodes_convert("e96d0f33", End::Killed);
+}
+
+#[test]
+fn a_stopped_cluster_of_79f6490a_is_converted() {
+    three_nodes_convert("79f6490a", End::Stopped);
+}
+
+#[test]
+fn a_killed_cluster_of_79f6490a_is_converted() {
+    three_nodes_convert("79f6490a", End::Killed);
+}
+
+/// Each attempt finds what all earlier ones have left behind.
+fn abort_at_each_step(release: &str) {
+    let Some((site, _)) = load(release, End::Killed) else { return };
+    let before_the_switch = [
+        "recorded:1",
+        "sealed:1",
+        "fenced:1",
+        "frozen:1",
+        "appended:2",
+        "payload:5",
+        "checkpoint:1",
+        "checkpoint:4",
+    ];
+    for point in before_the_switch.into_iter().chain(["switched:1", "deleting:3", "done:1"]) {
+        abort_at(node(&site, "a"), point);
+    }
+    assert_eq!(old_keys(&site, "mlpi"), [""; 0]);
+    check(&[node(&site, "a").start()]);
+}
+
+#[test]
+fn the_converter_of_e96d0f33_can_be_killed_at_each_step() {
+    abort_at_each_step("e96d0f33");
+}
+
+#[test]
+fn the_converter_of_79f6490a_can_be_killed_at_each_step() {
+    abort_at_each_step("79f6490a");
+}
+
+/// The first converter dies inside the transaction of the switch.
+#[test]
+fn other_nodes_take_over_from_a_dead_converter() {
+    let Some((site, _)) = load("79f6490a", End::Killed) else { return };
+    let trigger = NamedTempFile::new().unwrap();
+    let point = format!("rows.sent:1:{}", trigger.path().display());
+    assert!(node(&site, "dead").env("SLUICE_FAIL_POINT", point).try_start().is_err());
+    check(&start_together(&site));
+}
+
+#[test]
+fn converted_queues_survive_a_crash_and_the_loss_of_redis() {
+    let Some((site, _)) = load("79f6490a", End::Stopped) else { return };
+    let mut node = node(&site, "a").start();
+    node.kill();
+    site.key_names("*").iter().for_each(|key| site.redis().del(key).unwrap());
+    node.start_again();
+    check(&[node]);
+}
+
+#[test]
+fn damaged_data_stops_the_conversion_before_it_changes_anything() {
+    let Some((site, _)) = load("79f6490a", End::Stopped) else { return };
+    let (intact, list) = (site.keys(), old_keys(&site, "l").remove(0));
+    () = site.redis().lset(&list, 0, "damaged").unwrap();
+    let damaged = site.keys();
+    let Err((status, log)) = node(&site, "a").try_start() else { panic!("the node started") };
+    assert_eq!(status.code(), Some(1), "{log}");
+    assert!(log.contains(&format!("delete the Redis key {}m", &list[..list.len() - 1])), "{log}");
+    assert!(!is_sealed(&site) && site.keys() == damaged);
+    site.restore(&intact);
+    check(&[node(&site, "a").start()]);
+}
+
+/// The response of a starting node, or an empty text.
+fn health(port: u16) -> String {
+    let mut response = String::new();
+    if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) {
+        let request = "GET /actuator/health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        stream.read_to_string(&mut response).unwrap();
+    }
+    response
+}
+
+#[test]
+fn a_node_waits_while_an_old_node_sends_heartbeats() {
+    const WAITING: &str = "waiting for nodes of the previous release to stop (nodes=old1,old2)";
+    let Some((site, recording)) = load("79f6490a", End::Killed) else { return };
+    let heartbeat = [(LOG_TOPIC, old_record(&recording, MEMBERSHIP, "old2"))];
+    let port = free_port();
+    let node = scope(|scope| {
+        let starting = scope.spawn(|| node(&site, "a").env("HTTP_BIND_PORT", port).start());
+        let (deadline, mut seconds_waited) = (Instant::now() + 4 * TIMEOUT, 0);
+        while seconds_waited < 8 {
+            assert!(Instant::now() < deadline && !starting.is_finished(), "{}", health(port));
+            site.append(&heartbeat);
+            sleep(Duration::from_secs(1));
+            seconds_waited += u32::from(health(port).contains(WAITING));
+        }
+        starting.join().unwrap()
+    });
+    assert!(node.log().contains(WAITING) && node.log().contains(CONVERTED));
+}
+
+/// The old node may have acknowledged its QoS 1 message, but not its QoS 2 message.
+#[test]
+fn messages_of_a_suspended_old_node_are_routed_after_the_seal() {
+    let Some((site, recording)) = load("79f6490a", End::Stopped) else { return };
+    let late = |payload| {
+        let message = old_record(&recording, PUBLISHES, "round 2").replacing("round 2", payload);
+        let mut records = recording.log().to_vec();
+        records.retain(|record| ![PUBLISHES, RETAINED].contains(&record.headers[0].1[1]));
+        records.extend([old_record(&recording, PUBLISHES, "plant/rpm"), message]);
+        site.append(&records.into_iter().map(|record| (LOG_TOPIC, record)).collect::<Vec<_>>());
+    };
+    abort_at(node(&site, "a"), "sealed:1");
+    late("round 3");
+    let node = node(&site, "a").start();
+    let mut scattered = Client::connect(&node, &fill::session("scattered"));
+    for payload in ["first", "round 0", "round 1", "round 2", "round 3"] {
+        assert_eq!(scattered.recv_and_ack().payload(), payload);
+    }
+    let mut observer = Client::connect(&node, &Connect::v5("observer"));
+    observer.subscribe_with(&[(b"plant/rpm", 2), (b"scattered", 2)], &[]);
+    late("round 4");
+    assert_eq!(observer.recv_and_ack().payload(), "round 4");
+    assert_eq!(scattered.recv_and_ack().payload(), "round 4");
+}
