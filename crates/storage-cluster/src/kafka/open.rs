@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use sluice_cluster_services::{Layout, Logs, TableTopics};
+use sluice_cluster_services::{Layout, Logs, TableTopics, Topic};
 use sluice_storage::{LogIncarnation, StorageError};
 
 use super::admin::{TopicAdmin, await_broker};
@@ -24,6 +24,7 @@ pub struct Kafka {
     incarnation: LogIncarnation,
     began_in_format_1: bool,
     logs: Arc<KafkaLogs>,
+    tables: KafkaTables,
     duties: Arc<Duties>,
 }
 
@@ -33,12 +34,16 @@ impl Kafka {
     pub fn open(settings: KafkaSettings) -> Result<Self, StorageError> {
         let (settings, health) = (Arc::new(settings), Arc::default());
         await_broker(&settings, &health)?;
-        let partitions = Partitions::ensure(&TopicAdmin::new(&settings, health)?, &settings)?;
+        let admin = TopicAdmin::new(&settings, health)?;
+        let partitions = Partitions::ensure(&admin, &settings)?;
         let duties = Arc::<Duties>::default();
         // Start early, because librdkafka waits half a second before it asks for a producer ID.
         let logs = Arc::new(KafkaLogs::start(Arc::clone(&settings), Arc::clone(&duties))?);
         let mut stored = StoredState::read(&settings)?;
-        if stored.save.is_none() {
+        let control = settings.log_topic(Topic::Control);
+        let has_layout = stored.save.is_some()
+            || (!stored.began_in_format_1 && admin.watermarks(&control)?.1 > 0);
+        if !has_layout {
             partitions.check(&settings, partitions.layout(&settings))?;
         }
         if stored.pinned.is_none() {
@@ -52,6 +57,11 @@ impl Kafka {
         pinned.check(&partitions)?;
         Ok(Self {
             logs,
+            tables: KafkaTables::new(
+                Arc::clone(&settings),
+                partitions.clone(),
+                Arc::clone(&duties),
+            ),
             incarnation: pinned.incarnation,
             began_in_format_1: stored.began_in_format_1,
             settings,
@@ -65,8 +75,7 @@ impl Kafka {
     }
 
     pub fn tables(&self) -> Arc<dyn TableTopics> {
-        let (settings, duties) = (Arc::clone(&self.settings), Arc::clone(&self.duties));
-        Arc::new(KafkaTables::new(settings, self.partitions.clone(), duties))
+        Arc::new(self.tables.clone())
     }
 
     pub fn settings(&self) -> &Arc<KafkaSettings> {

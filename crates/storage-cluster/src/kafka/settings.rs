@@ -102,6 +102,8 @@ pub struct KafkaSettings {
     pub max_record_bytes: usize,
     /// The size of the largest MQTT packet for which `max_record_bytes` was calculated.
     pub max_packet_bytes: usize,
+    /// The producers' default `batch.size`.
+    pub batch_bytes: usize,
     /// An append to a log fails if Kafka has not confirmed it within this time.
     pub append_timeout: Duration,
 }
@@ -113,6 +115,7 @@ impl KafkaSettings {
             consumer_name: "dispatcher".into(),
             max_record_bytes: 1 << 20,
             max_packet_bytes: 1 << 19,
+            batch_bytes: 1_000_000,
             append_timeout: Duration::from_secs(30),
         }
     }
@@ -174,7 +177,7 @@ impl KafkaSettings {
     /// A consumer of the logs. It has no group, so it needs no group coordinator.
     pub(super) fn log_consumer(&self) -> ClientConfig {
         let mut consumer = self.consumer_with_wait(LOG_FETCH_WAIT_MS, &self.config.topics.log);
-        consumer.remove("group.id").set("topic.auto.commit.enable", "false");
+        consumer.remove("group.id");
         consumer
     }
 
@@ -189,7 +192,7 @@ impl KafkaSettings {
         producer
             .set("linger.ms", linger_ms)
             .set("batch.num.messages", "10000")
-            .set("batch.size", "1000000")
+            .set("batch.size", self.batch_bytes.to_string())
             // Set so high that Sluice's own limits apply before librdkafka's queue is full.
             .set("queue.buffering.max.messages", "10000000")
             .set("queue.buffering.max.kbytes", "2097151");
@@ -335,6 +338,14 @@ impl KafkaSettings {
         self.max_record_bytes = self.max_record_bytes.saturating_sub(excess);
         self.max_packet_bytes = self.max_packet_bytes.saturating_sub(excess);
         self.config.max_record_bytes = Some(bytes);
+    }
+
+    /// Lowers the size limits to those of a table topic with this `max.message.bytes`. A row that
+    /// is acknowledged, but too large for its topic, would keep all tables from being saved.
+    pub(super) fn limit_rows(&mut self, bytes: usize) {
+        self.max_packet_bytes =
+            self.max_packet_bytes.min(bytes.saturating_sub(KEY_AND_HEADER_BYTES).max(bytes / 4));
+        self.batch_bytes = self.batch_bytes.min(bytes);
     }
 
     /// The replication factor for a new topic on this many brokers.

@@ -13,7 +13,8 @@ use super::state::{PinnedProperties, Save};
 
 /// A named sample of each kind of record. The names are also in the stored files.
 fn samples() -> Vec<(&'static str, Vec<u8>)> {
-    let header = RecordHeader { kind: RecordKind::TableRow, writer: RunId::new(7), number: u64::MAX };
+    let header =
+        RecordHeader { kind: RecordKind::TableRow, writer: RunId::new(7), number: u64::MAX };
     let partitions = vec![("topic".into(), 12)];
     let pinned = PinnedProperties { incarnation: LogIncarnation::new(3), partitions };
     vec![

@@ -12,7 +12,9 @@ use parking_lot::{Condvar, Mutex};
 use rdkafka::config::ClientConfig;
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::types::RDKafkaType::RD_KAFKA_PRODUCER;
-use sluice_cluster_services::{LogId, LogWriter, NewRecord, OnWritten, Topic, WriteError, Written};
+use sluice_cluster_services::{
+    LogId, LogWriter, NewRecord, OnWritten, RecordNumber, Topic, WriteError, Written,
+};
 use sluice_storage::StorageError;
 use sluice_telemetry::{Throttle, metrics};
 
@@ -49,6 +51,8 @@ pub(super) struct Producer {
 struct State {
     logs: BTreeMap<LogId, Appends>,
     completed: Completed,
+    /// The last record of each log that Kafka has confirmed.
+    confirmed: BTreeMap<LogId, RecordNumber>,
     is_stopped: bool,
 }
 
@@ -190,7 +194,13 @@ impl Producer {
     }
 
     fn answer(&self, log: LogId, index: usize, written: Written) {
-        let State { logs, completed, .. } = &mut *self.state.lock();
+        let State { logs, completed, confirmed, .. } = &mut *self.state.lock();
+        // No reader notices a loss of records that it had not reached.
+        if let Ok(number) = written
+            && confirmed.insert(log, number) >= Some(number)
+        {
+            tracing::error!(%log, "Kafka has lost records that it had confirmed");
+        }
         let Some(appends) = logs.get_mut(&log) else { return };
         if index == 0 && written.is_ok() {
             self.health.clear_problem();

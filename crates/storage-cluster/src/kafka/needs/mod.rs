@@ -8,13 +8,14 @@ mod survey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sluice_storage::StorageError;
+use sluice_storage::{StorageError, Table};
 
 use self::survey::Survey;
 use super::admin::{TopicAdmin, await_broker};
 use super::duties::Duties;
 use super::partitions::Partitions;
 use super::settings::KafkaSettings;
+use super::topic_spec::{MAX_MESSAGE_BYTES_KEY, number};
 use crate::UnmetNeed;
 
 /// The outcome of [`prepare`].
@@ -84,6 +85,13 @@ fn connect(mut settings: KafkaSettings) -> Result<(TopicAdmin, KafkaSettings), S
     let limit = admin.in_short_attempts(&state, |admin| survey::record_limit(admin, &settings))?;
     if let Some(bytes) = limit {
         settings.limit_records(bytes);
+    }
+    for table in [Table::Retained, Table::Sessions] {
+        let topic = settings.topic_name(settings.table_topic(table));
+        let found = admin.in_short_attempts(&state, |admin| admin.topic_settings(&topic))?;
+        if let Some(bytes) = number(&found, MAX_MESSAGE_BYTES_KEY) {
+            settings.limit_rows(bytes);
+        }
     }
     Ok((admin, settings))
 }

@@ -22,21 +22,23 @@ use crate::kafka::scan::{StoredRecord, scan_partitions, unreadable, watermarks};
 use crate::kafka::settings::KafkaSettings;
 use crate::kafka::state::{StoredState, TableOffsets};
 
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A transaction whose commit marker was lost never becomes visible. Kafka ends any other one
+/// within its timeout of 60 seconds, which it checks every 10 seconds.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(75);
 
-/// Blocks.
+/// Also returns the ends of the save. Blocks.
 pub(super) fn load(
     settings: &KafkaSettings,
     partitions: &Partitions,
-) -> Result<SavedTables, StorageError> {
+) -> Result<(SavedTables, TableOffsets), StorageError> {
     let mut tables = Table::ALL.map(|table| TableScan::new(settings, partitions, table));
     tables.sort_by_key(|scan| scan.table);
     std::thread::scope(|scope| {
         let threads = tables.each_mut().map(|table| scope.spawn(|| table.read(None)));
         threads.into_iter().try_for_each(|scan| scan.join().unwrap_or_else(|e| resume_unwind(e)))
     })?;
-    // A transaction whose commit marker was lost never becomes visible.
-    let deadline = Instant::now() + settings.config.command_timeout;
+    let deadline = Instant::now() + VISIBILITY_TIMEOUT;
     loop {
         let stored = StoredState::read(settings)?;
         let is_torn = match align(settings, &mut tables, &stored)? {
@@ -48,7 +50,8 @@ pub(super) fn load(
             Fit::NotVisibleYet | Fit::Torn => true,
         };
         let rows = tables.into_iter().flat_map(TableScan::into_rows).collect();
-        return Ok(SavedTables { state: stored.save.map(|save| save.state.into()), rows, is_torn });
+        let (state, ends) = stored.save.map(|save| (save.state.into(), save.ends)).unzip();
+        return Ok((SavedTables { state, rows, is_torn }, ends.unwrap_or_default()));
     }
 }
 

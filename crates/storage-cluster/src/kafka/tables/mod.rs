@@ -9,6 +9,7 @@ mod writer;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sluice_cluster_services::{SavedTables, TableTopics, TableWriter};
 use sluice_storage::{BoxFuture, StorageError};
 
@@ -16,6 +17,7 @@ use self::writer::Writer;
 use super::duties::Duties;
 use super::partitions::Partitions;
 use super::settings::KafkaSettings;
+use super::state::TableOffsets;
 use super::threads::blocking;
 
 #[derive(Clone)]
@@ -23,6 +25,9 @@ pub(super) struct KafkaTables {
     settings: Arc<KafkaSettings>,
     partitions: Partitions,
     duties: Arc<Duties>,
+    /// The ends of the save that a load has reported as torn. Only a caller that knows of the loss
+    /// may save over it.
+    torn: Arc<Mutex<Option<TableOffsets>>>,
 }
 
 impl KafkaTables {
@@ -31,22 +36,29 @@ impl KafkaTables {
         partitions: Partitions,
         duties: Arc<Duties>,
     ) -> Self {
-        Self { settings, partitions, duties }
+        Self { settings, partitions, duties, torn: Arc::default() }
     }
 }
 
 impl TableTopics for KafkaTables {
     fn load(&self) -> BoxFuture<'_, Result<SavedTables, StorageError>> {
-        let Self { settings, partitions, .. } = self.clone();
-        Box::pin(blocking(move || load::load(&settings, &partitions)))
+        let Self { settings, partitions, torn, .. } = self.clone();
+        Box::pin(blocking(move || {
+            let (tables, ends) = load::load(&settings, &partitions)?;
+            if tables.is_torn {
+                *torn.lock() = Some(ends);
+            }
+            Ok(tables)
+        }))
     }
 
     fn take_over(
         &self,
     ) -> BoxFuture<'_, Result<(Box<dyn TableWriter>, Option<Bytes>), StorageError>> {
-        let Self { settings, partitions, duties } = self.clone();
+        let Self { settings, partitions, duties, torn } = self.clone();
+        let torn = torn.lock().clone();
         Box::pin(blocking(move || {
-            let (writer, state) = Writer::take_over(settings, partitions, duties)?;
+            let (writer, state) = Writer::take_over(settings, partitions, duties, torn)?;
             Ok((Box::new(writer) as Box<dyn TableWriter>, state))
         }))
     }

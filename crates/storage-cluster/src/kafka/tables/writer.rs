@@ -39,6 +39,7 @@ impl Writer {
         settings: Arc<KafkaSettings>,
         partitions: Partitions,
         duties: Arc<Duties>,
+        known_torn: Option<TableOffsets>,
     ) -> Result<(Self, Option<Bytes>), StorageError> {
         let mut producer = BlockingWriter::new(settings.row_producer(), Arc::default());
         // This also waits until the last transaction of the previous writer is visible or aborted.
@@ -48,13 +49,19 @@ impl Writer {
         let save = StoredState::read(&settings)?.save;
         // Do not continue the ends of that save: after a loss, all later saves would look torn.
         let ends = current_ends(&settings, &partitions)?;
-        let mut saved_ends = save.iter().flat_map(|save| &save.ends);
-        if saved_ends.any(|(partition, saved)| ends.get(partition) < Some(saved)) {
-            tracing::error!("Kafka has lost the newest rows of a table topic");
+        if let Some(Save { ends: saved, .. }) = &save
+            && saved.iter().any(|(partition, end)| ends.get(partition) < Some(end))
+            && known_torn.as_ref() != Some(saved)
+        {
+            return Err(rows_lost());
         }
         let transactions = Some(Transactions { settings, partitions, producer, ends });
         Ok((Self { transactions, duties }, save.map(|save| save.state.into())))
     }
+}
+
+fn rows_lost() -> StorageError {
+    StorageError::Damaged("Kafka has lost the newest rows of a table topic".into())
 }
 
 fn current_ends(
@@ -127,7 +134,12 @@ impl Transactions {
             if let Some(table) = Table::ALL.into_iter().find(|table| self.topic(*table) == topic) {
                 let unknown = |_| StorageError::Unavailable("Kafka did not tell an offset".into());
                 let end = u64::try_from(last).map_err(unknown)? + 1;
-                self.ends.insert((table as u8, partition as u32), end);
+                let partition = partition as u32;
+                let sent = records.iter().filter(|r| r.partition == partition && r.topic == topic);
+                let before = self.ends.insert((table as u8, partition), end).unwrap_or(0);
+                if end < before + sent.count() as u64 {
+                    return Err(rows_lost());
+                }
             }
         }
         Ok(())
