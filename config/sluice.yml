@@ -74,8 +74,8 @@ management:
 # Storage.
 storage:
   # [embedded or cluster, default embedded] `embedded`: a single node, which stores everything in
-  # one folder. `cluster`: any number of nodes, which store messages and sessions in Kafka
-  # (`queue.kafka`), and queues in Redis (`redis`).
+  # one folder. `cluster`: any number of nodes, which store messages, sessions and queues in Kafka
+  # (`queue.kafka`), with Redis as a cache (`redis`).
   type: "${STORAGE_TYPE:embedded}"
   # [ms, 100 to 86400000, default 60000] How often a cluster node checks the settings and
   # permissions of Kafka and Redis, and repeats its warnings about them (docs/cluster.md).
@@ -114,12 +114,12 @@ queue:
   dispatch-lag:
     # [bytes, 1 to 1125899906842624, or auto, default auto] Publishers are paused while the stored
     # messages awaiting routing exceed this size. The metrics, health status and log output report
-    # the pause. No message is dropped. A cluster starts to slow heavy publishers down much earlier,
-    # at 16 MiB or 32,768 messages. `auto` means 1 GiB, or a quarter of a single node's volume if
-    # that is less.
+    # the pause. No message is dropped. A cluster slows heavy publishers down much earlier. `auto`
+    # means 1 GiB, or a quarter of a single node's volume if that is less.
     max-bytes: "${QUEUE_DISPATCH_LAG_MAX_BYTES:auto}"
     # [s, 1 to 86400, default 5] Publishers are paused while a message has waited longer than this
-    # to be routed and stored in its queues.
+    # to be routed and stored in its queues. In a cluster, publishers then take turns instead, the
+    # least active first.
     max-seconds: "${QUEUE_DISPATCH_LAG_MAX_SECONDS:5}"
   # Kafka, for `storage.type: cluster`.
   kafka:
@@ -139,6 +139,17 @@ queue:
     # allows for a topic. MQTT packets are limited to 512 KiB less. `auto` means no limit, or just
     # under 8 MiB if Kafka refused more at the cluster's first start.
     max-record-bytes: "${TB_KAFKA_MAX_RECORD_BYTES:auto}"
+    # [partitions, 1 to 256, or auto, default auto] Number of partitions for published messages. One
+    # node routes each, so choose at least the largest planned number of nodes. Publishers in
+    # different partitions share no order. `auto` keeps the number that the cluster has: 12 for a
+    # new cluster, and 1 for one that is converted from data format 1.
+    # To change it later, see docs/upgrades.md.
+    publish-partitions: "${TB_KAFKA_PUBLISH_PARTITIONS:auto}"
+    # [partitions, 1 to 256, or auto, default auto] Number of partitions for queues. One node owns
+    # each, so choose at least the largest planned number of nodes. `auto` keeps the number that the
+    # cluster has, at first 12.
+    # To change it later, see docs/upgrades.md.
+    queue-partitions: "${TB_KAFKA_QUEUE_PARTITIONS:auto}"
     default:
       # [name:value;name:value;…, default empty] Settings for all Kafka clients, mainly for TLS and
       # SASL. The names are those of librdkafka; `sasl.jaas.config` and `ssl.truststore.location` (a
@@ -189,20 +200,21 @@ queue:
       # means no limit.
       topic-properties: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES:retention.ms:604800000;retention.bytes:1048576000}"
     msg-all:
-      # [letters, digits, dot, _ and -, default tbmq.msg.all] Topic for all published messages and
-      # all changes to tables, such as sessions, in order. It always has one partition. Sluice
-      # deletes records when no node needs them any more, not by age or size.
+      # [letters, digits, dot, _ and -, default tbmq.msg.all] Topic of the control log, which has
+      # the cluster's membership and all changes to tables, in one partition. The topics of the
+      # other logs add `.publish`, `.retained`, `.queue`, `.downlink`, `.checkpoint` and `.payload`
+      # to this name. Sluice deletes records when no node needs them any more, not by age or size.
       topic: "${TB_KAFKA_MSG_ALL_TOPIC:tbmq.msg.all}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # [name:value;name:value;…, default empty] Settings used to create these topics, including
       # `replication.factor` (by default, `queue.kafka.replication-factor`). `partitions`,
       # `cleanup.policy`, `retention.ms`, `retention.bytes` and `max.message.bytes` have no effect.
       topic-properties: "${TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
-      # topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of these
+      # topics.
       additional-consumer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings for the producers of this
-      # topic. Between produce requests, Sluice collects messages for `linger.ms` (3 by default), or
-      # until the batch is full.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of these
+      # topics. On average, a producer sends at most six small requests per `linger.ms` (3 by
+      # default). A higher value saves Kafka's CPU time under load, and adds latency.
       additional-producer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG:}"
     retained-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.retained] Topic for retained messages
@@ -302,8 +314,9 @@ queue:
       # in `queue.kafka.state.additional-producer-config`.
       additional-producer-config: "${TB_KAFKA_INTEGRATIONS_ADDITIONAL_PRODUCER_CONFIG:}"
     state:
-      # [letters, digits, dot, _ and -, default tbmq.sys.state] Topic for the log position of each
-      # node, and for the number of partitions that each topic had at the first start (compacted).
+      # [letters, digits, dot, _ and -, default tbmq.sys.state] Topic for the position up to which
+      # the tables are saved, and for the number of partitions that each topic had at the first
+      # start (compacted).
       topic: "${TB_KAFKA_STATE_TOPIC:tbmq.sys.state}"
       # [name:value;name:value;…, default empty] Settings used to create the topic, including
       # `partitions` (by default, 1) and `replication.factor` (by default,
@@ -614,8 +627,8 @@ actors:
   system:
     # [ms, 0 to 600000, default 15000] Time allowed for sessions to finish their work at shutdown. 0
     # ends them at once. Acknowledged messages are safe either way. A cluster node then waits for
-    # its pending writes, first to APPLICATION queues and then to Redis, each for up to this time or
-    # 15 seconds, whichever is longer. The deadline for the whole shutdown is this time plus 20
+    # its pending writes, first to APPLICATION queues and then to the logs, each for up to this time
+    # or 15 seconds, whichever is longer. The deadline for the whole shutdown is this time plus 20
     # seconds, and can cut these waits short.
     disconnect-wait-timeout-ms: "${ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS:15000}"
     # [clients per second, 0 to 1000000, default 500] At shutdown, a cluster node disconnects its
@@ -634,8 +647,9 @@ mqtt:
     # If it takes longer, the client is refused with 0x88 (MQTT 3.x: return code 3).
     claim-timeout-ms: "${MQTT_CONNECT_CLAIM_TIMEOUT_MS:5000}"
     # [ms, 0 to 60000, default 500] In a cluster, how long a CONNECT waits for a possible DISCONNECT
-    # if the client is still connected to another node. Capped at half of `claim-timeout-ms`. After
-    # that, the session is taken over as if there had been no DISCONNECT.
+    # if the client is still connected to another node. Capped at half of `claim-timeout-ms`. While
+    # that node is alive, the CONNECT also waits until it has handled the client's last packets, for
+    # up to three quarters of `claim-timeout-ms`.
     disconnect-wait-ms: "${MQTT_CONNECT_DISCONNECT_WAIT_MS:500}"
   pre-connect-queue:
     # [packets, 0 to 65535, default 1000] Maximum number of packets that can arrive together with
@@ -793,6 +807,9 @@ mqtt:
         # persistent DEVICE client, excluding those in flight. When the queue is full, the oldest
         # messages are dropped and counted as `Queue limit exceeded`.
         limit: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT:10000}"
+        # [bytes, 1 to 1125899906842624, default 1073741824] In a cluster, a DEVICE queue above this
+        # size also drops its oldest unsent messages.
+        limit-bytes: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT_BYTES:1073741824}"
         # [bytes, 0 to 1125899906842624, or auto, default auto] On a single node, the queues of
         # clients that keep acknowledging messages can exceed `limit` by this many bytes in total.
         # `auto` is 0 if you have set `limit`. Otherwise it is 512 MiB, or less on a small disk.
@@ -1062,7 +1079,8 @@ stats:
   # [ms, 1000 to 86400000, default 60000] How often the totals are logged.
   print-interval-ms: "${STATS_PRINT_INTERVAL_MS:60000}"
 
-# Redis, for `storage.type: cluster`. It stores queues, and the tokens of cluster-wide rate limits.
+# Redis, for `storage.type: cluster`. It caches queued messages, and stores the event history and
+# the tokens of cluster-wide rate limits.
 redis:
   connection:
     # [standalone, sentinel or cluster, default standalone] `standalone`: a single Redis server.
@@ -1091,7 +1109,7 @@ redis:
     # [host:port,host:port,…, default empty] Addresses of some nodes of a Redis Cluster. Sluice
     # finds the others itself.
     nodes: "${REDIS_NODES:}"
-    # [redirections, 1 to 100, default 12] How many redirections to other nodes a write follows
+    # [redirections, 1 to 100, default 12] How many redirections to other nodes a command follows
     # before it fails.
     maxRedirects: "${REDIS_MAX_REDIRECTS:12}"
   sentinel:
@@ -1106,8 +1124,8 @@ redis:
     password: "${REDIS_SENTINEL_PASSWORD:}"
   # [database, 0 to 65535, default 0] Number of the database. A Redis Cluster has only database 0.
   db: "${REDIS_DB:0}"
-  # [text, default empty] ACL user. It needs `+@read +@write +@scripting +@connection +info +wait
-  # +cluster +time`, for keys that start with `cache.cache-prefix`.
+  # [text, default empty] ACL user. It needs `+@read +@write +@scripting +@connection +info +cluster
+  # +time`, for keys that start with `cache.cache-prefix`.
   username: "${REDIS_USERNAME:}"
   # [text, default empty] Password of the ACL user, or of the default user if `username` is empty.
   password: "${REDIS_PASSWORD:}"
@@ -1122,9 +1140,7 @@ redis:
       user_cert_file: "${REDIS_SSL_USER_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of this certificate.
       user_key_file: "${REDIS_SSL_USER_KEY_FILE:}"
-  # [ms, 0 to 86400000, default 5000] How long a write remains at risk from a Redis failure. It must
-  # exceed both the replication delay and the sync interval of the append-only file. After a
-  # failover, each node replays its writes from this period.
+  # [ms, 0 to 86400000, default 5000] Ignored, with a warning. A Redis failure loses no messages.
   replica-lag-ms: "${REDIS_REPLICA_LAG_MS:5000}"
 
 cache:

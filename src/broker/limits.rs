@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_limits::quota::{Quota, QuotaKind, QuotaSettings};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_routing::RateLimits;
-use sluice_storage::{LogOffset, Stores, Window};
+use sluice_storage::{LogOffset, TokenBucket, Window};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
@@ -16,20 +16,25 @@ use crate::config::Config;
 /// The throughput quota uses the same interval by default.
 const DEVICE_LEASE_RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn rate_limits(config: &Config, stores: &Stores, log_end: LogOffset) -> RateLimits {
+pub(super) fn rate_limits(
+    config: &Config,
+    quota_bucket: &Arc<dyn TokenBucket>,
+    device_bucket: &Arc<dyn TokenBucket>,
+    log_end: LogOffset,
+) -> RateLimits {
     let total = &config.session.total_rate;
     let throughput = total.windows.as_ref().map(|windows| {
         let block_size = total.block_size;
         let lease_return = total.lease_return;
         let settings = QuotaSettings::new(QuotaKind::Throughput, windows, block_size, lease_return);
-        Quota::new(settings, Arc::clone(&stores.quota_bucket))
+        Quota::new(settings, Arc::clone(quota_bucket))
     });
     let device_queues = config.routing.device_persisted_rate.as_ref().map(|windows| {
         let block_size = None;
         let lease_return = Some(DEVICE_LEASE_RETURN_INTERVAL);
         let settings =
             QuotaSettings::new(QuotaKind::DeviceQueues, windows, block_size, lease_return);
-        Quota::new(settings, Arc::clone(&stores.device_bucket))
+        Quota::new(settings, Arc::clone(device_bucket))
     });
     RateLimits {
         incoming: config.session.incoming_rate.as_ref().map(RateTable::new),

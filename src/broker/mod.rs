@@ -39,9 +39,11 @@ mod systemd;
 pub use check::{check, check_services};
 pub(crate) use incomplete_marker::{IncompleteCommand, IncompleteMarker};
 pub(crate) use node::PARTITION;
+#[cfg(feature = "cluster")]
+pub use node::{ClusterServices, cluster_settings, open_cluster};
 pub use node::{LoadedNode, Node};
 pub use process::run;
 pub use running::MakeBackupSource;
 pub(crate) use startup::WaitingFor;
 pub(crate) use storage::StorageEngine;
-pub use storage::{ClusterData, StoredData};
+pub use storage::StoredData;

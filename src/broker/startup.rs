@@ -28,13 +28,17 @@ pub(super) struct Startup {
     server: JoinHandle<()>,
 }
 
-/// The unavailable service and its error. `None`: the node is loading its data.
+/// What a start waits for. The default value serves a command, such as `sluice restore`.
 #[derive(Clone, Default)]
-pub(crate) struct WaitingFor(Arc<Mutex<Option<String>>>);
+pub(crate) struct WaitingFor {
+    /// `None`: the node is loading its data.
+    text: Arc<Mutex<Option<String>>>,
+    is_broker: bool,
+}
 
 impl HealthSource for WaitingFor {
     fn components(&self) -> Vec<Component> {
-        let waiting_for = self.0.lock().clone();
+        let waiting_for = self.text.lock().clone();
         let problem = waiting_for.unwrap_or_else(|| "loading stored data".to_owned());
         vec![Component::down("startup", problem)]
     }
@@ -47,7 +51,7 @@ impl Startup {
         config: &admin::Config,
         info: Info,
     ) -> Result<Self, BoxError> {
-        let waiting_for = WaitingFor::default();
+        let waiting_for = WaitingFor { is_broker: true, ..WaitingFor::default() };
         let admin = Admin::new(socket, config, info, Arc::new(waiting_for.clone()), None)?;
         let stop = CancellationToken::new();
         let server = task::spawn("startup health", admin.run(stop.clone()));
@@ -66,6 +70,17 @@ impl Startup {
 }
 
 impl WaitingFor {
+    pub(super) fn is_broker(&self) -> bool {
+        self.is_broker
+    }
+
+    /// Shows a text in the health check, and logs it if it is new.
+    pub(super) fn report(&self, text: String) {
+        if self.text.lock().replace(text.clone()).as_ref() != Some(&text) {
+            tracing::info!("{text}");
+        }
+    }
+
     /// Connects to a service, retrying until it is available. Fails if the service rejects this
     /// node.
     pub(super) async fn when_available<T, F>(
@@ -77,11 +92,12 @@ impl WaitingFor {
         F: Future<Output = Result<T, StorageError>>,
     {
         let started = Instant::now();
+        let mut had_to_wait = false;
         loop {
             let error = match open().await {
                 Err(error @ StorageError::Unavailable(_)) => error,
                 opened => {
-                    let had_to_wait = self.0.lock().take().is_some();
+                    *self.text.lock() = None;
                     if had_to_wait && opened.is_ok() {
                         let seconds = started.elapsed().as_secs_f64();
                         tracing::info!(seconds, "{service} is available");
@@ -89,9 +105,8 @@ impl WaitingFor {
                     return opened;
                 }
             };
-            let text = format!("waiting for {service}: {error}");
-            let is_first_failure = self.0.lock().replace(text).is_none();
-            if is_first_failure {
+            *self.text.lock() = Some(format!("waiting for {service}: {error}"));
+            if !std::mem::replace(&mut had_to_wait, true) {
                 tracing::warn!(%error, "waiting for {service}");
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

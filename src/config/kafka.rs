@@ -27,15 +27,16 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
         admin: r.pairs("queue.kafka.admin.config"),
         command_timeout: r.seconds("queue.kafka.admin.command-timeout", 1..=3600),
         replication_factor: auto::read(r, "queue.kafka.replication-factor", "replicas", 1..=100),
-        // A commit must fit into one record, with up to 4 MiB of filters of shared groups.
         max_record_bytes: auto::read(
             r,
             "queue.kafka.max-record-bytes",
             "bytes",
             8_000_000..=1_000_000_000,
         ),
+        publish_partitions: partitions(r, "queue.kafka.publish-partitions"),
+        queue_partitions: partitions(r, "queue.kafka.queue-partitions"),
         topics: Topics {
-            log: topic(r, "msg-all", &prefix, 0),
+            log: topic(r, "msg-all", &prefix, ".checkpoint".len()),
             retained: table_topic(r, "retained-msg", &prefix),
             sessions: table_topic(r, "client-session", &prefix),
             subscriptions: table_topic(r, "client-subscriptions", &prefix),
@@ -59,6 +60,10 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
         },
         prefix,
     }
+}
+
+fn partitions(r: &mut Reader<'_>, key: &str) -> Option<u32> {
+    auto::read(r, key, "partitions", 1..=256)
 }
 
 fn topic(r: &mut Reader<'_>, section: &str, prefix: &str, suffix_bytes: usize) -> TopicConfig {

@@ -62,7 +62,7 @@ pub struct ServiceConfig {
     /// Threads of the runtime; `None`: one per processor.
     pub worker_threads: Option<usize>,
     /// How long a shutdown waits for connections to end. A cluster node then waits for its pending
-    /// writes, first to APPLICATION queues and then to Redis. Each of these two steps has the same
+    /// writes, first to APPLICATION queues and then to Kafka. Each of these two steps has the same
     /// timeout, raised to at least 15 s. The deadline for the whole shutdown is this timeout plus
     /// 20 s, and can cut these steps short.
     pub shutdown_timeout: Duration,

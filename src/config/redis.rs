@@ -8,8 +8,8 @@ use sluice_storage_cluster::{RedisAddress, RedisKind, RedisPassword, RedisSettin
 
 const MAX_PREFIX_BYTES: usize = 200;
 
-/// Does not set the queue limits and the rate limits, which come from other sections. The broker
-/// adds them when it connects to Redis.
+/// Does not set the rate limits, which come from other sections. The broker adds them when it
+/// connects to Redis.
 pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
     let defaults = RedisSettings::default();
     let client_name = r.text("redis.standalone.clientName").map(str::to_owned);
@@ -26,13 +26,17 @@ pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
         // key.
         (text.len() <= MAX_PREFIX_BYTES && !text.contains(['{', '}'])).then_some(text)
     });
+    let replica_lag = "redis.replica-lag-ms";
+    r.millis(replica_lag, 0..=86_400_000);
+    if r.is_set(replica_lag) {
+        r.warnings.push(format!("{replica_lag} has no effect: a Redis failure loses no messages"));
+    }
     RedisSettings {
         kind: kind(r),
         db: r.number("redis.db", "database", 0..=u16::MAX),
         username: r.text("redis.username").map(str::to_owned),
         password: r.text("redis.password").map(RedisPassword::new),
         tls: tls(r),
-        replica_lag: r.millis("redis.replica-lag-ms", 0..=86_400_000),
         prefix: Arc::from(prefix),
         ..client
     }
@@ -162,6 +166,13 @@ mod tests {
         assert_eq!((read.username.as_deref(), &*read.prefix), (Some("u"), "mine:"));
         assert!(!format!("{loaded:?}").contains("s3cret"), "Debug must not show the password");
         assert!(loaded.changed().iter().any(|changed| changed.key == "redis.password"));
+    }
+
+    #[test]
+    fn the_replica_lag_is_ignored_with_a_warning() {
+        let loaded = try_load(&[("REDIS_REPLICA_LAG_MS", "100")]).unwrap();
+        assert_eq!(loaded.config.storage.redis, settings(&[]));
+        assert!(loaded.warnings.concat().contains("redis.replica-lag-ms has no effect"));
     }
 
     /// LIM-3.

@@ -31,8 +31,8 @@ pub struct StorageConfig {
     pub engine: EngineKind,
     pub kafka: KafkaConfig,
     pub embedded: EmbeddedConfig,
-    /// Only for the cluster engine. The broker fills in the queue limits and the rate limits from
-    /// other settings when it opens Redis.
+    /// Only for the cluster engine. The broker fills in the rate limits from other settings
+    /// when it opens Redis.
     pub redis: RedisSettings,
     /// How often a cluster node checks that Kafka and Redis meet its needs.
     pub check_interval: Duration,
@@ -41,6 +41,8 @@ pub struct StorageConfig {
     pub device_queue_messages: usize,
     /// By how many bytes DEVICE queues may together exceed that limit. `None`: depends on the disk.
     pub device_burst_bytes: Option<u64>,
+    /// Maximum size of a DEVICE queue in a cluster.
+    pub device_queue_bytes: u64,
     /// How long a queued message is kept if it has no Message Expiry Interval (DEV-6).
     pub device_message_ttl: Duration,
     /// The retention for the queue of an APPLICATION client (APP-3).
@@ -111,6 +113,11 @@ pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
             "mqtt.persistent-session.device.persisted-messages.limit",
             "messages",
             1..=QUEUE_MESSAGES_MAX,
+        ),
+        device_queue_bytes: r.number(
+            "mqtt.persistent-session.device.persisted-messages.limit-bytes",
+            "bytes",
+            1..=PIB,
         ),
         device_burst_bytes: burst_bytes(r),
         device_message_ttl: r

@@ -1,35 +1,42 @@
 //! The storage engine of a cluster node: Kafka and Redis.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use sluice_admin::{Component, MeasuredStorage};
+use sluice_cluster::Cluster;
+use sluice_cluster_services::{Layout, Logs, Services};
+use sluice_conversion::{Conversion, converted_logs};
 use sluice_events::history::EventLogs;
-use sluice_storage::{StorageError, Stores};
+use sluice_storage::{RunId, StorageError, Stores};
 use sluice_storage_cluster::kafka::{self, Prepared};
 use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaSettings, Redis};
+use tokio::runtime::Handle;
 
-use super::engine::{ClusterData, Engine, EngineServices, StoredData, blocking, fenced_error};
+use super::engine::{Engine, EngineServices, StoredData, blocking, fenced_error};
 use super::needs::{Monitor, Needs};
 use crate::broker::limits;
+use crate::broker::node::{ClusterServices, cluster_settings, open_cluster};
 use crate::broker::startup::WaitingFor;
 use crate::config::Config;
 use crate::config::record_limit::{max_packet_bytes, max_record_bytes};
 use crate::error::BoxError;
 
 /// The minimum time that a shutdown waits for pending writes. The configured shutdown timeout can
-/// be zero, but even a healthy Redis needs some time to answer.
+/// be zero, but even a healthy Kafka needs some time to answer.
 const MIN_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 struct ClusterStorage {
-    /// The publish log and the tables.
-    kafka: Kafka,
+    /// Dropped first, because its tasks use the services.
+    cluster: Cluster,
+    /// The logs and the tables.
+    kafka: Arc<Kafka>,
     /// The Kafka topics that hold the queues of APPLICATION clients, the backlogs of their shared
     /// groups, and the messages of integrations.
     applications: ApplicationLogs,
-    /// DEVICE queues, the acknowledgements of APPLICATION clients, token buckets, the event
-    /// history, drop statistics and node reports.
+    /// The cache, token buckets, the event history, drop statistics and node reports.
     redis: Redis,
     monitor: Monitor,
     node_name: String,
@@ -37,7 +44,7 @@ struct ClusterStorage {
 
 pub(crate) fn kafka_settings(config: &Config) -> KafkaSettings {
     let mut settings = KafkaSettings::new(config.storage.kafka.clone());
-    settings.node = config.service.id.to_string();
+    settings.append_timeout = settings.append_timeout.max(config.session.append_timeout);
     settings.max_packet_bytes = max_packet_bytes(&config.listener);
     settings.max_record_bytes = max_record_bytes(&config.listener);
     settings
@@ -52,54 +59,118 @@ pub(super) async fn open(
     let unchecked = kafka_settings.clone();
     tokio::task::spawn_blocking(move || unchecked.check()).await??;
     let mut redis_settings = config.storage.redis.clone();
-    redis_settings.queue_limit = config.storage.device_queue_messages as u64;
-    redis_settings.queue_ttl = config.storage.device_message_ttl;
     redis_settings.quota_windows =
         limits::bucket_windows(config.session.total_rate.windows.as_ref());
     redis_settings.device_rate_windows =
         limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
     let redis = Redis::start(redis_settings);
-    waiting_for.when_available("Redis", || redis.connect_to_masters()).await?;
-    let (kafka, kafka_settings, needs) = open_kafka(kafka_settings, &redis, waiting_for).await?;
-    if let Some(warning) = packet_limit_warning(config, &kafka_settings) {
+    let (kafka, needs) = open_kafka(kafka_settings, &redis, waiting_for).await?;
+    if let Some(warning) = packet_limit_warning(config, kafka.settings()) {
         tracing::warn!("{warning}");
     }
     let monitor =
         Monitor::start(needs, kafka.needs(), redis.needs(), config.storage.check_interval);
-    let states = redis.delivery_states();
-    let queues = redis.queues();
-    let runtime = tokio::runtime::Handle::current();
-    let applications =
-        blocking(move || ApplicationLogs::open(kafka_settings, states, queues, runtime));
-    let applications = applications.await?;
-    let stores = Stores {
-        log: kafka.log(),
-        tables: kafka.tables(),
-        queues: applications.queues(),
-        quota_bucket: redis.quota_bucket(),
-        device_bucket: redis.device_bucket(),
-        peers: Some(kafka.peers()),
+    let (settings, runtime) = (KafkaSettings::clone(kafka.settings()), Handle::current());
+    let applications = blocking(move || ApplicationLogs::open(settings, runtime)).await?;
+    let logs = open_logs(config, &kafka, &redis, &applications, waiting_for).await?;
+    let services = Services { logs, tables: kafka.tables(), cache: redis.cache() };
+    let join = || {
+        let services = ClusterServices {
+            services: services.clone(),
+            topics: applications.topics(),
+            quota_bucket: redis.quota_bucket(),
+            device_bucket: redis.device_bucket(),
+        };
+        open_cluster(config, cluster_settings(config, new_run(), kafka.layout()), services)
     };
-    Ok((Box::new(ClusterStorage { kafka, applications, redis, monitor, node_name }), stores))
+    let (cluster, stores) = waiting_for.when_available("Kafka", join).await?;
+    if let Err(error) = check_partitions(&kafka, cluster.control().layout(), waiting_for) {
+        cluster.stop(MIN_STOP_TIMEOUT).await?;
+        return Err(error);
+    }
+    let engine = ClusterStorage { cluster, kafka, applications, redis, monitor, node_name };
+    Ok((Box::new(engine), stores))
 }
 
-/// Checks both services, and joins the cluster. Returns the settings that fit this Kafka.
+/// `RandomState` gets its keys from the operating system.
+fn new_run() -> RunId {
+    RunId::new(RandomState::new().hash_one(()))
+}
+
+/// A broker first converts data of an earlier format. A command refuses such data.
+async fn open_logs(
+    config: &Config,
+    kafka: &Arc<Kafka>,
+    redis: &Redis,
+    applications: &ApplicationLogs,
+    waiting_for: &WaitingFor,
+) -> Result<Arc<dyn Logs>, StorageError> {
+    if !waiting_for.is_broker() {
+        return waiting_for.when_available("Kafka", || converted_logs(kafka)).await;
+    }
+    let conversion = Conversion {
+        kafka,
+        redis,
+        applications,
+        node: &config.service.id,
+        limits: cluster_settings(config, new_run(), kafka.layout()).queues.limits,
+        report: &|text| waiting_for.report(text),
+    };
+    waiting_for.when_available("Kafka or Redis", || conversion.run()).await
+}
+
+/// Compares the settings with the cluster's layout. Only a command may want more publish partitions.
+fn check_partitions(
+    kafka: &Kafka,
+    actual: Layout,
+    waiting_for: &WaitingFor,
+) -> Result<(), BoxError> {
+    let config = &kafka.settings().config;
+    let publish = config.publish_partitions.unwrap_or(actual.publish);
+    let queue = config.queue_partitions.unwrap_or(actual.queue);
+    let advice = if queue != actual.queue || publish < actual.publish {
+        "make a backup, and restore it into a new cluster"
+    } else if publish > actual.publish && waiting_for.is_broker() {
+        "stop all nodes, and run `sluice add-partitions`"
+    } else {
+        return Ok(kafka.check_layout(Layout { publish, queue })?);
+    };
+    Err(BoxError::from(format!(
+        "the cluster has {} publish and {} queue partitions, but TB_KAFKA_PUBLISH_PARTITIONS and \
+         TB_KAFKA_QUEUE_PARTITIONS ask for {publish} and {queue}: to change them, {advice} \
+         (docs/upgrades.md)",
+        actual.publish, actual.queue,
+    )))
+}
+
+/// Checks both services, and opens Kafka. Only a new cluster waits for Redis, because there an
+/// unavailable Redis is most likely a wrong address.
 async fn open_kafka(
     settings: KafkaSettings,
     redis: &Redis,
     waiting_for: &WaitingFor,
-) -> Result<(Kafka, KafkaSettings, Needs), StorageError> {
+) -> Result<(Arc<Kafka>, Needs), StorageError> {
     let prepare = || {
         let settings = settings.clone();
         blocking(move || kafka::prepare(settings))
     };
     let Prepared { settings, is_new_cluster, needs } =
         waiting_for.when_available("Kafka", prepare).await?;
-    let redis = redis.needs();
     let redis_needs = if is_new_cluster {
-        waiting_for.when_available("Redis", || redis.check()).await
+        let check = || async {
+            redis.connect_to_masters().await?;
+            redis.needs().check().await
+        };
+        waiting_for.when_available("Redis", check).await
     } else {
-        redis.check().await
+        match redis.connect_to_masters().await {
+            Ok(()) => redis.needs().check().await,
+            Err(error @ StorageError::Unavailable(_)) => {
+                tracing::warn!(%error, "starting without Redis; older queued messages wait for it");
+                Ok(Vec::new())
+            }
+            Err(rejection) => return Err(rejection),
+        }
     };
     // This must precede `Kafka::open`, after which the cluster is no longer new.
     let needs = Needs::at_start(is_new_cluster, needs, redis_needs)?;
@@ -107,15 +178,15 @@ async fn open_kafka(
         let settings = settings.clone();
         blocking(move || Kafka::open(settings))
     };
-    Ok((waiting_for.when_available("Kafka", open).await?, settings, needs))
+    Ok((Arc::new(waiting_for.when_available("Kafka", open).await?), needs))
 }
 
 fn packet_limit_warning(config: &Config, settings: &KafkaSettings) -> Option<String> {
     let bytes = settings.max_packet_bytes;
     (bytes < max_packet_bytes(&config.listener)).then(|| {
         format!(
-            "Kafka's record limit lowers the maximum packet size to {bytes} bytes; to confirm \
-             this, set max_payload_size of the listeners to at most that value"
+            "Kafka's record limit lowers the maximum packet size to {bytes} bytes; raise the \
+             topics' max.message.bytes, or set max_payload_size of the listeners to at most that size"
         )
     })
 }
@@ -141,24 +212,24 @@ pub(crate) async fn inspect(config: &Config) -> Result<Vec<String>, Vec<String>>
 
 impl Engine for ClusterStorage {
     fn services(&self, config: &Config) -> EngineServices {
-        let Self { kafka, applications, redis, monitor, node_name } = self;
+        let Self { cluster, applications, redis, monitor, node_name, .. } = self;
         let services = monitor.health();
         let redis_problem = redis.health();
         let node_reports = redis.node_reports(node_name);
         let events = |name| redis.events(name, config.history.max_events);
         EngineServices {
             health: Arc::new(move || {
-                vec![Component::up_or_down("queues", redis_problem()), services()]
+                // Without Redis, only older queued messages wait, so the node stays ready.
+                let queues = match redis_problem() {
+                    None => Component::up("queues"),
+                    Some(problem) => Component::degraded("queues", problem),
+                };
+                vec![queues, services()]
             }),
             event_logs: EventLogs { clients: events("clients"), changes: events("administration") },
-            stored_data: StoredData::Cluster(ClusterData {
-                export: kafka.export(applications, redis),
-                tables: kafka.tables(),
-                peers: kafka.peers(),
-                replica_lag: config.storage.redis.replica_lag,
-            }),
+            stored_data: StoredData::Cluster(cluster.clone()),
             measured_storage: MeasuredStorage::Redis(Arc::clone(&node_reports)),
-            application_topics: Some(applications.topics()),
+            application_topics: Some(applications.orphans()),
             drop_stats: Some(redis.drop_stats(node_name)),
             node_reports: Some(node_reports),
             disconnects_per_second: config.service.disconnects_per_second,
@@ -166,39 +237,39 @@ impl Engine for ClusterStorage {
     }
 
     fn max_packet_bytes(&self) -> usize {
-        self.kafka.log().max_message_bytes()
+        self.kafka.settings().max_packet_bytes
+    }
+
+    fn cluster(&self) -> Option<Cluster> {
+        Some(self.cluster.clone())
     }
 
     /// A node is fenced, for example, when it is declared failed.
     fn fenced(&self) -> LocalBoxFuture<'_, String> {
-        Box::pin(async { self.kafka.peers().fenced().await })
+        Box::pin(async { self.cluster.control().peers().fenced().await })
     }
 
-    /// Stops the Redis backend before the Kafka backend, so that the final commit of the log covers
-    /// only messages that Redis has stored. Raises `timeout` to at least [`MIN_STOP_TIMEOUT`].
-    /// Fails if this node is fenced, because it then cannot write that commit.
+    /// Raises `timeout` to at least [`MIN_STOP_TIMEOUT`]. Fails if this node is fenced.
     fn stop(
         self: Box<Self>,
         timeout: Duration,
         on_step: &dyn Fn(&'static str),
     ) -> LocalBoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
-            let Self { kafka, applications, redis, monitor, .. } = *self;
+            let Self { cluster, kafka, applications, redis, monitor, .. } = *self;
             drop(monitor);
             let timeout = timeout.max(MIN_STOP_TIMEOUT);
             on_step("saving the state of APPLICATION clients");
-            applications.stop(timeout).await?;
-            on_step("writing to Redis");
-            redis.stop(timeout).await?;
+            let saved = applications.stop(timeout).await;
+            // Leave even after a failure, so that the other nodes need not wait for missed heartbeats.
             on_step("writing to Kafka and leaving the cluster");
-            let peers = kafka.peers();
-            let stopped = tokio::task::spawn_blocking(move || kafka.stop()).await?;
-            // A clean stop does not set `is_fenced`: the node stops reading the log before it
-            // leaves the cluster, so it never sees its own removal.
+            let left = cluster.stop(timeout).await;
+            tokio::task::spawn_blocking(move || drop((kafka, redis))).await?;
+            let peers = cluster.control().peers();
             if peers.is_fenced() {
                 return Err(fenced_error(&peers.fenced().await));
             }
-            Ok(stopped?)
+            Ok(saved.and(left)?)
         })
     }
 }

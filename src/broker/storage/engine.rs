@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use sluice_admin::{Component, MeasuredStorage};
+#[cfg(feature = "cluster")]
+use sluice_cluster::Cluster;
 use sluice_events::history::EventLogs;
-use sluice_storage::{
-    ApplicationTopics, ClusterExport, DropStats, NodeReports, Peers, StorageError, TableStore,
-};
+use sluice_storage::{ApplicationTopics, DropStats, NodeReports, StorageError};
 use sluice_storage_embedded::Backups;
 
 use crate::config::Config;
@@ -17,6 +17,11 @@ use crate::error::BoxError;
 /// A running storage engine.
 pub(super) trait Engine {
     fn services(&self, config: &Config) -> EngineServices;
+
+    #[cfg(feature = "cluster")]
+    fn cluster(&self) -> Option<Cluster> {
+        None
+    }
 
     /// The size of the largest packet that the engine can ever store.
     fn max_packet_bytes(&self) -> usize {
@@ -56,16 +61,8 @@ pub(crate) type EngineHealth = Arc<dyn Fn() -> Vec<Component> + Send + Sync>;
 /// Read access to all data of a running engine, for backups.
 pub enum StoredData {
     Folder(Backups),
-    Cluster(ClusterData),
-}
-
-/// Read access to the tables and queues of a cluster.
-pub struct ClusterData {
-    pub(crate) export: Arc<dyn ClusterExport>,
-    pub(crate) tables: Arc<dyn TableStore>,
-    pub(crate) peers: Arc<Peers>,
-    /// Every commit of a node's log position waits this long for the Redis replicas.
-    pub(crate) replica_lag: Duration,
+    #[cfg(feature = "cluster")]
+    Cluster(Cluster),
 }
 
 pub(crate) fn fenced_error(reason: &str) -> BoxError {

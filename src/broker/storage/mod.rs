@@ -10,6 +10,8 @@ mod needs;
 
 use std::time::Duration;
 
+#[cfg(feature = "cluster")]
+use sluice_cluster::Cluster;
 use sluice_storage::Stores;
 
 use super::startup::WaitingFor;
@@ -18,7 +20,7 @@ use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
 use engine::Engine;
 
-pub use engine::{ClusterData, StoredData};
+pub use engine::StoredData;
 pub(super) use engine::{EngineHealth, EngineServices, fenced_error};
 
 pub(super) fn name(engine: EngineKind) -> &'static str {
@@ -55,6 +57,12 @@ impl StorageEngine {
     /// Keeps the listeners from accepting packets that the engine cannot store.
     pub(crate) fn limit_packets(&self, config: &mut Config) {
         limit_packets(&mut config.listener, self.0.max_packet_bytes());
+    }
+
+    /// `None` on a single node.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn cluster(&self) -> Option<Cluster> {
+        self.0.cluster()
     }
 
     pub(super) fn services(&self, config: &Config) -> EngineServices {
