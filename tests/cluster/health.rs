@@ -4,8 +4,7 @@ use crate::redis_server::RedisServer;
 use crate::services::services;
 use crate::support::{Broker, Client, Connect, Start};
 
-/// STO-7: the health of the queues is DOWN while Redis is unavailable. Clients without a
-/// persistent session can connect.
+/// STO-7: a node is ready but degraded while Redis is unavailable, and can even start without it.
 #[test]
 fn the_health_check_reports_an_unavailable_redis() {
     if services().is_none() {
@@ -17,7 +16,7 @@ fn the_health_check_reports_an_unavailable_redis() {
         .env("REDIS_HOST", "127.0.0.1")
         .env("REDIS_PORT", redis.port())
         .allow_log("Redis");
-    let broker = start.start();
+    let mut broker = start.start();
     let queue_health = |broker: &Broker| {
         let (status, body) = broker.get("/actuator/health");
         let body: serde_json::Value = serde_json::from_str(&body).unwrap();
@@ -26,8 +25,14 @@ fn the_health_check_reports_an_unavailable_redis() {
     let is_up = |broker: &Broker| queue_health(broker) == (200, "UP".into());
     broker.eventually("the queues are up", is_up);
     redis.kill();
-    broker.eventually("the queues are down", |broker| queue_health(broker) == (503, "DOWN".into()));
-    Client::connect(&broker, &Connect::v5("clean")).ping();
+    let is_degraded = |broker: &Broker| queue_health(broker) == (200, "DEGRADED".into());
+    broker.eventually("the queues are degraded", is_degraded);
+    broker.restart();
+    broker.eventually("the queues are still degraded", is_degraded);
+    let mut client = Client::connect(&broker, &Connect::v5("s").persistent());
+    client.subscribe("t", 1);
+    Client::connect(&broker, &Connect::v5("p")).publish("t", "without Redis", 1);
+    assert_eq!(client.recv_and_ack().payload(), "without Redis");
     redis.run();
     broker.eventually("the queues are up again", is_up);
 }

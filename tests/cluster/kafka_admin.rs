@@ -63,6 +63,11 @@ impl KafkaAdmin {
         eventually(&description, || self.setting(topic, key).filter(|found| found == value));
     }
 
+    /// The offset at which consumers of partition 0 stop.
+    pub(crate) fn end(&self, topic: &str) -> i64 {
+        self.client.inner().fetch_watermarks(topic, 0, TIMEOUT).unwrap().1
+    }
+
     /// Creates a topic with Kafka's defaults, which delete records after a week.
     pub(crate) fn create(&self, topic: &str) {
         let new = [NewTopic::new(topic, 1, TopicReplication::Fixed(1))];

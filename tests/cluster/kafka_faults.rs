@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, ResourceSpecifier};
+use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
@@ -10,8 +10,10 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::application_nodes::application_topics;
+use crate::kafka_admin::KafkaAdmin;
 use crate::nodes::nodes_with;
 use crate::operator::{Operator, PASSWORD};
+use crate::redis_server::eventually;
 use crate::services::{Services, services};
 use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
@@ -241,25 +243,15 @@ fn a_node_exits_if_its_unread_log_records_were_deleted() {
     client.ping();
 }
 
-/// Changes the maximum record size of a topic.
-fn limit_records(servers: &str, topic: &str, bytes: &str) {
-    let admin: AdminClient<DefaultClientContext> =
-        ClientConfig::new().set("bootstrap.servers", servers).create().unwrap();
-    let change = AlterConfig::new(ResourceSpecifier::Topic(topic)).set("max.message.bytes", bytes);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let done = runtime.block_on(admin.alter_configs([&change], &AdminOptions::new())).unwrap();
-    assert!(done.iter().all(Result::is_ok), "{done:?}");
-}
-
 /// IN-9, INV-7: a message is too large for the topic of one APPLICATION client. It is dropped for
 /// that client after a few attempts, and counted. No other message or client is affected.
 #[test]
 fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
-    const PREFIX: &str = "refuses.";
     let Some(services) = services() else { return };
+    let prefix = &services.prefix();
     let broker = Start::new()
-        .env("TB_KAFKA_PREFIX", PREFIX)
-        .env("CACHE_PREFIX", PREFIX)
+        .env("TB_KAFKA_PREFIX", prefix)
+        .env("CACHE_PREFIX", prefix)
         .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
         .env("SECURITY_MQTT_BASIC_ENABLED", "true")
         .allow_log("Kafka rejected a message")
@@ -273,9 +265,8 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
     client.subscribe("t", 1);
     let mut other = Client::connect(&broker, &Connect::v5("d").user("dev").persistent());
     other.subscribe("t", 1);
-    for topic in application_topics(services.kafka(), PREFIX) {
-        limit_records(services.kafka(), &topic, "4096");
-    }
+    let topic = eventually("the topic", || application_topics(services.kafka(), prefix).pop());
+    KafkaAdmin::new(services.kafka()).set(&topic, "max.message.bytes", "4096");
     let mut publisher = Client::connect(&broker, &Connect::v5("p").user("dev"));
     let payload = |number: usize| match number % 10 {
         5 => format!("{number} {}", "x".repeat(20_000)),
@@ -306,11 +297,11 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
 /// trying to write to it for 30 seconds or more. Other clients must not wait that long.
 #[test]
 fn a_deleted_topic_does_not_stall_other_application_clients() {
-    const PREFIX: &str = "deleted.";
     let Some(services) = services() else { return };
+    let prefix = &services.prefix();
     let broker = Start::new()
-        .env("TB_KAFKA_PREFIX", PREFIX)
-        .env("CACHE_PREFIX", PREFIX)
+        .env("TB_KAFKA_PREFIX", prefix)
+        .env("CACHE_PREFIX", prefix)
         .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
         .env("SECURITY_MQTT_BASIC_ENABLED", "true")
         .allow_log("WARN")
@@ -331,7 +322,7 @@ fn a_deleted_topic_does_not_stall_other_application_clients() {
     assert_eq!(other.recv_and_ack().payload(), "before");
     drop(removed);
 
-    let topics = || application_topics(services.kafka(), PREFIX);
+    let topics = || application_topics(services.kafka(), prefix);
     let topic = topics().into_iter().find(|topic| topic.contains(".gone.")).unwrap();
     let admin: AdminClient<DefaultClientContext> =
         ClientConfig::new().set("bootstrap.servers", services.kafka()).create().unwrap();

@@ -13,6 +13,7 @@
 #![allow(clippy::print_stderr, reason = "a skipped test says why")]
 #![allow(clippy::disallowed_types, reason = "these tests run in real time")]
 
+mod add_partitions;
 mod administration;
 mod application_nodes;
 #[path = "../crash/clients.rs"]
@@ -22,6 +23,7 @@ mod cluster_limits;
 #[path = "../crash/connection.rs"]
 mod connection;
 mod contract;
+mod conversion;
 mod fail_points;
 mod fast_login;
 mod faults;
@@ -31,22 +33,24 @@ mod integration_queues;
 mod integrations;
 mod kafka_admin;
 mod kafka_faults;
+mod kafka_logs;
 mod kafka_target;
+mod kafka_truncation;
+mod lost_tail;
 mod moving_clients;
 mod needs;
 mod nodes;
 mod overload;
 mod partition;
+mod power_cut;
+mod promise;
 #[path = "../crash/publisher.rs"]
 mod publisher;
 mod quota_outage;
 mod redis_contract;
-mod redis_expiry;
 mod redis_failover;
 mod redis_faults;
 mod redis_helpers;
-mod redis_lost_writes;
-mod redis_memory;
 mod redis_needs;
 mod redis_server;
 mod redis_topology;
@@ -125,5 +129,6 @@ mod will;
 
 /// The Kafka and Redis settings for all brokers in this test binary.
 pub(crate) fn services() -> Vec<(String, String)> {
+    support::Start::set_prefix_hook(services::delete_topics_after_test);
     services::services().map(services::Services::settings).unwrap_or_default()
 }

@@ -42,6 +42,8 @@ impl Cluster {
         cluster.set("STORAGE_TYPE", "cluster");
         cluster.set("STORAGE_CHECK_INTERVAL_MS", 300);
         cluster.set("TB_KAFKA_PREFIX", &prefix);
+        cluster.set("TB_KAFKA_PUBLISH_PARTITIONS", 2);
+        cluster.set("TB_KAFKA_QUEUE_PARTITIONS", 2);
         cluster.set("CACHE_PREFIX", &prefix);
         cluster.set("SECURITY_ADMIN_PASSWORD", PASSWORD);
         cluster.set("REDIS_USE_DEFAULT_CLIENT_CONFIG", false);
@@ -152,20 +154,14 @@ fn a_setting_that_destroys_data_stops_only_a_new_cluster() {
 }
 
 #[test]
-fn a_redis_that_evicts_keys_stops_only_a_new_cluster() {
+fn a_redis_that_evicts_keys_is_reported() {
     let Some(mut cluster) = Cluster::new() else { return };
     let redis = RedisServer::with(&["--maxmemory", "1gb", "--appendonly", "yes"]);
     redis.apply("CONFIG SET maxmemory-policy allkeys-lru");
     cluster.set("REDIS_PORT", redis.port());
     cluster.check_config(1, &["redis-eviction"]);
     assert_eq!(redis.command(&["DBSIZE"]), "0");
-    for _ in 0..2 {
-        expect_rejection(cluster.node(), &[REFUSAL, "maxmemory-policy noeviction"]);
-    }
-    redis.apply("CONFIG SET maxmemory-policy noeviction");
-    let mut node = cluster.node().allow_log(WARNING).start();
-    redis.apply("CONFIG SET maxmemory-policy allkeys-lru");
-    node.restart();
+    let node = cluster.node().allow_log(WARNING).start();
     await_needs(&node, &["redis-eviction"]);
     redis.apply("CONFIG SET maxmemory-policy noeviction");
     await_needs(&node, &[]);
@@ -192,6 +188,23 @@ fn a_start_corrects_its_topics_and_check_config_changes_nothing() {
     node.stop();
 }
 
+#[test]
+fn the_retention_and_compaction_of_the_partitioned_logs_are_checked_and_corrected() {
+    let Some(cluster) = Cluster::new() else { return };
+    let mut node = cluster.node().allow_log(WARNING).allow_log("corrected a topic").start();
+    for (log, key, wrong, right) in [
+        ("queue", "retention.ms", "86400000", "-1"),
+        ("payload", "cleanup.policy", "delete", "compact"),
+    ] {
+        let topic = cluster.topic(&format!("msg.all.{log}"));
+        cluster.kafka.set(&topic, key, wrong);
+        await_remedy(&node, &format!("--entity-name {topic} --add-config {key}={right}"));
+    }
+    await_needs(&node, &["kafka-retention"]);
+    node.restart();
+    await_needs(&node, &[]);
+}
+
 /// Without the first two permissions, the log grows until Kafka's disk is full.
 #[test]
 fn missing_permissions_are_reported_until_they_are_granted() {
@@ -199,14 +212,15 @@ fn missing_permissions_are_reported_until_they_are_granted() {
     let Some(mut cluster) = Cluster::new() else { return };
     cluster.kafka.grant(Resource::TransactionalId, &cluster.prefix, Operation::Describe);
     cluster.restrict();
-    let start = cluster.node().allow_log(WARNING).allow_log("cannot write a checkpoint");
+    let start = cluster.node().allow_log(WARNING).allow_log("cannot write the table topics");
     let node = start.allow_log(RETENTION).start();
     let delete = format!("--topic {} --operation Delete", cluster.topic("msg.all"));
     let write = format!("--transactional-id {}dispatcher-rows --operation Write", cluster.prefix);
     await_needs(&node, &["kafka-permissions", "kafka-transactions"]);
     await_remedy(&node, &delete);
     await_remedy(&node, &write);
-    cluster.check_config(1, &[&delete]);
+    let logs = format!("prefixed --topic {} --operation Delete", cluster.topic("msg.all."));
+    cluster.check_config(1, &[&delete, &logs]);
     cluster.kafka.grant(Resource::Topic, &cluster.prefix, Operation::Delete);
     cluster.kafka.grant(Resource::TransactionalId, &cluster.prefix, Operation::Write);
     await_needs(&node, &[]);
@@ -272,6 +286,22 @@ fn an_existing_cluster_keeps_its_packet_limit_until_the_operator_lowers_it() {
     node.restart();
     assert_eq!(packet_limit(&node), (8 << 20) - (512 << 10));
     await_needs(&node, &[]);
+}
+
+/// The publish log would accept a larger retained message, but no node could ever save it.
+#[test]
+fn a_small_table_topic_lowers_the_packet_limit() {
+    let Some(cluster) = Cluster::new() else { return };
+    let retained = cluster.topic("msg.retained");
+    cluster.kafka.create(&retained);
+    cluster.kafka.set(&retained, "cleanup.policy", "compact");
+    cluster.kafka.set(&retained, "max.message.bytes", "524288");
+    let node = cluster.node().allow_log("max.message.bytes").start();
+    assert_eq!(packet_limit(&node), 320 << 10);
+    for topic in ["a", "b", "c"] {
+        Client::connect(&node, &Connect::v5("p")).retain(topic, &"x".repeat(319 << 10));
+    }
+    node.eventually("the rows are saved", |_| cluster.kafka.end(&retained) > 3);
 }
 
 #[test]

@@ -1,114 +1,98 @@
-//! The contract tests of queues and the token bucket on a real Redis. The publish log is in memory.
-//! To simulate a crash, they drop the Redis client without a clean shutdown, and kill Redis.
+//! The contracts of `Cache` and of the token bucket on a real Redis.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use sluice_storage::{BoxFuture, QueueHandles, Stores, Window};
+use bytes::Bytes;
+use sluice_cluster_services::Cache;
+use sluice_storage::{StorageError, Window};
 use sluice_storage_cluster::{Redis, RedisSettings};
-use sluice_storage_testing::contract::{Backend, Factory, Options, suite};
-use sluice_storage_testing::{Memory, MemoryConfig};
 
-use crate::redis_server::RedisServer;
+use crate::redis_server::{RedisCluster, RedisServer};
 
-struct OnRedis;
-
-struct RedisBackend {
-    server: RedisServer,
-    settings: RedisSettings,
-    memory: Option<Memory>,
-    redis: Option<Redis>,
-}
-
-impl RedisBackend {
-    async fn reconnect(&mut self) {
-        let connected = Redis::connect(self.settings.clone()).await;
-        self.redis = Some(connected.expect("connects"));
+/// Uses every call of an empty cache, and leaves it empty.
+pub(crate) async fn assert_contract(cache: &dyn Cache) {
+    let keys: Vec<Bytes> = (0..1200_u16).map(|key| key.to_be_bytes().to_vec().into()).collect();
+    let shelves = ["a", "A", "", "}", "%7D", "{a}", "a b", "é"];
+    for shelf in shelves {
+        cache
+            .put(shelf, keys.iter().map(|key| (key.clone(), shelf.into())).collect())
+            .await
+            .unwrap();
+        cache.put(shelf, Vec::new()).await.unwrap();
+    }
+    for shelf in shelves {
+        cache.remove(shelf, keys[..1].to_vec()).await.unwrap();
+        assert_eq!(cache.count(shelf).await.unwrap(), 1199);
+        let values = cache.get(shelf, keys.clone()).await.unwrap();
+        assert_eq!((&values[0], &values[1..]), (&None, &vec![Some(shelf.into()); 1199][..]));
+        assert_eq!(cache.get(shelf, keys[..1].to_vec()).await.unwrap(), [None]);
+        assert!(cache.get(shelf, Vec::new()).await.unwrap().is_empty());
+        let (mut found, mut cursor) = (BTreeSet::new(), Some(0));
+        while let Some(from) = cursor {
+            let (page, next) = cache.keys(shelf, from).await.unwrap();
+            found.extend(page);
+            cursor = (next != 0).then_some(next);
+        }
+        assert!(found.iter().eq(&keys[1..]));
+        assert!(cache.memory(shelf).await.unwrap().used_bytes > 0);
+        cache.remove(shelf, keys.clone()).await.unwrap();
+        assert_eq!(cache.keys(shelf, 0).await.unwrap(), (vec![], 0));
     }
 }
 
-impl Backend for RedisBackend {
-    fn stores(&self) -> Stores {
-        let stores = self.memory.as_ref().expect("the backend is open").stores();
-        let redis = self.redis.as_ref().expect("the backend is open");
-        let queues = QueueHandles {
-            append: redis.queues(),
-            session: redis.queues(),
-            inspect: redis.queues(),
-            // Redis does not store the queues of integrations.
-            integration: stores.queues.integration,
-        };
-        Stores { queues, quota_bucket: redis.quota_bucket(), ..stores }
-    }
+/// Sets the only key that [`get`] reads.
+pub(crate) async fn put(redis: &Redis, shelf: &str, value: &str) -> Result<(), StorageError> {
+    redis.cache().put(shelf, vec![("key".into(), value.to_owned().into())]).await
+}
 
-    fn crash(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            drop(self.redis.take());
-            self.server.kill();
-            self.server.run();
-            self.memory = self.memory.take().map(Memory::crash);
-            self.reconnect().await;
-        })
-    }
+pub(crate) async fn get(redis: &Redis, shelf: &str) -> Result<Option<Bytes>, StorageError> {
+    Ok(redis.cache().get(shelf, vec!["key".into()]).await?.remove(0))
+}
 
-    fn restart(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            let redis = self.redis.take().expect("the backend is open");
-            redis.stop(Duration::from_secs(15)).await.expect("the pending calls complete");
-            self.memory = self.memory.take().map(Memory::restart);
-            self.reconnect().await;
-        })
+/// Ten tokens, which are not refilled during a test.
+pub(crate) fn with_quota(settings: RedisSettings) -> RedisSettings {
+    let quota_windows = vec![Window { capacity: 10, period: Duration::from_secs(86_400) }];
+    RedisSettings { quota_windows, ..settings }
+}
+
+/// STO-6.
+#[tokio::test]
+async fn shelves_are_separate_and_leave_no_keys() {
+    let (server, cluster) = (RedisServer::start(), RedisCluster::without_failover());
+    for settings in [server.settings(), cluster.settings()] {
+        assert_contract(&*Redis::connect(settings).await.unwrap().cache()).await;
+    }
+    for master in cluster.nodes[..3].iter().chain([&server]) {
+        assert_eq!(master.command(&["DBSIZE"]), "0");
     }
 }
 
-impl Factory for OnRedis {
-    fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>> {
-        Box::pin(async move {
-            let server = RedisServer::start();
-            let settings = RedisSettings {
-                queue_limit: options.queue_limit,
-                queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                quota_windows: vec![Window {
-                    capacity: options.tokens,
-                    period: Duration::from_secs(3600),
-                }],
-                prefix: "contract:".into(),
-                ..server.settings()
-            };
-            let memory =
-                Memory::new(MemoryConfig { seed: options.seed, ..MemoryConfig::default() });
-            let mut backend = RedisBackend { server, settings, memory: Some(memory), redis: None };
-            backend.reconnect().await;
-            Box::new(backend) as Box<dyn Backend>
-        })
-    }
-
-    fn seeds(&self) -> u64 {
-        3
-    }
+#[tokio::test]
+async fn a_full_redis_refuses_only_new_values() {
+    let server = RedisServer::start();
+    let redis = Redis::connect(server.settings()).await.unwrap();
+    put(&redis, "a", "kept").await.unwrap();
+    assert_eq!(redis.cache().memory("a").await.unwrap().max_bytes, None);
+    server.apply("CONFIG SET maxmemory 1");
+    let redis = Redis::connect(server.settings()).await.unwrap();
+    let cache = redis.cache();
+    assert!(matches!(put(&redis, "a", "new").await, Err(StorageError::Unavailable(_))));
+    assert_eq!(cache.memory("a").await.unwrap().max_bytes, Some(1));
+    assert_eq!(get(&redis, "a").await.unwrap().unwrap(), "kept");
+    cache.remove("a", cache.keys("a", 0).await.unwrap().0).await.unwrap();
+    assert_eq!(cache.count("a").await.unwrap(), 0);
 }
 
-suite! { OnRedis;
-    messages_sent_before_a_crash_still_get_dup_after_a_second_restart
-    a_new_incarnation_empties_the_queue
-    the_replay_restores_a_queue_lost_in_a_crash
-    each_message_is_added_once
-    messages_can_be_acknowledged_in_any_order
-    acknowledgements_survive_a_clean_restart
-    unsent_messages_are_not_marked_as_duplicates
-    calls_with_another_incarnation_have_no_effect
-    entries_are_read_in_the_order_of_their_sequence_numbers
-    messages_without_an_expiry_get_the_configured_one
-    pubrecs_and_packet_ids_survive_a_crash
-    opened_and_removed_queues_survive_crashes
-    the_oldest_messages_are_dropped_above_the_limit
-    the_summary_reports_size_and_age
-    pages_respect_their_limits
-    queues_survive_random_crashes
-    messages_in_flight_at_disconnect_are_never_dropped
-    messages_marked_as_sent_are_never_dropped
-    messages_with_a_pubrec_are_never_dropped
-    a_pubrec_marks_its_message_as_received
-    a_removed_queue_is_empty
-    packet_id_ranges_are_kept_until_acknowledged
-    the_token_bucket_is_limited
+/// QUO-1.
+#[tokio::test]
+async fn the_token_bucket_is_limited() {
+    let server = RedisServer::start();
+    let redis = Redis::connect(with_quota(server.settings())).await.unwrap();
+    let bucket = redis.quota_bucket();
+    for expected in [6, 4, 0] {
+        assert_eq!(bucket.draw(6).await.unwrap(), expected);
+    }
+    bucket.refund(99).await.unwrap();
+    assert_eq!(bucket.draw(99).await.unwrap(), 10);
 }

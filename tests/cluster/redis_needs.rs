@@ -19,7 +19,7 @@ fn correct(need: &UnmetNeed) {
 }
 
 #[tokio::test]
-async fn a_policy_that_evicts_queues_is_reported() {
+async fn a_policy_that_evicts_all_keys_is_reported() {
     let server = RedisServer::start();
     let redis = Redis::connect(server.settings()).await.unwrap();
     for (policy, limit) in [("lru", "1gb"), ("lfu", "0"), ("random", "1gb")] {
@@ -27,24 +27,10 @@ async fn a_policy_that_evicts_queues_is_reported() {
         unmet(&redis, []).await;
         server.apply(&format!("CONFIG SET maxmemory-policy allkeys-{policy}"));
         let [need] = unmet(&redis, ["redis-eviction"]).await;
-        assert_eq!(need.destroys_data(), limit != "0");
+        assert!(!need.destroys_data());
         correct(&need);
         unmet(&redis, []).await;
     }
-}
-
-#[tokio::test]
-async fn a_master_needs_an_append_only_file_or_a_replica() {
-    let server = RedisServer::with(&["--appendonly", "no", "--repl-diskless-sync-delay", "0"]);
-    let redis = Redis::connect(server.settings()).await.unwrap();
-    let [need] = unmet(&redis, ["redis-persistence"]).await;
-    assert!(!need.destroys_data());
-    correct(&need);
-    unmet(&redis, []).await;
-
-    server.apply("CONFIG SET appendonly no");
-    let _replica = RedisServer::replica_of(&server);
-    unmet(&redis, []).await;
 }
 
 #[tokio::test]
@@ -59,7 +45,7 @@ async fn missing_permissions_are_found_without_a_write() {
     };
     let redis = Redis::connect(settings).await.unwrap();
     unmet(&redis, []).await;
-    for rules in ["-rpush", "-time -xadd", "-@write", "-evalsha", "-script", "resetkeys ~other*"] {
+    for rules in ["-hmget", "-time -xadd", "-@write", "-evalsha", "-script", "resetkeys ~other*"] {
         server.apply(&format!("ACL SETUSER it's {rules}"));
         let [need] = unmet(&redis, ["redis-permissions"]).await;
         assert!(!need.to_string().contains("secret"), "{need}");
@@ -71,21 +57,20 @@ async fn missing_permissions_are_found_without_a_write() {
 
 #[tokio::test]
 async fn a_disabled_command_is_reported() {
-    let server = RedisServer::with(&["--appendonly", "yes", "--rename-command", "HKEYS", ""]);
+    let server = RedisServer::with(&["--appendonly", "yes", "--rename-command", "HLEN", ""]);
     let redis = Redis::connect(server.settings()).await.unwrap();
     let [need] = unmet(&redis, ["redis-permissions"]).await;
-    assert!(need.problem().contains("does not support HKEYS"), "{need}");
+    assert!(need.problem().contains("does not support HLEN"), "{need}");
 }
 
 #[tokio::test]
-async fn wait_is_needed_only_with_a_replica() {
-    let server = RedisServer::with(&["--appendonly", "yes", "--rename-command", "WAIT", ""]);
+async fn neither_persistence_nor_wait_is_needed() {
+    let server = RedisServer::with(&["--appendonly", "no", "--rename-command", "WAIT", ""]);
     server.apply("CONFIG SET repl-diskless-sync-delay 0");
     let redis = Redis::connect(server.settings()).await.unwrap();
     unmet(&redis, []).await;
     let _replica = RedisServer::replica_of(&server);
-    let [need] = unmet(&redis, ["redis-wait"]).await;
-    assert!(need.problem().contains("does not support WAIT"), "{need}");
+    unmet(&redis, []).await;
 }
 
 #[tokio::test]
@@ -94,9 +79,9 @@ async fn every_master_of_a_cluster_is_checked() {
     let redis = Redis::connect(cluster.settings()).await.unwrap();
     for master in &cluster.nodes[..3] {
         master.apply("CONFIG SET maxmemory-policy allkeys-lru");
-        master.apply("ACL SETUSER default -lset -wait -cluster|slots");
-        let needs = unmet(&redis, ["redis-eviction", "redis-permissions", "redis-wait"]).await;
-        assert!(needs[1].remedy().ends_with("'+lset' '+cluster|slots'"), "{needs:?}");
+        master.apply("ACL SETUSER default -hset -cluster|slots");
+        let needs = unmet(&redis, ["redis-eviction", "redis-permissions"]).await;
+        assert!(needs[1].remedy().ends_with("'+hset' '+cluster|slots'"), "{needs:?}");
         needs.iter().for_each(correct);
         unmet(&redis, []).await;
     }

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The ACL rules that the documentation of `redis.username` lists.
 pub(crate) const DOCUMENTED_RIGHTS: &str =
-    "+@read +@write +@scripting +@connection +info +wait +cluster +time";
+    "+@read +@write +@scripting +@connection +info +cluster +time";
 
 pub(crate) struct RedisServer {
     folder: tempfile::TempDir,
@@ -128,15 +128,6 @@ impl RedisServer {
             let replica_offset = field(replica_info, "slave_repl_offset")?;
             (is_up && replica_offset == field(master_info, "master_repl_offset")?).then_some(())
         });
-    }
-
-    /// Restarts this server as a master on the port of `other`, keeping its own data, as after a
-    /// failover.
-    pub(crate) fn replace(&mut self, other: &Self) {
-        self.port = other.port;
-        // Remove `--replicaof` and its arguments.
-        self.options.truncate(4);
-        self.run();
     }
 
     pub(crate) fn settings(&self) -> RedisSettings {

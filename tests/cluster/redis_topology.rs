@@ -1,27 +1,17 @@
 //! How a node finds its masters: announced addresses, migrating slots, and the users of Sentinel.
 
-use std::time::Duration;
-
-use sluice_storage::Window;
 use sluice_storage_cluster::{
     Redis, RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls,
 };
-use sluice_storage_testing::contract::FIRST;
 
-use crate::redis_helpers::{copy, device_queue, texts};
+use crate::redis_contract::{assert_contract, get, put, with_quota};
 use crate::redis_server::{
     DOCUMENTED_RIGHTS, RedisCluster, RedisServer, Sentinel, eventually, send_command,
 };
 
-/// Uses enough queues to reach every master.
 async fn assert_works(settings: RedisSettings) {
     let redis = Redis::connect(settings).await.unwrap();
-    let queues = redis.queues();
-    for queue in (0..30).map(|n| device_queue(&format!("c{n}"))) {
-        queues.open(&queue, FIRST).await.unwrap();
-        queues.append(vec![copy(&queue, 0, "m")]).await.unwrap();
-        assert_eq!(texts(&*queues, &queue).await, ["m"]);
-    }
+    assert_contract(&*redis.cache()).await;
     assert_eq!(redis.needs().check().await.unwrap(), []);
 }
 
@@ -58,28 +48,23 @@ async fn an_announced_address_may_have_a_certificate_for_the_configured_name() {
     std::fs::remove_dir_all(folder).unwrap();
 }
 
-/// Redis refuses calls for a queue with TRYAGAIN, because only some of its keys exist.
 #[tokio::test]
-async fn a_migrating_queue_does_not_hold_up_other_sessions() {
+async fn a_shelf_is_usable_throughout_the_migration_of_its_slot() {
     let cluster = RedisCluster::without_failover();
     let redis = Redis::connect(cluster.settings()).await.unwrap();
-    let (queue, queues) = (device_queue("c"), redis.queues());
-    queues.open(&queue, FIRST).await.unwrap();
-    migrate_the_only_slot(&cluster);
-
-    // These calls have no deadline, and fill more than one pipeline.
-    (0..300).for_each(|_| queues.remove(&queue, FIRST));
-    let mut others = (0..99).map(|n| device_queue(&format!("c{n}")));
-    let other = others.find(|other| queues.shard(other) == queues.shard(&queue)).unwrap();
-    queues.open(&other, FIRST).await.unwrap();
+    put(&redis, "a", "before").await.unwrap();
+    let (source, target, key) = migrate_the_only_slot(&cluster);
+    put(&redis, "a", "at the source").await.unwrap();
+    source.apply(&format!("MIGRATE 127.0.0.1 {} {key} 0 5000", target.port()));
+    assert_eq!(get(&redis, "a").await.unwrap().unwrap(), "at the source");
+    put(&redis, "a", "at the target").await.unwrap();
+    assert_eq!(get(&redis, "a").await.unwrap().unwrap(), "at the target");
 }
 
 #[tokio::test]
 async fn a_call_with_one_key_follows_it_to_the_importing_master() {
     let cluster = RedisCluster::without_failover();
-    let quota_windows = vec![Window { capacity: 10, period: Duration::from_secs(86_400) }];
-    let redis =
-        Redis::connect(RedisSettings { quota_windows, ..cluster.settings() }).await.unwrap();
+    let redis = Redis::connect(with_quota(cluster.settings())).await.unwrap();
     assert_eq!(redis.quota_bucket().draw(3).await.unwrap(), 3);
     let (source, target, key) = migrate_the_only_slot(&cluster);
     source.apply(&format!("MIGRATE 127.0.0.1 {} {key} 0 5000", target.port()));

@@ -1,22 +1,27 @@
 //! Kafka and Redis for this test binary, started by a child process. They stop when the test binary
-//! exits.
+//! exits. To use running ones instead, save the output of `tests/services start` in a file, and name
+//! it in `SLUICE_TESTS_RUNNING_SERVICES`.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions};
+use rdkafka::client::DefaultClientContext;
 use serde_json::Value;
+use sluice_cluster_services::Topic;
 use sluice_storage_cluster::{RedisAddress, RedisKind};
 
 /// Running services, and their settings.
 pub(crate) struct Services {
     settings: BTreeMap<String, String>,
-    prefixes: AtomicU32,
     /// The `tests/services` process. It stops the services when its standard input is closed.
-    _process: (Child, ChildStdin),
+    _process: Option<(Child, ChildStdin)>,
 }
 
 /// Returns `None` if the services cannot be started, after printing the reason.
@@ -26,6 +31,12 @@ pub(crate) fn services() -> Option<&'static Services> {
 }
 
 fn start() -> Option<Services> {
+    if let Some(file) = std::env::var_os("SLUICE_TESTS_RUNNING_SERVICES") {
+        let text = std::fs::read_to_string(file).unwrap();
+        let settings = text.lines().filter_map(|line| line.split_once('='));
+        let settings = settings.map(|(name, value)| (name.into(), value.into())).collect();
+        return Some(Services { settings, _process: None });
+    }
     let options = [
         "--kafka-sasl=SASL_PLAINTEXT",
         // The policy and the ACLs restrict only the topics of `needs.rs`.
@@ -66,8 +77,7 @@ impl Services {
         let mut settings = BTreeMap::new();
         for line in BufReader::new(output).lines().map_while(Result::ok) {
             if line == "READY=1" {
-                let prefixes = AtomicU32::new(0);
-                return Ok(Self { settings, prefixes, _process: (child, input) });
+                return Ok(Self { settings, _process: Some((child, input)) });
             }
             if let Some((name, value)) = line.split_once('=') {
                 settings.insert(name.to_owned(), value.to_owned());
@@ -108,6 +118,11 @@ impl Services {
         (1..).map_while(|number| port(format!("redis{number}"))).collect()
     }
 
+    /// The port at the end of a setting.
+    pub(crate) fn port(&self, setting: &str) -> u16 {
+        self.settings[setting].rsplit(':').next().unwrap().parse().unwrap()
+    }
+
     pub(crate) fn kafka(&self) -> &str {
         &self.settings["TB_KAFKA_SERVERS"]
     }
@@ -125,6 +140,35 @@ impl Services {
 
     /// A prefix for topics and keys that no other test uses.
     pub(crate) fn prefix(&self) -> String {
-        format!("t{}.", self.prefixes.fetch_add(1, Ordering::Relaxed))
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let prefix = format!("t{}x{}.", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        delete_topics_after_test(&prefix);
+        prefix
+    }
+}
+
+/// Deletes a cluster's partitioned logs from the shared Kafka when the calling test ends. That Kafka
+/// could not hold the partitions of all tests.
+pub(crate) fn delete_topics_after_test(prefix: &str) {
+    thread_local!(static TOPICS: RefCell<UsedTopics> = RefCell::default());
+    // A test's own thread has its name. Other threads can end before the cluster does.
+    if std::thread::current().name().is_some_and(|name| name.contains("::")) {
+        let logs = Topic::ALL.into_iter().filter(|topic| *topic != Topic::Control);
+        let names = logs.map(|topic| format!("{prefix}tbmq.msg.all.{}", topic.name()));
+        TOPICS.with_borrow_mut(|topics| topics.0.extend(names));
+    }
+}
+
+#[derive(Default)]
+struct UsedTopics(BTreeSet<String>);
+
+impl Drop for UsedTopics {
+    fn drop(&mut self) {
+        static ADMIN: OnceLock<AdminClient<DefaultClientContext>> = OnceLock::new();
+        let Some(services) = services() else { return };
+        let connect = || ClientConfig::new().set("bootstrap.servers", services.kafka()).create();
+        let names: Vec<&str> = self.0.iter().map(String::as_str).collect();
+        // The call sends the request. Nothing needs its answer.
+        drop(ADMIN.get_or_init(|| connect().unwrap()).delete_topics(&names, &AdminOptions::new()));
     }
 }

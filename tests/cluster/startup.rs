@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -10,7 +10,7 @@ use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 
-use crate::redis_server::{RedisServer, eventually};
+use crate::redis_server::RedisServer;
 use crate::services::{Services, services};
 use crate::support::{Client, Connect, Start, free_port};
 
@@ -24,8 +24,8 @@ fn health(port: u16) -> Option<String> {
     Some(response)
 }
 
-/// CLU-1: the health check says what the node waits for, and the node starts as soon as Redis and
-/// Kafka are available.
+/// CLU-1: the health check says what the node of a new cluster waits for. It starts as soon as
+/// Kafka and Redis are available.
 #[test]
 fn a_node_waits_for_redis_and_kafka() {
     if services().is_none() {
@@ -47,15 +47,18 @@ fn a_node_waits_for_redis_and_kafka() {
     let start = start.env("HTTP_BIND_PORT", http).allow_log("waiting for");
     let node = std::thread::spawn(move || start.start());
     let await_health = |text: &str| {
-        eventually(text, || {
-            let response = health(http)?;
-            (response.starts_with("HTTP/1.1 503") && response.contains(text)).then_some(())
-        });
+        let deadline = Instant::now() + Duration::from_secs(300);
+        let is_waiting =
+            |response: String| response.starts_with("HTTP/1.1 503") && response.contains(text);
+        while !health(http).is_some_and(is_waiting) {
+            assert!(Instant::now() < deadline, "the node is not {text}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
     };
-    await_health("waiting for Redis");
-    services.control("start", "redis1");
     await_health("waiting for Kafka");
     services.control("start", "kafka1");
+    await_health("waiting for Redis");
+    services.control("start", "redis1");
     let node = node.join().expect("the node starts");
     Client::connect(&node, &Connect::v5("c").persistent()).ping();
     let response = health(http).expect("the node responds");
@@ -130,11 +133,11 @@ fn a_damaged_log_record_stops_a_node_and_aborts_its_startup() {
             .allow_log("this node must stop")
     };
     let mut node = start().start();
-    Client::connect(&node, &Connect::v5("p")).publish("t", "original", 1);
+    Client::connect(&node, &Connect::v5("original")).ping();
     append_damaged_copy(services.kafka(), &format!("{prefix}tbmq.msg.all"), "original");
     let status = node.await_exit();
     assert_eq!(status.code(), Some(1), "{}", node.log());
-    expect_rejection(start(), &["cannot decode the record at offset"]);
+    expect_rejection(start(), &["cannot decode", "control log"]);
 }
 
 /// CLU-1: the node does not wait for a Kafka that has rejected its password.

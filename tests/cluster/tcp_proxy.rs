@@ -4,7 +4,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -13,6 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 struct ProxyState {
     is_blocked: AtomicBool,
     is_stopped: AtomicBool,
+    bytes_from_server: AtomicU64,
 }
 
 pub(crate) struct TcpProxy {
@@ -28,6 +29,10 @@ impl TcpProxy {
         let thread_state = Arc::clone(&state);
         std::thread::spawn(move || accept(&listener, server, &thread_state));
         TcpProxy { state }
+    }
+
+    pub(crate) fn bytes_from_server(&self) -> u64 {
+        self.state.bytes_from_server.load(Ordering::Relaxed)
     }
 
     /// Stops forwarding. Connections stay open.
@@ -71,10 +76,10 @@ fn accept(listener: &TcpListener, server: u16, state: &Arc<ProxyState>) {
             stream.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
         }
         let pairs = [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)];
-        for (from, to) in pairs {
+        for ((from, to), is_from_server) in pairs.into_iter().zip([false, true]) {
             let state = Arc::clone(state);
             std::thread::spawn(move || {
-                forward(&from, &to, &state);
+                forward(&from, &to, is_from_server, &state);
                 let _result = from.shutdown(Shutdown::Both);
                 let _result = to.shutdown(Shutdown::Both);
             });
@@ -82,12 +87,15 @@ fn accept(listener: &TcpListener, server: u16, state: &Arc<ProxyState>) {
     }
 }
 
-fn forward(mut from: &TcpStream, mut to: &TcpStream, state: &ProxyState) {
+fn forward(mut from: &TcpStream, mut to: &TcpStream, is_from_server: bool, state: &ProxyState) {
     let mut buffer = vec![0; 64 * 1024];
     while state.wait_until_open() {
         match from.read(&mut buffer) {
             Ok(0) => return,
             Ok(count) => {
+                if is_from_server {
+                    state.bytes_from_server.fetch_add(count as u64, Ordering::Relaxed);
+                }
                 if !state.wait_until_open() || to.write_all(&buffer[..count]).is_err() {
                     return;
                 }

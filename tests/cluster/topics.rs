@@ -1,81 +1,86 @@
-//! Kafka topics: how they are created and loaded, and when their records are deleted.
+//! How topics are created, and the contract of `TableTopics` on a real Kafka.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
-use sluice_storage::{Durability, Position, Row, StorageError, Table, TableStore};
-use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings, TopicConfig};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of};
+use sluice_cluster_services::{Layout, SavedRow, SavedTables};
+use sluice_storage::{LogOffset, Row, Table};
+use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings};
 
+use crate::kafka_logs::{TIMEOUT, settings};
 use crate::services::services;
+use crate::support::free_port;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
-
-fn settings() -> Option<KafkaSettings> {
-    let services = services()?;
-    Some(KafkaSettings::new(KafkaConfig {
-        servers: services.kafka().to_owned(),
-        prefix: services.prefix(),
-        ..KafkaConfig::default()
-    }))
+/// A position of 0 makes a deletion.
+pub(crate) fn row(table: Table, key: u8, position: u64) -> SavedRow {
+    let value = (position > 0).then(|| position.to_string().into());
+    SavedRow {
+        position: LogOffset::new(position),
+        row: Row { table, key: vec![key].into(), value },
+    }
 }
 
-async fn open(settings: &KafkaSettings) -> Result<Kafka, StorageError> {
-    let settings = settings.clone();
-    tokio::task::spawn_blocking(move || Kafka::open(settings)).await.unwrap()
-}
-
-async fn stop(kafka: Kafka) {
-    let end = move || {
-        kafka.stop().unwrap();
-        drop(kafka);
-    };
-    tokio::task::spawn_blocking(end).await.unwrap();
-}
-
-async fn put(tables: &dyn TableStore, key: String, value: Option<&'static str>) {
-    let outcomes = Arc::new(AppendOutcomes::default());
-    let value = value.map(|value| Bytes::from_static(value.as_bytes()));
-    let row = Row { table: Table::Sessions, key: Bytes::from(key), value };
-    tables.put(vec![row], Durability::Durable, Arc::<AppendOutcomes>::clone(&outcomes), 1);
-    outcomes.stored(1).await;
-}
-
-async fn sessions(kafka: &Kafka) -> usize {
-    let tables = kafka.tables();
-    let count = move || {
-        let mut count = 0;
-        tables.load(Table::Sessions, &mut |_, _, _| count += 1).unwrap();
-        count
-    };
-    tokio::task::spawn_blocking(count).await.unwrap()
+async fn load(kafka: &Kafka) -> (Vec<SavedRow>, Option<Bytes>) {
+    let SavedTables { state, rows, is_torn } = kafka.tables().load().await.unwrap();
+    assert!(!is_torn);
+    (rows, state)
 }
 
 /// STO-5, STO-6: deleted rows are not loaded from any partition.
 #[tokio::test]
 async fn a_table_is_loaded_from_all_partitions() {
-    let Some(mut settings) = settings() else { return };
-    let sessions_topic: &mut TopicConfig = &mut settings.config.topics.sessions;
-    sessions_topic.properties = vec![("partitions".into(), "3".into())];
-    let kafka = open(&settings).await.unwrap();
-    let tables = kafka.tables();
-    for n in 0..40 {
-        put(&*tables, format!("client {n}"), Some("v")).await;
-    }
-    for n in 0..15 {
-        put(&*tables, format!("client {n}"), None).await;
-    }
-    assert_eq!(sessions(&kafka).await, 25);
-    drop(tables);
-    stop(kafka).await;
+    let Some(mut settings) = services().map(settings) else { return };
+    settings.config.topics.sessions.properties = vec![("partitions".into(), "3".into())];
+    let kafka = Kafka::open(settings.clone()).unwrap();
+    assert_eq!(load(&kafka).await, (vec![], None));
+    let (mut writer, state) = kafka.tables().take_over().await.unwrap();
+    assert_eq!(state, None);
+    let rows: Vec<_> = (0..40).map(|key| row(Table::Sessions, key, 7)).collect();
+    writer.save(rows.clone(), "first".into()).await.unwrap();
+    let deletions = (0..15).map(|key| row(Table::Sessions, key, 0)).collect();
+    writer.save(deletions, "second".into()).await.unwrap();
+    let other = Kafka::open(settings).unwrap();
+    assert_eq!(load(&other).await, (rows[15..].to_vec(), Some("second".into())));
+}
+
+/// docs/decisions/019.
+#[tokio::test]
+async fn a_new_table_writer_fences_the_earlier_one() {
+    let Some(settings) = services().map(settings) else { return };
+    let kafka = Kafka::open(settings).unwrap();
+    let (mut earlier, _) = kafka.tables().take_over().await.unwrap();
+    earlier.save(vec![row(Table::Blocked, 1, 1)], "earlier".into()).await.unwrap();
+    let (mut later, state) = kafka.tables().take_over().await.unwrap();
+    assert_eq!(state.unwrap(), "earlier");
     for _ in 0..2 {
-        let kafka = open(&settings).await.unwrap();
-        assert_eq!(sessions(&kafka).await, 25);
-        stop(kafka).await;
+        earlier.save(vec![row(Table::Blocked, 1, 2)], "fenced".into()).await.unwrap_err();
     }
+    later.save(Vec::new(), "later".into()).await.unwrap();
+    assert_eq!(load(&kafka).await, (vec![row(Table::Blocked, 1, 1)], Some("later".into())));
+}
+
+#[tokio::test]
+async fn a_load_sees_only_whole_saves() {
+    let Some(settings) = services().map(settings) else { return };
+    let kafka = Kafka::open(settings).unwrap();
+    let (mut writer, _) = kafka.tables().take_over().await.unwrap();
+    let rows = |position| Table::ALL.map(|table| row(table, 1, position)).to_vec();
+    writer.save(rows(1), "1".into()).await.unwrap();
+    let save = async {
+        for position in 2..u64::MAX {
+            writer.save(rows(position), position.to_string().into()).await.unwrap();
+        }
+    };
+    let check = async {
+        for _ in 0..3 {
+            let (rows, state) = load(&kafka).await;
+            assert_eq!(rows.len(), Table::ALL.len());
+            assert!(rows.iter().all(|saved| saved.row.value == state), "{state:?}: {rows:?}");
+        }
+    };
+    tokio::select! { () = save => {}, () = check => {} }
 }
 
 /// INV-2: if the transaction coordinator fails after it has confirmed a commit, consumers cannot
@@ -83,9 +88,9 @@ async fn a_table_is_loaded_from_all_partitions() {
 /// is still open hides the row in the same way.
 #[tokio::test]
 async fn a_starting_node_finds_a_row_that_is_committed_but_not_visible() {
-    let Some(mut settings) = settings() else { return };
-    settings.config.topics.sessions.properties = vec![("partitions".into(), "1".into())];
-    let kafka = open(&settings).await.unwrap();
+    let Some(settings) = services().map(settings) else { return };
+    let kafka = Kafka::open(settings.clone()).unwrap();
+    let (mut writer, _) = kafka.tables().take_over().await.unwrap();
     let topic = format!("{}{}", settings.config.prefix, settings.config.topics.sessions.name);
     let other: BaseProducer = ClientConfig::new()
         .set("bootstrap.servers", &settings.config.servers)
@@ -97,100 +102,38 @@ async fn a_starting_node_finds_a_row_that_is_committed_but_not_visible() {
     assert!(other.send(BaseRecord::to(&topic).key("key").payload("value")).is_ok());
     other.flush(TIMEOUT).unwrap();
 
-    put(&*kafka.tables(), "client".into(), Some("v")).await;
-    stop(kafka).await;
-    let kafka = open(&settings).await.unwrap();
-    assert_eq!(sessions(&kafka).await, 1);
-    other.abort_transaction(TIMEOUT).unwrap();
-    stop(kafka).await;
+    let rows = vec![row(Table::Sessions, 1, 1)];
+    let error = writer.save(rows.clone(), "state".into()).await.unwrap_err();
+    assert!(error.to_string().contains("not readable yet"), "{error}");
+    let (loaded, ()) = tokio::join!(load(&kafka), async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        other.abort_transaction(TIMEOUT).unwrap();
+    });
+    assert_eq!(loaded, (rows, Some("state".into())));
 }
 
-/// Records that every node has processed and committed are deleted after the retention time. A
-/// node that joins later and needs them refuses to start. It must not treat the log as empty.
-#[tokio::test]
-async fn log_records_are_deleted_when_no_node_needs_them() {
-    let Some(mut settings) = settings() else { return };
-    settings.log_retention = Duration::from_millis(100);
-    let kafka = open(&settings).await.unwrap();
-    let (log, outcomes) = (kafka.log(), Arc::new(AppendOutcomes::default()));
-    let (_, mut consumer) = log.consumer(0);
-    let late =
-        KafkaSettings { node: "late".into(), consumer_name: "late".into(), ..settings.clone() };
-    let deadline = Instant::now() + 3 * TIMEOUT;
-    let mut last = Instant::now();
-    let mut append_id = 0;
-    let refused = loop {
-        append_id += 1;
-        let batch = batch_of("p", &["x"], None);
-        log.append(batch, Durability::Durable, Arc::<AppendOutcomes>::clone(&outcomes), append_id);
-        let stored = outcomes.stored(append_id).await;
-        let mut end = Position::default();
-        while end <= stored {
-            end = consumer.next().await.unwrap().end;
-        }
-        consumer.commit(end, &mut Vec::new);
-        if last.elapsed() < Duration::from_secs(4) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        }
-        // `late` has its own consumer name, so it finds no commit and starts at the first record.
-        // Its startup fails once that record has been deleted. Each successful start delays the
-        // deletion for a while, which is why the attempts are spaced out.
-        let opened = open(&late).await;
-        last = Instant::now();
-        match opened {
-            Ok(kafka) => stop(kafka).await,
-            Err(error) => break error,
-        }
-        assert!(Instant::now() < deadline, "no record was deleted");
+#[test]
+fn partitions_come_from_the_setting_or_the_existing_topics_or_the_default() {
+    let Some(mut settings) = services().map(settings) else { return };
+    let mut open = |publish, queue| {
+        (settings.config.publish_partitions, settings.config.queue_partitions) = (publish, queue);
+        Kafka::open(settings.clone()).map(|kafka| (kafka.layout(), kafka.incarnation()))
     };
-    assert!(matches!(refused, StorageError::Damaged(_)), "{refused}");
-    drop((consumer, log));
-    stop(kafka).await;
-    stop(open(&settings).await.unwrap()).await;
-}
-
-/// A joining node needs records that are already scheduled for deletion.
-#[tokio::test]
-async fn log_records_are_kept_for_a_node_that_joins_before_their_deletion() {
-    let Some(mut settings) = settings() else { return };
-    settings.log_retention = Duration::from_secs(12);
-    let kafka = open(&settings).await.unwrap();
-    let (_, mut consumer) = kafka.log().consumer(0);
-    let mut members = kafka.peers().watch();
-    // Each round waits for a heartbeat, so the node has time to schedule a deletion.
-    for _ in 0..3 {
-        let end = consumer.next().await.unwrap().end;
-        consumer.commit(end, &mut Vec::new);
-        let reported =
-            members.wait_for(|members| members.get("node").unwrap().commit >= end.offset);
-        assert!(tokio::time::timeout(TIMEOUT, reported).await.is_ok());
-    }
-    // With a consumer name of its own, a node starts at the first record.
-    let from_start = |name: &str| KafkaSettings {
-        node: name.into(),
-        consumer_name: name.into(),
-        ..settings.clone()
-    };
-    let other = open(&from_start("other")).await.unwrap();
-    // Sleep until the deletion is overdue, because a skipped deletion has no event to wait for.
-    tokio::time::sleep(settings.log_retention + Duration::from_secs(1)).await;
-    let third = open(&from_start("third")).await.expect("the first record still exists");
-    drop(consumer);
-    for node in [third, other, kafka] {
-        stop(node).await;
-    }
+    let first = open(None, Some(1)).unwrap();
+    assert_eq!(first.0, Layout { publish: 12, queue: 1 });
+    assert_eq!(open(None, None).unwrap(), first);
+    let error = open(None, Some(2)).unwrap_err().to_string();
+    assert!(error.contains("tbmq.msg.all.payload --partitions 2"), "{error}");
 }
 
 /// STO-7: the error says that no Kafka broker is responding.
-#[tokio::test]
-async fn opening_storage_without_kafka_fails_with_a_clear_error() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+#[test]
+fn opening_storage_without_kafka_fails_with_a_clear_error() {
     let settings = KafkaSettings::new(KafkaConfig {
-        servers: free.to_string(),
+        servers: format!("127.0.0.1:{}", free_port()),
         command_timeout: Duration::from_millis(500),
         ..KafkaConfig::default()
     });
-    let error = open(&settings).await.unwrap_err();
+    let error = Kafka::open(settings).unwrap_err();
     assert!(error.to_string().contains("no Kafka broker is responding"), "{error}");
 }

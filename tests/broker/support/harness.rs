@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -29,9 +29,7 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
 ];
 
 /// Warnings that fail no test.
-const ALWAYS_ALLOWED: [&str; 4] = [
-    // On a fast machine, any test that fills queues in Redis can cause this.
-    "write rate is too high to replay all recent writes",
+const ALWAYS_ALLOWED: [&str; 3] = [
     // Many tests create credentials without a password.
     "can connect with any password",
     // A test sees the refusal in the CONNACK.
@@ -39,6 +37,8 @@ const ALWAYS_ALLOWED: [&str; 4] = [
     // Tests check drops with `Broker::dropped`.
     "a full queue is dropping messages",
 ];
+
+static PREFIX_HOOK: OnceLock<fn(&str)> = OnceLock::new();
 
 /// Options for starting a broker process. The process inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -55,6 +55,12 @@ pub(crate) struct Start {
 impl Start {
     pub(crate) fn new() -> Self {
         Start::default()
+    }
+
+    /// Sets the function that learns the prefix of the topics of each broker's own cluster.
+    #[allow(dead_code, reason = "only the cluster tests use it")]
+    pub(crate) fn set_prefix_hook(hook: fn(&str)) {
+        PREFIX_HOOK.get_or_init(|| hook);
     }
 
     pub(crate) fn env(mut self, name: &str, value: impl ToString) -> Self {
@@ -512,10 +518,14 @@ fn cluster_settings(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
     if !settings.is_empty() {
         let name = folder.path().file_name().expect("a folder has a name").to_string_lossy();
         let prefix = format!("{}.", name.trim_start_matches('.'));
+        PREFIX_HOOK.get().inspect(|hook| hook(&prefix));
         settings.push(("STORAGE_TYPE".into(), "cluster".into()));
         settings.push(("TB_KAFKA_PREFIX".into(), prefix.clone()));
         settings.push(("CACHE_PREFIX".into(), prefix));
         settings.push(("SECURITY_FAST_LOGIN_SECRET".into(), "k".repeat(32)));
+        // Hundreds of clusters share one Kafka, which cannot hold the default partitions for all.
+        settings.push(("TB_KAFKA_PUBLISH_PARTITIONS".into(), "2".into()));
+        settings.push(("TB_KAFKA_QUEUE_PARTITIONS".into(), "2".into()));
         if !start.default_timeouts {
             settings.extend(LONG_CLUSTER_TIMEOUTS.map(|(name, value)| (name.into(), value.into())));
         }
