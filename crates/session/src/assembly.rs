@@ -135,7 +135,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     Components {
         config: deps.config.clone(),
         loader: Loader::new(deps, &registry, &engine, &lifecycle),
-        readiness: Readiness::new(deps, &rejections),
+        readiness: Readiness::new(deps, &flow, &rejections),
         checks: ConnectionChecks::new(deps, &registry, &drain, &flow),
         log_monitor: LogMonitor::new(deps, &flow),
         clock_check: ClockCheck::new(deps, &registry, &engine),

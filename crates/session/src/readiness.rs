@@ -9,6 +9,7 @@ use sluice_storage::PublishLog;
 use tokio::time::Instant;
 
 use crate::dependencies::Dependencies;
+use crate::publish::flow::FlowControl;
 
 /// The node is not ready while the delivery delay exceeds this.
 const MAX_DELIVERY_DELAY: Duration = Duration::from_secs(10);
@@ -63,12 +64,21 @@ impl Rejections {
 /// Checks whether this node can serve more clients.
 pub(crate) struct Readiness {
     log: Arc<dyn PublishLog>,
+    flow: Arc<FlowControl>,
     rejections: Arc<Rejections>,
 }
 
 impl Readiness {
-    pub(crate) fn new(dependencies: &Dependencies, rejections: &Arc<Rejections>) -> Self {
-        Self { log: Arc::clone(&dependencies.log), rejections: Arc::clone(rejections) }
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        flow: &Arc<FlowControl>,
+        rejections: &Arc<Rejections>,
+    ) -> Self {
+        Self {
+            log: Arc::clone(&dependencies.log),
+            flow: Arc::clone(flow),
+            rejections: Arc::clone(rejections),
+        }
     }
 
     /// Returns the reason if the node is not ready.
@@ -76,7 +86,9 @@ impl Readiness {
         let (_, lag_ms) = self.log.lag();
         // The age of the oldest message that waits to be routed.
         let delivery_delay = Duration::from_millis(lag_ms);
-        if delivery_delay > MAX_DELIVERY_DELAY {
+        // A late partition affects all nodes, which must stay ready for the clients of the others.
+        let others_work = self.flow.since_last_report().is_some_and(|ago| ago < MAX_DELIVERY_DELAY);
+        if delivery_delay > MAX_DELIVERY_DELAY && !others_work {
             return Some(format!("deliveries are {} s late", delivery_delay.as_secs()));
         }
         self.rejections.problem()

@@ -283,6 +283,13 @@ impl Subscriptions {
         (handle_ids, total)
     }
 
+    /// The number of subscriptions that match a topic. A shared group counts as one.
+    pub fn count_matching(&self, topic: &str) -> u64 {
+        let (mut plain, mut groups) = (0, 0);
+        self.read().index.matches(topic, &mut |_| plain += 1, &mut |_| groups += 1);
+        plain + groups
+    }
+
     /// The number of queues in which the message will be stored, plus the number of matching shared
     /// groups. The throughput quota charges the publisher for these (QUO-2). All other copies are
     /// charged when they are sent (QUO-4).

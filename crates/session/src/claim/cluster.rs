@@ -25,8 +25,10 @@ use crate::state::registry::Locked;
 use crate::state::session::Session;
 use crate::state::tables::TableWriter;
 
-/// How often to check whether the client has disconnected from another node.
-const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often to check whether the client has disconnected from another node. The interval grows,
+/// because all clients of a failed node wait at the same time.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The [`ClaimStore`] of a cluster node.
 pub(crate) struct ClusterClaims {
@@ -82,21 +84,23 @@ impl ClaimStore for ClusterClaims {
         deadlines: Deadlines,
     ) -> BoxFuture<'a, ()> {
         let wait = async move {
-            let mut asked = None;
+            let (mut asked, mut pause) = (None, MIN_POLL_INTERVAL);
             while let Some(row) = self.directory.get(client_id)
                 && self.directory.is_connected_elsewhere(&row)
                 && !row.belongs_to_another_user(claim.owner())
             {
-                if asked != Some(row.epoch) {
+                let is_silent = self.directory.peers().is_silent(&row.node);
+                if !is_silent && asked != Some(row.epoch) {
                     let request = command_row(client_id, row.epoch, SessionCommand::HandOver);
                     asked = self.tables.put_durably(request).await.map(|_| row.epoch);
                 } else if Instant::now() >= deadlines.disconnect
                     // Until that deadline, a DISCONNECT may still be on its way to the other node.
-                    && (row.command.is_none() || self.directory.peers().is_silent(&row.node))
+                    && (row.command.is_none() || is_silent)
                 {
                     return;
                 }
-                sleep(DISCONNECT_POLL_INTERVAL).await;
+                sleep(pause).await;
+                pause = (pause * 3 / 2).min(MAX_POLL_INTERVAL);
             }
         };
         Box::pin(async move { drop(timeout_at(deadlines.hand_over, wait).await) })

@@ -94,6 +94,9 @@ impl Claims {
             Ok(result) => result,
             Err(error) => {
                 if let Some(old) = locked.session() {
+                    if let Some(conn) = &old.conn {
+                        old.inbound_state = Arc::clone(&conn.inbound_state);
+                    }
                     old.inbound_state.set_appending_epoch(old.epoch);
                     // The session survives the failed claim, so it must return messages to its
                     // shared groups again when it ends.
@@ -110,11 +113,9 @@ impl Claims {
         }
 
         if has_connection && result.resumes() {
-            let ready = self.store.prepare_resume(client_id);
-            if timeout_at(deadlines.claim, ready).await.is_err() {
-                self.complete_offline(client_id, locked, result);
-                return Err(ClaimError::Unavailable);
-            }
+            // A publish partition without a leader must not keep clients from their queues. Only
+            // QoS 0 messages depend on this wait.
+            drop(timeout_at(deadlines.claim, self.store.prepare_resume(client_id)).await);
         }
 
         Ok(self.take_previous(client_id, locked, result))

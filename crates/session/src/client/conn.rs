@@ -433,14 +433,17 @@ impl Conn {
     }
 
     /// Waits until the log has confirmed all appends or `deadline` passes, and then briefly for
-    /// their outcomes, which can depend on a dispatcher. Returns whether all have an outcome.
+    /// their outcomes, which can depend on a dispatcher. Returns whether all have an outcome. The
+    /// caller must hold the session's lock.
     pub(crate) async fn settle_appends(&self, deadline: Instant) -> bool {
         self.are_appends_awaited.store(true, Ordering::SeqCst);
         let are_complete = || !self.has_appends.load(Ordering::SeqCst);
         let are_confirmed = || are_complete() || self.oldest_append_ms.load(Ordering::Relaxed) == 0;
         drop(timeout_at(deadline, self.wait_for(|| are_confirmed().then_some(()))).await);
         let deadline = deadline.min(Instant::now() + CHECK_WAIT);
-        timeout_at(deadline, self.wait_for(|| are_complete().then_some(()))).await.is_ok()
+        drop(timeout_at(deadline, self.wait_for(|| are_complete().then_some(()))).await);
+        self.are_appends_awaited.store(false, Ordering::SeqCst);
+        are_complete()
     }
 
     #[inline]

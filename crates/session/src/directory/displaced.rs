@@ -74,7 +74,7 @@ mod tests {
         let cases: [(Change, bool, bool); 5] = [
             (|members| _ = members.end(LATER, OLD, true), true, false),
             (|members| _ = members.end(LATER, OLD, false), false, false),
-            (|members| _ = members.join(LATER, "old", RunId::new(3)), true, false),
+            (|members| members.join(LATER, "old", RunId::new(3)), true, false),
             (|members| _ = members.set_read_to(OLD, LogOffset::new(19)), false, true),
             (|members| _ = members.set_read_to(OLD, LogOffset::new(20)), false, false),
         ];

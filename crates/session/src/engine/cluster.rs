@@ -164,6 +164,10 @@ impl Engine for Cluster {
         self.store_end(client_id, session.epoch);
     }
 
+    fn delete_replaced(&self, _: &ClientId, _: &Session) {
+        // The observer and the dispatchers do this when they read the claim.
+    }
+
     fn session_deletion(&self, client_id: &ClientId, epoch: Epoch) -> Row {
         end_row(client_id, epoch)
     }

@@ -98,6 +98,9 @@ pub(crate) trait Engine: Send + Sync {
     /// Deletes everything that belongs to a session: subscriptions, queue, QoS 2 exchanges, row.
     fn end(&self, client_id: &ClientId, session: &Session);
 
+    /// Deletes the subscriptions, queue and QoS 2 exchanges of a session that a claim has ended.
+    fn delete_replaced(&self, client_id: &ClientId, session: &Session);
+
     /// Returns the row that deletes the session with this epoch.
     fn session_deletion(&self, client_id: &ClientId, epoch: Epoch) -> Row;
 

@@ -8,9 +8,7 @@ use bytes::Bytes;
 use sluice_delivery::{SessionHandle, SessionHandles, SessionSnapshot};
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{SubscriptionRow, Subscriptions};
-use sluice_storage::{
-    Incarnation, Position, QueueKey, QueueLifecycle, Row, Table, TableObserver, TableStore,
-};
+use sluice_storage::{Position, QueueKey, QueueLifecycle, Row, Table, TableObserver, TableStore};
 
 use crate::client::conn::EndReason;
 use crate::dependencies::Dependencies;
@@ -79,7 +77,7 @@ impl RowObserver {
         let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
         if let Some(old) = before.as_ref().filter(|_| !resumed) {
             match is_local {
-                true => self.discard_subscriptions(client_id, &handle, old.incarnation),
+                true => self.discard(client_id, &handle, old),
                 false => self.subscriptions.remove_all(handle.id()),
             }
         }
@@ -133,27 +131,22 @@ impl RowObserver {
         let is_local = self.directory.owns(client_id, &old);
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
             match is_local {
-                true => self.discard_subscriptions(client_id, &handle, old.incarnation),
+                true => self.discard(client_id, &handle, &old),
                 false => self.subscriptions.remove_all(handle.id()),
             }
             handle.set(SessionSnapshot::default());
             self.session_handles.remove(&handle);
         }
-        if is_local {
-            let queue = QueueKey::of(client_id, old.is_application());
-            self.queues.remove(&queue, old.incarnation);
-        }
         self.directory.add_work(|work| work.clients.insert(client_id.clone()));
     }
 
-    /// Removes the subscriptions of an ended session. The task in `claim::ownership` deletes their
-    /// rows.
-    fn discard_subscriptions(
-        &self,
-        client_id: &ClientId,
-        handle: &SessionHandle,
-        incarnation: Incarnation,
-    ) {
+    /// Removes the queue and the subscriptions of an ended session. The task in `claim::ownership`
+    /// deletes the rows of the subscriptions.
+    fn discard(&self, client_id: &ClientId, handle: &SessionHandle, ended: &SessionRow) {
+        let incarnation = ended.incarnation;
+        if ended.has_queue() {
+            self.queues.remove(&QueueKey::of(client_id, ended.is_application()), incarnation);
+        }
         let filters = self.subscriptions.filters(handle.id());
         self.subscriptions.remove_all(handle.id());
         let deletion =

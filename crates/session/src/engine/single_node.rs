@@ -234,6 +234,10 @@ impl Engine for SingleNode {
         }
     }
 
+    fn delete_replaced(&self, client_id: &ClientId, session: &Session) {
+        self.data.delete(client_id, session);
+    }
+
     fn session_deletion(&self, client_id: &ClientId, _: Epoch) -> Row {
         tombstone(client_id)
     }

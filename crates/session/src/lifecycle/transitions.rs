@@ -31,7 +31,6 @@ use crate::drain::Drain;
 use crate::engine::Engine;
 use crate::publish::inbound::Inbound;
 use crate::row::format::SessionRow;
-use crate::state::data::SessionData;
 use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
 use crate::state::session::Session;
@@ -47,7 +46,6 @@ pub(crate) struct Lifecycle {
     wills: Option<Arc<Wills>>,
     events: Arc<Events>,
     drain: Arc<Drain>,
-    data: SessionData,
     session_handles: Arc<SessionHandles>,
     timers: Timers,
 }
@@ -71,7 +69,6 @@ impl Lifecycle {
             wills,
             events: Arc::clone(events),
             drain: Arc::clone(drain),
-            data: SessionData::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
             timers: Timers::default(),
         })
@@ -382,7 +379,7 @@ impl Lifecycle {
             metrics::LAST_WILL_CLIENTS.dec();
         }
         if !resumes {
-            self.data.delete(client_id, &old);
+            self.engine.delete_replaced(client_id, &old);
         }
     }
 

@@ -177,15 +177,6 @@ impl AckWindow {
         self.inner.lock().oldest_unconfirmed()
     }
 
-    /// Exempts a stored append from the append timeout. Such an append waits for its checks, which
-    /// can depend on a dispatcher. A stall must pause publishers (IN-8), not disconnect them.
-    pub(super) fn stop_timeout(&self, append_id: u64) {
-        let mut inner = self.inner.lock();
-        let Some(pending) = inner.get_mut(append_id) else { return };
-        pending.is_awaiting_reader = true;
-        self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
-    }
-
     /// Sends the acknowledgements of all completed appends at the front, in order and under one
     /// lock of the outbox.
     fn send_completed(&self, inner: &mut Inner) {
@@ -279,6 +270,15 @@ impl AckWindow {
 }
 
 impl AppendCallback for AckWindow {
+    /// Exempts a stored append from the append timeout. Such an append waits for its checks, which
+    /// can depend on a dispatcher. A stall must pause publishers (IN-8), not disconnect them.
+    fn on_awaiting_read_back(&self, append_id: u64) {
+        let mut inner = self.inner.lock();
+        let Some(pending) = inner.get_mut(append_id) else { return };
+        pending.is_awaiting_reader = true;
+        self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
+    }
+
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         let Some(first) = inner.pending.front().map(|pending| pending.append_id) else { return };

@@ -18,7 +18,7 @@ const ACTIVITY_PERIOD: Duration = Duration::from_secs(2);
 const LIGHT_COST: f64 = 8.0;
 /// This many bytes of a batch cost as much as one copy.
 const BYTES_PER_COPY: usize = 1024;
-/// The copies per message that a permit must cover until a dispatcher reports the real number.
+/// The copies per message that a permit covers at least, until a dispatcher reports the number.
 const ASSUMED_FAN_OUT: u64 = 16;
 
 #[derive(Clone, Copy, Debug)]
@@ -47,8 +47,16 @@ struct Feedback {
     ticket_returned: Notify,
 }
 
+impl Feedback {
+    /// One connection gets half of the limit, so that it cannot close the gate on its own.
+    fn has_used_its_share(&self, gate: &Gate) -> bool {
+        self.unrouted.load(Ordering::Relaxed) >= gate.limit() / 2
+    }
+}
+
 /// Admits one batch. It is kept until the batch is routed, or has failed.
 pub(super) struct Ticket {
+    gate: Arc<Gate>,
     feedback: Arc<Feedback>,
     size: BatchSize,
     cost: u64,
@@ -62,6 +70,7 @@ impl Ticket {
     }
 
     pub(super) fn routed(mut self, copies: u64) {
+        self.gate.note_report();
         let fan_out = copies.div_ceil(self.size.messages.max(1) as u64).max(1);
         // The estimate falls slowly, because a client may alternate between topics.
         let earlier = self.feedback.fan_out.load(Ordering::Relaxed);
@@ -75,7 +84,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         self.feedback.unrouted.fetch_sub(self.cost, Ordering::Relaxed);
-        self.feedback.ticket_returned.notify_one();
+        self.feedback.ticket_returned.notify_waiters();
     }
 }
 
@@ -84,6 +93,8 @@ pub(super) struct Admission {
     gate: Arc<Gate>,
     feedback: Arc<Feedback>,
     activity: RecentCost,
+    /// The recipients of the first message, as this node has counted them.
+    first_fan_out: Option<u64>,
     /// How much more may skip the wait when a newer connection takes over.
     takeover_allowance: BatchSize,
 }
@@ -94,11 +105,18 @@ impl Admission {
             gate: Arc::clone(gate),
             feedback: Arc::default(),
             activity: RecentCost::new(ACTIVITY_PERIOD),
+            first_fan_out: None,
             takeover_allowance: BatchSize {
                 messages: config.read_ahead_messages,
                 bytes: config.read_ahead_bytes,
             },
         }
+    }
+
+    /// Calls `count` for the connection's first message. A client that connects for each message
+    /// would otherwise always be light.
+    pub(super) fn estimate_fan_out(&mut self, count: impl FnOnce() -> u64) {
+        self.first_fan_out.get_or_insert_with(|| count().max(1));
     }
 
     /// Whether a batch must not get more messages.
@@ -111,7 +129,7 @@ impl Admission {
         if !is_late && self.activity_with(size).get() <= LIGHT_COST {
             return Some(self.ticket(size, None));
         }
-        if self.has_used_its_share() {
+        if self.feedback.has_used_its_share(&self.gate) {
             return None;
         }
         let permit = self.gate.try_acquire(self.cost(size))?;
@@ -126,9 +144,7 @@ impl Admission {
         takeover: impl Future<Output = ()>,
     ) -> Ticket {
         let in_turn = async {
-            while self.has_used_its_share() {
-                self.feedback.ticket_returned.notified().await;
-            }
+            self.wait_for_share().await;
             self.gate.acquire(self.cost(size), self.activity_with(size)).await
         };
         let out_of_turn = async {
@@ -150,9 +166,24 @@ impl Admission {
         self.ticket(size, Some(permit))
     }
 
-    /// One connection gets half of the limit, so that it cannot close the gate on its own.
-    fn has_used_its_share(&self) -> bool {
-        self.feedback.unrouted.load(Ordering::Relaxed) >= self.gate.limit() / 2
+    /// Admits a batch that cannot wait. Its publisher calls [`Self::wait_for_share`] beforehand.
+    pub(super) fn admit_now(&mut self, size: BatchSize) -> Ticket {
+        let permit = self.gate.try_acquire_reserve(self.cost(size));
+        self.ticket(size, permit)
+    }
+
+    /// Waits while too many of this publisher's own batches are unrouted. Cancel safe: yes.
+    pub(super) fn wait_for_share(&self) -> impl Future<Output = ()> + use<> {
+        let (feedback, gate) = (Arc::clone(&self.feedback), Arc::clone(&self.gate));
+        async move {
+            loop {
+                let returned = feedback.ticket_returned.notified();
+                if !feedback.has_used_its_share(&gate) {
+                    return;
+                }
+                returned.await;
+            }
+        }
     }
 
     fn fan_out(&self) -> Option<u64> {
@@ -160,18 +191,24 @@ impl Admission {
     }
 
     fn cost(&self, size: BatchSize) -> u64 {
-        size.cost(self.fan_out().unwrap_or(ASSUMED_FAN_OUT))
+        size.cost(self.fan_out().unwrap_or(ASSUMED_FAN_OUT.max(self.first_fan_out.unwrap_or(0))))
     }
 
     fn activity_with(&self, size: BatchSize) -> RecentCost {
-        self.activity.plus(size.cost(self.fan_out().unwrap_or(1)))
+        self.activity.plus(size.cost(self.fan_out().or(self.first_fan_out).unwrap_or(1)))
     }
 
     fn ticket(&mut self, size: BatchSize, permit: Option<Permit>) -> Ticket {
         self.activity = self.activity_with(size);
         let cost = self.cost(size);
         self.feedback.unrouted.fetch_add(cost, Ordering::Relaxed);
-        Ticket { feedback: Arc::clone(&self.feedback), size, cost, permit }
+        Ticket {
+            gate: Arc::clone(&self.gate),
+            feedback: Arc::clone(&self.feedback),
+            size,
+            cost,
+            permit,
+        }
     }
 }
 
@@ -212,6 +249,10 @@ mod tests {
         }
         assert!(sensor.try_admit(batch(1), false).is_none());
         assert!(sensor.is_full(batch(11)));
+
+        let mut newcomer = client(&gate);
+        newcomer.estimate_fan_out(|| 100);
+        assert!(newcomer.try_admit(batch(1), false).is_none());
     }
 
     #[tokio::test(start_paused = true)]

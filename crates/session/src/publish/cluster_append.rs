@@ -5,30 +5,29 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_storage::{AppendCallback, AppendOutcome};
 
-use super::ack_window::AckWindow;
 use super::admission::Ticket;
 
 pub(super) struct ClusterAppend {
     /// `None` after the outcome, so that slow routing does not keep a closed connection in memory.
-    window: Mutex<Option<Arc<AckWindow>>>,
+    publisher: Mutex<Option<Arc<dyn AppendCallback>>>,
     ticket: Mutex<Option<Ticket>>,
 }
 
 impl ClusterAppend {
-    pub(super) fn new(window: &Arc<AckWindow>, ticket: Ticket) -> Self {
-        Self { window: Mutex::new(Some(Arc::clone(window))), ticket: Mutex::new(Some(ticket)) }
+    pub(super) fn new(publisher: Arc<dyn AppendCallback>, ticket: Ticket) -> Self {
+        Self { publisher: Mutex::new(Some(publisher)), ticket: Mutex::new(Some(ticket)) }
     }
 }
 
 impl AppendCallback for ClusterAppend {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
-        let Some(window) = self.window.lock().take() else { return };
-        window.on_complete(append_id, outcome);
+        let Some(publisher) = self.publisher.lock().take() else { return };
+        publisher.on_complete(append_id, outcome);
     }
 
     fn on_awaiting_read_back(&self, append_id: u64) {
-        let Some(window) = self.window.lock().clone() else { return };
-        window.stop_timeout(append_id);
+        let Some(publisher) = self.publisher.lock().clone() else { return };
+        publisher.on_awaiting_read_back(append_id);
     }
 
     fn waits_for_routing(&self) -> bool {

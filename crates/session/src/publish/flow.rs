@@ -15,6 +15,8 @@ use crate::dependencies::Dependencies;
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// In a cluster, the gate reacts first.
 const CLUSTER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The age at which a cluster's routing is late, unless the configured limit is lower.
+const CLUSTER_MAX_AGE: Duration = Duration::from_secs(2);
 
 static PAUSED_THROTTLE: Throttle = Throttle::per_minute();
 static RESUMED_THROTTLE: Throttle = Throttle::per_minute();
@@ -50,6 +52,11 @@ impl FlowControl {
 
     pub(super) fn gate(&self) -> Option<&Arc<Gate>> {
         self.gate.as_ref()
+    }
+
+    /// In a cluster: how long ago a dispatcher last reported a batch of this node as routed.
+    pub(crate) fn since_last_report(&self) -> Option<Duration> {
+        self.gate.as_deref().map(Gate::since_last_report)
     }
 
     pub(super) fn is_late(&self) -> bool {
@@ -104,6 +111,7 @@ impl LogMonitor {
     pub(crate) async fn run(self: Arc<Self>) {
         let has_gate = self.flow.gate.is_some();
         let interval = if has_gate { CLUSTER_CHECK_INTERVAL } else { LOG_CHECK_INTERVAL };
+        let max_age = if has_gate { self.max_age.min(CLUSTER_MAX_AGE) } else { self.max_age };
         let mut last_problem = None;
         loop {
             tokio::time::sleep(interval).await;
@@ -113,7 +121,7 @@ impl LogMonitor {
             let (bytes, age_ms) = self.log.lag();
             metrics::LOG_LAG_BYTES.set(bytes as i64);
             metrics::LOG_LAG_MS.set(age_ms as i64);
-            let is_late = u128::from(age_ms) > self.max_age.as_millis();
+            let is_late = u128::from(age_ms) > max_age.as_millis();
             self.flow.late.store(is_late, Ordering::Relaxed);
             // In a cluster, one late partition must not stop the publishers of all others.
             let is_lagging = bytes > self.max_bytes || (is_late && !has_gate);

@@ -59,6 +59,7 @@ struct GateState {
     /// The cost of all `permits`.
     unrouted: u64,
     routed: RecentCost,
+    last_report: Instant,
     /// At most one for each connection. The number makes the key unique.
     waiting: BTreeMap<(Instant, u64), Waiter>,
     last_number: u64,
@@ -119,6 +120,7 @@ impl Gate {
             permits: BTreeMap::new(),
             unrouted: 0,
             routed: RecentCost::new(TARGET_LAG),
+            last_report: Instant::now(),
             waiting: BTreeMap::new(),
             last_number: 0,
         })))
@@ -126,6 +128,15 @@ impl Gate {
 
     pub(super) fn limit(&self) -> u64 {
         self.0.lock().limit()
+    }
+
+    /// Records that a batch was routed, with or without a permit.
+    pub(super) fn note_report(&self) {
+        self.0.lock().last_report = Instant::now();
+    }
+
+    pub(super) fn since_last_report(&self) -> Duration {
+        self.0.lock().last_report.elapsed()
     }
 
     pub(super) fn try_acquire(self: &Arc<Self>, cost: u64) -> Option<Permit> {

@@ -269,6 +269,9 @@ impl Inbound {
             return self.reject(topic, publish, ReasonCode::QuotaExceeded);
         }
         self.current().charge = self.current().charge.and(charge);
+        if let Some(admission) = &mut self.admission {
+            admission.estimate_fan_out(|| self.shared.subscriptions.count_matching(topic));
+        }
         self.add_to_batch(topic, publish, exchange);
         Ok(PublishResult::Done)
     }
@@ -611,7 +614,7 @@ impl Inbound {
             if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
         let retained = std::mem::take(&mut current.retained);
         let callback: Arc<dyn AppendCallback> = match current.ticket.take() {
-            Some(ticket) => Arc::new(ClusterAppend::new(&self.window, ticket)),
+            Some(ticket) => Arc::new(ClusterAppend::new(Arc::clone(&self.window) as _, ticket)),
             None => Arc::clone(&self.window) as _,
         };
         // The `AckWindow` holds back the acknowledgements until this append completes.

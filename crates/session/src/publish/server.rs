@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, QoS, check_topic_name, is_reserved};
 use sluice_routing::{RateLimits, RetainedTable, Subscriptions};
 use sluice_storage::{
@@ -12,6 +13,8 @@ use sluice_storage::{
 };
 use sluice_telemetry::{Direction, DropReason, clock, metrics};
 
+use super::admission::{Admission, BatchSize};
+use super::cluster_append::ClusterAppend;
 use super::flow::FlowControl;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
@@ -69,6 +72,8 @@ impl AppendCallback for ReleaseOnFailure {
 pub struct ServerPublisher {
     config: Config,
     flow: Arc<FlowControl>,
+    /// In a cluster, all these messages share one connection's part of the gate.
+    admission: Option<Mutex<Admission>>,
     log: Arc<dyn PublishLog>,
     tables: Arc<dyn TableStore>,
     retained: Arc<RetainedTable>,
@@ -81,6 +86,9 @@ impl ServerPublisher {
         Arc::new(Self {
             config: dependencies.config.clone(),
             flow: Arc::clone(flow),
+            admission: flow
+                .gate()
+                .map(|gate| Mutex::new(Admission::new(gate, &dependencies.config))),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),
@@ -172,10 +180,26 @@ impl ServerPublisher {
         })
     }
 
-    /// Waits while the dispatcher lags behind the log. Does not wait at the gate of a cluster,
-    /// because a remote broker may drop messages while its bridge is paused. Cancel safe: yes.
+    /// Waits while routing lags behind the log. In a cluster, this does not wait for the turns of
+    /// clients, because a remote broker may drop messages while its bridge is paused. Cancel safe:
+    /// yes.
     pub async fn wait_for_routing(&self) {
         self.flow.wait_for_routing().await;
+        if let Some(admission) = &self.admission {
+            let has_share = admission.lock().wait_for_share();
+            has_share.await;
+        }
+    }
+
+    /// In a cluster, makes the gate count the batch until it is routed.
+    fn admitted(
+        &self,
+        batch: &Batch,
+        callback: Arc<dyn AppendCallback>,
+    ) -> Arc<dyn AppendCallback> {
+        let Some(admission) = &self.admission else { return callback };
+        let size = BatchSize { messages: batch.len(), bytes: batch.body().len() };
+        Arc::new(ClusterAppend::new(callback, admission.lock().admit_now(size)))
     }
 
     /// Charges a Will, or a message from an administrator or an integration, to the throughput
@@ -209,12 +233,14 @@ impl ServerPublisher {
         let mut appends = vec![pending];
         let batch = Arc::clone(batch);
         if !is_retained {
+            let callback = self.admitted(&batch, callback);
             self.log.append(batch, Durability::Durable, callback, 0);
             return appends;
         }
         if let Some(log) = self.log.retaining() {
             let retained_indices = [0];
-            log.append_and_retain(batch, &retained_indices, wrap_row_callback(callback), 0);
+            let callback = self.admitted(&batch, wrap_row_callback(callback));
+            log.append_and_retain(batch, &retained_indices, callback, 0);
             return appends;
         }
         let rows = retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), 0));

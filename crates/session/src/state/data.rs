@@ -7,20 +7,19 @@ use sluice_delivery::SessionHandles;
 use sluice_mqtt::ClientId;
 use sluice_routing::Subscriptions;
 use sluice_storage::{
-    BatchBuilder, Durability, LocalLog, Publisher, QueueLifecycle, WarnOnFailure,
+    BatchBuilder, Durability, PublishLog, Publisher, QueueLifecycle, WarnOnFailure,
 };
 use sluice_telemetry::clock;
 
 use super::session::Session;
 use crate::dependencies::Dependencies;
 
-/// Deletes the data of a session outside the registry.
+/// Deletes the data of a session outside the registry, on a single node.
 pub(crate) struct SessionData {
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     queues: Arc<dyn QueueLifecycle>,
-    /// `None` in a cluster, whose dispatchers learn from its row that a session has ended.
-    log: Option<Arc<dyn LocalLog>>,
+    log: Arc<dyn PublishLog>,
 }
 
 impl SessionData {
@@ -29,7 +28,7 @@ impl SessionData {
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             queues: Arc::clone(&dependencies.queues.session) as _,
-            log: dependencies.router.local().map(|local| Arc::clone(&local.log)),
+            log: Arc::clone(&dependencies.log),
         }
     }
 
@@ -47,7 +46,6 @@ impl SessionData {
     /// for each open exchange, so that the dispatcher forgets the exchange only after it has
     /// handled its message.
     fn close_exchanges(&self, client_id: &ClientId, session: &Session) {
-        let Some(log) = &self.log else { return };
         let open = session.inbound_state.exchanges().ids();
         if open.is_empty() {
             return;
@@ -58,6 +56,6 @@ impl SessionData {
         let mut batch = BatchBuilder::new(Arc::new(publisher), clock::wall_ms());
         open.into_iter().for_each(|id| batch.push_release(id));
         let callback = Arc::new(WarnOnFailure("the end of a session's QoS 2 exchanges"));
-        log.append(batch.finish(), Durability::Unsynced, callback, 0);
+        self.log.append(batch.finish(), Durability::Unsynced, callback, 0);
     }
 }

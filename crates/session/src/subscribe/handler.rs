@@ -16,6 +16,7 @@ use sluice_routing::{
 };
 use sluice_storage::{Durability, NodeId, Position, Row, Table};
 use sluice_telemetry::metrics;
+use tokio::time::Instant;
 
 use super::pipelined::SubscriptionChange;
 use super::retained_replay::Replayer;
@@ -77,6 +78,8 @@ pub(crate) struct Subscribing {
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     group_quota: Arc<GroupQuota>,
+    /// Messages and table rows have no common order, as in a cluster.
+    has_separate_logs: bool,
 }
 
 impl Subscribing {
@@ -98,6 +101,7 @@ impl Subscribing {
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             group_quota: Arc::clone(&dependencies.group_quota),
+            has_separate_logs: dependencies.router.local().is_none(),
         })
     }
 
@@ -123,12 +127,16 @@ impl SubscribeHandler<'_> {
 
     /// Locks the session while its subscriptions change. A row from this connection therefore
     /// cannot follow the claim of a newer connection to this node, and the session cannot end while
-    /// a row is being stored. The lock is held no longer than the timeout of one append.
+    /// a row is being stored. Every wait under the lock has a timeout.
     async fn lock(&self, changes_groups: bool) -> Result<Locked<'_>, EndReason> {
         if changes_groups {
             self.conn.attached().await?;
         }
         let locked = self.shared.registry.lock(self.client_id()).await;
+        if self.shared.has_separate_logs {
+            // The change must not overtake the messages that the client has sent before it.
+            self.conn.settle_appends(Instant::now() + self.shared.config.append_timeout).await;
+        }
         if locked.is_current(self.conn) { Ok(locked) } else { Err(EndReason::TakenOver) }
     }
 

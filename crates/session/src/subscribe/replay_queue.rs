@@ -25,6 +25,8 @@ const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 /// check, up to [`MAX_POLL_INTERVAL`].
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
+/// In a cluster, each check is a record in the queue log, so the interval grows further.
+const MAX_CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause before copies that could not be stored are appended again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -97,23 +99,26 @@ impl QueueFiller {
         let (queue, limit) = (self.queue(), self.shared.refill_limit);
         let mut pause = POLL_INTERVAL;
         loop {
-            let depth = match self.shared.router {
-                Router::Local(_) => self.shared.queues.depth(&queue),
+            let (depth, max_pause) = match self.shared.router {
+                Router::Local(_) => (self.shared.queues.depth(&queue), MAX_POLL_INTERVAL),
                 Router::Cluster(_) => {
                     let summary = self.shared.queues.summary(&queue, self.conn.incarnation).await;
-                    summary.map_or(u64::MAX, |summary| summary.messages)
+                    (
+                        summary.map_or(u64::MAX, |summary| summary.messages),
+                        MAX_CLUSTER_POLL_INTERVAL,
+                    )
                 }
             };
             // Prefer to wait until at most half of `limit` is used, so that many messages fit at
             // once. The queue of a busy client may never get that short, so accept any free space
-            // once the poll interval has reached its maximum.
-            if depth <= limit / 2 || (depth < limit && pause == MAX_POLL_INTERVAL) {
+            // once the poll interval has reached `MAX_POLL_INTERVAL`.
+            if depth <= limit / 2 || (depth < limit && pause >= MAX_POLL_INTERVAL) {
                 self.free_copies = (limit - depth) as usize;
                 self.free_bytes = MAX_IN_FLIGHT_BYTES;
                 return;
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_POLL_INTERVAL);
+            pause = (pause * 2).min(max_pause);
         }
     }
 

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use sluice_cluster_services::memory::Traffic;
-use sluice_mqtt::ReasonCode;
-use tokio::time::{Instant, sleep};
+use sluice_mqtt::{QoS, ReasonCode};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster_support::{Cluster, ClusterNode, QUIET_PERIOD};
 use super::support::*;
+use crate::ServerMessage;
 use crate::testing::{Node, config};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -77,8 +78,7 @@ async fn a_move_lets_a_waiting_publisher_reach_its_disconnect() {
     }
 }
 
-/// MQTT-3.14.4-3: this takes longer than `mqtt.connect.disconnect-wait-ms`. The dispatcher would
-/// ignore the retained message if it followed the end of its connection.
+/// MQTT-3.14.4-3: this takes longer than `mqtt.connect.disconnect-wait-ms`.
 #[tokio::test(start_paused = true)]
 async fn a_claim_waits_while_the_old_node_stores_the_last_messages() {
     let mut nodes = Nodes::start().await;
@@ -92,6 +92,41 @@ async fn a_claim_waits_while_the_old_node_stores_the_last_messages() {
     };
     let _moved = tokio::join!(nodes.new.connect_with(4, WITH_WILL), recover);
     nodes.expect_only(0..1).await;
+}
+
+/// MQTT-3.3.1-9: otherwise, the message would arrive live, without RETAIN.
+#[tokio::test(start_paused = true)]
+async fn a_subscription_follows_the_earlier_messages_of_its_client() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.old.connect(4, b'c').await;
+    nodes.worker.1.block(&[Traffic::LogReads]);
+    client.send(PUBLISH_QOS0 | RETAIN, &[0, 1, b't', 0]).await;
+    let recover = async {
+        sleep(SECOND / 4).await;
+        nodes.worker.1.block(&[]);
+    };
+    tokio::join!(client.subscribe(), recover);
+    client.expect(PUBLISH_QOS0 | RETAIN).await;
+}
+
+/// IN-8
+#[tokio::test(start_paused = true)]
+async fn a_bridge_waits_while_its_messages_are_not_routed() {
+    let nodes = Nodes::start().await;
+    let publisher = nodes.old.sessions.publisher();
+    nodes.worker.1.block(&[Traffic::LogReads]);
+    let message = ServerMessage {
+        topic: "u".into(),
+        payload: vec![0; 3 << 20],
+        qos: QoS::AtLeastOnce,
+        retain: false,
+        expiry_s: None,
+        properties: Vec::new(),
+    };
+    publisher.publish(message).await.expect("the message is stored");
+    assert!(timeout(SECOND, publisher.wait_for_routing()).await.is_err());
+    nodes.worker.1.block(&[]);
+    assert!(timeout(SECOND, publisher.wait_for_routing()).await.is_ok());
 }
 
 /// WIL-1
