@@ -129,7 +129,7 @@ services:
     restart: unless-stopped
     logging: *logging
     mem_limit: 2g
-    # Redis stores acknowledged messages, so it must not evict them, and needs an append-only file.
+    # Redis caches queued messages. The append-only file keeps the event history and the audit log.
     command: redis-server --appendonly yes --appendfsync everysec --maxmemory 1gb --maxmemory-policy noeviction
     volumes: ["redis:/data"]
     healthcheck:

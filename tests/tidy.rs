@@ -47,8 +47,22 @@ fn every_file_is_part_of_the_program() {
 #[test]
 fn modules_have_no_import_cycles() {
     let files = rust_files(&CODE);
-    let crates =
-        ["admin", "events", "listener", "routing", "server", "session", "storage", "topic-index"];
+    let crates = [
+        "admin",
+        "cluster",
+        "cluster-control",
+        "cluster-queues",
+        "cluster-routing",
+        "cluster-services",
+        "conversion",
+        "events",
+        "listener",
+        "routing",
+        "server",
+        "session",
+        "storage",
+        "topic-index",
+    ];
     let roots = crates.iter().map(|name| format!("crates/{name}/src")).chain(["src".to_owned()]);
     assert_none(roots.flat_map(|root| imports::cycles(&files, &root)).collect());
 }

@@ -84,7 +84,7 @@ impl Layout {
             Topic::Control | Topic::Retained => 1,
             Topic::Publish => self.publish,
             Topic::Queue | Topic::Payload => self.queue,
-            Topic::Downlink => self.publish.max(self.queue),
+            Topic::Downlink => self.publish + self.queue,
             Topic::Checkpoint => 1 + self.queue + self.publish,
         }
     }
