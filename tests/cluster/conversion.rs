@@ -1,12 +1,15 @@
 //! STO-14: a cluster converts the data that earlier releases have stored in Kafka and Redis.
 //!
 //! `tests/data/stored` has recordings of a stopped and of a killed cluster. To record another
-//! release, run the test `record_a_release` with `--ignored`. Set `SLUICE_TESTS_RELEASE` to its
-//! name, and `SLUICE_TESTS_PROGRAM` to its binary. `tests/run upgrade` uses a running old cluster.
+//! release, run this module with the variables that `tests/broker/stored_data.rs` describes.
+//!
+//! CI leaves out the module `slow`, which `tests/run conversion` includes. `tests/run upgrade`
+//! converts a cluster that is running.
 
 mod check;
 mod fill;
 mod recording;
+mod slow;
 
 use std::fs;
 use std::io::{Read, Write};
@@ -89,36 +92,22 @@ fn three_nodes_convert(release: &str, end: End) {
     assert_eq!(nodes.iter().filter(|node| node.log().contains(CONVERTED)).count(), 1);
 }
 
-#[test]
-#[ignore = "writes to tests/data/stored"]
-fn record_a_release() {
-    let variable = |name| std::env::var(name).expect(name);
-    let (release, program) = (variable("SLUICE_TESTS_RELEASE"), variable("SLUICE_TESTS_PROGRAM"));
+/// Records a release, if that is requested, and returns its name.
+fn record_on_request() -> Option<String> {
+    std::env::var_os("SLUICE_TESTS_WRITE_DATA")?;
+    let variable = |name| std::env::var(name).ok();
+    let (release, program) = (variable("SLUICE_TESTS_RELEASE")?, variable("SLUICE_TESTS_PROGRAM")?);
     for end in [End::Stopped, End::Killed] {
         let path = file(&release, end);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fill::record(&Site::new(services().unwrap()), program.as_ref(), end).write(&path);
+        fill::record(&Site::new(services()?), program.as_ref(), end).write(&path);
     }
+    Some(release)
 }
 
 #[test]
-fn a_stopped_cluster_of_e96d0f33_is_converted() {
-    three_nodes_convert("e96d0f33", End::Stopped);
-}
-
-#[test]
-fn a_killed_cluster_of_e96d0f33_is_converted() {
-    three_nodes_convert("e96d0f33", End::Killed);
-}
-
-#[test]
-fn a_stopped_cluster_of_79f6490a_is_converted() {
-    three_nodes_convert("79f6490a", End::Stopped);
-}
-
-#[test]
-fn a_killed_cluster_of_79f6490a_is_converted() {
-    three_nodes_convert("79f6490a", End::Killed);
+fn three_nodes_that_start_at_once_convert_a_killed_cluster() {
+    three_nodes_convert(record_on_request().as_deref().unwrap_or("e96d0f33"), End::Killed);
 }
 
 /// Each attempt finds what all earlier ones have left behind.
@@ -142,23 +131,8 @@ fn abort_at_each_step(release: &str) {
 }
 
 #[test]
-fn the_converter_of_e96d0f33_can_be_killed_at_each_step() {
-    abort_at_each_step("e96d0f33");
-}
-
-#[test]
-fn the_converter_of_79f6490a_can_be_killed_at_each_step() {
+fn the_converter_can_be_killed_at_each_step() {
     abort_at_each_step("79f6490a");
-}
-
-/// The first converter dies inside the transaction of the switch.
-#[test]
-fn other_nodes_take_over_from_a_dead_converter() {
-    let Some((site, _)) = load("79f6490a", End::Killed) else { return };
-    let trigger = NamedTempFile::new().unwrap();
-    let point = format!("rows.sent:1:{}", trigger.path().display());
-    assert!(node(&site, "dead").env("SLUICE_FAIL_POINT", point).try_start().is_err());
-    check(&start_together(&site));
 }
 
 #[test]
@@ -172,8 +146,11 @@ fn converted_queues_survive_a_crash_and_the_loss_of_redis() {
 }
 
 #[test]
-fn damaged_data_stops_the_conversion_before_it_changes_anything() {
-    let Some((site, _)) = load("79f6490a", End::Stopped) else { return };
+fn data_that_is_damaged_or_too_large_is_left_unchanged() {
+    const LIMIT: &str = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT_BYTES";
+    let Some((site, _)) = load("e96d0f33", End::Stopped) else { return };
+    let refused = node(&site, "a").env(LIMIT, 50).try_start();
+    assert!(refused.is_err_and(|(_, log)| log.contains(&format!("raise {LIMIT}"))));
     let (intact, list) = (site.keys(), old_keys(&site, "l").remove(0));
     () = site.redis().lset(&list, 0, "damaged").unwrap();
     let damaged = site.keys();
@@ -183,6 +160,22 @@ fn damaged_data_stops_the_conversion_before_it_changes_anything() {
     assert!(!is_sealed(&site) && site.keys() == damaged);
     site.restore(&intact);
     check(&[node(&site, "a").start()]);
+}
+
+/// The commits of this recording are within the last five records.
+#[test]
+fn a_log_that_ends_before_the_commits_is_reported_and_converted() {
+    const LOST: &str = "Kafka has lost the newest log records";
+    let Some(site) = services().map(Site::new) else { return };
+    let mut recording = Recording::read(&file("e96d0f33", End::Stopped));
+    recording.remove_last_log_records(7);
+    site.load(&recording);
+    let node = node(&site, "a").allow_log(LOST).start();
+    assert!(node.log().contains(LOST));
+    let mut scattered = Client::connect(&node, &fill::session("scattered"));
+    for payload in ["first", "round 0", "round 1", "round 2"] {
+        assert_eq!(scattered.recv_and_ack().payload(), payload);
+    }
 }
 
 /// The response of a starting node, or an empty text.

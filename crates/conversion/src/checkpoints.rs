@@ -8,14 +8,17 @@ use sluice_cluster_control::{Checkpoint, FirstState};
 use sluice_cluster_queues::{Import, PayloadId};
 use sluice_cluster_routing::DispatcherState;
 use sluice_cluster_services::{Layout, LogWriter, Logs, Topic, Written, write};
-use sluice_storage::{BoxFuture, LogOffset, MessageRef, QueueKey, QueuedMessage, StorageError};
+use sluice_storage::{
+    Batch, BoxFuture, LogOffset, MessageRef, QueueKey, QueuedMessage, StorageError,
+};
 use sluice_telemetry::fail_point;
 
 use crate::history::History;
 
 const MAX_PENDING_BYTES: usize = 8 << 20;
 const MAX_PENDING_RECORDS: usize = 8192;
-/// The low bits of a payload's number count the payloads, and the others name the attempt.
+/// The low bits of a payload's number count the payloads, and the others are the low bits of the
+/// attempt.
 const COUNTER_BITS: u32 = 36;
 
 type Checksum = [u8; 32];
@@ -76,12 +79,10 @@ impl<'a> Checkpoints<'a> {
             partition.state.share_payload(id);
             return Ok(id);
         }
+        check_size(self.logs, message.batch())?;
         self.last_number += 1;
         let (id, record) = partition.state.add_payload(self.last_number, message, *expires_at_ms);
         let bytes = record.value.len();
-        if record.key.len() + bytes > self.logs.max_record_bytes() {
-            return Err(too_large(queue, bytes));
-        }
         partition.payloads.insert(key, id);
         self.pending.push_back((bytes, Box::pin(write(&*partition.writer, record))));
         self.pending_bytes += bytes;
@@ -142,10 +143,13 @@ impl<'a> Checkpoints<'a> {
     }
 }
 
-/// The error for a message that was queued before the operator lowered the limit for packets.
-pub(crate) fn too_large(queue: &QueueKey, bytes: usize) -> StorageError {
-    StorageError::Rejected(format!(
-        "cannot convert a message of {bytes} bytes for {queue}: raise max_payload_size of a \
-         listener to that size"
-    ))
+/// Fails for a message that was stored before the operator lowered the limit for packets.
+pub(crate) fn check_size(logs: &dyn Logs, batch: &Batch) -> Result<(), StorageError> {
+    let bytes = batch.body().len();
+    if size_of::<PayloadId>() + bytes <= logs.max_record_bytes() {
+        return Ok(());
+    }
+    Err(StorageError::Rejected(format!(
+        "cannot convert a message of {bytes} bytes: raise max_payload_size of a listener to that size"
+    )))
 }

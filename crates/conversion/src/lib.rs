@@ -5,7 +5,7 @@
 //! after the oldest commit: the queues may or may not have its copies.
 //!
 //! 1. **Wait** until the old nodes have stopped.
-//! 2. **Check** the permissions, and decode the old data. Until here, an old node can still start.
+//! 2. **Check** the permissions, the old data and its size. Until here, an old node can still start.
 //! 3. **Seal** the log with a record that old nodes cannot read. This also elects the *converter*.
 //! 4. **Convert** the queues, and the missing copies of the tail, to checkpoints and payloads.
 //! 5. **Switch:** one transaction stores the tail's rows and the locations of the checkpoints.
@@ -22,6 +22,7 @@
 //! | `old_kafka`, `old_redis` | read the old data |
 //! | `seal` | waits for the old nodes, and elects the converter |
 //! | `history` | the first pass over the tail: the tables, and which copies count |
+//! | `capacity` | whether the converted queues fit the limits |
 //! | `queues` | the old queues, and the second pass over the tail |
 //! | `checkpoints` | writes payloads and checkpoints |
 //! | `steps` | [`Conversion`], which runs the steps |
@@ -29,6 +30,7 @@
 //!
 //! This crate starts no tasks.
 
+mod capacity;
 mod checkpoints;
 mod format_1;
 mod history;

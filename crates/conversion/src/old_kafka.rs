@@ -96,16 +96,17 @@ pub(crate) struct OldLog {
 impl OldLog {
     pub(crate) async fn open(logs: &dyn Logs, from: LogOffset) -> Result<Self, StorageError> {
         let (bounds, from) = (logs.bounds(LogId::CONTROL).await?, RecordNumber::new(from.get()));
-        if !(bounds.first..=bounds.end).contains(&from) {
+        if from < bounds.first {
             // Another attempt succeeds if running nodes have only just deleted the records.
             return Err(StorageError::Unavailable(format!(
-                "the log has positions {} to {}, but the previous release needs position {}: the \
-                 topic was recreated, or has lost records",
+                "the log starts at position {}, but the previous release needs position {}: \
+                 another program has deleted records",
                 bounds.first.get(),
-                bounds.end.get(),
                 from.get(),
             )));
         }
+        // After a power cut, the log can end before the commit. The queues have its messages.
+        let from = from.min(bounds.end);
         let reader = logs.reader(LogId::CONTROL, ReadFrom::Number(from));
         Ok(Self { reader, records: VecDeque::new(), end: bounds.end })
     }

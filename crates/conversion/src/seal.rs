@@ -21,6 +21,7 @@ pub(crate) const SEAL_PREFIX: &[u8] = b"\0seal";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node counts as stopped after this much silence. Old nodes apply the same limit to each other.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(6);
+const MAX_PATIENCE: Duration = Duration::from_secs(300);
 
 #[derive(Serialize, Deserialize)]
 struct Seal {
@@ -48,6 +49,8 @@ pub(crate) struct Election<'a> {
     converter: Option<String>,
     /// When an old node or, after the seal, the converter was last heard.
     heard_at: Instant,
+    /// Doubles with each take-over, so that a converter that is only slow can finish at last.
+    patience: Duration,
     is_over: bool,
 }
 
@@ -66,6 +69,7 @@ impl<'a> Election<'a> {
             first_seal: None,
             converter: None,
             heard_at: Instant::now(),
+            patience: FAILURE_TIMEOUT,
             is_over: false,
         })
     }
@@ -77,7 +81,7 @@ impl<'a> Election<'a> {
             while !self.log.has_caught_up() {
                 self.read().await?;
             }
-            let is_silent = self.heard_at.elapsed() >= FAILURE_TIMEOUT;
+            let is_silent = self.heard_at.elapsed() >= self.patience;
             let old_nodes: Vec<&str> = self.old_nodes.alive().map(|(node, _)| node).collect();
             let reason = match self.first_seal.zip(self.converter.as_deref()) {
                 _ if self.is_over => return Ok(Turn::Join),
@@ -159,7 +163,10 @@ impl<'a> Election<'a> {
         } else if let Some(seal) = record.value.strip_prefix(SEAL_PREFIX) {
             let Seal { node, predecessor } = decode_row(seal, "seal")?;
             self.first_seal.get_or_insert(record.position);
-            if predecessor == self.converter {
+            if self.converter.is_none() || predecessor == self.converter {
+                if predecessor.is_some_and(|predecessor| predecessor != node) {
+                    self.patience = MAX_PATIENCE.min(2 * self.patience);
+                }
                 (self.converter, self.heard_at) = (Some(node), Instant::now());
             }
         } else {

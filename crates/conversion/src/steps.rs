@@ -1,21 +1,23 @@
 //! Runs the steps of a conversion.
 
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use sluice_cluster_control::FirstState;
-use sluice_cluster_queues::Limits;
-use sluice_cluster_services::Logs;
-use sluice_storage::{LogOffset, StorageError, Table};
+use sluice_cluster_queues::Settings;
+use sluice_cluster_services::{CacheMemory, Logs, TableWriter};
+use sluice_storage::{LogOffset, QueueKey, StorageError, Table};
 use sluice_storage_cluster::{ApplicationLogs, Kafka, Redis};
-use sluice_telemetry::fail_point;
+use sluice_telemetry::{Direction, fail_point, record_dropped};
 use tokio::time::Instant;
 
-use crate::checkpoints::{Checkpoints, too_large};
+use crate::capacity::Demand;
+use crate::checkpoints::{Checkpoints, check_size};
 use crate::format_1::commit::Commit;
-use crate::history::{History, Tables};
+use crate::history::{Destination, History, Tables};
 use crate::late::ConvertedLogs;
 use crate::old_kafka::{self, OldLog, blocking, old_position, unconverted_commit};
 use crate::old_redis::{Access, OldRedis};
@@ -43,7 +45,7 @@ pub struct Conversion<'a> {
     pub redis: &'a Redis,
     pub applications: &'a ApplicationLogs,
     pub node: &'a str,
-    pub limits: Limits,
+    pub queues: Settings,
     /// Tells the operator why the node is not ready.
     pub report: &'a dyn Fn(String),
 }
@@ -83,7 +85,7 @@ impl Conversion<'_> {
                     }
                 },
                 Turn::Convert(seal) => {
-                    let attempt = election.seal().await?.get() - old_position(seal).get();
+                    let attempt = election.seal().await?.get();
                     fail_point::hit("conversion.sealed");
                     tokio::select! {
                         biased;
@@ -102,24 +104,42 @@ impl Conversion<'_> {
         if missing.is_empty() { Ok(()) } else { Err(StorageError::Unavailable(missing.join("; "))) }
     }
 
-    /// Decodes the tables, the tail and everything in Redis. Changes nothing.
+    /// Decodes and measures the tail and everything in Redis, and looks up the topics. Changes nothing.
     async fn check(&self) -> Result<(), StorageError> {
         (self.report)("checking the data of the previous release".into());
         let Some(commit) = unconverted_commit(self.kafka).await? else { return Ok(()) };
         let history = self.history(&commit).await?;
-        let max_bytes = self.kafka.logs().max_record_bytes();
+        let (logs, mut demand) = (self.kafka.logs(), Demand::new(self.kafka.layout()));
+        let mut last_sources = HashMap::new();
         let mut queues = pin!(self.old_redis().open_all(history.queues(), Access::Read));
         while let Some((queue, state, mut entries)) = queues.try_next().await? {
-            ApplicationLogs::state_without(&state.delivery, &[])?;
+            if queue.is_application() {
+                ApplicationLogs::state_without(&state.delivery, &[])?;
+                self.applications.end(&queue, state.queue.incarnation).await?;
+                continue;
+            }
             while let Some(entry) = entries.next().await? {
-                let bytes = entry.message.batch().body().len();
-                if bytes > max_bytes {
-                    return Err(too_large(&queue, bytes));
-                }
+                check_size(&*logs, entry.message.batch())?;
+                demand.add_stored(&queue, &entry.message);
+            }
+            last_sources.insert(queue, state.last_source);
+        }
+        let mut log = OldLog::open(&*logs, history.start()).await?;
+        while let Some((position, record)) = log.next_old().await? {
+            for (destination, copy) in history.copies(position, &record.content) {
+                let is_new = |last: &(LogOffset, u32)| *last < (position, copy.source.index);
+                let queue = match destination {
+                    Destination::Group(filter) => QueueKey::DeviceGroup(filter),
+                    Destination::Queue(to, _) if last_sources.get(&to).is_some_and(is_new) => to,
+                    Destination::Queue(..) => continue,
+                };
+                demand.add(&queue, &copy.message);
             }
         }
-        fail_point::hit("conversion.checked");
-        Ok(())
+        // Like the queue owners, this knows no limit if Redis does not tell it.
+        let cache = self.redis.cache().memory("conversion").await;
+        let cache = cache.unwrap_or(CacheMemory { used_bytes: 0, max_bytes: None });
+        demand.check(&self.queues, cache)
     }
 
     async fn convert(&self, seal: LogOffset, attempt: u64) -> Result<(), StorageError> {
@@ -131,9 +151,7 @@ impl Conversion<'_> {
         let Some(commit) = unconverted_commit(self.kafka).await? else { return Ok(()) };
         let history = self.history(&commit).await?;
         if state.is_none() {
-            let first = self.write_checkpoints(&history, seal, attempt).await?;
-            tables.save(history.changed_rows(), first.encode()).await?;
-            fail_point::hit("conversion.switched");
+            self.switch(&history, seal, attempt, &mut *tables).await?;
         }
         self.old_redis().delete_all(history.possible_queues()).await?;
         old_kafka::mark_converted(self.kafka).await?;
@@ -150,26 +168,40 @@ impl Conversion<'_> {
         let from = commit.position.min(commit.tables_written_below);
         let mut log = OldLog::open(&*self.kafka.logs(), from).await?;
         while let Some((position, record)) = log.next_old().await? {
+            if let Some(batch) = record.content.batch() {
+                check_size(&*self.kafka.logs(), batch)?;
+            }
             history.apply(position, &record);
         }
         history.finish();
         Ok(history)
     }
 
-    async fn write_checkpoints(
+    /// Writes the checkpoints, and the state that makes them count.
+    async fn switch(
         &self,
         history: &History,
         seal: LogOffset,
         attempt: u64,
-    ) -> Result<FirstState, StorageError> {
+        tables: &mut dyn TableWriter,
+    ) -> Result<(), StorageError> {
         let (logs, layout) = (self.kafka.logs(), self.kafka.layout());
         let checkpoints = Checkpoints::new(&*logs, layout, attempt);
-        let mut queues = Queues::new(history, self.applications, checkpoints, self.limits.ttl_ms);
-        queues.read_redis(self.old_redis()).await?;
+        let mut queues =
+            Queues::new(history, self.applications, checkpoints, self.queues.limits.ttl_ms);
+        let dropped = queues.read_redis(self.old_redis()).await?;
         queues.read_tail(&*logs, old_position(seal)).await?;
         let mut first = FirstState::new(self.kafka.incarnation(), layout, seal);
         queues.finish().await?.store(history, seal, &mut first).await?;
-        Ok(first)
+        tables.save(history.changed_rows(), first.encode()).await?;
+        fail_point::hit("conversion.switched");
+        for (queue, reason, count) in dropped {
+            record_dropped(reason, Direction::Outbound, queue.name(), "", count);
+        }
+        if old_position(seal) < history.start() {
+            tracing::error!("Kafka has lost the newest log records of the previous release");
+        }
+        Ok(())
     }
 
     fn old_redis(&self) -> OldRedis<'_> {

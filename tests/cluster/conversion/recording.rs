@@ -70,6 +70,11 @@ impl Recording {
         assert!(xz.status().unwrap().success());
     }
 
+    pub(super) fn remove_last_log_records(&mut self, count: usize) {
+        let records = &mut self.topics.get_mut(LOG_TOPIC).unwrap().records;
+        records.truncate(records.len() - count);
+    }
+
     pub(super) fn log(&self) -> &[Record] {
         &self.topics[LOG_TOPIC].records
     }

@@ -44,6 +44,16 @@ pub(crate) enum Content {
     Membership(Membership),
 }
 
+impl Content {
+    pub(crate) fn batch(&self) -> Option<&Arc<Batch>> {
+        match self {
+            Self::Publishes { batch, .. } => Some(batch),
+            Self::Addressed(record) => Some(record.batch()),
+            Self::Rows(_) | Self::Membership(_) => None,
+        }
+    }
+}
+
 impl OldRecord {
     pub(crate) fn decode(header: &[u8], payload: &[u8]) -> Result<Self, StorageError> {
         let mut header = FieldReader::open("a record header", header, VERSION)?;

@@ -188,12 +188,7 @@ impl History {
         position: LogOffset,
         content: &Content,
     ) -> impl Iterator<Item = (Destination, QueueEntry)> {
-        let batch = match content {
-            Content::Publishes { batch, .. } => Some(batch),
-            Content::Addressed(record) => Some(record.batch()),
-            Content::Rows(_) | Content::Membership(_) => None,
-        };
-        let copies = batch.into_iter().flat_map(messages).flat_map(move |message| {
+        let copies = content.batch().into_iter().flat_map(messages).flat_map(move |message| {
             let (view, index) = (message.view(), message.index());
             if view.kind == MessageKind::Release || self.void.contains(&(position, index)) {
                 return Vec::new();

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use sluice_cluster_queues::ImportedQueue;
 use sluice_storage::{Incarnation, QueueKey, QueuedMessage, SourceId, StorageError};
-use sluice_telemetry::{Direction, DropReason, record_dropped};
 
 use super::groups::{Groups, Stage};
 use crate::checkpoints::Checkpoints;
@@ -28,7 +27,7 @@ impl<'a> Lists<'a> {
         &mut self,
         queue: QueueKey,
         mut state: OldState,
-        mut entries: Entries<'_>,
+        entries: &mut Entries<'_>,
         groups: &mut Groups<'_>,
         checkpoints: &mut Checkpoints<'_>,
     ) -> Result<(), StorageError> {
@@ -37,17 +36,10 @@ impl<'a> Lists<'a> {
         if !state.is_final || session.is_some_and(|session| session.epoch > state.epoch) {
             state.queue.sent_below = u64::MAX;
         }
-        let (name, trimmed) = ((queue, state.queue.incarnation), state.trimmed.into());
+        let name = (queue, state.queue.incarnation);
         self.lists.insert(name.clone(), (state, ImportedQueue::default()));
         while let Some(message) = entries.next().await? {
             self.push(&name, &message, groups, checkpoints).await?;
-        }
-        let drops = [
-            (DropReason::QueueLimitExceeded, trimmed),
-            (DropReason::StorageDamaged, entries.evicted()),
-        ];
-        for (reason, count) in drops.into_iter().filter(|(_, count)| *count > 0) {
-            record_dropped(reason, Direction::Outbound, name.0.name(), "", count);
         }
         Ok(())
     }

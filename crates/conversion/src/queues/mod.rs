@@ -13,7 +13,7 @@ use sluice_storage::{
     GroupId, Incarnation, LogOffset, QueueEntry, QueueKey, QueuedMessage, StorageError,
 };
 use sluice_storage_cluster::ApplicationLogs;
-use sluice_telemetry::fail_point;
+use sluice_telemetry::{DropReason, fail_point};
 
 use self::groups::{Groups, Stage};
 use self::lists::Lists;
@@ -44,19 +44,26 @@ impl<'a> Queues<'a> {
         Self { history, ttl_ms, lists, topics, groups: Groups::new(history), checkpoints }
     }
 
-    pub(crate) async fn read_redis(&mut self, redis: OldRedis<'_>) -> Result<(), StorageError> {
-        let mut queues = pin!(redis.open_all(self.history.queues(), Access::Freeze));
-        while let Some((queue, state, entries)) = queues.try_next().await? {
+    /// Returns the messages that the old queues had lost without counting them.
+    pub(crate) async fn read_redis(
+        &mut self,
+        redis: OldRedis<'_>,
+    ) -> Result<Vec<(QueueKey, DropReason, u64)>, StorageError> {
+        let Self { history, lists, topics, groups, checkpoints, .. } = self;
+        let mut dropped = Vec::new();
+        let mut queues = pin!(redis.open_all(history.queues(), Access::Freeze));
+        while let Some((queue, state, mut entries)) = queues.try_next().await? {
             fail_point::hit("conversion.frozen");
             if queue.is_application() {
-                self.topics.add(queue, state);
-            } else {
-                self.lists
-                    .add(queue, state, entries, &mut self.groups, &mut self.checkpoints)
-                    .await?;
+                topics.add(queue, state);
+                continue;
             }
+            let trimmed = (queue.clone(), DropReason::QueueLimitExceeded, state.trimmed.into());
+            lists.add(queue.clone(), state, &mut entries, groups, checkpoints).await?;
+            let evicted = (queue, DropReason::StorageDamaged, entries.evicted());
+            dropped.extend([trimmed, evicted].into_iter().filter(|(.., count)| *count > 0));
         }
-        Ok(())
+        Ok(dropped)
     }
 
     /// `seal` is the position after the tail.

@@ -81,6 +81,7 @@ impl<'a> Topics<'a> {
             let (queue, incarnation) = name.clone();
             let end = self.logs.end(&queue, incarnation).await?.unwrap_or(1);
             let mut topic = TopicState { queue, incarnation, delivery, end };
+            self.logs.resume_at_commit(&mut topic).await?;
             remove(&mut topic, &self.history.moved(&name))?;
             if members.contains(&topic.queue) {
                 self.give_to_groups(&mut topic, groups, checkpoints).await?;
@@ -100,7 +101,11 @@ impl<'a> Topics<'a> {
         let (name, reader) = ((topic.queue.clone(), topic.incarnation), self.logs.topics());
         let (mut unread, mut next, mut taken) = (topic.clone(), 1, Vec::new());
         while next < topic.end {
-            let page = reader.read(&unread, PAGE_BYTES).await?;
+            let page = match reader.read(&unread, PAGE_BYTES).await {
+                // The rest stays with the member, whose connection reports the damage.
+                Err(StorageError::Damaged(_)) => break,
+                page => page?,
+            };
             for (message, packet_id) in &page.messages {
                 if groups.take(&name, message, *packet_id, checkpoints).await? {
                     taken.push(message.seq);
