@@ -81,6 +81,9 @@ enum Command {
         #[command(flatten)]
         config: ConfigArgs,
     },
+    /// Raise the number of publish partitions of a stopped cluster to the configured one.
+    #[cfg(feature = "cluster")]
+    AddPartitions(ConfigArgs),
     /// Repair the damaged data folder of a stopped broker, and report what was lost.
     Repair {
         #[command(flatten)]
@@ -112,6 +115,8 @@ fn main() -> ExitCode {
         Command::Restore { args, config } => {
             with_config(file(config), |loaded| restore::run(&args, loaded.config))
         }
+        #[cfg(feature = "cluster")]
+        Command::AddPartitions(args) => with_config(file(args), add_partitions),
         Command::Repair { args, config } => with_config(file(config), |loaded| {
             let repaired = repair::run(&args, &loaded.config, &mut io::stdout());
             repaired.map_or_else(|error| fail(EXIT_FAILURE, &error), |()| ExitCode::SUCCESS)
@@ -173,6 +178,14 @@ fn check_config(loaded: &LoadedConfig, connect: bool) -> ExitCode {
         text.push_str(&format!("{} = {} ({})\n", changed.key, changed.value, changed.origin));
     }
     print(&text)
+}
+
+#[cfg(feature = "cluster")]
+fn add_partitions(loaded: LoadedConfig) -> ExitCode {
+    match sluice::transfer::partitions::add(loaded.config) {
+        Ok(count) => print(&format!("the cluster has {count} publish partitions\n")),
+        Err(error) => fail(EXIT_FAILURE, &error),
+    }
 }
 
 fn health(config: &Config) -> ExitCode {
