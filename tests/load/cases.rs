@@ -3,8 +3,8 @@
 
 use Action::{Cont, Kill, Start, StartOther, Stop, Term};
 use Step::{
-    AwaitListening, Do, EmptyRedis, IdleClients, Load, ReconnectAll, TruncateRedisAof, Wait,
-    WildcardOffline,
+    AwaitListening, Do, EmptyRedis, IdleClients, Load, ReconnectAll, ResumeAndKill,
+    TruncateRedisAof, Wait, WildcardOffline,
 };
 use Target::{Kafka, Node, Redis};
 
@@ -18,6 +18,8 @@ pub(crate) enum Step {
     /// In milliseconds.
     Wait(u64),
     AwaitListening(Target),
+    /// Lets a paused node run for three seconds, in which it may exit, and then kills it.
+    ResumeAndKill(usize),
     /// Deletes the data of a killed Redis.
     EmptyRedis,
     /// Removes the last one to two seconds from the append-only file of a killed Redis.
@@ -52,12 +54,69 @@ const fn short(name: &'static str, description: &'static str, steps: &'static [S
     Case { name, description, short: true, steps, settings: &[] }
 }
 
-/// The rolling upgrade. This case runs only if it is selected by name, because it needs another
-/// binary. After each replacement, all sessions move between the two releases.
-pub(crate) const UPGRADE: Case = Case {
-    // Some subscribers are offline for the whole upgrade, so their queues would exceed the default
-    // limit.
-    settings: &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000")],
+/// Some subscribers are offline for a whole upgrade, so their queues would exceed the default limit.
+const LONG_QUEUES: &[(&str, &str)] =
+    &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000")];
+
+/// These cases run only if they are selected by name, because they need another binary.
+pub(crate) const UPGRADES: &[Case] = &[
+    ROLLING_UPGRADE,
+    conversion(
+        "convert_stopped",
+        "a new node waits until the old ones have stopped, and converts their data",
+        &[
+            Do(Term, Node(0)),
+            Do(StartOther, Node(0)),
+            Wait(10_000),
+            ReconnectAll(1),
+            Do(Term, Node(1)),
+            Do(Term, Node(2)),
+            Do(StartOther, Node(1)),
+            Do(StartOther, Node(2)),
+            AwaitListening(Node(0)),
+        ],
+    ),
+    conversion(
+        "convert_killed",
+        "all old nodes are killed while Redis is paused, and three new ones start at once",
+        &[
+            Do(Stop, Redis),
+            Wait(1000),
+            Do(Kill, Node(0)),
+            Do(Kill, Node(1)),
+            Do(Kill, Node(2)),
+            Do(Cont, Redis),
+            Do(StartOther, Node(0)),
+            Do(StartOther, Node(1)),
+            Do(StartOther, Node(2)),
+            AwaitListening(Node(0)),
+        ],
+    ),
+    conversion(
+        "convert_suspended",
+        "an old node is paused during the conversion, and continues after it",
+        &[
+            Do(Stop, Node(0)),
+            Do(Kill, Node(1)),
+            Do(Kill, Node(2)),
+            Do(StartOther, Node(1)),
+            Do(StartOther, Node(2)),
+            AwaitListening(Node(1)),
+            ResumeAndKill(0),
+            Do(StartOther, Node(0)),
+            AwaitListening(Node(0)),
+        ],
+    ),
+];
+
+/// An upgrade from data format 1, for which all nodes must stop.
+const fn conversion(name: &'static str, description: &'static str, steps: &'static [Step]) -> Case {
+    Case { settings: LONG_QUEUES, ..case(name, description, steps) }
+}
+
+/// After each replacement, all sessions move between the two releases.
+const ROLLING_UPGRADE: Case = Case {
+    settings: LONG_QUEUES,
     ..case(
         "upgrade",
         "one node after another is replaced with SLUICE_OTHER_BIN, and back again",
@@ -90,13 +149,10 @@ pub(crate) const UPGRADE: Case = Case {
     )
 };
 
-/// Each subscriber is the only member of its own shared group. With that many groups, every node is
-/// the coordinator of some, which means that it distributes their messages. The killed node stays
-/// down until the others have taken over its groups.
+/// Each subscriber is the only member of its own shared group. With that many groups, every queue
+/// partition has some. The killed node stays down until the others have taken over its sessions.
 ///
-/// This case runs on its own cluster, at a third of the rate, because each message passes through
-/// Kafka at least twice. Order is checked only before the fault: a change of coordinator can
-/// reorder messages (docs/decisions/010).
+/// This case runs on its own cluster, at a third of the rate.
 pub(crate) const SHARED_GROUPS: Case = case(
     "shared_groups",
     "all subscriptions are shared; a node is killed, and restarted after 10 s",
@@ -111,8 +167,8 @@ pub(crate) const CASES: &[Case] = &[
     ),
     short(
         "redis_empty",
-        "Redis is killed, and restarted without its data",
-        &[Do(Kill, Redis), Wait(1000), EmptyRedis, Do(Start, Redis)],
+        "Redis is killed, and restarted without its data, when some queues are 8 s old",
+        &[Wait(8000), Do(Kill, Redis), Wait(1000), EmptyRedis, Do(Start, Redis)],
     ),
     short(
         "redis_older",
@@ -243,7 +299,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case(
         "redis_empty_then_node",
-        "a node is killed while it restores the queues of an empty Redis",
+        "a node is killed while it refills an empty Redis",
         &[
             Do(Kill, Redis),
             EmptyRedis,

@@ -53,7 +53,7 @@ struct Node {
 
 pub(crate) struct Cluster {
     program: PathBuf,
-    /// The binary of another release, for rolling upgrades.
+    /// The binary of another release, for upgrades.
     other_program: Option<PathBuf>,
     services: Services,
     settings: Vec<(String, String)>,

@@ -1,14 +1,15 @@
 //! Load and fault tests of the cluster: three nodes of the release binary with their default
-//! settings, one Kafka and one Redis, while nodes, Kafka and Redis fail.
+//! settings and partitions, one Kafka and one Redis, while nodes, Kafka and Redis fail.
 //!
 //! `tests/run load` builds the release binary and runs the short suite. `tests/run load-faults`
-//! runs all cases of `cases.rs` except `upgrade`. To run this test directly, set these variables:
+//! runs all cases of `cases.rs` except the upgrades. To run this test directly, set these
+//! variables:
 //!
-//! * `SLUICE_LOAD`: `short`, `all`, `upgrade`, or names of other cases, separated by commas.
+//! * `SLUICE_LOAD`: `short`, `all`, or names of cases, separated by commas.
 //!   Without this variable the test is skipped, because `cargo test` only builds the debug binary,
 //!   which is too slow.
 //! * `SLUICE_BIN`: another binary instead of `target/release/sluice`.
-//! * `SLUICE_OTHER_BIN`: the binary of another release, for the case `upgrade`.
+//! * `SLUICE_OTHER_BIN`: the binary of another release, for the upgrades.
 //! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate. The case
 //!   `shared_groups` runs at a third of either rate.
 //! * `SLUICE_LOAD_TRACE`: prints latency and connections every second.
@@ -42,28 +43,22 @@ mod test_bed;
 
 use std::path::PathBuf;
 
-use cases::{CASES, Case, SHARED_GROUPS, UPGRADE};
+use cases::{CASES, Case, SHARED_GROUPS, UPGRADES};
 use test_bed::TestBed;
 
 fn selected(names: &str) -> Vec<&'static Case> {
-    let is_selected = |case: &&Case| match names {
-        "all" => true,
-        "short" => case.short,
-        names => names.split(',').any(|name| name == case.name),
+    let known = || CASES.iter().chain(UPGRADES);
+    let named = |name| {
+        known().find(|case| case.name == name).unwrap_or_else(|| {
+            let known: Vec<&str> = known().map(|case| case.name).collect();
+            panic!("there is no case named {name:?}; the cases are {known:?}")
+        })
     };
-    if names == UPGRADE.name {
-        return vec![&UPGRADE];
+    match names {
+        "all" => CASES.iter().collect(),
+        "short" => CASES.iter().filter(|case| case.short).collect(),
+        names => names.split(',').map(named).collect(),
     }
-    let known: Vec<&str> = CASES.iter().map(|case| case.name).collect();
-    if !matches!(names, "all" | "short") {
-        for name in names.split(',') {
-            assert!(
-                known.contains(&name),
-                "there is no case named {name:?}; the cases are {known:?}"
-            );
-        }
-    }
-    CASES.iter().filter(is_selected).collect()
 }
 
 fn program() -> PathBuf {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::cases::{SHARED_GROUPS, UPGRADE};
+use crate::cases::{SHARED_GROUPS, UPGRADES};
 use crate::connection::Failure;
 use crate::health::NodeHealth;
 use crate::latency::{Latency, seconds};
@@ -35,8 +35,6 @@ pub(crate) struct Report {
     /// clients.
     pub(crate) recovery: Option<Ticks>,
     pub(crate) counts: Counts,
-    /// Messages that were out of order before the fault.
-    pub(crate) reordered_before: usize,
     pub(crate) skipped: usize,
     pub(crate) sessions_lost: usize,
     /// Clients without a connection at the end.
@@ -100,7 +98,6 @@ impl Report {
     pub(crate) fn failures(&self) -> Vec<String> {
         let Counts { lost, reordered, .. } = self.counts;
         let shared_groups = self.name == SHARED_GROUPS.name;
-        let reordered = if shared_groups { self.reordered_before } else { reordered };
         let false_up = self.false_up();
         let failures = [
             (lost > 0, format!("{lost} acknowledged messages were lost")),
@@ -121,7 +118,7 @@ impl Report {
             // The test restarts an exited node with the default binary instead of
             // `SLUICE_OTHER_BIN`, which would hide a failed upgrade.
             (
-                self.name == UPGRADE.name
+                UPGRADES.iter().any(|case| case.name == self.name)
                     && (self.start_timed_out || !self.exited_nodes.is_empty()),
                 "a node did not start, or exited unexpectedly".to_owned(),
             ),

@@ -25,7 +25,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const STEADY_PERIOD: Duration = Duration::from_secs(3);
 /// A latency below this limit counts as normal, however low it was before the fault.
 const NORMAL_LATENCY: Ticks = TICKS_PER_SECOND / 10;
-/// Number of subscribers that are offline from half a second before the fault until its end.
+/// Number of subscribers that are offline from half a second before the first step to the last.
 const OFFLINE_SUBSCRIBERS: usize = 5;
 /// The lowest publish rate that `find_rate` returns, in messages per second.
 const MIN_RATE: u32 = 3000;
@@ -143,10 +143,6 @@ impl TestBed {
         let warm_up = if case.name == SHARED_GROUPS.name { 15 } else { 1 };
         std::thread::sleep(Duration::from_secs(warm_up));
         report.before = self.measure(STEADY_PERIOD);
-        report.reordered_before = self.shared.counts().reordered;
-        // Take the subscribers offline only just before the fault. If Redis restarts empty, the
-        // nodes replay only the writes of the last `redis.replica-lag-ms`, so older queued messages
-        // would be lost.
         self.shared.set_offline(OFFLINE_SUBSCRIBERS);
         std::thread::sleep(Duration::from_millis(500));
         let (fault, end) = self.run_steps(case, &mut report);
@@ -220,6 +216,11 @@ impl TestBed {
                         self.shared.reconnect_all(offset % NODES);
                         self.pause(Duration::from_secs(1), report);
                     }
+                }
+                Step::ResumeAndKill(node) => {
+                    self.cluster.control(Action::Cont, Target::Node(*node));
+                    std::thread::sleep(Duration::from_secs(3));
+                    self.cluster.control(Action::Kill, Target::Node(*node));
                 }
                 Step::EmptyRedis => self.cluster.empty_redis(),
                 Step::TruncateRedisAof => self.cluster.truncate_redis_aof(),
