@@ -138,7 +138,7 @@ fn no_message_is_lost_when_the_coordinator_of_a_group_fails() {
     }
     let mut p = Client::connect(&nodes[1], &Connect::v5("p"));
     publish(&mut p, "p/x", 2, 0..BACKLOG);
-    // Create enough groups that every node coordinates at least one of them.
+    // Create enough groups that every node serves at least one of them.
     let groups: Vec<String> = (0..8).map(|n| format!("$share/live{n}/p/x")).collect();
     let mut non_persistent = Client::connect(&nodes[2], &Connect::v5("plain"));
     for group in &groups {
@@ -192,7 +192,7 @@ fn members_that_move_between_nodes_lose_no_messages() {
     received.collect(&mut members, BACKLOG + 8 * 20);
 }
 
-/// SHR-1, ACL-1: a group's coordinator does not know the permissions of clients on other nodes. A
+/// SHR-1, ACL-1: a group does not know the permissions of its members. A
 /// message that one member may not read goes to another one.
 #[test]
 fn members_without_permission_are_skipped_on_every_node() {

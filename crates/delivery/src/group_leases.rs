@@ -15,6 +15,10 @@ use super::unacked_group_messages::{held_bytes, message_ref};
 /// How many groups of a connection are read at the same time.
 const MAX_READS: usize = 8;
 
+/// How many groups hear at once that the client is slow. The others hear it when they send a page,
+/// so that a slow client with thousands of groups does not flood the queue log.
+const MAX_WARNED_AT_ONCE: usize = 16;
+
 /// The whole filter of a shared group.
 pub(super) type Filter = Arc<str>;
 
@@ -41,6 +45,8 @@ pub(super) struct GroupLeases {
     pub(super) settings: GroupSettings,
     /// Leases sent since other messages last had a turn.
     pub(super) streak: u32,
+    /// A read of the session's queue takes so long that leases no longer leave credit for it.
+    pub(super) queue_is_slow: bool,
     groups: BTreeMap<Filter, GroupCursor>,
     last_serial: u64,
     /// The number of groups in the state [`Start::Resuming`].
@@ -60,6 +66,8 @@ pub(super) struct GroupLeases {
     to_resend: IdSet,
     unreported: BTreeMap<(Filter, LeaseEnd), Vec<u64>>,
     pace: Pace,
+    /// The groups that take the client for slow.
+    warned: BTreeSet<Filter>,
 }
 
 fn memory(lease: &Lease) -> usize {
@@ -71,6 +79,7 @@ impl GroupLeases {
         Self {
             settings,
             streak: 0,
+            queue_is_slow: false,
             groups: BTreeMap::new(),
             last_serial: 0,
             resuming: 0,
@@ -84,6 +93,7 @@ impl GroupLeases {
             to_resend: IdSet::default(),
             unreported: BTreeMap::new(),
             pace: Pace::Ready,
+            warned: BTreeSet::new(),
         }
     }
 
@@ -118,9 +128,9 @@ impl GroupLeases {
         cursor.unanswered_join = Some(serial);
         self.without_credit.remove(group);
         self.settings.link.send(group, MemberRequest::Join { serial, membership });
-        if self.pace != Pace::Ready {
-            self.settings.link.send(group, MemberRequest::Pace(self.pace));
-        }
+        // The group may have forgotten the member meanwhile.
+        self.warned.remove(group);
+        self.warn_if_slow(group);
     }
 
     /// Handles the answer to a `Join`. The member's leases have `numbers` and `packet_ids`.
@@ -162,6 +172,7 @@ impl GroupLeases {
             self.requested_reads -= usize::from(cursor.reading == Reading::Requested);
             self.due_reads.retain(|due| due != group);
             self.groups.remove(group);
+            self.warned.remove(group);
         }
         self.follow_up(group);
     }
@@ -204,10 +215,24 @@ impl GroupLeases {
     }
 
     pub(super) fn set_pace(&mut self, pace: Pace) {
-        if std::mem::replace(&mut self.pace, pace) != pace {
-            for group in self.groups.keys() {
-                self.settings.link.send(group, MemberRequest::Pace(pace));
-            }
+        if std::mem::replace(&mut self.pace, pace) == pace {
+            return;
+        }
+        if pace != Pace::Ready {
+            self.warned.extend(self.groups.keys().take(MAX_WARNED_AT_ONCE).cloned());
+        }
+        self.warned.retain(|group| {
+            self.settings.link.send(group, MemberRequest::Pace(pace));
+            pace != Pace::Ready
+        });
+    }
+
+    fn warn_if_slow(&mut self, group: &Filter) {
+        if self.pace != Pace::Ready
+            && self.groups.contains_key(group)
+            && self.warned.insert(Arc::clone(group))
+        {
+            self.settings.link.send(group, MemberRequest::Pace(self.pace));
         }
     }
 
@@ -229,6 +254,7 @@ impl GroupLeases {
         numbers: std::ops::Range<u64>,
         end: u64,
     ) -> Option<(u64, bool)> {
+        self.warn_if_slow(group);
         let cursor = self.groups.get_mut(group)?;
         cursor.end = cursor.end.max(end);
         let was_requested = cursor.reading == Reading::Requested;

@@ -3,7 +3,9 @@
 //! memory, ignores the rest, and reads these when it has room.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_limits::QUEUE_PAGE_BYTES;
 use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
@@ -21,6 +23,8 @@ use super::{DeliveryConfig, Outbox, Outgoing};
 
 /// After this many leases in a row, other messages get half of the Receive Maximum.
 const MAX_STREAK: u32 = 16;
+/// How long leases leave that credit unused while the session's queue is being read.
+const MAX_YIELD: Duration = Duration::from_millis(250);
 /// While it takes a page that it has asked for, a connection may hold this many pages.
 const MAX_WAITING_PAGES: usize = 4;
 /// An APPLICATION client with more unsent messages in its queue counts as slow (SHR-4).
@@ -56,6 +60,20 @@ impl Outbox {
     pub async fn groups_joined(&self) {
         self.wait_until(|state| state.leases.as_ref().is_none_or(|leases| !leases.is_joining()))
             .await;
+    }
+
+    /// Waits for a read of the session's queue, which must not hold up the leases for long.
+    pub(super) async fn read_beside_leases<T>(&self, read: impl Future<Output = T>) -> T {
+        let mut read = pin!(read);
+        if self.has_groups() {
+            if let Ok(page) = tokio::time::timeout(MAX_YIELD, &mut read).await {
+                return page;
+            }
+            let mut state = self.state.lock();
+            state.with_leases(|_, leases| leases.queue_is_slow = true);
+            self.flush(state);
+        }
+        read.await
     }
 
     /// Stores the PUBRECs for the leases with these IDs. The state must not be locked.
@@ -164,7 +182,7 @@ impl WriteState {
     /// Messages other than leases have had their turn.
     pub(super) fn end_lease_streak(&mut self) {
         if let Some(leases) = &mut self.leases {
-            leases.streak = 0;
+            (leases.streak, leases.queue_is_slow) = (0, false);
         }
     }
 
@@ -186,7 +204,7 @@ impl WriteState {
         let mut count = 0;
         for lease in page.into_iter().filter(|lease| lease.number >= next) {
             let view = lease.message.view();
-            if !lease.is_resumed && !self.may_receive(view.topic) {
+            if !lease.is_resumed && !lease.has_pubrec && !self.may_receive(view.topic) {
                 leases.finish(Arc::clone(group), lease.number, LeaseEnd::Decline);
             } else if view.qos == QoS::AtMostOnce {
                 self.send_or_drop(leases, &lease, config);
@@ -228,6 +246,7 @@ impl WriteState {
         let queue = self.queue.as_deref();
         // Reading the queue takes time, in which leases would use up all credit again.
         let must_yield = leases.streak >= MAX_STREAK
+            && !leases.queue_is_slow
             && leases.in_flight_count() >= usize::from(self.settings().receive_maximum / 2)
             && (self.delayed_count() > 0 || queue.is_some_and(|cursor| cursor.has_more()));
         let can_publish = self.watermark.is_writable()

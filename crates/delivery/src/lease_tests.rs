@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_limits::QUEUE_PAGE_BYTES;
@@ -210,6 +211,9 @@ async fn many_groups_get_distinct_ids_and_give_them_back() {
             .allocate()
             .is_some_and(|id| !ids.contains(&id)))
     );
+    member.page(1..2, QoS::AtLeastOnce, QUEUE_PAGE_BYTES);
+    assert_eq!(member.requests().len(), 16, "few groups hear that the client is slow");
+    member.ack(AckKind::Puback, 1);
     member.outbox.set_shared_subscriptions(&BTreeMap::from([("g".into(), membership())]));
     names.iter().zip(2 + GROUPS..).for_each(|(name, serial)| member.joined(name, serial, 1..1));
     assert_eq!(member.outbox.state.lock().ids.taken(), 1024, "the credit of the remaining group");
@@ -246,4 +250,16 @@ async fn a_busy_group_does_not_starve_other_subscriptions() {
     assert_eq!(member.outbox.status().delayed, 1);
     (1..30).for_each(|number| member.ack(AckKind::Puback, number));
     assert_eq!(member.outbox.status().delayed, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_that_cannot_be_read_does_not_stop_the_leases() {
+    let member = Member::joining(settings(1), true);
+    member.outbox.attach_queue(QueueKey::Device(ClientId::new("s")), &QueueState::default());
+    member.joined("g", 1, 1..1);
+    member.page(1..60, QoS::AtLeastOnce, 4);
+    (1..30).for_each(|number| member.ack(AckKind::Puback, number));
+    assert_eq!(member.outbox.in_flight(), 0, "the queue has its turn");
+    member.outbox.read_beside_leases(tokio::time::sleep(Duration::from_secs(1))).await;
+    assert_eq!(member.outbox.in_flight(), 1);
 }

@@ -84,7 +84,7 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                 read_during(write, &mut reading, |page| outbox.page_read(page)).await?;
             }
             WriterAction::ReadQueue { queue, incarnation, after_seq, max_messages } => {
-                let queues = outbox.queues();
+                let (queues, outbox) = (outbox.queues(), Arc::clone(outbox));
                 let is_memory_short = outbox.state.lock().backlog.budget_is_exhausted();
                 let max_bytes = if is_memory_short { UNIT_BYTES } else { QUEUE_PAGE_BYTES };
                 reading = Some(Box::pin(async move {
@@ -96,8 +96,8 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                         after_seq,
                         max_messages,
                         max_bytes,
-                    )
-                    .await;
+                    );
+                    let page = outbox.read_beside_leases(page).await;
                     metrics::QUEUE_PAGE_READ_TIME.observe(started.elapsed());
                     if let Err(error) = &page {
                         delay_retry(&queue, error).await;

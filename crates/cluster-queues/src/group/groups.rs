@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sluice_storage::MemberRequest;
+use sluice_storage::{MemberId, MemberRequest};
 
 use super::entry::{GroupEntry, Holder};
-use super::protocol::{Context, Correction, Filter, Found, GroupOp, Op, Query};
+use super::protocol::{Context, Correction, Filter, Found, GroupOp, GroupReply, Notice, Op, Query};
 use super::state::Group;
 use crate::effects::{Effects, Output, Size};
 use crate::payloads::{NewPayload, PayloadId};
@@ -54,21 +54,20 @@ impl Groups {
         });
     }
 
-    /// Notes the policy of a message that overflows, and is added later with [`Self::refill`].
+    /// Notes the policy of a message that overflows, and comes back in [`Self::refill_entry`].
     pub(crate) fn set_terms(&mut self, copy: &GroupCopy, effects: &Effects<'_>) {
         let group = self.groups.entry(Arc::clone(&copy.filter)).or_default();
         group.set_terms(copy.policy, effects.control());
     }
 
     /// Adds a message from the overflow of an APPLICATION group, without any limit.
-    pub(crate) fn refill(
+    pub(crate) fn refill_entry(
         &mut self,
         filter: &Arc<str>,
-        payload: NewPayload<'_>,
+        entry: GroupEntry,
         effects: &mut Effects<'_>,
     ) {
-        effects.hold(payload.id);
-        let entry = GroupEntry::new(payload.id, payload.message, payload.message.expires_at_ms());
+        effects.hold(entry.payload);
         self.change(filter, effects, |group, context| group.append(entry, context));
     }
 
@@ -80,6 +79,19 @@ impl Groups {
         effects: &mut Effects<'_>,
     ) {
         match op {
+            // A former member is forgotten with its last lease, which its connection may not know.
+            Op::Request { group, member, epoch, request: MemberRequest::Read { from, .. } }
+                if !self.knows(group, member) =>
+            {
+                let (end, leases) = (self.next_number, Vec::new());
+                let notice = Notice::Page { numbers: *from..end, end, resumed_below: end, leases };
+                let (group, member, epoch) = (Arc::clone(group), member.clone(), *epoch);
+                effects.notify(
+                    effects.writer(),
+                    &GroupReply { group, member, epoch, notice },
+                    Vec::new(),
+                );
+            }
             Op::Request { group: filter, member, epoch, request } => {
                 if matches!(request, MemberRequest::Join { .. }) || self.groups.contains_key(filter)
                 {
@@ -102,6 +114,10 @@ impl Groups {
                 effects.answer(&groups.collect::<Found>(), Vec::new());
             }
         }
+    }
+
+    fn knows(&self, filter: &Filter, member: &MemberId) -> bool {
+        self.groups.get(filter).is_some_and(|group| group.knows(member))
     }
 
     fn correct(&mut self, filter: &Filter, correction: &Correction, effects: &mut Effects<'_>) {
@@ -152,12 +168,12 @@ impl Groups {
 
     /// The most that any one group could drop.
     pub(crate) fn largest(&self) -> Size {
-        self.groups.values().map(Group::unleased).fold(Size::default(), Size::max)
+        self.groups.values().map(Group::size).fold(Size::default(), Size::max)
     }
 
     /// Drops the oldest messages of every group that could drop more than `limit`.
     pub(crate) fn trim(&mut self, limit: Size, effects: &mut Effects<'_>) {
-        let large = self.iter().filter(|(_, group)| group.unleased().exceeds(limit));
+        let large = self.iter().filter(|(_, group)| group.size().exceeds(limit));
         for filter in large.map(|(filter, _)| Arc::clone(filter)).collect::<Vec<_>>() {
             self.change(&filter, effects, |group, context| {
                 group.trim(limit, context);

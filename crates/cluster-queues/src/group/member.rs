@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::Address;
-use sluice_mqtt::PacketId;
+use sluice_mqtt::{PacketId, QoS};
 use sluice_storage::{Epoch, IdBlock, MemberId, Membership, Pace};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -179,6 +179,14 @@ impl Member {
         self.leases.values()
     }
 
+    pub(super) fn numbered_leases(&self) -> impl Iterator<Item = (&u64, &Leased)> {
+        self.leases.iter()
+    }
+
+    pub(super) fn leased_bytes(&self) -> u64 {
+        self.leased.bytes + self.leased_qos0.bytes
+    }
+
     pub(super) fn has_leases(&self) -> bool {
         !self.leases.is_empty()
     }
@@ -250,6 +258,22 @@ impl Member {
             connection.free_ids.extend(leased.exchange.packet_id);
         }
         Some(leased)
+    }
+
+    /// Like [`Self::take_lease`], but a QoS 2 exchange goes on with PUBREL and an `empty` payload.
+    pub(super) fn shed(
+        &mut self,
+        number: u64,
+        empty: impl FnOnce() -> PayloadId,
+    ) -> Option<Leased> {
+        let leased = self.leases.get_mut(&number)?;
+        if leased.exchange.delivery.get().qos != QoS::ExactlyOnce {
+            return self.take_lease(number);
+        }
+        let before = *leased;
+        self.leased.bytes -= u64::from(std::mem::take(&mut leased.entry.bytes));
+        (leased.entry.payload, leased.exchange.has_pubrec) = (empty(), true);
+        Some(before)
     }
 
     pub(super) fn take_leases(&mut self, condition: impl Fn(u64, &Leased) -> bool) -> Vec<Leased> {

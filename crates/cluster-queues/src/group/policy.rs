@@ -27,9 +27,12 @@ pub(super) type Slot = u64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Picker {
-    pub(super) policy: Policy,
+    policy: Policy,
     /// The members that are connected and subscribed.
-    pub(super) active: BTreeSet<Slot>,
+    active: BTreeSet<Slot>,
+    /// The active members, except those that had no room for an ordinary message and have not
+    /// changed since. So stalled members cost nothing per message.
+    open: BTreeSet<Slot>,
     /// Where the next search begins.
     turn: Slot,
     /// Who has declined a message, by its sequence number.
@@ -40,6 +43,37 @@ pub(super) struct Picker {
 }
 
 impl Picker {
+    pub(super) fn policy(&self) -> Policy {
+        self.policy
+    }
+
+    pub(super) fn set_policy(&mut self, policy: Policy) {
+        if std::mem::replace(&mut self.policy, policy) != policy {
+            self.reopen_all();
+        }
+    }
+
+    /// Call this whenever an active member changes. Returns `true` if it was not active before.
+    pub(super) fn activate(&mut self, slot: Slot) -> bool {
+        self.open.insert(slot);
+        self.active.insert(slot)
+    }
+
+    pub(super) fn deactivate(&mut self, slot: Slot) {
+        self.open.remove(&slot);
+        self.active.remove(&slot);
+    }
+
+    /// Any member may have room again. Returns the active ones.
+    pub(super) fn reopen_all(&mut self) -> &BTreeSet<Slot> {
+        self.open.clone_from(&self.active);
+        &self.active
+    }
+
+    pub(super) fn has_active(&self) -> bool {
+        !self.active.is_empty()
+    }
+
     /// The key that a hash policy maps to a member.
     pub(super) fn key(&self, entry: &GroupEntry) -> Option<u32> {
         match self.policy {
@@ -60,8 +94,10 @@ impl Picker {
         let is_restricted = declined.is_some()
             || self.avoided.range((topic, 0)..=(topic, Slot::MAX)).next().is_some();
         let share = if key.is_some() || is_sticky || is_restricted { LARGE_SHARE } else { SHARE };
-        let mut best = None;
-        for &slot in self.active.range(self.turn..).chain(self.active.range(..self.turn)) {
+        let is_ordinary = entry.may_wait() && !is_restricted;
+        let slots = if is_ordinary { &self.open } else { &self.active };
+        let (mut best, mut full) = (None, Vec::new());
+        for &slot in slots.range(self.turn..).chain(slots.range(..self.turn)) {
             let member = members.get(&slot)?;
             let keeps_up =
                 member.pace() == Pace::Ready || (member.pace() == Pace::Slow && !is_sticky);
@@ -70,6 +106,7 @@ impl Picker {
                 false => member.qos0_load().is_below(QOS0_SHARE),
             };
             if !keeps_up || !has_room || declined.is_some_and(|slots| slots.contains(&slot)) {
+                full.extend(is_ordinary.then_some(slot));
                 continue;
             }
             let score = match key {
@@ -85,6 +122,7 @@ impl Picker {
                 break;
             }
         }
+        full.iter().for_each(|slot| _ = self.open.remove(slot));
         let (_, slot) = best?;
         self.turn = if is_sticky { slot } else { slot + 1 };
         Some(slot)

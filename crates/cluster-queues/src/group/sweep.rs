@@ -131,10 +131,11 @@ impl Sweep {
             // The new connection tells the group itself.
             Presence::Connected(_) => None,
             Presence::Offline => {
-                // A restored member that is not subscribed still has to give up its QoS 1 leases.
+                // A former member stays only for its QoS 2 leases. A restored one may have others.
                 let is_stale = known.membership != membership
                     || (membership.is_none()
-                        && known.leases().any(|leased| leased.exchange.may_repeat()));
+                        && (!known.has_leases()
+                            || known.leases().any(|leased| leased.exchange.may_repeat())));
                 is_stale.then_some(Correction::Subscription { member, epoch, membership })
             }
             Presence::Ended => {

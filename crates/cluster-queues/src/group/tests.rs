@@ -270,6 +270,32 @@ async fn an_ended_session_loses_only_qos_2_leases_that_may_have_been_sent() {
     }
 }
 
+/// INV-4.
+#[test]
+fn the_leases_of_a_stalled_member_give_way_when_memory_is_short() {
+    for (qos, open_exchanges) in [(QoS::AtLeastOnce, 0), (QoS::ExactlyOnce, 5)] {
+        let mut fixture = Fixture::default();
+        fixture.connect("stalled", 10);
+        fixture.publish_with(&"t".repeat(10_000), qos, 10, None);
+        assert!(fixture.groups.largest().bytes > 100_000);
+        let limit = Size { messages: u64::MAX, bytes: 25_000 };
+        fixture.record(|groups, effects| groups.trim(limit, effects));
+        assert!(fixture.payloads.bytes() < limit.bytes && !fixture.groups.largest().exceeds(limit));
+        fixture.close("stalled", 5);
+        fixture.connect("other", 10);
+        assert_eq!(fixture.drain("other").len(), 2);
+        let holders: Vec<_> = fixture.groups.entries().filter_map(|(.., holder)| holder).collect();
+        assert!(holders.len() == open_exchanges && holders.iter().all(|holder| holder.has_pubrec));
+    }
+}
+
+#[test]
+fn a_read_is_answered_even_if_the_member_is_forgotten() {
+    let mut fixture = Fixture::default();
+    fixture.request("a", MemberRequest::Read { from: 0, max_bytes: 1 });
+    assert_eq!(fixture.pushed.get(&id("a")), Some(&Vec::new()));
+}
+
 /// ACL-1.
 #[tokio::test(start_paused = true)]
 async fn declined_messages_wait_only_for_an_offline_member() {
@@ -322,8 +348,9 @@ proptest! {
         for (step, member, number) in steps {
             fixture.take_step(step, ["a", "b", "c"][member], number);
             let entries: Vec<_> = fixture.groups.entries().collect();
-            let payloads = entries.iter().map(|(_, entry, _)| entry.payload());
-            prop_assert!(payloads.eq(fixture.payloads.ids()));
+            let mut payloads: Vec<_> = entries.iter().map(|(_, entry, _)| entry.payload()).collect();
+            payloads.sort();
+            prop_assert!(payloads.into_iter().eq(fixture.payloads.ids()));
             let mut ids = BTreeSet::new();
             for holder in entries.into_iter().filter_map(|(.., holder)| holder) {
                 prop_assert!(ids.insert((holder.member, holder.packet_id)));
@@ -346,7 +373,7 @@ impl Fixture {
             7 => self.request(name, Close { sent_below: number * 10, ends_session: true }),
             8 => self.request(name, Join { serial: 2, membership: None }),
             9 => self.record(|groups, effects| {
-                groups.trim(Size { messages: number, bytes: u64::MAX }, effects)
+                groups.trim(Size { messages: number, bytes: number * 50 }, effects)
             }),
             _ => self.policy = Policy::NAMES[number as usize % Policy::NAMES.len()].1,
         }

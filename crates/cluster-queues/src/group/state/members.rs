@@ -1,7 +1,5 @@
 //! How a group changes when its members join, acknowledge and leave.
 
-use std::collections::BTreeSet;
-
 use sluice_storage::{Epoch, MemberId, MemberRequest, Membership, Policy};
 use sluice_telemetry::DropReason;
 
@@ -9,7 +7,6 @@ use super::Group;
 use crate::group::member::{Leased, Member};
 use crate::group::policy::Slot;
 use crate::group::protocol::{Context, Correction};
-use crate::payloads::PayloadId;
 
 impl Group {
     pub(in crate::group) fn request(
@@ -52,15 +49,15 @@ impl Group {
                 member.send_page(from, max_bytes.into(), context)
             }
             MemberRequest::Decline(ref numbers) => {
-                for Leased { seq, entry, .. } in take(member, numbers) {
-                    self.picker.decline(seq, &entry, slot);
-                    self.offer(seq, entry, context);
+                for leased in take(member, numbers) {
+                    self.picker.decline(leased.seq, &leased.entry, slot);
+                    self.release(leased, context);
                 }
             }
             MemberRequest::Close { sent_below, ends_session } => {
-                self.picker.active.remove(&slot);
-                for Leased { seq, entry, .. } in member.close(sent_below) {
-                    self.offer(seq, entry, context);
+                self.picker.deactivate(slot);
+                for leased in member.close(sent_below) {
+                    self.release(leased, context);
                 }
                 if ends_session {
                     self.end_session(slot, context);
@@ -116,25 +113,6 @@ impl Group {
         }
     }
 
-    /// Drops the messages whose payloads Kafka has lost.
-    pub(in crate::group) fn lose(
-        &mut self,
-        lost: &BTreeSet<PayloadId>,
-        context: &mut Context<'_, '_>,
-    ) {
-        self.drop_unleased(DropReason::StorageDamaged, context, |entry| {
-            lost.contains(&entry.payload)
-        });
-        for slot in self.slots.values().copied().collect::<Vec<_>>() {
-            let Some(member) = self.members.get_mut(&slot) else { continue };
-            let leases = member.take_leases(|_, leased| lost.contains(&leased.entry.payload));
-            for Leased { seq, entry, .. } in leases {
-                self.discard(seq, entry, Some(DropReason::StorageDamaged), context);
-                self.settle(slot, context);
-            }
-        }
-    }
-
     fn correct_member(
         &mut self,
         id: &MemberId,
@@ -157,6 +135,14 @@ impl Group {
         self.recall(leases, context);
     }
 
+    /// Takes back a lease that was never sent. It has a PUBREC only if its message was shed.
+    fn release(&mut self, leased: Leased, context: &mut Context<'_, '_>) {
+        match leased.exchange.has_pubrec {
+            true => self.discard(leased.seq, leased.entry, None, context),
+            false => self.offer(leased.seq, leased.entry, context),
+        }
+    }
+
     /// Takes back leases that may have been sent. Only at QoS 1 may another member get the same
     /// message (MQTT 5 section 4.8.2).
     fn recall(&mut self, leases: Vec<Leased>, context: &mut Context<'_, '_>) {
@@ -175,14 +161,13 @@ impl Group {
         let Some(member) = self.members.get_mut(&slot) else { return };
         self.is_application |= member.membership.is_some_and(Membership::is_application);
         if member.is_connected() && member.membership.is_some() {
-            self.unannounced.entry(slot).or_insert(member.end());
-            member.lease_assigned(context.next_number);
-            if self.picker.active.insert(slot) {
+            self.lease_assigned(slot, context);
+            if self.picker.activate(slot) {
                 self.make_room_for(slot);
             }
             return;
         }
-        self.picker.active.remove(&slot);
+        self.picker.deactivate(slot);
         member.assigned.move_to(&mut self.waiting, |_| true);
         if member.membership.is_none() {
             let is_offline = !member.is_connected();
@@ -198,9 +183,10 @@ impl Group {
     /// Offers a new member the declined messages, and the assigned ones whose keys are now its own.
     fn make_room_for(&mut self, slot: Slot) {
         self.parked.move_to(&mut self.waiting, |_| true);
-        if !matches!(self.picker.policy, Policy::HashClient | Policy::HashTopic) {
+        if !matches!(self.picker.policy(), Policy::HashClient | Policy::HashTopic) {
             return;
         }
+        self.picker.reopen_all();
         let Some(newcomer) = self.members.get(&slot).map(Member::scores) else { return };
         for member in self.members.values_mut() {
             let holder = member.scores();

@@ -1,6 +1,7 @@
 //! One shared group. Every method is deterministic: it reads no clock, table or setting.
 
 mod members;
+mod shedding;
 
 use std::collections::BTreeMap;
 
@@ -62,11 +63,6 @@ impl Group {
         self.waiting().plus(self.parked())
     }
 
-    /// The messages without a lease. Only these can be dropped.
-    pub(super) fn unleased(&self) -> Size {
-        self.members().fold(self.backlog(), |sum, member| sum.plus(member.assigned.size()))
-    }
-
     pub(super) fn is_application(&self) -> bool {
         self.is_application
     }
@@ -102,7 +98,7 @@ impl Group {
     }
 
     pub(super) fn set_terms(&mut self, policy: Policy, control: LogOffset) {
-        self.picker.policy = policy;
+        self.picker.set_policy(policy);
         self.control = self.control.max(control);
     }
 
@@ -127,18 +123,6 @@ impl Group {
         }
     }
 
-    /// Drops the oldest messages without a lease, until the rest are within `limit`.
-    pub(super) fn trim(&mut self, limit: Size, context: &mut Context<'_, '_>) {
-        let mut size = self.unleased();
-        self.drop_unleased(DropReason::QueueLimitExceeded, context, |entry| {
-            let is_too_large = size.exceeds(limit);
-            if is_too_large {
-                size.remove(entry);
-            }
-            is_too_large
-        });
-    }
-
     fn drop_unleased(
         &mut self,
         reason: DropReason,
@@ -151,6 +135,17 @@ impl Group {
             entries.move_to(&mut dropped, &mut condition);
         }
         dropped.iter().for_each(|(seq, entry)| self.discard(seq, entry, Some(reason), context));
+        // The members may have room and credit again.
+        for slot in self.picker.reopen_all().clone() {
+            self.lease_assigned(slot, context);
+        }
+    }
+
+    fn lease_assigned(&mut self, slot: Slot, context: &mut Context<'_, '_>) {
+        if let Some(member) = self.members.get_mut(&slot) {
+            self.unannounced.entry(slot).or_insert(member.end());
+            member.lease_assigned(context.next_number);
+        }
     }
 
     pub(super) fn restore(
@@ -186,7 +181,7 @@ impl Group {
         } else if !self.try_assign(seq, entry, context) {
             let reason = if self.picker.is_declined_by_all(seq) {
                 DropReason::NotAuthorized
-            } else if self.picker.active.is_empty() {
+            } else if !self.picker.has_active() {
                 DropReason::NoSubscribers
             } else {
                 DropReason::ChannelNotWritable
