@@ -96,6 +96,24 @@ pub(super) fn check_queue_length(
     .into())
 }
 
+/// Like [`check_queue_length`], for the limit in bytes, which only a cluster has.
+pub(super) fn check_queue_bytes(
+    config: &Config,
+    queue: &QueueKey,
+    bytes: u64,
+) -> Result<(), BoxError> {
+    let limit = config.storage.device_queue_bytes;
+    if bytes <= limit || config.storage.engine != EngineKind::Cluster {
+        return Ok(());
+    }
+    Err(format!(
+        "{bytes} bytes are waiting for {queue}, but \
+         mqtt.persistent-session.device.persisted-messages.limit-bytes is {limit}: increase it, so \
+         that no message is lost"
+    )
+    .into())
+}
+
 pub(super) fn stored_keys(stores: &Stores, table: Table) -> Result<HashSet<Vec<u8>>, StorageError> {
     let mut keys = HashSet::new();
     stores.tables.load(table, &mut |_, key, _| {

@@ -13,20 +13,15 @@ use crate::operator::{Operator, PASSWORD};
 use crate::services::services;
 use crate::support::{AckKind, Broker, Client, Connect, Publish, Start, prop, wire};
 
-/// Starts two nodes, with credentials for a DEVICE and an APPLICATION client.
-fn nodes(prefix: &str) -> Option<Vec<Broker>> {
-    nodes_with(prefix, &[])
-}
-
-fn nodes_with(prefix: &str, settings: &[(&str, &str)]) -> Option<Vec<Broker>> {
-    services()?;
+/// Starts two nodes, with credentials for a DEVICE and an APPLICATION client. Also returns the
+/// prefix of their topics.
+fn nodes() -> Option<(Vec<Broker>, String)> {
+    let prefix = services()?.prefix();
     let start = |node: &str| {
-        settings
-            .iter()
-            .fold(Start::new(), |start, &(name, value)| start.env(name, value))
+        Start::new()
             .env("TB_SERVICE_ID", node)
-            .env("TB_KAFKA_PREFIX", prefix)
-            .env("CACHE_PREFIX", prefix)
+            .env("TB_KAFKA_PREFIX", &prefix)
+            .env("CACHE_PREFIX", &prefix)
             .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
             .env("SECURITY_MQTT_BASIC_ENABLED", "true")
             // After a test has killed a node, the other node may notice before the test ends.
@@ -44,7 +39,7 @@ fn nodes_with(prefix: &str, settings: &[(&str, &str)]) -> Option<Vec<Broker>> {
         let list = other.get("/api/mqtt/client/credentials?pageSize=10").ok();
         list["totalElements"] == 2
     });
-    Some(nodes)
+    Some((nodes, prefix))
 }
 
 fn app() -> Connect {
@@ -61,7 +56,7 @@ fn publish(publisher: &mut Client, numbers: std::ops::Range<usize>, qos: u8) {
 /// continue, and later messages follow in order, from either node.
 #[test]
 fn an_application_client_continues_on_another_node() {
-    let Some(nodes) = nodes("am.") else { return };
+    let Some((nodes, _)) = nodes() else { return };
     let mut old = Client::connect(&nodes[0], &app());
     old.subscribe("t", 2);
     let mut publishers: Vec<Client> = (0..2)
@@ -106,7 +101,7 @@ fn an_application_client_continues_on_another_node() {
 /// another node, once and in order.
 #[test]
 fn a_backlog_survives_the_node_that_appended_it() {
-    let Some(mut nodes) = nodes("ak.") else { return };
+    let Some((mut nodes, _)) = nodes() else { return };
     let mut client = Client::connect(&nodes[0], &app());
     client.subscribe("t", 1);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
@@ -133,15 +128,12 @@ fn a_backlog_survives_the_node_that_appended_it() {
 }
 
 /// SHR-4: a member leaves a node with a long queue, and empties the queue on another node. It must
-/// then receive the group's backlog, even if its previous node coordinates the group.
+/// also receive the group's backlog, which is a separate queue.
 #[test]
 fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
-    // A member receives messages from the backlog only while its own queue holds fewer messages
-    // than half of this limit.
-    let limit = ("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "10");
-    let Some(nodes) = nodes_with("al.", &[limit]) else { return };
+    let Some((nodes, _)) = nodes() else { return };
     let mut publisher = Client::connect(&nodes[0], &Connect::v5("p").user("dev"));
-    // Either node may be the coordinator.
+    // Either node may own the group.
     for (from, to) in [(0, 1), (1, 0)] {
         let mut member = Client::connect(&nodes[from], &app());
         member.subscribe("t", 1);
@@ -150,9 +142,9 @@ fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
         publish(&mut publisher, 0..30, 1);
         publisher.publish("shared", "30", 1);
         let mut member = Client::connect(&nodes[to], &app());
-        for number in 0..=30 {
-            assert_eq!(member.recv_and_ack().payload(), number.to_string(), "on node {to}");
-        }
+        let received = (0..=30).map(|_| member.recv_and_ack().payload().parse::<usize>().unwrap());
+        let own: Vec<_> = received.filter(|number| *number != 30).collect();
+        assert_eq!(own, Vec::from_iter(0..30), "on node {to}");
         member.ping();
         member.disconnect();
     }
@@ -163,8 +155,7 @@ fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
 #[test]
 fn the_overflow_of_a_group_survives_a_crash_and_keeps_its_order() {
     let Some(services) = services() else { return };
-    let prefix = services.prefix();
-    let Some(mut nodes) = nodes(&prefix) else { return };
+    let Some((mut nodes, prefix)) = nodes() else { return };
     let mut member = Client::connect(&nodes[1], &app());
     member.subscribe("$share/g/t", 1);
     member.disconnect();
@@ -219,7 +210,7 @@ pub(crate) fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Opti
 /// deleted with its session.
 #[test]
 fn the_position_of_an_application_client_is_committed_to_kafka() {
-    let Some(nodes) = nodes("ag.") else { return };
+    let Some((nodes, prefix)) = nodes() else { return };
     let kafka = services().expect("the services are running").kafka();
     let mut client = Client::connect(&nodes[0], &app());
     client.subscribe("t", 1);
@@ -231,15 +222,15 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
     client.ping();
     client.disconnect();
     nodes[0].eventually("the position is committed", |_| {
-        let topics = application_topics(kafka, "ag.");
+        let topics = application_topics(kafka, &prefix);
         let [name] = topics.as_slice() else { panic!("one topic: {topics:?}") };
         // The client ID contains a slash, so the topic name uses its hash.
-        assert_eq!(name.split('.').nth(4).map(str::len), Some(64), "{name}");
-        committed_offset(kafka, "ag.", name) == Some(Offset::Offset(30))
+        assert_eq!(name.rsplit('.').nth(1).map(str::len), Some(64), "{name}");
+        committed_offset(kafka, &prefix, name) == Some(Offset::Offset(30))
     });
     Client::connect(&nodes[1], &Connect::v5("mover/1").user("app")).disconnect();
     nodes[0].eventually("the topic is deleted with its session", |_| {
-        application_topics(kafka, "ag.").is_empty()
+        application_topics(kafka, &prefix).is_empty()
     });
 }
 
@@ -247,7 +238,7 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
 /// deleted. Topics of existing sessions and of other programs are kept.
 #[test]
 fn topics_of_ended_sessions_are_deleted() {
-    let Some(nodes) = nodes("orphans.") else { return };
+    let Some((nodes, prefix)) = nodes() else { return };
     let kafka = services().expect("the services are running").kafka();
     let mut offline = Client::connect(&nodes[0], &app());
     offline.subscribe("t", 1);
@@ -257,11 +248,11 @@ fn topics_of_ended_sessions_are_deleted() {
     online.subscribe("t", 1);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
     publish(&mut publisher, 0..20, 1);
-    let app = |rest: &str| format!("orphans.tbmq.msg.app.{rest}");
+    let app = |rest: &str| format!("{prefix}tbmq.msg.app.{rest}");
     let digest = "0123456789abcdef".repeat(2);
     let orphans = [app("plain.1"), app("absent.5"), app(&format!("shared.g-t-{digest}.7"))];
     let others = [app("absent"), app("shared.5"), app("shared.a.b")];
-    let session_topics = application_topics(kafka, "orphans.");
+    let session_topics = application_topics(kafka, &prefix);
     assert_eq!(session_topics.len(), 2);
     let admin: AdminClient<DefaultClientContext> =
         ClientConfig::new().set("bootstrap.servers", kafka).create().unwrap();
@@ -286,7 +277,7 @@ fn topics_of_ended_sessions_are_deleted() {
     });
     assert!(removed.iter().all(|topic| orphans.contains(topic)), "{removed:?}");
     nodes[0].eventually("Kafka has deleted the topics", |_| {
-        let mut left = application_topics(kafka, "orphans.");
+        let mut left = application_topics(kafka, &prefix);
         let mut expected: Vec<String> = session_topics.iter().chain(&others).cloned().collect();
         left.sort_unstable();
         expected.sort_unstable();

@@ -113,9 +113,15 @@ struct Cluster(Vec<(String, String)>);
 
 impl Cluster {
     fn new() -> Option<Self> {
+        Self::with_partitions("2")
+    }
+
+    fn with_partitions(count: &str) -> Option<Self> {
         let (prefix, mut settings) = (services()?.prefix(), services()?.settings());
         let overrides = [
             ("STORAGE_TYPE", "cluster"),
+            ("TB_KAFKA_PUBLISH_PARTITIONS", count),
+            ("TB_KAFKA_QUEUE_PARTITIONS", count),
             ("TB_KAFKA_PREFIX", &prefix),
             ("CACHE_PREFIX", &prefix),
             ("SECURITY_ADMIN_PASSWORD", PASSWORD),
@@ -266,7 +272,7 @@ fn no_node_starts_after_a_failed_restore(backup: &[u8]) {
 fn a_restored_cluster_delivers_all_queued_messages() {
     let devices = std::env::var("SLUICE_TESTS_BACKUP_DEVICES");
     let (devices, backlog_len) = (devices.map_or(3, |text| text.parse::<usize>().unwrap()), 1000);
-    let (Some(old), Some(new)) = (Cluster::new(), Cluster::new()) else { return };
+    let (Some(old), Some(new)) = (Cluster::new(), Cluster::with_partitions("3")) else { return };
     let (a, mut b) = (old.first_node(), old.node("b"));
     let mut offline: Vec<_> = (0..devices).map(|number| (format!("dev{number}"), "t")).collect();
     let others = [("app", "t"), ("dev-member", "$share/d/t"), ("app-member", "$share/a/t")];
@@ -408,5 +414,5 @@ fn a_restore_fails_if_the_log_is_damaged() {
     child.kill().unwrap();
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    check(&output, false, "cannot decode the record at offset");
+    check(&output, false, "stored data is damaged: cannot decode");
 }

@@ -321,7 +321,7 @@ async fn single_messages_of_earlier_builds_keep_their_sequence_numbers() {
 }
 
 #[tokio::test]
-async fn the_first_unfinished_pack_is_committed_to_kafka() {
+async fn an_integration_whose_position_redis_has_lost_is_converted_at_its_first_unfinished_pack() {
     let Some(cluster) = Cluster::start().await else { return };
     let old = cluster.owner(1).await;
     for pack in 0..3 {
@@ -337,6 +337,12 @@ async fn the_first_unfinished_pack_is_committed_to_kafka() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
+    let mut topic = TopicState { queue: queue(), incarnation: FIRST, delivery: Vec::new(), end: 4 };
+    old.logs.resume_at_commit(&mut topic).await.unwrap();
+    *cluster.state.0.lock() = topic.delivery;
+    let new = cluster.owner(2).await;
+    assert_eq!(new.lag_and_lost().await, (10, 0));
+    assert_eq!(new.all().await, messages[20..]);
 }
 
 /// INT-2: a rewind makes an integration resend its messages from a given time. It uses the time at

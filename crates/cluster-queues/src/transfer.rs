@@ -1,7 +1,7 @@
 //! Reads all queues for a backup, and restores shared groups (docs/decisions/028). The queues of
 //! sessions are restored through their [handles](Queues::handles).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sluice_cluster_services::Topic;
@@ -36,37 +36,57 @@ impl Queues {
         for log in control.layout().logs(Topic::Queue) {
             let snapshot = Snapshot::load(control, log).await?;
             export_devices(&snapshot, sessions, &mut visit).await?;
-            export_groups(&snapshot, sessions, &mut visit).await?;
-            for topic in snapshot.applications().topics() {
+            export_groups(&snapshot, sessions, |_, _| true, &mut visit).await?;
+            let mut ended = BTreeSet::new();
+            for (topic, first_seq) in snapshot.applications().topics() {
                 let is_exported =
                     |id| queue_of(sessions, id, topic.incarnation) == Some(&topic.queue);
-                if topic.queue.client().is_none_or(is_exported) {
-                    self.export_topic(topic, &mut visit).await?;
+                let filter = topic.queue.group_filter().cloned();
+                if topic.queue.client().is_none_or(is_exported)
+                    && !self.export_topic(topic, first_seq, &mut visit).await?
+                {
+                    ended.extend(filter);
                 }
+            }
+            if !ended.is_empty() {
+                // The rest of these overflows has moved to their groups since the snapshot.
+                let known =
+                    snapshot.groups().entries().filter(|(filter, ..)| ended.contains(*filter));
+                let known: BTreeSet<_> =
+                    known.map(|(filter, entry, _)| (&**filter, entry.payload())).collect();
+                let is_new =
+                    |filter: &str, id| ended.contains(filter) && !known.contains(&(filter, id));
+                let later = Snapshot::load(control, log).await?;
+                export_groups(&later, &ExportedSessions::new(), is_new, &mut visit).await?;
             }
         }
         Ok(())
     }
 
+    /// Returns `false` if the queue has ended meanwhile, so that its topic may be gone.
     async fn export_topic<E: From<StorageError>>(
         &self,
         mut topic: TopicState,
+        first_seq: u64,
         visit: &mut impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        match self.applications().client().wait_until_forwarded(&topic.queue).await? {
+    ) -> Result<bool, E> {
+        let client = self.applications().client();
+        match client.wait_until_forwarded(&topic.queue).await? {
             Some(now) if now.incarnation == topic.incarnation => topic.end = now.end,
-            // The queue has ended meanwhile.
-            Some(_) | None => return Ok(()),
+            Some(_) | None => return Ok(false),
         }
         let mut next = 1;
         while next < topic.end {
             let page = self.applications().topics().read(&topic, PAGE_BYTES).await?;
-            for (message, packet_id) in &page.messages {
+            for (message, packet_id) in
+                page.messages.iter().filter(|(read, _)| read.seq >= first_seq)
+            {
                 visit(&topic.queue, message, *packet_id)?;
             }
             (topic.delivery, next) = (page.delivery, page.next);
         }
-        Ok(())
+        let now = client.wait_until_forwarded(&topic.queue).await?;
+        Ok(now.is_some_and(|now| now.incarnation == topic.incarnation))
     }
 
     /// Deletes all groups. No client may be connected to the cluster.
@@ -123,11 +143,14 @@ async fn export_devices<E: From<StorageError>>(
 async fn export_groups<E: From<StorageError>>(
     snapshot: &Snapshot,
     sessions: &ExportedSessions,
+    include: impl Fn(&str, PayloadId) -> bool,
     visit: &mut impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
 ) -> Result<(), E> {
     let groups = snapshot.groups();
-    let entries =
-        groups.entries().map(|(filter, entry, holder)| (entry.payload(), (filter, entry, holder)));
+    let entries = groups
+        .entries()
+        .filter(|(filter, entry, _)| include(filter, entry.payload()))
+        .map(|(filter, entry, holder)| (entry.payload(), (filter, entry, holder)));
     with_messages(snapshot, entries, |(filter, entry, holder), message| {
         let mut queued = unleased(filter, &entry, message);
         if let Some(Holder { member, packet_id, delivery, subscription_id, has_pubrec }) = holder {

@@ -66,7 +66,9 @@ impl ClusterBackups {
         self.runtime.block_on(self.cluster.queues().export(
             &sessions,
             |queue, message, packet_id| {
-                out.message(&encode_queue(queue), &encode_message(message, packet_id))
+                let (queue, message) = (encode_queue(queue), encode_message(message, packet_id));
+                // The output may call `block_on` itself.
+                tokio::task::block_in_place(|| out.message(&queue, &message))
             },
         ))
     }

@@ -16,7 +16,9 @@ use super::progress::Progress;
 use crate::broker::{IncompleteCommand, IncompleteMarker, login_key};
 use crate::config::Config;
 use crate::error::BoxError;
-use crate::transfer::offline::{CHUNK_SIZE, check_queue_length, stored_keys, with_stores};
+use crate::transfer::offline::{
+    CHUNK_SIZE, check_queue_bytes, check_queue_length, stored_keys, with_stores,
+};
 use crate::transfer::writer::ImportWriter;
 
 /// An import has failed after it began to store data.
@@ -37,6 +39,16 @@ pub(super) fn import(
     if let Some(longest) = import.sessions.iter().max_by_key(|session| session.queue.len()) {
         let queue = QueueKey::Device(longest.client_id.clone());
         check_queue_length(&config, &queue, longest.queue.len())?;
+    }
+    for session in &import.sessions {
+        let messages = session.queue.iter().map(|queued| &queued.message);
+        let sizes = messages
+            .map(|message| message.topic.len() + message.properties.len() + message.payload.len());
+        check_queue_bytes(
+            &config,
+            &QueueKey::Device(session.client_id.clone()),
+            sizes.sum::<usize>() as u64,
+        )?;
     }
     check_client_ids(&config, &import)?;
     let has_begun = Cell::new(false);

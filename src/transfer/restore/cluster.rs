@@ -25,7 +25,7 @@ use crate::error::BoxError;
 use crate::transfer::backup_file::{self, ProgressIndicator, STDIO, file_error, open, other_error};
 use crate::transfer::cluster_format::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::transfer::offline::{
-    CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores,
+    CHUNK_SIZE, NODE_NAME, check_queue_bytes, check_queue_length, stored_keys, with_stores,
 };
 use crate::transfer::writer::{
     ImportWriter, ROW_OVERHEAD, incarnations_from, sessionless_publisher,
@@ -41,6 +41,7 @@ struct BackupTables {
     subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow)>>,
     /// The messages to which the limit of a DEVICE queue applies.
     queue_lengths: HashMap<QueueKey, usize>,
+    queue_bytes: HashMap<QueueKey, u64>,
     /// The groups that have a backlog.
     backlogs: HashSet<QueueKey>,
     /// The size of the largest row or message that must fit into a Kafka record.
@@ -61,6 +62,8 @@ impl BackupTables {
                 if queue.client().is_none() {
                     self.backlogs.insert(queue);
                 } else if !queue.is_application() && queued.group.zip(packet_id).is_none() {
+                    *self.queue_bytes.entry(queue.clone()).or_default() +=
+                        queued.message.batch().message_bytes(0) as u64;
                     *self.queue_lengths.entry(queue).or_default() += 1;
                 }
             }
@@ -157,6 +160,9 @@ fn restore_cluster(
     let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
     if let Some((queue, length)) = loaded.queue_lengths.iter().max_by_key(|(_, length)| **length) {
         check_queue_length(&config, queue, *length)?;
+    }
+    if let Some((queue, bytes)) = loaded.queue_bytes.iter().max_by_key(|(_, bytes)| **bytes) {
+        check_queue_bytes(&config, queue, *bytes)?;
     }
     check_record_size(&config, loaded.largest_record)?;
     with_stores(config, async |config, stores, engine| {

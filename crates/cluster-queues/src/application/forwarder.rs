@@ -12,9 +12,9 @@ use sluice_storage::{BoxFuture, MessageRef, Position, QueueEntry, SourceId, Stor
 use sluice_telemetry::{FullQueue, Throttle};
 use tokio::time::{Instant, sleep};
 
-use super::protocol::{ApplicationOp, Name, Refill, Status, TopicId};
+use super::protocol::{ApplicationOp, Name, PageEnd, Refill, Status, TopicId};
 use super::queue::{Queue, Staged};
-use super::state::{Applications, has_room};
+use super::state::{Applications, has_room, keeps_up};
 use super::topics::{FORWARDED, Stored, TopicPage, TopicState, Topics};
 use crate::codec::StoredMessage;
 use crate::effects::Size;
@@ -24,12 +24,16 @@ use crate::requests::Requests;
 
 /// The [`weight`] of the entries of one job.
 const MAX_JOB_WEIGHT: u64 = 1 << 20;
+/// The jobs of a partition share this [`weight`], but each has at least one entry.
+const MAX_TOTAL_WEIGHT: u64 = 16 << 20;
 /// With this [`weight`] staged for a working topic, the dispatchers wait.
 const MAX_STAGED_WEIGHT: u64 = 8 << 20;
 /// A topic that has stored nothing for this long is *stalled*. Nobody waits for it.
 const STALL_TIME: Duration = Duration::from_secs(2);
-/// A record of the queue log has room for this, and for one more message of any size.
-const REFILL_BYTES: usize = 192 << 10;
+/// How much of an overflow one job reads.
+const REFILL_BYTES: usize = 4 << 20;
+/// The size of a [`Refill`] with more than one message.
+const REFILL_PART_BYTES: usize = 128 << 10;
 /// How long an integration that keeps up collects messages for one record (docs/decisions/032).
 const PACK_TIME: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -99,14 +103,18 @@ impl Schedule {
             }
         };
         let mut earlier = std::mem::take(&mut self.progress);
+        let busy = state.queues().filter(|queue| queue.staged().messages > 0).count() as u64;
+        let share = MAX_JOB_WEIGHT.min(MAX_TOTAL_WEIGHT / busy.max(1));
         self.is_behind = false;
         for queue in state.queues() {
+            let (staged, mut is_ending) = (weight(queue.staged()), false);
             if let (Name::Group(filter), Some(from)) = (&queue.id().name, queue.next_refill())
                 && has_room(groups, filter) == Some(true)
             {
                 start(queue, Kind::Refill, &|| Job::Refill { from });
+                // Let the refill reach the end of the topic.
+                is_ending = keeps_up(groups, filter) && staged < MAX_STAGED_WEIGHT / 2;
             }
-            let staged = weight(queue.staged());
             if staged == 0 {
                 continue;
             }
@@ -116,8 +124,10 @@ impl Schedule {
                 progress.arrears = staged;
             }
             self.is_behind |= staged > MAX_STAGED_WEIGHT + progress.arrears;
-            if queue.staged_after(progress.last).next().is_some() {
-                start(queue, Kind::Forward, &|| Job::Forward(next_entries(queue, progress.last)));
+            if !is_ending && queue.staged_after(progress.last).next().is_some() {
+                start(queue, Kind::Forward, &|| {
+                    Job::Forward(next_entries(queue, progress.last, share))
+                });
             }
             self.progress.insert(queue.id().clone(), progress);
         }
@@ -134,10 +144,10 @@ impl Schedule {
     }
 }
 
-fn next_entries(queue: &Queue, last: Option<PayloadId>) -> Vec<Staged> {
+fn next_entries(queue: &Queue, last: Option<PayloadId>, max_weight: u64) -> Vec<Staged> {
     let mut total = 0;
     let fits = |entry: &&Staged| {
-        let has_room = total < MAX_JOB_WEIGHT;
+        let has_room = total <= max_weight;
         total += weight_of(entry);
         has_room
     };
@@ -241,15 +251,14 @@ impl Forwarder {
         topic: &TopicState,
         from: u64,
     ) -> Result<(), StorageError> {
-        let TopicPage { messages, delivery, next, removed } =
-            self.topics.read(topic, REFILL_BYTES).await?;
-        if removed > 0 {
+        let page = self.topics.read(topic, REFILL_BYTES).await?;
+        if page.removed > 0 {
             FullQueue::ApplicationGroup.warn(id.name.as_str());
         }
-        let messages = messages.into_iter().map(|(read, _)| StoredMessage(read.message)).collect();
-        let page = Refill { from, messages, delivery, next, removed };
-        let refill = ApplicationOp::Refill { topic: id.clone(), page };
-        self.requests.send_large(self.partition, &refill).await?;
+        for page in refills(from, page) {
+            let refill = ApplicationOp::Refill { topic: id.clone(), page };
+            self.requests.send_large(self.partition, &refill).await?;
+        }
         self.wait_until_applied(id).await
     }
 
@@ -271,6 +280,32 @@ impl Forwarder {
     }
 }
 
+/// Splits the messages of a page from the record `from` on into parts that fit into the queue log.
+fn refills(mut from: u64, page: TopicPage) -> Vec<Refill> {
+    let (mut parts, mut messages, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for (read, _) in page.messages.into_iter().filter(move |(read, _)| read.seq >= from) {
+        let size = read.message.batch().body().len();
+        if bytes > 0 && bytes + size > REFILL_PART_BYTES {
+            let messages = std::mem::take(&mut messages);
+            parts.push(Refill { from, messages, next: read.seq, page_end: None });
+            (from, bytes) = (read.seq, 0);
+        }
+        bytes += size;
+        messages.push(StoredMessage(read.message));
+    }
+    let TopicPage { delivery, last_source, next, removed, .. } = page;
+    let forwarded = last_source.filter(|source| source.incarnation == FORWARDED);
+    let through =
+        forwarded.map(|source| PayloadId::new(source.position.offset, source.index.into()));
+    parts.push(Refill {
+        from,
+        messages,
+        next,
+        page_end: Some(PageEnd { delivery, through, removed }),
+    });
+    parts
+}
+
 /// The name of the payload is the entry's source: it rises, and all owners agree on it.
 fn topic_entry((staged, message): (&Staged, MessageRef)) -> QueueEntry {
     let position = Position { partition: 0, offset: staged.payload.position() };
@@ -281,5 +316,41 @@ fn topic_entry((staged, message): (&Staged, MessageRef)) -> QueueEntry {
         expires_at_ms: message.expires_at_ms(),
         group: None,
         message,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::{Delivery, QoS};
+    use sluice_storage::{LogOffset, QueueKey, QueuedMessage};
+    use sluice_storage_testing::contract::{FIRST, batch_of, text};
+
+    use super::*;
+
+    /// The records `1..next`. Two fit into a [`Refill`].
+    fn page(next: u64) -> TopicPage {
+        let read = |seq| QueuedMessage {
+            seq,
+            message: MessageRef::new(batch_of("p", &[&format!("{seq:50000}")], None), 0),
+            delivery: Delivery { qos: QoS::ExactlyOnce, retain: false },
+            subscription_ids: Arc::default(),
+            expires_at_ms: None,
+            group: None,
+            has_pubrec: false,
+        };
+        let messages = (1..next).map(|seq| (read(seq), None)).collect();
+        TopicPage { messages, delivery: vec![next as u8], next, ..TopicPage::default() }
+    }
+
+    /// SHR-4: the first owner is suspended inside a page, and later sends the rest.
+    #[test]
+    fn two_owners_move_each_message_of_an_overflow_once() {
+        let id = TopicId::of(&QueueKey::ApplicationGroup("$share/g/t".into()), FIRST);
+        let mut queue = Queue::new(id, LogOffset::ZERO);
+        let (first, second) = (refills(1, page(6)), refills(3, page(9)));
+        let log = [&first[..1], &second[..2], &first[1..], &second[..]].into_iter().flatten();
+        let moved = log.filter(|part| queue.accept(part)).flat_map(|part| &part.messages);
+        let moved: String = moved.map(|message| text(&message.0).trim().to_owned()).collect();
+        assert_eq!((&*moved, queue.topic().delivery), ("12345678", vec![9]));
     }
 }

@@ -150,12 +150,15 @@ impl Topics for MemoryTopics {
         let sent = delivery.queue_state(topic.incarnation, topic.end);
         let page = self.page(&key_of(topic), &delivery, delivery.undelivered(topic.end), max_bytes);
         let next = page.last().map_or(topic.end, |last| last.seq + 1);
+        let source = |seq: u64| self.topics.lock()[&key_of(topic)][seq as usize - 1].source;
+        let last_source = page.last().map(|last| source(last.seq));
         delivery.delivered = next - 1;
         let messages = page.iter().map(|read| (read.clone(), sent.sent_id(read.seq))).collect();
         Box::pin(ready(Ok(TopicPage {
             messages,
             delivery: codec::encode(&delivery),
             next,
+            last_source,
             removed: 0,
         })))
     }

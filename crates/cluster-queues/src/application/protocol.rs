@@ -82,13 +82,21 @@ impl OfPart for ApplicationOp {
     const PART: Part = Part::Applications;
 }
 
-/// A [`TopicPage`](super::TopicPage) that was read at the record `from`.
+/// The records `from..next` of a [`TopicPage`](super::TopicPage).
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Refill {
     pub from: u64,
     pub messages: Vec<StoredMessage>,
-    pub delivery: Vec<u8>,
     pub next: u64,
+    /// Only in the last part of the page.
+    pub page_end: Option<PageEnd>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PageEnd {
+    pub delivery: Vec<u8>,
+    /// The entry from which the last message was forwarded. With two owners, it can still be staged.
+    pub through: Option<PayloadId>,
     pub removed: u64,
 }
 

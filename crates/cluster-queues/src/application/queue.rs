@@ -8,10 +8,11 @@ use sluice_mqtt::Delivery;
 use sluice_storage::{Epoch, Incarnation, LogOffset};
 use sluice_telemetry::DropReason;
 
-use super::protocol::{ApplicationNotice, Name, Refill, Status, TopicId};
+use super::protocol::{ApplicationNotice, Name, PageEnd, Refill, Status, TopicId};
 use super::topics::TopicState;
 use crate::codec;
 use crate::effects::{Effects, Size};
+use crate::group::GroupEntry;
 use crate::payloads::{NewPayload, PayloadId};
 
 /// The limit for the staged entries of a topic that does not accept them. Owners must agree on it,
@@ -25,6 +26,8 @@ pub(super) struct Staged {
     #[serde(with = "codec::delivery")]
     pub delivery: Delivery,
     pub subscription_ids: Box<[u32]>,
+    /// In an overflow, so that the entry can move to its group without its message.
+    pub for_group: Option<Box<GroupEntry>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,8 +44,13 @@ pub(super) struct Queue {
     reader: Option<Address>,
     /// That of the reader's last save.
     version: u64,
-    /// For an overflow, the first record that has not moved to the group.
+    /// For an overflow, the first record that has not moved to the group. `delivery` can be behind.
     refilled_below: u64,
+}
+
+/// The time to live of DEVICE queues does not apply.
+pub(super) fn group_entry(payload: NewPayload<'_>) -> GroupEntry {
+    GroupEntry::new(payload.id, payload.message, payload.message.expires_at_ms())
 }
 
 impl Queue {
@@ -116,10 +124,11 @@ impl Queue {
         subscription_ids: &[u32],
         fx: &mut Effects<'_>,
     ) {
+        let for_group = matches!(self.id.name, Name::Group(_)).then(|| group_entry(payload).into());
         let (payload, bytes) = (payload.id, payload.info.bytes);
         fx.hold(payload);
         let subscription_ids = subscription_ids.into();
-        self.staged.push_back(Staged { payload, bytes, delivery, subscription_ids });
+        self.staged.push_back(Staged { payload, bytes, delivery, subscription_ids, for_group });
         self.staged_bytes += u64::from(bytes);
         self.trim(MAX_STAGED, DropReason::QueueLimitExceeded, fx);
     }
@@ -154,6 +163,11 @@ impl Queue {
         if let Some((reader, notice)) = self.notice() {
             fx.notify(reader, &notice, Vec::new());
         }
+    }
+
+    /// Removes the staged entries that have reached their group, up to and including `through`.
+    pub(super) fn unstage(&mut self, through: Option<PayloadId>, fx: &mut Effects<'_>) {
+        self.forwarded(through, false, self.end, fx);
     }
 
     fn unstage_while(
@@ -208,6 +222,10 @@ impl Queue {
 
     // === an overflow ===
 
+    pub(super) fn refilled_below(&self) -> u64 {
+        self.refilled_below
+    }
+
     /// The next record to move to the group, if there is one.
     pub(super) fn next_refill(&self) -> Option<u64> {
         (self.refilled_below < self.end).then_some(self.refilled_below)
@@ -223,7 +241,9 @@ impl Queue {
         let is_next = page.from == self.refilled_below && page.next > page.from;
         if is_next {
             self.refilled_below = page.next;
-            self.delivery.clone_from(&page.delivery);
+            if let Some(PageEnd { delivery, .. }) = &page.page_end {
+                self.delivery.clone_from(delivery);
+            }
         }
         is_next
     }

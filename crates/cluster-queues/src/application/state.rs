@@ -8,8 +8,8 @@ use sluice_mqtt::{ClientId, PacketId};
 use sluice_storage::{Epoch, Incarnation, LogOffset};
 use sluice_telemetry::DropReason;
 
-use super::protocol::{ApplicationOp, Name, Refill, RestoredMessage, TopicId};
-use super::queue::Queue;
+use super::protocol::{ApplicationOp, Name, PageEnd, Refill, RestoredMessage, TopicId};
+use super::queue::{Queue, group_entry};
 use super::topics::TopicState;
 use crate::codec::StoredMessage;
 use crate::effects::{Effects, Output, Size};
@@ -32,6 +32,13 @@ pub(crate) struct Applications {
 pub(super) fn has_room(groups: &Groups, filter: &str) -> Option<bool> {
     let backlog = groups.backlog(filter).filter(|backlog| backlog.application)?;
     Some(backlog.messages < MAX_BACKLOG.messages && backlog.bytes < MAX_BACKLOG.bytes)
+}
+
+/// Whether the members of a group keep up, so that its overflow should end.
+pub(super) fn keeps_up(groups: &Groups, filter: &str) -> bool {
+    groups.backlog(filter).is_some_and(|backlog| {
+        backlog.messages < MAX_BACKLOG.messages / 2 && backlog.bytes < MAX_BACKLOG.bytes / 2
+    })
 }
 
 impl Applications {
@@ -164,16 +171,34 @@ impl Applications {
 
     fn refill(&mut self, id: &TopicId, page: &Refill, groups: &mut Groups, fx: &mut Effects<'_>) {
         let Name::Group(filter) = &id.name else { return };
-        if !self.get_mut(id).is_some_and(|overflow| overflow.accept(page)) {
+        let Some(overflow) = self.get_mut(id) else { return };
+        if !overflow.accept(page) {
             return;
         }
-        if page.removed > 0 {
-            fx.dropped(DropReason::QueueLimitExceeded, filter, page.removed);
-        }
         for StoredMessage(message) in &page.messages {
-            let add =
-                |payload: NewPayload<'_>, fx: &mut Effects<'_>| groups.refill(filter, payload, fx);
-            fx.with_payload(message, message.expires_at_ms(), add);
+            fx.with_payload(message, message.expires_at_ms(), |payload, fx| {
+                groups.refill_entry(filter, group_entry(payload), fx);
+            });
+        }
+        let Some(PageEnd { through, removed, .. }) = page.page_end else { return };
+        if removed > 0 {
+            fx.dropped(DropReason::QueueLimitExceeded, filter, removed);
+        }
+        overflow.unstage(through, fx);
+        // Under a steady load, some entries are always staged. They skip the topic, which is never
+        // read again, so it does not matter whether an owner is still writing them.
+        if overflow.next_refill().is_none()
+            && keeps_up(groups, filter)
+            && !overflow.staged().exceeds(MAX_BACKLOG)
+        {
+            let mut last = None;
+            for entry in overflow.staged_after(None).filter_map(|entry| entry.for_group.as_deref())
+            {
+                groups.refill_entry(filter, *entry, fx);
+                last = Some(entry.payload());
+            }
+            overflow.unstage(last, fx);
+            self.end(&id.name, fx);
         }
     }
 
@@ -261,8 +286,9 @@ impl Applications {
         ended.map(|queue| ApplicationOp::Remove { topic: queue.id().clone() }).collect()
     }
 
-    pub(crate) fn topics(&self) -> impl Iterator<Item = TopicState> {
-        self.queues().map(Queue::topic)
+    /// Each with the sequence number below which its messages have moved to a group.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = (TopicState, u64)> {
+        self.queues().map(|queue| (queue.topic(), queue.refilled_below()))
     }
 
     pub(super) fn queues(&self) -> impl Iterator<Item = &Queue> {

@@ -1,13 +1,14 @@
 //! What APPLICATION queues need from their topics, and what the readers of topics need in return.
 //!
-//! The records of a topic are numbered from 1.
+//! The records of a topic are numbered from 1. Except for an integration, a record has one message,
+//! and its number is the sequence number.
 
 use std::sync::Arc;
 
 use sluice_mqtt::PacketId;
 use sluice_storage::{
     BoxFuture, Epoch, Incarnation, IntegrationQueues, LogIncarnation, QueueEntry, QueueKey,
-    QueuedMessage, SessionQueues, StorageError,
+    QueuedMessage, SessionQueues, SourceId, StorageError,
 };
 
 /// The incarnation in the source of every message that a queue owner writes to a topic. Such a
@@ -74,6 +75,8 @@ pub struct TopicPage {
     pub messages: Vec<(QueuedMessage, Option<PacketId>)>,
     /// The [`TopicState::delivery`] in which these messages are delivered.
     pub delivery: Vec<u8>,
+    /// That of the last message.
+    pub last_source: Option<SourceId>,
     /// The first record that is left to read.
     pub next: u64,
     /// The undelivered messages before this page that the topic's retention has removed.

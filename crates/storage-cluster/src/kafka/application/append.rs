@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sluice_cluster_queues::application::{Stored, TopicState};
 use sluice_storage::{QueueEntry, StorageError};
+use tokio::sync::Semaphore;
 
 use super::delivery_state::DeliveryState;
 use super::log::{ApplicationLog, WriteHealth};
@@ -24,8 +25,11 @@ const MAX_REJECTIONS: usize = 3;
 /// between checks doubles up to the maximum.
 const MIN_TOPIC_CHECK_DELAY: Duration = Duration::from_millis(500);
 const MAX_TOPIC_CHECK_DELAY: Duration = Duration::from_secs(2);
+/// A new owner prepares all its topics at once, and each takes a blocking thread.
+const MAX_PREPARATIONS: usize = 64;
 
 pub(super) struct Appender {
+    preparations: Semaphore,
     registry: Arc<Registry>,
     producer: Arc<ApplicationProducer>,
     /// Writes to the topics whose last append failed. An error for one topic is fatal for a
@@ -48,7 +52,12 @@ impl Appender {
         let config = registry.settings.application_producer();
         let producer =
             || ApplicationProducer::new(config.clone(), Arc::clone(health)).map(Arc::new);
-        Ok(Self { producer: producer()?, retry_producer: producer()?, registry })
+        Ok(Self {
+            preparations: Semaphore::new(MAX_PREPARATIONS),
+            producer: producer()?,
+            retry_producer: producer()?,
+            registry,
+        })
     }
 
     pub(super) fn producers(&self) -> [Arc<ApplicationProducer>; 2] {
@@ -101,6 +110,7 @@ impl Appender {
     ) -> Result<Option<Arc<ApplicationLog>>, StorageError> {
         let log = self.registry.register(&topic.queue, topic.incarnation)?;
         if *log.write_health.lock() == WriteHealth::Unknown {
+            let _permit = self.preparations.acquire().await;
             let Some(bounds) = self.registry.bounds_or_create(topic).await? else {
                 return Ok(None);
             };

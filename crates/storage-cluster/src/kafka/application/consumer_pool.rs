@@ -223,6 +223,24 @@ impl ConsumerPool {
         scanned
     }
 
+    /// The position that the consumer group has committed, as a record number. Returns 1 if there
+    /// is none, or if it cannot be read.
+    pub(super) fn committed(&self, topic: &str) -> u64 {
+        let mut list = TopicPartitionList::new();
+        list.add_partition(topic, 0);
+        match self.control.committed_offsets(list, METADATA_TIMEOUT) {
+            Ok(committed) => match committed.elements().first().map(|partition| partition.offset())
+            {
+                Some(Offset::Offset(offset)) => u64::try_from(offset).unwrap_or(0) + 1,
+                Some(_) | None => 1,
+            },
+            Err(error) => {
+                tracing::info!(topic, %error, "cannot read the committed offset of a topic");
+                1
+            }
+        }
+    }
+
     /// The names of all topics in Kafka. Blocks.
     pub(super) fn topics(&self) -> Result<Vec<String>, StorageError> {
         let metadata = self

@@ -110,6 +110,24 @@ impl ApplicationLogs {
         Ok(bounds.map(|bounds| bounds.end))
     }
 
+    /// Earlier releases kept the delivery state in Redis. If Redis has lost it, or has returned to
+    /// an older one, this advances it to the offset that was committed to Kafka.
+    pub async fn resume_at_commit(&self, topic: &mut TopicState) -> Result<(), StorageError> {
+        // A rewind can move the position of an integration to before the committed offset.
+        if topic.queue.is_integration() && !topic.delivery.is_empty() {
+            return Ok(());
+        }
+        let log = self.registry.detached(topic)?;
+        let (consumers, name) = (Arc::clone(&self.registry.consumers), log.topic.clone());
+        let committed = blocking(move || Ok(consumers.committed(&name))).await?.min(topic.end);
+        log.load_mark(&self.registry.consumers, committed).await?;
+        let mut state = log.state.lock();
+        state.discard_below(committed);
+        state.marks = log.marks_to_save(state.acked_below());
+        topic.delivery = state.encode();
+        Ok(())
+    }
+
     /// Appends copies that an earlier release may not have stored before it stopped. They keep
     /// their sources, so readers skip those that the topic already has.
     pub async fn append_unrouted(

@@ -81,7 +81,7 @@ fn read_page(
     let sent = state.queue_state(log.incarnation, log.end());
     let mut position = state.acked_below();
     let end = bounds.end.min(log.end_record());
-    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let (mut messages, mut bytes, mut last_source) = (Vec::new(), 0, None);
     let unread = log.numbering.record_of(position)..end;
     let scanned = consumers.scan(&log.topic, unread, |record| {
         bytes += record.summary().bytes;
@@ -90,6 +90,7 @@ fn read_page(
                 message.has_pubrec = has_pubrec;
                 let packet_id = sent.sent_id(message.seq);
                 messages.push((message, packet_id));
+                last_source = Some(source);
             }
         }
         bytes < max_bytes
@@ -102,5 +103,5 @@ fn read_page(
     let next = log.numbering.record_of(position);
     // If the topic has lost its tail, the missing record numbers will never have messages.
     let next = if next < end { next } else { log.end_record() };
-    Ok(TopicPage { messages, delivery: state.encode(), next, removed })
+    Ok(TopicPage { messages, delivery: state.encode(), last_source, next, removed })
 }
