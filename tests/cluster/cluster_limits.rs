@@ -24,7 +24,9 @@ fn connect_with_small_buffer(broker: &Broker, connect: &Connect) -> Client {
 #[test]
 fn a_congested_session_recovers_on_another_node() {
     const MESSAGES: usize = 60;
-    let Some(nodes) = nodes_with(2, &SMALL_WRITE_BUFFERS, &[]) else { return };
+    // Two publishers have a common order only in one partition.
+    let settings = [&SMALL_WRITE_BUFFERS[..], &[("TB_KAFKA_PUBLISH_PARTITIONS", "1")]].concat();
+    let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
     let connect = Connect::v5("slow").persistent();
     let mut slow = connect_with_small_buffer(&nodes[0], &connect);
     slow.subscribe("t", 1);
@@ -113,8 +115,7 @@ fn receive_maximum_is_reset_on_another_node() {
 }
 
 /// DEV-7, INV-2: all nodes share the token bucket that limits how fast messages enter DEVICE
-/// queues. A rejected copy is counted on the session's node, and does not arrive after the session
-/// has moved.
+/// queues. A rejected copy is counted once, and does not arrive after the session has moved.
 #[test]
 fn nodes_share_the_rate_limit_for_queued_copies() {
     const TOKENS: usize = 5;
@@ -149,20 +150,38 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
     assert_eq!((received, dropped()), (TOKENS, 20 - TOKENS), "each copy takes one token");
 }
 
-/// DEV-7, MET-2: the rate limit rejects a copy of a message for a session's queue, but the session
-/// moves to another node before the rejection is stored in the publish log. The copy is delivered,
-/// and not counted as dropped.
+/// DEV-7.
 #[test]
-fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
-    let folder = tempfile::tempdir().unwrap();
-    let trigger = folder.path().join("trigger");
-    let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    let limited = vec![
-        setting("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED", "true"),
-        setting("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_CONFIG", "1:86400"),
+fn the_rate_limit_for_queued_copies_covers_a_group_of_devices() {
+    let settings = [
+        ("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED", "true"),
+        ("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_CONFIG", "3:86400"),
     ];
-    let point = setting("SLUICE_FAIL_POINT", &format!("copies.refused:1:{}", trigger.display()));
-    let settings = [[limited.clone(), vec![point]].concat(), limited];
+    let Some(nodes) = nodes_with(1, &settings, &[]) else { return };
+    let mut member = Client::connect(&nodes[0], &Connect::v5("m").persistent());
+    member.subscribe("$share/g/t", 1);
+    let mut publisher = Client::connect(&nodes[0], &Connect::v5("p"));
+    publisher.publish("t", "free", 0);
+    assert_eq!(payloads(&mut member, 1), ["free"]);
+    (0..5).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
+    assert_eq!(payloads(&mut member, 3), ["0", "1", "2"]);
+    nodes[0].await_dropped("Rate limits", 2);
+}
+
+/// DEV-7, MET-2: the rate limit rejects a copy, but the dispatcher stalls before it stores the
+/// rejection, and another node takes its place. The copy is delivered, and not counted as dropped.
+#[test]
+fn a_copy_is_delivered_if_its_dispatcher_moves_before_the_rejection_is_stored() {
+    let folder = tempfile::tempdir().unwrap();
+    let triggers = ["a", "b"].map(|node| folder.path().join(node));
+    let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+    let settings = triggers.each_ref().map(|trigger| {
+        vec![
+            setting("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED", "true"),
+            setting("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_CONFIG", "1:86400"),
+            setting("SLUICE_FAIL_POINT", &format!("copies.refused:1:{}", trigger.display())),
+        ]
+    });
     let Some(nodes) = nodes_with_own_settings(&settings, &["WARN"]) else { return };
     let connect = Connect::v5("a").persistent();
     let mut client = Client::connect(&nodes[0], &connect);
@@ -171,23 +190,27 @@ fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     let mut watcher = Client::connect(&nodes[0], &Connect::v5("watcher"));
     watcher.subscribe("end", 1);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p"));
-    publisher.publish("t", "0", 1);
-    publisher.publish("end", "the only token is gone", 1);
-    watcher.recv_and_ack();
-    // At the fail point, the first node now deletes the file and suspends itself.
-    std::fs::write(&trigger, "stop").unwrap();
-    publisher.publish("t", "1", 1);
-    nodes[1].eventually("the node is suspended", |_| !trigger.exists());
-    let mut client = Client::connect(&nodes[1], &connect);
-    nodes[0].resume();
-    assert!(client.session_present);
-    assert_eq!(payloads(&mut client, 2), ["0", "1"]);
-    // When the first of these messages arrives, the rejection is in the publish log. When the
-    // second arrives, the node has processed it.
-    for text in ["stored", "passed"] {
-        publisher.publish("end", text, 1);
-        assert_eq!(watcher.recv_and_ack().payload(), text);
+    for (topic, text) in [("end", "the dispatcher runs"), ("t", "0"), ("end", "no token is left")] {
+        publisher.publish(topic, text, 1);
+        if topic == "end" {
+            watcher.recv_and_ack();
+        }
     }
+    // At the fail point, the dispatcher's node now deletes its file and suspends itself.
+    triggers.iter().for_each(|trigger| std::fs::write(trigger, "stop").unwrap());
+    let suspended = || triggers.iter().position(|trigger| !trigger.exists());
+    std::thread::scope(|scope| {
+        // The PUBACK may have to wait for that node.
+        scope.spawn(|| publisher.publish("t", "1", 1));
+        nodes[1].eventually("a node is suspended", |_| suspended().is_some());
+        let suspended = suspended().unwrap();
+        let mut client = Client::connect(&nodes[1 - suspended], &connect);
+        assert!(client.session_present);
+        assert_eq!(payloads(&mut client, 2), ["0", "1"]);
+        nodes[suspended].resume();
+    });
+    // The resumed dispatcher stores its rejection, which has no effect that could be awaited.
+    std::thread::sleep(Duration::from_secs(2));
     let dropped = nodes.iter().map(|node| node.dropped("Rate limits")).sum::<usize>();
     assert_eq!(dropped, 0, "the copy was delivered");
 }

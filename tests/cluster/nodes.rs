@@ -31,9 +31,7 @@ pub(crate) fn nodes_with_own_settings(
     settings: &[Vec<(String, String)>],
     allowed: &[&str],
 ) -> Option<Vec<Broker>> {
-    static CLUSTERS: AtomicU32 = AtomicU32::new(0);
-    services()?;
-    let prefix = format!("n{}.", CLUSTERS.fetch_add(1, Ordering::Relaxed));
+    let prefix = services()?.prefix();
     let start = |(node, node_settings): (&str, &Vec<(String, String)>)| {
         // Tests that allow all warnings inject faults, so they need the broker's default timeouts
         // instead of the longer ones that other tests use.

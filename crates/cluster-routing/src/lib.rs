@@ -16,8 +16,9 @@
 //! * A *checked* record counts only while its connection is open (docs/decisions/015).
 //! * A retained message takes a *detour*: its dispatcher *forwards* it to the retained log
 //!   (docs/decisions/022).
-//! * A dispatcher stays within a *window* of each destination. A record's *ticket* brings its
-//!   writer a *receipt* with the number of copies, by which the admission gate paces publishers.
+//! * A record's *ticket* brings its writer a *receipt* with the number of copies, by which the
+//!   admission gate paces publishers. A dispatcher stays within a *window* of each queue owner. It
+//!   never waits for a downlink, but holds back the receipts of the publishers that fill it.
 //!
 //! # Modules
 //!

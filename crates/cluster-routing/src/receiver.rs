@@ -55,10 +55,7 @@ impl Receiver {
                     sender.send(from, &Notice::Reached(milestone).encode(), Box::new(drop));
                 }
             }
-            Notice::Reached(milestone) => {
-                let is_alive = |node: Address| self.control.address_of(node.run()).is_some();
-                self.milestones.confirm(from, milestone, is_alive);
-            }
+            Notice::Reached(milestone) => self.milestones.confirm(from, milestone),
             Notice::Receipts(receipts) => {
                 for (ticket, copies) in receipts {
                     self.tickets.close(ticket, Some(copies));

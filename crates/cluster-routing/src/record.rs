@@ -33,7 +33,7 @@ pub(crate) struct Ticket {
 pub(crate) enum Content {
     /// Only raises the control position of its log.
     Marker,
-    /// In a publish log. Checked messages count only if their connection has not ended.
+    /// In a publish log. If it is checked and its connection has ended, only QoS 0 counts.
     Publish { messages: Messages, is_checked: bool },
     /// In a publish log: the output for its forwards up to this one is stored.
     Routed(Source),
@@ -52,15 +52,23 @@ pub(crate) enum Content {
 pub(crate) struct Messages {
     #[serde(serialize_with = "serialize_batch", deserialize_with = "deserialize_batch")]
     pub(crate) batch: Arc<Batch>,
-    /// These replace the retained messages of their topics, unless they are skipped.
+    /// These replace the retained messages of their topics. One that is also skipped is a
+    /// duplicate.
     pub(crate) retained: Vec<u32>,
-    /// A dispatcher has ruled these out: PUBRELs, duplicates, and Wills above the quota.
+    /// A dispatcher has ruled these out: PUBRELs, duplicates, late messages, refused Wills.
     pub(crate) skipped: Vec<u32>,
 }
 
 impl Messages {
     pub(crate) fn new(batch: Arc<Batch>, retained: Vec<u32>) -> Self {
         Self { batch, retained, skipped: Vec::new() }
+    }
+
+    /// For a connection that has ended. Its client repeats the other messages, but not these.
+    pub(crate) fn keep_only_qos_0(&mut self) {
+        let is_repeated = |index: &u32| self.batch.view(*index as usize).qos.is_acknowledged();
+        self.skipped = (0..self.batch.len() as u32).filter(is_repeated).collect();
+        self.retained.retain(|index| !is_repeated(index));
     }
 
     pub(crate) fn is_skipped(&self, index: usize) -> bool {

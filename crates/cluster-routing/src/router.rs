@@ -18,7 +18,6 @@ use sluice_telemetry::clock;
 
 use crate::dispatcher::{self, Context};
 use crate::live_feed;
-use crate::milestones::Milestones;
 use crate::outboxes::Outboxes;
 use crate::publish::{Checks, ClusterLog, Requests, Tickets};
 use crate::receiver::Receiver;
@@ -39,7 +38,6 @@ pub struct Router(Arc<Parts>);
 struct Parts {
     node: Context,
     log: Arc<ClusterLog>,
-    requests: Requests,
     tickets: Arc<Tickets>,
     checks: Arc<Checks>,
     receiver: Arc<Receiver>,
@@ -60,6 +58,7 @@ impl Router {
         retained_expiry_period: Duration,
     ) -> Result<Self, StorageError> {
         let live_messages = Arc::clone(&routing.live_messages);
+        let (tickets, checks) = (Arc::default(), Arc::default());
         let node = Context {
             control: control.clone(),
             queues: queues.clone(),
@@ -69,11 +68,11 @@ impl Router {
                 Arc::clone(&live_messages),
             )),
             retained: Arc::new(RetainedLog::new(control, &routing.retained)),
-            milestones: Arc::new(Milestones::new()),
+            milestones: Arc::default(),
+            requests: Requests::new(control, &tickets),
             limits: Arc::clone(&routing.limits),
             subscriptions: Arc::clone(&routing.subscriptions),
         };
-        let (tickets, checks) = (Arc::default(), Arc::default());
         let outboxes = Arc::new(Outboxes::new(routing));
         let receiver = Arc::new(Receiver::new(control, &outboxes, &tickets, &node.milestones));
         control.set_feed(Arc::<Tables>::clone(&node.tables));
@@ -83,7 +82,6 @@ impl Router {
         });
         Ok(Self(Arc::new(Parts {
             log: Arc::new(ClusterLog::new(control, &tickets, &checks)),
-            requests: Requests::new(control, &tickets),
             retained_reader: Mutex::new(Some(RetainedReader::new(
                 control,
                 &node.retained,
@@ -142,7 +140,7 @@ impl Router {
     /// Waits until every message that any node had acknowledged before the call has reached the
     /// queue logs and this node's retained table. The caller limits the wait. Cancel safe: yes.
     pub async fn wait_until_routed(&self) -> Result<(), StorageError> {
-        self.0.requests.route_all().await?;
+        self.0.node.requests.route_all().await?;
         self.0.node.retained.catch_up().await
     }
 
@@ -201,7 +199,7 @@ impl Router {
 
 impl ClusterRouting for Router {
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(self.0.requests.mark_all())
+        Box::pin(self.0.node.requests.mark_all())
     }
 
     fn wait_for_retained(&self, since: LogOffset) -> BoxFuture<'_, ()> {
@@ -215,7 +213,7 @@ impl ClusterRouting for Router {
     fn replay<'a>(&'a self, replay: &'a RetainedReplay) -> BoxFuture<'a, Result<(), StorageError>> {
         Box::pin(async move {
             for content in replay_records(replay) {
-                self.0.requests.route(LogId::RETAINED, content).await?;
+                self.0.node.requests.route(LogId::RETAINED, content).await?;
             }
             Ok(())
         })

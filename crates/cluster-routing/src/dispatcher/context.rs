@@ -7,6 +7,7 @@ use sluice_cluster_queues::Queues;
 use sluice_routing::{RateLimits, Subscriptions};
 
 use crate::milestones::Milestones;
+use crate::publish::Requests;
 use crate::retained::RetainedLog;
 use crate::tables::Tables;
 
@@ -16,6 +17,7 @@ pub(crate) struct Context {
     pub(crate) tables: Arc<Tables>,
     pub(crate) retained: Arc<RetainedLog>,
     pub(crate) milestones: Arc<Milestones>,
+    pub(crate) requests: Requests,
     pub(crate) limits: Arc<RateLimits>,
     /// Not versioned, so only for the policies of groups and the cost of Wills.
     pub(crate) subscriptions: Arc<Subscriptions>,

@@ -6,6 +6,7 @@
 
 use sluice_cluster_queues::Recipient;
 use sluice_cluster_services::RecordNumber;
+use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
 use sluice_storage::MessageRef;
 use sluice_telemetry::fail_point;
@@ -23,8 +24,7 @@ pub(super) async fn limit_device_copies(
     let mut copies = Vec::new();
     for part in round.queued.values_mut().flatten() {
         if part.is_live && RecordNumber::at(part.source.position) >= first_new {
-            let devices =
-                part.recipients.iter_mut().filter(|to| matches!(to, Recipient::Device(_)));
+            let devices = part.recipients.iter_mut().filter(|to| needs_token(node, to));
             copies.extend(devices.map(|to| (part.source, to)));
         }
     }
@@ -34,11 +34,24 @@ pub(super) async fn limit_device_copies(
     }
     copies.sort_by_key(|(source, _)| *source);
     for (_, recipient) in copies.into_iter().skip(tokens as usize) {
-        if let Recipient::Device(copy) = recipient {
-            *recipient = Recipient::RateLimited(copy.client_id.clone());
-        }
+        *recipient = Recipient::RateLimited(match &*recipient {
+            Recipient::Device(copy) | Recipient::Application(copy) => copy.client_id.clone(),
+            Recipient::Group(copy) => ClientId::new(&copy.filter),
+            Recipient::RateLimited(client) => client.clone(),
+        });
     }
     fail_point::hit("copies.refused");
+}
+
+fn needs_token(node: &Context, recipient: &Recipient) -> bool {
+    match recipient {
+        Recipient::Device(_) => true,
+        Recipient::Group(copy) => {
+            copy.delivery.qos.is_acknowledged()
+                && node.tables.read().newest().has_device_member(&copy.filter)
+        }
+        Recipient::Application(_) | Recipient::RateLimited(_) => false,
+    }
 }
 
 /// Charges a Will to the throughput quota, as a session does for a PUBLISH (QUO-2).

@@ -1,11 +1,10 @@
 //! Writes a dispatcher's copies to the queue logs and the downlinks.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sluice_cluster_control::{Address, Channel, DownlinkSender};
 use sluice_cluster_queues::{AppendRecord, Copies, Source};
-use sluice_cluster_services::{LogId, LogWriter, OnWritten, Topic, Written};
+use sluice_cluster_services::{LogId, LogWriter, OnWritten, RecordNumber, Topic, Written};
 use sluice_storage::LogOffset;
 use sluice_telemetry::fail_point;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -14,7 +13,7 @@ use tokio::time::Instant;
 use super::completion::SentRound;
 use super::context::Context;
 use super::round::{Round, cost, item_bytes, queued_bytes};
-use super::window::{Destination, Window};
+use super::window::Window;
 use crate::notice::{Item, Notice};
 use crate::record::{Content, Entry};
 use crate::split::split;
@@ -29,7 +28,7 @@ pub(super) struct Output<'a> {
     node: &'a Context,
     queue_logs: Vec<Arc<dyn LogWriter>>,
     downlink: DownlinkSender,
-    windows: BTreeMap<Destination, Window>,
+    windows: Vec<Window>,
     unstored_bytes: Arc<Semaphore>,
     /// The appends of the current round.
     writes: Vec<oneshot::Receiver<Written>>,
@@ -43,7 +42,7 @@ impl<'a> Output<'a> {
             node,
             queue_logs: node.control.layout().logs(Topic::Queue).map(writer).collect(),
             downlink: node.control.downlink().sender(Channel::Routing),
-            windows: BTreeMap::new(),
+            windows: (0..node.control.layout().queue).map(Window::new).collect(),
             unstored_bytes: Arc::new(Semaphore::new(MAX_UNSTORED_BYTES)),
             writes: Vec::new(),
             sent,
@@ -52,7 +51,7 @@ impl<'a> Output<'a> {
 
     /// Appends a marker as part of the next round.
     pub(super) async fn mark(&mut self, log: LogId, control: LogOffset) {
-        let on_written = self.track(0, drop).await;
+        let on_written = self.track(0, None).await;
         let marker = Entry::new(control, Content::Marker).encode();
         self.node.control.services().logs.writer(log).append(marker, on_written);
     }
@@ -80,20 +79,13 @@ impl<'a> Output<'a> {
         self.sent.send(sent).await.ok();
     }
 
-    pub(super) fn forget_stopped_nodes(&mut self) {
-        self.windows.retain(|destination, _| match destination {
-            Destination::Queue(_) => true,
-            Destination::Node(address) => self.node.control.address_of(address.run()).is_some(),
-        });
-    }
-
     async fn send_queued(&mut self, partition: u32, parts: &[Copies], control: LogOffset) {
         let mut record = AppendRecord::default();
         parts.iter().for_each(|part| record.push(part));
         let copies = parts.iter().map(|part| part.recipients.len()).sum();
-        let window = self.admit(Destination::Queue(partition), cost(copies, record.bytes())).await;
-        let on_stored = |number| _ = window.map(|window| window.send(number));
-        let on_written = self.track(record.bytes(), on_stored).await;
+        let window = &mut self.windows[partition as usize];
+        let step = window.admit(&self.node.queues, cost(copies, record.bytes())).await;
+        let on_written = self.track(record.bytes(), step).await;
         let record = record.finish(self.node.control.address(), control, self.node.queues.limits());
         fail_point::hit("queue.appending");
         self.queue_logs[partition as usize].append(record, on_written);
@@ -102,32 +94,26 @@ impl<'a> Output<'a> {
     async fn send_direct(&mut self, address: Address, items: Vec<(Source, Item)>) {
         let copies = items.iter().map(|(_, item)| item.copies()).sum();
         let bytes = items.iter().map(item_bytes).sum();
-        let window = self.admit(Destination::Node(address), cost(copies, bytes)).await;
-        let milestone = window.is_some().then(|| self.node.milestones.issue());
-        let on_stored = move |_| _ = window.zip(milestone).map(|(window, it)| window.send(it));
-        let on_written = self.track(bytes, on_stored).await;
+        let on_written = self.track(bytes, None).await;
+        let milestone = self.node.milestones.add(address, cost(copies, bytes));
         self.downlink.send(address, &Notice::Output { items, milestone }.encode(), on_written);
     }
 
-    async fn admit(&mut self, to: Destination, cost: usize) -> Option<oneshot::Sender<u64>> {
-        self.windows.entry(to).or_insert_with(|| Window::new(to)).admit(self.node, cost).await
-    }
-
-    /// Returns the callback for an append of this round. `on_stored` gets the record's number.
+    /// Returns the callback for an append of this round. `step` gets the record's number.
     async fn track(
         &mut self,
         bytes: usize,
-        on_stored: impl FnOnce(u64) + Send + 'static,
+        step: Option<oneshot::Sender<RecordNumber>>,
     ) -> OnWritten {
         let memory = self.reserve(bytes).await;
         let (sender, receiver) = oneshot::channel();
         self.writes.push(receiver);
         Box::new(move |written| {
             drop(memory);
-            if let Ok(number) = written {
-                on_stored(number.get());
-            }
             // The dispatcher may have stopped.
+            if let (Ok(number), Some(step)) = (written, step) {
+                step.send(number).ok();
+            }
             sender.send(written).ok();
         })
     }

@@ -9,9 +9,10 @@ use sluice_storage::{LogOffset, StorageError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
+use super::context::Context;
 use super::round::Sequel;
 use crate::notice::Notice;
-use crate::record::{Content, Entry};
+use crate::record::{Content, Entry, Ticket};
 use crate::sources::HighestSources;
 use crate::split::split;
 
@@ -19,30 +20,32 @@ use crate::split::split;
 const URGENT_INTERVAL: Duration = Duration::from_millis(25);
 /// How long receipts are collected if nobody waits for them.
 const ROUTINE_DELAY: Duration = Duration::from_millis(250);
+/// The longest time for which a slow node delays a receipt.
+const MAX_HOLD: Duration = Duration::from_secs(5);
 const RECEIPT_BYTES: usize = 20;
 
 /// Reports are stored before the checkpoint that covers them, so the next dispatcher repeats any
-/// that may be missing.
+/// that may be missing. Only the receipts that wait for a slow node can be lost in a crash.
 pub(super) async fn report(
-    control: &Control,
+    node: &Context,
     mut stored: mpsc::Receiver<Sequel>,
     checkpoints: mpsc::Sender<Checkpoint>,
 ) -> Result<(), StorageError> {
-    let mut reports = Reports::new();
+    let mut reports = Reports::new(node);
     loop {
         let due = reports.next_due();
         let sequel = tokio::select! {
             biased;
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                reports.send(control, Instant::now()).await?;
+                reports.send( Instant::now()).await?;
                 continue;
             }
             sequel = stored.recv() => sequel,
         };
-        let Some(sequel) = sequel else { return Ok(()) };
+        let Some(sequel) = sequel else { return reports.finish().await };
         reports.add(&sequel);
         if let Some(checkpoint) = sequel.checkpoint {
-            reports.send(control, Instant::now() + ROUTINE_DELAY).await?;
+            reports.send(Instant::now() + ROUTINE_DELAY).await?;
             // If two are still being saved, routing goes on, and a later one takes its place.
             checkpoints.try_send(checkpoint).ok();
         }
@@ -61,26 +64,45 @@ pub(super) async fn save(
     }
 }
 
-struct Reports {
+struct Reports<'a> {
+    node: &'a Context,
     /// The receipts for each node, and when they are due.
     receipts: BTreeMap<Address, (Instant, Vec<(u64, u64)>)>,
+    /// The admission gates limit their number.
+    held: Vec<HeldReceipt>,
     routed: HighestSources,
     next_urgent: Instant,
 }
 
-impl Reports {
-    fn new() -> Self {
-        let next_urgent = Instant::now();
-        Self { receipts: BTreeMap::new(), routed: HighestSources::default(), next_urgent }
+/// The receipt for a heavy publisher, while a node is far from delivering its copies.
+struct HeldReceipt {
+    ticket: Ticket,
+    copies: u64,
+    milestones: Vec<(Address, u64)>,
+    until: Instant,
+}
+
+impl<'a> Reports<'a> {
+    fn new(node: &'a Context) -> Self {
+        Self {
+            node,
+            receipts: BTreeMap::new(),
+            held: Vec::new(),
+            routed: HighestSources::default(),
+            next_urgent: Instant::now(),
+        }
     }
 
     fn add(&mut self, sequel: &Sequel) {
-        let routine = Instant::now() + ROUTINE_DELAY;
-        for (ticket, copies) in &sequel.receipts {
-            let (due, receipts) = self.receipts.entry(ticket.node).or_insert((routine, Vec::new()));
-            receipts.push((ticket.number, *copies));
-            if ticket.is_urgent {
-                *due = self.next_urgent;
+        for (ticket, fan_out) in &sequel.receipts {
+            let (ticket, copies) = (*ticket, fan_out.copies);
+            if ticket.is_urgent && !fan_out.nodes.is_empty() {
+                let sent = |node: &Address| (*node, self.node.milestones.sent(*node));
+                let milestones = fan_out.nodes.iter().map(sent).collect();
+                let until = Instant::now() + MAX_HOLD;
+                self.held.push(HeldReceipt { ticket, copies, milestones, until });
+            } else {
+                self.add_receipt(ticket, copies);
             }
         }
         for source in &sequel.routed {
@@ -88,13 +110,40 @@ impl Reports {
         }
     }
 
-    fn next_due(&self) -> Option<Instant> {
-        let routed = self.routed.iter().next().map(|_| self.next_urgent);
-        let first = self.receipts.values().map(|(due, _)| *due).chain(routed).min()?;
-        Some(first.max(self.next_urgent))
+    fn add_receipt(&mut self, ticket: Ticket, copies: u64) {
+        let routine = || (Instant::now() + ROUTINE_DELAY, Vec::new());
+        let (due, receipts) = self.receipts.entry(ticket.node).or_insert_with(routine);
+        receipts.push((ticket.number, copies));
+        if ticket.is_urgent {
+            *due = self.next_urgent;
+        }
     }
 
-    async fn send(&mut self, control: &Control, due_by: Instant) -> Result<(), StorageError> {
+    fn release_held(&mut self, due_by: Instant) {
+        for held in std::mem::take(&mut self.held) {
+            let is_behind =
+                |&(node, milestone): &_| self.node.milestones.is_behind(node, milestone);
+            match held.until > due_by && held.milestones.iter().any(is_behind) {
+                true => self.held.push(held),
+                false => self.add_receipt(held.ticket, held.copies),
+            }
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        if !self.held.is_empty() || self.routed.iter().next().is_some() {
+            return Some(self.next_urgent);
+        }
+        Some(self.receipts.values().map(|(due, _)| *due).min()?.max(self.next_urgent))
+    }
+
+    async fn finish(mut self) -> Result<(), StorageError> {
+        self.send(Instant::now() + MAX_HOLD).await
+    }
+
+    async fn send(&mut self, due_by: Instant) -> Result<(), StorageError> {
+        let control = &self.node.control;
+        self.release_held(due_by);
         self.next_urgent = Instant::now() + URGENT_INTERVAL;
         for source in std::mem::take(&mut self.routed).iter() {
             // This is not awaited, because a partition without a leader must not hold up the

@@ -3,7 +3,7 @@
 //! Where a round ends depends on timing. Each *part* does not: it has one message, a source, and
 //! recipients that are the same for every dispatcher of the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sluice_cluster_control::{Address, Checkpoint};
 use sluice_cluster_queues::{Copies, GroupCopy, Recipient, SessionCopy, Source, StoredMessage};
@@ -49,10 +49,18 @@ pub(super) struct Round {
 #[derive(Default)]
 pub(super) struct Sequel {
     pub(super) forwards: Vec<NewRecord>,
-    pub(super) receipts: Vec<(Ticket, u64)>,
+    pub(super) receipts: Vec<(Ticket, FanOut)>,
     /// The forwards that the retained log's dispatcher has routed.
     pub(super) routed: Vec<Source>,
     pub(super) checkpoint: Option<Checkpoint>,
+}
+
+/// Where the messages of a record have gone.
+#[derive(Default)]
+pub(super) struct FanOut {
+    pub(super) copies: u64,
+    /// The nodes that get copies through their downlinks.
+    pub(super) nodes: BTreeSet<Address>,
 }
 
 /// Measures work in copies. A kibibyte counts as one more.
@@ -74,13 +82,14 @@ impl Round {
         self.sequel.forwards.push(record);
     }
 
-    /// Adds the copies of a newly published message, and returns their number.
+    /// Adds the copies of a newly published message.
     pub(super) fn add_matches(
         &mut self,
         node: &Context,
         tables: Snapshot<'_>,
         subject: &Subject,
-    ) -> u64 {
+        fan_out: &mut FanOut,
+    ) {
         let view = subject.message.view();
         let sessions = tables.sessions(&subject.message.batch().publisher().client_id, &view);
         let groups = tables.groups(view.topic);
@@ -114,7 +123,10 @@ impl Round {
         }
         for (name, recipients) in direct {
             match node.control.address_of_node(name) {
-                Some(address) => too_large += self.add_direct(node, subject, address, recipients),
+                Some(address) => {
+                    fan_out.nodes.insert(address);
+                    too_large += self.add_direct(node, subject, address, recipients);
+                }
                 // The node may have delivered these before it stopped.
                 None if subject.may_repeat => {}
                 None => ended += recipients.len(),
@@ -129,7 +141,7 @@ impl Round {
         );
         self.add_drops(node, subject, Cause::SessionEnded, ended);
         self.add_drops(node, subject, Cause::TooLarge, too_large);
-        copies as u64
+        fan_out.copies += copies as u64;
     }
 
     /// Adds a retained message for a new subscription.

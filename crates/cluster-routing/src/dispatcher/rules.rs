@@ -14,10 +14,13 @@ use tokio::time::Instant;
 use super::context::Context;
 use super::limits::{WillReservations, charge_will, limit_device_copies};
 use super::output::Output;
-use super::round::{Round, Subject};
+use super::round::{FanOut, Round, Subject};
 use super::state::DispatcherState;
 use crate::notice::Cause;
 use crate::record::{Content, Entry, Messages, Ticket};
+
+/// A dispatcher starts again if it has waited this long for that of the retained log.
+const DETOUR_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Dispatcher<'a> {
     node: &'a Context,
@@ -81,6 +84,10 @@ impl<'a> Dispatcher<'a> {
                     messages.skipped = self.state.deduplicate(&messages.batch);
                     return self.route(messages, ticket).await;
                 }
+                messages.keep_only_qos_0();
+                if messages.skipped.len() < messages.batch.len() {
+                    return self.route(messages, ticket).await;
+                }
             }
             Content::Forward { source, messages } => {
                 if self.state.forwards().advance(source) {
@@ -89,7 +96,12 @@ impl<'a> Dispatcher<'a> {
                 }
                 return Ok(());
             }
-            Content::Routed(source) => self.state.end_detours(source),
+            Content::Routed(source) => {
+                self.state.end_detours(source);
+                if self.state.has_endless_detour() {
+                    self.end_all_detours().await?;
+                }
+            }
             Content::Replay { since, now_ms, copies } => {
                 self.node.retained.wait_for_position(position).await;
                 self.replay(since, now_ms, copies, ticket);
@@ -97,7 +109,7 @@ impl<'a> Dispatcher<'a> {
             }
             Content::Marker | Content::Rows(_) | Content::Expire { .. } => {}
         }
-        self.round.sequel.receipts.extend(ticket.map(|ticket| (ticket, 0)));
+        self.round.sequel.receipts.extend(ticket.map(|ticket| (ticket, FanOut::default())));
         Ok(())
     }
 
@@ -164,11 +176,12 @@ impl<'a> Dispatcher<'a> {
         metrics::CONSUMED_SUCCESSFUL.add(count as u64);
         let publisher = &batch.publisher().client_id;
         let follows = count > 0 && self.state.is_on_detour(publisher);
-        if !follows && !batch.views().any(|message| message.retain) {
+        let retains = batch.views().any(|message| message.retain);
+        if !follows && !retains {
             return self.deliver(&messages, ticket).await;
         }
         let first = self.next_subject(MessageRef::new(Arc::clone(&batch), 0), ticket);
-        self.state.extend_detour(publisher, first.source);
+        self.state.extend_detour(&batch, retains, first.source);
         let content = Content::Forward { source: first.source, messages };
         let forward = Entry { control: self.control, ticket, content }.encode();
         match forward.value.len() <= self.node.control.services().logs.max_record_bytes() {
@@ -179,36 +192,49 @@ impl<'a> Dispatcher<'a> {
         Ok(())
     }
 
+    /// Stops routing until the copies for all forwards are stored.
+    async fn end_all_detours(&mut self) -> Result<(), StorageError> {
+        let (marker, routed) = self.node.requests.with_receipt(Content::Marker);
+        self.round.add_forward(marker);
+        self.send().await;
+        let late = |_| StorageError::Unavailable("the retained log is not being routed".into());
+        tokio::time::timeout(DETOUR_TIMEOUT, routed).await.map_err(late)??;
+        self.state.end_detours(self.next);
+        Ok(())
+    }
+
     async fn deliver(
         &mut self,
         messages: &Messages,
         ticket: Option<Ticket>,
     ) -> Result<(), StorageError> {
-        let mut copies = 0;
+        let mut fan_out = FanOut::default();
         for index in 0..messages.batch.len() {
             let subject =
                 self.next_subject(MessageRef::new(Arc::clone(&messages.batch), index), ticket);
             if !messages.is_skipped(index) {
-                copies += self.add_matches(&subject)?;
+                self.add_matches(&subject, &mut fan_out)?;
                 self.send_if_full().await;
             }
         }
-        self.round.sequel.receipts.extend(ticket.map(|ticket| (ticket, copies)));
+        self.round.sequel.receipts.extend(ticket.map(|ticket| (ticket, fan_out)));
         Ok(())
     }
 
-    fn add_matches(&mut self, subject: &Subject) -> Result<u64, StorageError> {
+    fn add_matches(&mut self, subject: &Subject, fan_out: &mut FanOut) -> Result<(), StorageError> {
         let started = Instant::now();
         let history = self.node.tables.read();
         let tables = history.at(self.control).ok_or_else(superseded)?;
-        let copies = self.round.add_matches(self.node, tables, subject);
+        let before = fan_out.copies;
+        self.round.add_matches(self.node, tables, subject, fan_out);
+        let copies = fan_out.copies - before;
         self.matching_time += started.elapsed();
         tracing::trace!(
             step = 8, client = %subject.message.batch().publisher().client_id,
             topic = subject.message.view().topic, position = subject.source.position.get(), copies,
             "matched"
         );
-        Ok(copies)
+        Ok(())
     }
 
     /// This node's table may be ahead of the record. That does no harm: a value is left out only if
@@ -257,7 +283,7 @@ impl<'a> Dispatcher<'a> {
         self.send().await;
         self.cost_since_checkpoint = 0;
         self.reservations.release();
-        self.output.forget_stopped_nodes();
+        self.node.milestones.retain(&self.node.control.addresses());
         Ok(())
     }
 

@@ -14,16 +14,27 @@ use sluice_storage::{
 use crate::sources::HighestSources;
 use crate::tables::Snapshot;
 
+/// How long the messages of a publisher may follow its last retained one.
+const MAX_DETOUR_MS: u64 = 2000;
+
 /// The state of a dispatcher at one position of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DispatcherState {
     /// The packet IDs whose QoS 2 PUBLISH is routed, but whose PUBREL is not. The Receive Maximum
     /// limits those of each session.
     exchanges: BTreeMap<String, (Incarnation, BTreeSet<u16>)>,
-    /// The publishers that take the detour through the retained log, each with its last forward.
-    detours: BTreeMap<String, Source>,
+    /// The publishers that take the detour through the retained log.
+    detours: BTreeMap<String, Detour>,
     /// Only for the retained log.
     forwards: HighestSources,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Detour {
+    last: Source,
+    /// When the last message and the last retained message were received.
+    last_ms: u64,
+    retained_ms: u64,
 }
 
 impl DispatcherState {
@@ -97,12 +108,20 @@ impl DispatcherState {
         self.detours.contains_key(publisher.as_str())
     }
 
-    pub(super) fn extend_detour(&mut self, publisher: &ClientId, forward: Source) {
-        self.detours.insert(publisher.as_str().into(), forward);
+    pub(super) fn extend_detour(&mut self, batch: &Batch, retains: bool, last: Source) {
+        let (publisher, last_ms) = (batch.publisher().client_id.as_str(), batch.received_at_ms());
+        let earlier = self.detours.get(publisher).filter(|_| !retains);
+        let retained_ms = earlier.map_or(last_ms, |detour| detour.retained_ms);
+        self.detours.insert(publisher.into(), Detour { last, last_ms, retained_ms });
+    }
+
+    /// A publisher that never pauses extends its detour before the previous forward is routed.
+    pub(super) fn has_endless_detour(&self) -> bool {
+        self.detours.values().any(|detour| detour.last_ms >= detour.retained_ms + MAX_DETOUR_MS)
     }
 
     pub(super) fn end_detours(&mut self, routed: Source) {
-        self.detours.retain(|_, last| *last > routed);
+        self.detours.retain(|_, detour| detour.last > routed);
     }
 
     pub(super) fn forwards(&mut self) -> &mut HighestSources {

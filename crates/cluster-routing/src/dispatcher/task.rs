@@ -48,7 +48,7 @@ pub(crate) async fn work(node: &Context, assignment: &Assignment) -> Result<(), 
     let stages = try_join4(
         task.run(),
         complete(control, to_complete, stored),
-        report(control, to_report, checkpoints),
+        report(node, to_report, checkpoints),
         save(control, log, to_save).map(Ok),
     );
     match stages.await {

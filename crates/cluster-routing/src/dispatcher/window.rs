@@ -1,96 +1,60 @@
-//! Limits how far a dispatcher gets ahead of each queue owner and each node.
+//! Limits how far a dispatcher gets ahead of the owner of a queue partition.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sluice_cluster_control::Address;
+use sluice_cluster_queues::Queues;
 use sluice_cluster_services::RecordNumber;
 use tokio::sync::oneshot;
 
-use super::context::Context;
-
-/// The unconfirmed cost for a queue partition. It is small, because the requests of clients wait
-/// behind it.
-const QUEUE_WINDOW: usize = 2048;
-const NODE_WINDOW: usize = 8192;
-const MILESTONES_PER_WINDOW: usize = 4;
-/// A dispatcher stops waiting for a destination that makes no progress for this long.
+/// The cost that may be unapplied. It is small, because the requests of clients wait behind it.
+const WINDOW: usize = 2048;
+const COST_PER_STEP: usize = WINDOW / 4;
+/// A dispatcher stops waiting for an owner that makes no progress for this long.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Destination {
-    /// Its milestones are the numbers of records.
-    Queue(u32),
-    Node(Address),
-}
-
-impl Destination {
-    fn window(self) -> usize {
-        match self {
-            Self::Queue(_) => QUEUE_WINDOW,
-            Self::Node(_) => NODE_WINDOW,
-        }
-    }
-
-    fn reached(self, node: &Context) -> u64 {
-        match self {
-            Self::Queue(partition) => node.queues.applied(partition).get(),
-            Self::Node(address) => node.milestones.reached(address),
-        }
-    }
-
-    async fn wait(self, node: &Context, milestone: u64) {
-        match self {
-            Self::Queue(partition) => {
-                node.queues.wait_applied(partition, RecordNumber::new(milestone)).await
-            }
-            Self::Node(address) => node.milestones.wait(address, milestone).await,
-        }
-    }
-}
-
+/// The window moves in *steps* of one or more records.
 pub(super) struct Window {
-    destination: Destination,
-    /// Each milestone, once its record is stored, and the cost since the previous one.
-    milestones: VecDeque<(oneshot::Receiver<u64>, usize)>,
-    cost_since_milestone: usize,
-    /// The destination did not get beyond this milestone in time.
-    stuck_at: Option<u64>,
+    partition: u32,
+    /// The number of each step's last record, once that is stored, and the cost of the step.
+    steps: VecDeque<(oneshot::Receiver<RecordNumber>, usize)>,
+    cost_since_step: usize,
+    /// The owner did not get beyond this record in time.
+    stuck_at: Option<RecordNumber>,
 }
 
 impl Window {
-    pub(super) fn new(destination: Destination) -> Self {
-        Self { destination, milestones: VecDeque::new(), cost_since_milestone: 0, stuck_at: None }
+    pub(super) fn new(partition: u32) -> Self {
+        Self { partition, steps: VecDeque::new(), cost_since_step: 0, stuck_at: None }
     }
 
-    /// Waits for room, and adds a record. Returns a sender if the record is to be a milestone.
+    /// Waits for room, and adds a record. If it ends a step, returns a sender for its number.
     pub(super) async fn admit(
         &mut self,
-        node: &Context,
+        queues: &Queues,
         cost: usize,
-    ) -> Option<oneshot::Sender<u64>> {
-        let window = self.destination.window();
-        while self.milestones.iter().map(|(_, cost)| cost).sum::<usize>() >= window
-            && let Some((oldest, _)) = self.milestones.pop_front()
+    ) -> Option<oneshot::Sender<RecordNumber>> {
+        while self.steps.iter().map(|(_, cost)| cost).sum::<usize>() >= WINDOW
+            && let Some((oldest, _)) = self.steps.pop_front()
         {
-            if let Ok(milestone) = oldest.await {
-                self.wait(node, milestone).await;
+            if let Ok(number) = oldest.await {
+                self.wait(queues, number).await;
             }
         }
-        self.cost_since_milestone += cost;
-        (self.cost_since_milestone >= window / MILESTONES_PER_WINDOW).then(|| {
+        self.cost_since_step += cost;
+        (self.cost_since_step >= COST_PER_STEP).then(|| {
             let (sender, receiver) = oneshot::channel();
-            self.milestones.push_back((receiver, std::mem::take(&mut self.cost_since_milestone)));
+            self.steps.push_back((receiver, std::mem::take(&mut self.cost_since_step)));
             sender
         })
     }
 
-    async fn wait(&mut self, node: &Context, milestone: u64) {
-        let reached = Some(self.destination.reached(node));
-        if reached != self.stuck_at {
+    async fn wait(&mut self, queues: &Queues, number: RecordNumber) {
+        let applied = Some(queues.applied(self.partition));
+        if applied != self.stuck_at {
             let waited =
-                tokio::time::timeout(PATIENCE, self.destination.wait(node, milestone)).await;
-            self.stuck_at = reached.filter(|_| waited.is_err());
+                tokio::time::timeout(PATIENCE, queues.wait_applied(self.partition, number)).await;
+            self.stuck_at = applied.filter(|_| waited.is_err());
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::tables::Tables;
 pub(super) struct HeldAppend {
     pub(super) callback: Arc<dyn AppendCallback>,
     pub(super) append_id: u64,
-    /// The connection that must still be open. An administrator or an integration has none.
+    /// The connection that must still be open, if the append is checked.
     pub(super) connection: Option<Arc<Publisher>>,
     /// The batch retains messages, and this node has not yet read them from the retained log.
     pub(super) awaits_forward: bool,
@@ -61,6 +61,10 @@ impl Checks {
         let AppendOutcome::Stored(position) = outcome else {
             return self.complete(ticket, outcome);
         };
+        let Some(append) = self.get(ticket) else { return };
+        if append.connection.is_none() {
+            return self.pass(ticket, &append, position);
+        }
         self.state.lock().stored.push((ticket, position));
         self.has_stored.notify_one();
     }
@@ -83,20 +87,25 @@ impl Checks {
             }
             let is_read_back = control.read_back().await.is_ok();
             for (ticket, position) in stored {
-                let Some(append) = self.state.lock().by_ticket.get(&ticket).cloned() else {
-                    continue;
-                };
-                let is_open = |it: Arc<Publisher>| tables.read().newest().is_connected(&it);
-                if !is_read_back || !append.connection.is_none_or(is_open) {
-                    self.complete(ticket, AppendOutcome::InDoubt);
-                    continue;
+                let Some(append) = self.get(ticket) else { continue };
+                let is_open = |connection| tables.read().newest().is_connected(connection);
+                match is_read_back && append.connection.as_deref().is_none_or(is_open) {
+                    true => self.pass(ticket, &append, position),
+                    false => self.complete(ticket, AppendOutcome::InDoubt),
                 }
-                if append.awaits_forward {
-                    append.callback.on_awaiting_read_back(append.append_id);
-                }
-                self.advance(ticket, |append| append.passed = Some(position));
             }
         }
+    }
+
+    fn get(&self, ticket: u64) -> Option<HeldAppend> {
+        self.state.lock().by_ticket.get(&ticket).cloned()
+    }
+
+    fn pass(&self, ticket: u64, append: &HeldAppend, position: Position) {
+        if append.awaits_forward {
+            append.callback.on_awaiting_read_back(append.append_id);
+        }
+        self.advance(ticket, |append| append.passed = Some(position));
     }
 
     fn advance(&self, ticket: u64, change: impl FnOnce(&mut HeldAppend)) {

@@ -42,9 +42,12 @@ impl ClusterLog {
     /// an ignored one must be ignored too, or it would overtake the retransmission.
     fn needs_check(&self, batch: &Batch) -> bool {
         let publisher = batch.publisher();
+        let mut acknowledged =
+            batch.views().filter(|message| message.qos.is_acknowledged()).peekable();
         publisher.epoch != Epoch::NONE
             && !is_integration(publisher.client_id.as_str())
-            && (batch.views().any(|message| message.retain || message.qos == QoS::ExactlyOnce)
+            && acknowledged.peek().is_some()
+            && (acknowledged.any(|message| message.retain || message.qos == QoS::ExactlyOnce)
                 || self.checks.is_holding(publisher.epoch))
     }
 

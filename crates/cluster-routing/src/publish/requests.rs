@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use sluice_cluster_control::Control;
-use sluice_cluster_services::{LogId, Topic, write};
+use sluice_cluster_services::{LogId, NewRecord, Topic, write};
 use sluice_storage::{LogOffset, StorageError};
 use tokio::sync::{Mutex, oneshot};
 
@@ -43,13 +43,25 @@ impl Requests {
     /// Appends a record, and waits until the output for it and for all earlier records of its log
     /// is stored. Cancel safe: yes.
     pub(crate) async fn route(&self, log: LogId, content: Content) -> Result<(), StorageError> {
-        let (sender, routed) = oneshot::channel();
+        let (record, routed) = self.with_receipt(content);
+        write(&*self.control.services().logs.writer(log), record).await?;
+        routed.await
+    }
+
+    /// Like [`Self::route`], but the caller appends the record.
+    pub(crate) fn with_receipt(
+        &self,
+        content: Content,
+    ) -> (NewRecord, impl Future<Output = Result<(), StorageError>>) {
+        let (sender, receipt) = oneshot::channel();
         let number = self.tickets.open(0, Waiter::Task(sender));
+        let open = CloseOnDrop(&self.tickets, number);
+        let routed = async move {
+            let _open = open;
+            receipt.await.map_err(|_| StorageError::Unavailable("Kafka has lost a record".into()))
+        };
         let ticket = Some(Ticket { node: self.control.address(), number, is_urgent: true });
-        let entry = Entry { control: self.control.position(), ticket, content };
-        let _open = CloseOnDrop(&self.tickets, number);
-        write(&*self.control.services().logs.writer(log), entry.encode()).await?;
-        routed.await.map_err(|_| StorageError::Unavailable(format!("{log} has lost a record")))
+        (Entry { control: self.control.position(), ticket, content }.encode(), routed)
     }
 
     /// Waits until the output for every record that was stored before the call is stored.

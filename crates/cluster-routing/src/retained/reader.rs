@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use sluice_cluster_control::{Control, RetainedRows};
 use sluice_cluster_services::{Bounds, LogId, Read, SavedRow};
 use sluice_storage::{
-    LogOffset, MessageRef, Position, Row, StorageError, Table, TableObserver, decode_row,
-    encode_row, retained_row,
+    LogOffset, MessageKind, MessageRef, Position, Row, StorageError, Table, TableObserver,
+    decode_row, encode_row, retained_row,
 };
 
 use super::log::RetainedLog;
@@ -107,12 +107,32 @@ impl RetainedReader {
     fn retain(&mut self, messages: &Messages) {
         for &index in &messages.retained {
             let message = MessageRef::new(Arc::clone(&messages.batch), index as usize);
-            if !messages.is_skipped(message.index()) {
-                self.set(retained_row(&message));
+            let is_duplicate = messages.is_skipped(message.index());
+            if self.replaces_current(&message, is_duplicate) {
+                // Nobody gets a duplicate live, so it must count as preceding every subscription.
+                let position = if is_duplicate { LogOffset::ZERO } else { self.state.control };
+                self.set_at(position, retained_row(&message));
             } else if !message.view().payload.is_empty() {
                 self.log.table().abandon(message.view().topic);
             }
         }
+    }
+
+    /// A QoS 0 message can arrive after its connection's Will, or after a message of the client's
+    /// next connection. A QoS 2 duplicate can follow the retransmission of an older QoS 1 message,
+    /// which it must replace again.
+    fn replaces_current(&self, message: &MessageRef, is_duplicate: bool) -> bool {
+        let Some(current) = self.log.table().get_including_expired(message.view().topic) else {
+            return true;
+        };
+        let (new, old) = (message.batch().publisher(), current.batch().publisher());
+        if is_duplicate {
+            return new.client_id == old.client_id && current.view() != message.view();
+        }
+        let is_own_will = new == old && current.view().kind == MessageKind::Will;
+        // The epochs of restored values come from another log, and can be arbitrarily high.
+        let is_newer = new.is_before(old) && old.epoch.claim_offset() <= self.state.control;
+        message.view().qos.is_acknowledged() || !(is_own_will || is_newer)
     }
 
     fn expires_at_ms(&self, topic: &[u8]) -> Option<u64> {
@@ -120,7 +140,10 @@ impl RetainedReader {
     }
 
     fn set(&mut self, row: Row) {
-        let position = self.state.control;
+        self.set_at(self.state.control, row);
+    }
+
+    fn set_at(&mut self, position: LogOffset, row: Row) {
         self.log.table().apply(Position { partition: 0, offset: position }, &row);
         self.changes.push(SavedRow { position, row });
     }

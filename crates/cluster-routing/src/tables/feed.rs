@@ -82,7 +82,7 @@ impl Feed for Tables {
         self.set(LogOffset::ZERO, &saved.row).map(drop)
     }
 
-    fn apply(&self, position: LogOffset, row: &Row, _: Option<&Bytes>) -> Result<(), StorageError> {
+    fn change(&self, position: LogOffset, row: &Row) -> Result<(), StorageError> {
         self.set(position, row)?.into_iter().for_each(|will| self.add_will(position, will));
         Ok(())
     }

@@ -113,6 +113,16 @@ impl<'a> Snapshot<'a> {
         groups
     }
 
+    /// Whether a shared group has a member with a DEVICE queue.
+    pub(crate) fn has_device_member(self, group: &str) -> bool {
+        let Ok(filter) = TopicFilter::new(group) else { return false };
+        let members = self.subscriptions.groups().get(filter.plain(), &filter);
+        let members = members.into_iter().flat_map(|members| members.as_slice());
+        members.filter_map(|member| self.resolve(member)).any(|(_, session, options)| {
+            session.has_queue && !session.is_application && options.qos.is_acknowledged()
+        })
+    }
+
     fn resolve(
         self,
         subscriber: &Subscriber<Slot, Entry>,

@@ -1,16 +1,18 @@
 //! What subscribers receive, and what publishers are told.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sluice_cluster_services::memory::{LinkFaults, Servers};
 use sluice_cluster_services::{LogId, write};
 use sluice_mqtt::QoS;
 use sluice_routing::ClusterRouting;
-use sluice_storage::{AppendOutcome, LogOffset, MessageKind, MessageView};
-use sluice_telemetry::clock;
+use sluice_storage::{
+    AppendCallback, AppendOutcome, Durability, LogOffset, MessageKind, MessageView,
+};
 use tokio::time::sleep;
 
-use super::support::{Observer, TestNode, message};
+use super::support::{Observer, TestNode, batch, message};
 use crate::record::{Content, Entry};
 
 /// A node without dispatchers, with the publisher `p` and the subscriber `s`.
@@ -58,7 +60,7 @@ async fn publish_with_faults(seed: u64) {
         });
         for step in 0..150 {
             let payload = sent.len().to_string();
-            node.append("p", 1, MessageView { retain: step % 50 == 9, ..message(&payload) });
+            node.append("p", 1, MessageView { retain: step % 100 == 9, ..message(&payload) });
             sent.push(payload);
             sleep(Duration::from_millis(10 + 10 * seed)).await;
         }
@@ -105,15 +107,87 @@ async fn an_idle_dispatcher_routes_wills_and_lets_the_floor_rise() {
 
 /// QOS-1.
 #[tokio::test(start_paused = true)]
-async fn a_retained_duplicate_is_acknowledged_but_replaces_nothing() {
+async fn a_retained_duplicate_replaces_only_a_value_of_its_own_client() {
     let (node, observer) = start(&Servers::new(1)).await;
     node.dispatch().await;
-    let old = MessageView { retain: true, ..qos_2("old") };
-    for (message, value) in [(old, "old"), (retained("new"), "new"), (old, "new")] {
-        assert!(node.publish(1, message).await);
+    node.connect("q", 1, None).await;
+    let (a, b) = (retained("a"), MessageView { retain: true, ..qos_2("b") });
+    let steps =
+        [("p", a, "a"), ("p", b, "b"), ("p", a, "a"), ("p", b, "b"), ("q", a, "a"), ("p", b, "a")];
+    for (client, message, value) in steps {
+        let outcome = node.append(client, 1, message).outcome().await;
+        assert!(matches!(outcome, AppendOutcome::Stored(_)));
         assert_eq!(node.retained().unwrap(), value);
     }
-    assert_eq!(observer.received().await["s"], ["old", "new"]);
+    assert_eq!(observer.received().await["s"], ["a", "b", "a", "a"]);
+}
+
+/// RET-18: no client repeats a QoS 0 message.
+#[tokio::test(start_paused = true)]
+async fn a_late_qos_0_message_is_delivered_but_replaces_no_newer_value() {
+    let (node, observer) = start(&Servers::new(1)).await;
+    node.dispatch().await;
+    node.connect("p", 2, None).await;
+    for (epoch, payload, value) in [(1, "a", "a"), (2, "b", "b"), (1, "c", "b")] {
+        assert!(
+            node.publish(epoch, MessageView { qos: QoS::AtMostOnce, ..retained(payload) }).await
+        );
+        assert_eq!(node.retained().unwrap(), value);
+    }
+    assert_eq!(observer.received().await["s"], ["a", "b", "c"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_publisher_that_never_pauses_leaves_the_detour() {
+    let servers = Servers::new(1);
+    let (node, observer) = start(&servers).await;
+    let worker = TestNode::start(&servers, 2).await;
+    worker.dispatch().await;
+    worker
+        .connection
+        .set_faults(LinkFaults { delay: Duration::from_millis(40), ..LinkFaults::default() });
+    let sent: Vec<_> = (0..500).map(|number| number.to_string()).collect();
+    for payload in &sent {
+        node.append("p", 1, MessageView { retain: payload == "0", ..message(payload) });
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(observer.received().await["s"], sent);
+    let forwards = servers.records(LogId::RETAINED).len() / 2;
+    assert!((200..300).contains(&forwards), "{forwards} from each dispatcher");
+}
+
+#[derive(Default)]
+struct HeavyPublisher(OnceLock<Option<u64>>);
+
+impl AppendCallback for HeavyPublisher {
+    fn on_complete(&self, _: u64, _: AppendOutcome) {}
+
+    fn waits_for_routing(&self) -> bool {
+        true
+    }
+
+    fn on_routed(&self, _: u64, copies: Option<u64>) {
+        self.0.set(copies).unwrap();
+    }
+}
+
+/// INV-4. The observer confirms no milestone.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_behind_delays_only_the_receipts_for_its_own_copies() {
+    let (node, _observer) = start(&Servers::new(1)).await;
+    node.dispatch().await;
+    let large = "x".repeat(256 << 10);
+    (0..40).for_each(|_| drop(node.append("p", 1, message(&large))));
+    let [behind, other] = ["t", "other"].map(|topic| {
+        let publisher = Arc::<HeavyPublisher>::default();
+        let batch = batch("p", 1, 0, &MessageView { topic, ..message("") });
+        node.router.log().append(batch, Durability::Durable, Arc::clone(&publisher) as _, 0);
+        publisher
+    });
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!((behind.0.get(), other.0.get()), (None, Some(&Some(0))));
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(behind.0.get(), Some(&Some(1)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,7 +197,7 @@ async fn a_late_expiry_does_not_delete_a_newer_value() {
     assert!(node.publish(1, MessageView { expiry_s: Some(60), ..retained("new") }).await);
     for (after_ms, is_kept) in [(0, true), (60_000, false)] {
         let content =
-            Content::Expire { now_ms: clock::wall_ms() + after_ms, topics: vec!["t".into()] };
+            Content::Expire { now_ms: node.now_ms() + after_ms, topics: vec!["t".into()] };
         let writer = node.control.services().logs.writer(LogId::RETAINED);
         write(&*writer, Entry::new(LogOffset::ZERO, content).encode()).await.unwrap();
         node.router.sync_retained().await.unwrap();

@@ -20,6 +20,7 @@ use sluice_storage::{
     pending_append,
 };
 use sluice_telemetry::clock;
+use tokio::time::Instant;
 
 use crate::Router;
 use crate::notice::{Item, Notice};
@@ -42,7 +43,12 @@ pub(super) fn message(payload: &str) -> MessageView<'_> {
     }
 }
 
-fn batch(client: &str, epoch: u64, now_ms: u64, message: &MessageView<'_>) -> Arc<Batch> {
+pub(super) fn batch(
+    client: &str,
+    epoch: u64,
+    now_ms: u64,
+    message: &MessageView<'_>,
+) -> Arc<Batch> {
     let (client_id, epoch) = (ClientId::new(client), Epoch::new(epoch));
     let mut batch =
         BatchBuilder::new(Arc::new(Publisher { client_id, incarnation: FIRST, epoch }), now_ms);
@@ -76,6 +82,7 @@ pub(super) struct TestNode {
     pub(super) control: Control,
     pub(super) router: Router,
     pub(super) routing: Routing,
+    started: (Instant, u64),
 }
 
 impl TestNode {
@@ -90,7 +97,12 @@ impl TestNode {
         let router = Router::new(&control, &queues, &routing, decode_session, period).unwrap();
         control.join().await.unwrap();
         try_join(control.start(), router.start()).await.unwrap();
-        Self { connection, control, router, routing }
+        Self { connection, control, router, routing, started: (Instant::now(), clock::wall_ms()) }
+    }
+
+    /// A wall clock that follows paused time.
+    pub(super) fn now_ms(&self) -> u64 {
+        self.started.1 + self.started.0.elapsed().as_millis() as u64
     }
 
     /// Runs two dispatchers for each log, as after a move.
@@ -127,7 +139,7 @@ impl TestNode {
     ) -> PendingAppend {
         let (callback, pending) = pending_append();
         let retained: &[u32] = if message.retain { &[0] } else { &[] };
-        let batch = batch(client, epoch, clock::wall_ms(), &message);
+        let batch = batch(client, epoch, self.now_ms(), &message);
         self.router.log().retaining().unwrap().append_and_retain(batch, retained, callback, 0);
         pending
     }
