@@ -1,86 +1,99 @@
-//! The contract tests of all storage traits on a real Kafka and a real Redis. To simulate a crash,
-//! they drop the Kafka and Redis clients without a clean shutdown.
+//! The contract tests of tables and DEVICE queues, on a real Kafka and a real Redis.
+//!
+//! The other cases describe how the dispatcher of a single node uses its storage. These cases need
+//! such a log only as a source of messages, so it is in memory.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use rdkafka::Offset;
-use sluice_mqtt::{ClientId, Delivery, QoS};
+use sluice_cluster_control::{Control, Settings, accept_all};
+use sluice_cluster_queues::Queues;
+use sluice_cluster_queues::application::MemoryTopics;
+use sluice_cluster_services::{Services, Topic};
 use sluice_storage::{
-    AppendOutcome, BatchBuilder, BoxFuture, Epoch, LogIncarnation, LogOffset, MessageRef, Position,
-    QueueAppend, QueueEntry, QueueKey, SourceId, Stores, Window, pending_append,
+    BoxFuture, Durability, Row, RunId, StorageError, Stores, Table, pending_append,
 };
-use sluice_storage_cluster::{
-    ApplicationLogs, Kafka, KafkaConfig, KafkaSettings, Redis, RedisSettings,
-};
-use sluice_storage_testing::contract::{Backend, FIRST, Factory, Options, SECOND, batch_of, suite};
+use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings, Redis, RedisSettings};
+use sluice_storage_testing::contract::{Backend, Factory, Options, suite};
+use sluice_storage_testing::{Memory, MemoryConfig};
 
-use crate::application_nodes::{application_topics, committed_offset};
-use crate::redis_helpers::{
-    FIRST_EPOCH, SECOND_EPOCH, THIRD_EPOCH, copy, id_range, texts, wait_until,
-};
-use crate::redis_server::RedisServer;
 use crate::services::services;
 
-struct KafkaAndRedis;
-
-struct ClusterBackend {
-    kafka_settings: KafkaSettings,
-    redis_settings: RedisSettings,
-    open: Option<(Kafka, Redis, ApplicationLogs)>,
+struct KafkaAndRedis {
+    /// The clients that have a session. The queues of others are removed.
+    sessions: &'static [&'static str],
 }
 
-impl ClusterBackend {
-    async fn reopen(&mut self, is_clean: bool) {
-        if let Some((kafka, redis, applications)) = self.open.take() {
-            if is_clean {
-                applications.stop(Duration::from_secs(15)).await.unwrap();
-                redis.stop(Duration::from_secs(15)).await.unwrap();
-            } else {
-                // Calls that have not reached Redis yet may be lost.
-                drop(redis);
-                tokio::task::spawn_blocking(move || drop(applications)).await.unwrap();
-            }
-            let end = move || {
-                if is_clean {
-                    kafka.stop().unwrap();
-                }
-                drop(kafka);
-            };
-            tokio::task::spawn_blocking(end).await.unwrap();
-        }
-        let settings = self.kafka_settings.clone();
-        let kafka = tokio::task::spawn_blocking(move || Kafka::open(settings));
-        let redis = Redis::connect(self.redis_settings.clone()).await;
-        let (kafka, redis) = (kafka.await.unwrap().unwrap(), redis.unwrap());
-        let (settings, delivery_states, queues) =
-            (self.kafka_settings.clone(), redis.delivery_states(), redis.queues());
-        let runtime = tokio::runtime::Handle::current();
-        let open = move || ApplicationLogs::open(settings, delivery_states, queues, runtime);
-        let applications = tokio::task::spawn_blocking(open).await.unwrap().unwrap();
-        self.open = Some((kafka, redis, applications));
+struct ClusterBackend {
+    node: Node,
+    messages: Option<Memory>,
+    options: Options,
+    kafka: Kafka,
+    redis: Redis,
+}
+
+/// A node without sessions and dispatchers. Dropping it is a crash.
+struct Node {
+    control: Control,
+    queues: Queues,
+}
+
+impl Node {
+    async fn start(kafka: &Kafka, redis: &Redis, options: Options, run: u64) -> Self {
+        let services =
+            Services { logs: kafka.logs(), tables: kafka.tables(), cache: redis.cache() };
+        let settings = Settings::new("node", RunId::new(run), kafka.layout(), accept_all);
+        let control = Control::open(services, settings).await.unwrap();
+        let mut settings = sluice_cluster_queues::Settings::default();
+        settings.limits.messages = options.queue_limit;
+        // The messages of the cases were received years ago, and must not expire.
+        settings.limits.ttl_ms = u64::MAX / 2;
+        // An owner leaves a queue alone if it cannot decode the session.
+        let decode = |_: &_, _: &_| Err(StorageError::Damaged("not a real session".into()));
+        let queues = Queues::new(&control, settings, decode, Arc::new(MemoryTopics::default()));
+        control.join().await.unwrap();
+        queues.start();
+        control.start().await.unwrap();
+        let owners = queues.clone();
+        let working = control.work(move |assignment| match assignment.log().topic {
+            Topic::Queue => owners.work(assignment),
+            _ => Box::pin(async move {
+                assignment.stopped().await;
+                Ok(())
+            }),
+        });
+        working.await.unwrap();
+        Self { control, queues }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.control.abort();
     }
 }
 
 impl Backend for ClusterBackend {
     fn stores(&self) -> Stores {
-        let (kafka, redis, applications) = self.open.as_ref().unwrap();
-        Stores {
-            log: kafka.log(),
-            tables: kafka.tables(),
-            queues: applications.queues(),
-            quota_bucket: redis.quota_bucket(),
-            device_bucket: redis.device_bucket(),
-            peers: None,
-        }
+        let (tables, queues) = (self.node.control.tables(), self.node.queues.handles());
+        Stores { tables, queues, ..self.messages.as_ref().unwrap().stores() }
     }
 
     fn crash(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(self.reopen(false))
+        Box::pin(async move {
+            self.node.control.abort();
+            self.messages = self.messages.take().map(Memory::restart);
+            let run = self.node.control.run().get() + 1;
+            self.node = Node::start(&self.kafka, &self.redis, self.options, run).await;
+        })
     }
 
     fn restart(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(self.reopen(true))
+        Box::pin(async move {
+            self.node.queues.flush().await;
+            self.node.control.stop(Duration::from_secs(15)).await.unwrap();
+            self.crash().await;
+        })
     }
 }
 
@@ -89,250 +102,60 @@ impl Factory for KafkaAndRedis {
         Box::pin(async move {
             let services = services().expect("the services are running");
             let prefix = services.prefix();
-            let window = Window { capacity: options.tokens, period: Duration::from_secs(3600) };
-            let redis_settings = RedisSettings {
+            let redis = Redis::connect(RedisSettings {
                 kind: services.redis(),
                 prefix: prefix.as_str().into(),
-                queue_limit: options.queue_limit,
-                queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                quota_windows: vec![window],
                 ..RedisSettings::default()
-            };
-            let kafka_settings = KafkaSettings::new(KafkaConfig {
+            });
+            let settings = KafkaSettings::new(KafkaConfig {
                 servers: services.kafka().to_owned(),
                 prefix,
+                publish_partitions: Some(1),
+                queue_partitions: Some(1),
                 ..KafkaConfig::default()
             });
-            let mut backend = ClusterBackend { kafka_settings, redis_settings, open: None };
-            backend.reopen(true).await;
-            Box::new(backend) as Box<dyn Backend>
+            let kafka = tokio::task::spawn_blocking(move || Kafka::open(settings));
+            let (redis, kafka) = (redis.await.unwrap(), kafka.await.unwrap().unwrap());
+            let node = Node::start(&kafka, &redis, options, 1).await;
+            for &client in self.sessions {
+                let row =
+                    Row { table: Table::Sessions, key: client.into(), value: Some("".into()) };
+                let (callback, mut stored) = pending_append();
+                node.control.tables().put(vec![row], Durability::Durable, callback, 0);
+                stored.outcome().await;
+            }
+            let messages = Some(Memory::new(MemoryConfig::default()));
+            Box::new(ClusterBackend { node, messages, options, kafka, redis }) as Box<dyn Backend>
         })
     }
 
     fn is_ready(&self) -> bool {
         services().is_some()
     }
-
-    fn seeds(&self) -> u64 {
-        1
-    }
 }
 
-suite!(KafkaAndRedis);
-
-/// INT-2: a rewind makes an integration resend its messages from a given time. It uses the time at
-/// which a message was received, not appended. So if a failover has appended a message twice, the
-/// rewind begins at the first copy.
-#[tokio::test]
-async fn a_rewind_finds_messages_by_receive_time() {
-    if !KafkaAndRedis.is_ready() {
-        return;
-    }
-    let backend = KafkaAndRedis.make(Options::default()).await;
-    let queues = backend.stores().queues;
-    let queue = QueueKey::Application(ClientId::new("$integration/1"));
-    queues.session.open(&queue, FIRST).await.unwrap();
-    let start_ms = sluice_telemetry::clock::wall_ms() - 60_000;
-    let example = batch_of("publisher", &["text"], None);
-    let entry = |offset| {
-        let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), start_ms + offset);
-        batch.push(&example.view(0));
-        let position = Position { partition: 0, offset: LogOffset::new(offset) };
-        QueueEntry {
-            source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
-            message: MessageRef::new(batch.finish(), 0),
-            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
-            subscription_ids: Arc::from([]),
-            expires_at_ms: None,
-            group: None,
-        }
-    };
-    let entries = [10, 20, 10, 20, 30].map(entry).into();
-    let append = QueueAppend { queue: queue.clone(), incarnation: FIRST, entries };
-    queues.append.append(vec![append]).await.unwrap();
-    let page = queues.session.read(&queue, FIRST, 0, 10, 1 << 20).await.unwrap();
-    let (first, end) = (page.messages[0].seq, page.next_seq);
-    for (since_ms, seq) in
-        [(0, first), (start_ms + 20, first + 1), (start_ms + 21, first + 4), (start_ms + 31, end)]
-    {
-        assert_eq!(queues.integration.find_by_time(&queue, FIRST, since_ms).await.unwrap(), seq);
-    }
+suite! { KafkaAndRedis { sessions: &[] };
+    a_put_is_applied_before_it_completes
+    load_returns_the_newest_row_of_each_key
+    row_positions_increase_across_restarts
+    rows_of_one_put_are_applied_together
+    unsynced_and_durable_rows_of_a_key_keep_their_order
 }
 
-/// SHR-5: the dispatcher moves a message to another queue, and removes it from the old one. Once
-/// `remove_entries` has returned, the dispatcher may commit, and a restarted node does not repeat
-/// the removal. So the removal must be durable by then.
-#[tokio::test]
-async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
-    let Some(services) = services() else { return };
-    let server = RedisServer::start();
-    let kafka_settings = KafkaSettings::new(KafkaConfig {
-        servers: services.kafka().to_owned(),
-        prefix: services.prefix(),
-        ..KafkaConfig::default()
-    });
-    let redis_settings = server.settings();
-    let mut backend = ClusterBackend { kafka_settings, redis_settings, open: None };
-    backend.reopen(true).await;
-    let queues = backend.stores().queues;
-    let queue = QueueKey::Application(ClientId::new("a"));
-    queues.session.open(&queue, FIRST).await.unwrap();
-    queues.append.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
-    server.command(&["ACL", "SETUSER", "default", "-evalsha"]);
-    let mut removal = queues.append.remove_entries(&queue, FIRST, &[2]);
-    let is_refused = async || server.command(&["INFO", "errorstats"]).contains("NOPERM");
-    tokio::select! {
-        biased;
-        result = &mut removal => panic!("the removal has returned too early: {result:?}"),
-        () = wait_until("a refused script", is_refused) => {}
-    }
-    server.command(&["ACL", "SETUSER", "default", "+evalsha"]);
-    removal.await.unwrap();
-    drop(queues);
-    backend.crash().await;
-    let queues = backend.stores().queues;
-    queues.session.open(&queue, FIRST).await.unwrap();
-    assert_eq!(texts(&*queues.session, &queue).await, ["0", "2"]);
-}
-
-/// APP-1: with Clean Start, the new session can open its log before the old log is removed.
-#[tokio::test]
-async fn the_topic_of_a_replaced_session_is_deleted() {
-    let Some(services) = services() else { return };
-    let server = RedisServer::start();
-    let prefix = services.prefix();
-    let kafka_settings = KafkaSettings::new(KafkaConfig {
-        servers: services.kafka().to_owned(),
-        prefix: prefix.clone(),
-        ..KafkaConfig::default()
-    });
-    let redis_settings = server.settings();
-    let mut backend = ClusterBackend { kafka_settings, redis_settings, open: None };
-    backend.reopen(true).await;
-    let queues = backend.stores().queues;
-    let queue = QueueKey::Application(ClientId::new("a"));
-    queues.session.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
-    queues.session.open_with_epoch(&queue, SECOND, SECOND_EPOCH).await.unwrap();
-    let topics = || application_topics(services.kafka(), &prefix);
-    wait_until("both topics", async || topics().len() == 2).await;
-
-    queues.session.remove(&queue, FIRST);
-    let new_topic = [format!("{prefix}tbmq.msg.app.a.2")];
-    wait_until("the deletion of the old topic", async || topics() == new_topic).await;
-    assert!(queues.inspect.summary(&queue, SECOND).await.is_ok(), "the new log is still in use");
-}
-
-/// APP-2: a connection that uses packet IDs reserved by the previous connection saves nothing when
-/// it sends messages. If its node crashes, these messages must still be resent with DUP, so the
-/// final send position (`sent_below`) that the previous connection saved must no longer apply.
-#[tokio::test]
-async fn the_final_send_position_of_an_application_log_is_used_only_once() {
-    if !KafkaAndRedis.is_ready() {
-        return;
-    }
-    let mut backend = KafkaAndRedis.make(Options::default()).await;
-    let queues = backend.stores().queues;
-    let queue = QueueKey::Application(ClientId::new("a"));
-    queues.session.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
-    queues.append.append((0..10).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
-    let (callback, mut reserved) = pending_append();
-    queues.session.reserve_ids(&queue, FIRST, id_range(1, 1, 1024), callback, 0);
-    assert!(matches!(reserved.outcome().await, AppendOutcome::Stored(_)));
-    // The connection has sent the messages below 4.
-    queues.session.close(&queue, FIRST, 4);
-
-    assert_eq!(
-        queues.session.open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap().sent_below,
-        4
-    );
-    // Assume that the second connection now sends the messages from 4 to 10.
-    drop(queues);
-    backend.crash().await;
-
-    let queues = backend.stores().queues;
-    let state = queues.session.open_with_epoch(&queue, FIRST, THIRD_EPOCH).await.unwrap();
-    assert_eq!(state.sent_below, 11, "all messages may have been sent");
-}
-
-/// Only the coordinator reads the backlog of a group. Other nodes remove the same entries, but
-/// cannot see that the records between them are duplicates. They must not track these gaps forever.
-#[tokio::test]
-async fn a_node_that_does_not_read_a_backlog_follows_the_position_of_the_coordinator() {
-    let Some(services) = services() else { return };
-    let server = RedisServer::start();
-    let kafka_settings = KafkaSettings::new(KafkaConfig {
-        servers: services.kafka().to_owned(),
-        prefix: services.prefix(),
-        ..KafkaConfig::default()
-    });
-    // This creates the topic of the publish log, from which new topics take their replica count.
-    let settings = kafka_settings.clone();
-    let _kafka = tokio::task::spawn_blocking(move || Kafka::open(settings)).await.unwrap().unwrap();
-    let redis = Redis::connect(server.settings()).await.unwrap();
-    let runtime = tokio::runtime::Handle::current();
-    let start_node = || {
-        let (states, devices) = (redis.delivery_states(), redis.queues());
-        ApplicationLogs::open(kafka_settings.clone(), states, devices, runtime.clone()).unwrap()
-    };
-    let nodes = [start_node(), start_node()];
-    let (coordinator, other) = (nodes[0].queues(), nodes[1].queues());
-    let queue = QueueKey::ApplicationGroup("$share/g/t".into());
-    let epoch = Epoch::new(1);
-    coordinator.session.open_with_epoch(&queue, FIRST, epoch).await.unwrap();
-    // Each message is followed by its duplicate.
-    let entries = (0..400_u64).flat_map(|n| copy(&queue, n / 2, &(n / 2).to_string()).entries);
-    let append =
-        QueueAppend { queue: queue.clone(), incarnation: FIRST, entries: entries.collect() };
-    coordinator.append.append(vec![append]).await.unwrap();
-    other.session.open_with_epoch(&queue, FIRST, epoch).await.unwrap();
-    assert_eq!(texts(&*coordinator.session, &queue).await.len(), 200);
-
-    let all_but_last: Vec<u64> = (1..399).step_by(2).collect();
-    coordinator.append.remove_entries(&queue, FIRST, &all_but_last).await.unwrap();
-    other.append.remove_entries(&queue, FIRST, &all_but_last).await.unwrap();
-    assert_eq!(other.inspect.depth(&queue), 2, "the last message and its duplicate");
-    assert_eq!(texts(&*other.session, &queue).await, ["199"], "after a take-over");
-}
-
-/// APP-2: any node can remove entries from an application log, but only the node that reads the log
-/// knows the client's position. No other node may commit an offset to Kafka, because the client
-/// resumes at that offset if Redis loses its data.
-#[tokio::test]
-async fn a_node_that_does_not_own_an_application_log_commits_no_position() {
-    let Some(services) = services() else { return };
-    let server = RedisServer::start();
-    let prefix = services.prefix();
-    let kafka_settings = KafkaSettings::new(KafkaConfig {
-        servers: services.kafka().to_owned(),
-        prefix: prefix.clone(),
-        ..KafkaConfig::default()
-    });
-    // This creates the topic of the publish log, from which new topics take their replica count.
-    let settings = kafka_settings.clone();
-    let _kafka = tokio::task::spawn_blocking(move || Kafka::open(settings)).await.unwrap().unwrap();
-    let redis = Redis::connect(server.settings()).await.unwrap();
-    let runtime = tokio::runtime::Handle::current();
-    let start_node = || {
-        let (states, devices) = (redis.delivery_states(), redis.queues());
-        ApplicationLogs::open(kafka_settings.clone(), states, devices, runtime.clone()).unwrap()
-    };
-    let (old_node, new_node) = (start_node(), start_node());
-    let (old, new) = (old_node.queues(), new_node.queues());
-    let queue = QueueKey::Application(ClientId::new("a"));
-    old.session.open_with_epoch(&queue, FIRST, FIRST_EPOCH).await.unwrap();
-    old.append.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
-    new.session.open_with_epoch(&queue, FIRST, SECOND_EPOCH).await.unwrap();
-    assert_eq!(texts(&*new.session, &queue).await, ["0", "1", "2"]);
-    new.session.ack(&queue, FIRST, &[1, 2, 3], 4);
-    new.session.close(&queue, FIRST, 4);
-    let is_listed = async || !application_topics(services.kafka(), &prefix).is_empty();
-    wait_until("the topic", is_listed).await;
-    let topic = application_topics(services.kafka(), &prefix).remove(0);
-    let committed = || committed_offset(services.kafka(), &prefix, &topic);
-    wait_until("the commit", async || committed() == Some(Offset::Offset(3))).await;
-
-    old.append.remove_entries(&queue, FIRST, &[2]).await.unwrap();
-    // A commit is asynchronous, so give it time to arrive.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(committed(), Some(Offset::Offset(3)));
+suite! { KafkaAndRedis { sessions: &["c"] };
+    a_new_incarnation_empties_the_queue
+    a_pubrec_marks_its_message_as_received
+    a_removed_queue_is_empty
+    acknowledgements_survive_a_clean_restart
+    calls_with_another_incarnation_have_no_effect
+    messages_can_be_acknowledged_in_any_order
+    messages_in_flight_at_disconnect_are_never_dropped
+    messages_marked_as_sent_are_never_dropped
+    messages_sent_before_a_crash_still_get_dup_after_a_second_restart
+    messages_with_a_pubrec_are_never_dropped
+    packet_id_ranges_are_kept_until_acknowledged
+    pages_respect_their_limits
+    the_oldest_messages_are_dropped_above_the_limit
+    the_summary_reports_size_and_age
+    unsent_messages_are_not_marked_as_duplicates
 }

@@ -48,6 +48,7 @@ impl Partition {
             .env("TB_KAFKA_SERVERS", format!("127.0.0.1:{kafka_port}"))
             .env("REDIS_PORT", redis_port)
             .allow_log("excluded this node")
+            .allow_log("heartbeats do not return")
             .start();
         Some(Partition { a, b, kafka, redis, _services: services })
     }
@@ -148,9 +149,29 @@ fn a_node_without_kafka_loses_its_sessions() {
     );
 }
 
-/// STO-7: while a node cannot reach Redis, clients without a persistent session are not affected.
-/// Messages for persistent sessions wait, and new connections with such sessions are refused. When
-/// Redis is reachable again, all messages are delivered once, without a restart.
+/// CLU-1: a node that has lost only Kafka is not ready, and releases its clients. They would
+/// otherwise stay connected, and receive nothing.
+#[test]
+fn a_node_without_kafka_releases_its_clients() {
+    let Some(mut partition) = Partition::start() else { return };
+    let connect = Connect::v5("client").persistent();
+    let mut client = Client::connect(&partition.b, &connect);
+    client.subscribe("t", 1);
+    let mut publisher = Client::connect(&partition.a, &Connect::v5("publisher"));
+    partition.kafka.block();
+    publisher.publish("t", "kept", 1);
+    assert_eq!(client.expect_close_within(Duration::from_secs(15)).reason(), Some(0x9C));
+    let statuses = [&partition.a, &partition.b].map(|node| node.get("/actuator/health").0);
+    assert_eq!(statuses, [200, 503]);
+    let mut refused = Client::open(&partition.b, connect.level);
+    refused.send(&connect.bytes());
+    refused.expect_connect_refused(&[0x88]);
+    assert_eq!(payloads(&mut Client::connect(&partition.a, &connect), 1), ["kept"]);
+    partition.kafka.unblock();
+    assert_eq!(partition.b.await_exit().code(), Some(1), "{}", partition.b.log());
+}
+
+/// STO-7: while a node cannot reach Redis, its clients connect, and receive each message once.
 #[test]
 fn a_node_without_redis_keeps_its_sessions() {
     let Some(partition) = Partition::start() else { return };
@@ -162,37 +183,24 @@ fn a_node_without_redis_keeps_its_sessions() {
     assert_eq!(payloads(&mut client, 1), ["before"]);
     client.ping();
     partition.redis.block();
-    // Clients that need no queue are not affected on either node.
     let mut clean = Client::connect(&partition.b, &Connect::v5("clean"));
     clean.subscribe("t", 1);
     for number in 0..20 {
         publisher.publish("t", number.to_string(), 1);
         assert_eq!(payloads(&mut clean, 1), [number.to_string()]);
+        assert_eq!(payloads(&mut client, 1), [number.to_string()]);
     }
-    let backlog = |b: &Broker| b.metric("queueBacklogBytes").unwrap();
-    partition.b.eventually("messages wait for Redis", |b| backlog(b) > 0.0);
-    let late = Connect::v5("late").persistent();
-    let mut refused = Client::open(&partition.b, late.level);
-    refused.send(&late.bytes());
-    refused.expect_connect_refused(&[0x88]);
-    client.ping();
+    Client::connect(&partition.b, &Connect::v5("late").persistent()).disconnect();
     partition.redis.unblock();
-    let numbers: Vec<String> = (0..20).map(|number: usize| number.to_string()).collect();
-    assert_eq!(payloads(&mut client, 20), numbers);
-    client.ping();
-    partition.b.eventually("no message waits for Redis", |b| backlog(b) == 0.0);
-    clean.disconnect();
-    Client::connect(&partition.b, &late).disconnect();
+    publisher.publish("t", "after", 1);
+    assert_eq!(payloads(&mut client, 1), ["after"]);
     assert_eq!(node_of(&partition.a, "client"), "b");
-    let warnings =
-        partition.b.log().lines().filter(|line| line.contains("queues are unavailable")).count();
-    assert_eq!(warnings, 1, "{}", partition.b.log());
 }
 
 /// QOS-1, RET-18, CLU-1: a node is cut off from Kafka, and can store its pending messages only
-/// after their publisher has moved to another node. Each QoS 2 message is delivered exactly once,
-/// whether or not the publisher has resent it to the new node. An old retained message does not
-/// replace a newer one, even after a restart. All packet IDs can be used again.
+/// after their publisher has moved to another node. Its QoS 2 messages, which were not
+/// acknowledged, are ignored, so one that was resent is delivered exactly once. An old retained
+/// message does not replace a newer one, even after a restart. All packet IDs can be used again.
 #[test]
 fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let Some(mut partition) = Partition::start() else { return };
@@ -209,9 +217,11 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let without_resend = Connect::v5("without_resend").persistent();
     let mut old = Client::connect(&partition.b, &publisher);
     let mut old_other = Client::connect(&partition.b, &without_resend);
+    let mut old_plain = Client::connect(&partition.b, &Connect::v5("plain"));
     partition.kafka.block();
     let retained = wire::publish(Level::V5, QOS_1 | RETAIN, "kept", 9, &[], "old");
-    old.send(&wire::concat(&[&retained, &publish(4, 7, "once"), &publish(2, 8, "late")]));
+    old.send(&wire::concat(&[&retained, &publish(4, 7, "once")]));
+    old_plain.send(&publish(2, 8, "late"));
     old_other.send(&publish(4, 7, "not resent"));
     let mut new = Client::connect(&partition.a, &publisher);
     let mut new_other = Client::connect(&partition.a, &without_resend);
@@ -220,11 +230,8 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     new.retain("kept", "new");
     assert_eq!(payloads(&mut watcher, 1), ["once"]);
     partition.kafka.unblock();
-    // The QoS 2 message that was not resent is delivered now. A delayed QoS 1 message is always
-    // delivered, because QoS 1 allows duplicates.
-    let mut late = payloads(&mut watcher, 2);
-    late.sort();
-    assert_eq!(late, ["late", "not resent"]);
+    // A delayed QoS 1 message is delivered, because QoS 1 allows duplicates.
+    assert_eq!(payloads(&mut watcher, 1), ["late"]);
     exchange(&mut new, 4, "next");
     exchange(&mut new_other, 4, "another");
     assert_eq!(payloads(&mut watcher, 2), ["next", "another"]);

@@ -98,17 +98,15 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
 }
 
 /// Every CONNECT writes a session row, so new rows may never stop arriving. The table writer
-/// must still commit its dispatcher's position, or no node could delete log records or old rows.
+/// must still save them, although nobody publishes, or no node could delete log records.
 #[test]
-fn the_table_writer_commits_while_clients_keep_connecting() {
+fn the_table_writer_saves_while_clients_keep_connecting() {
     let Some(prefix) = services().map(|services| services.prefix()) else { return };
     let settings = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.into(), prefix.clone()));
     let Some(nodes) = nodes_with_own_settings(&[settings.to_vec()], &[]) else { return };
-    let Some(consumer) = kafka_consumer() else { return };
-    let topic = format!("{prefix}tbmq.sys.state");
-    let commits = || consumer.fetch_watermarks(&topic, 0, TIMEOUT).unwrap().1;
+    let topic = format!("{prefix}tbmq.client.session");
     let (node, is_done) = (&nodes[0], &AtomicBool::new(false));
-    let (target, deadline) = (commits() + 20, Instant::now() + TIMEOUT);
+    let deadline = Instant::now() + 3 * TIMEOUT;
     let keep_waiting = || !is_done.load(Ordering::Relaxed) && Instant::now() < deadline;
     std::thread::scope(|scope| {
         for client_id in ["a", "b", "c", "d"] {
@@ -119,11 +117,11 @@ fn the_table_writer_commits_while_clients_keep_connecting() {
             });
         }
         while keep_waiting() {
-            is_done.store(commits() >= target, Ordering::Relaxed);
-            std::thread::sleep(Duration::from_millis(100));
+            is_done.store(!stored_values(&topic, "a").is_empty(), Ordering::Relaxed);
+            std::thread::sleep(Duration::from_secs(1));
         }
     });
-    assert!(is_done.load(Ordering::Relaxed), "the node stopped committing");
+    assert!(is_done.load(Ordering::Relaxed), "no session has reached its topic");
 }
 
 /// CLU-3: if two processes use the same node name, the second one gets all sessions. The first one

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_cluster_control::describe_record;
 use sluice_cluster_services::memory::Servers;
-use sluice_cluster_services::{LogId, Record, Topic};
+use sluice_cluster_services::{Layout, LogId, Topic};
 use sluice_storage::Table;
 use tokio::time::{sleep, timeout};
 
@@ -47,7 +47,9 @@ async fn check_idle_cluster(sim: &Simulation, servers: &Servers) {
         sleep(Duration::from_millis(100)).await;
     }
     sleep(Duration::from_secs(3)).await;
-    let mut problems = records_while_idle(servers).await;
+    let layout = sim.scenario.shape.layout;
+    let mut problems = Vec::from_iter(leaked_payloads(sim, servers).await);
+    problems.extend(records_while_idle(servers, layout).await);
     let mut tables = Vec::new();
     for cluster in sim.hosts.iter().filter_map(Host::cluster) {
         let control = cluster.control();
@@ -73,26 +75,49 @@ async fn check_idle_cluster(sim: &Simulation, servers: &Servers) {
     }
 }
 
-/// Watches the logs for five seconds, and describes those with too many new records.
-async fn records_while_idle(servers: &Servers) -> Vec<String> {
-    let counts = Arc::new(Mutex::new(BTreeMap::<LogId, u32>::new()));
-    let has_rows =
-        |record: &Record| describe_record(&record.value).is_some_and(|it| it.starts_with("Rows"));
+/// Watches the logs for five seconds, and describes the kinds of records that are too frequent.
+async fn records_while_idle(servers: &Servers, layout: Layout) -> Vec<String> {
+    let counts = Arc::new(Mutex::new(BTreeMap::<(LogId, String), usize>::new()));
     servers.observe({
         let counts = Arc::clone(&counts);
         move |log, record| {
-            *counts.lock().entry(log).or_default() +=
-                u32::from(log != LogId::CONTROL || has_rows(record));
+            let text = match log {
+                LogId::CONTROL => describe_record(&record.value),
+                _ => Some(String::new()),
+            };
+            if let Some(kind) = text.as_ref().and_then(|text| text.split([' ', '(']).next()) {
+                *counts.lock().entry((log, kind.to_owned())).or_default() += 1;
+            }
         }
     });
     sleep(Duration::from_secs(5)).await;
-    let allowed = |log: &LogId| match log.topic {
-        Topic::Publish | Topic::Retained | Topic::Checkpoint => 2,
-        Topic::Control | Topic::Queue | Topic::Downlink | Topic::Payload => 0,
+    let allowed = |(log, kind): &(LogId, String)| match (log.topic, kind.as_str()) {
+        (Topic::Publish | Topic::Retained | Topic::Checkpoint, _) => 2,
+        (_, "Checkpoint" | "Seen") => 2 * layout.worked_logs().count(),
+        (_, "Saved" | "Settle") => 5,
+        _ => 0,
     };
     let counts = counts.lock();
-    let busy = counts.iter().filter(|(log, count)| **count > allowed(log));
-    busy.map(|(log, count)| format!("{count} records were written to {log} while idle")).collect()
+    let busy = counts.iter().filter(|(kind, count)| **count > allowed(kind));
+    busy.map(|((log, kind), count)| format!("{count} records in {log} while idle {kind}")).collect()
+}
+
+/// Waits until the owners have deleted all payloads from Kafka and Redis. An owner that fails can
+/// leave garbage in Kafka, for which its successor looks only after ten minutes.
+async fn leaked_payloads(sim: &Simulation, servers: &Servers) -> Option<String> {
+    const WITNESS_BYTES: u64 = 20;
+    let layout = sim.scenario.shape.layout;
+    let mut left = (0, 0);
+    for _ in 0..300 {
+        layout.logs(Topic::Payload).for_each(|log| servers.compact(log));
+        let records = layout.logs(Topic::Payload).flat_map(|log| servers.records(log));
+        left = (records.filter(|record| !record.value.is_empty()).count(), servers.cache_bytes());
+        if (left.0 == 0 || sim.may_fail()) && left.1 <= WITNESS_BYTES {
+            return None;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    Some(format!("{} payloads remain in Kafka, and {} bytes in Redis", left.0, left.1))
 }
 
 /// INV-2: every acknowledged message has reached every persistent session that subscribes to it

@@ -243,8 +243,9 @@ impl Host {
             }
             NodeStorage::Memory(memory) => StoppedStorage::Memory(memory.restart()),
             NodeStorage::Cluster(cluster, storage) => {
-                // This fails if the node is fenced.
-                drop(storage.cluster.stop(Duration::from_secs(15)).await);
+                let stopped = storage.cluster.stop(Duration::from_secs(15)).await;
+                let is_fenced = storage.cluster.control().peers().is_fenced();
+                assert!(stopped.is_ok() || is_fenced, "{stopped:?}");
                 storage.exit();
                 StoppedStorage::Cluster(cluster)
             }

@@ -13,7 +13,7 @@ use crate::ONE_AT_A_TIME;
 use crate::host::{Host, NodeStorage, StoppedStorage};
 use crate::rng::Rng;
 use crate::scenario::Scenario;
-use crate::wire::wire::{DUP, QOS_1, QOS_2};
+use crate::wire::wire::{DUP, QOS_1, QOS_2, RETAIN};
 use crate::wire::{AckKind, Connect, Level, Packet, parse, wire};
 
 struct Client {
@@ -167,8 +167,9 @@ async fn release_after_takeover() {
     assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
 }
 
-/// IN-7, IN-8: while a node cannot read the control log, a publisher whose messages are stored
-/// stays connected. However, it is disconnected if the log does not confirm a write.
+/// IN-7, IN-8: a retained message is acknowledged only after it has been routed. While routing is
+/// stalled, a publisher whose messages are stored stays connected. However, it is disconnected if
+/// the log does not confirm a write.
 #[test]
 fn only_an_unconfirmed_append_times_out() {
     run(publish_while_the_reader_is_stopped());
@@ -190,8 +191,8 @@ async fn publish_while_the_reader_is_stopped() {
     };
     let mut client = Client::connect(&host, &Connect::v5("device")).await;
 
-    block(&[Traffic::ControlReads]);
-    client.publish(QOS_2, 1, "waits for the reader").await;
+    block(&[Traffic::LogReads]);
+    client.publish(QOS_2 | RETAIN, 1, "waits for the reader").await;
     sleep(Duration::from_millis(100)).await;
     client.publish(QOS_1, 2, "waits for the first message").await;
     sleep(3 * APPEND_TIMEOUT).await;
@@ -199,10 +200,10 @@ async fn publish_while_the_reader_is_stopped() {
     client.expect_ack(AckKind::Pubrec).await;
     client.expect_ack(AckKind::Puback).await;
 
-    block(&[Traffic::ControlReads]);
-    client.publish(QOS_2, 3, "waits for the reader").await;
+    block(&[Traffic::LogReads]);
+    client.publish(QOS_2 | RETAIN, 3, "waits for the reader").await;
     sleep(Duration::from_millis(100)).await;
-    block(&[Traffic::ControlReads, Traffic::LogWrites]);
+    block(&[Traffic::LogReads, Traffic::LogWrites]);
     client.publish(QOS_2, 4, "unconfirmed").await;
     sleep(3 * APPEND_TIMEOUT).await;
     block(&[]);

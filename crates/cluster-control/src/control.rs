@@ -26,6 +26,8 @@ use crate::tables::{Feed, RetainedTopic};
 use crate::workers::{self, Assignment, Work};
 use crate::{first_state, liveness, reach, table_writer, trimming, witness};
 
+const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
+
 /// One run of a node. Clones share it.
 ///
 /// Call [`open`](Self::open), [`join`](Self::join), [`start`](Self::start) and
@@ -95,6 +97,7 @@ impl Control {
         self.spawn("downlink", downlink::receive(run(), joined.downlink, handlers));
         self.spawn("witness", witness::keep_witness(run(), joined.gaps));
         self.spawn("reach", reach::check_reach(run(), self.address().log()));
+        self.spawn("seen records", losses::note_seen(run()));
         self.spawn("table writer", table_writer::write_tables(run()));
         self.spawn("trimming", trimming::trim_logs(run()));
     }
@@ -131,7 +134,12 @@ impl Control {
                 // The error only says that the task was aborted.
                 drop(supervisor.await);
             }
-            self.run.appender.submit(Body::Leave).await
+            while !self.peers().is_fenced() && self.address_of(self.run()).is_some() {
+                if self.run.appender.submit(Body::Leave).await.is_err() {
+                    tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
+                }
+            }
+            if self.peers().is_fenced() { Err(StorageError::Fenced) } else { Ok(()) }
         };
         let left = in_time(timeout, leave).await;
         self.abort();
@@ -271,17 +279,7 @@ impl Control {
 
     /// `None` if no node is ready to work.
     pub fn worker_of(&self, log: LogId) -> Option<Address> {
-        self.run.workers.borrow().by_log.get(&log).copied()
-    }
-
-    /// Rises whenever a partition moves.
-    pub fn placement_version(&self) -> u64 {
-        self.run.workers.borrow().version
-    }
-
-    /// Waits for a later version than `known`, and returns it. Cancel safe: yes.
-    pub async fn placement_changed(&self, known: u64) -> u64 {
-        self.run.workers.wait_for(|now| (now.version > known).then_some(now.version)).await
+        self.run.workers.borrow().get(&log).copied()
     }
 
     /// The last report of a log's worker.

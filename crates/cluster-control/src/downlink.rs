@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_services::{
-    LogId, LogReader, LogWriter, Logs, NewRecord, OnWritten, Read, ReadFrom,
+    Bounds, LogId, LogReader, LogWriter, Logs, NewRecord, OnWritten, Read, ReadFrom, RecordNumber,
 };
 use sluice_storage::{RunId, StorageError};
 use tokio::task::coop::consume_budget;
@@ -73,7 +73,10 @@ impl Downlink {
     pub(crate) async fn open(&self, run: &Arc<Run>) -> Result<GuardedReader, StorageError> {
         let address = run.state.lock().address_of(run.settings.run).ok_or(StorageError::Fenced)?;
         let log = self.address.get_or_init(|| address).log();
-        Ok(GuardedReader::new(run, log, ReadFrom::Number(self.logs.bounds(log).await?.end)))
+        let Bounds { first, end } = self.logs.bounds(log).await?;
+        // A reader notices a lost tail only once it has read a record.
+        let last = RecordNumber::new(end.get() - 1).max(first);
+        Ok(GuardedReader::new(run, log, ReadFrom::Number(last)))
     }
 
     pub(crate) fn take_handlers(&self) -> BTreeMap<Channel, Handler> {

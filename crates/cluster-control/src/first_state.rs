@@ -37,11 +37,6 @@ impl FirstState {
     }
 }
 
-/// The layout in the state of the table topics.
-pub fn saved_layout(state: &Bytes) -> Result<Layout, StorageError> {
-    Ok(SavedState::decode(state)?.cluster.layout())
-}
-
 /// See [`Control::save_with_layout`](crate::Control::save_with_layout).
 pub(crate) async fn save_with_layout(
     run: &Run,

@@ -36,6 +36,7 @@
 //! | control reader | 1 | applies records, and reports silent nodes |
 //! | heartbeat | 1 | writes two heartbeats per second |
 //! | witness, reach | 1 each | find out whether this node alone has lost Kafka, or a part of it |
+//! | seen records | 1 | notes how far this node's workers have read |
 //! | downlink | 1 | passes messages to their handlers |
 //! | worker | 1 per partition | runs the partition's worker while it is placed on this node |
 //! | table writer, trimming | 1 each | work only on the first node by name |
@@ -66,7 +67,7 @@ mod workers;
 pub use checkpoint::Checkpoint;
 pub use control::Control;
 pub use downlink::{Channel, Downlink, DownlinkSender};
-pub use first_state::{FirstState, saved_layout};
+pub use first_state::FirstState;
 pub use record::{Progress, describe_record, messages_record};
 pub use settings::Settings;
 pub use state::Address;

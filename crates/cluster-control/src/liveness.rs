@@ -28,7 +28,7 @@ const ROUNDS_TO_RETURN: u32 = 20;
 
 pub(crate) async fn send_heartbeats(run: Arc<Run>) {
     loop {
-        let own = logs_of(&run, run.settings.run).into_iter().map(|log| (log, run.progress(log)));
+        let own = run.logs_of(run.settings.run).into_iter().map(|log| (log, run.progress(log)));
         let progress = own.filter(|(_, progress)| *progress != Progress::default()).collect();
         let unreachable = run.unreachable.lock().get(&run.settings.run).copied();
         run.appender.announce(Body::Heartbeat { read_to: run.position(), progress, unreachable });
@@ -37,14 +37,9 @@ pub(crate) async fn send_heartbeats(run: Arc<Run>) {
     }
 }
 
-fn logs_of(run: &Run, worker: RunId) -> Vec<LogId> {
-    let workers = run.workers.borrow();
-    workers.by_log.iter().filter(|(_, at)| at.run() == worker).map(|(log, _)| *log).collect()
-}
-
 /// Takes the progress from the heartbeat of another run.
 pub(crate) fn note_progress(run: &Run, worker: RunId, reported: &[(LogId, Progress)]) {
-    for log in logs_of(run, worker) {
+    for log in run.logs_of(worker) {
         let found = reported.iter().find(|(reported, _)| *reported == log);
         run.progress.lock().insert(log, found.map(|(_, progress)| *progress).unwrap_or_default());
     }
@@ -54,13 +49,13 @@ pub(crate) fn note_progress(run: &Run, worker: RunId, reported: &[(LogId, Progre
 pub(crate) fn show_partitions(run: &Run) {
     let members = run.peers.members();
     let status = |log: LogId| {
-        let worker = run.workers.borrow().by_log.get(&log).copied();
+        let worker = run.workers.borrow().get(&log).copied();
         let node = worker.and_then(|at| members.by_run(at.run())).map(|(node, _)| node.to_owned());
         let Progress { lag_records, lag_bytes, lag_ms, .. } = run.progress(log);
         let (log, partition) = (log.topic.name(), log.partition);
         PartitionStatus { log, partition, node, lag_records, lag_bytes, lag_ms }
     };
-    metrics::CLUSTER_PARTITIONS.set(logs_of(run, run.settings.run).len() as i64);
+    metrics::CLUSTER_PARTITIONS.set(run.logs_of(run.settings.run).len() as i64);
     run.peers.set_partitions(run.layout.worked_logs().map(status).collect());
 }
 

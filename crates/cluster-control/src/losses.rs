@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_cluster_services::{LogId, LogReader, NewRecord, Read, ReadFrom, RecordNumber, write};
+use sluice_cluster_services::{
+    LogId, LogReader, NewRecord, Read, ReadFrom, Record, RecordNumber, write,
+};
 use sluice_storage::{BoxFuture, LogOffset, StorageError};
 use sluice_telemetry::clock::wall_ms;
 use tokio::time::{sleep, timeout};
@@ -14,11 +16,28 @@ use tokio::time::{sleep, timeout};
 use crate::record::{Body, ControlRecord, Loss, encode};
 use crate::run::Run;
 
+const SEEN_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a run that must exit tries to tell the others.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the health check shows a loss.
 const SHOWN_FOR_MS: u64 = 60 * 60 * 1000;
+
+/// Notes in the control log how far this node's workers have read. A checkpoint can be much older,
+/// and would not show that the records behind it are lost.
+pub(crate) async fn note_seen(run: Arc<Run>) {
+    loop {
+        sleep(SEEN_INTERVAL).await;
+        let newer = |log| {
+            let read = *run.read.lock().get(&log)?;
+            (read > run.state.lock().seen(log).0).then_some((log, read))
+        };
+        let seen: Vec<_> = run.logs_of(run.settings.run).into_iter().filter_map(newer).collect();
+        if !seen.is_empty() {
+            run.appender.announce(Body::Seen(seen));
+        }
+    }
+}
 
 /// Reports a loss in the background. The arguments are those of a [`Loss`].
 pub(crate) fn report(run: &Arc<Run>, log: LogId, position: LogOffset, seen_by: LogOffset) {
@@ -58,6 +77,15 @@ pub(crate) fn describe(run: &Run) -> Option<String> {
     })
 }
 
+/// Reports a record as lost if its log ends before it. A reader would notice that only at the next
+/// append.
+async fn check_end(run: Arc<Run>, log: LogId, (position, seen_by): (LogOffset, LogOffset)) {
+    let bounds = run.services.logs.bounds(log).await;
+    if bounds.is_ok_and(|bounds| bounds.end <= RecordNumber::at(position)) {
+        report(&run, log, position, seen_by);
+    }
+}
+
 /// A reader that handles [`Read::TailLost`] itself.
 pub(crate) struct GuardedReader {
     run: Arc<Run>,
@@ -65,6 +93,8 @@ pub(crate) struct GuardedReader {
     reader: Box<dyn LogReader>,
     started_after: LogOffset,
     last_returned: Option<LogOffset>,
+    /// A record ahead that a worker has seen, and the control position of that report.
+    expected: Option<(LogOffset, LogOffset)>,
     must_exit: bool,
 }
 
@@ -74,8 +104,25 @@ impl GuardedReader {
             ReadFrom::After(position) => position,
             ReadFrom::Number(_) => LogOffset::ZERO,
         };
+        let seen = run.state.lock().seen(log);
+        let is_ahead = matches!(from, ReadFrom::After(start) if start < seen.0);
+        if is_ahead {
+            run.spawn("loss check", check_end(Arc::clone(run), log, seen));
+        }
+        let expected = is_ahead.then_some(seen);
         let (reader, run) = (run.services.logs.reader(log, from), Arc::clone(run));
-        Self { run, log, reader, started_after, last_returned: None, must_exit: false }
+        Self { run, log, reader, started_after, last_returned: None, expected, must_exit: false }
+    }
+
+    fn pass(&mut self, records: &[Record]) {
+        let Some(last) = records.last().map(|record| record.position) else { return };
+        self.last_returned = Some(last);
+        self.run.read.lock().insert(self.log, last);
+        if let Some((position, seen_by)) = self.expected.take_if(|(position, _)| *position <= last)
+            && !records.iter().any(|record| record.position == position)
+        {
+            report(&self.run, self.log, position, seen_by);
+        }
     }
 
     fn handle_lost_tail(&mut self) {
@@ -110,10 +157,7 @@ impl LogReader for GuardedReader {
             }
             let read = self.reader.next().await?;
             match &read {
-                Read::Records(records) => {
-                    let last = records.last().map(|record| record.position);
-                    self.last_returned = last.or(self.last_returned);
-                }
+                Read::Records(records) => self.pass(records),
                 Read::TailLost => {
                     self.handle_lost_tail();
                     return Ok(Read::Records(Vec::new()));

@@ -1,6 +1,5 @@
 //! Applies the control log to this node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -36,7 +35,8 @@ pub(crate) async fn next_records(log: &mut dyn LogReader) -> Result<Vec<Record>,
 }
 
 pub(crate) fn decode_record(record: &Record) -> Result<ControlRecord, StorageError> {
-    Ok(decode(&record.value, "a record of the control log")?.0)
+    let offset = RecordNumber::at(record.position).get() - 1;
+    Ok(decode(&record.value, format_args!("the record at offset {offset} of the control log"))?.0)
 }
 
 impl ControlReader {
@@ -127,7 +127,11 @@ impl ControlReader {
                 run.unsaved.lock().forget_up_to(up_to.control);
                 run.retained.forget_up_to(up_to.retained);
             }
-            Body::Found { .. } | Body::Probe | Body::Saved(_) | Body::Settle { .. } => {}
+            Body::Found { .. }
+            | Body::Probe
+            | Body::Saved(_)
+            | Body::Settle { .. }
+            | Body::Seen(_) => {}
             Body::Join { .. }
             | Body::Leave
             | Body::Fail(_)
@@ -149,16 +153,16 @@ impl ControlReader {
     /// Returns the resolved rows.
     fn apply_rows(&self, position: LogOffset, rows: Vec<Row>) -> Result<Vec<Row>, StorageError> {
         let changes = self.run.rows.lock().apply(position, rows, self.run.settings.resolve);
-        for (row, previous) in &changes {
+        for row in &changes {
             if let Some(feed) = self.feed.as_ref().filter(|_| FED_TABLES.contains(&row.table)) {
-                feed.apply(position, row, previous.as_ref())?;
+                feed.change(position, row)?;
             }
             let observer = self.run.observers.lock().get(&row.table).cloned();
             if let Some(observer) = observer {
                 observer.apply(control_position(position), row);
             }
         }
-        Ok(changes.into_iter().map(|(row, _)| row).collect())
+        Ok(changes)
     }
 
     fn raise_floor(&self) {
@@ -192,14 +196,12 @@ impl ControlReader {
     }
 
     fn show_workers(&self) {
-        let by_log: BTreeMap<_, _> = {
+        let placed: Workers = {
             let state = self.run.state.lock();
             let workers = state.placement().workers();
             workers.filter_map(|(log, run)| Some((log, state.address_of(run)?))).collect()
         };
-        if self.run.workers.borrow().by_log != by_log {
-            self.run.workers.change(|old| *old = Workers { version: old.version + 1, by_log });
-        }
+        self.run.workers.change(|workers| *workers = placed);
     }
 
     fn show_members(&self) {

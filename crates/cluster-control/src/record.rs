@@ -1,6 +1,8 @@
 //! The records of the control log, and the encoding of everything that this crate stores: a
 //! version byte, and then the fields in postcard's format. Add new variants only at the end.
 
+use std::fmt::Display;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_services::{Layout, LogId, RecordNumber};
@@ -56,6 +58,8 @@ pub(crate) enum Body {
     Lost(Loss),
     /// See [`messages_record`].
     Messages(Bytes),
+    /// The writer's workers have read these records, so their successors must find them too.
+    Seen(Vec<(LogId, LogOffset)>),
 }
 
 impl Body {
@@ -143,7 +147,7 @@ pub(crate) fn encode(fields: &impl Serialize) -> Vec<u8> {
 /// Returns the fields, and the bytes that follow them. `kind` names the record in errors.
 pub(crate) fn decode<T: for<'a> Deserialize<'a>>(
     bytes: &Bytes,
-    kind: &str,
+    kind: impl Display,
 ) -> Result<(T, Bytes), StorageError> {
     let problem = match bytes.split_first() {
         Some((&VERSION, fields)) => match postcard::take_from_bytes(fields) {

@@ -24,12 +24,7 @@ use crate::tables::{RetainedTopic, Rows, Unsaved};
 use crate::watched::Watched;
 
 /// The run that works on each partition.
-#[derive(Default)]
-pub(crate) struct Workers {
-    /// Counts the changes.
-    pub(crate) version: u64,
-    pub(crate) by_log: BTreeMap<LogId, Address>,
-}
+pub(crate) type Workers = BTreeMap<LogId, Address>;
 
 /// No code holds two of these locks at once.
 pub(crate) struct Run {
@@ -52,6 +47,8 @@ pub(crate) struct Run {
 
     /// The last report of each partition's worker, on whichever node.
     pub(crate) progress: Mutex<BTreeMap<LogId, Progress>>,
+    /// The last record that this node has read from each log.
+    pub(crate) read: Mutex<BTreeMap<LogId, LogOffset>>,
     pub(crate) offers_work: AtomicBool,
     /// This node has not read its own heartbeats for some time.
     pub(crate) is_stalled: AtomicBool,
@@ -91,6 +88,7 @@ impl Run {
             floor: AtomicLogOffset::new(state.position()),
             state: Mutex::new(state),
             progress: Mutex::default(),
+            read: Mutex::default(),
             offers_work: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
             last_heartbeat: Mutex::new(Instant::now()),
@@ -114,6 +112,11 @@ impl Run {
 
     pub(crate) fn progress(&self, log: LogId) -> Progress {
         self.progress.lock().get(&log).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn logs_of(&self, worker: RunId) -> Vec<LogId> {
+        let workers = self.workers.borrow();
+        workers.iter().filter(|(_, at)| at.run() == worker).map(|(log, _)| *log).collect()
     }
 
     pub(crate) fn set_unreachable(&self, run: RunId, log: Option<LogId>) {

@@ -42,7 +42,7 @@ pub(crate) async fn load(services: Services, settings: Settings) -> Result<Arc<R
     for saved in saved.rows {
         match saved.row.table {
             Table::Retained => retained.rows.push(saved),
-            _ => drop(rows.set(saved.position, saved.row)),
+            _ => rows.set(saved.position, saved.row),
         }
     }
     let recovered = match saved.is_torn {
@@ -97,7 +97,7 @@ async fn recover_rows(
                 && left_at.is_none_or(|left_at| position < left_at)
             {
                 let changes = rows.apply(position, new, settings.resolve);
-                recovered.extend(changes.into_iter().map(|(row, _)| SavedRow { position, row }));
+                recovered.extend(changes.into_iter().map(|row| SavedRow { position, row }));
             }
         }
     }

@@ -23,7 +23,11 @@ pub(crate) async fn write_tables(run: Arc<Run>) {
         if !run.peers.is_table_writer() {
             continue;
         }
-        let error = write_while_responsible(&run).await.err().map(|error| error.to_string());
+        let error = match write_while_responsible(&run).await {
+            // A starting node recovers lost rows from the control log.
+            Err(error @ StorageError::Damaged(_)) => return run.fence(&error.to_string()),
+            outcome => outcome.err().map(|error| error.to_string()),
+        };
         if error.is_some() && error != last_error && run.peers.is_table_writer() {
             tracing::warn!(error, "cannot write the table topics; will retry");
         }

@@ -23,11 +23,13 @@ use crate::run::Run;
 const KEY: Bytes = Bytes::from_static(b"position");
 /// Also the time limit for the cache.
 const TICK: Duration = Duration::from_secs(1);
-/// A node is not ready when it has read none of its records for this long.
-const TICKS_TO_STALL: u32 = 10;
-/// It is isolated if the others may have advanced in this many of those ticks. A few mean nothing,
-/// because nodes do not find a new Kafka leader at the same moment.
-const TICKS_TO_ISOLATE: u32 = 6;
+/// A node is isolated when it has read none of its records for this long, and was left behind.
+const TICKS_TO_ISOLATE: u32 = 10;
+/// It was left behind if the others may have advanced in this many of those ticks. A few mean
+/// nothing, because nodes do not find a new Kafka leader at the same moment.
+const TICKS_LEFT_BEHIND: u32 = 6;
+/// Otherwise it stays ready for this long, which is longer than Kafka takes to replace a broker.
+const TICKS_TO_STALL: u32 = 20;
 
 struct Witness {
     run: Arc<Run>,
@@ -95,10 +97,10 @@ impl Stall {
     }
 
     fn show(&self, run: &Run) {
-        let is_stalled = self.ticks >= TICKS_TO_STALL;
-        let is_isolated = is_stalled
-            && self.ticks_left_behind >= TICKS_TO_ISOLATE
+        let is_isolated = self.ticks >= TICKS_TO_ISOLATE
+            && self.ticks_left_behind >= TICKS_LEFT_BEHIND
             && run.peers.members().alive().count() > 1;
+        let is_stalled = is_isolated || self.ticks >= TICKS_TO_STALL;
         match (run.is_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
             (false, true) => tracing::warn!("this node's heartbeats do not return from Kafka"),
             (true, false) => tracing::info!("this node's heartbeats return from Kafka again"),

@@ -45,7 +45,7 @@ impl Assignment {
         self.stop.cancelled().await;
     }
 
-    pub fn is_stopped(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
 
@@ -59,7 +59,7 @@ impl Assignment {
 pub(crate) async fn supervise(run: Arc<Run>, log: LogId, work: Work) {
     let is_stopping = || !run.offers_work.load(Ordering::Acquire);
     let is_here = |workers: &Workers| {
-        workers.by_log.get(&log).is_some_and(|worker| worker.run() == run.settings.run)
+        workers.get(&log).is_some_and(|worker| worker.run() == run.settings.run)
     };
     loop {
         run.workers.wait_for(|workers| (is_stopping() || is_here(workers)).then_some(())).await;

@@ -72,7 +72,7 @@ impl Cluster {
 
     /// Catches up with the logs that every node reads. From now on, the stores accept changes.
     pub async fn start(&self) -> Result<(), StorageError> {
-        tokio::try_join!(self.control().start(), self.router.start()).map(drop)
+        tokio::try_join!(biased; self.control().start(), self.router.start()).map(drop)
     }
 
     /// Takes a share of the dispatchers and queue owners. Call this after [`Self::start`].
@@ -104,10 +104,11 @@ impl Cluster {
 
     /// Stores the last changes to queues, hands over the partitions, and leaves the cluster.
     pub async fn stop(&self, timeout: Duration) -> Result<(), StorageError> {
-        if tokio::time::timeout(timeout / 2, self.queues.flush()).await.is_err() {
-            tracing::warn!("cannot store the last acknowledgements; messages may be sent again");
-        }
-        self.control().stop(timeout / 2).await
+        let flushed = tokio::time::timeout(timeout / 2, self.queues.flush()).await;
+        // Leave even after a failure, so that the other nodes need not wait for missed heartbeats.
+        let left = self.control().stop(timeout / 2).await;
+        let text = "Kafka did not confirm all records before shutdown";
+        flushed.map_err(|_| StorageError::Unavailable(text.into())).and(left)
     }
 
     pub fn stores(

@@ -61,6 +61,8 @@ pub(crate) struct ClusterState {
     checkpoints: BTreeMap<LogId, Generations<RecordedCheckpoint>>,
     saved: Generations<SavedUpTo>,
     last_settle: LogOffset,
+    /// The newest record that a worker has reported, and the position of its report.
+    seen: BTreeMap<LogId, (LogOffset, LogOffset)>,
     /// The last loss of each log.
     losses: BTreeMap<LogId, Loss>,
 }
@@ -78,6 +80,7 @@ impl ClusterState {
             checkpoints: BTreeMap::new(),
             saved: Generations::new(SavedUpTo::default()),
             last_settle: LogOffset::ZERO,
+            seen: BTreeMap::new(),
             losses: BTreeMap::new(),
         };
         let empty = StoredCheckpoint {
@@ -121,6 +124,14 @@ impl ClusterState {
             Body::Checkpoint(log, stored) => self.add_checkpoint(*log, stored),
             Body::Saved(up_to) => {
                 self.saved.set(*up_to);
+                true
+            }
+            Body::Seen(records) => {
+                for &(log, record) in records {
+                    if record > self.seen(log).0 {
+                        self.seen.insert(log, (record, position));
+                    }
+                }
                 true
             }
             Body::Settle { previous } => self.settle(*previous),
@@ -237,6 +248,10 @@ impl ClusterState {
 
     pub(crate) fn last_settle(&self) -> LogOffset {
         self.last_settle
+    }
+
+    pub(crate) fn seen(&self, log: LogId) -> (LogOffset, LogOffset) {
+        self.seen.get(&log).copied().unwrap_or_default()
     }
 
     pub(crate) fn losses(&self) -> impl Iterator<Item = &Loss> {

@@ -1,6 +1,5 @@
 //! The history of sessions and subscriptions, for the dispatchers.
 
-use bytes::Bytes;
 use sluice_cluster_services::SavedRow;
 use sluice_storage::{LogOffset, Row, StorageError, Table};
 
@@ -13,12 +12,7 @@ pub trait Feed: Send + Sync {
     /// A row of the table topics, which are not ahead of the floor. Sessions come first.
     fn load(&self, saved: &SavedRow) -> Result<(), StorageError>;
 
-    fn apply(
-        &self,
-        position: LogOffset,
-        row: &Row,
-        previous: Option<&Bytes>,
-    ) -> Result<(), StorageError>;
+    fn change(&self, position: LogOffset, row: &Row) -> Result<(), StorageError>;
 
     /// The body of a batch from a [`messages_record`](crate::messages_record).
     fn messages(&self, _position: LogOffset, _body: &[u8]) -> Result<(), StorageError> {

@@ -35,29 +35,27 @@ impl Rows {
         })
     }
 
-    /// Returns the previous value.
-    pub(crate) fn set(&mut self, position: LogOffset, row: Row) -> Option<Bytes> {
+    pub(crate) fn set(&mut self, position: LogOffset, row: Row) {
         let table = self.0.entry(row.table).or_default();
-        let previous = match row.value {
+        match row.value {
             Some(value) => table.insert(row.key, (position, value)),
             None => table.remove(&row.key),
         };
-        previous.map(|(_, value)| value)
     }
 
-    /// Resolves and applies the rows of a record. Returns those that count, each with the previous
-    /// value of its key.
+    /// Resolves and applies the rows of a record. Returns those that count.
     pub(crate) fn apply(
         &mut self,
         position: LogOffset,
         mut rows: Vec<Row>,
         resolve: Resolve,
-    ) -> Vec<(Row, Option<Bytes>)> {
+    ) -> Vec<Row> {
         // Table topics that Kafka has torn can already have the row, or a later one.
         rows.retain(|row| self.get(row.table, &row.key).is_none_or(|(at, _)| *at < position));
         let apply = |row| {
             let row = resolve(position, self, row)?;
-            Some((row.clone(), self.set(position, row)))
+            self.set(position, row.clone());
+            Some(row)
         };
         rows.into_iter().filter_map(apply).collect()
     }

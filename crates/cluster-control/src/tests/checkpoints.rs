@@ -95,3 +95,27 @@ async fn the_witness_tells_a_lost_tail_from_an_election() {
         assert!(!a.peers().is_fenced() && !b.peers().is_fenced());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_next_worker_notices_lost_records_behind_the_checkpoint() {
+    for (is_lost, later_records) in [(false, 2), (true, 0), (true, 2)] {
+        let servers = Servers::new(1);
+        let old = Node::start(&servers, "a").await;
+        let from = ReadFrom::After(advance(&servers, &old).await.position);
+        let seen = RecordNumber::at(append(&servers).await);
+        old.reader(LOG, from).next().await.unwrap();
+        sleep_ms(3000).await;
+        drop(old);
+        servers.lose_tail(LOG, if is_lost { seen } else { seen.next() });
+        for _ in 0..later_records {
+            append(&servers).await;
+        }
+        let new = Node::start(&servers, "a").await;
+        let mut reader = new.reader(LOG, from);
+        while reader.next_number() < servers.end(LOG) {
+            reader.next().await.unwrap();
+        }
+        sleep_ms(1000).await;
+        assert_eq!((new.damage().is_some(), new.peers().is_fenced()), (is_lost, false));
+    }
+}

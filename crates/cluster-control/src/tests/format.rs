@@ -52,6 +52,7 @@ fn records() -> Vec<(&'static str, u64, Body)> {
         ("settle", 1, Body::Settle { previous: at(0) }),
         ("saved", 1, Body::Saved(SavedUpTo { control: at(3), retained: at(8) })),
         ("lost", 1, Body::Lost(Loss { log, position: at(6), seen_by: at(1), found_at_ms: 99 })),
+        ("seen", 2, Body::Seen(vec![(log, at(11))])),
         ("messages", 0, Body::Messages("batch".into())),
     ]
 }

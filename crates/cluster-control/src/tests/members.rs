@@ -6,6 +6,14 @@ use sluice_cluster_services::memory::{Servers, Traffic};
 use sluice_cluster_services::{LogId, NewRecord, write};
 
 use super::node::{Node, sleep_ms};
+use crate::reader::decode_record;
+use crate::record::Body;
+
+/// How often a run was relieved of its partitions.
+fn moves(servers: &Servers) -> usize {
+    let records = servers.records(LogId::CONTROL);
+    records.iter().filter(|it| matches!(decode_record(it).unwrap().body, Body::Relieve(_))).count()
+}
 
 #[tokio::test(start_paused = true)]
 async fn partitions_move_after_two_seconds_and_sessions_after_six() {
@@ -75,15 +83,17 @@ async fn a_node_that_alone_loses_kafka_is_isolated() {
 
 #[tokio::test(start_paused = true)]
 async fn an_outage_of_kafka_moves_nothing_and_isolates_nobody() {
-    let nodes: [Node; 2] = Node::pair(&Servers::new(1)).await.into();
-    let version = nodes[0].placement_version();
+    let servers = Servers::new(1);
+    let nodes: [Node; 2] = Node::pair(&servers).await.into();
     nodes.iter().for_each(|node| node.block(Traffic::KAFKA));
+    sleep_ms(15_000).await;
+    assert!(nodes.iter().all(|node| node.problem().is_none()), "Kafka may be electing a leader");
     sleep_ms(60_000).await;
     assert!(nodes.iter().all(|node| node.problem().is_some() && !node.peers().is_isolated()));
     nodes.iter().for_each(|node| node.block(&[]));
     sleep_ms(10_000).await;
     assert!(nodes.iter().all(|node| node.problem().is_none() && !node.peers().is_fenced()));
-    assert_eq!(nodes[0].placement_version(), version);
+    assert_eq!(moves(&servers), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -104,16 +114,16 @@ async fn waiters_share_the_records_that_they_read_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_reaches_only_the_control_log_gives_way_if_another_reaches_more() {
-    let (a, b) = Node::pair(&Servers::new(1)).await;
-    let version = a.placement_version();
+    let servers = Servers::new(1);
+    let (a, b) = Node::pair(&servers).await;
     [&a, &b].iter().for_each(|node| node.block(&[Traffic::LogReads, Traffic::LogWrites]));
     sleep_ms(60_000).await;
-    assert!(a.placement_version() == version && a.problem().or(b.problem()).is_none());
+    assert!(moves(&servers) == 0 && a.problem().or(b.problem()).is_none());
     a.block(&[]);
     for ms in [12_000, 60_000] {
         sleep_ms(ms).await;
         assert!(a.works_on_all() && b.problem().is_some() && b.peers().is_isolated());
-        assert_eq!(a.placement_version(), version + 1);
+        assert_eq!(moves(&servers), 1);
     }
     b.block(&[]);
     sleep_ms(3000).await;

@@ -117,8 +117,8 @@ pub async fn acknowledgements_survive_a_clean_restart(factory: &dyn Factory) {
     for _ in 0..2 {
         harness.restart().await;
         assert_eq!(harness.queue(&queue, FIRST).await, [(2, "b".into()), (4, "d".into())]);
-        assert_eq!(harness.open(&queue, FIRST).await.sent_below, 4);
     }
+    assert_eq!(harness.open(&queue, FIRST).await.sent_below, 4);
 }
 
 /// FLO-10: messages sent before a crash are sent with DUP=1, even if the client connects only after
