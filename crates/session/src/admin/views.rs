@@ -2,7 +2,9 @@
 //! state.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use sluice_delivery::{OutboxStatus, SessionHandles};
 use sluice_limits::RateWindows;
 use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
@@ -16,6 +18,9 @@ use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::state::registry::{Registry, all_clients};
 use crate::state::session::Session;
+
+/// How long a view waits for the owner of a queue.
+const LAG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A snapshot of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,8 +49,7 @@ pub struct SessionView {
     /// DEVICE or APPLICATION. A persistent session keeps the type with which it was created. For
     /// other sessions, this is the type that the client got when it authenticated.
     pub client_type: ClientType,
-    /// The number of waiting or unacknowledged messages, if this node knows it without querying the
-    /// storage engine.
+    /// The number of waiting or unacknowledged messages, if it is known.
     pub lag: Option<u64>,
     pub username: Option<String>,
     /// The authentication provider that accepted the client. `None` if the client is anonymous, or
@@ -134,7 +138,7 @@ impl SessionViews {
         clients.filter(|id| !is_integration(id.as_str())).filter_map(summary).for_each(visit);
     }
 
-    /// Like [`Self::view`], for a thread that may block.
+    /// Like [`Self::view`], for a thread that may block. See also [`Self::add_application_lags`].
     pub fn view_blocking(&self, client_id: &ClientId) -> Option<SessionView> {
         let view = |session: &Session| self.view_of(client_id, session);
         self.registry.read_blocking(client_id, view).or_else(|| self.remote_view(client_id))
@@ -143,10 +147,26 @@ impl SessionViews {
     pub async fn view(&self, client_id: &str) -> Option<SessionView> {
         let client_id = ClientId::new(client_id);
         let mut locked = self.registry.lock(&client_id).await;
-        if let Some(session) = locked.session() {
-            return Some(self.view_of(&client_id, session));
+        let local = locked.session().as_ref().map(|session| self.view_of(&client_id, session));
+        drop(locked);
+        let mut view = local.or_else(|| self.remote_view(&client_id))?;
+        self.add_application_lag(&mut view).await;
+        Some(view)
+    }
+
+    /// In a cluster, asks the owners of their queues for the `lag` of APPLICATION sessions.
+    pub async fn add_application_lags(&self, views: &mut [SessionView]) {
+        join_all(views.iter_mut().map(|view| self.add_application_lag(view))).await;
+    }
+
+    async fn add_application_lag(&self, view: &mut SessionView) {
+        let row = self.engine.shared_row(&view.client_id);
+        let Some(row) = row.filter(|row| row.is_application()) else { return };
+        let queue = QueueKey::Application(view.client_id.clone());
+        let summary = self.queues.summary(&queue, row.incarnation);
+        if let Ok(Ok(summary)) = tokio::time::timeout(LAG_TIMEOUT, summary).await {
+            view.lag = Some(summary.messages);
         }
-        self.remote_view(&client_id)
     }
 
     pub fn subscriptions_count(&self, client_id: &ClientId) -> usize {
@@ -193,9 +213,8 @@ impl SessionViews {
 
     fn view_of(&self, client_id: &ClientId, session: &Session) -> SessionView {
         let conn = session.conn.as_deref();
-        // In a cluster, the queues of offline DEVICE clients are not open.
-        let knows_depth =
-            conn.is_some() || session.application.is_some() || !self.engine.has_remote_queues();
+        // In a cluster, the queues of offline clients are not open.
+        let knows_depth = conn.is_some() || !self.engine.has_remote_queues();
         let depth = || self.queues.depth(&session.queue(client_id));
         SessionView {
             subscriptions: self.subscriptions_count(client_id),
