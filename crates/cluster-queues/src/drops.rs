@@ -1,4 +1,4 @@
-//! Dropped copies that no node has counted yet.
+//! Dropped copies that no node has counted yet, and likewise the stored ones.
 //!
 //! Every replay and every second owner drops the same copies again. So the drops are part of the
 //! state, until a record hands them to its writer, which alone adds them to its metrics.
@@ -12,31 +12,48 @@ use sluice_telemetry::{Direction, DropReason, FullQueue, dropped, metrics, recor
 const MAX_ROWS: usize = 4096;
 const MAX_NAME_BYTES: usize = 1024;
 
-/// Counts by reason, client and topic. A reason is stored as its label, which never changes.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Drops(BTreeMap<(String, String, String), u64>);
+pub(crate) struct Drops {
+    /// By reason, client and topic. A reason is stored as its label, which never changes.
+    rows: BTreeMap<(String, String, String), u64>,
+    /// Copies for DEVICE clients and their groups that have found a queue, and that have not.
+    stored: u64,
+    unstored: u64,
+}
 
 impl Drops {
     pub(crate) fn add(&mut self, reason: DropReason, client: &str, topic: &str, count: u64) {
         if count == 0 {
             return;
         }
-        let has_room = self.0.len() < MAX_ROWS && client.len() + topic.len() <= MAX_NAME_BYTES;
+        let has_room = self.rows.len() < MAX_ROWS && client.len() + topic.len() <= MAX_NAME_BYTES;
         let (client, topic) = if has_room { (client, topic) } else { ("", "") };
-        *self.0.entry((reason.text().into(), client.into(), topic.into())).or_default() += count;
+        *self.rows.entry((reason.text().into(), client.into(), topic.into())).or_default() += count;
+    }
+
+    pub(crate) fn add_device_copy(&mut self, is_stored: bool) {
+        self.stored += u64::from(is_stored);
+        self.unstored += u64::from(!is_stored);
+    }
+
+    pub(crate) fn has_drops(&self) -> bool {
+        !self.rows.is_empty()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.rows.is_empty() && self.stored == 0
     }
 
     pub(crate) fn total(&self, reason: DropReason) -> u64 {
-        self.0.iter().filter(|((label, ..), _)| label == reason.text()).map(|(_, n)| n).sum()
+        self.rows.iter().filter(|((label, ..), _)| label == reason.text()).map(|(_, n)| n).sum()
     }
 
     /// Adds the drops to this node's metrics.
     pub(crate) fn count(self) {
-        for ((label, client, topic), count) in self.0 {
+        metrics::DEVICE_TOTAL.add(self.stored + self.unstored);
+        metrics::DEVICE_SUCCESSFUL.add(self.stored);
+        metrics::DEVICE_FAILED.add(self.unstored);
+        for ((label, client, topic), count) in self.rows {
             let reason = DropReason::ALL.into_iter().find(|reason| reason.text() == label);
             let reason = reason.unwrap_or(DropReason::InternalError);
             match client.is_empty() {

@@ -7,7 +7,7 @@ use sluice_telemetry::DropReason;
 
 use crate::codec;
 use crate::drops::Drops;
-use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads};
+use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads, placeholder};
 use crate::record::{Header, Limits, OfPart, Part};
 
 /// The size of a queue, or a limit for it.
@@ -140,6 +140,15 @@ impl<'a> Effects<'a> {
         result
     }
 
+    /// Adds and holds a payload for a QoS 2 entry whose message is dropped, but whose exchange must
+    /// still end with PUBREL.
+    pub(crate) fn hold_placeholder(&mut self) -> PayloadId {
+        self.with_payload(&placeholder(), None, |payload, fx| {
+            fx.hold(payload.id);
+            payload.id
+        })
+    }
+
     /// Call this for each entry that refers to the payload.
     pub(crate) fn hold(&mut self, id: PayloadId) {
         self.payloads.hold(id);
@@ -163,6 +172,11 @@ impl<'a> Effects<'a> {
     /// Like [`Self::dropped`], for one copy whose topic is known.
     pub(crate) fn dropped_message(&mut self, reason: DropReason, name: &str, message: &MessageRef) {
         self.drops.add(reason, name, message.view().topic, 1);
+    }
+
+    /// Counts a copy for a DEVICE client or a group of them, once in the cluster.
+    pub(crate) fn count_device_copy(&mut self, is_stored: bool) {
+        self.drops.add_device_copy(is_stored);
     }
 
     /// Sends a notice to a node, with the messages of these payloads. They are held, or belong to

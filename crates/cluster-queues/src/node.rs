@@ -86,8 +86,10 @@ impl Queues {
         Box::pin(owner::work(Arc::clone(&self.owners), assignment))
     }
 
-    /// Waits until Kafka has all requests of this node. There is no time limit.
+    /// Waits until Kafka has all requests of this node. Call this once all connections have ended.
+    /// There is no time limit.
     pub async fn flush(&self) {
+        self.devices.sweep_all();
         self.requests.flush().await;
     }
 

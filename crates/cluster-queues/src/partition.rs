@@ -18,8 +18,8 @@ use crate::device::Devices;
 use crate::drops::Drops;
 use crate::effects::{Effects, Output, Size};
 use crate::group::Groups;
-use crate::payloads::{PayloadId, Payloads};
-use crate::record::{Content, Copies, Header, OfPart, Part, Recipient, Source};
+use crate::payloads::{NewPayload, PayloadId, Payloads};
+use crate::record::{Content, Copies, GroupCopy, Header, OfPart, Part, Recipient, Source};
 
 /// How many runs a partition remembers, to recognise their repeated records.
 const MAX_WRITERS: usize = 1024;
@@ -135,10 +135,10 @@ impl Partition {
         self.parts.applications.announce(output);
     }
 
-    /// The most that any one queue could drop.
+    /// The size of the largest queue, as [`Upkeep::Trim`] measures it.
     pub(crate) fn largest(&self) -> Size {
         let Parts { devices, groups, applications } = &self.parts;
-        devices.largest(&self.payloads).max(groups.largest()).max(applications.largest())
+        devices.largest().max(groups.largest()).max(applications.largest())
     }
 
     /// The runs that have written to this partition, each with its highest control position.
@@ -185,17 +185,24 @@ impl Parts {
                         self.devices.append(copy, payload, copies.is_live, fx)
                     }
                     Recipient::Application(copy) => self.applications.append(&copy, payload, fx),
-                    Recipient::Group(copy) => {
-                        if !self.applications.divert(&copy, payload, &mut self.groups, fx) {
-                            self.groups.append(&copy, payload, fx);
-                        }
-                    }
+                    Recipient::Group(copy) => self.append_to_group(&copy, payload, fx),
                     Recipient::RateLimited(client_id) => {
                         fx.dropped_message(DropReason::RateLimits, client_id.as_str(), message);
                     }
                 }
             }
         });
+    }
+
+    fn append_to_group(&mut self, copy: &GroupCopy, payload: NewPayload<'_>, fx: &mut Effects<'_>) {
+        if !self.applications.divert(copy, payload, &mut self.groups, fx) {
+            self.groups.append(copy, payload, fx);
+        }
+        if copy.delivery.qos.is_acknowledged()
+            && self.groups.backlog(&copy.filter).is_some_and(|backlog| !backlog.application)
+        {
+            fx.count_device_copy(true);
+        }
     }
 
     fn apply_request(

@@ -1,4 +1,4 @@
-//! Reads a partition of the payload log from its start.
+//! Reads a partition of the payload log.
 
 use std::time::Duration;
 
@@ -25,6 +25,14 @@ impl<'a> PayloadScan<'a> {
     pub(crate) async fn open(logs: &'a dyn Logs, log: LogId) -> Result<Self, StorageError> {
         let bounds = logs.bounds(log).await?;
         Ok(Self { logs, log, reader: None, next: bounds.first, end: bounds.end, extensions: 2 })
+    }
+
+    pub(crate) fn skip_to(&mut self, number: RecordNumber) {
+        (self.reader, self.next) = (None, self.next.max(number));
+    }
+
+    pub(crate) fn next_number(&self) -> RecordNumber {
+        self.next
     }
 
     /// Returns `None` at the end. An empty value is a deletion. Damaged records are left out, so

@@ -3,10 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use sluice_storage::{LogOffset, MessageRef};
+use sluice_mqtt::{ClientId, PacketId, QoS};
+use sluice_storage::{
+    BatchBuilder, Epoch, Incarnation, LogOffset, MessageKind, MessageRef, MessageView, Publisher,
+};
 
 /// Names a payload by the record of the queue log that added it. No name is used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -132,4 +136,29 @@ impl Payloads {
     pub(crate) fn index_bytes(&self) -> u64 {
         self.used.len() as u64 * 96 + self.holders * 48
     }
+}
+
+/// The size of the [`placeholder`].
+pub(crate) const PLACEHOLDER_BYTES: u32 = PLACEHOLDER_TOPIC.len() as u32;
+const PLACEHOLDER_TOPIC: &str = "$dropped";
+
+/// An empty message that is never sent.
+pub(crate) fn placeholder() -> MessageRef {
+    let publisher = Publisher {
+        client_id: ClientId::new(""),
+        incarnation: Incarnation::NONE,
+        epoch: Epoch::NONE,
+    };
+    let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
+    builder.push(&MessageView {
+        kind: MessageKind::Publish,
+        qos: QoS::ExactlyOnce,
+        retain: false,
+        packet_id: Some(PacketId::MIN),
+        expiry_s: None,
+        topic: PLACEHOLDER_TOPIC,
+        properties: &[],
+        payload: &[],
+    });
+    MessageRef::new(builder.finish(), 0)
 }

@@ -8,7 +8,7 @@ use sluice_cluster_services::{LogId, LogReader, Read, ReadFrom, Services, Topic}
 use sluice_mqtt::ClientId;
 use sluice_storage::{MessageRef, QueueState, StorageError};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::application::Applications;
 use crate::codec::decode_message;
@@ -21,6 +21,8 @@ use crate::payload_log::PayloadScan;
 use crate::payloads::{PayloadId, Payloads};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// The follower must read records before the cluster deletes them.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A partition's state at one position of its log.
 pub(crate) struct Snapshot {
@@ -40,7 +42,8 @@ impl Snapshot {
         let Checkpoint { position, state, .. } = control.load_checkpoint(log).await?;
         let services = control.services().clone();
         let reader = services.logs.reader(log, ReadFrom::After(position));
-        let mut follower = Follower { state: Partition::decode(&state)?, reader };
+        let mut follower =
+            Follower { state: Partition::decode(&state)?, reader, caught_up: Instant::now() };
         let mut recent = BTreeMap::new();
         let keep = |output: Output| {
             recent.extend(output.added);
@@ -111,8 +114,8 @@ impl Snapshot {
     }
 
     async fn forget_freed(&self, ids: &mut BTreeSet<PayloadId>) -> Result<(), StorageError> {
-        if !ids.is_empty() {
-            let mut follower = self.follower.lock().await;
+        let mut follower = self.follower.lock().await;
+        if !ids.is_empty() || follower.caught_up.elapsed() >= FOLLOW_INTERVAL {
             follower.catch_up(&self.services, self.log, drop).await?;
             ids.retain(|id| follower.state.payloads().contains(*id));
         }
@@ -123,6 +126,7 @@ impl Snapshot {
 struct Follower {
     state: Partition,
     reader: Box<dyn LogReader>,
+    caught_up: Instant,
 }
 
 impl Follower {
@@ -144,6 +148,7 @@ impl Follower {
             }
             applied(output);
         }
+        self.caught_up = Instant::now();
         Ok(())
     }
 }

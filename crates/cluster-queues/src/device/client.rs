@@ -83,12 +83,23 @@ impl DeviceQueues {
         }
     }
 
-    /// Forgets queues whose connection ended before it could use them.
+    /// Closes the queues whose connection ended before it could use them.
     pub(crate) fn sweep(&self, sessions: &Sessions) {
+        self.abandon_unread(|client_id, opener| opener.has_ended(client_id, sessions));
+    }
+
+    /// Like [`Self::sweep`], when all connections have ended.
+    pub(crate) fn sweep_all(&self) {
+        self.abandon_unread(|_, _| true);
+    }
+
+    fn abandon_unread(&self, has_ended: impl Fn(&ClientId, Opener) -> bool) {
         let unread = self.open.lock().unread();
         for (client_id, opener) in unread {
-            if opener.has_ended(&client_id, sessions) {
-                self.open.lock().close(&client_id, opener);
+            if has_ended(&client_id, opener) && self.open.lock().close_if_unread(&client_id, opener)
+            {
+                let partition = self.requests.partition_of(client_id.as_str());
+                self.send(&Target { partition, client_id, opener }, Change::Abandon);
             }
         }
     }

@@ -8,7 +8,7 @@ use sluice_mqtt::Delivery;
 use super::protocol::Listed;
 use crate::codec;
 use crate::effects::{Effects, Size};
-use crate::payloads::{PayloadId, Payloads};
+use crate::payloads::{PLACEHOLDER_BYTES, PayloadId, Payloads};
 
 /// A queue keeps this capacity, so that a single message needs no allocation.
 const MIN_CAPACITY: usize = 4;
@@ -18,8 +18,10 @@ pub(super) struct Entry {
     pub seq: u64,
     pub payload: PayloadId,
     pub has_pubrec: bool,
+    /// The payload is a placeholder.
+    pub is_dropped: bool,
     #[serde(with = "codec::delivery")]
-    delivery: Delivery,
+    pub delivery: Delivery,
     /// The only subscription ID. 0 if there is none, or if there are several.
     subscription_id: u32,
 }
@@ -63,7 +65,14 @@ impl Entries {
                 0
             }
         };
-        self.list.push_back(Entry { seq, payload, has_pubrec, delivery, subscription_id });
+        self.list.push_back(Entry {
+            seq,
+            payload,
+            has_pubrec,
+            is_dropped: false,
+            delivery,
+            subscription_id,
+        });
         self.bytes += u64::from(bytes);
     }
 
@@ -81,6 +90,15 @@ impl Entries {
         if let Some(index) = self.index_of(seq) {
             self.list[index].has_pubrec = true;
         }
+    }
+
+    /// The entry stays, and its exchange continues with PUBREL.
+    pub(super) fn drop_payload(&mut self, seq: u64, fx: &mut Effects<'_>) {
+        let Some(entry) = self.index_of(seq).map(|index| &mut self.list[index]) else { return };
+        self.bytes -= u64::from(fx.payloads().info(entry.payload).bytes);
+        self.bytes += u64::from(PLACEHOLDER_BYTES);
+        fx.release(entry.payload);
+        (entry.payload, entry.has_pubrec, entry.is_dropped) = (fx.hold_placeholder(), true, true);
     }
 
     /// Removes the entries with these sequence numbers, which ascend, and releases their payloads.

@@ -71,6 +71,14 @@ impl OpenQueues {
         }
     }
 
+    pub(super) fn close_if_unread(&mut self, client_id: &ClientId, opener: Opener) -> bool {
+        let is_unread = self.unread.contains(client_id) && self.opener(client_id) == Some(opener);
+        if is_unread {
+            self.close(client_id, opener);
+        }
+        is_unread
+    }
+
     /// Calls `change` with the opener's window, and the size to which that may grow.
     pub(super) fn window<T>(
         &mut self,

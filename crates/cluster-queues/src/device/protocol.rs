@@ -61,6 +61,8 @@ pub(crate) enum Change {
     Disconnect,
     /// The sweep has found that entries may have expired.
     Expire,
+    /// The connection has ended before its first read, so it has sent nothing.
+    Abandon,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

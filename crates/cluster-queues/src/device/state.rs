@@ -45,6 +45,7 @@ impl Devices {
             Some(queue) if queue.incarnation() == incarnation => Some(&mut **queue),
             Some(_) | None => begin(&mut self.queues, name, incarnation, fx),
         };
+        fx.count_device_copy(queue.is_some());
         let Some(queue) = queue else {
             return fx.dropped_message(DropReason::SessionEnded, name, payload.message);
         };
@@ -128,13 +129,14 @@ impl Devices {
                 }
             }
             Change::Disconnect => queue.disconnect(epoch),
+            Change::Abandon => queue.abandon(epoch),
             Change::Expire => evicting(name, queue, fx, |queue, fx| queue.expire(name, fx)),
         }
     }
 
     pub(crate) fn trim(&mut self, limit: Size, fx: &mut Effects<'_>) {
         for (name, queue) in &mut self.queues {
-            evicting(name, queue, fx, |queue, fx| queue.trim(name, limit, fx));
+            evicting(name, queue, fx, |queue, fx| queue.give_way(name, limit, fx));
         }
     }
 
@@ -151,8 +153,12 @@ impl Devices {
         }
     }
 
-    pub(crate) fn largest(&self, payloads: &Payloads) -> Size {
-        let sizes = self.queues.values().map(|queue| queue.droppable_size(payloads));
+    pub(crate) fn len(&self) -> usize {
+        self.queues.len()
+    }
+
+    pub(crate) fn largest(&self) -> Size {
+        let sizes = self.queues.values().map(|queue| queue.counted_size());
         sizes.fold(Size::default(), Size::max)
     }
 

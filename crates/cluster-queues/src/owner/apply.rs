@@ -24,7 +24,7 @@ pub(super) async fn follow(
     let replay_end = owner.logs().bounds(owner.log).await?.end;
     loop {
         if reader.next_number() >= replay_end && owner.core.borrow().is_replaying {
-            owner.core.change(|core| end_replay(owner, core, replay_end));
+            owner.core.change(|core| end_replay(core, replay_end));
         }
         let Read::Records(records) = reader.next().await? else {
             return Err(StorageError::Unavailable(
@@ -49,19 +49,15 @@ pub(super) async fn follow(
 }
 
 /// The previous owner may have sent any part of the notices so far.
-fn end_replay(owner: &Owner, core: &mut Core, end: RecordNumber) {
-    let (control, as_of) = (owner.control(), owner.control().position());
+fn end_replay(core: &mut Core, end: RecordNumber) {
     core.is_replaying = false;
     core.store.end_replay();
     if core.applied.records == 0 {
         // Not the checkpoint's position, which is beyond the end if Kafka has lost records.
         core.links.set_applied(RecordNumber::new(end.get() - 1));
     }
-    for (node, written_at) in core.state.writers() {
-        if written_at > as_of || control.address_of(node.run()).is_some() {
-            core.links.mark_lost(node);
-        }
-    }
+    core.links.find_ended(core.state.writers());
+    core.state.writers().for_each(|(node, _)| core.links.mark_lost(node));
     notices::announce(core);
     core.links.flush();
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use sluice_cluster_control::{Address, Channel, Control, DownlinkSender};
 use sluice_cluster_services::RecordNumber;
-use sluice_storage::MessageRef;
+use sluice_storage::{LogOffset, MessageRef};
 
 use crate::bundle::Bundle;
 use crate::effects::{Notice, Size};
@@ -41,14 +41,16 @@ pub(super) struct Links {
     partition: u32,
     next_bundle: Arc<AtomicU64>,
     links: BTreeMap<Address, Link>,
+    /// These runs get no notices. The sweep needs time to disconnect all their queues.
+    ended: BTreeSet<Address>,
     applied: RecordNumber,
     held_at: Option<RecordNumber>,
 }
 
 impl Links {
     pub(super) fn new(control: Control, partition: u32, next_bundle: Arc<AtomicU64>) -> Self {
-        let (links, applied) = Default::default();
-        Self { control, partition, next_bundle, links, applied, held_at: None }
+        let (links, ended, applied) = Default::default();
+        Self { control, partition, next_bundle, links, ended, applied, held_at: None }
     }
 
     fn link(&mut self, node: Address) -> &mut Link {
@@ -59,6 +61,20 @@ impl Links {
             unreported: Size::default(),
             has_lost_notices: false,
         })
+    }
+
+    /// Takes the partition's writers, each with its control position. A dispatcher's position can
+    /// precede its run, so a new run can seem to have ended until this node knows it.
+    pub(super) fn find_ended(&mut self, writers: impl Iterator<Item = (Address, LogOffset)>) {
+        let (as_of, alive) = (self.control.position(), self.control.addresses());
+        let ended = writers.filter(|(node, known)| *known <= as_of && !alive.contains(node));
+        let earlier = std::mem::replace(&mut self.ended, ended.map(|(node, _)| node).collect());
+        earlier.into_iter().for_each(|node| self.mark_lost(node));
+        self.links.retain(|node, _| !self.ended.contains(node));
+    }
+
+    pub(super) fn has_ended(&self, node: Address) -> bool {
+        self.ended.contains(&node)
     }
 
     pub(super) fn is_busy(&self, node: Address) -> bool {
@@ -74,7 +90,9 @@ impl Links {
     }
 
     pub(super) fn mark_lost(&mut self, node: Address) {
-        self.link(node).has_lost_notices = true;
+        if !self.has_ended(node) {
+            self.link(node).has_lost_notices = true;
+        }
     }
 
     /// Starts an announcement to each node that has lost notices and can take new ones. It makes the
@@ -114,14 +132,9 @@ impl Links {
         self.send(REPORT_ABOVE);
     }
 
-    /// Like [`Self::flush`], but reports all progress, and forgets runs that have ended.
+    /// Like [`Self::flush`], but reports all progress.
     pub(super) fn flush_all(&mut self) {
         self.send(Size::default());
-        self.links.retain(|node, link| {
-            let is_idle = link.bytes() == 0 && link.unreported.bytes == 0;
-            let is_settled = is_idle && !link.has_lost_notices && !link.sender.has_failed();
-            !is_settled || self.control.address_of(node.run()).is_some()
-        });
     }
 
     fn send(&mut self, report_above: Size) {

@@ -32,7 +32,7 @@ mod waiting;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use sluice_cluster_control::{Assignment, Checkpoint, Watched};
 use sluice_cluster_services::LogId;
 use sluice_storage::{BoxFuture, MessageRef, StorageError};
@@ -48,6 +48,9 @@ use crate::payloads::PayloadId;
 
 pub(crate) use shared::Owners;
 pub(crate) use shelf::shelf_name;
+
+/// Loads run concurrently, so that those that need the payload log do not stop all others.
+const LOADS: usize = 4;
 
 pub(crate) async fn work(node: Arc<Owners>, assignment: Assignment) -> Result<(), StorageError> {
     let log = assignment.log();
@@ -92,9 +95,7 @@ async fn serve(owner: &Owner, assignment: &Assignment, forwarder: &Forwarder) {
     tokio::select! {
         biased;
         never = notices::send_waiting(owner, true) => match never {},
-        // Two loads at a time, so that one that needs the payload log does not stop all others.
-        never = notices::send_waiting(owner, false) => match never {},
-        never = notices::send_waiting(owner, false) => match never {},
+        _ = join_all((0..LOADS).map(|_| notices::send_waiting(owner, false))) => {}
         _ = forwarder.run(&host) => {}
         never = shelf::keep_shelf(owner) => match never {},
         never = scanner::scan_when_needed(owner) => match never {},

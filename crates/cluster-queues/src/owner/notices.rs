@@ -21,6 +21,9 @@ const BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// Sends the notice with the next flush if it can, and lets it wait otherwise.
 pub(super) fn dispatch(core: &mut Core, notice: Notice) {
     let node = notice.node;
+    if core.links.has_ended(node) {
+        return;
+    }
     let messages = notice.payloads.iter().map(|id| core.store.in_memory(*id)).collect();
     let pending = Pending { notice, messages };
     let has_room = || !core.links.is_busy(node) && !core.waiting.has_complete_for(node);

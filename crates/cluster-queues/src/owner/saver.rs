@@ -7,7 +7,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sluice_cluster_services::{NewRecord, write};
+use futures_util::future::try_join_all;
+use sluice_cluster_services::{NewRecord, RecordNumber, write};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::shared::{Owner, TICK};
@@ -23,13 +24,12 @@ pub(super) async fn save_payloads(owner: &Owner) -> Infallible {
         let started = Instant::now();
         loop {
             let due = owner.core.borrow().store.next_to_save(started);
-            if due.is_empty() {
-                break;
-            }
+            let Some(&(first, _)) = due.first() else { break };
             let records = due.iter();
             let records =
                 records.map(|(id, new)| NewRecord { key: id.key(), value: encode_message(new) });
-            write_all(owner, records.collect()).await;
+            let number = write_all(owner, records.collect()).await;
+            owner.core.borrow().store.add_landmark(first, number);
             owner.core.change(|core| due.iter().for_each(|(id, _)| core.store.saved(*id)));
         }
     }
@@ -51,15 +51,15 @@ pub(super) async fn delete_payloads(owner: &Owner) -> Infallible {
 
 /// A key has only one value, so repeats do no harm. A record that arrives after its deletion is
 /// garbage, which the scanner removes.
-async fn write_all(owner: &Owner, records: Vec<NewRecord>) {
-    let Some((last, others)) = records.split_last() else { return };
+///
+/// Returns the number of the first record. There is at least one.
+async fn write_all(owner: &Owner, records: Vec<NewRecord>) -> RecordNumber {
     loop {
         let writer = owner.logs().writer(owner.payload_log());
-        others.iter().for_each(|record| writer.append(record.clone(), Box::new(drop)));
-        // A writer leaves no gaps, so the last outcome covers all records.
-        if write(&*writer, last.clone()).await.is_ok() {
-            return;
+        let writes: Vec<_> = records.iter().map(|record| write(&*writer, record.clone())).collect();
+        match try_join_all(writes).await {
+            Ok(numbers) => return numbers[0],
+            Err(_) => sleep(RETRY_PAUSE).await,
         }
-        sleep(RETRY_PAUSE).await;
     }
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use sluice_cluster_services::RecordNumber;
 use sluice_storage::StorageError;
+use sluice_storage::record::BATCH_VERSION;
 use sluice_telemetry::Throttle;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -14,6 +16,7 @@ use super::store::BATCH_KEYS;
 use crate::codec::decode_message;
 use crate::partition::Upkeep;
 use crate::payload_log::PayloadScan;
+use crate::payloads::PayloadId;
 
 /// Garbage is mostly left by the previous owner, so the first search for it is early.
 const FIRST_CLEANING: Duration = Duration::from_secs(10 * 60);
@@ -27,9 +30,19 @@ fn is_needed(core: &Core) -> bool {
 }
 
 pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
-    let mut cleaning_at = Instant::now() + FIRST_CLEANING;
+    let (mut cleaning_at, mut last_searched) = (Instant::now() + FIRST_CLEANING, None);
     loop {
         timeout_at(cleaning_at, owner.until(is_needed)).await.ok();
+        // A refill serves all loads on its way.
+        let next = Some(owner.core.borrow())
+            .filter(|core| !core.cache.accepts_payloads())
+            .and_then(|core| core.store.next_search(last_searched));
+        if let Some((id, from)) = next {
+            last_searched = Some(id);
+            if search(owner, id, from).await.is_ok() && !owner.core.borrow().store.is_wanted(id) {
+                continue;
+            }
+        }
         let started = Instant::now();
         let is_cleaning = cleaning_at <= started;
         match scan(owner, is_cleaning).await {
@@ -41,9 +54,36 @@ pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
                 }
             }
         }
-        // Without a cache, one scan follows the other. Leave Kafka time for its other work.
+        // Leave Kafka time for its other work.
         sleep(started.elapsed().clamp(MIN_PAUSE, 4 * TICK)).await;
     }
+}
+
+/// Reads from a landmark until it has passed the payload.
+async fn search(owner: &Owner, wanted: PayloadId, from: RecordNumber) -> Result<(), StorageError> {
+    let mut scan = PayloadScan::open(owner.logs(), owner.payload_log()).await?;
+    scan.skip_to(from);
+    while owner.core.borrow().store.is_wanted(wanted) {
+        let Some(records) = scan.next().await? else { break };
+        for (id, value) in records.iter().filter(|(_, value)| !value.is_empty()) {
+            offer(owner, *id, value)?;
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
+/// Passes a record on if it is needed. Returns `false` if it turns out to be damaged. A record of a
+/// later release is an error instead, because it must not count as lost.
+fn offer(owner: &Owner, id: PayloadId, value: &[u8]) -> Result<bool, StorageError> {
+    if owner.core.borrow().store.needs(id) {
+        match decode_message(value) {
+            Ok(message) => owner.core.change(|core| core.store.found(id, message)),
+            Err(_) if value.first() == Some(&BATCH_VERSION) => return Ok(false),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(true)
 }
 
 async fn scan(owner: &Owner, is_cleaning: bool) -> Result<(), StorageError> {
@@ -51,23 +91,23 @@ async fn scan(owner: &Owner, is_cleaning: bool) -> Result<(), StorageError> {
     let mut unseen = owner.core.borrow().store.missing().clone();
     let mut garbage = BTreeSet::new();
     let mut scan = PayloadScan::open(owner.logs(), owner.payload_log()).await?;
-    while let Some(records) = scan.next().await? {
+    while let (number, Some(records)) = (scan.next_number(), scan.next().await?) {
+        if let Some((id, _)) = records.iter().find(|(_, value)| !value.is_empty()) {
+            owner.core.borrow().store.add_landmark(*id, number);
+        }
         for (id, value) in records {
             if value.is_empty() {
                 garbage.remove(&id);
                 continue;
             }
-            unseen.remove(&id);
             if owner.core.borrow().is_garbage(id) {
                 garbage.insert(id);
-            } else if owner.core.borrow().store.needs(id) {
-                let message = decode_message(&value)?;
-                owner.core.change(|core| core.store.found(id, message));
-                owner
-                    .until(|core| {
-                        core.store.has_room_for_refill() || !core.cache.accepts_payloads()
-                    })
-                    .await;
+            } else if offer(owner, id, &value)? {
+                unseen.remove(&id);
+                let has_room = |core: &Core| {
+                    core.store.has_room_for_refill() || !core.cache.accepts_payloads()
+                };
+                owner.until(has_room).await;
             }
         }
         if !is_cleaning && !is_needed(&owner.core.borrow()) {

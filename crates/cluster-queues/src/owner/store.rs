@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use sluice_cluster_services::RecordNumber;
 use sluice_storage::{LogOffset, MessageRef};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -28,6 +29,8 @@ const BATCH_BYTES: usize = 2 << 20;
 pub(super) const BATCH_KEYS: usize = 4096;
 /// While the cache is away, further keys are left to the next comparison.
 const MAX_STALE_KEYS: usize = 65_536;
+/// At this number, every second landmark is forgotten.
+const MAX_LANDMARKS: usize = 8192;
 
 pub(super) type Messages = Vec<(PayloadId, MessageRef)>;
 
@@ -79,6 +82,9 @@ pub(super) struct Store {
     wanted: BTreeMap<PayloadId, Vec<oneshot::Sender<MessageRef>>>,
     /// The freed payloads that are not deleted from the payload log yet.
     undeleted: usize,
+    /// Where to look in the payload log for a payload and those after it. The log is almost in the
+    /// order of the IDs, so this is a good hint.
+    landmarks: BTreeMap<PayloadId, RecordNumber>,
     is_closing: bool,
 }
 
@@ -152,7 +158,14 @@ impl Store {
 
     pub(super) fn saved(&mut self, id: PayloadId) {
         if let Some(message) = self.unsaved.remove(id) {
-            self.keep_for_cache(id, message);
+            // Connected clients need the newest payloads.
+            while !self.has_room_for_uncached()
+                && let Some(&oldest) = self.uncached.messages.keys().next()
+            {
+                self.uncached.remove(oldest);
+                self.missing.insert(oldest);
+            }
+            self.uncached.insert(id, message, Instant::now());
         }
     }
 
@@ -168,15 +181,6 @@ impl Store {
     }
 
     // === the cache ===
-
-    fn keep_for_cache(&mut self, id: PayloadId, message: MessageRef) {
-        if self.has_room_for_uncached() {
-            self.missing.remove(&id);
-            self.uncached.insert(id, message, Instant::now());
-        } else {
-            self.missing.insert(id);
-        }
-    }
 
     fn has_room_for_uncached(&self) -> bool {
         self.uncached.bytes < self.max_bytes
@@ -196,6 +200,7 @@ impl Store {
     }
 
     pub(super) fn cached(&mut self, id: PayloadId) {
+        self.missing.remove(&id);
         self.uncached.remove(id);
     }
 
@@ -241,6 +246,24 @@ impl Store {
         self.wanted.clear();
     }
 
+    pub(super) fn add_landmark(&mut self, id: PayloadId, number: RecordNumber) {
+        if self.landmarks.len() >= MAX_LANDMARKS {
+            self.landmarks = std::mem::take(&mut self.landmarks).into_iter().step_by(2).collect();
+        }
+        self.landmarks.insert(id, number);
+    }
+
+    /// The first wanted payload after `last`, or else the first of all, and where to look for it.
+    pub(super) fn next_search(&self, last: Option<PayloadId>) -> Option<(PayloadId, RecordNumber)> {
+        let mut ids = self.wanted.keys().filter(|id| Some(**id) > last).chain(self.wanted.keys());
+        let id = *ids.next()?;
+        Some((id, *self.landmarks.range(..=id).next_back()?.1))
+    }
+
+    pub(super) fn is_wanted(&self, id: PayloadId) -> bool {
+        self.wanted.contains_key(&id)
+    }
+
     pub(super) fn has_wanted(&self) -> bool {
         !self.wanted.is_empty()
     }
@@ -253,8 +276,8 @@ impl Store {
         for waiter in self.wanted.remove(&id).unwrap_or_default() {
             drop(waiter.send(message.clone()));
         }
-        if self.missing.contains(&id) {
-            self.keep_for_cache(id, message);
+        if self.has_room_for_uncached() && self.missing.remove(&id) {
+            self.uncached.insert(id, message, Instant::now());
         }
     }
 }

@@ -18,6 +18,8 @@ use crate::partition::Upkeep;
 
 /// The shortest time between two records that count drops.
 const COUNT_PAUSE: Duration = Duration::from_millis(50);
+/// A partition with more queues looks for its largest one less often.
+const MEASURED_PER_TICK: usize = 16_384;
 
 /// Reports to dispatchers and to the cluster, makes up for lost notices, and watches the memory.
 pub(super) async fn tick(
@@ -25,14 +27,17 @@ pub(super) async fn tick(
     assignment: &Assignment,
     forwarder: &Forwarder,
 ) -> Infallible {
-    let (mut pressure, mut largest, mut measured_at) = (Pressure::default(), Size::default(), None);
+    let (mut pressure, mut largest, mut budget) =
+        (Pressure::default(), Size::default(), usize::MAX);
     loop {
         let (applied, stored_bytes) = owner.core.change(|core| {
+            core.links.find_ended(core.state.writers());
             notices::announce(core);
             core.links.hold_back(forwarder.is_behind());
             core.links.flush_all();
-            if measured_at.replace(core.applied.position) != Some(core.applied.position) {
-                largest = core.state.largest();
+            budget = budget.saturating_add(MEASURED_PER_TICK);
+            if budget >= core.state.devices().len() {
+                (largest, budget) = (core.state.largest(), 0);
             }
             owner.report_memory(MemoryUse {
                 index_bytes: core.state.payloads().index_bytes(),
@@ -95,10 +100,14 @@ fn sweep_once(owner: &Owner, cursor: &mut String, groups: &mut Sweep) -> bool {
 /// claim is on its way, because no other node would count those drops.
 pub(super) async fn count_drops_until_stopped(owner: &Owner, assignment: &Assignment) {
     loop {
+        let is_due = async {
+            owner.until(|core| !core.is_replaying && !core.state.drops().is_empty()).await;
+            timeout(TICK, owner.until(|core| core.state.drops().has_drops())).await.ok();
+        };
         tokio::select! {
             biased;
             () = assignment.stopped() => return,
-            () = owner.until(|core| !core.is_replaying && !core.state.drops().is_empty()) => {}
+            () = is_due => {}
         }
         let before = owner.core.borrow().applied.drop_counts;
         owner.decide(&Upkeep::CountDrops);

@@ -6,7 +6,7 @@ use sluice_cluster_control::Address;
 use sluice_storage::MessageRef;
 
 use crate::effects::{Addressee, Notice};
-use crate::payloads::Payloads;
+use crate::payloads::{PayloadId, Payloads};
 
 /// Further notices for a node are discarded, and asked for again once half of this is free.
 const MAX_BYTES: usize = 8 << 20;
@@ -25,9 +25,42 @@ impl Pending {
         self.messages.iter().all(Option::is_some)
     }
 
+    /// Without the messages, which notices can share.
     fn memory(&self) -> usize {
-        let held: usize = self.messages.iter().flatten().map(|held| held.batch().memory()).sum();
-        size_of::<Self>() + self.notice.body.len() + 32 * self.messages.len() + held
+        size_of::<Self>() + self.notice.body.len() + 32 * self.messages.len()
+    }
+
+    fn held(&self) -> impl Iterator<Item = (PayloadId, usize)> {
+        let pairs = self.notice.payloads.iter().zip(&self.messages);
+        pairs.filter_map(|(id, message)| Some((*id, message.as_ref()?.batch().memory())))
+    }
+}
+
+/// The memory of the notices for one node.
+#[derive(Default)]
+struct Memory {
+    bytes: usize,
+    holders: BTreeMap<PayloadId, u32>,
+}
+
+impl Memory {
+    fn add(&mut self, pending: &Pending) {
+        self.bytes += pending.memory();
+        for (id, bytes) in pending.held() {
+            let holders = self.holders.entry(id).or_default();
+            self.bytes += if *holders == 0 { bytes } else { 0 };
+            *holders += 1;
+        }
+    }
+
+    fn remove(&mut self, pending: &Pending) {
+        self.bytes -= pending.memory();
+        for (id, bytes) in pending.held() {
+            match self.holders.remove(&id) {
+                Some(holders @ 2..) => _ = self.holders.insert(id, holders - 1),
+                Some(_) | None => self.bytes -= bytes,
+            }
+        }
     }
 }
 
@@ -36,14 +69,14 @@ pub(super) struct Waiting {
     /// By whether they are complete, and by node. No list is empty. The numbers give one order.
     lists: BTreeMap<(bool, Address), VecDeque<(u64, Pending)>>,
     next_number: u64,
-    bytes: BTreeMap<Address, usize>,
+    memory: BTreeMap<Address, Memory>,
     /// The questions whose answers wait or are being loaded.
     questions: BTreeSet<(Address, u64)>,
 }
 
 impl Waiting {
     pub(super) fn is_crowded(&self, node: Address) -> bool {
-        self.bytes.get(&node).is_some_and(|bytes| *bytes > MAX_BYTES / 2)
+        self.memory.get(&node).is_some_and(|memory| memory.bytes > MAX_BYTES / 2)
     }
 
     pub(super) fn has(&self, complete: bool) -> bool {
@@ -56,13 +89,13 @@ impl Waiting {
 
     /// Returns `false` if the notice is lost.
     pub(super) fn push(&mut self, pending: Pending) -> bool {
-        let bytes = self.bytes.entry(pending.notice.node).or_default();
-        if *bytes >= MAX_BYTES {
+        let memory = self.memory.entry(pending.notice.node).or_default();
+        if memory.bytes >= MAX_BYTES {
             return false;
         }
         // A repeated question needs no second answer.
         if question(&pending.notice).is_none_or(|question| self.questions.insert(question)) {
-            *bytes += pending.memory();
+            memory.add(&pending);
             self.next_number += 1;
             let list = self.lists.entry((pending.is_complete(), pending.notice.node)).or_default();
             list.push_back((self.next_number, pending));
@@ -81,16 +114,16 @@ impl Waiting {
             self.lists.iter_mut().filter(|((is, node), _)| *is == complete && !is_busy(*node));
         let oldest = lists.min_by_key(|(_, list)| list.front().map(|(number, _)| *number));
         let Some((&key, list)) = oldest else { return Vec::new() };
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let (mut taken, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
         while let Some((_, pending)) = list.pop_front_if(|_| bytes < LOAD_BYTES) {
-            let ids = pending.notice.payloads.iter();
+            let ids = pending.notice.payloads.iter().filter(|id| seen.insert(**id));
             bytes += ids.map(|id| KEY_BYTES + payloads.info(*id).bytes as usize).sum::<usize>();
-            self.bytes.entry(pending.notice.node).and_modify(|bytes| *bytes -= pending.memory());
+            self.memory.entry(pending.notice.node).and_modify(|memory| memory.remove(&pending));
             taken.push(pending);
         }
         if list.is_empty() {
             self.lists.remove(&key);
-            self.bytes.retain(|_, bytes| *bytes > 0);
+            self.memory.retain(|_, memory| memory.bytes > 0);
         }
         taken
     }

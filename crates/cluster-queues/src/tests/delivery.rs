@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use sluice_cluster_services::Topic;
+use sluice_cluster_services::memory::Traffic;
 use sluice_mqtt::{ClientId, PacketId};
 use sluice_storage::{AppendOutcome, PacketIdRange, StorageError};
 use sluice_storage_testing::contract::{AppendOutcomes, FIRST, device_queue};
@@ -26,7 +28,7 @@ async fn a_burst_needs_no_read_and_no_saved_payload() {
     }
     pass(5).await;
     assert_eq!((cluster.logged("Read"), cluster.logged("Ack")), (0, 50));
-    assert_eq!(cluster.logged("Requests"), 2, "one record opens, and one acknowledges");
+    assert_eq!(cluster.logged("Requests"), 3, "one opens, one acknowledges, and one counts");
     assert_eq!(cluster.servers.records(PAYLOAD_LOG), []);
 }
 
@@ -43,6 +45,39 @@ async fn a_client_that_is_far_behind_gets_no_payloads_pushed() {
     let heard = node.sink.0.borrow()["c"];
     assert_eq!((heard.offered, heard.end), (42, 61), "4 MiB are pushed");
     assert!(node.drain("c").await == texts, "pages that are larger than a record arrive whole");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_that_fills_the_downlink_is_still_pushed_to_all() {
+    let (mut cluster, names) = (Cluster::new(1), Vec::from_iter((0..99).map(|n| n.to_string())));
+    let clients = Vec::from_iter(names.iter().map(String::as_str));
+    let (owner, node) = (cluster.owner(&clients).await, cluster.node(&[]).await);
+    for client in &clients {
+        node.open(client).await;
+    }
+    owner.block(&[Traffic::LogWrites]);
+    let text = "x".repeat(200_000);
+    for client in &clients[..25] {
+        cluster.publish(&node, &[client], &text).await;
+    }
+    cluster.publish(&node, &clients, &text).await;
+    pass(1).await;
+    owner.block(&[]);
+    pass(1).await;
+    assert_eq!(node.sink.0.borrow().values().map(|heard| heard.offered).sum::<usize>(), 25 + 99);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_that_has_ended_gets_no_pushes() {
+    let mut cluster = Cluster::new(1);
+    let (owner, node) = (cluster.owner(&["c"]).await, cluster.node(&[]).await);
+    node.open("c").await;
+    drop(node);
+    pass(15).await;
+    cluster.publish(&owner, &["c"], &"x".repeat(9000)).await;
+    pass(1).await;
+    let logs = owner.control.layout().logs(Topic::Downlink);
+    assert!(logs.flat_map(|log| cluster.servers.records(log)).all(|sent| sent.value.len() < 9000));
 }
 
 #[tokio::test(start_paused = true)]

@@ -145,6 +145,7 @@ pub(super) struct Cluster {
     pub servers: Servers,
     pub settings: Settings,
     pub partitions: u32,
+    pub topics: MemoryTopics,
     runs: u64,
     messages: u64,
     assignment: Arc<Mutex<Option<Assignment>>>,
@@ -154,7 +155,15 @@ impl Cluster {
     pub(super) fn new(seed: u64) -> Self {
         let servers = Servers::with_record_limit(seed, 256 << 10);
         let settings = Settings { limits: LIMITS, ..Settings::default() };
-        Self { servers, settings, partitions: 1, runs: 0, messages: 0, assignment: Arc::default() }
+        Self {
+            servers,
+            settings,
+            partitions: 1,
+            topics: MemoryTopics::default(),
+            runs: 0,
+            messages: 0,
+            assignment: Arc::default(),
+        }
     }
 
     /// Starts a node that owns no partition, and creates these sessions.
@@ -169,8 +178,7 @@ impl Cluster {
             [] => Err(StorageError::Damaged("an empty row".into())),
             _ => Ok(SessionState { incarnation: FIRST, epoch: EPOCH, is_connected: true }),
         };
-        let queues =
-            Queues::new(&control, self.settings, decode, Arc::new(MemoryTopics::default()));
+        let queues = Queues::new(&control, self.settings, decode, Arc::new(self.topics.clone()));
         let sink = Arc::<Sink>::default();
         queues.set_sink(Arc::<Sink>::clone(&sink));
         control.join().await.unwrap();

@@ -1,5 +1,6 @@
-//! Tests of DEVICE queues and their owners, on Kafka and Redis in memory.
+//! Tests of queues and their owners, on Kafka and Redis in memory.
 
+mod application;
 mod contract;
 mod delivery;
 mod faults;

@@ -2,8 +2,11 @@
 
 use sluice_cluster_services::RecordNumber;
 use sluice_cluster_services::memory::Traffic;
+use sluice_mqtt::QoS;
+use sluice_storage_testing::contract::{FIRST, device_queue};
 
-use super::harness::{Cluster, Node, PAYLOAD_LOG, pass};
+use super::harness::{Cluster, Node, PAYLOAD_LOG, QUEUE_LOG, device, pass};
+use crate::Recipient;
 
 /// A client with three messages that are no longer in the owner's memory.
 async fn backlog() -> (Cluster, Node) {
@@ -77,6 +80,20 @@ async fn a_payload_that_both_servers_have_lost_is_dropped_and_reported() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_qos_2_exchange_outlasts_its_payload() {
+    let mut cluster = Cluster::new(1);
+    let node = cluster.owner(&["c"]).await;
+    let Recipient::Device(mut copy) = device("c", FIRST) else { unreachable!() };
+    copy.delivery.qos = QoS::ExactlyOnce;
+    cluster.append(&node, QUEUE_LOG, &"x".repeat(9000), vec![Recipient::Device(copy)]).await;
+    node.handles.session.mark_sent(&device_queue("c"), FIRST, 2);
+    cluster.servers.limit_cache(Some(10_000));
+    pass(10).await;
+    assert!(cluster.servers.cache_bytes() < 1000);
+    assert!(node.page("c", 0, 1).await.messages[0].has_pubrec);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stale_owner_does_not_take_freed_payloads_for_lost() {
     let (mut cluster, node) = backlog().await;
     let stale = cluster.second_owner().await;
@@ -92,8 +109,9 @@ async fn a_stale_owner_does_not_take_freed_payloads_for_lost() {
     assert_eq!(node.drain("c").await, ["d"]);
 }
 
-/// Gives one client 100 messages, and clients in all partitions 20 each.
-async fn flood(cluster: &mut Cluster) -> u64 {
+/// Gives one client 100 messages, of which `sent` are in flight, and clients in all partitions
+/// 20 each. Returns how many the first keeps.
+async fn flood(cluster: &mut Cluster, sent: u64) -> u64 {
     let (clients, text) = (["large", "a", "b", "c", "d", "e"], "x".repeat(1000));
     cluster.partitions = 3;
     let node = cluster.owner(&clients).await;
@@ -102,6 +120,7 @@ async fn flood(cluster: &mut Cluster) -> u64 {
             cluster.publish(&node, &[client], &text).await;
         }
     }
+    node.handles.session.mark_sent(&device_queue("large"), FIRST, sent + 1);
     pass(30).await;
     for client in &clients[1..] {
         assert_eq!(node.depth(client).await, Some(20));
@@ -113,7 +132,15 @@ async fn flood(cluster: &mut Cluster) -> u64 {
 async fn only_the_largest_queue_gives_way_in_a_full_cache() {
     let mut cluster = Cluster::new(1);
     cluster.servers.limit_cache(Some(200_000));
-    let kept = flood(&mut cluster).await;
+    let kept = flood(&mut cluster, 0).await;
+    assert!((30..60).contains(&kept), "{kept}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_never_acknowledges_costs_no_other_its_messages() {
+    let mut cluster = Cluster::new(1);
+    cluster.servers.limit_cache(Some(200_000));
+    let kept = flood(&mut cluster, 100).await;
     assert!((30..60).contains(&kept), "{kept}");
 }
 
@@ -121,6 +148,6 @@ async fn only_the_largest_queue_gives_way_in_a_full_cache() {
 async fn only_the_longest_queue_gives_way_in_a_full_index() {
     let mut cluster = Cluster::new(1);
     cluster.settings.index_bytes = 22_000;
-    let kept = flood(&mut cluster).await;
+    let kept = flood(&mut cluster, 0).await;
     assert!((30..60).contains(&kept), "{kept}");
 }

@@ -137,6 +137,18 @@ fn every_unacknowledged_copy_is_counted_once() {
     }
 }
 
+/// Stored data mirrors the types, and during a rolling upgrade two releases apply the same log. If
+/// this test fails, the change needs a new version in `codec`, and must still read the old one.
+#[test]
+fn the_stored_format_and_its_meaning_are_unchanged() {
+    let (mut state, mut stored) = (Partition::default(), Vec::new());
+    for record in random_log(1, true).0 {
+        state.apply(&record, &mut Output::default()).unwrap();
+        stored.extend([record.value, state.encode()]);
+    }
+    assert_eq!(xxhash_rust::xxh3::xxh3_64(&stored.concat()), 16_516_254_578_921_559_333);
+}
+
 #[test]
 fn an_unknown_version_is_an_error() {
     let mut later = record(1, Content::Copies, &[]);

@@ -1,11 +1,12 @@
 //! One DEVICE queue.
 
+mod limits;
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::Address;
 use sluice_storage::{Epoch, Incarnation, LogOffset, Presence, QueueState, SourceId};
-use sluice_telemetry::DropReason;
 
 use super::entries::{Entries, Entry};
 use super::protocol::{Change, IdRange, Listed, Listing, Opened, RemoveReason, Status, Summary};
@@ -276,6 +277,13 @@ impl Queue {
         }
     }
 
+    pub(super) fn abandon(&mut self, epoch: Epoch) {
+        self.disconnect(epoch);
+        if epoch == self.epoch && self.rest == Rest::UnsentAtOpen {
+            self.rest = Rest::Unsent;
+        }
+    }
+
     /// What the sweep must request, given the state of the session.
     pub(super) fn correction(&self, presence: Presence, now_ms: u64) -> Option<(Epoch, Change)> {
         let change = match (presence, self.reader) {
@@ -286,104 +294,5 @@ impl Queue {
             (_, None) => return None,
         };
         Some((self.epoch, change))
-    }
-
-    // === drops ===
-
-    /// The size that limits apply to: the number of unsent entries, and the bytes of all.
-    fn counted_size(&self) -> Size {
-        let all = self.entries.size();
-        Size { messages: all.messages - self.entries.count_below(self.sent_below) as u64, ..all }
-    }
-
-    /// The size of the unsent entries.
-    pub(super) fn droppable_size(&self, payloads: &Payloads) -> Size {
-        let sent = self.entries.starting_at(0).take_while(|entry| entry.seq < self.sent_below);
-        let sent_bytes: u64 = sent.map(|entry| u64::from(payloads.info(entry.payload).bytes)).sum();
-        let counted = self.counted_size();
-        Size { bytes: counted.bytes - sent_bytes, ..counted }
-    }
-
-    fn may_be_sent(&self, entry: &Entry) -> bool {
-        entry.seq < self.sent_below
-            || entry.has_pubrec
-            || self.rest != Rest::Unsent && self.has_packet_id(entry.seq)
-    }
-
-    fn has_packet_id(&self, seq: u64) -> bool {
-        self.id_ranges.iter().any(|range| range.seqs().contains(&seq))
-    }
-
-    /// Drops expired entries, and then the oldest unsent ones, until the queue is within the limit.
-    pub(super) fn trim(&mut self, name: &str, limit: Size, fx: &mut Effects<'_>) {
-        if !self.entries.size().exceeds(limit) || !self.counted_size().exceeds(limit) {
-            return;
-        }
-        self.expire(name, fx);
-        let (mut size, mut seqs) = (self.counted_size(), Vec::new());
-        for entry in self.entries.starting_at(self.sent_below).filter(|entry| !entry.has_pubrec) {
-            if !size.exceeds(limit) {
-                break;
-            }
-            size.messages -= 1;
-            size.bytes -= u64::from(fx.payloads().info(entry.payload).bytes);
-            seqs.push(entry.seq);
-        }
-        let removed = self.evict(&seqs, fx);
-        seqs.retain(|seq| self.reader.is_some() && self.has_packet_id(*seq));
-        fx.dropped(DropReason::QueueLimitExceeded, name, removed - seqs.len() as u64);
-        self.trimmed.extend(seqs);
-    }
-
-    /// Leaves entries that may have been sent to the connection, which must finish their exchange.
-    pub(super) fn expire(&mut self, name: &str, fx: &mut Effects<'_>) {
-        /// How soon expired entries that had to stay are checked again.
-        const RECHECK_MS: u64 = 60 * 60 * 1000;
-        let now_ms = fx.now_ms();
-        if !self.is_expiry_due(now_ms) {
-            return;
-        }
-        let (mut due_ms, mut seqs) = (u64::MAX, Vec::new());
-        for entry in self.entries.starting_at(self.sent_below) {
-            match fx.payloads().info(entry.payload).expires_at_ms {
-                later if later > now_ms => due_ms = due_ms.min(later),
-                _ if !self.may_be_sent(entry) => seqs.push(entry.seq),
-                // The connection's `Close` may soon show that the entry was not sent.
-                _ if self.reader.is_some() => due_ms = now_ms,
-                _ => due_ms = due_ms.min(now_ms + RECHECK_MS),
-            }
-        }
-        let removed = self.evict(&seqs, fx);
-        fx.dropped(DropReason::MessageExpired, name, removed);
-        self.expiry_due_ms = due_ms;
-        self.no_scan_before_ms = now_ms + self.entries.size().messages;
-    }
-
-    fn is_expiry_due(&self, now_ms: u64) -> bool {
-        self.expiry_due_ms.max(self.no_scan_before_ms) <= now_ms
-    }
-
-    pub(super) fn lose(&mut self, name: &str, lost: &BTreeSet<PayloadId>, fx: &mut Effects<'_>) {
-        let entries = self.entries.starting_at(0).filter(|entry| lost.contains(&entry.payload));
-        let seqs: Vec<u64> = entries.map(|entry| entry.seq).collect();
-        let removed = self.evict(&seqs, fx);
-        fx.dropped(DropReason::StorageDamaged, name, removed);
-    }
-
-    /// The session has ended.
-    pub(super) fn discard(mut self, name: &str, fx: &mut Effects<'_>) {
-        self.count_trimmed_from(0, name, fx);
-        self.entries.starting_at(0).for_each(|entry| fx.release(entry.payload));
-        fx.dropped(DropReason::SessionEnded, name, self.entries.size().messages);
-    }
-
-    fn evict(&mut self, seqs: &[u64], fx: &mut Effects<'_>) -> u64 {
-        let removed = self.entries.remove(seqs, fx);
-        self.evicted += removed;
-        removed
-    }
-
-    fn count_trimmed_from(&mut self, seq: u64, name: &str, fx: &mut Effects<'_>) {
-        fx.dropped(DropReason::QueueLimitExceeded, name, self.trimmed.split_off(&seq).len() as u64);
     }
 }
