@@ -1,12 +1,7 @@
 //! How a group gives up messages, including leased ones, when memory is short or payloads are lost.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use sluice_mqtt::{ClientId, PacketId, QoS};
-use sluice_storage::{
-    BatchBuilder, Epoch, Incarnation, MessageKind, MessageRef, MessageView, Publisher,
-};
 use sluice_telemetry::DropReason;
 
 use super::Group;
@@ -82,34 +77,9 @@ impl Group {
     /// empty message, and continues with PUBREL.
     fn shed(&mut self, slot: Slot, number: u64, reason: DropReason, context: &mut Context<'_, '_>) {
         let Some(member) = self.members.get_mut(&slot) else { return };
-        let shed = member.shed(number, || {
-            context.effects.with_payload(&empty_message(), None, |payload, effects| {
-                effects.hold(payload.id);
-                payload.id
-            })
-        });
+        let shed = member.shed(number, || context.effects.hold_placeholder());
         if let Some(Leased { seq, entry, exchange }) = shed {
             self.discard(seq, entry, (!exchange.has_pubrec).then_some(reason), context);
         }
     }
-}
-
-fn empty_message() -> MessageRef {
-    let publisher = Publisher {
-        client_id: ClientId::new(""),
-        incarnation: Incarnation::NONE,
-        epoch: Epoch::NONE,
-    };
-    let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
-    builder.push(&MessageView {
-        kind: MessageKind::Publish,
-        qos: QoS::ExactlyOnce,
-        retain: false,
-        packet_id: Some(PacketId::MIN),
-        expiry_s: None,
-        topic: "$dropped",
-        properties: &[],
-        payload: &[],
-    });
-    MessageRef::new(builder.finish(), 0)
 }
