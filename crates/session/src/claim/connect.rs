@@ -19,6 +19,7 @@ use super::protocol::{Claims, StoredClaim};
 use super::queue::QueueOpener;
 use super::store::{ClaimError, ClaimStore};
 use crate::client::conn::{Conn, EndReason};
+use crate::client::inbound_state::InboundState;
 use crate::client::permissions::end_if_not_permitted;
 use crate::client::request::ConnectRequest;
 use crate::config::Config;
@@ -155,7 +156,10 @@ impl Connector {
         let incarnation = row.incarnation;
         let resumed = old.as_ref().filter(|old| old.incarnation == incarnation);
         let session_present = resumed.is_some();
-        let inbound_state = resumed.map(|old| Arc::clone(&old.inbound_state)).unwrap_or_default();
+        let inbound_state = match resumed {
+            Some(old) => Arc::clone(&old.inbound_state),
+            None => Arc::new(InboundState::with_exchanges([])),
+        };
         inbound_state.set_appending_epoch(row.epoch);
 
         let application = row.is_application();

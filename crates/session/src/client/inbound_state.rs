@@ -34,16 +34,27 @@ pub(crate) enum ExchangeState {
 /// retained value cannot overwrite a newer one. The earlier connection's appends also complete
 /// before the claim, so the new connection never acknowledges a repeated QoS 2 packet before the
 /// original is durable.
-///
-/// In a cluster, only the dispatcher knows all open exchanges of a resumed session. A node knows
-/// those that it has seen since the session came to it.
 #[derive(Debug, Default)]
 pub(crate) struct InboundState {
     appending_epoch: Mutex<Epoch>,
     open: Mutex<OpenExchanges>,
+    /// In a cluster: the dispatcher has no open exchange that `open` lacks. That is unknown if, for
+    /// example, the client's previous node has failed.
+    is_complete: bool,
 }
 
 impl InboundState {
+    /// The state of a session in which at most these exchanges are open.
+    pub(crate) fn with_exchanges(ids: impl IntoIterator<Item = PacketId>) -> Self {
+        let state = Self { is_complete: true, ..Self::default() };
+        ids.into_iter().for_each(|id| state.exchanges().set(id, ExchangeState::InDoubt));
+        state
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
     /// Allows only the connection with this epoch to append from now on.
     pub(crate) fn set_appending_epoch(&self, epoch: Epoch) {
         *self.appending_epoch.lock() = epoch;

@@ -152,7 +152,9 @@ impl Engine for Cluster {
     }
 
     fn store(&self, client_id: &ClientId, session: &mut Session) {
-        let row = session.prepare_store(client_id, &self.node).stamped().row(client_id);
+        let inbound = &session.inbound_state;
+        let exchanges = inbound.is_complete().then(|| inbound.exchanges().ids());
+        let row = session.prepare_store(client_id, &self.node).stamped(exchanges).row(client_id);
         let retry_info = UnstoredRow { epoch: session.epoch, is_end: false };
         self.tables.put_with_callback(vec![row], self.unstored.callback(client_id, retry_info));
     }

@@ -35,6 +35,9 @@ use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
 use crate::state::session::Session;
 
+/// How long a shutdown waits for the last messages of a connection, which are not acknowledged.
+const SHUTDOWN_APPEND_WAIT: Duration = Duration::from_millis(500);
+
 /// Applies the events in the life of a session, and owns the timers of offline sessions.
 pub(crate) struct Lifecycle {
     config: Config,
@@ -141,8 +144,9 @@ impl Lifecycle {
             return;
         }
         if let Some(session) = locked.session() {
-            let deadline = Instant::now() + self.config.append_timeout;
-            self.engine.wait_for_appends(session, deadline).await;
+            let is_shutdown = end == EndReason::Server(ReasonCode::ServerShuttingDown);
+            let wait = if is_shutdown { SHUTDOWN_APPEND_WAIT } else { self.config.append_timeout };
+            self.engine.wait_for_appends(session, Instant::now() + wait).await;
         }
         if self.engine.is_superseded(client_id, conn.epoch) {
             return self.leave_to_other_node(client_id, &mut locked);

@@ -512,8 +512,8 @@ impl Inbound {
 
     /// Handles PUBREL, which is stored in the log like the PUBLISH (docs/decisions/015).
     pub(crate) fn release(&mut self, id: PacketId) {
-        let unknown = self.may_have_moved.then_some(ExchangeState::InDoubt);
-        let state = self.exchange_state(id).or(unknown);
+        let may_be_open = self.may_have_moved && !self.conn.inbound_state.is_complete();
+        let state = self.exchange_state(id).or(may_be_open.then_some(ExchangeState::InDoubt));
         let reason = match state {
             None if self.conn.version.is_v5() => ReasonCode::PacketIdentifierNotFound,
             None | Some(_) => ReasonCode::Success,

@@ -7,8 +7,8 @@ use sluice_mqtt::ClientId;
 use sluice_storage::{Epoch, Incarnation, Row};
 use sluice_telemetry::clock;
 
-use super::format::{ClaimFields, ClientDetails, SessionRow};
-use super::will::{PendingWill, WillStamp};
+use super::format::{ClaimFields, ClientDetails, SessionRow, Stamp};
+use super::will::PendingWill;
 
 /// The epoch that a claim expects if its node knows of no session for the client (see
 /// [`Claim::expecting`]).
@@ -56,7 +56,8 @@ impl Claim {
     /// Like [`SessionRow::stamped`], but discards the Will of the connection with the epoch
     /// `denied`.
     pub(crate) fn stamped(self, denied: Option<Epoch>) -> Self {
-        Self(SessionRow { stamp: Some(WillStamp { at_ms: clock::wall_ms(), denied }), ..self.0 })
+        let stamp = Stamp { at_ms: clock::wall_ms(), denied, exchanges: None };
+        Self(SessionRow { stamp: Some(Box::new(stamp)), ..self.0 })
     }
 
     /// Makes the claim conditional: it takes effect only if the session has no claim newer than
@@ -101,7 +102,7 @@ impl Claim {
             row = row.with_left_group(before.has_left_group());
         }
         let mut wills = wills_after_claim(before, resumes, claim.at_ms);
-        let denied = row.stamp.and_then(|stamp| stamp.denied);
+        let denied = row.stamp.as_ref().and_then(|stamp| stamp.denied);
         wills.retain(|pending| Some(pending.epoch) != denied);
         Some(row.with_pending_wills(wills))
     }
@@ -109,7 +110,9 @@ impl Claim {
 
 /// Whether the claim that led from `before` to `after` has discarded a Will that was due.
 pub(crate) fn has_denied_will(before: &SessionRow, after: &SessionRow) -> bool {
-    let Some(WillStamp { at_ms, denied: Some(denied) }) = after.stamp else { return false };
+    let Some(&Stamp { at_ms, denied: Some(denied), .. }) = after.stamp.as_deref() else {
+        return false;
+    };
     let resumes = before.incarnation == after.incarnation;
     before.will.is_some()
         && wills_after_claim(before, resumes, at_ms).iter().any(|will| will.epoch == denied)

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
-use sluice_mqtt::{ClientId, ProtocolVersion};
+use sluice_mqtt::{ClientId, PacketId, ProtocolVersion};
 use sluice_storage::{Epoch, Incarnation, Row, StorageError, Table, decode_row, encode_row};
 use sluice_telemetry::clock;
 
-use super::will::{PendingWill, WillRow, WillStamp};
+use super::will::{PendingWill, WillRow};
 
 /// A session with this Session Expiry Interval never expires (MQTT 5 section 3.1.2.11.2).
 pub(crate) const NEVER: u32 = u32::MAX;
@@ -49,7 +49,7 @@ pub(crate) struct SessionRow {
     /// If present, this row makes its `pending_wills` due, and a dispatcher of the cluster routes
     /// them. A single node and earlier builds omit this field, so it must stay the last one.
     #[serde(deserialize_with = "missing_as_none", skip_serializing_if = "Option::is_none")]
-    pub(super) stamp: Option<WillStamp>,
+    pub(super) stamp: Option<Box<Stamp>>,
 }
 
 /// Reads a field before which a row may end.
@@ -59,6 +59,20 @@ where
     T: Deserialize<'de>,
 {
     Ok(Option::deserialize(from).unwrap_or_default())
+}
+
+/// A row lists at most this many open QoS 2 exchanges.
+const MAX_LISTED_EXCHANGES: usize = 256;
+
+/// What only the cluster node that writes a row knows. The next row does not inherit it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stamp {
+    /// The time of publication of the Wills that the row makes due.
+    pub(super) at_ms: u64,
+    /// In a claim: the connection with this epoch may no longer publish its Will.
+    pub(super) denied: Option<Epoch>,
+    /// For an offline client: the packet IDs of all QoS 2 exchanges that may be open, if known.
+    pub(super) exchanges: Option<Vec<u16>>,
 }
 
 /// Details of a connected client.
@@ -146,9 +160,21 @@ impl SessionRow {
         Self { pending_wills, ..self }
     }
 
-    /// Makes the pending Wills due when this row takes effect in a cluster.
-    pub(crate) fn stamped(self) -> Self {
-        Self { stamp: Some(WillStamp { at_ms: clock::wall_ms(), denied: None }), ..self }
+    /// Makes the pending Wills due when this row takes effect in a cluster. `exchanges` are all
+    /// open QoS 2 exchanges of the session, if this node knows them.
+    pub(crate) fn stamped(self, exchanges: Option<Vec<PacketId>>) -> Self {
+        let exchanges = exchanges
+            .filter(|ids| self.offline_since_ms.is_some() && ids.len() <= MAX_LISTED_EXCHANGES)
+            .map(|ids| ids.into_iter().map(PacketId::get).collect());
+        Self {
+            stamp: Some(Box::new(Stamp { at_ms: clock::wall_ms(), denied: None, exchanges })),
+            ..self
+        }
+    }
+
+    /// Returns the exchanges that [`Self::stamped`] has listed.
+    pub(crate) fn exchanges(&self) -> Option<impl Iterator<Item = PacketId>> {
+        Some(self.stamp.as_ref()?.exchanges.as_ref()?.iter().copied().filter_map(PacketId::new))
     }
 
     /// Removes the Wills that this row has made due. They no longer concern the session.

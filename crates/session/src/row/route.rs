@@ -10,7 +10,7 @@ use super::format::SessionRow;
 /// The [`DecodeSession`](sluice_routing::DecodeSession) for the rows of this crate.
 pub fn session_route(client_id: &ClientId, value: &[u8]) -> Result<SessionRoute, StorageError> {
     let row = SessionRow::decode(value)?;
-    let due_wills = row.stamp.map_or_else(Vec::new, |stamp| {
+    let due_wills = row.stamp.as_ref().map_or_else(Vec::new, |stamp| {
         row.pending_wills.iter().map(|will| will.batch(client_id, stamp.at_ms)).collect()
     });
     Ok(SessionRoute {

@@ -344,7 +344,7 @@ fn due_wills(first: &SessionRow, rows: &[&Row]) -> Vec<usize> {
 fn only_one_row_makes_a_will_due() {
     let client = ClientId::new("c");
     let (connected, pending) = rows_with_will();
-    let stamped = |row: SessionRow| row.stamped().row(&client);
+    let stamped = |row: SessionRow| row.stamped(None).row(&client);
     let due = stamped(pending.clone());
     let cancelled = stamped(pending.with_pending_wills(Vec::new()));
     let delayed = stamped(SessionRow { offline_since_ms: Some(5), ..connected.clone() });
@@ -363,7 +363,7 @@ fn only_one_row_makes_a_will_due() {
 fn a_pending_will_of_an_earlier_release_becomes_due_unless_it_was_published() {
     let client = ClientId::new("c");
     let (connected, pending) = rows_with_will();
-    let (earlier, due) = (pending.row(&client), pending.stamped().row(&client));
+    let (earlier, due) = (pending.row(&client), pending.stamped(None).row(&client));
     let claim = Claim(read(&claim(false, "b", 60))).stamped(None).row(&client);
     assert_eq!(due_wills(&connected, &[&earlier, &due, &due]), [0, 1, 0]);
     assert_eq!(due_wills(&connected, &[&earlier, &claim, &claim]), [0, 1, 0]);

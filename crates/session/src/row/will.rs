@@ -111,15 +111,6 @@ impl PendingWill {
     }
 }
 
-/// What only the writer of a row knows about the Wills that the row makes due.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct WillStamp {
-    /// Their time of publication.
-    pub(super) at_ms: u64,
-    /// In a claim: the connection with this epoch may no longer publish its Will.
-    pub(super) denied: Option<Epoch>,
-}
-
 /// Whether a session with these pending Wills accepts a connection that has a Will.
 pub(crate) fn has_space(pending_wills: &[PendingWill]) -> bool {
     let bytes = |pending: &PendingWill| size_of::<WillRow>() + pending.will.bytes();

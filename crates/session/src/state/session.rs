@@ -78,6 +78,7 @@ impl Session {
         permit: Arc<SessionPermit>,
         application: Option<Arc<SessionPermit>>,
     ) -> Self {
+        let inbound_state = row.exchanges().map(InboundState::with_exchanges).unwrap_or_default();
         let row = row.without_due_wills();
         Self {
             incarnation: row.incarnation,
@@ -93,7 +94,7 @@ impl Session {
             wills_in_progress: ThinVec::new(),
             grant: None,
             owner: row.owner,
-            inbound_state: Arc::default(),
+            inbound_state: Arc::new(inbound_state),
             timer_ms: None,
             has_durable_row: true,
             permit,

@@ -40,13 +40,13 @@ impl Nodes {
         Self { old, new, old_storage, new_storage, worker, subscriber }
     }
 
-    /// Moves client `p` while its QoS 2 exchange with packet ID 7 is open.
+    /// Moves client `p` while its QoS 2 exchange with packet ID 7 is open. The old connection is
+    /// still open too, so the session's row does not list the exchange.
     async fn move_with_open_exchange(&mut self) -> Client {
         let mut client = self.old.connect(5, b'p').await;
         client.publish(false, 7, b"1").await;
         client.expect(PUBREC).await;
         assert_eq!(self.subscriber.receive().await, b'1');
-        drop(client);
         self.new.connect(5, b'p').await
     }
 
@@ -184,6 +184,21 @@ async fn the_new_node_completes_an_exchange_that_it_has_not_seen() {
         assert_eq!(client.expect(PUBCOMP).await, [0, 7]);
         client.publish(true, 7, b"2").await;
         assert_eq!(nodes.subscriber.receive().await, b'2');
+    }
+}
+
+/// QOS-2
+#[tokio::test(start_paused = true)]
+async fn the_row_of_an_offline_client_lists_its_open_exchanges() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.old.connect(5, b'p').await;
+    client.publish(false, 7, b"1").await;
+    client.expect(PUBREC).await;
+    drop(client);
+    let mut client = nodes.new.connect(5, b'p').await;
+    for pubcomp in [&[0, 7][..], &[0, 8, 0x92]] {
+        client.send(PUBREL, &pubcomp[..2]).await;
+        assert_eq!(client.expect(PUBCOMP).await, pubcomp);
     }
 }
 
