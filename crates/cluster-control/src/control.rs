@@ -77,7 +77,7 @@ impl Control {
         let feed = self.parts.lock().feed.take();
         let mut control = ControlReader::new(&self.run, feed)?;
         let gaps = startup::join(&self.run, &mut control).await?;
-        self.spawn("heartbeat", liveness::send_heartbeats(Arc::clone(&self.run)));
+        self.run.spawn_urgent("heartbeat", liveness::send_heartbeats(Arc::clone(&self.run)));
         let downlink = self.downlink.open(&self.run).await?;
         self.parts.lock().joined = Some(Joined { control, downlink, gaps });
         Ok(())
@@ -93,10 +93,10 @@ impl Control {
     fn spawn_tasks(&self) {
         let Some(joined) = self.parts.lock().joined.take() else { return };
         let (run, handlers) = (|| Arc::clone(&self.run), self.downlink.take_handlers());
-        self.spawn("control reader", joined.control.follow());
+        self.run.spawn_urgent("control reader", joined.control.follow());
         self.spawn("downlink", downlink::receive(run(), joined.downlink, handlers));
         self.spawn("witness", witness::keep_witness(run(), joined.gaps));
-        self.spawn("reach", reach::check_reach(run(), self.address().log()));
+        self.run.spawn_urgent("reach", reach::check_reach(run(), self.address().log()));
         self.spawn("seen records", losses::note_seen(run()));
         self.spawn("table writer", table_writer::write_tables(run()));
         self.spawn("trimming", trimming::trim_logs(run()));

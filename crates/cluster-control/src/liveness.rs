@@ -21,6 +21,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The partitions of a run move when it has not read on for this long. A mistake is cheap, because
 /// two workers on one partition do no harm.
 const ROUNDS_TO_RELIEVE: u32 = 4;
+/// A run that comes back was only slow, and moving partitions makes their new node slow in turn.
+/// So each return triples the run's limit, until it has been punctual for this long.
+const ROUNDS_TO_FORGET: u32 = 120;
 /// A run has failed when it has written nothing for this long.
 const ROUNDS_TO_FAIL: u32 = 12;
 /// A relieved run waits this long before it asks for partitions again.
@@ -72,6 +75,27 @@ pub(crate) struct FailureDetector {
 struct Silence {
     without_record: u32,
     without_progress: u32,
+    punctual: u32,
+    /// How often the run has come back after it was taken for silent.
+    returns: u32,
+    /// A run makes no progress while it loads its tables, which does not count as a return.
+    has_worked: bool,
+}
+
+impl Silence {
+    fn add_round(&mut self) {
+        self.without_record += 1;
+        self.without_progress += 1;
+        let is_punctual = self.without_progress < ROUNDS_TO_RELIEVE;
+        self.punctual = if is_punctual { self.punctual + 1 } else { 0 };
+        if self.punctual == ROUNDS_TO_FORGET {
+            self.returns = 0;
+        }
+    }
+
+    fn is_too_long(&self) -> bool {
+        self.without_progress >= ROUNDS_TO_RELIEVE * 3_u32.pow(self.returns.min(3))
+    }
 }
 
 impl FailureDetector {
@@ -80,6 +104,7 @@ impl FailureDetector {
         if let Some(silence) = self.others.get_mut(&other) {
             silence.without_record = 0;
             if shows_progress {
+                silence.returns += u32::from(silence.has_worked && silence.is_too_long());
                 silence.without_progress = 0;
             }
         }
@@ -96,13 +121,13 @@ impl FailureDetector {
         let mut silent = Vec::new();
         for (node, other) in members.alive().filter(|(_, other)| other.run != run.settings.run) {
             let silence = self.others.entry(other.run).or_default();
-            silence.without_record += 1;
-            silence.without_progress += 1;
+            silence.add_round();
+            silence.has_worked |= run.state.lock().placement().is_ready(other.run);
             if silence.without_record >= ROUNDS_TO_FAIL {
                 tracing::warn!(node, "a node has missed its heartbeats, declaring it failed");
                 run.appender.announce(Body::Fail(other.run));
             }
-            if silence.without_progress >= ROUNDS_TO_RELIEVE {
+            if silence.is_too_long() {
                 silent.push(other.run);
             }
         }

@@ -131,7 +131,25 @@ impl Run {
         name: &'static str,
         future: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        let task = task::spawn_on(&self.runtime, name, async move {
+        self.spawn_on(&self.runtime, name, future)
+    }
+
+    /// See [`Settings::urgent_runtime`].
+    pub(crate) fn spawn_urgent(
+        &self,
+        name: &'static str,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn_on(self.settings.urgent_runtime.as_ref().unwrap_or(&self.runtime), name, future);
+    }
+
+    fn spawn_on(
+        &self,
+        runtime: &Handle,
+        name: &'static str,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
+        let task = task::spawn_on(runtime, name, async move {
             let _essential = task::ExitOnPanic(name);
             future.await;
         });

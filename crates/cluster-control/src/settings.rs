@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sluice_cluster_services::Layout;
 use sluice_storage::RunId;
+use tokio::runtime::Handle;
 
 use crate::tables::Resolve;
 
@@ -20,11 +21,22 @@ pub struct Settings {
     /// Records are deleted when they have been unneeded for this long, or up to twice as long. By
     /// then, the operating system has written the checkpoint that replaces them to Kafka's disk.
     pub retention: Duration,
+    /// A runtime for the heartbeats and the reader of the control log. On the runtime that serves
+    /// the clients, they would wait behind all other tasks, and a busy node would seem dead.
+    pub urgent_runtime: Option<Handle>,
 }
 
 impl Settings {
     pub fn new(node: &str, run: RunId, layout: Layout, resolve: Resolve) -> Self {
         let (start_timeout, retention) = (Duration::from_secs(30), Duration::from_secs(70));
-        Self { node: node.to_owned(), run, layout, resolve, start_timeout, retention }
+        Self {
+            node: node.to_owned(),
+            run,
+            layout,
+            resolve,
+            start_timeout,
+            retention,
+            urgent_runtime: None,
+        }
     }
 }

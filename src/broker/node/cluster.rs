@@ -1,15 +1,23 @@
 //! Joins a cluster with the broker's settings.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use sluice_cluster::{Cluster, Layout, QueueLimits, Services, Settings, Topics};
 use sluice_storage::{RunId, StorageError, Stores, TokenBucket};
+use tokio::runtime::{Builder, Runtime};
 
 use super::assembly::Node;
 use crate::config::Config;
 
 /// The queue owners of a cluster node keep at most this much of new messages in memory.
 const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
+
+/// With two threads, heartbeats continue while the node applies many rows.
+static CONTROL_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    let runtime =
+        Builder::new_multi_thread().worker_threads(2).thread_name("control").enable_all().build();
+    runtime.expect("a starting node can create threads")
+});
 
 /// What a cluster node gets from Kafka and Redis.
 pub struct ClusterServices {
@@ -24,6 +32,7 @@ pub struct ClusterServices {
 pub fn cluster_settings(config: &Config, run: RunId, layout: Layout) -> Settings {
     let mut settings = Settings::new(&config.service.id, run, layout);
     settings.control.start_timeout = config.storage.kafka.command_timeout;
+    settings.control.urgent_runtime = Some(CONTROL_RUNTIME.handle().clone());
     settings.retained_expiry_period = config.routing.retained_expiry_period;
     settings.queues.limits = QueueLimits {
         messages: config.storage.device_queue_messages as u64,

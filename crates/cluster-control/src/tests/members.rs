@@ -129,3 +129,20 @@ async fn a_node_that_reaches_only_the_control_log_gives_way_if_another_reaches_m
     sleep_ms(3000).await;
     assert!(!a.works_on_all() && b.problem().is_none() && !b.peers().is_isolated());
 }
+
+#[tokio::test(start_paused = true)]
+async fn partitions_do_not_keep_moving_between_slow_nodes() {
+    let servers = Servers::new(1);
+    let (a, b) = Node::pair(&servers).await;
+    for slow in [&a, &b].repeat(20) {
+        slow.block(Traffic::ALL);
+        sleep_ms(3000).await;
+        slow.block(&[]);
+        sleep_ms(2000).await;
+    }
+    assert_eq!(moves(&servers), 2);
+    sleep_ms(61_000).await;
+    drop(b);
+    sleep_ms(2000).await;
+    assert!(a.works_on_all());
+}
