@@ -17,8 +17,8 @@
 //! * A retained message takes a *detour*: its dispatcher *forwards* it to the retained log
 //!   (docs/decisions/022).
 //! * A record's *ticket* brings its writer a *receipt* with the number of copies, by which the
-//!   admission gate paces publishers. A dispatcher stays within a *window* of each queue owner. It
-//!   never waits for a downlink, but holds back the receipts of the publishers that fill it.
+//!   admission gate paces publishers. The receipt of a heavy publisher waits until queue owners and
+//!   nodes have caught up with its copies. A dispatcher also stays within a *window* of each owner.
 //!
 //! # Modules
 //!

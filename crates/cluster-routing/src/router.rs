@@ -198,6 +198,10 @@ impl Router {
 }
 
 impl ClusterRouting for Router {
+    fn publish_partition(&self, client: &ClientId) -> u32 {
+        self.0.node.control.layout().publish_log(client.as_str()).partition
+    }
+
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>> {
         Box::pin(self.0.node.requests.mark_all())
     }

@@ -12,6 +12,9 @@ use sluice_storage::{
 ///
 /// All futures are cancel safe. The caller limits how long it waits, and retries after an error.
 pub trait ClusterRouting: Send + Sync {
+    /// The partition of the publish log that gets this client's messages.
+    fn publish_partition(&self, client: &ClientId) -> u32;
+
     /// Stores a marker in every publish partition and in the retained log. From then on, messages
     /// are matched against all table rows that this node had applied before the call. This waits
     /// for Kafka, but not for a dispatcher.

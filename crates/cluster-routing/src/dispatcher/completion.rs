@@ -7,13 +7,13 @@ use sluice_telemetry::{fail_point, metrics};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::round::Sequel;
+use super::round::{QueueWrite, Sequel};
 
 /// How many rounds may wait for each stage. The previous stage then waits.
 pub(super) const MAX_ROUNDS: usize = 256;
 
 pub(super) struct SentRound {
-    pub(super) writes: Vec<oneshot::Receiver<Written>>,
+    pub(super) writes: Vec<(oneshot::Receiver<Written>, Option<QueueWrite>)>,
     /// When the round was sent, if it has copies for queues.
     pub(super) queued_at: Option<Instant>,
     pub(super) forward_memory: OwnedSemaphorePermit,
@@ -32,8 +32,9 @@ pub(super) async fn complete(
     while sent.recv_many(&mut rounds, MAX_ROUNDS).await > 0 {
         let mut last_forward = None;
         for round in &mut rounds {
-            for written in &mut round.writes {
-                written.await.unwrap_or(Err(WriteError::InDoubt))?;
+            for (written, queue_write) in &mut round.writes {
+                let number = written.await.unwrap_or(Err(WriteError::InDoubt))?;
+                round.sequel.queue_writes.extend(queue_write.map(|write| (write, number)));
             }
             if let Some(queued_at) = round.queued_at {
                 fail_point::hit("queue.appended");

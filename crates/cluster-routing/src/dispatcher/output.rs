@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sluice_cluster_control::{Address, Channel, DownlinkSender};
 use sluice_cluster_queues::{AppendRecord, Copies, Source};
-use sluice_cluster_services::{LogId, LogWriter, OnWritten, RecordNumber, Topic, Written};
+use sluice_cluster_services::{LogId, LogWriter, OnWritten, Topic, Written};
 use sluice_storage::LogOffset;
 use sluice_telemetry::fail_point;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::completion::SentRound;
 use super::context::Context;
-use super::round::{Round, cost, item_bytes, queued_bytes};
+use super::round::{QueueWrite, Round, cost, item_bytes, queued_bytes};
 use super::window::Window;
 use crate::notice::{Item, Notice};
 use crate::record::{Content, Entry};
@@ -31,7 +31,7 @@ pub(super) struct Output<'a> {
     windows: Vec<Window>,
     unstored_bytes: Arc<Semaphore>,
     /// The appends of the current round.
-    writes: Vec<oneshot::Receiver<Written>>,
+    writes: Vec<(oneshot::Receiver<Written>, Option<QueueWrite>)>,
     sent: mpsc::Sender<SentRound>,
 }
 
@@ -83,9 +83,8 @@ impl<'a> Output<'a> {
         let mut record = AppendRecord::default();
         parts.iter().for_each(|part| record.push(part));
         let copies = parts.iter().map(|part| part.recipients.len()).sum();
-        let window = &mut self.windows[partition as usize];
-        let step = window.admit(&self.node.queues, cost(copies, record.bytes())).await;
-        let on_written = self.track(record.bytes(), step).await;
+        let write = QueueWrite { partition, cost: cost(copies, record.bytes()) };
+        let on_written = self.track(record.bytes(), Some(write)).await;
         let record = record.finish(self.node.control.address(), control, self.node.queues.limits());
         fail_point::hit("queue.appending");
         self.queue_logs[partition as usize].append(record, on_written);
@@ -99,15 +98,15 @@ impl<'a> Output<'a> {
         self.downlink.send(address, &Notice::Output { items, milestone }.encode(), on_written);
     }
 
-    /// Returns the callback for an append of this round. `step` gets the record's number.
-    async fn track(
-        &mut self,
-        bytes: usize,
-        step: Option<oneshot::Sender<RecordNumber>>,
-    ) -> OnWritten {
+    /// Waits for room, and returns the callback for an append of this round.
+    async fn track(&mut self, bytes: usize, queue_write: Option<QueueWrite>) -> OnWritten {
+        let mut step = None;
+        if let Some(QueueWrite { partition, cost }) = queue_write {
+            step = self.windows[partition as usize].admit(&self.node.queues, cost).await;
+        }
         let memory = self.reserve(bytes).await;
         let (sender, receiver) = oneshot::channel();
-        self.writes.push(receiver);
+        self.writes.push((receiver, queue_write));
         Box::new(move |written| {
             drop(memory);
             // The dispatcher may have stopped.

@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::context::Context;
+use super::held::{HeldReceipts, MAX_HOLD};
 use super::round::Sequel;
 use crate::notice::Notice;
 use crate::record::{Content, Entry, Ticket};
@@ -20,12 +21,10 @@ use crate::split::split;
 const URGENT_INTERVAL: Duration = Duration::from_millis(25);
 /// How long receipts are collected if nobody waits for them.
 const ROUTINE_DELAY: Duration = Duration::from_millis(250);
-/// The longest time for which a slow node delays a receipt.
-const MAX_HOLD: Duration = Duration::from_secs(5);
 const RECEIPT_BYTES: usize = 20;
 
 /// Reports are stored before the checkpoint that covers them, so the next dispatcher repeats any
-/// that may be missing. Only the receipts that wait for a slow node can be lost in a crash.
+/// that may be missing. Only the receipts that are still held can be lost in a crash.
 pub(super) async fn report(
     node: &Context,
     mut stored: mpsc::Receiver<Sequel>,
@@ -68,18 +67,9 @@ struct Reports<'a> {
     node: &'a Context,
     /// The receipts for each node, and when they are due.
     receipts: BTreeMap<Address, (Instant, Vec<(u64, u64)>)>,
-    /// The admission gates limit their number.
-    held: Vec<HeldReceipt>,
+    held: HeldReceipts<'a>,
     routed: HighestSources,
     next_urgent: Instant,
-}
-
-/// The receipt for a heavy publisher, while a node is far from delivering its copies.
-struct HeldReceipt {
-    ticket: Ticket,
-    copies: u64,
-    milestones: Vec<(Address, u64)>,
-    until: Instant,
 }
 
 impl<'a> Reports<'a> {
@@ -87,22 +77,20 @@ impl<'a> Reports<'a> {
         Self {
             node,
             receipts: BTreeMap::new(),
-            held: Vec::new(),
+            held: HeldReceipts::new(node),
             routed: HighestSources::default(),
             next_urgent: Instant::now(),
         }
     }
 
     fn add(&mut self, sequel: &Sequel) {
+        for (write, number) in &sequel.queue_writes {
+            self.held.add_write(*write, *number);
+        }
         for (ticket, fan_out) in &sequel.receipts {
-            let (ticket, copies) = (*ticket, fan_out.copies);
-            if ticket.is_urgent && !fan_out.nodes.is_empty() {
-                let sent = |node: &Address| (*node, self.node.milestones.sent(*node));
-                let milestones = fan_out.nodes.iter().map(sent).collect();
-                let until = Instant::now() + MAX_HOLD;
-                self.held.push(HeldReceipt { ticket, copies, milestones, until });
-            } else {
-                self.add_receipt(ticket, copies);
+            match ticket.is_urgent {
+                true => self.held.add(*ticket, fan_out),
+                false => self.add_receipt(*ticket, fan_out.copies),
             }
         }
         for source in &sequel.routed {
@@ -119,17 +107,6 @@ impl<'a> Reports<'a> {
         }
     }
 
-    fn release_held(&mut self, due_by: Instant) {
-        for held in std::mem::take(&mut self.held) {
-            let is_behind =
-                |&(node, milestone): &_| self.node.milestones.is_behind(node, milestone);
-            match held.until > due_by && held.milestones.iter().any(is_behind) {
-                true => self.held.push(held),
-                false => self.add_receipt(held.ticket, held.copies),
-            }
-        }
-    }
-
     fn next_due(&self) -> Option<Instant> {
         if !self.held.is_empty() || self.routed.iter().next().is_some() {
             return Some(self.next_urgent);
@@ -143,7 +120,9 @@ impl<'a> Reports<'a> {
 
     async fn send(&mut self, due_by: Instant) -> Result<(), StorageError> {
         let control = &self.node.control;
-        self.release_held(due_by);
+        for (ticket, copies) in self.held.release(due_by) {
+            self.add_receipt(ticket, copies);
+        }
         self.next_urgent = Instant::now() + URGENT_INTERVAL;
         for source in std::mem::take(&mut self.routed).iter() {
             // This is not awaited, because a partition without a leader must not hold up the

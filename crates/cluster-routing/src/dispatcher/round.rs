@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sluice_cluster_control::{Address, Checkpoint};
 use sluice_cluster_queues::{Copies, GroupCopy, Recipient, SessionCopy, Source, StoredMessage};
-use sluice_cluster_services::NewRecord;
+use sluice_cluster_services::{NewRecord, RecordNumber};
 use sluice_mqtt::Delivery;
 use sluice_storage::{LogOffset, MessageRef, QueueKey};
 
@@ -49,6 +49,7 @@ pub(super) struct Round {
 #[derive(Default)]
 pub(super) struct Sequel {
     pub(super) forwards: Vec<NewRecord>,
+    pub(super) queue_writes: Vec<(QueueWrite, RecordNumber)>,
     pub(super) receipts: Vec<(Ticket, FanOut)>,
     /// The forwards that the retained log's dispatcher has routed.
     pub(super) routed: Vec<Source>,
@@ -61,6 +62,14 @@ pub(super) struct FanOut {
     pub(super) copies: u64,
     /// The nodes that get copies through their downlinks.
     pub(super) nodes: BTreeSet<Address>,
+    pub(super) queue_partitions: BTreeSet<u32>,
+}
+
+/// A record for a queue log.
+#[derive(Clone, Copy)]
+pub(super) struct QueueWrite {
+    pub(super) partition: u32,
+    pub(super) cost: usize,
 }
 
 /// Measures work in copies. A kibibyte counts as one more.
@@ -119,6 +128,7 @@ impl Round {
             }));
         }
         for (partition, recipients) in queued {
+            fan_out.queue_partitions.insert(partition);
             too_large += self.add_queued(node, subject, partition, recipients, true);
         }
         for (name, recipients) in direct {

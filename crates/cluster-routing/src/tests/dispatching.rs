@@ -171,6 +171,23 @@ impl AppendCallback for HeavyPublisher {
     }
 }
 
+/// IN-8. No queue partition has an owner.
+#[tokio::test(start_paused = true)]
+async fn a_receipt_waits_for_a_queue_owner_that_is_behind() {
+    let (node, _observer) = start(&Servers::new(1)).await;
+    node.subscribe("queued").await;
+    node.dispatch().await;
+    for (bytes, is_held) in [(1, false), (256 << 10, true)] {
+        let publisher = Arc::<HeavyPublisher>::default();
+        let batch = batch("p", 1, 0, &message(&"x".repeat(bytes)));
+        node.router.log().append(batch, Durability::Durable, Arc::clone(&publisher) as _, 0);
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(publisher.0.get().is_none(), is_held);
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(publisher.0.get(), Some(&Some(2)));
+    }
+}
+
 /// INV-4. The observer confirms no milestone.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_behind_delays_only_the_receipts_for_its_own_copies() {

@@ -2,4 +2,5 @@
 //! and queues.
 
 mod dispatching;
+mod format;
 mod support;

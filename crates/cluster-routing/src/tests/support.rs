@@ -65,7 +65,7 @@ fn decode_session(client: &ClientId, value: &[u8]) -> Result<SessionRoute, Stora
         epoch: Epoch::new(epoch),
         node: OBSERVER.into(),
         is_connected: true,
-        has_queue: false,
+        has_queue: client.as_str() == "queued",
         is_application: false,
         due_wills: will.iter().map(|will| batch(client.as_str(), epoch - 1, 0, will)).collect(),
     })
