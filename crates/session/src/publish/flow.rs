@@ -1,9 +1,13 @@
 //! Pauses publishers while routing is too far behind the log (IN-8).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use sluice_mqtt::ClientId;
+use sluice_routing::Router;
 use sluice_storage::PublishLog;
 use sluice_telemetry::{Throttle, metrics};
 use tokio::sync::Notify;
@@ -28,8 +32,9 @@ pub(crate) struct FlowControl {
     lagging: AtomicBool,
     /// In a cluster: a message has waited too long to be routed, so all clients use the gate.
     late: AtomicBool,
-    /// `None` on a single node.
-    gate: Option<Arc<Gate>>,
+    router: Router,
+    /// In a cluster, one for each publish partition, so that a slow one delays only its clients.
+    gates: Mutex<BTreeMap<u32, Arc<Gate>>>,
     may_resume: Notify,
 }
 
@@ -39,7 +44,8 @@ impl FlowControl {
             budget: Arc::new(Budget::new(dependencies.config.inbound_budget_bytes)),
             lagging: AtomicBool::new(false),
             late: AtomicBool::new(false),
-            gate: dependencies.router.local().is_none().then(Gate::new),
+            router: dependencies.router.clone(),
+            gates: Mutex::default(),
             may_resume: Notify::new(),
         })
     }
@@ -50,13 +56,16 @@ impl FlowControl {
         &self.budget
     }
 
-    pub(super) fn gate(&self) -> Option<&Arc<Gate>> {
-        self.gate.as_ref()
+    /// Returns `None` on a single node.
+    pub(super) fn gate_for(&self, client_id: &ClientId) -> Option<Arc<Gate>> {
+        let Router::Cluster(cluster) = &self.router else { return None };
+        let partition = cluster.publish_partition(client_id);
+        Some(Arc::clone(self.gates.lock().entry(partition).or_insert_with(Gate::new)))
     }
 
     /// In a cluster: how long ago a dispatcher last reported a batch of this node as routed.
     pub(crate) fn since_last_report(&self) -> Option<Duration> {
-        self.gate.as_deref().map(Gate::since_last_report)
+        self.gates.lock().values().map(|gate| gate.since_last_report()).min()
     }
 
     pub(super) fn is_late(&self) -> bool {
@@ -109,15 +118,12 @@ impl LogMonitor {
 
     /// Runs until the task is aborted. Also logs changes of the log's health.
     pub(crate) async fn run(self: Arc<Self>) {
-        let has_gate = self.flow.gate.is_some();
+        let has_gate = self.flow.router.local().is_none();
         let interval = if has_gate { CLUSTER_CHECK_INTERVAL } else { LOG_CHECK_INTERVAL };
         let max_age = if has_gate { self.max_age.min(CLUSTER_MAX_AGE) } else { self.max_age };
         let mut last_problem = None;
         loop {
             tokio::time::sleep(interval).await;
-            if let Some(gate) = &self.flow.gate {
-                gate.expire_permits();
-            }
             let (bytes, age_ms) = self.log.lag();
             metrics::LOG_LAG_BYTES.set(bytes as i64);
             metrics::LOG_LAG_MS.set(age_ms as i64);

@@ -1,4 +1,4 @@
-//! Limits the work that the heavy publishers of a cluster node have waiting to be routed
+//! Limits the work that the heavy publishers of a cluster node have waiting in one publish partition
 //! (docs/decisions/034). The *cost* of work is counted in copies.
 
 use std::collections::BTreeMap;
@@ -11,16 +11,10 @@ use tokio::time::Instant;
 
 /// The limit is about as much as was routed in this time, so this is the lag that it causes.
 const TARGET_LAG: Duration = Duration::from_millis(500);
-const MIN_LIMIT: u64 = 4 * BATCH_COST;
-const MAX_LIMIT: u64 = 256 * BATCH_COST;
-/// A batch is full at this cost. None takes more of the limit, so that one message with many
-/// recipients does not keep all others waiting.
-pub(super) const BATCH_COST: u64 = 1024;
+const MIN_LIMIT: u64 = 512;
+const MAX_LIMIT: u64 = 128 << 10;
 /// How far the last messages of connections that are being taken over may exceed the limit.
-const TAKEOVER_RESERVE: u64 = 256 * BATCH_COST;
-/// After this time, a permit no longer counts. Otherwise, the batches for one stalled partition
-/// would close the gate for all others.
-const PERMIT_TTL: Duration = Duration::from_secs(2);
+const TAKEOVER_RESERVE: u64 = 128 << 10;
 
 /// A sum whose terms fade exponentially. At a steady rate, it is the total of one `period`.
 #[derive(Clone, Copy, Debug)]
@@ -54,9 +48,7 @@ impl RecentCost {
 pub(super) struct Gate(Mutex<GateState>);
 
 struct GateState {
-    /// The time of issue and the cost of each permit, by its number.
-    permits: BTreeMap<u64, (Instant, u64)>,
-    /// The cost of all `permits`.
+    /// The cost of all permits.
     unrouted: u64,
     routed: RecentCost,
     last_report: Instant,
@@ -79,7 +71,6 @@ impl GateState {
 /// A part of the limit, which a batch holds until it is routed.
 pub(super) struct Permit {
     gate: Arc<Gate>,
-    number: u64,
     cost: u64,
 }
 
@@ -93,11 +84,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut state = self.gate.0.lock();
-        if state.permits.remove(&self.number).is_some() {
-            state.unrouted -= self.cost;
-        }
-        drop(state);
+        self.gate.0.lock().unrouted -= self.cost;
         self.gate.admit_waiters();
     }
 }
@@ -117,7 +104,6 @@ impl Drop for WaitGuard<'_> {
 impl Gate {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self(Mutex::new(GateState {
-            permits: BTreeMap::new(),
             unrouted: 0,
             routed: RecentCost::new(TARGET_LAG),
             last_report: Instant::now(),
@@ -166,25 +152,9 @@ impl Gate {
         permit.await.expect("the gate removes a waiter only to send its permit")
     }
 
-    /// Applies the [`PERMIT_TTL`]. Call this regularly.
-    pub(super) fn expire_permits(self: &Arc<Self>) {
-        let mut state = self.0.lock();
-        while let Some(oldest) = state.permits.first_entry()
-            && oldest.get().0.elapsed() >= PERMIT_TTL
-        {
-            let (_, cost) = oldest.remove();
-            state.unrouted -= cost;
-        }
-        drop(state);
-        self.admit_waiters();
-    }
-
     fn issue(self: &Arc<Self>, state: &mut GateState, cost: u64) -> Permit {
-        let cost = cost.min(BATCH_COST);
         state.unrouted += cost;
-        state.last_number += 1;
-        state.permits.insert(state.last_number, (Instant::now(), cost));
-        Permit { gate: Arc::clone(self), number: state.last_number, cost }
+        Permit { gate: Arc::clone(self), cost }
     }
 
     fn admit_waiters(self: &Arc<Self>) {

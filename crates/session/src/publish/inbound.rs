@@ -186,7 +186,8 @@ impl Inbound {
             &shared.retained,
             shared.limits.throughput.clone(),
         );
-        let may_have_moved = resumed && shared.flow.gate().is_some();
+        let gate = shared.flow.gate_for(&conn.client_id);
+        let may_have_moved = resumed && gate.is_some();
         Self {
             limiter: PublishLimiter::new(&shared.limits, &conn.client_id, resends),
             may_have_moved,
@@ -204,10 +205,7 @@ impl Inbound {
             pending: window.pending(),
             window,
             has_published: false,
-            admission: shared
-                .flow
-                .gate()
-                .map(|gate| Box::new(Admission::new(gate, &shared.config))),
+            admission: gate.map(|gate| Box::new(Admission::new(&gate, &shared.config))),
             repeated_ids: None,
         }
     }

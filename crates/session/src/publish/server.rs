@@ -16,6 +16,7 @@ use sluice_telemetry::{Direction, DropReason, clock, metrics};
 use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
 use super::flow::FlowControl;
+use super::gate::Gate;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
 
@@ -72,7 +73,7 @@ impl AppendCallback for ReleaseOnFailure {
 pub struct ServerPublisher {
     config: Config,
     flow: Arc<FlowControl>,
-    /// In a cluster, all these messages share one connection's part of the gate.
+    /// In a cluster, all these messages share a gate of their own.
     admission: Option<Mutex<Admission>>,
     log: Arc<dyn PublishLog>,
     tables: Arc<dyn TableStore>,
@@ -86,9 +87,11 @@ impl ServerPublisher {
         Arc::new(Self {
             config: dependencies.config.clone(),
             flow: Arc::clone(flow),
-            admission: flow
-                .gate()
-                .map(|gate| Mutex::new(Admission::new(gate, &dependencies.config))),
+            admission: dependencies
+                .router
+                .local()
+                .is_none()
+                .then(|| Mutex::new(Admission::new(&Gate::new(), &dependencies.config))),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),

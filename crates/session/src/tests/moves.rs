@@ -50,9 +50,9 @@ impl Nodes {
         self.new.connect(5, b'p').await
     }
 
-    async fn expect_only(&mut self, payloads: std::ops::Range<u8>) {
+    async fn expect_only(&mut self, payloads: std::ops::Range<u16>) {
         for byte in payloads {
-            assert_eq!(self.subscriber.expect(PUBLISH_QOS0).await.last(), Some(&byte));
+            assert_eq!(self.subscriber.expect(PUBLISH_QOS0).await.last(), Some(&(byte as u8)));
         }
         sleep(QUIET_PERIOD).await;
         self.subscriber.expect_silence().await;
@@ -66,15 +66,17 @@ async fn a_move_lets_a_waiting_publisher_reach_its_disconnect() {
         let mut nodes = Nodes::start().await;
         let mut client = nodes.old.connect_with(4, WITH_WILL).await;
         nodes.worker.1.block(&[Traffic::LogReads]);
-        for byte in 0..220 {
-            client.send(PUBLISH_QOS0, &[0, 1, b't', byte]).await;
+        for byte in 0..350 {
+            client.send(PUBLISH_QOS0, &[0, 1, b't', byte as u8]).await;
+            // Each message is a batch, so the gate closes after 256 of them.
+            sleep(Duration::from_millis(1)).await;
         }
         client.send(DISCONNECT, &[]).await;
         client.expect_silence().await;
         let node = if is_same_node { &nodes.old } else { &nodes.new };
         let _moved = node.connect_with(4, WITH_WILL).await;
         nodes.worker.1.block(&[]);
-        nodes.expect_only(0..220).await;
+        nodes.expect_only(0..350).await;
     }
 }
 
