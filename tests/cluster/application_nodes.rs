@@ -160,16 +160,16 @@ fn the_overflow_of_a_group_survives_a_crash_and_keeps_its_order() {
     member.subscribe("$share/g/t", 1);
     member.disconnect();
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
-    let payload = |number: usize| format!("{number:60000}");
-    (0..250).for_each(|number| _ = publisher.publish("t", payload(number), 1));
+    let payload = |number: usize| format!("{number}{}", " ".repeat(400_000));
+    (0..40).for_each(|number| _ = publisher.publish("t", payload(number), 1));
     let topics = || application_topics(services.kafka(), &prefix);
     nodes[1].eventually("the group has a topic", |_| topics().len() == 2);
     nodes[0].kill();
     let mut member = Client::connect(&nodes[1], &app());
-    for number in 0..300 {
+    for number in 0..50 {
         assert_eq!(member.recv_and_ack().payload().trim(), number.to_string());
-        if number < 50 {
-            publisher.publish("t", payload(250 + number), 1);
+        if number < 10 {
+            publisher.publish("t", payload(40 + number), 1);
         }
     }
     member.disconnect();

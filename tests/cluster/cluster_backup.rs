@@ -416,3 +416,27 @@ fn a_restore_fails_if_the_log_is_damaged() {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     check(&output, false, "stored data is damaged: cannot decode");
 }
+
+/// STO-14: each client had received two of five messages, without acknowledging them, when it
+/// disconnected. Five more messages followed.
+#[test]
+fn the_backup_of_an_earlier_release_is_restored() {
+    let Some(cluster) = Cluster::new() else { return };
+    let backup = include_bytes!("../data/stored/79f6490a/cluster.backup");
+    check(&cluster.restore(backup, &[]), true, "4 sessions with 40 waiting");
+    let start = cluster.node_settings("a").env("MQTT_CLIENT_SESSION_EXPIRY_TTL", 0);
+    let node = start.env("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", 0).start();
+    publisher(&node).publish("t", "end", 1);
+    for id in ["dev", "app", "dev-member", "app-member"] {
+        let mut client = session(&node, id);
+        for number in 0..2 {
+            let resent = client.recv_and_ack();
+            assert_eq!(
+                (resent.payload(), resent.id, resent.dup),
+                (number.to_string(), number + 1, true),
+                "{id}"
+            );
+        }
+        assert_eq!(take_numbers(&mut client, 2), 10, "{id}");
+    }
+}
