@@ -3,13 +3,13 @@
 //! `tests/data/stored` has recordings of a stopped and of a killed cluster. To record another
 //! release, run this module with the variables that `tests/broker/stored_data.rs` describes.
 //!
-//! CI leaves out the module `slow`, which `tests/run conversion` includes. `tests/run upgrade`
+//! CI leaves out the module `long`, which `tests/run cluster-long` runs. `tests/run upgrade`
 //! converts a cluster that is running.
 
 mod check;
 mod fill;
+mod long;
 mod recording;
-mod slow;
 
 use std::fs;
 use std::io::{Read, Write};
