@@ -18,6 +18,7 @@
 //! | `log` | [`PublishLog`] and [`LogConsumer`] |
 //! | `tables` | [`TableStore`] and its observers |
 //! | `queue` | the durable queues, with one trait for each caller ([`QueueHandles`]) |
+//! | `lease` | [`Leases`], the queues of shared groups in a cluster |
 //! | `bucket` | [`TokenBucket`] |
 //! | `monitoring` | events, node reports and drop statistics, which a store may lose |
 //! | `stores` | [`Stores`], the handles that an engine gives to a node |
@@ -37,17 +38,36 @@ pub mod record;
 mod stores;
 mod tables;
 
-pub use append::*;
+pub use append::{
+    AppendCallback, AppendOutcome, Durability, PendingAppend, WarnOnFailure, pending_append,
+};
 pub use bucket::{LocalBucket, TokenBucket, Window};
 pub use cluster::{ApplicationTopics, TopicOwner};
-pub use codec::*;
-pub use ids::*;
-pub use lease::*;
-pub use log::*;
+pub use codec::{DataFormat, FieldReader, decode_leading_row, decode_row, encode_row, put_varint};
+pub use ids::{
+    AtomicEpoch, AtomicLogOffset, DecisionSubject, Epoch, GroupId, INTEGRATION_PREFIX, Incarnation,
+    LogIncarnation, LogOffset, NodeId, Position, QueueKey, RunId, SourceId, is_integration,
+};
+pub use lease::{
+    GroupLink, GroupNotice, GroupRoster, IdBlock, Lease, LeaseHolder, Leases, MemberId,
+    MemberRequest, Membership, Pace, Policy, Presence,
+};
+pub use log::{
+    AddressedCopy, AddressedKind, AddressedRecord, AppendSource, Committed, CopyOrigin,
+    DecisionKey, Fence, LocalLog, LogBatch, LogConsumer, LogItem, MovedFrom, PublishLog,
+    RetainingLog, SourceQueue,
+};
 pub use monitoring::{DropStats, DropStatsRow, EventLog, NodeReports, StorageUse, StoredEvent};
 pub use operation::{BoxFuture, StorageError};
-pub use peers::*;
-pub use queue::*;
+pub use peers::{PartitionStatus, Peers};
+pub use queue::{
+    Appended, IntegrationProgress, IntegrationQueues, PacketIdRange, Page, QueueAppend,
+    QueueAppender, QueueEntry, QueueHandles, QueueInspector, QueueLifecycle, QueuePointer,
+    QueueReader, QueueState, QueueSummary, QueuedMessage, RetentionLimits, SeqSet, SessionQueues,
+};
 pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
 pub use stores::Stores;
-pub use tables::*;
+pub use tables::{
+    Row, Table, TableObserver, TableStore, retained_message, retained_row,
+    retained_row_with_publisher, retained_rows_for_put, stored_value,
+};

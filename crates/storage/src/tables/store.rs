@@ -57,7 +57,7 @@ pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
     /// Called instead of `apply` for a retained message that may reach the log after a newer one
-    /// from the same client: any message in a cluster, and a Will on embedded storage. Normally
+    /// from the same client: a Will on embedded storage. Normally
     /// applies the row and returns `true`. Returns `false` if a later connection of that client has
     /// published the topic's current retained message; the engine must then not store the row.
     ///
