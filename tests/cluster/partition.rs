@@ -1,13 +1,13 @@
 //! A network partition separates one node from Kafka, from Redis, or from both (CLU-1, TKO,
 //! STO-7). In the end, each session has one owner.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::nodes::payloads;
 use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
 use crate::support::wire::{DUP, QOS_1, RETAIN};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, free_port, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, free_port, wire};
 use crate::tcp_proxy::TcpProxy;
 
 /// Node `a` is connected to Kafka and Redis directly, node `b` through proxies that can block
@@ -71,7 +71,8 @@ fn node_of(broker: &Broker, client: &str) -> String {
 }
 
 /// Other nodes take over the sessions of a node that cannot reach Kafka. That node acknowledges
-/// nothing meanwhile. It stops when it can reach Kafka again, and works normally after a restart.
+/// nothing meanwhile. Within 15 s, it is not ready and has released its clients. It stops when it
+/// can reach Kafka again, and works normally after a restart.
 fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partition)) {
     let Some(mut partition) = Partition::start() else { return };
     let mover = Connect::v5("mover").persistent();
@@ -86,6 +87,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     assert_eq!(payloads(&mut old, 2), ["0", "1"]);
     old.ping();
     block(&partition);
+    let released_by = Instant::now() + Duration::from_secs(15);
     publisher_b.send(&wire::publish(publisher_b.level, QOS_1, "t", 7, &[], "2"));
     partition
         .a
@@ -96,12 +98,18 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     assert_eq!(next_new(&mut new), "3", "the unacknowledged message must not arrive yet");
     new.ping();
     assert_eq!(node_of(&partition.a, "mover"), "a");
-    publisher_b.expect_silence(Duration::from_millis(10));
+    let left = released_by.saturating_duration_since(Instant::now());
+    assert_eq!(old.expect_close_within(left.max(Duration::from_millis(10))).reason(), Some(0x9C));
+    let closed = publisher_b.expect_close();
+    assert!(closed.packets.iter().all(|it| matches!(it, Packet::Disconnect { .. })), "{closed:?}");
+    let statuses = [&partition.a, &partition.b].map(|node| node.get("/actuator/health").0);
+    assert_eq!(statuses, [200, 503]);
+    let mut refused = Client::open(&partition.b, mover.level);
+    refused.send(&mover.bytes());
+    refused.expect_connect_refused(&[0x88]);
     unblock(&partition);
     assert_eq!(partition.b.await_exit().code(), Some(1), "{}", partition.b.log());
-    old.expect_close();
     // The unacknowledged message may have reached Kafka by now. If so, it is delivered.
-    publisher_b.expect_close();
     let mut publisher_b = Client::connect(&partition.a, &publisher);
     assert!(publisher_b.session_present);
     publisher_b.send(&wire::publish(publisher_b.level, QOS_1 | DUP, "t", 7, &[], "2"));
@@ -147,28 +155,6 @@ fn a_node_without_kafka_loses_its_sessions() {
         |partition| partition.kafka.block(),
         |partition| partition.kafka.unblock(),
     );
-}
-
-/// CLU-1: a node that has lost only Kafka is not ready, and releases its clients. They would
-/// otherwise stay connected, and receive nothing.
-#[test]
-fn a_node_without_kafka_releases_its_clients() {
-    let Some(mut partition) = Partition::start() else { return };
-    let connect = Connect::v5("client").persistent();
-    let mut client = Client::connect(&partition.b, &connect);
-    client.subscribe("t", 1);
-    let mut publisher = Client::connect(&partition.a, &Connect::v5("publisher"));
-    partition.kafka.block();
-    publisher.publish("t", "kept", 1);
-    assert_eq!(client.expect_close_within(Duration::from_secs(15)).reason(), Some(0x9C));
-    let statuses = [&partition.a, &partition.b].map(|node| node.get("/actuator/health").0);
-    assert_eq!(statuses, [200, 503]);
-    let mut refused = Client::open(&partition.b, connect.level);
-    refused.send(&connect.bytes());
-    refused.expect_connect_refused(&[0x88]);
-    assert_eq!(payloads(&mut Client::connect(&partition.a, &connect), 1), ["kept"]);
-    partition.kafka.unblock();
-    assert_eq!(partition.b.await_exit().code(), Some(1), "{}", partition.b.log());
 }
 
 /// STO-7: while a node cannot reach Redis, its clients connect, and receive each message once.
