@@ -84,8 +84,7 @@ impl Flood {
 /// Sensors connect and publish during the flood. Each has a new client ID, so that some share a
 /// partition with the flood.
 fn assert_light_clients_are_served(flood: Flood) {
-    /// Far above the usual times, because tests share their machine. Without the gate, the lag
-    /// exceeds this within seconds.
+    /// Far above the usual times, because tests share their machine.
     const MAX_DELAY: Duration = Duration::from_secs(10);
     let Some(nodes) = nodes(2, &["WARN"]) else { return };
     let mut subscriber = Client::connect(&nodes[1], &Connect::v5("display").persistent());
@@ -117,45 +116,12 @@ fn a_fast_publisher_with_many_subscribers_does_not_hold_up_light_clients() {
     assert_light_clients_are_served(FAN_OUT);
 }
 
-/// IN-8
-#[test]
-fn many_publishers_of_small_batches_do_not_hold_up_light_clients() {
-    assert_light_clients_are_served(Flood {
-        publishers: 800,
-        in_flight: 10,
-        subscribers: 6,
-        ..FAN_OUT
-    });
-}
-
-/// IN-8
-#[test]
-fn long_bursts_do_not_hold_up_light_clients() {
-    assert_light_clients_are_served(Flood {
-        publishers: 300,
-        in_flight: 1000,
-        subscribers: 1,
-        ..FAN_OUT
-    });
-}
-
-/// IN-8
-#[test]
-fn many_publishers_of_large_messages_do_not_hold_up_light_clients() {
-    assert_light_clients_are_served(Flood {
-        publishers: 800,
-        in_flight: 2,
-        payload_bytes: 20_000,
-        subscribers: 1,
-    });
-}
-
 /// MQTT-3.14.4-3, INV-7: the client does not wait for its old connection to close. Its messages
 /// make it a heavy publisher, so they wait at the gate, with the DISCONNECT behind them.
 #[test]
 fn a_client_that_disconnects_and_moves_under_overload_loses_nothing_and_has_no_will() {
-    const MOVES: usize = 20;
-    const MESSAGES: usize = 200;
+    const MOVES: usize = 12;
+    const MESSAGES: usize = 400;
     let Some(nodes) = nodes(2, &["WARN"]) else { return };
     let mut observer = Client::connect(&nodes[0], &Connect::v5("observer"));
     observer.subscribe("mover", 0);
@@ -175,4 +141,41 @@ fn a_client_that_disconnects_and_moves_under_overload_loses_nothing_and_has_no_w
         expected.push("last will".into());
         assert_eq!(payloads(&mut observer, expected.len()), expected);
     });
+}
+
+mod long {
+    use super::*;
+
+    /// IN-8
+    #[test]
+    fn many_publishers_of_small_batches_do_not_hold_up_light_clients() {
+        assert_light_clients_are_served(Flood {
+            publishers: 800,
+            in_flight: 10,
+            subscribers: 6,
+            ..FAN_OUT
+        });
+    }
+
+    /// IN-8
+    #[test]
+    fn long_bursts_do_not_hold_up_light_clients() {
+        assert_light_clients_are_served(Flood {
+            publishers: 300,
+            in_flight: 1000,
+            subscribers: 1,
+            ..FAN_OUT
+        });
+    }
+
+    /// IN-8
+    #[test]
+    fn many_publishers_of_large_messages_do_not_hold_up_light_clients() {
+        assert_light_clients_are_served(Flood {
+            publishers: 800,
+            in_flight: 2,
+            payload_bytes: 20_000,
+            subscribers: 1,
+        });
+    }
 }

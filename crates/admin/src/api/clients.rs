@@ -255,7 +255,7 @@ async fn scan(
 ) -> Result<Json<ScanPage<SessionBody>>, ApiError> {
     let size = paging.size()?;
     let search = TextSearch::new(search.text_search.as_deref());
-    let page = blocking(api, move |api| {
+    let page = blocking(Arc::clone(&api), move |api| {
         let clients = api.sessions.views().clients_after(&paging.cursor.unwrap_or_default(), size);
         let next_cursor = clients.last().filter(|_| clients.len() == size).map(ToString::to_string);
         // Integrations have sessions too, but they are not MQTT clients.
@@ -263,9 +263,11 @@ async fn scan(
         let views = clients.filter_map(|client_id| api.sessions.views().view_blocking(client_id));
         let found =
             views.filter(|view| search.matches(&searched_texts(view)) && filters.matches(view));
-        ScanPage { data: found.map(SessionBody::from).collect(), next_cursor }
+        (found.collect::<Vec<_>>(), next_cursor)
     });
-    Ok(Json(page.await?))
+    let (mut views, next_cursor) = page.await?;
+    api.sessions.views().add_application_lags(&mut views).await;
+    Ok(Json(ScanPage { data: views.into_iter().map(SessionBody::from).collect(), next_cursor }))
 }
 
 fn searched_texts(view: &SessionView) -> [&str; 4] {
@@ -291,7 +293,7 @@ async fn session_page(
     // Summaries omit the number of subscriptions and the lag, which are slow to look up. Look them
     // up only for the sessions on the page. Sorting by `subscriptionsCount` needs all the counts.
     let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
-    blocking(api, move |api| {
+    let page = blocking(Arc::clone(&api), move |api| {
         api.sessions.views().each_summary(&mut |mut view| {
             if pager.matches_search(&searched_texts(&view)) && matches(&view) {
                 if needs_count {
@@ -304,10 +306,14 @@ async fn session_page(
             if let Some(complete) = api.sessions.views().view_blocking(&view.client_id) {
                 (view.subscriptions, view.lag) = (complete.subscriptions, complete.lag);
             }
-            SessionBody::from(view)
+            view
         })
-    })
-    .await
+    });
+    let mut views = Vec::new();
+    let page = page.await?.map(|view| views.push(view));
+    api.sessions.views().add_application_lags(&mut views).await;
+    let mut bodies = views.into_iter().map(SessionBody::from);
+    Ok(page.filter_map(|()| bodies.next()))
 }
 
 /// Returns the number of sessions.
