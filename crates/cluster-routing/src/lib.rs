@@ -27,7 +27,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `split`, `sources` | lists that fit into a record; the detection of repeats |
-//! | `record`, `notice` | the records of the logs, and of the downlink |
+//! | `codec`, `record`, `notice` | the records of the logs, and of the downlink |
 //! | `resume` | where a reader continues after a saved position |
 //! | `milestones` | how far other nodes have processed this node's output |
 //! | `tables` | versioned sessions and subscriptions, and matching |
@@ -51,6 +51,7 @@
 //! | overdue receipts | stops waiting for records that Kafka has lost |
 //! | live messages | reads all publish partitions while an administrator watches |
 
+mod codec;
 mod dispatcher;
 mod live_feed;
 mod milestones;

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_queues::{SessionCopy, Source, StoredMessage};
-use sluice_storage::{LogOffset, StorageError, decode_row, encode_row};
+use sluice_storage::{LogOffset, StorageError};
 use sluice_telemetry::{Direction, DropReason, metrics, record_dropped};
+
+use crate::codec;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Notice {
@@ -76,10 +78,10 @@ impl Dropped {
 
 impl Notice {
     pub(crate) fn encode(&self) -> Bytes {
-        encode_row(self)
+        codec::encode(self)
     }
 
     pub(crate) fn decode(body: &[u8]) -> Result<Self, StorageError> {
-        decode_row(body, "downlink")
+        codec::decode(body, "downlink")
     }
 }

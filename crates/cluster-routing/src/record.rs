@@ -1,6 +1,4 @@
 //! The records of the publish log and of the retained log.
-//!
-//! Postcard stores a variant as its index and a field by its place, so add variants at the end.
 
 use std::sync::Arc;
 
@@ -10,7 +8,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sluice_cluster_control::Address;
 use sluice_cluster_queues::{Recipient, Source};
 use sluice_cluster_services::NewRecord;
-use sluice_storage::{Batch, LogOffset, MessageView, StorageError, decode_row, encode_row};
+use sluice_storage::{Batch, LogOffset, MessageView, StorageError};
+
+use crate::codec;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Entry {
@@ -82,11 +82,11 @@ impl Entry {
     }
 
     pub(crate) fn encode(&self) -> NewRecord {
-        NewRecord::new(encode_row(self))
+        NewRecord::new(codec::encode(self))
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
-        decode_row(value, "publish log")
+        codec::decode(value, "publish log")
     }
 }
 

@@ -7,10 +7,9 @@ use serde::{Deserialize, Serialize};
 use sluice_cluster_queues::Source;
 use sluice_cluster_services::Layout;
 use sluice_mqtt::{ClientId, PacketId, QoS};
-use sluice_storage::{
-    Batch, Incarnation, MessageKind, Publisher, StorageError, decode_row, encode_row,
-};
+use sluice_storage::{Batch, Incarnation, MessageKind, Publisher, StorageError};
 
+use crate::codec;
 use crate::sources::HighestSources;
 use crate::tables::Snapshot;
 
@@ -40,11 +39,15 @@ struct Detour {
 impl DispatcherState {
     /// Empty bytes are the state of a new log.
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
-        if bytes.is_empty() { Ok(Self::default()) } else { decode_row(bytes, "dispatcher state") }
+        if bytes.is_empty() {
+            Ok(Self::default())
+        } else {
+            codec::decode(bytes, "dispatcher state")
+        }
     }
 
     pub fn encode(&self) -> Bytes {
-        encode_row(self)
+        codec::encode(self)
     }
 
     /// Records a QoS 2 PUBLISH. Returns `false` if it is a duplicate.

@@ -8,10 +8,11 @@ use sluice_cluster_control::{Control, RetainedRows};
 use sluice_cluster_services::{Bounds, LogId, Read, SavedRow};
 use sluice_storage::{
     LogOffset, MessageKind, MessageRef, Position, Row, StorageError, Table, TableObserver,
-    decode_row, encode_row, retained_row,
+    retained_row,
 };
 
 use super::log::RetainedLog;
+use crate::codec;
 use crate::publish::Checks;
 use crate::record::{Content, Entry, Messages};
 use crate::resume::resume;
@@ -46,7 +47,7 @@ impl RetainedReader {
         let RetainedRows { position, rows, state } = control.retained().take_saved();
         let state: ReaderState = match state.is_empty() {
             true => ReaderState::default(),
-            false => decode_row(&state, "retained state")?,
+            false => codec::decode(&state, "retained state")?,
         };
         for saved in rows {
             log.table().apply(Position { partition: 0, offset: saved.position }, &saved.row);
@@ -63,7 +64,7 @@ impl RetainedReader {
                 self.apply(Entry::decode(&record.value)?);
                 self.position = record.position;
             }
-            let (rows, state) = (std::mem::take(&mut self.changes), encode_row(&self.state));
+            let (rows, state) = (std::mem::take(&mut self.changes), codec::encode(&self.state));
             self.control.retained().add(RetainedRows { position: self.position, rows, state });
             self.log.set_applied(self.position, self.state.control);
             tokio::task::yield_now().await;
