@@ -37,7 +37,9 @@ impl Order {
 #[test]
 fn live_messages_follow_the_backlog() {
     const TOPICS: usize = 20;
-    const PER_TOPIC: usize = 60;
+    // In a cluster, each message and each reconnect takes several round trips to Kafka.
+    let (per_topic, patience_ms) = if crate::services().is_empty() { (60, 50) } else { (15, 500) };
+    let patience = Duration::from_millis(patience_ms);
     for qos in [1, 2] {
         let broker = Broker::start();
         let connect = Connect::v5("sub").persistent().with(prop::receive_maximum(30));
@@ -48,15 +50,15 @@ fn live_messages_follow_the_backlog() {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut publisher = Client::connect(&broker, &Connect::v311("pub"));
-                for number in 0..PER_TOPIC {
+                for number in 0..per_topic {
                     for topic in 0..TOPICS {
                         publisher.publish(format!("ord/{topic}"), number.to_string(), qos);
                     }
                 }
             });
-            while !order.is_complete(TOPICS, PER_TOPIC) {
+            while !order.is_complete(TOPICS, per_topic) {
                 for _ in 0..random.below(60) {
-                    let Some(publish) = sub.recv_and_ack_within(Duration::from_millis(50)) else {
+                    let Some(publish) = sub.recv_and_ack_within(patience) else {
                         break;
                     };
                     order.check(&publish);
