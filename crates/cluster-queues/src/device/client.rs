@@ -26,6 +26,8 @@ use crate::settings::Settings;
 
 /// Keeps a request well below the smallest limit for a record.
 const SEQS_PER_REQUEST: usize = 8192;
+/// Shares its record with `Open`, which saves a resumed session one round trip.
+const FIRST_READ: Change = Change::Read { after: 0, max_messages: 64, max_bytes: 16 << 10 };
 
 /// The connections of this node. The calls are hints, and can repeat.
 pub trait QueueSink: Send + Sync {
@@ -214,9 +216,13 @@ impl QueueLifecycle for DeviceQueues {
         // Pushes can arrive before the caller sees the answer.
         self.open.lock().open(&target.client_id, opener);
         let answer = self.ask::<Opened>(&target, Change::Open);
+        let first_page = self.ask::<Listing>(&target, FIRST_READ);
         Box::pin(async move {
             let (opened, _) = answer.await?;
             self.window(&target, |window, _| window.opened(&opened));
+            if opened.status.depth > 0 {
+                self.open.lock().set_first_page(&target.client_id, opener, Box::pin(first_page));
+            }
             Ok(opened.into_state(incarnation))
         })
     }
@@ -238,8 +244,13 @@ impl QueueReader for DeviceQueues {
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Page, StorageError>> {
         let target = self.target(queue, incarnation);
-        self.open.lock().mark_read(&target.client_id);
+        let first_page = self.open.lock().mark_read(&target.client_id);
         Box::pin(async move {
+            if let Some(first_page) = first_page {
+                let (Listing { status, seqs, entries }, payloads) = first_page.await?;
+                let messages = join(entries, payloads);
+                self.window(&target, |window, room| window.listed(status, seqs, &messages, room));
+            }
             let known = self.window(&target, |window, room| {
                 let page = window.read(after, max_messages, max_bytes);
                 page.ok_or_else(|| (window.next_read_ahead(), room))

@@ -1,17 +1,23 @@
 //! The queues that connections of this node have open.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use ahash::AHashMap;
 use sluice_mqtt::ClientId;
-use sluice_storage::{Epoch, Incarnation, LogOffset, Presence};
+use sluice_storage::{
+    BoxFuture, Epoch, Incarnation, LogOffset, MessageRef, Presence, StorageError,
+};
 
+use super::protocol::Listing;
 use super::window::Window;
 use crate::sessions::Sessions;
 
 /// A window may use this much even if slow clients have used up the node's budget.
 const MIN_WINDOW_BYTES: usize = 4 << 10;
 const MAX_WINDOW_BYTES: usize = 8 << 20;
+
+/// The answer to the read that accompanies `Open`.
+pub(super) type FirstPage = BoxFuture<'static, Result<(Listing, Vec<MessageRef>), StorageError>>;
 
 /// Identifies the connection that has opened a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,14 +29,14 @@ pub(super) struct Opener {
 pub(super) struct OpenQueues {
     queues: AHashMap<ClientId, (Opener, Window)>,
     /// Queues that were never read. If their connection ends now, it may not close them.
-    unread: BTreeSet<ClientId>,
+    unread: BTreeMap<ClientId, Option<FirstPage>>,
     bytes: usize,
     max_bytes: usize,
 }
 
 impl OpenQueues {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self { queues: AHashMap::new(), unread: BTreeSet::new(), bytes: 0, max_bytes }
+        Self { queues: AHashMap::new(), unread: BTreeMap::new(), bytes: 0, max_bytes }
     }
 
     pub(super) fn opener(&self, client_id: &ClientId) -> Option<Opener> {
@@ -55,11 +61,19 @@ impl OpenQueues {
             None => {}
         }
         self.queues.insert(client_id.clone(), (opener, Window::default()));
-        self.unread.insert(client_id.clone());
+        self.unread.insert(client_id.clone(), None);
     }
 
-    pub(super) fn mark_read(&mut self, client_id: &ClientId) {
-        self.unread.remove(client_id);
+    pub(super) fn set_first_page(&mut self, client_id: &ClientId, opener: Opener, page: FirstPage) {
+        if self.opener(client_id) == Some(opener)
+            && let Some(slot) = self.unread.get_mut(client_id)
+        {
+            *slot = Some(page);
+        }
+    }
+
+    pub(super) fn mark_read(&mut self, client_id: &ClientId) -> Option<FirstPage> {
+        self.unread.remove(client_id)?
     }
 
     pub(super) fn close(&mut self, client_id: &ClientId, opener: Opener) {
@@ -72,7 +86,8 @@ impl OpenQueues {
     }
 
     pub(super) fn close_if_unread(&mut self, client_id: &ClientId, opener: Opener) -> bool {
-        let is_unread = self.unread.contains(client_id) && self.opener(client_id) == Some(opener);
+        let is_unread =
+            self.unread.contains_key(client_id) && self.opener(client_id) == Some(opener);
         if is_unread {
             self.close(client_id, opener);
         }
@@ -96,7 +111,7 @@ impl OpenQueues {
     }
 
     pub(super) fn unread(&self) -> Vec<(ClientId, Opener)> {
-        self.unread.iter().filter_map(|id| Some((id.clone(), self.opener(id)?))).collect()
+        self.unread.keys().filter_map(|id| Some((id.clone(), self.opener(id)?))).collect()
     }
 }
 

@@ -24,6 +24,8 @@ pub(super) struct Window {
     read_ahead: usize,
     /// How many sequence numbers the connection has acknowledged.
     acks: u64,
+    /// The connection may have changed the entries up to this one since the owner listed them.
+    passed: u64,
 }
 
 impl Window {
@@ -86,6 +88,7 @@ impl Window {
         if self.update(status) {
             self.restart_at(seqs.start);
             self.extend(messages, seqs.end, room);
+            self.discard_up_to(self.passed);
         }
     }
 
@@ -117,6 +120,7 @@ impl Window {
 
     /// The connection has sent this entry, so it will not read it or an earlier one again.
     pub(super) fn discard_up_to(&mut self, seq: u64) {
+        self.passed = self.passed.max(seq);
         while let Some(message) = self.messages.pop_front_if(|message| message.seq <= seq) {
             self.bytes -= memory(&message);
         }

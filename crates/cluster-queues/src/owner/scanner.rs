@@ -42,6 +42,7 @@ pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
             if search(owner, id, from).await.is_ok() && !owner.core.borrow().store.is_wanted(id) {
                 continue;
             }
+            owner.core.borrow().store.forget_landmarks();
         }
         let started = Instant::now();
         let is_cleaning = cleaning_at <= started;
@@ -91,6 +92,8 @@ async fn scan(owner: &Owner, is_cleaning: bool) -> Result<(), StorageError> {
     let mut unseen = owner.core.borrow().store.missing().clone();
     let mut garbage = BTreeSet::new();
     let mut scan = PayloadScan::open(owner.logs(), owner.payload_log()).await?;
+    let start = owner.core.borrow().store.refill_start().filter(|_| !is_cleaning);
+    scan.skip_to(start.unwrap_or_default());
     while let (number, Some(records)) = (scan.next_number(), scan.next().await?) {
         if let Some((id, _)) = records.iter().find(|(_, value)| !value.is_empty()) {
             owner.core.borrow().store.add_landmark(*id, number);
@@ -119,6 +122,13 @@ async fn scan(owner: &Owner, is_cleaning: bool) -> Result<(), StorageError> {
         garbage.into_iter().for_each(|id| core.store.free(id));
         unseen.intersection(core.store.missing()).copied().collect()
     });
+    if start.is_some() {
+        // Only a scan of the whole log proves a loss.
+        if !lost.is_empty() {
+            owner.core.borrow().store.forget_landmarks();
+        }
+        return Ok(());
+    }
     for ids in lost.chunks(BATCH_KEYS) {
         owner.decide(&Upkeep::Lost(ids.iter().copied().collect()));
         owner.barrier().await;

@@ -260,6 +260,17 @@ impl Store {
         Some((id, *self.landmarks.range(..=id).next_back()?.1))
     }
 
+    /// Where to look for the oldest payload that is wanted or missing.
+    pub(super) fn refill_start(&self) -> Option<RecordNumber> {
+        let oldest = self.wanted.keys().next().into_iter().chain(self.missing.first()).min()?;
+        self.landmarks.range(..=oldest).next_back().map(|(_, number)| *number)
+    }
+
+    /// Makes the next scan read the whole log.
+    pub(super) fn forget_landmarks(&mut self) {
+        self.landmarks.clear();
+    }
+
     pub(super) fn is_wanted(&self, id: PayloadId) -> bool {
         self.wanted.contains_key(&id)
     }

@@ -27,9 +27,25 @@ async fn a_burst_needs_no_read_and_no_saved_payload() {
         node.ack("c", seq);
     }
     pass(5).await;
-    assert_eq!((cluster.logged("Read"), cluster.logged("Ack")), (0, 50));
+    assert_eq!(
+        (cluster.logged("Read"), cluster.logged("Ack")),
+        (1, 50),
+        "one read accompanies Open"
+    );
     assert_eq!(cluster.logged("Requests"), 3, "one opens, one acknowledges, and one counts");
     assert_eq!(cluster.servers.records(PAYLOAD_LOG), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_backlog_arrives_in_one_round_trip() {
+    let mut cluster = Cluster::new(1);
+    let node = cluster.owner(&["c"]).await;
+    cluster.publish(&node, &["c"], "m").await;
+    pass(5).await;
+    node.open("c").await;
+    let end = cluster.servers.end(QUEUE_LOG);
+    assert_eq!(node.page("c", 0, 9).await.messages.len(), 1);
+    assert_eq!(cluster.servers.end(QUEUE_LOG), end);
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,7 +123,10 @@ async fn an_earlier_connection_can_only_acknowledge() {
     let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: 9 };
     session.reserve_ids(&queue, FIRST, range, Arc::clone(&outcomes) as _, 1);
     assert_eq!(outcomes.outcome(1).await, AppendOutcome::NotStored);
-    assert!(matches!(session.read(&queue, FIRST, 0, 9, 999).await, Err(StorageError::Fenced)));
+    assert!(matches!(
+        session.open_with_epoch(&queue, FIRST, EPOCH).await,
+        Err(StorageError::Fenced)
+    ));
     old.ack("c", 1);
     assert_eq!(old.depth("c").await, Some(0));
 }

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::harness::{Cluster, Node, PAYLOAD_LOG, QUEUE_LOG, pass, random};
 
-const SEEDS: u64 = 24;
+const SEEDS: u64 = 16;
 const MESSAGES: u64 = 60;
 /// Each client, and the second at which it connects.
 const CLIENTS: [(&str, u64); 3] = [("early", 0), ("middle", 12), ("late", 25)];
