@@ -98,8 +98,7 @@ fn queues_of_offline_clients_are_limited() {
 /// MEM-6: sessions that end with messages in flight and in their queue leave nothing behind.
 #[test]
 fn ended_sessions_release_their_memory() {
-    // With Redis, a node keeps its latest writes in memory for this time.
-    let broker = Start::new().env("REDIS_REPLICA_LAG_MS", 100).start();
+    let broker = Broker::start();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     let round = |publisher: &mut Client, n: usize| {
         let connect = Connect::v5("slow").with(prop::receive_maximum(30));

@@ -40,6 +40,8 @@ fn every_metric_on_the_path_of_a_message_changes() {
         publisher.publish("t", "payload", qos);
         live.recv_and_ack();
     }
+    let queued = "deviceProcessor_total{consumerId=\"0\",statsName=\"successfulMsgs\"}";
+    broker.await_metric(queued, 2.0);
     publisher.retain("kept", "value");
     live.subscribe("kept", 0);
     live.recv_and_ack();
@@ -65,7 +67,6 @@ fn every_metric_on_the_path_of_a_message_changes() {
         "subscriptionLookup_seconds_count",
         "retainedMsgLookup_seconds_count",
         "deviceProcessor_pack_processing_time_seconds_count{consumerId=\"0\"}",
-        "deviceProcessor_total{consumerId=\"0\",statsName=\"successfulMsgs\"}",
     ];
     for series in changed {
         assert!(value_of(series) > 0.0, "{series} did not change:\n{page}");
