@@ -1,10 +1,12 @@
 //! The contracts of `Logs` and `TableTopics` on a real Kafka that loses its newest records.
 
+use std::time::{Duration, Instant};
+
 use sluice_cluster_services::{LogId, Read, ReadFrom, Topic};
 use sluice_storage::{StorageError, Table};
 use sluice_storage_cluster::Kafka;
 
-use crate::kafka_logs::{START, TIMEOUT, append, next, read_through, settings, text};
+use crate::kafka_logs::{START, append, next, read_through, settings, text};
 use crate::power_cut::{Synced, own_services};
 use crate::topics::row;
 
@@ -13,6 +15,19 @@ const LOGS: [(LogId, &str); 3] =
     [(LogId::CONTROL, "x"), (Topic::Publish.partition(0), "xy"), (LogId::RETAINED, "xyz")];
 const INTACT: LogId = Topic::Queue.partition(0);
 
+/// Kafka can take minutes to start on a loaded machine.
+async fn when_available<T>(
+    call: impl AsyncFn() -> Result<T, StorageError>,
+) -> Result<T, StorageError> {
+    let deadline = Instant::now() + Duration::from_secs(300);
+    loop {
+        match call().await {
+            Err(StorageError::Unavailable(_)) if Instant::now() < deadline => {}
+            outcome => return outcome,
+        }
+    }
+}
+
 #[tokio::test]
 async fn readers_and_loads_report_a_lost_tail() {
     let Some(services) = own_services() else { return };
@@ -20,7 +35,8 @@ async fn readers_and_loads_report_a_lost_tail() {
     let clusters = [(); 2].map(|()| Kafka::open(settings(&services)).unwrap());
     let save = async |position| {
         for kafka in &clusters {
-            let (mut writer, _) = kafka.tables().take_over().await.unwrap();
+            let (mut writer, _) =
+                when_available(async || kafka.tables().take_over().await).await.unwrap();
             writer.save(vec![row(Table::Sessions, 1, position)], "state".into()).await.unwrap();
         }
     };
@@ -45,8 +61,7 @@ async fn readers_and_loads_report_a_lost_tail() {
         is_log || is(0, "tbmq.client.session") || is(1, "tbmq.sys.state")
     });
 
-    let is_back = async { while logs.bounds(INTACT).await.is_err() {} };
-    tokio::time::timeout(TIMEOUT, is_back).await.unwrap();
+    when_available(async || logs.bounds(INTACT).await).await.unwrap();
     let restarted = Kafka::open((**clusters[0].settings()).clone()).unwrap();
     let logs = restarted.logs();
     let (mut intact, _) = running.pop().unwrap();
@@ -64,7 +79,7 @@ async fn readers_and_loads_report_a_lost_tail() {
         }
         assert_eq!(text(&read_through(&mut *after(1), last).await), later);
     }
-    let unaware = restarted.tables().take_over().await.map(drop);
+    let unaware = when_available(async || restarted.tables().take_over().await).await.map(drop);
     assert!(matches!(unaware, Err(StorageError::Damaged(_))), "{unaware:?}");
     for is_torn in [true, false] {
         for kafka in &clusters {

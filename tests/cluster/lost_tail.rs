@@ -17,19 +17,6 @@ enum Fate {
     Running,
 }
 
-/// Each case is a cluster of its own. The text begins the names of the partitions that lose data.
-const CASES: [(&str, Fate); 9] = [
-    ("tbmq.", Fate::Killed),
-    ("tbmq.", Fate::Running),
-    ("tbmq.msg.all", Fate::Stopped),
-    ("tbmq.msg.all-", Fate::Stopped),
-    ("tbmq.msg.all.publish", Fate::Stopped),
-    ("tbmq.msg.all.queue", Fate::Stopped),
-    ("tbmq.msg.all.checkpoint", Fate::Stopped),
-    ("tbmq.client.session", Fate::Stopped),
-    ("tbmq.sys.state", Fate::Stopped),
-];
-
 /// The logs still contain all that these topics can lose.
 const REDUNDANT: [&str; 3] = ["tbmq.msg.all.checkpoint", "tbmq.client.session", "tbmq.sys.state"];
 
@@ -55,8 +42,30 @@ fn publish(node: &Broker, text: &str, count: u16) {
 /// INV-2.
 #[test]
 fn a_cluster_reports_a_lost_tail_and_loses_no_later_message() {
+    cut_power(&[("tbmq.", Fate::Killed), ("tbmq.msg.all-", Fate::Stopped)]);
+}
+
+mod long {
+    use super::{Fate, cut_power};
+
+    #[test]
+    fn any_topic_can_lose_its_tail() {
+        cut_power(&[
+            ("tbmq.msg.all.queue", Fate::Stopped),
+            ("tbmq.msg.all.checkpoint", Fate::Stopped),
+            ("tbmq.client.session", Fate::Stopped),
+            ("tbmq.sys.state", Fate::Stopped),
+            ("tbmq.msg.all.publish", Fate::Stopped),
+            ("tbmq.msg.all", Fate::Stopped),
+            ("tbmq.", Fate::Running),
+        ]);
+    }
+}
+
+/// Each case is a cluster of its own. Its text begins the names of the partitions that lose data.
+fn cut_power(cases: &[(&str, Fate)]) {
     let Some(services) = own_services() else { return };
-    let mut nodes: Vec<Broker> = (0..CASES.len()).map(|case| start(&services, case)).collect();
+    let mut nodes: Vec<Broker> = (0..cases.len()).map(|case| start(&services, case)).collect();
     for node in &mut nodes {
         let mut device = subscriber(node);
         device.subscribe("t", 1);
@@ -65,22 +74,24 @@ fn a_cluster_reports_a_lost_tail_and_loses_no_later_message() {
         node.stop();
     }
     let synced = Synced::now(&services);
-    for (node, (_, fate)) in nodes.iter_mut().zip(CASES) {
+    for node in &mut nodes {
         node.start_again();
         publish(node, "unsynced", 100);
-        if fate == Fate::Stopped {
-            node.stop();
+    }
+    // Every two seconds, a node notes in the control log and in Redis how far it has read.
+    std::thread::sleep(Duration::from_secs(5));
+    for (node, (_, fate)) in nodes.iter_mut().zip(cases) {
+        match fate {
+            Fate::Killed => node.kill(),
+            Fate::Stopped => node.stop(),
+            Fate::Running => {}
         }
     }
-    // If all topics lose their tails, only Redis can tell. Nodes note their position there.
-    std::thread::sleep(Duration::from_secs(3));
-    let killed = nodes.iter_mut().zip(CASES).filter(|(_, (_, fate))| *fate == Fate::Killed);
-    killed.for_each(|(node, _)| node.kill());
     synced.cut_power(&services, |partition| {
-        (0..).zip(CASES).any(|(case, (lost, _))| partition.starts_with(&format!("{case}.{lost}")))
+        (0..).zip(cases).any(|(case, (lost, _))| partition.starts_with(&format!("{case}.{lost}")))
     });
 
-    for (mut node, case) in nodes.into_iter().zip(CASES) {
+    for (mut node, case) in nodes.into_iter().zip(cases) {
         eprintln!("{case:?}");
         if case.1 == Fate::Running {
             assert_eq!(node.await_exit().code(), Some(1));

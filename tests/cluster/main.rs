@@ -29,6 +29,7 @@ mod fast_login;
 mod faults;
 mod file_level_backup;
 mod health;
+mod import;
 mod integration_queues;
 mod integrations;
 mod kafka_admin;
@@ -82,6 +83,8 @@ mod flow_control_settings;
 mod memory;
 #[path = "../broker/metrics.rs"]
 mod metrics;
+#[path = "../broker/mosquitto.rs"]
+mod mosquitto;
 #[allow(dead_code, reason = "the black-box tests use the rest of it")]
 #[path = "../broker/operator.rs"]
 mod operator;

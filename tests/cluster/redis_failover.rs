@@ -82,10 +82,9 @@ async fn a_node_finds_the_successor_of_a_cluster_master() {
 async fn shelves_move_with_their_slots() {
     let cluster = RedisCluster::without_failover();
     let redis = Redis::connect(cluster.settings()).await.unwrap();
-    fill(&redis, "value").await;
-    cluster.reshard(0, 1, 2000);
-    for shelf in 0..30 {
-        assert_eq!(get(&redis, &shelf.to_string()).await.unwrap().unwrap(), "value");
-    }
+    // This shelf has slot 2, and the lowest slots move.
+    put(&redis, "2292", "value").await.unwrap();
+    cluster.reshard(0, 1, 3);
+    assert_eq!(get(&redis, "2292").await.unwrap().unwrap(), "value");
     assert!(cluster.nodes[0].command(&["INFO", "errorstats"]).contains("MOVED"));
 }

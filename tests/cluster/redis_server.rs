@@ -139,6 +139,7 @@ impl RedisServer {
         let log: PathBuf = self.folder.path().join("redis.log");
         let mut command = server_program();
         command.args(["--port", &self.port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
+        command.args(["--repl-diskless-sync-delay", "0"]);
         command.arg("--dir").arg(self.folder.path()).arg("--logfile").arg(&log);
         command.args(&self.options).stdin(Stdio::null()).stdout(Stdio::null());
         let child = command.spawn().expect("redis-server is installed (Debian: redis-server)");

@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::DefaultClientContext;
 use serde_json::Value;
-use sluice_cluster_services::Topic;
 use sluice_storage_cluster::{RedisAddress, RedisKind};
 
 /// Running services, and their settings.
@@ -147,28 +147,33 @@ impl Services {
     }
 }
 
-/// Deletes a cluster's partitioned logs from the shared Kafka when the calling test ends. That Kafka
-/// could not hold the partitions of all tests.
+/// Deletes a cluster's topics from the shared Kafka when the calling test ends, because every
+/// partition makes that Kafka slower.
 pub(crate) fn delete_topics_after_test(prefix: &str) {
-    thread_local!(static TOPICS: RefCell<UsedTopics> = RefCell::default());
+    thread_local!(static PREFIXES: RefCell<UsedPrefixes> = RefCell::default());
     // A test's own thread has its name. Other threads can end before the cluster does.
     if std::thread::current().name().is_some_and(|name| name.contains("::")) {
-        let logs = Topic::ALL.into_iter().filter(|topic| *topic != Topic::Control);
-        let names = logs.map(|topic| format!("{prefix}tbmq.msg.all.{}", topic.name()));
-        TOPICS.with_borrow_mut(|topics| topics.0.extend(names));
+        PREFIXES.with_borrow_mut(|prefixes| prefixes.0.insert(prefix.to_owned()));
     }
 }
 
 #[derive(Default)]
-struct UsedTopics(BTreeSet<String>);
+struct UsedPrefixes(BTreeSet<String>);
 
-impl Drop for UsedTopics {
+impl Drop for UsedPrefixes {
     fn drop(&mut self) {
         static ADMIN: OnceLock<AdminClient<DefaultClientContext>> = OnceLock::new();
         let Some(services) = services() else { return };
         let connect = || ClientConfig::new().set("bootstrap.servers", services.kafka()).create();
-        let names: Vec<&str> = self.0.iter().map(String::as_str).collect();
-        // The call sends the request. Nothing needs its answer.
-        drop(ADMIN.get_or_init(|| connect().unwrap()).delete_topics(&names, &AdminOptions::new()));
+        let admin = ADMIN.get_or_init(|| connect().unwrap());
+        let Ok(metadata) = admin.inner().fetch_metadata(None, Duration::from_secs(10)) else {
+            return;
+        };
+        let is_used = |name: &&str| self.0.iter().any(|prefix| name.contains(prefix));
+        let names: Vec<_> = metadata.topics().iter().map(|it| it.name()).filter(is_used).collect();
+        if !names.is_empty() {
+            // The call sends the request. Nothing needs its answer.
+            drop(admin.delete_topics(&names, &AdminOptions::new()));
+        }
     }
 }

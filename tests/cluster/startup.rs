@@ -137,7 +137,7 @@ fn a_damaged_log_record_stops_a_node_and_aborts_its_startup() {
     append_damaged_copy(services.kafka(), &format!("{prefix}tbmq.msg.all"), "original");
     let status = node.await_exit();
     assert_eq!(status.code(), Some(1), "{}", node.log());
-    expect_rejection(start(), &["cannot decode", "control log"]);
+    expect_rejection(start(), &["cannot decode the record at offset"]);
 }
 
 /// CLU-1: the node does not wait for a Kafka that has rejected its password.

@@ -113,7 +113,7 @@ async fn open_logs(
         redis,
         applications,
         node: &config.service.id,
-        limits: cluster_settings(config, new_run(), kafka.layout()).queues.limits,
+        queues: cluster_settings(config, new_run(), kafka.layout()).queues,
         report: &|text| waiting_for.report(text),
     };
     waiting_for.when_available("Kafka or Redis", || conversion.run()).await
@@ -263,7 +263,7 @@ impl Engine for ClusterStorage {
             let saved = applications.stop(timeout).await;
             // Leave even after a failure, so that the other nodes need not wait for missed heartbeats.
             on_step("writing to Kafka and leaving the cluster");
-            let left = cluster.stop(timeout).await;
+            let left = cluster.stop(timeout.max(kafka.settings().config.command_timeout)).await;
             tokio::task::spawn_blocking(move || drop((kafka, redis))).await?;
             let peers = cluster.control().peers();
             if peers.is_fenced() {
