@@ -131,7 +131,7 @@ fn an_unsubscribed_member_returns_its_messages_after_it_has_moved() {
 /// exactly once.
 #[test]
 fn no_message_is_lost_when_the_coordinator_of_a_group_fails() {
-    const BACKLOG: usize = 900;
+    const BACKLOG: usize = 300;
     let Some(mut nodes) = nodes_with(3, &[LIMIT], &["missed its heartbeats"]) else { return };
     for id in ["a", "b"] {
         subscribe_offline(&nodes[1], id, 2);

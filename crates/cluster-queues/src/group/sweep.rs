@@ -131,7 +131,7 @@ impl Sweep {
             // The new connection tells the group itself.
             Presence::Connected(_) => None,
             Presence::Offline => {
-                // A former member stays only for its QoS 2 leases. A restored one may have others.
+                // A former member stays only for its QoS 2 leases.
                 let is_stale = known.membership != membership
                     || (membership.is_none()
                         && (!known.has_leases()

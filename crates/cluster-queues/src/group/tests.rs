@@ -15,7 +15,7 @@ use sluice_storage::{
 };
 use sluice_telemetry::clock;
 
-use super::protocol::{GroupOp, GroupReply, Notice, Op};
+use super::protocol::{Correction, GroupOp, GroupReply, Notice, Op};
 use super::{Groups, Sweep};
 use crate::codec;
 use crate::drops::Drops;
@@ -294,6 +294,24 @@ fn a_read_is_answered_even_if_the_member_is_forgotten() {
     let mut fixture = Fixture::default();
     fixture.request("a", MemberRequest::Read { from: 0, max_bytes: 1 });
     assert_eq!(fixture.pushed.get(&id("a")), Some(&Vec::new()));
+}
+
+/// SHR-5, MQTT-4.4.0-1.
+#[tokio::test(start_paused = true)]
+async fn a_former_member_keeps_its_sent_leases_during_a_takeover() {
+    let mut fixture = Fixture::default();
+    fixture.connect("a", 10);
+    fixture.publish(QoS::AtLeastOnce, 10);
+    fixture.connect("b", 10);
+    fixture.request("a", Join { serial: 2, membership: None });
+    fixture.close("a", 3);
+    fixture.tables.0.insert(id("a"), Presence::Connected(Epoch::at(fixture.position)));
+    fixture.sweep_for(2).await;
+    assert_eq!(fixture.drain("b").len(), 7);
+    let (member, epoch) = (id("a"), fixture.epochs[&id("a")]);
+    let correction = Correction::Subscription { member, epoch, membership: None };
+    fixture.apply(&GroupOp(Op::Correction { group: GROUP.into(), correction }));
+    assert_eq!(fixture.drain("b").len(), 3);
 }
 
 /// ACL-1.

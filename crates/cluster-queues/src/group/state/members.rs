@@ -80,12 +80,17 @@ impl Group {
                 if epoch == Epoch::NONE {
                     self.enroll(member, *context.next_number);
                 }
-                self.correct_member(
-                    member,
-                    epoch,
-                    |member| member.membership = membership,
-                    context,
-                );
+                // A former member keeps its sent leases until the sweep finds it offline. The end
+                // of its connection is not enough, because a new one may be taking over.
+                let mut leases = Vec::new();
+                let change = |member: &mut Member| {
+                    member.membership = membership;
+                    if membership.is_none() {
+                        leases = member.take_leases(|_, leased| leased.exchange.may_repeat());
+                    }
+                };
+                self.correct_member(member, epoch, change, context);
+                self.recall(leases, context);
             }
             Correction::SessionEnded { ref member } => {
                 let Some(&slot) = self.slots.get(member) else { return };
@@ -169,14 +174,9 @@ impl Group {
         }
         self.picker.deactivate(slot);
         member.assigned.move_to(&mut self.waiting, |_| true);
-        if member.membership.is_none() {
-            let is_offline = !member.is_connected();
-            let leases = member.take_leases(|_, leased| is_offline && leased.exchange.may_repeat());
-            if !member.has_leases() {
-                self.slots.remove(&member.id);
-                self.members.remove(&slot);
-            }
-            self.recall(leases, context);
+        if member.membership.is_none() && !member.has_leases() {
+            self.slots.remove(&member.id);
+            self.members.remove(&slot);
         }
     }
 
