@@ -409,6 +409,10 @@ pub(super) fn restore_packet_ids(
         queues.mark_received(key, incarnation, &pubrecs, callback, 0);
         pending.appends.push(append);
     }
+    if !in_flight.is_empty() {
+        // These messages count as sent, so they are resent with DUP.
+        queues.close(key, incarnation, first_seq);
+    }
 }
 
 /// Returns a publisher whose incarnation and epoch are lower than those of any real session.

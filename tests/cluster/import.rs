@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use crate::mosquitto::Mosquitto;
 use crate::programs::skipped;
 use crate::services::services;
-use crate::support::wire::QOS_2;
+use crate::support::wire::{DUP, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 
 /// The imported session replaces an existing one, and unfinished exchanges continue.
@@ -29,8 +29,8 @@ fn sessions_and_retained_messages_are_imported_from_mosquitto() {
     let sent = client.expect_publish().id;
     client.disconnect();
     publisher.retain("t", "retained");
-    let unreleased = wire::publish(Level::V5, QOS_2, "t", 999, &[], "once");
-    publisher.send(&unreleased);
+    let unreleased = |flags| wire::publish(Level::V5, flags, "t", 999, &[], "once");
+    publisher.send(&unreleased(QOS_2));
     publisher.wait_for_ack(AckKind::Pubrec, 999);
     publisher.disconnect();
     mosquitto.stop();
@@ -49,7 +49,7 @@ fn sessions_and_retained_messages_are_imported_from_mosquitto() {
 
     node.start_again();
     let mut publisher = Client::connect(&node, &sender);
-    publisher.send(&unreleased);
+    publisher.send(&unreleased(QOS_2 | DUP));
     publisher.wait_for_ack(AckKind::Pubrec, 999);
     publisher.publish("old", "after", 1);
     publisher.publish("t", "end", 1);
