@@ -211,7 +211,7 @@ impl Devices {
     }
 }
 
-/// Creates the queue of a session, in place of an earlier session's. `None` if there is a later one.
+/// Creates the queue of a session, in place of an earlier one. `None` if there is a later one.
 fn begin<'a>(
     queues: &'a mut BTreeMap<Box<str>, Box<Queue>>,
     name: &str,

@@ -95,8 +95,8 @@ impl Links {
         }
     }
 
-    /// Starts an announcement to each node that has lost notices and can take new ones. It makes the
-    /// node repeat its questions, so it is `postponed` for nodes whose answers would be lost again.
+    /// Starts an announcement to each node that has lost notices and can take new ones. The node
+    /// then repeats its questions, so this is `postponed` while the answers would be lost again.
     pub(super) fn announce(&mut self, postponed: impl Fn(Address) -> bool) -> BTreeSet<Address> {
         let mut nodes = BTreeSet::new();
         for (node, link) in &mut self.links {

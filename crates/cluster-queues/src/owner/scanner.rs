@@ -51,7 +51,8 @@ pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
             Ok(()) => {}
             Err(error) => {
                 if FAILURE_LOG.ready().is_some() {
-                    tracing::warn!(log = %owner.payload_log(), %error, "cannot read queued messages");
+                    let log = owner.payload_log();
+                    tracing::warn!(%log, %error, "cannot read queued messages");
                 }
             }
         }

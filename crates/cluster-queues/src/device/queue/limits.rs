@@ -45,8 +45,8 @@ impl Queue {
         self.drop_over_limit(name, seqs, fx);
     }
 
-    /// Like [`Self::trim`], for a shortage of memory. A client that never acknowledges must not fill
-    /// the cache, so the limit in bytes also applies to sent entries.
+    /// Like [`Self::trim`], for a shortage of memory. A client that never acknowledges must not
+    /// fill the cache, so the limit in bytes also applies to sent entries.
     pub(in crate::device) fn give_way(&mut self, name: &str, limit: Size, fx: &mut Effects<'_>) {
         let (mut bytes, mut seqs) = (self.entries.size().bytes, Vec::new());
         for entry in self.entries.starting_at(0) {
