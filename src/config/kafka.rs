@@ -36,7 +36,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
         publish_partitions: partitions(r, "queue.kafka.publish-partitions"),
         queue_partitions: partitions(r, "queue.kafka.queue-partitions"),
         topics: Topics {
-            log: topic(r, "msg-all", &prefix, ".checkpoint".len()),
+            log: topic(r, "msg-all", &prefix, 0),
             retained: table_topic(r, "retained-msg", &prefix),
             sessions: table_topic(r, "client-session", &prefix),
             subscriptions: table_topic(r, "client-subscriptions", &prefix),

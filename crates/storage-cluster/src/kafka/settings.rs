@@ -10,6 +10,8 @@ use crate::{KafkaConfig, TopicConfig};
 
 /// The maximum size of a record in the state topic.
 const STATE_BYTES: usize = 16 << 20;
+/// A longer name of the control log leaves no room for a suffix, so a hash replaces its end.
+const MAX_STEM_BYTES: usize = 249 - ".checkpoint".len();
 /// The replication factor of a new topic, unless it is configured or there are fewer brokers.
 const DEFAULT_REPLICAS: usize = 3;
 /// The highest `message.max.bytes` that librdkafka allows.
@@ -128,7 +130,14 @@ impl KafkaSettings {
     /// The name of a log's topic in Kafka.
     pub fn log_topic(&self, topic: Topic) -> String {
         let control = self.topic_name(&self.config.topics.log);
-        if topic == Topic::Control { control } else { format!("{control}.{}", topic.name()) }
+        if topic == Topic::Control {
+            return control;
+        }
+        if control.len() <= MAX_STEM_BYTES {
+            return format!("{control}.{}", topic.name());
+        }
+        let (length, hash) = (MAX_STEM_BYTES - 8, crc32c::crc32c(control.as_bytes()));
+        format!("{control:.length$}{hash:08x}.{}", topic.name())
     }
 
     pub(super) fn table_topic(&self, table: Table) -> &TopicConfig {
@@ -445,6 +454,16 @@ mod tests {
             assert_eq!(producer.get("sasl.username"), Some("u"), "{options}");
             assert_eq!(producer.get("sasl.password"), Some(password), "{options}");
         }
+    }
+
+    #[test]
+    fn the_logs_have_valid_names_even_if_the_control_log_has_the_longest() {
+        let [a, b] = ["a", "b"].map(|end| {
+            let mut settings = settings(&[]);
+            settings.config.topics.log.name = "n".repeat(248) + end;
+            settings.log_topic(Topic::Checkpoint)
+        });
+        assert!(a != b && a.len() == 249, "{a}");
     }
 
     /// IN-6.

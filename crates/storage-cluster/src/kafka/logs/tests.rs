@@ -28,14 +28,16 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(brokers: i32, append_timeout: Duration) -> Self {
-        let mock = MockCluster::new(brokers).unwrap();
+    /// The leader of [`LOG`] is set before any client connects, because the mock crashes on a
+    /// request for a partition without a leader.
+    fn new(leader: Option<i32>, append_timeout: Duration) -> Self {
+        let mock = MockCluster::new(leader.unwrap_or(1)).unwrap();
         let config = KafkaConfig { servers: mock.bootstrap_servers(), ..KafkaConfig::default() };
         let settings = KafkaSettings { append_timeout, ..KafkaSettings::new(config) };
         for topic in Topic::ALL {
             mock.create_topic(&settings.log_topic(topic), 2, 1).unwrap();
         }
-        mock.partition_leader(TOPIC, 0, Some(brokers)).unwrap();
+        mock.partition_leader(TOPIC, 0, leader).unwrap();
         Self { logs: KafkaLogs::start(Arc::new(settings), Arc::default()).unwrap(), mock }
     }
 
@@ -61,7 +63,7 @@ fn append(writer: &dyn LogWriter, text: &str) -> impl Future<Output = Written> +
 /// STO-7.
 #[tokio::test]
 async fn appends_during_an_outage_are_stored_afterwards() {
-    let kafka = Fixture::new(1, TIMEOUT);
+    let kafka = Fixture::new(Some(1), TIMEOUT);
     let writer = kafka.logs.writer(LOG);
     append(&*writer, "a").await.unwrap();
     kafka.mock.broker_down(1).unwrap();
@@ -78,7 +80,7 @@ async fn appends_during_an_outage_are_stored_afterwards() {
 
 #[tokio::test]
 async fn a_broken_connection_causes_no_duplicates() {
-    let kafka = Fixture::new(1, TIMEOUT);
+    let kafka = Fixture::new(Some(1), TIMEOUT);
     kafka.mock.request_errors(RDKafkaApiKey::Produce, &[Code::RD_KAFKA_RESP_ERR__TRANSPORT; 2]);
     let last = append(&*kafka.logs.writer(LOG), "abcd").await;
     assert_eq!(kafka.read(LOG, last).await.unwrap(), "abcd");
@@ -87,7 +89,7 @@ async fn a_broken_connection_causes_no_duplicates() {
 /// docs/decisions/020.
 #[tokio::test]
 async fn a_failed_producer_is_replaced() {
-    let kafka = Fixture::new(1, TIMEOUT);
+    let kafka = Fixture::new(Some(1), TIMEOUT);
     let (failing, idle) = (kafka.logs.writer(LOG), kafka.logs.writer(LOG));
     append(&*failing, "a").await.unwrap();
     kafka.mock.request_errors(RDKafkaApiKey::Produce, &[Code::RD_KAFKA_RESP_ERR_INVALID_RECORD]);
@@ -99,8 +101,7 @@ async fn a_failed_producer_is_replaced() {
 
 #[tokio::test]
 async fn a_log_without_a_leader_holds_up_no_other() {
-    let kafka = Fixture::new(1, TIMEOUT);
-    kafka.mock.partition_leader(TOPIC, 0, None).unwrap();
+    let kafka = Fixture::new(None, TIMEOUT);
     let _waiting = kafka.logs.reader(LOG, ReadFrom::Number(RecordNumber::FIRST));
     let stalled = append(&*kafka.logs.writer(LOG), "ab");
     let other = Topic::Publish.partition(1);
@@ -112,7 +113,7 @@ async fn a_log_without_a_leader_holds_up_no_other() {
 
 #[tokio::test]
 async fn appends_fail_after_their_time_limit() {
-    let kafka = Fixture::new(1, Duration::from_millis(100));
+    let kafka = Fixture::new(Some(1), Duration::from_millis(100));
     kafka.mock.broker_down(1).unwrap();
     let writer = kafka.logs.writer(LOG);
     assert!(timeout(TIMEOUT, append(&*writer, "ab")).await.unwrap().is_err());
@@ -123,7 +124,7 @@ async fn appends_fail_after_their_time_limit() {
 async fn a_request_of_many_records_waits_for_kafka_without_a_busy_loop() {
     // `assert_no_busy_loop` needs a broker ID that no other test uses.
     const LEADER: i32 = 7;
-    let kafka = Fixture::new(LEADER, TIMEOUT);
+    let kafka = Fixture::new(Some(LEADER), TIMEOUT);
     let writer = kafka.logs.writer(LOG);
     append(&*writer, "a").await.unwrap();
     kafka.mock.broker_round_trip_time(LEADER, ROUND_TRIP).unwrap();
@@ -137,7 +138,7 @@ async fn a_reader_stops_at_a_damaged_batch() {
     for (version, reason) in
         [(None, "wrong checksum"), (Some(0), "wrong checksum"), (Some(3), "unsupported format")]
     {
-        let kafka = Fixture::new(1, TIMEOUT);
+        let kafka = Fixture::new(Some(1), TIMEOUT);
         append(&*kafka.logs.writer(LOG), "ab").await.unwrap();
         let broker = kafka.mock.bootstrap_servers();
         match version {
