@@ -60,6 +60,13 @@ impl InboundState {
         *self.appending_epoch.lock() = epoch;
     }
 
+    /// Takes the permission to append from the connection with this epoch, if it has it.
+    pub(crate) fn stop_appending(&self, epoch: Epoch) {
+        if let Some(mut appending) = self.lock_for_append(epoch) {
+            *appending = Epoch::NONE;
+        }
+    }
+
     /// Returns a guard to hold during an append, so that no other connection can take over
     /// meanwhile. Returns `None` if the connection with this epoch may not append. Lock order: take
     /// this lock before any other.

@@ -37,6 +37,8 @@ pub(crate) struct AckWindow {
     budget: Arc<Budget>,
     retained: Arc<RetainedTable>,
     quota: Option<Arc<Quota>>,
+    /// An append that is in doubt can be stored behind later ones, as in a cluster.
+    log_can_reorder: bool,
     inner: Mutex<Inner>,
     /// Notified when the oldest append has completed.
     progress: Notify,
@@ -120,6 +122,7 @@ impl AckWindow {
         budget: &Arc<Budget>,
         retained: &Arc<RetainedTable>,
         quota: Option<Arc<Quota>>,
+        log_can_reorder: bool,
     ) -> Arc<Self> {
         // QoS 2 exchanges that earlier connections have left open still count.
         let exchanges = conn.inbound_state.exchanges().len();
@@ -128,6 +131,7 @@ impl AckWindow {
             budget: Arc::clone(budget),
             retained: Arc::clone(retained),
             quota,
+            log_can_reorder,
             inner: Mutex::new(Inner { exchanges, ..Inner::default() }),
             progress: Notify::new(),
         })
@@ -280,6 +284,12 @@ impl AppendCallback for AckWindow {
     }
 
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
+        if self.log_can_reorder && outcome == AppendOutcome::InDoubt {
+            // No later message of this connection may overtake the batch, even at QoS 0. The log
+            // never reports this outcome inside an append, so this thread does not hold the lock.
+            self.conn.end(EndReason::StorageFailed);
+            self.conn.inbound_state.stop_appending(self.conn.epoch);
+        }
         let mut inner = self.inner.lock();
         let Some(first) = inner.pending.front().map(|pending| pending.append_id) else { return };
         let Some(pending) = inner.get_mut(append_id) else { return };

@@ -180,13 +180,14 @@ impl Inbound {
         // The incarnation of a session is the epoch of its first connection.
         let resumed = incarnation.first_epoch() != epoch;
         let resends = if resumed { shared.config.receive_maximum } else { 0 };
+        let gate = shared.flow.gate_for(&conn.client_id);
         let window = AckWindow::new(
             conn,
             shared.flow.budget(),
             &shared.retained,
             shared.limits.throughput.clone(),
+            gate.is_some(),
         );
-        let gate = shared.flow.gate_for(&conn.client_id);
         let may_have_moved = resumed && gate.is_some();
         Self {
             limiter: PublishLimiter::new(&shared.limits, &conn.client_id, resends),
@@ -589,7 +590,7 @@ impl Inbound {
         let conn = Arc::clone(&self.conn);
         let Some(_owner) = conn.inbound_state.lock_for_append(conn.epoch) else {
             self.shared.flow.budget().release(bytes);
-            return Err(EndReason::TakenOver);
+            return Err(conn.end_reason().unwrap_or(EndReason::TakenOver));
         };
         let Some(mut current) = self.current.take() else { return Ok(()) };
         match current.batch.take() {

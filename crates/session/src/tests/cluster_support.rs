@@ -83,6 +83,11 @@ impl ClusterNode {
         self.connection.set_faults(LinkFaults { blocked, ..LinkFaults::default() });
     }
 
+    pub(crate) fn lose_responses(&self) {
+        self.connection
+            .set_faults(LinkFaults { in_doubt_per_mille: 1000, ..LinkFaults::default() });
+    }
+
     pub(crate) fn reject_messages(&self) {
         self.connection.set_faults(LinkFaults { rejects_messages: true, ..LinkFaults::default() });
     }

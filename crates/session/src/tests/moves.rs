@@ -131,6 +131,16 @@ async fn a_bridge_waits_while_its_messages_are_not_routed() {
     assert!(timeout(SECOND, publisher.wait_for_routing()).await.is_ok());
 }
 
+/// ORD-1: the message could still be stored, behind the connection's next one.
+#[tokio::test(start_paused = true)]
+async fn a_qos_0_message_that_is_in_doubt_ends_its_connection() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.old.connect(5, b'p').await;
+    nodes.old_storage.lose_responses();
+    client.send(PUBLISH_QOS0, &[0, 1, b't', 0]).await;
+    assert_eq!(client.expect(DISCONNECT).await[0], ReasonCode::UnspecifiedError as u8);
+}
+
 /// WIL-1
 #[tokio::test(start_paused = true)]
 async fn a_take_over_without_a_disconnect_publishes_the_will_first() {
