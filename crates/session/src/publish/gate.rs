@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// The limit is about as much as was routed in this time, so this is the lag that it causes.
-const TARGET_LAG: Duration = Duration::from_millis(500);
+const TARGET_LAG: Duration = Duration::from_secs(1);
 const MIN_LIMIT: u64 = 512;
 const MAX_LIMIT: u64 = 128 << 10;
 /// How far the last messages of connections that are being taken over may exceed the limit.
