@@ -9,6 +9,7 @@ use sluice_storage::{LogOffset, StorageError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
+use super::completion::MAX_ROUNDS;
 use super::context::Context;
 use super::held::{HeldReceipts, MAX_HOLD};
 use super::round::Sequel;
@@ -31,22 +32,29 @@ pub(super) async fn report(
     checkpoints: mpsc::Sender<Checkpoint>,
 ) -> Result<(), StorageError> {
     let mut reports = Reports::new(node);
+    let mut sequels = Vec::new();
     loop {
         let due = reports.next_due();
-        let sequel = tokio::select! {
+        // A report takes a round trip, so it must cover all rounds that were stored meanwhile.
+        tokio::select! {
             biased;
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                reports.send( Instant::now()).await?;
-                continue;
-            }
-            sequel = stored.recv() => sequel,
-        };
-        let Some(sequel) = sequel else { return reports.finish().await };
-        reports.add(&sequel);
-        if let Some(checkpoint) = sequel.checkpoint {
-            reports.send(Instant::now() + ROUTINE_DELAY).await?;
+            count = stored.recv_many(&mut sequels, MAX_ROUNDS) => if count == 0 {
+                return reports.finish().await;
+            },
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+        }
+        let mut checkpoint = None;
+        for sequel in sequels.drain(..) {
+            reports.add(&sequel);
+            checkpoint = sequel.checkpoint.or(checkpoint);
+        }
+        let now = Instant::now();
+        if let Some(checkpoint) = checkpoint {
+            reports.send(now + ROUTINE_DELAY).await?;
             // If two are still being saved, routing goes on, and a later one takes its place.
             checkpoints.try_send(checkpoint).ok();
+        } else if reports.next_due().is_some_and(|due| due <= now) {
+            reports.send(now).await?;
         }
     }
 }

@@ -171,6 +171,26 @@ impl AppendCallback for HeavyPublisher {
     }
 }
 
+/// IN-8: the admission gate would take late receipts for an overload.
+#[tokio::test(start_paused = true)]
+async fn receipts_keep_up_although_kafka_is_slow() {
+    let (node, _observer) = start(&Servers::new(1)).await;
+    node.dispatch().await;
+    node.connection
+        .set_faults(LinkFaults { delay: Duration::from_millis(100), ..LinkFaults::default() });
+    let log = node.router.log();
+    for _ in 0..800 {
+        log.append(
+            batch("p", 1, 0, &message("")),
+            Durability::Durable,
+            Arc::<HeavyPublisher>::default(),
+            0,
+        );
+        sleep(Duration::from_millis(20)).await;
+        assert!(log.lag().1 < 1500, "{:?}", log.lag());
+    }
+}
+
 /// IN-8. No queue partition has an owner.
 #[tokio::test(start_paused = true)]
 async fn a_receipt_waits_for_a_queue_owner_that_is_behind() {
