@@ -227,6 +227,21 @@ pub(crate) async fn run_redis(sim: Arc<Simulation>, servers: Servers, mut rng: R
     }
 }
 
+/// Counts each move of a partition as activity. A node gets partitions back some time after its
+/// last fault, and the timers of their workers then start again.
+pub(crate) async fn watch_moves(sim: Arc<Simulation>) {
+    let mut known = Vec::new();
+    while sim.phase() < Phase::End {
+        sleep(Duration::from_secs(1)).await;
+        let Some(cluster) = sim.hosts.iter().find_map(Host::cluster) else { continue };
+        let logs = sim.scenario.shape.layout.worked_logs();
+        let workers = logs.map(|log| cluster.control().worker_of(log)).collect();
+        if std::mem::replace(&mut known, workers) != known {
+            sim.record_activity();
+        }
+    }
+}
+
 /// Does what a healthy Kafka may do at any time: it elects leaders, and compacts the payloads.
 pub(crate) async fn run_kafka(sim: Arc<Simulation>, servers: Servers, mut rng: Rng) {
     let layout = sim.scenario.shape.layout;

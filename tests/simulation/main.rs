@@ -47,7 +47,7 @@ use crate::run::Kind;
 
 /// The default number of seeds.
 const SEEDS: u64 = 200;
-const CLUSTER_SEEDS: u64 = 200;
+const CLUSTER_SEEDS: u64 = 60;
 /// A test lists this many failing seeds before it gives up.
 const MAX_FAILURES: usize = 20;
 

@@ -271,6 +271,7 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
         task::spawn("redis", redis);
         let kafka = cluster_faults::run_kafka(Arc::clone(sim), servers.clone(), host_rng.fork());
         task::spawn("kafka", kafka);
+        task::spawn("moves", cluster_faults::watch_moves(Arc::clone(sim)));
         for number in 0..scenario.nodes {
             let run =
                 cluster_faults::run_node(Arc::clone(sim), number, servers.clone(), host_rng.fork());
