@@ -118,8 +118,8 @@ impl Producer {
         })?;
         let mut pace = Pace::new(self.linger);
         while let Some(round) = self.next_round(&client) {
+            pace.charge(round.iter().map(|(_, request)| request.bytes));
             for (log, request) in round {
-                pace.charge(request.bytes);
                 self.send(&client, log, request);
             }
             client.flush(FLUSH_TIMEOUT);
