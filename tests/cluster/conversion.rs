@@ -127,6 +127,7 @@ fn abort_at_each_step(release: &str) {
         abort_at(node(&site, "a"), point);
     }
     assert_eq!(old_keys(&site, "mlpi"), [""; 0]);
+    assert_eq!(site.key_names("{sluice}nodes"), [""; 0], "the old nodes are still listed");
     check(&[node(&site, "a").start()]);
 }
 

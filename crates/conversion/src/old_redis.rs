@@ -143,6 +143,12 @@ impl<'a> OldRedis<'a> {
         stream::iter(queues.map(Ok)).try_for_each_concurrent(CONCURRENT_QUEUES, delete).await
     }
 
+    /// The console would otherwise show the old nodes as failed.
+    pub(crate) async fn delete_node_reports(self) -> Result<(), StorageError> {
+        let key = format!("{}{{sluice}}nodes", self.redis.settings().prefix);
+        self.redis.query(slot(b"sluice"), redis::pipe().del(key).ignore()).await
+    }
+
     fn keys(self, queue: &QueueKey) -> Keys<'a> {
         let keys = QueueKeys::new(queue);
         let names = keys.names(&self.redis.settings().prefix);

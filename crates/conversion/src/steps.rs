@@ -154,6 +154,7 @@ impl Conversion<'_> {
             self.switch(&history, seal, attempt, &mut *tables).await?;
         }
         self.old_redis().delete_all(history.possible_queues()).await?;
+        self.old_redis().delete_node_reports().await?;
         old_kafka::mark_converted(self.kafka).await?;
         fail_point::hit("conversion.done");
         let (queues, elapsed) = (history.queues().count(), started.elapsed());
