@@ -21,6 +21,7 @@ use crate::shared::{NODES, PAIRS, Shared};
 /// How long the recovery from a fault may take. The limit is generous enough for a busy machine.
 /// The actual time is usually much shorter, and appears in the table of results.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_WARM_UP: Duration = Duration::from_secs(40);
 /// How long latency is measured before the fault and after the recovery.
 const STEADY_PERIOD: Duration = Duration::from_secs(3);
 /// A latency below this limit counts as normal, however low it was before the fault.
@@ -76,7 +77,22 @@ impl TestBed {
             cluster,
         };
         assert!(test_bed.await_clients(), "clients cannot connect to a new cluster");
+        test_bed.warm_up();
         test_bed
+    }
+
+    /// Kafka's JVM takes a whole core until it has compiled its busiest code.
+    fn warm_up(&self) {
+        let deadline = Instant::now() + MAX_WARM_UP;
+        self.shared.set_rate(MIN_RATE / 3);
+        let mut steady_seconds = 0;
+        while steady_seconds < 4 && Instant::now() < deadline {
+            let latency = self.measure(Duration::from_secs(1));
+            let is_steady = latency.rate > 0 && latency.p99 <= 2 * NORMAL_LATENCY;
+            steady_seconds = if is_steady { steady_seconds + 1 } else { 0 };
+        }
+        self.shared.set_rate(0);
+        self.drain();
     }
 
     fn await_clients(&self) -> bool {
@@ -86,9 +102,6 @@ impl TestBed {
     /// Returns 70 % of the highest rate at which the latency does not rise, but at least
     /// `MIN_RATE`.
     pub(crate) fn find_rate(&self) -> u32 {
-        // Kafka's JVM needs a few seconds of load to warm up.
-        self.shared.set_rate(MIN_RATE);
-        std::thread::sleep(Duration::from_secs(4));
         let (mut highest, mut limit) = (0, NORMAL_LATENCY);
         for rate in RATES {
             self.shared.begin();
