@@ -76,13 +76,6 @@ fn add_command(commands: &mut Commands, client_id: ClientId, new: (Epoch, Sessio
     }
 }
 
-/// When this node finds that a session belongs to it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Starting,
-    Running,
-}
-
 /// Keeps the registry in line with the directory.
 pub(crate) struct Ownership {
     directory: Arc<Directory>,
@@ -125,7 +118,7 @@ impl Ownership {
         let members = self.directory.peers().members();
         let mut postponed = Postponed::default();
         for client_id in self.directory.clients() {
-            self.reconcile_now(&client_id, Phase::Starting, &mut postponed);
+            self.reconcile_now(&client_id, &mut postponed);
         }
         self.run(members, postponed)
     }
@@ -190,10 +183,10 @@ impl Ownership {
     async fn reconcile(&self, client_id: &ClientId, postponed: &mut Postponed) {
         // Let other tasks run during a pass over all sessions.
         tokio::task::coop::consume_budget().await;
-        self.reconcile_now(client_id, Phase::Running, postponed);
+        self.reconcile_now(client_id, postponed);
     }
 
-    fn reconcile_now(&self, client_id: &ClientId, phase: Phase, postponed: &mut Postponed) {
+    fn reconcile_now(&self, client_id: &ClientId, postponed: &mut Postponed) {
         let Some(mut locked) = self.registry.try_lock(client_id) else {
             postponed.clients.insert(client_id.clone());
             return;
@@ -216,27 +209,20 @@ impl Ownership {
             Some(_) => self.lifecycle.row_stored(client_id, &mut locked, row),
             // This cannot race with a local claim: a claim in progress holds the session's lock,
             // and a failed claim leaves the session in the registry.
-            None if owned => self.take_over(client_id, row, phase, &mut locked),
+            None if owned => self.take_over(client_id, row, &mut locked),
             None => {}
         }
     }
 
     /// Takes over a session from a node that has left the cluster, failed or restarted. If the
     /// client was still connected to that node, marks it as offline.
-    fn take_over(
-        &self,
-        client_id: &ClientId,
-        mut row: SessionRow,
-        phase: Phase,
-        locked: &mut Locked<'_>,
-    ) {
+    fn take_over(&self, client_id: &ClientId, mut row: SessionRow, locked: &mut Locked<'_>) {
         let was_connected = row.offline_since_ms.is_none();
         if was_connected {
             self.events.record_lost_connection(client_id, &row, clock::wall_ms());
-            // If the previous owner or the whole cluster has been restarted, the client may
-            // reconnect soon. An offline time in the future delays its Will by the grace period.
-            let has_restarted =
-                phase == Phase::Starting || self.directory.peers().members().is_alive(&row.node);
+            // If the previous owner has been restarted, its clients may reconnect soon. An offline
+            // time in the future delays their Wills by the grace period.
+            let has_restarted = self.directory.peers().members().is_alive(&row.node);
             let grace_ms = if has_restarted { WILL_GRACE_MS } else { 0 };
             row.offline_since_ms = Some(clock::wall_ms() + grace_ms);
             row = row.with_grace_period(has_restarted);
@@ -368,7 +354,7 @@ mod tests {
         let ownership = node.components().ownership.as_ref().expect("a cluster node");
         assert!(ownership.directory.peers().members().is_alive("restarted"));
         let mut locked = ownership.registry.lock(&client_id).await;
-        ownership.take_over(&client_id, row_with_pending_removal(), Phase::Running, &mut locked);
+        ownership.take_over(&client_id, row_with_pending_removal(), &mut locked);
         assert_ends_before_the_grace_period(&mut locked);
     }
 
