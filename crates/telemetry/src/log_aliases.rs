@@ -11,12 +11,11 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice::admin::backup", "sluice_admin::api::backup"),
     ("sluice::broker::drop_stats", "sluice_server::monitoring::drop_stats"),
     ("sluice_routing::addressed_append", "sluice_routing::addressed::append"),
-    ("sluice_routing::cluster", "sluice_routing::output::failover::takeover"),
-    ("sluice_routing::deliver", "sluice_routing::output::failover::lost_queues"),
+    ("sluice_routing::cluster", "sluice_cluster_routing"),
     ("sluice_routing::deliver", "sluice_routing::output::local"),
     ("sluice_routing::deliver", "sluice_routing::output::store"),
     ("sluice_routing::group_redelivery", "sluice_routing::moves::redelivery"),
-    ("sluice_routing::queue_writer", "sluice_routing::output::queue_writer"),
+    ("sluice_routing::queue_writer", "sluice_cluster_queues"),
     ("sluice_routing::retained_table", "sluice_routing::retained"),
     ("sluice_routing::shared_subscriptions", "sluice_routing::subscriptions::shares"),
     ("sluice_server::history", "sluice_events::history"),
@@ -37,7 +36,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_server::session::claim", "sluice_session::limits"),
     ("sluice_server::session::disconnect", "sluice_session::state::events"),
     ("sluice_server::session::drain", "sluice_session::drain"),
-    ("sluice_server::session::groups", "sluice_session::lifecycle::groups"),
+    ("sluice_server::session::groups", "sluice_session::lifecycle::group_returns"),
     ("sluice_server::session::handshake", "sluice_session::connection::handshake"),
     ("sluice_server::session::inbound", "sluice_session::publish::inbound"),
     ("sluice_server::session::inbound::ack_window", "sluice_session::publish::ack_window"),
@@ -50,6 +49,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_server::session::wills", "sluice_session::lifecycle::wills"),
     ("sluice_server::system_topics", "sluice_events::system_topics"),
     ("sluice_storage::pending_append", "sluice_storage::append::pending"),
+    ("sluice_storage_cluster::kafka", "sluice_cluster_control"),
+    ("sluice_storage_cluster::redis", "sluice_cluster_queues"),
 ];
 
 /// Returns the directives to append to a filter, so that its aliases take effect. A directive that

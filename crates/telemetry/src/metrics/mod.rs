@@ -191,14 +191,18 @@ catalogue! {
         Gauge UNMET_NEEDS_OTHER ["destroysData" = "false"];
     "redisMastersAway", "Redis masters that do not respond." =>
         Gauge REDIS_MASTERS_UNAVAILABLE;
-    "redisMasterChanges_total",
-    "New Redis masters that this node has seen since it started. After each change, the node \
-     replays its recent writes." =>
+    "redisMasterChanges_total", "New Redis masters that this node has seen since it started." =>
         Counter REDIS_MASTER_CHANGES;
-    "redisReplicaLate_total",
-    "Number of times that no Redis replica confirmed a write within half a second. Applies to \
-     writes that record PUBRECs or reserve packet IDs." =>
+    "redisReplicaLate_total", "Always 0, because Sluice does not wait for the replicas of Redis." =>
         Counter REDIS_REPLICA_LATE;
+    "clusterPartitions", "Partitions that this node works on." =>
+        Gauge CLUSTER_PARTITIONS;
+    "clusterWorkerRestarts_total",
+    "Number of times that this node resumed a partition from its checkpoint after an error." =>
+        Counter CLUSTER_WORKER_RESTARTS;
+    "clusterLostTails_total",
+    "Number of times that this node learned that Kafka has lost stored records." =>
+        Counter CLUSTER_LOST_TAILS;
     "receivedBytes_total", "Bytes read from MQTT connections." =>
         Counter RECEIVED_BYTES;
     "sentBytes_total", "Bytes written to MQTT connections." =>

@@ -103,7 +103,7 @@ This page is generated from `crates/telemetry/src/metrics`.
 "#;
 
 /// The sections of the page, with their metrics.
-const SECTIONS: [(&str, &[&str]); 10] = [
+const SECTIONS: [(&str, &[&str]); 11] = [
     (
         "Connections",
         &[
@@ -205,6 +205,7 @@ const SECTIONS: [(&str, &[&str]); 10] = [
             "adminLoginsRefused_total",
         ],
     ),
+    ("Cluster", &["clusterPartitions", "clusterWorkerRestarts_total", "clusterLostTails_total"]),
     ("Checks of Kafka and Redis", &["unmetNeeds"]),
     (
         "Redis",
