@@ -166,7 +166,7 @@ async fn open_kafka(
         match redis.connect_to_masters().await {
             Ok(()) => redis.needs().check().await,
             Err(error @ StorageError::Unavailable(_)) => {
-                tracing::warn!(%error, "starting without Redis; older queued messages wait for it");
+                tracing::warn!(%error, "starting without Redis; queues are slower until it is back");
                 Ok(Vec::new())
             }
             Err(rejection) => return Err(rejection),
@@ -219,7 +219,7 @@ impl Engine for ClusterStorage {
         let events = |name| redis.events(name, config.history.max_events);
         EngineServices {
             health: Arc::new(move || {
-                // Without Redis, only older queued messages wait, so the node stays ready.
+                // Without Redis, queued messages come from Kafka, so the node stays ready.
                 let queues = match redis_problem() {
                     None => Component::up("queues"),
                     Some(problem) => Component::degraded("queues", problem),

@@ -33,7 +33,7 @@ impl RedisHealth {
         if inner.is_started {
             tracing::warn!(
                 master, %error,
-                "a Redis master is unavailable; older queued messages wait until it is back"
+                "a Redis master is unavailable; reading queued messages from Kafka, more slowly"
             );
         }
         inner.unavailable.insert(master.to_owned(), (Instant::now(), error.to_string()));
