@@ -131,6 +131,7 @@ impl Broker {
             Arc::clone(&config.service.id),
             node.sessions().drain().draining().clone(),
             services.node_reports,
+            peers.clone(),
         );
         let monitoring = Arc::new(monitoring);
         let drain = Arc::clone(node.sessions().drain())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
-use sluice_storage::{NodeReports, StorageError};
+use sluice_storage::{NodeReports, Peers, StorageError};
 use sluice_telemetry::clock;
 use tokio::sync::watch;
 
@@ -14,7 +14,7 @@ use super::report::{NodeReport, Problem, Reporter};
 use super::series::{Recorder, TimeSeries};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// A node that has not reported for this long is considered down.
+/// A node that has not reported for this long is considered down, unless it has heartbeats.
 const DOWN_AFTER_MS: u64 = 20_000;
 /// The report of a node that has not reported for this long is deleted.
 const REMOVE_AFTER_MS: u64 = 24 * 3600 * 1000;
@@ -26,6 +26,7 @@ pub struct Monitoring {
     draining: watch::Sender<bool>,
     /// Where the nodes of a cluster exchange their reports. `None` on a single node.
     store: Option<Arc<dyn NodeReports>>,
+    peers: Option<Arc<Peers>>,
     reports: RwLock<Vec<NodeReport>>,
     recorder: Mutex<Recorder>,
 }
@@ -35,8 +36,16 @@ impl Monitoring {
         node: Arc<str>,
         draining: watch::Sender<bool>,
         store: Option<Arc<dyn NodeReports>>,
+        peers: Option<Arc<Peers>>,
     ) -> Self {
-        Self { node, draining, store, reports: RwLock::default(), recorder: Mutex::default() }
+        Self {
+            node,
+            draining,
+            store,
+            peers,
+            reports: RwLock::default(),
+            recorder: Mutex::default(),
+        }
     }
 
     /// The ID of this node.
@@ -50,7 +59,10 @@ impl Monitoring {
         let mut reports = self.reports.read().clone();
         for report in &mut reports {
             if report.updated_at + DOWN_AFTER_MS < now_ms {
-                report.set_down();
+                let has_heartbeats = self.peers.as_ref().is_some_and(|peers| {
+                    peers.members().is_alive(&report.node_id) && !peers.is_silent(&report.node_id)
+                });
+                report.set_stale(has_heartbeats);
             }
         }
         reports.sort_by_key(|report| (report.node_id != *self.node, report.node_id.clone()));

@@ -87,15 +87,20 @@ impl Load {
 }
 
 impl NodeReport {
-    /// Marks the node as down because this report is too old.
-    pub(super) fn set_down(&mut self) {
-        self.status = "DOWN".into();
+    /// Replaces the contents of a report that is too old. Reports pass through Redis, so a node
+    /// that still has heartbeats in Kafka is only degraded.
+    pub(super) fn set_stale(&mut self, has_heartbeats: bool) {
+        let (status, component, message) = match has_heartbeats {
+            true => ("DEGRADED", "queues", "the node runs, but Redis does not deliver its reports"),
+            false => ("DOWN", "node", "the node has not reported for more than 20 seconds"),
+        };
+        self.status = status.into();
         self.load = Load::default();
         self.integrations.clear();
         self.problems = vec![Problem {
-            component: "node".into(),
-            status: "DOWN".into(),
-            message: "the node has not reported for more than 20 seconds".into(),
+            component: component.into(),
+            status: status.into(),
+            message: message.into(),
         }];
     }
 }
