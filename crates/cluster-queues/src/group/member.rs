@@ -94,6 +94,11 @@ impl Member {
         self.owes_close
     }
 
+    /// 0 until the connection has offered credit.
+    pub(super) fn credit(&self) -> u16 {
+        self.connection.as_ref().map_or(0, |connection| connection.credit)
+    }
+
     pub(super) fn pace(&self) -> Pace {
         self.connection.as_ref().map_or(Pace::Skipped, |connection| connection.pace)
     }

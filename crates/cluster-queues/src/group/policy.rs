@@ -12,8 +12,9 @@ use super::entry::GroupEntry;
 use super::member::{MAX_LEASED_BYTES, Member};
 use crate::effects::Size;
 
-/// A member with this many unacknowledged messages is skipped, so it cannot hold up its group.
-const SHARE: Size = Size { messages: 1024, bytes: MAX_LEASED_BYTES };
+/// The bounds of a [`share`].
+const MIN_SHARE: u64 = 128;
+const MAX_SHARE: u64 = 1024;
 /// The limit for messages that should not go to another member, because of the policy or of topic
 /// rules.
 pub(super) const LARGE_SHARE: Size = Size { messages: 100_000, bytes: 256 << 20 };
@@ -93,7 +94,7 @@ impl Picker {
         let is_sticky = self.policy == Policy::Sticky;
         let is_restricted = declined.is_some()
             || self.avoided.range((topic, 0)..=(topic, Slot::MAX)).next().is_some();
-        let share = if key.is_some() || is_sticky || is_restricted { LARGE_SHARE } else { SHARE };
+        let keeps_to_member = key.is_some() || is_sticky || is_restricted;
         let is_ordinary = entry.may_wait() && !is_restricted;
         let slots = if is_ordinary { &self.open } else { &self.active };
         let (mut best, mut full) = (None, Vec::new());
@@ -102,7 +103,8 @@ impl Picker {
             let keeps_up =
                 member.pace() == Pace::Ready || (member.pace() == Pace::Slow && !is_sticky);
             let has_room = match entry.may_wait() {
-                true => member.load().is_below(share),
+                true if keeps_to_member => member.load().is_below(LARGE_SHARE),
+                true => member.load().is_below(share(member)),
                 false => member.qos0_load().is_below(QOS0_SHARE),
             };
             if !keeps_up || !has_room || declined.is_some_and(|slots| slots.contains(&slot)) {
@@ -155,4 +157,12 @@ impl Picker {
     pub(super) fn forget_topics(&mut self) {
         self.avoided.clear();
     }
+}
+
+/// A member with this many unacknowledged messages is skipped, so it cannot hold up its group.
+/// Credit follows the Receive Maximum, so a member that takes few messages at a time leaves a
+/// backlog to the others.
+fn share(member: &Member) -> Size {
+    let messages = (2 * u64::from(member.credit())).clamp(MIN_SHARE, MAX_SHARE);
+    Size { messages, bytes: MAX_LEASED_BYTES }
 }

@@ -190,7 +190,7 @@ fn a_member_that_never_acknowledges_does_not_hold_up_its_group() {
     fixture.connect("fast", 100);
     fixture.publish(QoS::AtLeastOnce, 4000);
     let received = fixture.drain("fast");
-    assert!(received.len() == 4000 - 1024 && received.is_sorted());
+    assert!(received.len() == 4000 - 128 && received.is_sorted());
 }
 
 /// SHR-1.
