@@ -52,12 +52,6 @@ fn flood_one_queue(redis_mib: usize, messages: usize, bytes: usize) -> Option<us
 }
 
 #[test]
-fn only_the_queue_that_outgrows_redis_drops_messages() {
-    let Some(kept) = flood_one_queue(256, 614, MIB) else { return };
-    assert!(kept >= 32, "the queue kept only {kept} MiB");
-}
-
-#[test]
 fn the_largest_queue_gives_way_in_a_small_redis() {
     let Some(kept) = flood_one_queue(16, 200, MIB / 8) else { return };
     assert!(kept >= 16, "the queue kept only {kept} messages");
@@ -100,4 +94,14 @@ fn a_broadcast_does_not_store_its_payload_for_each_client() {
     }
     let grown = redis_info(&redis, "used_memory") - before;
     assert!(grown <= 150 * CLIENTS * payloads.len(), "Redis grew by {grown} bytes");
+}
+
+mod long {
+    use super::{MIB, flood_one_queue};
+
+    #[test]
+    fn only_the_queue_that_outgrows_redis_drops_messages() {
+        let Some(kept) = flood_one_queue(256, 614, MIB) else { return };
+        assert!(kept >= 32, "the queue kept only {kept} MiB");
+    }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_storage::{
     AddressedCopy, AddressedRecord, AppendCallback, AppendSource, Batch, Committed, Durability,
-    LogConsumer, Position, LocalLog, PublishLog, QueueKey, RetainingLog,
+    LocalLog, LogConsumer, Position, PublishLog, QueueKey, RetainingLog,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
@@ -87,7 +87,6 @@ impl PublishLog for SlowCopies {
         self.log.append(batch, durability, callback, append_id);
     }
 
-
     fn max_message_bytes(&self) -> usize {
         usize::MAX
     }
@@ -101,8 +100,6 @@ impl PublishLog for SlowCopies {
     }
 
     fn set_source(&self, _: Weak<dyn AppendSource>) {}
-
-
 
     fn lag(&self) -> (u64, u64) {
         self.log.lag()
