@@ -99,7 +99,7 @@ async fn injected_faults_never_report_a_wrong_outcome() {
         |wanted: AppendOutcome| completed.iter().filter(|(_, outcome)| *outcome == wanted).count();
     assert!(count(AppendOutcome::NotStored) > 20);
     assert!(count(AppendOutcome::InDoubt) > 20);
-    let (_, mut consumer) = stores.log.consumer(0);
+    let (_, mut consumer) = stores.local_log.as_ref().unwrap().consumer(0);
     let mut positions = Vec::new();
     while let Ok(batch) = tokio::time::timeout(delay, consumer.next()).await {
         positions.extend(batch.expect("reads").items.iter().map(|(position, _)| *position));
