@@ -8,22 +8,24 @@ use sluice_cluster_queues::SessionCopy;
 use sluice_delivery::{Outgoing, SendLimits, SessionHandles};
 use sluice_limits::quota::TokenReservation;
 use sluice_routing::{RateLimits, Routing};
-use sluice_storage::MessageRef;
+use sluice_storage::LogOffset;
 use sluice_telemetry::{Direction, DropReason, metrics, record_dropped};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::notice::DirectCopies;
+use crate::tables::Tables;
 
 /// The size of the records that may wait for tokens of the throughput quota. The copies of further
 /// records are dropped, and counted as `Rate limits`.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
-type DirectCopy<'a> = (&'a MessageRef, &'a SessionCopy);
+type DirectCopy<'a> = (&'a DirectCopies, &'a SessionCopy);
 
 /// Never waits for an outbox (INV-4).
 pub(crate) struct Outboxes {
     sessions: Arc<SessionHandles>,
+    tables: Arc<Tables>,
     limits: Arc<RateLimits>,
     waiting: Mutex<WaitingRecords>,
     has_waiting: Notify,
@@ -36,9 +38,10 @@ struct WaitingRecords {
 }
 
 impl Outboxes {
-    pub(crate) fn new(routing: &Routing) -> Self {
+    pub(crate) fn new(routing: &Routing, tables: &Arc<Tables>) -> Self {
         Self {
             sessions: Arc::clone(&routing.session_handles),
+            tables: Arc::clone(tables),
             limits: Arc::clone(&routing.limits),
             waiting: Mutex::default(),
             has_waiting: Notify::new(),
@@ -101,9 +104,17 @@ impl Outboxes {
             }
             return;
         };
-        let outgoing = copies.iter().map(|(message, to)| Outgoing {
-            batch: message.batch(),
-            index: message.index(),
+        // That also holds if the client is back: it may have had later messages on another node.
+        let mut connected_at = LogOffset::ZERO;
+        if session.persistent
+            && let Some(newest) = self.tables.read().newest().session(client_id)
+        {
+            connected_at = newest.epoch.claim_offset();
+        }
+        let current = copies.iter().filter(|(part, _)| part.control >= connected_at);
+        let outgoing = current.map(|(part, to)| Outgoing {
+            batch: part.message.0.batch(),
+            index: part.message.0.index(),
             delivery: to.delivery,
             subscription_ids: &to.subscription_ids,
             quota_charged: false,
@@ -116,9 +127,15 @@ impl Outboxes {
 }
 
 fn copies_of(record: &[DirectCopies]) -> impl Iterator<Item = DirectCopy<'_>> {
-    record.iter().flat_map(|copies| copies.recipients.iter().map(|to| (&copies.message.0, to)))
+    record.iter().flat_map(|copies| copies.recipients.iter().map(move |to| (copies, to)))
 }
 
-fn count_dropped(reason: DropReason, (message, to): DirectCopy<'_>) {
-    record_dropped(reason, Direction::Outbound, to.client_id.as_str(), message.view().topic, 1);
+fn count_dropped(reason: DropReason, (part, to): DirectCopy<'_>) {
+    record_dropped(
+        reason,
+        Direction::Outbound,
+        to.client_id.as_str(),
+        part.message.0.view().topic,
+        1,
+    );
 }

@@ -73,7 +73,7 @@ impl Router {
             limits: Arc::clone(&routing.limits),
             subscriptions: Arc::clone(&routing.subscriptions),
         };
-        let outboxes = Arc::new(Outboxes::new(routing));
+        let outboxes = Arc::new(Outboxes::new(routing, &node.tables));
         let receiver = Arc::new(Receiver::new(control, &outboxes, &tickets, &node.milestones));
         control.set_feed(Arc::<Tables>::clone(&node.tables));
         let weak = Arc::downgrade(&receiver);

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sluice_cluster_control::{Address, Channel, Checkpoint, Control};
+use sluice_cluster_control::{Address, Channel};
 use sluice_cluster_services::{LogId, OnWritten, WriteError};
 use sluice_storage::{LogOffset, StorageError};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::completion::MAX_ROUNDS;
 use super::context::Context;
 use super::held::{HeldReceipts, MAX_HOLD};
-use super::round::Sequel;
+use super::round::{PendingCheckpoint, Sequel};
 use crate::notice::Notice;
 use crate::record::{Content, Entry, Ticket};
 use crate::sources::HighestSources;
@@ -22,6 +22,8 @@ use crate::split::split;
 const URGENT_INTERVAL: Duration = Duration::from_millis(25);
 /// How long receipts are collected if nobody waits for them.
 const ROUTINE_DELAY: Duration = Duration::from_millis(250);
+/// A checkpoint is left out if its forwards are not routed within this time.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 const RECEIPT_BYTES: usize = 20;
 
 /// Reports are stored before the checkpoint that covers them, so the next dispatcher repeats any
@@ -29,7 +31,7 @@ const RECEIPT_BYTES: usize = 20;
 pub(super) async fn report(
     node: &Context,
     mut stored: mpsc::Receiver<Sequel>,
-    checkpoints: mpsc::Sender<Checkpoint>,
+    checkpoints: mpsc::Sender<PendingCheckpoint>,
 ) -> Result<(), StorageError> {
     let mut reports = Reports::new(node);
     let mut sequels = Vec::new();
@@ -59,13 +61,20 @@ pub(super) async fn report(
     }
 }
 
+/// A checkpoint lets the floor rise, so it waits for the forwards that still need older tables.
 pub(super) async fn save(
-    control: &Control,
+    node: &Context,
     log: LogId,
-    mut checkpoints: mpsc::Receiver<Checkpoint>,
+    mut checkpoints: mpsc::Receiver<PendingCheckpoint>,
 ) {
-    while let Some(checkpoint) = checkpoints.recv().await {
-        if let Err(error) = control.save_checkpoint(log, checkpoint).await {
+    while let Some(PendingCheckpoint { checkpoint, has_detours }) = checkpoints.recv().await {
+        if has_detours {
+            let routed = node.requests.route(LogId::RETAINED, Content::Marker);
+            if !matches!(timeout(FORWARD_TIMEOUT, routed).await, Ok(Ok(()))) {
+                continue;
+            }
+        }
+        if let Err(error) = node.control.save_checkpoint(log, checkpoint).await {
             tracing::warn!(%log, %error, "cannot save the checkpoint of a dispatcher; will retry");
         }
     }

@@ -53,7 +53,13 @@ pub(super) struct Sequel {
     pub(super) receipts: Vec<(Ticket, FanOut)>,
     /// The forwards that the retained log's dispatcher has routed.
     pub(super) routed: Vec<Source>,
-    pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) checkpoint: Option<PendingCheckpoint>,
+}
+
+pub(super) struct PendingCheckpoint {
+    pub(super) checkpoint: Checkpoint,
+    /// Some forwards may not be routed yet.
+    pub(super) has_detours: bool,
 }
 
 /// Where the messages of a record have gone.

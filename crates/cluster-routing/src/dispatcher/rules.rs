@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::context::Context;
 use super::limits::{WillReservations, charge_will, limit_device_copies};
 use super::output::Output;
-use super::round::{FanOut, Round, Subject};
+use super::round::{FanOut, PendingCheckpoint, Round, Subject};
 use super::state::DispatcherState;
 use crate::notice::Cause;
 use crate::record::{Content, Entry, Messages, Ticket};
@@ -91,7 +91,7 @@ impl<'a> Dispatcher<'a> {
             }
             Content::Forward { source, messages } => {
                 if self.state.forwards().advance(source) {
-                    self.deliver(&messages, ticket).await?;
+                    self.deliver(&messages, control, ticket).await?;
                     self.round.sequel.routed.push(source);
                 }
                 return Ok(());
@@ -178,7 +178,7 @@ impl<'a> Dispatcher<'a> {
         let follows = count > 0 && self.state.is_on_detour(publisher);
         let retains = batch.views().any(|message| message.retain);
         if !follows && !retains {
-            return self.deliver(&messages, ticket).await;
+            return self.deliver(&messages, self.control, ticket).await;
         }
         let first = self.next_subject(MessageRef::new(Arc::clone(&batch), 0), ticket);
         self.state.extend_detour(&batch, retains, first.source);
@@ -203,15 +203,22 @@ impl<'a> Dispatcher<'a> {
         Ok(())
     }
 
+    /// A message that only follows a detour was acknowledged in its publish partition. So it is
+    /// matched at that partition's control position, `published_at`, which a later UNSUBSCRIBE
+    /// cannot overtake.
     async fn deliver(
         &mut self,
         messages: &Messages,
+        published_at: LogOffset,
         ticket: Option<Ticket>,
     ) -> Result<(), StorageError> {
         let mut fan_out = FanOut::default();
         for index in 0..messages.batch.len() {
-            let subject =
+            let mut subject =
                 self.next_subject(MessageRef::new(Arc::clone(&messages.batch), index), ticket);
+            if !subject.message.view().retain {
+                subject.control = published_at;
+            }
             if !messages.is_skipped(index) {
                 self.add_matches(&subject, &mut fan_out)?;
                 self.send_if_full().await;
@@ -224,7 +231,9 @@ impl<'a> Dispatcher<'a> {
     fn add_matches(&mut self, subject: &Subject, fan_out: &mut FanOut) -> Result<(), StorageError> {
         let started = Instant::now();
         let history = self.node.tables.read();
-        let tables = history.at(self.control).ok_or_else(superseded)?;
+        history.at(self.control).ok_or_else(superseded)?;
+        // The floor passes a forward only when its copies are stored (see `reports::save`).
+        let Some(tables) = history.at(subject.control) else { return Ok(()) };
         let before = fan_out.copies;
         self.round.add_matches(self.node, tables, subject, fan_out);
         let copies = fan_out.copies - before;
@@ -275,11 +284,13 @@ impl<'a> Dispatcher<'a> {
     /// The checkpoint is saved once all output so far is stored. Call this between two records.
     pub(super) async fn checkpoint(&mut self) -> Result<(), StorageError> {
         self.state.prune(self.node.tables.read().at(self.control).ok_or_else(superseded)?);
-        self.round.sequel.checkpoint = Some(Checkpoint {
+        let checkpoint = Checkpoint {
             position: self.next.position,
             control_position: self.control,
             state: self.state.encode(),
-        });
+        };
+        let has_detours = self.state.has_detours();
+        self.round.sequel.checkpoint = Some(PendingCheckpoint { checkpoint, has_detours });
         self.send().await;
         self.cost_since_checkpoint = 0;
         self.reservations.release();

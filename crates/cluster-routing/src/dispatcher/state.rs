@@ -107,6 +107,10 @@ impl DispatcherState {
         });
     }
 
+    pub(super) fn has_detours(&self) -> bool {
+        !self.detours.is_empty()
+    }
+
     pub(super) fn is_on_detour(&self, publisher: &ClientId) -> bool {
         self.detours.contains_key(publisher.as_str())
     }

@@ -49,7 +49,7 @@ pub(crate) async fn work(node: &Context, assignment: &Assignment) -> Result<(), 
         task.run(),
         complete(control, to_complete, stored),
         report(node, to_report, checkpoints),
-        save(control, log, to_save).map(Ok),
+        save(node, log, to_save).map(Ok),
     );
     match stages.await {
         // A dispatcher that another has overtaken simply starts again.

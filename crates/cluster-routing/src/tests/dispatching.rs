@@ -156,6 +156,19 @@ async fn a_publisher_that_never_pauses_leaves_the_detour() {
     assert!((200..300).contains(&forwards), "{forwards} from each dispatcher");
 }
 
+/// LOG-1.
+#[tokio::test(start_paused = true)]
+async fn a_later_change_of_subscriptions_does_not_overtake_a_message_on_the_detour() {
+    let (node, observer) = start(&Servers::new(1)).await;
+    node.append("p", 1, retained("retained"));
+    assert!(node.publish(1, message("follower")).await);
+    node.subscribe("later").await;
+    node.dispatch().await;
+    let received = observer.received().await;
+    assert_eq!(received["s"], ["retained", "follower"]);
+    assert_eq!(received["later"], ["retained"]);
+}
+
 #[derive(Default)]
 struct HeavyPublisher(OnceLock<Option<u64>>);
 

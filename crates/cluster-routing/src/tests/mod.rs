@@ -3,4 +3,5 @@
 
 mod dispatching;
 mod format;
+mod receiving;
 mod support;

@@ -26,7 +26,7 @@ use crate::Router;
 use crate::notice::{Item, Notice};
 use crate::sources::HighestSources;
 
-const FIRST: Incarnation = Incarnation::new(1);
+pub(super) const FIRST: Incarnation = Incarnation::new(1);
 /// All sessions are connected to this node, which only records its downlink.
 const OBSERVER: &str = "node-0";
 
@@ -80,6 +80,7 @@ async fn open(connection: &Connection, number: u64) -> Control {
 pub(super) struct TestNode {
     pub(super) connection: Connection,
     pub(super) control: Control,
+    pub(super) queues: Queues,
     pub(super) router: Router,
     pub(super) routing: Routing,
     started: (Instant, u64),
@@ -97,7 +98,14 @@ impl TestNode {
         let router = Router::new(&control, &queues, &routing, decode_session, period).unwrap();
         control.join().await.unwrap();
         try_join(control.start(), router.start()).await.unwrap();
-        Self { connection, control, router, routing, started: (Instant::now(), clock::wall_ms()) }
+        Self {
+            connection,
+            control,
+            queues,
+            router,
+            routing,
+            started: (Instant::now(), clock::wall_ms()),
+        }
     }
 
     /// A wall clock that follows paused time.
