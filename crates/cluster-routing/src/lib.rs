@@ -35,6 +35,7 @@
 //! | `retained` | the retained table, as a function of the retained log |
 //! | `dispatcher` | the worker of one log |
 //! | `outboxes`, `receiver` | this node's end of the downlink |
+//! | `replay_order` | keeps retained replays behind live messages |
 //! | `live_feed` | the messages that administrators watch |
 //! | `router` | [`Router`], which connects all of these |
 //!
@@ -60,6 +61,7 @@ mod outboxes;
 mod publish;
 mod receiver;
 mod record;
+mod replay_order;
 mod resume;
 mod retained;
 mod router;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sluice_cluster_control::Watched;
 use sluice_cluster_queues::SessionCopy;
 use sluice_delivery::{Outgoing, SendLimits, SessionHandles};
 use sluice_limits::quota::TokenReservation;
@@ -29,12 +30,16 @@ pub(crate) struct Outboxes {
     limits: Arc<RateLimits>,
     waiting: Mutex<WaitingRecords>,
     has_waiting: Notify,
+    /// How many records have finished waiting.
+    offered: Watched<u64>,
 }
 
 #[derive(Default)]
 struct WaitingRecords {
     records: VecDeque<(Vec<DirectCopies>, usize)>,
     bytes: usize,
+    /// How many records have begun to wait.
+    added: u64,
 }
 
 impl Outboxes {
@@ -45,6 +50,7 @@ impl Outboxes {
             limits: Arc::clone(&routing.limits),
             waiting: Mutex::default(),
             has_waiting: Notify::new(),
+            offered: Watched::new(0),
         }
     }
 
@@ -59,8 +65,15 @@ impl Outboxes {
             return copies_of(&record).for_each(|copy| count_dropped(DropReason::RateLimits, copy));
         }
         waiting.bytes += bytes;
+        waiting.added += 1;
         waiting.records.push_back((record, bytes));
         self.has_waiting.notify_one();
+    }
+
+    /// Waits until the outboxes have all copies that have arrived. Cancel safe: yes.
+    pub(crate) async fn flush(&self) {
+        let added = self.waiting.lock().added;
+        self.offered.wait_for(|offered| (*offered >= added).then_some(())).await;
     }
 
     /// Charges waiting copies to the throughput quota (QUO-4), if there is one.
@@ -75,6 +88,7 @@ impl Outboxes {
                 self.offer(&record, &mut tokens);
                 quota.release(tokens);
                 self.waiting.lock().bytes -= bytes;
+                self.offered.change(|offered| *offered += 1);
             }
         }
     }

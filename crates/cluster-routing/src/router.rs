@@ -22,12 +22,15 @@ use crate::outboxes::Outboxes;
 use crate::publish::{Checks, ClusterLog, Requests, Tickets};
 use crate::receiver::Receiver;
 use crate::record::Content;
+use crate::replay_order::ReplayOrder;
 use crate::retained::{RetainedLog, RetainedReader};
 use crate::split::split;
 use crate::tables::Tables;
 
 /// After this time without a receipt, a node checks whether Kafka has lost the record.
 const OVERDUE: Duration = Duration::from_secs(5);
+/// How long a SUBACK waits for its replay to be ready, which then normally precedes later messages.
+const REPLAY_HEAD_START: Duration = Duration::from_millis(200);
 /// The most that a replayed copy adds to its topic and its client ID.
 const REPLAY_OVERHEAD_BYTES: usize = 32;
 
@@ -42,6 +45,7 @@ struct Parts {
     checks: Arc<Checks>,
     receiver: Arc<Receiver>,
     outboxes: Arc<Outboxes>,
+    replay_order: ReplayOrder,
     live_messages: Arc<LiveMessages>,
     /// `None` once its task runs.
     retained_reader: Mutex<Option<RetainedReader>>,
@@ -92,6 +96,7 @@ impl Router {
             checks,
             receiver,
             outboxes,
+            replay_order: ReplayOrder::default(),
             live_messages,
             retained_expiry_period,
         })))
@@ -203,11 +208,21 @@ impl ClusterRouting for Router {
     }
 
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(self.0.node.requests.mark_all())
+        Box::pin(async move {
+            let Parts { node, replay_order, .. } = &*self.0;
+            let position = node.control.position();
+            node.requests.mark_all().await?;
+            if replay_order.may_be_ahead(node) {
+                tokio::time::timeout(REPLAY_HEAD_START, self.wait_for_retained(position))
+                    .await
+                    .ok();
+            }
+            Ok(())
+        })
     }
 
     fn wait_for_retained(&self, since: LogOffset) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.node.retained.wait_for_control(since))
+        Box::pin(self.0.replay_order.wait(&self.0.node, &self.0.outboxes, since))
     }
 
     fn sync_retained(&self) -> BoxFuture<'_, Result<(), StorageError>> {

@@ -17,11 +17,12 @@ pub trait ClusterRouting: Send + Sync {
 
     /// Stores a marker in every publish partition and in the retained log. From then on, messages
     /// are matched against all table rows that this node had applied before the call. This waits
-    /// for Kafka, but not for a dispatcher.
+    /// for Kafka, but only briefly for a dispatcher.
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>>;
 
     /// Waits until this node's retained table has every message that precedes the table row at
-    /// `since`. The caller has [marked](Self::mark_all) the logs after that row.
+    /// `since`, and its outboxes have their live copies. The caller has [marked](Self::mark_all)
+    /// the logs after that row.
     fn wait_for_retained(&self, since: LogOffset) -> BoxFuture<'_, ()>;
 
     /// Waits until this node's retained table has every message that any node had acknowledged

@@ -1,13 +1,14 @@
 //! Changes the retained table without publishing, and waits for this node's copy of it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{Bounds, LogId, RecordNumber, write};
 use sluice_routing::RetainedTable;
-use sluice_storage::{LogOffset, Row, StorageError};
+use sluice_storage::{AtomicLogOffset, LogOffset, Row, StorageError};
 use sluice_telemetry::clock;
 
 use crate::record::{Content, Entry};
@@ -23,12 +24,27 @@ pub(crate) struct RetainedLog {
     table: Arc<RetainedTable>,
     /// The last record that the table reflects, and the log's control position there.
     applied: Watched<(LogOffset, LogOffset)>,
+    last_forward: AtomicLogOffset,
 }
 
 impl RetainedLog {
     pub(crate) fn new(control: &Control, table: &Arc<RetainedTable>) -> Self {
         let applied = Watched::new(Default::default());
-        Self { control: control.clone(), table: Arc::clone(table), applied }
+        Self {
+            control: control.clone(),
+            table: Arc::clone(table),
+            applied,
+            last_forward: AtomicLogOffset::default(),
+        }
+    }
+
+    /// The position of the last forward that this run has applied.
+    pub(crate) fn last_forward(&self) -> LogOffset {
+        self.last_forward.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_last_forward(&self, position: LogOffset) {
+        self.last_forward.store(position, Ordering::Release);
     }
 
     pub(crate) fn table(&self) -> &RetainedTable {

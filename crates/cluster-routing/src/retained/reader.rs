@@ -61,8 +61,8 @@ impl RetainedReader {
         let mut reader = resume(&self.control, LogId::RETAINED, self.position, bounds);
         while let Read::Records(records) = reader.next().await? {
             for record in records {
-                self.apply(Entry::decode(&record.value)?);
                 self.position = record.position;
+                self.apply(Entry::decode(&record.value)?);
             }
             let (rows, state) = (std::mem::take(&mut self.changes), codec::encode(&self.state));
             self.control.retained().add(RetainedRows { position: self.position, rows, state });
@@ -79,6 +79,7 @@ impl RetainedReader {
                 if !self.state.forwards.advance(source) {
                     return;
                 }
+                self.log.set_last_forward(self.position);
                 self.retain(&messages);
                 if let Some(ticket) = entry.ticket.filter(|it| it.node.run() == self.control.run())
                 {

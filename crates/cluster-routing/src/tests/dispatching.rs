@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use sluice_cluster_queues::Source;
 use sluice_cluster_services::memory::{LinkFaults, Servers};
 use sluice_cluster_services::{LogId, write};
 use sluice_mqtt::QoS;
@@ -10,10 +11,10 @@ use sluice_routing::ClusterRouting;
 use sluice_storage::{
     AppendCallback, AppendOutcome, Durability, LogOffset, MessageKind, MessageView,
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::support::{Observer, TestNode, batch, message};
-use crate::record::{Content, Entry};
+use crate::record::{Content, Entry, Messages};
 
 /// A node without dispatchers, with the publisher `p` and the subscriber `s`.
 async fn start(servers: &Servers) -> (TestNode, Observer) {
@@ -154,6 +155,30 @@ async fn a_publisher_that_never_pauses_leaves_the_detour() {
     assert_eq!(observer.received().await["s"], sent);
     let forwards = servers.records(LogId::RETAINED).len() / 2;
     assert!((200..300).contains(&forwards), "{forwards} from each dispatcher");
+}
+
+/// OUT-2.
+#[tokio::test(start_paused = true)]
+async fn a_replay_waits_for_the_live_copies_of_the_values_in_the_table() {
+    let (node, _observer) = start(&Servers::new(1)).await;
+    let since = node.control.position();
+    let is_ready = async || {
+        timeout(Duration::from_secs(1), node.router.wait_for_retained(since)).await.is_ok()
+    };
+    assert!(is_ready().await);
+    let source = Source {
+        log: node.control.layout().publish_log("p"),
+        position: LogOffset::ZERO,
+        index: 0,
+        part: 0,
+    };
+    let messages = Messages::new(batch("p", 1, 0, &retained("new")), vec![0]);
+    let forward = Entry::new(since, Content::Forward { source, messages }).encode();
+    write(&*node.control.services().logs.writer(LogId::RETAINED), forward).await.unwrap();
+    node.router.sync_retained().await.unwrap();
+    assert!(!is_ready().await);
+    node.dispatch().await;
+    assert!(is_ready().await);
 }
 
 /// LOG-1.
