@@ -169,7 +169,7 @@ fn consumer(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime");
     let folder = folder();
     let (embedded, stores) = runtime.block_on(async { open(&folder) });
-    let (_, mut consumer) = stores.log.consumer(0);
+    let (_, mut consumer) = stores.local_log.as_ref().expect("a single node").consumer(0);
     let batch = batch(8);
     let first_batch = batch_of("publisher", &["first"], None);
     let mut append_id = 0;

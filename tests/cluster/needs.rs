@@ -299,7 +299,7 @@ fn a_small_table_topic_lowers_the_packet_limit() {
     let node = cluster.node().allow_log("max.message.bytes").start();
     assert_eq!(packet_limit(&node), 320 << 10);
     for topic in ["a", "b", "c"] {
-        Client::connect(&node, &Connect::v5("p")).retain(topic, &"x".repeat(319 << 10));
+        Client::connect(&node, &Connect::v5("p")).retain(topic, "x".repeat(319 << 10));
     }
     node.eventually("the rows are saved", |_| cluster.kafka.end(&retained) > 3);
 }

@@ -59,6 +59,7 @@ pub(crate) struct EngineServices {
 pub(crate) type EngineHealth = Arc<dyn Fn() -> Vec<Component> + Send + Sync>;
 
 /// Read access to all data of a running engine, for backups.
+#[allow(clippy::large_enum_variant, reason = "a process has only one value")]
 pub enum StoredData {
     Folder(Backups),
     #[cfg(feature = "cluster")]
