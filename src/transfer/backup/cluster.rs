@@ -52,6 +52,7 @@ impl ClusterBackups {
         }
     }
 
+    #[allow(clippy::disallowed_methods, reason = "a backup does not run on a worker thread")]
     fn write(&self, out: &mut ClusterBackupWriter<'_>) -> Result<(), BackupError> {
         self.runtime.block_on(self.catch_up())?;
         let sessions = self.write_sessions(out)?;
