@@ -38,6 +38,7 @@ pub(crate) enum StoppedStorage {
 }
 
 /// The storage of a running node.
+#[allow(clippy::large_enum_variant, reason = "a simulation has only a few nodes")]
 pub(crate) enum NodeStorage {
     Disk(CrashableDisk, Embedded),
     Memory(Memory),
