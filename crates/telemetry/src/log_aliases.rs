@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn a_filter_without_aliases_needs_no_more_directives() {
         assert!(
-            expand("info,sluice=debug,sluice_routing=trace,sluice_session,fjall=off").is_empty()
+            expand("info,sluice=debug,sluice_delivery=trace,sluice_session,fjall=off").is_empty()
         );
     }
 }
