@@ -258,6 +258,7 @@ fn create_stores(
     };
     let log = Arc::new(log);
     Stores {
+        history: Arc::new(sluice_storage::NoHistory),
         log: Arc::<EmbeddedLog>::clone(&log),
         local_log: Some(log),
         tables: Arc::new(tables),

@@ -19,6 +19,7 @@
 //! | `log` | [`PublishLog`] and [`LogConsumer`] |
 //! | `tables` | [`TableStore`] and its observers |
 //! | `queue` | the durable queues, with one trait for each caller ([`QueueHandles`]) |
+//! | `history` | [`History`], the past messages in the log |
 //! | `lease` | [`Leases`], the queues of shared groups in a cluster |
 //! | `bucket` | [`TokenBucket`] |
 //! | `monitoring` | events, node reports and drop statistics, which a store may lose |
@@ -29,6 +30,7 @@ mod bucket;
 mod calls;
 pub mod cluster;
 mod codec;
+mod history;
 mod ids;
 mod lease;
 mod log;
@@ -47,6 +49,10 @@ pub use bucket::{LocalBucket, TokenBucket, Window};
 pub use calls::{Call, Calls};
 pub use cluster::{ApplicationTopics, TopicOwner};
 pub use codec::{DataFormat, FieldReader, decode_leading_row, decode_row, encode_row, put_varint};
+pub use history::{
+    Cursor, History, HistoryError, HistoryFuture, HistoryPolicy, InvalidId, KeptRange, NoHistory,
+    PastMessage, Seek, Selector, Step,
+};
 pub use ids::{
     AtomicEpoch, AtomicLogOffset, DecisionSubject, Epoch, GroupId, INTEGRATION_PREFIX, Incarnation,
     LogIncarnation, LogOffset, NodeId, Position, QueueKey, RunId, SourceId, is_integration,

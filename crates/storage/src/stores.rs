@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::bucket::TokenBucket;
+use crate::history::History;
 use crate::lease::Leases;
 use crate::log::{LocalLog, PublishLog};
 use crate::peers::Peers;
@@ -15,6 +16,7 @@ pub struct Stores {
     pub log: Arc<dyn PublishLog>,
     /// The same log, for the dispatcher of a single node. `None` in a cluster.
     pub local_log: Option<Arc<dyn LocalLog>>,
+    pub history: Arc<dyn History>,
     pub tables: Arc<dyn TableStore>,
     pub queues: QueueHandles,
     /// The queues of shared groups. `None` for a single node.

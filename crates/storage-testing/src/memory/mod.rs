@@ -85,6 +85,7 @@ impl Memory {
     pub fn stores(&self) -> Stores {
         let engine = || Arc::clone(&self.engine);
         Stores {
+            history: Arc::new(sluice_storage::NoHistory),
             log: Arc::new(MemoryLog { engine: engine() }),
             local_log: Some(Arc::new(MemoryLog { engine: engine() })),
             tables: Arc::new(MemoryTables { engine: engine() }),
