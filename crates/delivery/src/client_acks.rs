@@ -92,6 +92,9 @@ impl Outbox {
                 pubcomps += acked.len() - before;
             }
         }
+        if let Some(journal) = self.journal.as_ref().filter(|_| acked.len() > 0) {
+            journal.touch();
+        }
         let publish_acks = acked.len() - pubcomps;
         let AckedMessages { finished, pubrecs, lease_pubrecs, .. } = acked;
         state.serve_groups();
@@ -172,6 +175,7 @@ impl Outbox {
                     acked.lease_pubrecs.push(ack.id);
                 }
                 _ => {
+                    state.note_acknowledged(ack.id);
                     state.ids.set_stage(ack.id, Stage::Pubcomp);
                     send_pubrel(state, ack.id, ReasonCode::Success);
                 }
@@ -201,6 +205,7 @@ impl Outbox {
     fn finish_exchange(state: &mut WriteState, id: PacketId, acked: &mut AckedMessages) {
         let Some(entry) = state.ids.remove(id) else { return };
         state.unacked_group_messages.acknowledged(id);
+        state.note_acknowledged(id);
         if entry.holds_credit {
             state.credit.release();
         }

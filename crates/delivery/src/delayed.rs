@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::Outgoing;
 use super::config::DeliveryConfig;
+use super::copy_notes::Age;
 use super::unacked_group_messages::{GroupCopy, ReturnedMessage, held_bytes, message_ref};
 use super::write_state::WriteState;
 
@@ -86,9 +87,23 @@ struct DelayedMessage {
     delivery: Delivery,
     subscription_ids: Arc<[u32]>,
     delayed_at: Instant,
+    age: Age,
     bytes: usize,
     group: Option<GroupCopy>,
     memory: ReservedMemory,
+}
+
+impl DelayedMessage {
+    fn outgoing(&self) -> Outgoing<'_> {
+        Outgoing {
+            batch: self.message.batch(),
+            index: self.message.index(),
+            delivery: self.delivery,
+            subscription_ids: &self.subscription_ids,
+            quota_charged: true,
+            group: self.group,
+        }
+    }
 }
 
 /// The delayed messages of one connection, oldest first. [`DeliveryConfig`] limits their number
@@ -128,6 +143,7 @@ impl DelayedMessages {
             delivery: copy.delivery,
             subscription_ids: Arc::from(copy.subscription_ids),
             delayed_at: Instant::now(),
+            age: Age::New,
             bytes: permit.bytes,
             group: copy.group,
             memory: permit.memory,
@@ -182,13 +198,19 @@ impl DelayedMessages {
         self.messages.iter().filter_map(|entry| Some((entry.message.clone(), entry.group?.source)))
     }
 
-    /// Drops all messages that do not belong to a shared group. Calls `dropped` with the topic of
-    /// each.
-    pub(super) fn keep_group_messages(&mut self, mut dropped: impl FnMut(&str)) {
+    /// Visits the messages that are not overdue, newest first.
+    pub(super) fn each_until_overdue(&mut self, mut visit: impl FnMut(&Outgoing<'_>, &mut Age)) {
+        for entry in self.messages.iter_mut().rev().take_while(|entry| entry.age != Age::Overdue) {
+            let mut age = entry.age;
+            visit(&entry.outgoing(), &mut age);
+            entry.age = age;
+        }
+    }
+
+    /// Visits all messages, and drops those that do not belong to a shared group.
+    pub(super) fn keep_group_messages(&mut self, mut visit: impl FnMut(&Outgoing<'_>)) {
         self.messages.retain(|entry| {
-            if entry.group.is_none() {
-                dropped(entry.message.view().topic);
-            }
+            visit(&entry.outgoing());
             entry.group.is_some()
         });
     }
@@ -253,26 +275,20 @@ impl WriteState {
             && let Some(stalled) = self.delayed.as_mut().filter(|delayed| delayed.is_stalled())
             && let Some(newest) = stalled.pop_newest_reserved()
         {
-            self.count_dropped_topic(reason, newest.message.view().topic);
+            self.count_dropped(reason, &newest.outgoing());
         }
     }
 
     pub(super) fn delay(&mut self, copy: &Outgoing<'_>, permit: DelayPermit) {
         self.delayed.get_or_insert_default().push(copy, permit);
+        self.notes.track(None, copy, Age::New);
     }
 
     /// Sends delayed messages as far as the client's credit and the high-water mark allow.
     pub(super) fn send_delayed(&mut self, config: &DeliveryConfig) {
         while self.can_send_delayed() {
             let Some(next) = self.delayed.as_mut().and_then(|delayed| delayed.pop()) else { break };
-            let copy = Outgoing {
-                batch: next.message.batch(),
-                index: next.message.index(),
-                delivery: next.delivery,
-                subscription_ids: &next.subscription_ids,
-                quota_charged: true,
-                group: next.group,
-            };
+            let copy = next.outgoing();
             // A message from a group's backlog was stored durably, so it must not time out here.
             let from_backlog = next.group.is_some_and(|group| group.from_backlog);
             if !from_backlog && next.delayed_at.elapsed() > config.delayed_ttl {
@@ -280,7 +296,7 @@ impl WriteState {
                 self.count_dropped(DropReason::InflightWindowExceeded, &copy);
                 continue;
             }
-            self.send_now(&copy);
+            self.send_with_new_id(&copy, next.age);
             self.end_lease_streak();
         }
         if self.delayed_count() == 0 {

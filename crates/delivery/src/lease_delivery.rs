@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_limits::QUEUE_PAGE_BYTES;
-use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
+use sluice_mqtt::{PacketId, QoS, ReasonCode};
+use sluice_storage::facts::CopyEvent;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, GroupNotice, Lease, LeaseHolder, MemberRequest, Membership, Pace,
+    AppendCallback, AppendOutcome, GroupId, GroupNotice, Lease, LeaseHolder, MemberRequest,
+    Membership, Pace,
 };
 use sluice_telemetry::{DropReason, clock, metrics};
 
@@ -207,6 +209,7 @@ impl WriteState {
             if !lease.is_resumed && !lease.has_pubrec && !self.may_receive(view.topic) {
                 leases.finish(Arc::clone(group), lease.number, LeaseEnd::Decline);
             } else if view.qos == QoS::AtMostOnce {
+                self.note(CopyEvent::Taken(GroupId::of(group)), &outgoing(&lease));
                 self.send_or_drop(leases, &lease, config);
                 leases.finish(Arc::clone(group), lease.number, LeaseEnd::Ack);
             } else if leases.waiting_bytes() < max_bytes {
@@ -218,12 +221,6 @@ impl WriteState {
             count += 1;
         }
         (count, None)
-    }
-
-    /// See [`Outbox::may_receive`].
-    fn may_receive(&self, topic: &str) -> bool {
-        let permissions = self.settings().permissions.as_ref();
-        permissions.map_or_else(|| !is_client_event(topic), |permissions| permissions(topic))
     }
 
     /// A message that was published at QoS 0 never waits.

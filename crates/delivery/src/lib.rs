@@ -5,9 +5,9 @@
 //! writes to the socket in order, as far as the client's credit and the water marks of the write
 //! buffer allow. It does not decide who receives a message, and never waits for the session task.
 //!
-//! QoS 1 and 2 messages have three sources: the session's queue (`queue_delivery`), memory if the
-//! session has no queue (`delayed`), and in a cluster the leases of shared groups
-//! (`lease_delivery`).
+//! QoS 1 and 2 messages have four sources: the session's queue (`queue_delivery`), memory if the
+//! session has no queue (`delayed`), the history (`replay_delivery`), and in a cluster the leases of
+//! shared groups (`lease_delivery`).
 //!
 //! Labels such as OUT-1 and RM-2 refer to docs/requirements.md.
 //!
@@ -34,8 +34,10 @@ mod ack_timer;
 mod alias;
 mod backlog_memory;
 mod client_acks;
+mod client_topics;
 mod config;
 mod connection_metrics;
+mod copy_notes;
 mod credit;
 mod delayed;
 mod group_cursor;
@@ -50,6 +52,7 @@ mod packet_ids;
 mod pause;
 mod queue_cursor;
 mod queue_delivery;
+mod replay_delivery;
 mod send_limits;
 mod session_handles;
 mod socket;

@@ -8,10 +8,12 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::codec::{self, AckKind, EncodeLimits, MAX_PACKET_SIZE, Packet};
 use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
+use sluice_storage::facts::{CopyEvent, Journal};
 use sluice_storage::{Batch, QueueKey, QueueState, SessionQueues};
 use tokio::sync::Notify;
 
 use super::client_acks::PendingPubrecs;
+use super::copy_notes::CopyNotes;
 use super::lock::Lock;
 use super::queue_cursor::QueueCursor;
 use super::socket::DirectSocket;
@@ -87,6 +89,7 @@ pub struct Outbox {
     pub(super) state: Lock<WriteState>,
     pub(super) config: Arc<DeliveryConfig>,
     pub(super) queues: Arc<dyn SessionQueues>,
+    pub(super) journal: Option<Journal>,
     /// Wakes the writer task: there is something to write to the socket or to read from the queue,
     /// or the outbox was closed.
     pub(super) writer: Notify,
@@ -104,8 +107,21 @@ impl Outbox {
         config: Arc<DeliveryConfig>,
         queues: Arc<dyn SessionQueues>,
     ) -> Arc<Self> {
+        Self::with_journal(settings, config, queues, None)
+    }
+
+    /// The outbox notes in `journal` which copies it drops, and which stay unacknowledged.
+    pub fn with_journal(
+        settings: OutboxSettings,
+        config: Arc<DeliveryConfig>,
+        queues: Arc<dyn SessionQueues>,
+        journal: Option<Journal>,
+    ) -> Arc<Self> {
+        let mut state = WriteState::new(settings, &config);
+        state.notes = CopyNotes::new(journal.clone());
         Arc::new_cyclic(|this| Self {
-            state: Lock::new(WriteState::new(settings, &config)),
+            state: Lock::new(state),
+            journal,
             config,
             queues,
             writer: Notify::new(),
@@ -172,6 +188,7 @@ impl Outbox {
     /// after every change that adds something to send.
     pub(super) fn flush(&self, mut state: MutexGuard<'_, WriteState>) {
         state.serve_groups();
+        state.notes.request_sweeps(self);
         let has_space = state.write_now();
         state.report_pace();
         state.recycle_output();
@@ -232,6 +249,8 @@ impl Outbox {
         for (index, copy) in copies.enumerate() {
             if !state.offer(&copy, &self.config, limits) {
                 returned.push(index);
+            } else if let Some(group) = copy.group {
+                state.note(CopyEvent::Taken(group.source.group()), &copy);
             }
         }
         self.flush(state);
@@ -344,9 +363,12 @@ impl Outbox {
 
     /// Whether the client is allowed to receive messages on this topic.
     pub fn may_receive(&self, topic: &str) -> bool {
-        let permissions = self.state.lock().settings().permissions.clone();
+        let (permissions, client_topic) = {
+            let state = self.state.lock();
+            (state.settings().permissions.clone(), state.client_topic(topic))
+        };
         match permissions {
-            Some(permissions) => permissions(topic),
+            Some(permits) => permits(topic) && client_topic.is_none_or(|topic| permits(&topic)),
             // Receiving the connect and disconnect events under `$SYS` requires an authorization
             // rule, and anonymous clients have no rules.
             None => !is_client_event(topic),

@@ -181,7 +181,7 @@ impl PacketIds {
         Some((first, count))
     }
 
-    fn is_free(&self, id: PacketId) -> bool {
+    pub(super) fn is_free(&self, id: PacketId) -> bool {
         self.get(id).is_none() && self.aside.as_ref().is_none_or(|aside| !aside.contains(id))
     }
 

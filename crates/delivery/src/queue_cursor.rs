@@ -139,6 +139,12 @@ impl QueueCursor {
         self.id_ranges.iter().chain(&self.reserving).any(|range| seq_with(range, id).is_some())
     }
 
+    /// Whether `id` is reserved for a message that this connection has not sent yet.
+    pub(super) fn will_use(&self, id: PacketId) -> bool {
+        let mut ranges = self.id_ranges.iter().chain(&self.reserving);
+        ranges.any(|range| seq_with(range, id).is_some_and(|seq| seq >= self.next_seq))
+    }
+
     /// How many messages are known to wait for this connection.
     pub(super) fn unsent(&self) -> u64 {
         if self.must_read { 0 } else { self.end_seq.saturating_sub(self.next_seq) }

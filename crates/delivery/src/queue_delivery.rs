@@ -266,7 +266,8 @@ impl Outbox {
         let reservation = state.reserve_ids();
         state.report_pace();
         state.update_metrics();
-        drop(state);
+        // A replay may have left its credit to the queue.
+        self.wake_waiters(state);
         self.store_reservation(reservation);
     }
 

@@ -49,6 +49,15 @@ pub struct SessionSnapshot {
     pub outbox: Option<Arc<Outbox>>,
 }
 
+impl SessionSnapshot {
+    /// Tells the journal that the dispatcher gains or loses the outbox. Needs the handle's lock.
+    fn note_attachment(&self, is_attached: bool) {
+        if let Some(journal) = self.outbox.as_ref().and_then(|outbox| outbox.journal.as_ref()) {
+            journal.note_attachment(self.incarnation, is_attached);
+        }
+    }
+}
+
 impl SessionHandle {
     pub fn id(&self) -> HandleId {
         self.id
@@ -97,7 +106,9 @@ impl SessionHandle {
             let number = LAST_SESSION_NUMBER.fetch_add(1, Ordering::AcqRel) + 1;
             self.session_number.store(number, Ordering::Relaxed);
         }
+        state.note_attachment(false);
         *state = snapshot;
+        state.note_attachment(true);
     }
 
     /// Attaches the outbox of a connection. Returns `false` if the handle now belongs to another
@@ -106,7 +117,9 @@ impl SessionHandle {
         let mut state = self.state.lock();
         let is_current = state.incarnation == incarnation;
         if is_current {
+            state.note_attachment(false);
             state.outbox = Some(outbox);
+            state.note_attachment(true);
         }
         is_current
     }
@@ -115,6 +128,7 @@ impl SessionHandle {
     pub fn detach(&self, outbox: &Arc<Outbox>) {
         let mut state = self.state.lock();
         if state.outbox.as_ref().is_some_and(|attached| Arc::ptr_eq(attached, outbox)) {
+            state.note_attachment(false);
             state.outbox = None;
         }
     }

@@ -4,13 +4,16 @@
 use sluice_limits::QUEUE_PAGE_BYTES;
 use sluice_mqtt::codec::{AckKind, PublishHeader};
 use sluice_mqtt::{Delivery, PacketId, QoS};
+use sluice_storage::facts::CopyEvent;
 use sluice_storage::{Batch, Incarnation, PacketIdRange, QueueKey};
 use sluice_telemetry::{ConnectionDrops, CountGuard, DropReason, clock, metrics};
 use tokio::time::Instant;
 
 use super::alias::{AliasLookup, Aliases};
 use super::backlog_memory::BacklogShare;
+use super::client_topics::ClientTopics;
 use super::connection_metrics::ConnectionMetrics;
+use super::copy_notes::{Age, CopyNotes};
 use super::credit::Credit;
 use super::delayed::DelayedMessages;
 use super::group_leases::GroupLeases;
@@ -49,6 +52,8 @@ pub(super) struct WriteState {
     pub(super) credit: Credit,
     pub(super) ids: PacketIds,
     aliases: Option<Box<Aliases>>,
+    /// Set while the client has rewritten subscriptions.
+    pub(super) client_topics: Option<Box<ClientTopics>>,
     /// Messages that cannot be sent yet and are not stored in a durable queue.
     pub(super) delayed: Option<Box<DelayedMessages>>,
     /// The position in the session's queue, if it has one.
@@ -74,6 +79,7 @@ pub(super) struct WriteState {
     pub(super) has_waiters: bool,
     pub metrics: ConnectionMetrics,
     drops: Option<Box<ConnectionDrops>>,
+    pub(super) notes: CopyNotes,
 }
 
 /// A range of packet IDs that must be stored before the first of them is used.
@@ -107,6 +113,7 @@ impl WriteState {
             credit: Credit::new(settings.receive_maximum),
             ids: PacketIds::default(),
             aliases: Aliases::new(alias_max, config.topic_alias_min_bytes),
+            client_topics: None,
             delayed: None,
             queue: None,
             leases: None,
@@ -120,6 +127,7 @@ impl WriteState {
             has_waiters: false,
             metrics: ConnectionMetrics::default(),
             drops: None,
+            notes: CopyNotes::default(),
             settings,
         }
     }
@@ -380,7 +388,7 @@ impl WriteState {
     /// needs it.
     pub(super) fn send_now(&mut self, copy: &Outgoing<'_>) {
         if copy.delivery.qos.is_acknowledged() {
-            self.send_with_new_id(copy);
+            self.send_with_new_id(copy, Age::New);
         } else {
             let dup = false;
             let sent = self.send(copy, None, dup);
@@ -388,7 +396,7 @@ impl WriteState {
         }
     }
 
-    fn send_with_new_id(&mut self, copy: &Outgoing<'_>) {
+    pub(super) fn send_with_new_id(&mut self, copy: &Outgoing<'_>, age: Age) {
         let Some(id) = self.ids.allocate() else {
             return self.count_dropped(DropReason::InternalError, copy);
         };
@@ -397,6 +405,7 @@ impl WriteState {
         if sent == SendOutcome::Sent {
             self.add_in_flight(id, 0, copy.delivery);
             self.unacked_group_messages.sent(id, copy);
+            self.notes.track(Some(id), copy, age);
         }
         self.count_unsent(sent, copy);
     }
@@ -430,8 +439,11 @@ impl WriteState {
         dup: bool,
     ) -> SendOutcome {
         let view = copy.batch.view(copy.index);
-        let permissions = self.settings.permissions.as_ref();
-        if permissions.is_some_and(|permissions| !permissions(view.topic)) {
+        let client_topic = self.client_topic(view.topic);
+        let topic = client_topic.as_deref().unwrap_or(view.topic);
+        if let Some(permits) = &self.settings.permissions
+            && !(permits(view.topic) && (client_topic.is_none() || permits(topic)))
+        {
             return SendOutcome::Denied;
         }
         let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
@@ -447,7 +459,7 @@ impl WriteState {
         };
         let v5 = self.settings.version.is_v5();
         let mut aliased = match &self.aliases {
-            Some(aliases) => aliases.look_up(view.topic),
+            Some(aliases) => aliases.look_up(topic),
             None => AliasLookup::No,
         };
         let mut header = PublishHeader {
@@ -455,7 +467,7 @@ impl WriteState {
             dup,
             qos: copy.delivery.qos,
             retain: copy.delivery.retain,
-            topic: if matches!(aliased, AliasLookup::Known(_)) { "" } else { view.topic },
+            topic: if matches!(aliased, AliasLookup::Known(_)) { "" } else { topic },
             packet_id: id,
             alias: match aliased {
                 AliasLookup::No => None,
@@ -471,7 +483,7 @@ impl WriteState {
         {
             // A new alias makes the packet larger, so it may still fit without one.
             aliased = AliasLookup::No;
-            header = PublishHeader { topic: view.topic, alias: None, ..header };
+            header = PublishHeader { topic, alias: None, ..header };
             if header.wire_len() > max as usize {
                 return SendOutcome::TooLarge;
             }
@@ -497,7 +509,7 @@ impl WriteState {
             self.bytes_buffered(held);
         }
         if let (AliasLookup::First(alias), Some(aliases)) = (aliased, &mut self.aliases) {
-            aliases.remember(view.topic, alias);
+            aliases.remember(topic, alias);
         }
         self.metrics.count_sent(copy.delivery.qos, view.payload.len());
         // `step` refers to "Steps of a PUBLISH" in the crate documentation.
@@ -530,17 +542,20 @@ impl WriteState {
             leases.close();
         }
         if let Some(mut delayed) = self.delayed.take() {
-            delayed.keep_group_messages(|topic| {
-                self.count_dropped_topic(DropReason::SessionEnded, topic);
+            delayed.keep_group_messages(|copy| match copy.group {
+                Some(_) => self.note(CopyEvent::Abandoned, copy),
+                None => self.count_dropped(DropReason::SessionEnded, copy),
             });
             self.delayed = Some(delayed);
         }
+        self.note_abandoned();
         self.metrics.update(0, 0);
         self.non_writable = None;
         self.live_topics = None;
     }
 
     pub(super) fn count_dropped(&mut self, reason: DropReason, copy: &Outgoing<'_>) {
+        self.note(CopyEvent::Dropped(reason), copy);
         self.count_dropped_topic(reason, copy.batch.view(copy.index).topic);
     }
 

@@ -5,20 +5,27 @@
 
 mod client_id;
 pub mod codec;
+mod event_type;
 mod message;
 mod packet_id;
+mod prefixes;
 mod qos;
 mod reason;
+mod requested_filter;
+pub mod sparkplug;
 mod topic;
 mod version;
 
 pub use client_id::{ByClientId, ClientId, HasClientId};
+pub use event_type::{EventType, is_integration_topic};
 pub use message::{Delivery, RetainHandling, SubscriptionOptions};
 pub use packet_id::PacketId;
+pub use prefixes::{ReplayFilter, ReplayOffset};
 pub use qos::QoS;
 pub use reason::ReasonCode;
+pub use requested_filter::RequestedFilter;
 pub use topic::{
-    TopicError, TopicFilter, check_topic_name, is_bridge_state, is_client_event, is_reserved,
-    matches,
+    TopicError, TopicFilter, check_topic_name, covers, is_bridge_state, is_client_event,
+    is_reserved, matches,
 };
 pub use version::ProtocolVersion;

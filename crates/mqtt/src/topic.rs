@@ -166,6 +166,25 @@ pub fn matches(filter: &str, topic: &str) -> bool {
     }
 }
 
+/// Whether `filter` matches a topic, or every topic that another filter matches.
+#[inline]
+pub fn covers(filter: &str, topic_or_filter: &str) -> bool {
+    if topic_or_filter.starts_with('$') && filter.starts_with(['+', '#']) {
+        return false;
+    }
+    let is_slash = |byte: &u8| *byte == b'/';
+    let mut levels = topic_or_filter.as_bytes().split(is_slash);
+    for filter_level in filter.as_bytes().split(is_slash) {
+        match (filter_level, levels.next()) {
+            (b"#", _) => return true,
+            (b"+", Some(level)) if level != b"#" => {}
+            (text, Some(level)) if text == level => {}
+            _ => return false,
+        }
+    }
+    levels.next().is_none()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
 use sluice_routing::{LiveMessages, Router};
+use sluice_rules::RuleStore;
 
 use crate::admin::answers::Answers;
 use crate::admin::commands::SessionCommands;
@@ -44,7 +45,7 @@ use crate::readiness::{Readiness, Rejections};
 use crate::retained::RetainedMessages;
 use crate::state::events::Events;
 use crate::state::registry::Registry;
-use crate::subscribe::handler::Subscribing;
+use crate::subscribe::change::Subscribing;
 
 /// The components that `Sessions` starts or hands out. No component has access to this struct.
 pub(crate) struct Components {
@@ -67,6 +68,7 @@ pub(crate) struct Components {
     pub(crate) inspector: ClientInspector,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) events: Arc<Events>,
+    pub(crate) rules: Arc<RuleStore>,
     pub(crate) shares: Arc<Shares>,
     pub(crate) retained: Arc<RetainedMessages>,
     pub(crate) publisher: Arc<ServerPublisher>,
@@ -134,13 +136,13 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let connector =
         Connector::new(deps, &claims, &engine, &registry, &lifecycle, &members, &rejections);
     let handshakes = Handshakes::new(deps, &drain, &events, connector);
-    let publishing = Publishing::new(deps, &flow);
+    let publishing = Publishing::new(deps, &flow, &events);
     let subscribing = Subscribing::new(deps, &registry, &engine, &members, &events);
     let connections =
         Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
     let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);
-    let emptier = QueueEmptier::new(&registry, &deps.queues.session, &events);
-    let nodes = Nodes::new(deps, Answers::new(&registry, emptier));
+    let emptier = QueueEmptier::new(&registry, &deps.queues.session, &events, &deps.journal);
+    let nodes = Nodes::new(deps, Answers::new(&registry, &subscribing, emptier));
     Components {
         config: deps.config.clone(),
         loader: Loader::new(deps, &registry, &engine, &lifecycle),
@@ -153,6 +155,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         }),
         views: SessionViews::new(deps, &registry, &engine),
         inspector: ClientInspector::new(deps, &registry, &engine, &nodes),
+        rules: Arc::clone(&deps.rules),
         shares: Shares::new(deps),
         retained: RetainedMessages::new(deps),
         integrations: IntegrationSessions::new(deps, &registry, &engine, &claims, &commands),

@@ -64,6 +64,10 @@ pub struct Config {
     pub max_plus_filters: Adjustable<Option<usize>>,
     /// The same for shared subscriptions.
     pub max_shared_filters: Adjustable<Option<usize>>,
+    /// The same for replays of past messages.
+    pub max_replays_per_client: usize,
+    /// Maximum number of replays that run on this node.
+    pub max_replays: usize,
     /// Maximum number of sessions, connected or not, if limited. Further clients get CONNACK 0x97
     /// (v3: 3).
     pub sessions_limit: Adjustable<Option<u64>>,

@@ -6,8 +6,12 @@ use std::time::Duration;
 use sluice_delivery::{DeliveryConfig, SessionHandles};
 use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
-use sluice_routing::{GroupQuota, LiveMessages, RateLimits, RetainedTable, Router, Subscriptions};
+use sluice_routing::{
+    DelayedMessages, GroupQuota, LiveMessages, RateLimits, RetainedTable, Router, Subscriptions,
+};
+use sluice_rules::RuleStore;
 use sluice_security::Security;
+use sluice_storage::facts::Journal;
 use sluice_storage::{Leases, NodeId, Peers, PublishLog, QueueHandles, TableStore};
 
 use crate::config::Config;
@@ -27,10 +31,14 @@ pub struct Dependencies {
     pub retained: Arc<RetainedTable>,
     pub router: Router,
     pub security: Arc<Security>,
+    pub rules: Arc<RuleStore>,
     pub limits: Arc<RateLimits>,
     /// The live message feed for administrators.
     pub live_messages: Arc<LiveMessages>,
     pub history: Arc<History>,
+    pub message_history: Arc<dyn sluice_storage::History>,
+    pub journal: Journal,
+    pub delayed: Arc<DelayedMessages>,
     pub system_topics: Arc<SystemTopics>,
     /// How often expired retained messages are deleted.
     pub retained_expiry_period: Duration,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
 use sluice_storage::Peers;
+use sluice_telemetry::clock;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -23,6 +24,16 @@ const MAX_STEPS_PER_SECOND: usize = 10;
 /// How often [`Drain::stop`] repeats its request to end all connections.
 const STOP_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How far a drain has come. Times are in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DrainProgress {
+    pub started_ms: u64,
+    pub initial_clients: usize,
+    pub disconnect_requests: usize,
+    /// When the node was first found without clients.
+    pub completed_ms: Option<u64>,
+}
+
 /// Knows whether this node accepts clients, and disconnects them when it does not.
 pub struct Drain {
     registry: Arc<Registry>,
@@ -32,6 +43,7 @@ pub struct Drain {
     connections: TaskTracker,
     /// Whether an administrator has taken the node out of service.
     draining: watch::Sender<bool>,
+    progress: watch::Sender<Option<DrainProgress>>,
 }
 
 impl Drain {
@@ -41,6 +53,7 @@ impl Drain {
             peers,
             connections: TaskTracker::new(),
             draining: watch::Sender::new(false),
+            progress: watch::Sender::new(None),
         })
     }
 
@@ -65,6 +78,19 @@ impl Drain {
         &self.draining
     }
 
+    /// The value is `None` while the node is in service.
+    pub fn progress(&self) -> watch::Receiver<Option<DrainProgress>> {
+        self.progress.subscribe()
+    }
+
+    pub fn remaining_clients(&self) -> usize {
+        self.registry.connected()
+    }
+
+    fn update_progress(&self, update: impl FnMut(&mut DrainProgress)) {
+        self.progress.send_modify(|progress| progress.iter_mut().for_each(update));
+    }
+
     /// Disconnects the clients in steps whenever the node is draining, until the task is aborted.
     /// If `per_second` is 0, all clients are disconnected at once.
     pub async fn drain_when_requested(self: Arc<Self>, per_second: usize) {
@@ -75,6 +101,7 @@ impl Drain {
                 _ = draining.wait_for(|draining| !draining) => {}
                 () = self.drain(per_second) => {}
             }
+            self.progress.send_replace(None);
             tracing::info!("accepting clients again");
         }
     }
@@ -82,9 +109,19 @@ impl Drain {
     /// Disconnects all clients, and repeats this until it is cancelled: a client whose handshake
     /// was in progress can still be registered after the others were disconnected.
     async fn drain(&self, per_second: usize) {
+        self.progress.send_replace(Some(DrainProgress {
+            started_ms: clock::wall_ms(),
+            initial_clients: self.remaining_clients(),
+            ..DrainProgress::default()
+        }));
         tokio::time::sleep(LOAD_BALANCER_DELAY).await;
         loop {
             self.disconnect_in_steps(per_second, ReasonCode::UseAnotherServer).await;
+            if self.remaining_clients() == 0 {
+                self.update_progress(|progress| {
+                    progress.completed_ms.get_or_insert_with(clock::wall_ms);
+                });
+            }
             tokio::time::sleep(REMAINING_CLIENTS_INTERVAL).await;
         }
     }
@@ -97,6 +134,7 @@ impl Drain {
             for conn in step.iter().filter_map(Weak::upgrade) {
                 conn.end(EndReason::Server(reason));
             }
+            self.update_progress(|progress| progress.disconnect_requests += step.len());
             tokio::time::sleep(pause).await;
         }
     }

@@ -23,7 +23,7 @@
 //! | `publish` | PUBLISH and PUBREL, and the flow control of publishers |
 //! | `lifecycle` | Wills, expiry, and the return of messages to shared groups |
 //! | `claim` | how a node and a connection become the owners of a session |
-//! | `subscribe` | SUBSCRIBE, UNSUBSCRIBE, and the replay of retained messages |
+//! | `subscribe` | SUBSCRIBE, UNSUBSCRIBE, and the replay of retained and past messages |
 //! | `connection` | the handshake and the session task |
 //! | `admin`, `retained` | views and commands for administrators; the expiry of retained messages |
 //! | `integrations` | the sessions of integrations |
@@ -65,7 +65,7 @@
 //! | 9 | `crates/session/src/claim/protocol.rs` `claim_session`, `store_claim`; `crates/session/src/claim/store.rs` `try_claim`; `crates/session/src/row/claim.rs` `evaluate`; `crates/storage-embedded/src/tables.rs` `put` | It stops the older connection from appending to the log. If the existing session is not resumed (the client asks for a clean start, or the session's expiry interval is 0), it returns that session's unacknowledged shared-subscription messages to their shared groups. It then stores the claim with `TableStore::put`. | If storage is too slow, the reason is 0x88 (server unavailable), and the older connection normally stays open. |
 //! | 10 | `crates/session/src/claim/connect.rs` `take_over`; `crates/session/src/lifecycle/transitions.rs` `displace`, `publish_wills_now` | It closes the older connection with 0x8E (session taken over), and publishes that connection's Will if it is due. | |
 //! | 11 | `crates/session/src/claim/connect.rs` `start_delivery`; `crates/session/src/claim/queue.rs` `attach`; `crates/session/src/claim/store.rs` `attach_to_routing` | It puts the CONNACK into the new outbox, then attaches the outbox to the dispatcher and the session's queue. | The connection is closed if the queue cannot be opened, or if the client was blocked or lost its permissions during the handshake. |
-//! | 12 | `crates/session/src/client/conn.rs` `start_writing`; `crates/session/src/connection/task.rs` `serve`, `run` | The outbox gets the socket and sends the CONNACK. The session task reads packets until the connection ends. | |
+//! | 12 | `crates/session/src/client/conn.rs` `start_writing`; `crates/session/src/connection/task.rs` `serve`, `run` | The auto-subscribe rules apply, and replays resume. The outbox gets the socket and sends the CONNACK. The session task reads packets until the connection ends. | |
 //! | 13 | `crates/session/src/connection/task.rs` `finish`; `crates/session/src/lifecycle/transitions.rs` `disconnected`, `handle_offline_session` | Sluice marks the session as offline, publishes the Will after its delay, and deletes the session when it expires. | If a newer connection owns the session, nothing changes. |
 //!
 //! Some steps vary:
@@ -87,12 +87,14 @@
 //! | session | `connection::task` | 1 per connection, unless it hibernates | reads and handles packets |
 //! | writer | `client::conn` | 1 per connection; on plain TCP, only while data remains unwritten | writes the outbox to the socket, and reads the durable queue when there is space |
 //! | retained replay | `subscribe::retained_replay` | 1 per connection with new subscriptions | sends the matching retained messages |
+//! | replay | `subscribe::streams` | 1 per `$stream/` or `$s/` subscription of a connected client | sends past messages, and then follows the log |
 //! | keep-alive check | `connection::checks` | 1 | disconnects silent clients, and those whose appends are overdue or whose tokens have expired; disconnects all clients of a node that is isolated from Kafka |
 //! | permission changes | `connection::checks` | 1 | disconnects clients that are blocked, or whose authentication is no longer valid |
 //! | questions, answer | 1, and 1 per question | answer administrators' questions about this node's clients |
 //! | log monitor | `publish::flow` | 1 | pauses publishers while the dispatcher lags too far behind the log |
 //! | session timers | `lifecycle::transitions` | 1 | publishes delayed Wills and ends expired sessions |
 //! | will | `lifecycle::transitions` | 1 per Will, on a single node | waits until the Will is in the log, and retries if necessary |
+//! | client events | `lifecycle::transitions` | 1 per disconnect that integrations ask for, on a single node | appends the event to the log |
 //! | session end | `lifecycle::transitions` | 1 per expired session with messages to return to shared groups | waits until they are returned, then ends the session |
 //! | session cleanup | `lifecycle::transitions` | 1 per session task that panicked | ends the connection |
 //! | shared groups | `lifecycle::groups` | 1 | moves messages from the backlogs of shared groups to members that can take them |
@@ -142,7 +144,7 @@ pub use client::read_buffer::{return_to_pool, take_from_pool};
 pub use config::{Config, TopicRestriction, TotalRate};
 pub use connection::task::AcceptedClient;
 pub use dependencies::Dependencies;
-pub use drain::Drain;
+pub use drain::{Drain, DrainProgress};
 pub use integrations::{
     INTEGRATION_SUBSCRIPTION, IntegrationQueue, IntegrationSessions, integration_client,
 };
@@ -157,6 +159,8 @@ pub use row::subscriptions::resolve_subscription;
 pub use row::updates::resolve_session;
 pub use row::will::WillView;
 pub use sessions::Sessions;
+pub use state::reporter::WantedEvents;
+pub use subscribe::edit::{EditError, SubscriptionEdit};
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

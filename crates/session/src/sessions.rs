@@ -8,6 +8,7 @@ use sluice_events::history::{self, ClientEvent, History};
 use sluice_events::system_topics::SystemTopics;
 use sluice_mqtt::TopicFilter;
 use sluice_routing::LiveSubscription;
+use sluice_rules::RuleStore;
 use sluice_storage::{AppendSource, StorageError};
 use sluice_telemetry::task;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -28,6 +29,7 @@ use crate::integrations::IntegrationSessions;
 use crate::orphan_topics::OrphanTopics;
 use crate::publish::server::ServerPublisher;
 use crate::retained::RetainedMessages;
+use crate::state::reporter::WantedEvents;
 
 /// All sessions of this node. Cheap to clone.
 #[derive(Clone)]
@@ -177,6 +179,10 @@ impl Sessions {
         &self.components.commands
     }
 
+    pub fn rules(&self) -> &Arc<RuleStore> {
+        &self.components.rules
+    }
+
     pub fn shares(&self) -> &Arc<Shares> {
         &self.components.shares
     }
@@ -191,6 +197,10 @@ impl Sessions {
 
     pub fn integrations(&self) -> &Arc<IntegrationSessions> {
         &self.components.integrations
+    }
+
+    pub fn wanted_events(&self) -> &Arc<WantedEvents> {
+        self.components.events.reporter().wanted()
     }
 
     pub fn drain(&self) -> &Arc<Drain> {

@@ -8,6 +8,7 @@ use sluice_events::system_topics::SystemTopics;
 use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{self as routing, Router, Routing};
+use sluice_rules::RuleStore;
 use sluice_security::{self as security, Security};
 use sluice_storage::{Committed, LocalLog, NodeId, Stores};
 use sluice_storage_testing::{Memory, MemoryConfig};
@@ -48,6 +49,8 @@ pub(crate) fn config(inbound_budget_bytes: usize) -> Config {
         max_subscriptions_per_client: None.into(),
         max_plus_filters: None.into(),
         max_shared_filters: None.into(),
+        max_replays_per_client: 4,
+        max_replays: 32,
         sessions_limit: None.into(),
         sessions_max_bytes: None.into(),
         application_clients_limit: None.into(),
@@ -137,6 +140,7 @@ impl Node {
         let name = stores.peers.as_ref().map_or("n", |peers| &**peers.node());
         let system_topics = SystemTopics::new(Arc::clone(&routing.subscriptions), routing.unlogged);
         let security = Security::new(security::Config::default(), Arc::clone(&stores.tables));
+        let shares = Arc::clone(routing.subscriptions.shared());
         let dependencies = Dependencies {
             config,
             delivery: Arc::new(delivery()),
@@ -149,7 +153,11 @@ impl Node {
             retained: routing.retained,
             router,
             security,
+            rules: RuleStore::new(Arc::clone(&stores.tables), shares),
             live_messages: routing.live_messages,
+            message_history: Arc::clone(&stores.history),
+            journal: stores.facts.journal().clone(),
+            delayed: routing.delayed,
             history: Arc::default(),
             system_topics: Arc::new(system_topics),
             limits: routing.limits,

@@ -263,6 +263,15 @@ impl Conn {
         }
     }
 
+    /// The client as message rules see it.
+    pub(crate) fn rule_client(&self) -> sluice_rules::Client<'_> {
+        sluice_rules::Client {
+            id: self.client_id.as_str(),
+            username: self.grant.as_deref().and_then(Grant::verified_username),
+            address: self.peer.address,
+        }
+    }
+
     /// The keep alive in seconds, or 0 if it is disabled.
     pub(crate) fn keep_alive_s(&self) -> u64 {
         self.keep_alive_s.into()

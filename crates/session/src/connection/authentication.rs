@@ -35,24 +35,26 @@ pub(super) struct Refusal {
     pub(super) reason: ReasonCode,
     /// Details for administrators. They are never sent to the client.
     pub(super) detail: Option<String>,
+    /// The `security` crate has refused the client.
+    pub(super) is_authentication: bool,
 }
 
 impl Refusal {
     /// The details begin with the name of the reason code, as they do without a cause.
     pub(super) fn because(reason: ReasonCode, cause: &str) -> Self {
-        Self { reason, detail: Some(format!("{}: {cause}", reason.text())) }
+        Self { detail: Some(format!("{}: {cause}", reason.text())), ..reason.into() }
     }
 }
 
 impl From<ReasonCode> for Refusal {
     fn from(reason: ReasonCode) -> Self {
-        Self { reason, detail: None }
+        Self { reason, detail: None, is_authentication: false }
     }
 }
 
 impl From<AuthError> for Refusal {
     fn from(error: AuthError) -> Self {
-        Self { reason: error.reason, detail: Some(error.detail) }
+        Self { reason: error.reason, detail: Some(error.detail), is_authentication: true }
     }
 }
 

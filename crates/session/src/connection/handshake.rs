@@ -9,7 +9,8 @@ use sluice_mqtt::codec::{
     self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
     Peer, Will, connack_v3_code, encode_within,
 };
-use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode, is_bridge_state, is_reserved};
+use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
+use sluice_rules::RuleStore;
 use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security};
 use sluice_storage::is_integration;
 use sluice_telemetry::{Direction, DropReason, RejectReason, Throttle, clock, metrics};
@@ -20,6 +21,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::authentication::{Authenticated, Refusal, authenticate, peer_identity};
 use super::handshake_stream::{HandshakeStream, NoPacket};
 use super::large_packets::reason_string;
+use super::will::WillChecks;
 use crate::claim::connect::Connector;
 use crate::client::conn::Conn;
 use crate::client::incoming::{Evicted, IncomingConnection, PeerInfo};
@@ -28,18 +30,21 @@ use crate::client::request::ConnectRequest;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
+use crate::publish::server::ADMINISTRATION_CLIENT_ID;
 use crate::row::format::NEVER;
 use crate::row::will::WillRow;
 use crate::state::events::Events;
+use crate::state::reporter::RefusedConnect;
 
 static LONG_CLIENT_ID_LOG: Throttle = Throttle::per_minute();
-static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
 
 /// Accepts or refuses new clients.
 pub(crate) struct Handshakes {
     config: Config,
     delivery: Arc<DeliveryConfig>,
     security: Arc<Security>,
+    rules: Arc<RuleStore>,
+    wills: WillChecks,
     drain: Arc<Drain>,
     events: Arc<Events>,
     connector: Connector,
@@ -56,6 +61,8 @@ impl Handshakes {
             config: dependencies.config.clone(),
             delivery: Arc::clone(&dependencies.delivery),
             security: Arc::clone(&dependencies.security),
+            rules: Arc::clone(&dependencies.rules),
+            wills: WillChecks::new(dependencies),
             drain: Arc::clone(drain),
             events: Arc::clone(events),
             connector,
@@ -89,15 +96,24 @@ impl Handshakes {
                 let version = connect.version;
                 let maximum_packet_size = connect.properties.maximum_packet_size;
                 let client_id = ClientId::new(&connect.client_id);
-                let username = connect.username.as_deref().map(Into::into);
+                let username = connect.username.clone();
                 let address = peer.address.map(|address| address.ip());
-                match self.answer(stream, connect, peer, evicted).await {
+                match self.answer(stream, connect, peer.clone(), evicted).await {
                     Ok(accepted) => return Some(accepted),
-                    Err(Refusal { reason, detail }) => {
+                    Err(Refusal { reason, detail, is_authentication }) => {
                         let detail = detail.unwrap_or_else(|| reason.text().to_owned());
+                        self.events.reporter().refused(&RefusedConnect {
+                            client_id: &client_id,
+                            username: username.as_deref(),
+                            peer: &peer,
+                            version,
+                            reason,
+                            detail: &detail,
+                            is_authentication,
+                        });
                         self.events.record_event(ClientEvent {
                             mqtt_version: Some(version.level()),
-                            username,
+                            username: username.map(Into::into),
                             address,
                             reason: Some(detail.into()),
                             reason_code: Some(reason.byte()),
@@ -142,14 +158,14 @@ impl Handshakes {
         let client_id = self.client_id(&mut connect, &peer, &identity)?;
         check_early_packets(&self.config, &stream.buffer, &connect, stream.max_packet_bytes)?;
         self.check_limits(&connect)?;
+        self.wills.check_early(&connect)?;
 
         // Step 6: authenticate the client.
         let will = connect.will.take();
         let attempt = connect_attempt(&client_id, &connect, &identity);
         let authenticated =
             authenticate(&self.security, &connect, &attempt, stream, evicted).await?;
-        let will = will.filter(|will| !self.ignores_will(will, &authenticated));
-        check_will_permission(&client_id, will.as_ref(), &authenticated)?;
+        let will = self.wills.admit(will, &client_id, &peer, authenticated.grant.as_deref())?;
 
         // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
         let request = self.connect_request(&connect, &client_id, will, peer, &authenticated);
@@ -181,18 +197,6 @@ impl Handshakes {
         Ok(ClientId::new(&connect.client_id))
     }
 
-    /// Whether the client connects without its Will, because its rules deny the topic. A Mosquitto
-    /// bridge has a Will on its state topic by default, which few rules allow.
-    fn ignores_will(&self, will: &Will, client: &Authenticated) -> bool {
-        let is_ignored = (self.security.config().ignore_denied_will
-            || is_bridge_state(&will.topic))
-            && client.grant.as_ref().is_some_and(|grant| !grant.may_publish(&will.topic));
-        if is_ignored {
-            metrics::AUTHORIZATION_PUBLISH.inc();
-        }
-        is_ignored
-    }
-
     /// Checks the CONNECT against this node's limits and state, which the codec cannot do.
     fn check_limits(&self, connect: &Connect) -> Result<(), Refusal> {
         if self.drain.is_stopping() || self.drain.is_isolated() {
@@ -212,31 +216,21 @@ impl Handshakes {
                 "it is too long for MQTT 3.1",
             ));
         }
+        // Sender properties would make this client's messages look like those of the REST API.
+        if connect.client_id == ADMINISTRATION_CLIENT_ID
+            && !self.rules.current().sender().is_empty()
+        {
+            return Err(Refusal::because(
+                ReasonCode::ClientIdentifierNotValid,
+                "it is reserved for the REST API",
+            ));
+        }
         // Client IDs that start with `$integration/` are reserved.
         if is_integration(&connect.client_id) {
             return Err(Refusal::because(
                 ReasonCode::ClientIdentifierNotValid,
                 "its prefix is reserved for integrations",
             ));
-        }
-        if let Some(Will { topic, .. }) = &connect.will {
-            if is_reserved(topic) {
-                return Err(refuse_will(
-                    ReasonCode::TopicNameInvalid,
-                    &connect.client_id,
-                    topic,
-                    "topics that start with $ are reserved",
-                ));
-            }
-            if self.config.has_too_many_levels(topic) {
-                let reason = "it has more levels than MQTT_TOPIC_MAX_SEGMENTS_COUNT";
-                return Err(refuse_will(
-                    ReasonCode::TopicNameInvalid,
-                    &connect.client_id,
-                    topic,
-                    reason,
-                ));
-            }
         }
         Ok(())
     }
@@ -292,42 +286,6 @@ fn connect_attempt<'a>(
         password: connect.password.as_deref(),
         peer,
     }
-}
-
-/// A client must be allowed to publish to the topic of its Will.
-fn check_will_permission(
-    client_id: &ClientId,
-    will: Option<&Will>,
-    client: &Authenticated,
-) -> Result<(), Refusal> {
-    if let (Some(grant), Some(will)) = (&client.grant, will)
-        && !grant.may_publish(&will.topic)
-    {
-        metrics::AUTHORIZATION_PUBLISH.inc();
-        return Err(refuse_will(
-            ReasonCode::NotAuthorized,
-            client_id.as_str(),
-            &will.topic,
-            "the client's topic rules deny it",
-        ));
-    }
-    Ok(())
-}
-
-/// Logs a warning, because this refusal is hard to diagnose. An MQTT 3.x CONNACK cannot carry the
-/// reason, and a Mosquitto bridge sets a Will by default, so its operator may not know of the Will.
-fn refuse_will(code: ReasonCode, client_id: &str, topic: &str, reason: &str) -> Refusal {
-    if let Some(suppressed) = REFUSED_WILL_LOG.ready() {
-        tracing::warn!(
-            client_id,
-            topic,
-            reason,
-            suppressed,
-            "rejecting client: the Will topic is not allowed; change the topic or the \
-             client's topic rules (for a Mosquitto bridge, see notification_topic)"
-        );
-    }
-    Refusal::because(code, &format!("the Will topic {topic:?} is not allowed: {reason}"))
 }
 
 /// Returns the CONNACK that accepts the client. It contains the session expiry and the keep alive
@@ -443,7 +401,7 @@ fn check_client_id_size(
     }
     let detail =
         format!("the client ID has {bytes} bytes, but MQTT_MAX_CLIENT_ID_BYTES is {limit}");
-    Err(Refusal { reason: ReasonCode::ClientIdentifierNotValid, detail: Some(detail) })
+    Err(Refusal { detail: Some(detail), ..ReasonCode::ClientIdentifierNotValid.into() })
 }
 
 /// Rejects a client that sent too many packets without waiting for CONNACK (MET-3).

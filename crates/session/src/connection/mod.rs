@@ -14,3 +14,4 @@ pub(crate) mod handshake;
 mod handshake_stream;
 mod large_packets;
 pub(crate) mod task;
+mod will;

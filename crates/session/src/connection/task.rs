@@ -43,7 +43,8 @@ use crate::lifecycle::transitions::Lifecycle;
 use crate::publish::flow::FlowControl;
 use crate::publish::inbound::{Inbound, PublishResult, Publishing};
 use crate::state::events::Events;
-use crate::subscribe::handler::{SubscribeHandler, Subscribing};
+use crate::subscribe::change::Subscribing;
+use crate::subscribe::handler::SubscribeHandler;
 use crate::subscribe::pipelined::{SubscriptionChange, take_pipelined};
 
 const WRONG_ACK: DecodeError =
@@ -219,6 +220,7 @@ impl Connections {
         let _end_on_panic = EndOnPanic::new(&self.lifecycle, &conn);
         metrics::CONNECTION_ACCEPTED.inc();
         self.events.record_connect(&conn);
+        self.subscribing.handler(&conn).connected().await;
         let HandshakeStream { read, write, buffer, .. } = stream;
         start_writing(&conn, write, socket);
         update_gauges(&conn, 1);
@@ -643,6 +645,9 @@ impl SessionTask {
         // here on, pending appends send no acknowledgements.
         self.conn.end(end);
         self.conn.outbox.close(last_packet.as_ref());
+        for replay in self.subscribe_handler().disconnected() {
+            drop(replay.await);
+        }
         self.shared.lifecycle.disconnected(&self.conn, end).await;
         // The writer gives up if the peer does not read.
         drop(timeout(LAST_PACKET_TIMEOUT, self.conn.outbox.closed()).await);
@@ -673,6 +678,7 @@ impl Drop for SessionTask {
             && let Some(tracker_token) = self.tracker_token.take()
         {
             self.shared.lifecycle.end_after_panic(&self.conn, self.inbound.take(), tracker_token);
+            self.subscribe_handler().disconnected();
         }
     }
 }

@@ -8,6 +8,7 @@ use sluice_storage::{Epoch, Incarnation, Row};
 use sluice_telemetry::clock;
 
 use super::format::{ClaimFields, ClientDetails, SessionRow, Stamp};
+use super::report::Report;
 use super::will::PendingWill;
 
 /// The epoch that a claim expects if its node knows of no session for the client (see
@@ -28,6 +29,15 @@ impl Claim {
 
     pub(crate) fn with_client(self, client: ClientDetails) -> Self {
         Self(SessionRow { client: Some(Box::new(client)), ..self.0 })
+    }
+
+    pub(crate) fn with_report(self, report: Report) -> Self {
+        Self(self.0.with_report(report))
+    }
+
+    /// When the client connected. In a cluster, the other nodes see the same time.
+    pub(crate) fn connected_ms(&self) -> u64 {
+        self.0.client.as_ref().map_or_else(clock::wall_ms, |client| client.connected_ms)
     }
 
     /// The identity that will own the session.
@@ -91,6 +101,12 @@ impl Claim {
         let Self(mut row) = self;
         let claim = row.claim.take()?;
         (row.incarnation, row.epoch) = (Incarnation::starting_with(epoch), epoch);
+        let earlier = match before {
+            Some(before) if row.report.is_watching() => before.watching_report(),
+            Some(before) => before.report.clone(),
+            None => Report::default(),
+        };
+        row.report = earlier.followed_by(row.report, epoch, claim.at_ms);
         let Some(before) = before else { return Some(row) };
         if resumes {
             row.incarnation = before.incarnation;

@@ -6,9 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use sluice_mqtt::{ClientId, PacketId, ProtocolVersion};
-use sluice_storage::{Epoch, Incarnation, Row, StorageError, Table, decode_row, encode_row};
+use sluice_storage::{
+    Epoch, Incarnation, Row, StorageError, Table, decode_leading_row, decode_row, encode_row,
+};
 use sluice_telemetry::clock;
 
+use super::event::{Subject, shortened};
+use super::report::Report;
 use super::will::{PendingWill, WillRow};
 
 /// A session with this Session Expiry Interval never expires (MQTT 5 section 3.1.2.11.2).
@@ -50,6 +54,9 @@ pub(crate) struct SessionRow {
     /// them. A single node and earlier builds omit this field, so it must stay the last one.
     #[serde(deserialize_with = "missing_as_none", skip_serializing_if = "Option::is_none")]
     pub(super) stamp: Option<Box<Stamp>>,
+    /// Follows the other fields, unless it is empty. A stamp also applies to its due events.
+    #[serde(skip)]
+    pub(crate) report: Report,
 }
 
 /// Reads a field before which a row may end.
@@ -149,6 +156,7 @@ impl SessionRow {
             command: None,
             owner: None,
             stamp: None,
+            report: Report::default(),
         }
     }
 
@@ -158,6 +166,27 @@ impl SessionRow {
 
     pub(crate) fn with_pending_wills(self, pending_wills: Vec<PendingWill>) -> Self {
         Self { pending_wills, ..self }
+    }
+
+    pub(crate) fn with_report(self, report: Report) -> Self {
+        Self { report, ..self }
+    }
+
+    /// Returns the report, which then watches an open connection even if its claim did not.
+    pub(crate) fn watching_report(&self) -> Report {
+        let mut report = self.report.clone();
+        if self.offline_since_ms.is_none() {
+            let client = self.client.clone().unwrap_or_default();
+            report.watch(Subject {
+                epoch: self.epoch,
+                connected_ms: client.connected_ms,
+                node: self.node.clone(),
+                address: client.address,
+                username: shortened(client.username.as_deref().unwrap_or_default()).to_owned(),
+                common_name: String::new(),
+            });
+        }
+        report
     }
 
     /// Makes the pending Wills due when this row takes effect in a cluster. `exchanges` are all
@@ -177,10 +206,11 @@ impl SessionRow {
         Some(self.stamp.as_ref()?.exchanges.as_ref()?.iter().copied().filter_map(PacketId::new))
     }
 
-    /// Removes the Wills that this row has made due. They no longer concern the session.
+    /// Removes the Wills and events that this row has made due. They no longer concern the session.
     pub(crate) fn without_due_wills(mut self) -> Self {
         if self.stamp.take().is_some() {
             self.pending_wills.clear();
+            self.report.clear_due_events();
         }
         self
     }
@@ -264,11 +294,23 @@ impl SessionRow {
     }
 
     pub(crate) fn row(&self, client_id: &ClientId) -> Row {
-        Row { table: Table::Sessions, key: session_key(client_id), value: Some(encode_row(self)) }
+        Row { table: Table::Sessions, key: session_key(client_id), value: Some(self.encode()) }
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let fields = encode_row(self);
+        if self.report.is_empty() {
+            return fields;
+        }
+        let omitted_stamp: &[u8] = if self.stamp.is_none() { &[0] } else { &[] };
+        [&fields[..], omitted_stamp, &encode_row(&self.report)[..]].concat().into()
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
-        decode_row(value, "session")
+        match decode_leading_row::<Self>(value, "session")? {
+            (row, []) => Ok(row),
+            (row, report) => Ok(row.with_report(decode_row(report, "session")?)),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use sluice_mqtt::ClientId;
 use sluice_routing::SessionRoute;
-use sluice_storage::{Epoch, StorageError, encode_row};
+use sluice_storage::{Epoch, StorageError};
 
 use super::format::SessionRow;
 
@@ -11,7 +11,8 @@ use super::format::SessionRow;
 pub fn session_route(client_id: &ClientId, value: &[u8]) -> Result<SessionRoute, StorageError> {
     let row = SessionRow::decode(value)?;
     let due_wills = row.stamp.as_ref().map_or_else(Vec::new, |stamp| {
-        row.pending_wills.iter().map(|will| will.batch(client_id, stamp.at_ms)).collect()
+        let wills = row.pending_wills.iter().map(|will| will.batch(client_id, stamp.at_ms));
+        wills.chain(row.report.batch(client_id, stamp.at_ms)).collect()
     });
     Ok(SessionRoute {
         incarnation: row.incarnation,
@@ -33,5 +34,5 @@ pub fn without_wills(
     let mut row = SessionRow::decode(value)?;
     row.pending_wills.retain(|pending| !was_published(pending.epoch));
     row.will.take_if(|_| was_published(row.epoch));
-    Ok(encode_row(&row))
+    Ok(row.encode())
 }

@@ -1,9 +1,20 @@
-//! The effect of a subscription row in a cluster's log.
+//! The row of a subscription, and its effect in a cluster's log.
 
+use sluice_mqtt::{ClientId, RequestedFilter, TopicFilter};
 use sluice_routing::SubscriptionRow;
-use sluice_storage::Row;
+use sluice_storage::{Row, Table};
 
 use super::format::SessionRow;
+
+pub(crate) fn subscription_row(
+    client_id: &ClientId,
+    filter: &TopicFilter,
+    fields: &SubscriptionRow,
+    requested: Option<&RequestedFilter>,
+) -> Row {
+    let key = SubscriptionRow::key(client_id, filter);
+    Row { table: Table::Subscriptions, key, value: Some(fields.encode_with(requested)) }
+}
 
 /// Returns the row to store, or `None` if the row has no effect. `session` is the client's session
 /// row at this position of the log, and `before` is the previous row of the subscription.

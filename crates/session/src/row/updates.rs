@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use sluice_mqtt::ClientId;
-use sluice_storage::{Epoch, Position, Row, Table, encode_row};
+use sluice_storage::{Epoch, Position, Row, Table};
 
 use super::claim::Claim;
 use super::format::{SessionCommand, SessionRow, session_key};
@@ -75,7 +75,7 @@ pub fn resolve_session(position: Position, before: Option<&[u8]>, row: Row) -> O
             update => updated(known.filter(|known| known.epoch == update.epoch)?, update),
         },
     };
-    Some(Row { value: Some(encode_row(&new_row)), ..row })
+    Some(Row { value: Some(new_row.encode()), ..row })
 }
 
 /// Applies a row of the session's newest connection.
@@ -99,6 +99,10 @@ fn updated(known: SessionRow, mut new_row: SessionRow) -> SessionRow {
     }
     if known.has_queue() && !new_row.has_queue() {
         new_row.keep_queue();
+    }
+    // Only the first row that shows the client as offline reports the disconnect.
+    if known.offline_since_ms.is_some() || new_row.offline_since_ms.is_none() {
+        new_row.report = known.report;
     }
     // A node may write this row on behalf of one that has left the cluster. Keep the node, the
     // client details and the owner that the claim recorded.

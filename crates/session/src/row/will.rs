@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_routing::RetainedTable;
+use sluice_rules::sender;
 use sluice_storage::{
     Batch, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
 };
@@ -88,7 +89,7 @@ impl WillRow {
             packet_id: None,
             expiry_s: self.expiry_s,
             topic: &self.topic,
-            properties: &self.properties,
+            properties: &sender::with_timestamp(&self.properties, at_ms),
             payload: &self.payload,
         });
         builder.finish()

@@ -3,8 +3,10 @@
 use sluice_mqtt::ReasonCode;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Denial {
+pub(crate) enum Denial {
     InvalidFilter,
+    IncompleteFilter,
+    RewriteFailed,
     Rules,
     TooManyLevels,
     RootWildcard,
@@ -15,6 +17,12 @@ pub(super) enum Denial {
     TooManySubscriptions,
     TooManyGroups,
     NotStored,
+    InvalidOffset,
+    NoStream,
+    NoHistory,
+    HistoryUnavailable,
+    ClientReplayLimit,
+    NodeReplayLimit,
 }
 
 impl Denial {
@@ -23,15 +31,22 @@ impl Denial {
         match self {
             Self::Rules => ReasonCode::NotAuthorized,
             Self::SharesDisabled => ReasonCode::SharedSubscriptionsNotSupported,
-            Self::NotStored => ReasonCode::UnspecifiedError,
+            Self::NoHistory => ReasonCode::ImplementationSpecificError,
+            Self::NotStored | Self::HistoryUnavailable => ReasonCode::UnspecifiedError,
             Self::InvalidFilter
+            | Self::IncompleteFilter
+            | Self::RewriteFailed
+            | Self::InvalidOffset
+            | Self::NoStream
             | Self::TooManyLevels
             | Self::RootWildcard
             | Self::UnregisteredGroup
             | Self::GroupCollision => ReasonCode::TopicFilterInvalid,
-            Self::TooManyReplays | Self::TooManySubscriptions | Self::TooManyGroups => {
-                ReasonCode::QuotaExceeded
-            }
+            Self::TooManyReplays
+            | Self::TooManySubscriptions
+            | Self::TooManyGroups
+            | Self::ClientReplayLimit
+            | Self::NodeReplayLimit => ReasonCode::QuotaExceeded,
         }
     }
 
@@ -39,6 +54,8 @@ impl Denial {
     pub(super) fn text(self) -> &'static str {
         match self {
             Self::InvalidFilter => "the filter has a misplaced wildcard",
+            Self::IncompleteFilter => "no valid topic filter follows the prefix",
+            Self::RewriteFailed => "a rewrite rule yields no valid filter for this client",
             Self::Rules => "the client's topic rules do not allow this filter",
             Self::TooManyLevels => "the filter has more levels than mqtt.topic.max-segments-count",
             Self::RootWildcard => "mqtt.subscription.allow-root-multi-level-wildcard is false",
@@ -51,6 +68,14 @@ impl Denial {
             }
             Self::TooManyGroups => "the limit on the number of shared groups is reached",
             Self::NotStored => "the subscription could not be stored",
+            Self::InvalidOffset => {
+                "the offset is not earliest, latest or Unix time in microseconds"
+            }
+            Self::NoStream => "the stream does not exist, or does not include all these topics",
+            Self::NoHistory => "message history is turned off, or excludes these topics",
+            Self::HistoryUnavailable => "the message history cannot be read",
+            Self::ClientReplayLimit => "mqtt.replay.max-per-client is reached",
+            Self::NodeReplayLimit => "mqtt.replay.max-per-node is reached",
         }
     }
 }

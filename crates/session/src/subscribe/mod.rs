@@ -1,11 +1,19 @@
-//! Changes the subscriptions of connected clients.
+//! Changes the subscriptions of sessions.
 //!
 //! * `pipelined`: collects consecutive packets, so that one write stores them
 //! * `replay_queue`, `retained_replay`: send retained messages to new subscriptions
-//! * `handler`: checks, stores and answers SUBSCRIBE and UNSUBSCRIBE
+//! * `streams`: replays past messages
+//! * `checks`: whether a client may have a subscription
+//! * `change`: checks, stores and starts subscriptions, whoever has asked for them
+//! * `handler`: SUBSCRIBE, UNSUBSCRIBE, and the subscriptions of a new connection
+//! * `edit`: the changes of administrators
 
+pub(crate) mod change;
+mod checks;
 mod denial;
+pub(crate) mod edit;
 pub(crate) mod handler;
 pub(crate) mod pipelined;
 mod replay_queue;
 mod retained_replay;
+mod streams;

@@ -1,0 +1,438 @@
+//! One write that adds and deletes subscriptions of a session. They are stored and in effect before
+//! anyone receives an answer (docs/decisions/002).
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use sluice_delivery::{HandleId, RetainedSender, SessionHandles};
+use sluice_mqtt::{
+    ClientId, QoS, ReplayOffset, RequestedFilter, RetainHandling, SubscriptionOptions, TopicFilter,
+};
+use sluice_routing::{GroupQuota, GroupReservation, SubscriptionRow, Subscriptions, rewrite_bytes};
+use sluice_rules::RuleStore;
+use sluice_security::Grant;
+use sluice_storage::{Durability, Epoch, Incarnation, NodeId, Position, Row};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+
+use super::checks::{Allowance, Checks};
+use super::denial::Denial;
+use super::retained_replay::Replayer;
+use super::streams::bookmark::Bookmark;
+use super::streams::catalog::{Catalog, requested_offset};
+use super::streams::running::RunningReplays;
+use crate::client::conn::{Conn, EndReason};
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+use crate::engine::Engine;
+use crate::lifecycle::groups::GroupMembers;
+use crate::row::subscriptions::subscription_row;
+use crate::state::events::Events;
+use crate::state::registry::{Locked, Registry};
+use crate::state::tables::TableWriter;
+
+/// Pending replays of retained messages on one connection, in addition to one per subscription.
+/// They accumulate if a client repeats a SUBSCRIBE. Above this, the SUBACK contains 0x97
+/// (v3: 0x80).
+const PENDING_REPLAYS: usize = 4096;
+
+/// The components that all changes use.
+pub(crate) struct Subscribing {
+    pub(super) config: Config,
+    pub(super) registry: Arc<Registry>,
+    pub(super) events: Arc<Events>,
+    pub(super) rules: Arc<RuleStore>,
+    pub(super) replays: RunningReplays,
+    node: NodeId,
+    engine: Arc<dyn Engine>,
+    members: Arc<GroupMembers>,
+    checks: Checks,
+    catalog: Arc<Catalog>,
+    retained: Arc<Replayer>,
+    tables: TableWriter,
+    session_handles: Arc<SessionHandles>,
+    subscriptions: Arc<Subscriptions>,
+    group_quota: Arc<GroupQuota>,
+    /// Messages and table rows have no common order, as in a cluster.
+    has_separate_logs: bool,
+}
+
+impl Subscribing {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        registry: &Arc<Registry>,
+        engine: &Arc<dyn Engine>,
+        members: &Arc<GroupMembers>,
+        events: &Arc<Events>,
+    ) -> Arc<Self> {
+        let catalog = Catalog::new(dependencies);
+        Arc::new(Self {
+            config: dependencies.config.clone(),
+            registry: Arc::clone(registry),
+            events: Arc::clone(events),
+            rules: Arc::clone(&dependencies.rules),
+            replays: RunningReplays::new(dependencies, &catalog, registry, events),
+            node: dependencies.node.clone(),
+            engine: Arc::clone(engine),
+            members: Arc::clone(members),
+            checks: Checks::new(dependencies, engine, &catalog),
+            catalog,
+            retained: Replayer::new(dependencies),
+            tables: TableWriter::new(dependencies),
+            session_handles: Arc::clone(&dependencies.session_handles),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
+            group_quota: Arc::clone(&dependencies.group_quota),
+            has_separate_logs: dependencies.router.local().is_none(),
+        })
+    }
+
+    pub(super) fn filters(&self, client_id: &ClientId) -> Vec<TopicFilter> {
+        let handle = self.session_handles.by_client(client_id.as_str());
+        handle.map_or_else(Vec::new, |handle| self.subscriptions.filters(handle.id()))
+    }
+
+    /// Locks the session. Fails unless `conn` is its connection or, for `None`, it is offline.
+    pub(super) async fn begin<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        conn: Option<&'a Arc<Conn>>,
+        changes_groups: bool,
+    ) -> Result<Change<'a>, EndReason> {
+        if let Some(conn) = conn.filter(|_| changes_groups) {
+            conn.attached().await?;
+        }
+        let mut locked = self.registry.lock(client_id).await;
+        let session = locked.session().as_ref();
+        let session = session
+            .filter(|session| session.conn.as_ref().map(Arc::as_ptr) == conn.map(Arc::as_ptr))
+            .ok_or(EndReason::TakenOver)?;
+        let handle = self.session_handles.ensure(client_id).id();
+        Ok(Change {
+            shared: self,
+            client_id,
+            conn,
+            handle,
+            incarnation: session.incarnation,
+            epoch: session.epoch,
+            grant: session.grant.clone(),
+            is_application: session.application.is_some(),
+            locked,
+            seek_deadline: Instant::now() + self.config.append_timeout,
+            allowance: self.checks.allowance(handle),
+            new_groups: self.group_quota.reserve(handle),
+            changes: Changes::default(),
+            stored: None,
+        })
+    }
+}
+
+/// A subscription that someone asks for.
+pub(super) struct Request<'a> {
+    pub(super) filter: TopicFilter,
+    pub(super) options: SubscriptionOptions,
+    /// The client's own filter, if a rule has rewritten it.
+    pub(super) requested: Option<RequestedFilter>,
+    /// The value of [`ReplayOffset::PROPERTY`].
+    pub(super) offset: Option<&'a str>,
+}
+
+struct Replay {
+    bookmark: Bookmark,
+    /// The bookmark is not the stored one, so a running task must be replaced.
+    restarts: bool,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Default)]
+struct Changes {
+    rows: Vec<Row>,
+    /// Each with its earlier options.
+    added: Vec<(TopicFilter, Option<SubscriptionOptions>)>,
+    deleted: Vec<TopicFilter>,
+    /// The filters in `added` and `deleted`.
+    handled: HashSet<TopicFilter, ahash::RandomState>,
+    replays: BTreeMap<TopicFilter, Replay>,
+    /// The number of replays after this change, once it is needed.
+    replay_count: Option<usize>,
+    retained: Option<(Vec<TopicFilter>, RetainedSender)>,
+}
+
+/// Holds the session's lock. Its rows therefore cannot follow the claim of a newer connection to
+/// this node, and the session cannot end meanwhile. Every wait under the lock has a timeout.
+pub(super) struct Change<'a> {
+    shared: &'a Subscribing,
+    client_id: &'a ClientId,
+    conn: Option<&'a Arc<Conn>>,
+    handle: HandleId,
+    incarnation: Incarnation,
+    epoch: Epoch,
+    /// An offline session may have none. The outbox still applies the rules to each message.
+    grant: Option<Arc<Grant>>,
+    is_application: bool,
+    locked: Locked<'a>,
+    seek_deadline: Instant,
+    allowance: Allowance,
+    new_groups: GroupReservation<'a>,
+    changes: Changes,
+    stored: Option<Position>,
+}
+
+impl Change<'_> {
+    /// The options of a stored subscription.
+    pub(super) fn options(&self, filter: &TopicFilter) -> Option<SubscriptionOptions> {
+        self.shared.subscriptions.get(self.handle, filter).map(|entry| entry.options)
+    }
+
+    /// See [`Request::requested`].
+    pub(super) fn requested(&self, filter: &TopicFilter) -> Option<RequestedFilter> {
+        self.shared.subscriptions.requested(self.handle, filter)
+    }
+
+    /// Adds or replaces a subscription, and returns the granted QoS.
+    pub(super) async fn add(&mut self, request: Request<'_>) -> Result<QoS, Denial> {
+        let Request { filter, options, requested, offset } = request;
+        let offset = requested_offset(&filter, offset)?;
+        let checks = &self.shared.checks;
+        for filter in requested.iter().map(RequestedFilter::filter).chain([&filter]) {
+            checks.check_access(self.grant.as_deref(), filter)?;
+        }
+        if filter.is_shared() {
+            checks.check_group(self.is_application, &filter)?;
+        }
+        let earlier = self.shared.subscriptions.get(self.handle, &filter);
+        let sends_retained = self.sends_retained(&filter, options, earlier.is_some())?;
+        // A filter that occurs twice is one subscription.
+        let is_new = earlier.is_none() && !self.changes.handled.contains(&filter);
+        let remaining = self.allowance_after(&filter, requested.as_ref(), is_new);
+        let remaining = remaining.ok_or(Denial::TooManySubscriptions)?;
+        if is_new && !self.new_groups.try_add(&filter) {
+            return Err(Denial::TooManyGroups);
+        }
+        if filter.is_replay() && !self.changes.replays.contains_key(&filter) {
+            Box::pin(self.add_replay(&filter, offset, is_new)).await?;
+        }
+        self.allowance = remaining;
+
+        // A replaced subscription keeps its start offset, so that no message is missed
+        // (MQTT-3.8.4-4).
+        let (options, since) = (self.granted(&filter, options), earlier.map(|entry| entry.since));
+        let fields = SubscriptionRow { options, incarnation: self.incarnation, since };
+        let row = subscription_row(self.client_id, &filter, &fields, requested.as_ref());
+        self.changes.rows.push(match self.changes.replays.get(&filter) {
+            Some(replay) => replay.bookmark.add_to(row, self.epoch),
+            None => row,
+        });
+        if let Some(conn) = self.conn {
+            conn.outbox.set_requested_filter(&filter, requested);
+            if sends_retained {
+                let begin = || (Vec::new(), conn.outbox.begin_retained_replay());
+                self.changes.retained.get_or_insert_with(begin).0.push(filter.clone());
+            }
+        }
+        self.changes.handled.insert(filter.clone());
+        self.changes.added.push((filter, earlier.map(|entry| entry.options)));
+        Ok(options.qos)
+    }
+
+    fn allowance_after(
+        &self,
+        filter: &TopicFilter,
+        requested: Option<&RequestedFilter>,
+        is_new: bool,
+    ) -> Option<Allowance> {
+        let rewritten = requested.filter(|new| self.requested(filter).as_ref() != Some(*new));
+        let bytes = rewritten.map_or(0, |requested| rewrite_bytes(filter, requested));
+        let remaining = self.allowance.after_bytes(bytes)?;
+        if is_new { remaining.after(filter) } else { Some(remaining) }
+    }
+
+    fn granted(&self, filter: &TopicFilter, options: SubscriptionOptions) -> SubscriptionOptions {
+        let is_bridge = self.conn.is_some_and(|conn| conn.is_bridge);
+        SubscriptionOptions {
+            // A replay stores no packet IDs, which QoS 2 would need after a reconnect.
+            qos: if filter.is_replay() { options.qos.min(QoS::AtLeastOnce) } else { options.qos },
+            // A shared subscription cannot have No Local (MQTT-3.8.3-4).
+            no_local: (options.no_local || is_bridge) && !filter.is_shared(),
+            retain_as_published: options.retain_as_published || is_bridge,
+            ..options
+        }
+    }
+
+    /// Whether the client must receive retained messages (MQTT-3.3.1-9, -10, -11). Shared
+    /// subscriptions never receive them (MQTT 5, section 4.8.2).
+    fn sends_retained(
+        &self,
+        filter: &TopicFilter,
+        options: SubscriptionOptions,
+        exists: bool,
+    ) -> Result<bool, Denial> {
+        let is_requested = match options.retain_handling {
+            RetainHandling::SendAtSubscribe => true,
+            RetainHandling::SendIfNew => !exists,
+            RetainHandling::DoNotSend => false,
+        };
+        let is_required = is_requested && !filter.is_shared() && !filter.is_replay();
+        // Pausing reads instead of refusing could deadlock, because the waiting replays may need
+        // the client's acknowledgements.
+        let waiting = self.conn.filter(|_| is_required).map_or(0, |conn| conn.replays.len());
+        if waiting > self.shared.subscriptions.count(self.handle) + PENDING_REPLAYS {
+            return Err(Denial::TooManyReplays);
+        }
+        Ok(is_required)
+    }
+
+    /// Many clients repeat their SUBSCRIBE on every connection, so only a different offset moves an
+    /// existing replay.
+    async fn add_replay(
+        &mut self,
+        filter: &TopicFilter,
+        offset: Option<ReplayOffset>,
+        is_new: bool,
+    ) -> Result<(), Denial> {
+        let Subscribing { catalog, config, subscriptions, .. } = self.shared;
+        let count = self.replay_count() + usize::from(is_new);
+        if is_new && count > config.max_replays_per_client {
+            return Err(Denial::ClientReplayLimit);
+        }
+        let permit = (is_new && self.conn.is_some()).then(|| catalog.permit()).transpose()?;
+        let kept = Bookmark::load(subscriptions, self.handle, filter)
+            .filter(|stored| offset.is_none_or(|offset| offset == stored.offset));
+        let replay = match kept {
+            Some(bookmark) => Replay { bookmark, restarts: false, permit },
+            None => {
+                let seek = catalog.seek(offset.unwrap_or(ReplayOffset::Latest));
+                let found = timeout_at(self.seek_deadline, seek).await;
+                let bookmark = found.map_err(|_| Denial::HistoryUnavailable)??;
+                Replay { bookmark, restarts: true, permit }
+            }
+        };
+        self.changes.replay_count = Some(count);
+        self.changes.replays.insert(filter.clone(), replay);
+        Ok(())
+    }
+
+    fn replay_count(&mut self) -> usize {
+        let stored = || self.shared.filters(self.client_id).into_iter();
+        *self
+            .changes
+            .replay_count
+            .get_or_insert_with(|| stored().filter(TopicFilter::is_replay).count())
+    }
+
+    /// Returns `false` if there is no such subscription, or this change has already handled it.
+    pub(super) fn delete(&mut self, filter: &TopicFilter) -> bool {
+        if self.options(filter).is_none() || !self.changes.handled.insert(filter.clone()) {
+            return false;
+        }
+        if filter.is_replay() {
+            self.changes.replay_count = Some(self.replay_count().saturating_sub(1));
+        }
+        self.allowance = self.allowance.without(filter);
+        let row =
+            self.shared.engine.subscription_deletion(self.client_id, filter, self.incarnation);
+        self.changes.rows.push(row);
+        self.changes.deleted.push(filter.clone());
+        true
+    }
+
+    /// Stores the change. Returns `false` if that fails or is in doubt, or if a connection to
+    /// another node has claimed the session meanwhile. An error must end the connection.
+    pub(super) async fn commit(&mut self) -> Result<bool, EndReason> {
+        if self.changes.rows.is_empty() {
+            return Ok(true);
+        }
+        let Subscribing { config, engine, members, tables, .. } = self.shared;
+        if let Some(conn) = self.conn.filter(|_| self.shared.has_separate_logs) {
+            // The change must not overtake the messages that the client has sent before it.
+            conn.settle_appends(Instant::now() + config.append_timeout).await;
+        }
+        let durability =
+            self.conn.map_or(Durability::Durable, |conn| engine.subscription_durability(conn));
+        let mut rows = std::mem::take(&mut self.changes.rows);
+        if self.changes.deleted.iter().any(TopicFilter::is_shared)
+            && durability == Durability::Durable
+            && let Some(session) = self.locked.session()
+        {
+            // `has_left_group` records that the client may still hold messages of the shared group.
+            // One write stores the flag and the deletions, so a crash cannot separate them.
+            session.has_left_group = true;
+            rows.insert(0, session.row(&self.shared.node.0).row(self.client_id));
+            members.track_former_member(self.client_id);
+        }
+        // In the log, a subscription must not come between a retained PUBLISH and its table row: it
+        // would be too late to receive the message live, and its replay would miss the row.
+        let rows = engine.fence_subscriptions(rows, self.epoch);
+        let stored = tables.put_subscriptions(rows, durability).await;
+        self.stored = stored.filter(|_| self.owns_session());
+        self.new_groups = self.shared.group_quota.reserve(self.handle);
+        self.record();
+        if let Some(conn) = self.conn {
+            self.update_connection(conn).await?;
+        }
+        Ok(self.stored.is_some())
+    }
+
+    /// Returns `false` if this cluster node has read a newer claim of the session from the log.
+    pub(super) fn owns_session(&self) -> bool {
+        !self.shared.engine.is_superseded(self.client_id, self.epoch)
+    }
+
+    /// Adds the change to the client's timeline. A repeated subscription is no event.
+    fn record(&self) {
+        let (events, conn) = (&self.shared.events, self.conn.map(|conn| &**conn));
+        for filter in self.changes.deleted.iter().filter(|_| self.stored.is_some()) {
+            events.record_unsubscribed(self.client_id, conn, filter);
+        }
+        for (filter, earlier) in &self.changes.added {
+            match (self.stored, self.options(filter), conn) {
+                (Some(_), Some(new), _) if *earlier != Some(new) => {
+                    events.record_subscribed(self.client_id, conn, filter, new);
+                }
+                (None, _, Some(conn)) => {
+                    let denial = Denial::NotStored;
+                    events.record_denial(conn, Some(filter), denial.code(), denial.text());
+                }
+                _ => {}
+            }
+        }
+    }
+
+    async fn update_connection(&self, conn: &Conn) -> Result<(), EndReason> {
+        let Changes { added, deleted, replays, .. } = &self.changes;
+        for filter in deleted.iter().chain(added.iter().map(|(filter, _)| filter)) {
+            conn.outbox.set_requested_filter(filter, self.requested(filter));
+        }
+        if self.changes.handled.iter().any(TopicFilter::is_shared) {
+            self.shared.members.subscriptions_changed(conn).await;
+        }
+        if self.stored.is_none() {
+            return Ok(());
+        }
+        let moved = replays.iter().filter(|(_, replay)| replay.restarts).map(|(filter, _)| filter);
+        let stopped: Vec<_> = deleted.iter().filter(|old| old.is_replay()).chain(moved).collect();
+        for filter in stopped {
+            self.shared.replays.stop(conn, filter).await;
+        }
+        let granted: Vec<_> =
+            added.iter().filter_map(|(filter, _)| Some((filter, self.options(filter)?))).collect();
+        let reporter = self.shared.events.reporter();
+        reporter.unsubscribed(conn, &Vec::from_iter(deleted)).await?;
+        reporter.subscribed(conn, &granted).await
+    }
+
+    /// Starts a stored replay on a new connection.
+    pub(super) fn resume_replay(&self, conn: &Arc<Conn>, filter: &TopicFilter) {
+        self.shared.replays.start(conn, self.handle, filter, None);
+    }
+
+    /// Starts to send retained and past messages. Call this after the client has its answers.
+    pub(super) fn finish(self) {
+        let Some((conn, position)) = self.conn.zip(self.stored) else { return };
+        if let Some((filters, sender)) = self.changes.retained {
+            self.shared.retained.replay(conn, self.handle, filters, sender, position);
+        }
+        for (filter, Replay { permit, .. }) in self.changes.replays {
+            self.shared.replays.start(conn, self.handle, &filter, permit);
+        }
+    }
+}

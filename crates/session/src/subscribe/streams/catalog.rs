@@ -1,0 +1,80 @@
+//! Decides whether a replay may run, on which topics, and from where.
+
+use std::sync::Arc;
+
+use sluice_mqtt::{ReplayFilter, ReplayOffset, TopicFilter, covers};
+use sluice_rules::RuleStore;
+use sluice_storage::{History, HistoryError, Seek};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::bookmark::{Bookmark, first_ms};
+use crate::dependencies::Dependencies;
+use crate::subscribe::denial::Denial;
+
+pub(crate) struct Catalog {
+    rules: Arc<RuleStore>,
+    history: Arc<dyn History>,
+    permits: Arc<Semaphore>,
+}
+
+impl Catalog {
+    pub(crate) fn new(dependencies: &Dependencies) -> Arc<Self> {
+        Arc::new(Self {
+            rules: Arc::clone(&dependencies.rules),
+            history: Arc::clone(&dependencies.message_history),
+            permits: Arc::new(Semaphore::new(dependencies.config.max_replays)),
+        })
+    }
+
+    /// Returns the filter for the messages of a subscription. Except for a replay, this is its own.
+    pub(crate) fn topics(&self, filter: &TopicFilter) -> Result<TopicFilter, Denial> {
+        let (name, topics) = match filter.replay() {
+            None => return Ok(filter.clone()),
+            Some(ReplayFilter::Named { name, topics }) => (Some(name), topics),
+            Some(ReplayFilter::WithOffset { topics, .. }) => (None, Some(topics)),
+        };
+        let rules = self.rules.current();
+        let stream = rules.streams().iter().find(|stream| {
+            name.is_none_or(|name| name == stream.name())
+                && topics.is_none_or(|topics| covers(stream.filter().as_str(), topics))
+        });
+        let whole = stream.ok_or(Denial::NoStream)?.filter().as_str();
+        let topics = topics.unwrap_or(whole);
+        let policy = self.history.policy();
+        if !policy.enabled || policy.excluded.iter().any(|excluded| covers(excluded, topics)) {
+            return Err(Denial::NoHistory);
+        }
+        TopicFilter::new(topics).map_err(|_| Denial::IncompleteFilter)
+    }
+
+    /// Counts a replay towards the limit of this node.
+    pub(crate) fn permit(&self) -> Result<OwnedSemaphorePermit, Denial> {
+        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| Denial::NodeReplayLimit)
+    }
+
+    pub(crate) async fn seek(&self, offset: ReplayOffset) -> Result<Bookmark, Denial> {
+        let to = match offset {
+            ReplayOffset::Earliest => Seek::Oldest,
+            ReplayOffset::Latest => Seek::End,
+            ReplayOffset::Time(_) => Seek::Time(first_ms(offset)),
+        };
+        match self.history.seek(to).await {
+            Ok(cursor) => Ok(Bookmark { offset, cursor }),
+            Err(HistoryError::Off) => Err(Denial::NoHistory),
+            Err(HistoryError::Gone | HistoryError::Storage(_)) => Err(Denial::HistoryUnavailable),
+        }
+    }
+}
+
+/// Returns the offset in the filter, or else the one in the SUBSCRIBE's User Property.
+pub(crate) fn requested_offset(
+    filter: &TopicFilter,
+    property: Option<&str>,
+) -> Result<Option<ReplayOffset>, Denial> {
+    let text = match filter.replay() {
+        None => None,
+        Some(ReplayFilter::Named { .. }) => property,
+        Some(ReplayFilter::WithOffset { offset, .. }) => Some(offset),
+    };
+    text.map(|text| ReplayOffset::parse(text).ok_or(Denial::InvalidOffset)).transpose()
+}
