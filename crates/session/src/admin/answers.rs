@@ -13,6 +13,8 @@ use super::empty_queue::QueueEmptier;
 use crate::client::conn::Conn;
 use crate::row::will::WillView;
 use crate::state::registry::Registry;
+use crate::subscribe::change::Subscribing;
+use crate::subscribe::edit::SubscriptionEdit;
 
 /// A node reports only this many of the backlogs in its memory: the largest.
 const MAX_BACKLOGS: usize = 500;
@@ -23,6 +25,8 @@ pub(super) enum Question {
     State { client_id: String },
     /// Answered with a `Result<Emptied, SessionError>`.
     EmptyQueue { client_id: String },
+    /// Answered with a `Result<(), EditError>`.
+    EditSubscriptions { client_id: String, edit: SubscriptionEdit },
     /// Answered with an `Option<bool>` for each client.
     MayReceive { topic: String, client_ids: Vec<String> },
     /// Answered with the number of selected connections.
@@ -71,12 +75,21 @@ impl ConnectionState {
 
 pub(crate) struct Answers {
     registry: Arc<Registry>,
+    subscribing: Arc<Subscribing>,
     emptier: QueueEmptier,
 }
 
 impl Answers {
-    pub(crate) fn new(registry: &Arc<Registry>, emptier: QueueEmptier) -> Arc<Self> {
-        Arc::new(Self { registry: Arc::clone(registry), emptier })
+    pub(crate) fn new(
+        registry: &Arc<Registry>,
+        subscribing: &Arc<Subscribing>,
+        emptier: QueueEmptier,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            registry: Arc::clone(registry),
+            subscribing: Arc::clone(subscribing),
+            emptier,
+        })
     }
 
     /// Cancel safe: no.
@@ -85,6 +98,9 @@ impl Answers {
             Question::State { client_id } => encode(&self.state(&client_id).await),
             Question::EmptyQueue { client_id } => {
                 encode(&self.emptier.empty(&ClientId::new(&client_id)).await)
+            }
+            Question::EditSubscriptions { client_id, edit } => {
+                encode(&self.subscribing.edit(&ClientId::new(&client_id), &edit).await)
             }
             Question::MayReceive { topic, client_ids } => {
                 let may_receive = move |client_id: &String| self.may_receive(client_id, &topic);

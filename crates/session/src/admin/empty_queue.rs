@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sluice_events::history::{ClientEvent, ClientEventKind};
 use sluice_mqtt::{ClientId, QoS, ReasonCode};
+use sluice_storage::facts::{CopyEvent, CopyKey, Journal};
 use sluice_storage::{Incarnation, QueueKey, QueuedMessage, SessionQueues, StorageError};
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::{Instant, timeout_at};
@@ -39,6 +40,7 @@ pub(crate) struct QueueEmptier {
     registry: Arc<Registry>,
     queues: Arc<dyn SessionQueues>,
     events: Arc<Events>,
+    journal: Journal,
 }
 
 struct OpenQueue {
@@ -63,11 +65,13 @@ impl QueueEmptier {
         registry: &Arc<Registry>,
         queues: &Arc<dyn SessionQueues>,
         events: &Arc<Events>,
+        journal: &Journal,
     ) -> Self {
         Self {
             registry: Arc::clone(registry),
             queues: Arc::clone(queues),
             events: Arc::clone(events),
+            journal: journal.clone(),
         }
     }
 
@@ -132,14 +136,12 @@ impl QueueEmptier {
                 if queue.must_keep(queued) {
                     emptied.kept += 1;
                 } else {
-                    let topic = queued.message.view().topic;
-                    record_dropped(
-                        DropReason::QueueEmptied,
-                        Direction::Outbound,
-                        key.name(),
-                        topic,
-                        1,
-                    );
+                    let (message, reason) = (&queued.message, DropReason::QueueEmptied);
+                    let copy =
+                        CopyKey::of(message.batch(), message.index(), queued.delivery.retain);
+                    self.journal.note(key.name(), CopyEvent::Dropped(reason), copy);
+                    let topic = message.view().topic;
+                    record_dropped(reason, Direction::Outbound, key.name(), topic, 1);
                     seqs.push(queued.seq);
                 }
             }

@@ -20,6 +20,7 @@ use super::nodes::Nodes;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::state::registry::Registry;
+use crate::subscribe::edit::{EditError, SubscriptionEdit};
 
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: usize = 512 << 10;
@@ -125,6 +126,17 @@ impl ClientInspector {
         let Location { node, .. } = self.locate_client(client_id).await?;
         let question = Question::EmptyQueue { client_id: client_id.to_owned() };
         self.nodes.ask(&node, question).await.unwrap_or(Err(SessionError::Unavailable))
+    }
+
+    /// Changes the subscriptions of a session, connected or not.
+    pub async fn edit_subscriptions(
+        &self,
+        client_id: &str,
+        edit: SubscriptionEdit,
+    ) -> Result<(), EditError> {
+        let location = self.locate_client(client_id).await.map_err(|_| EditError::NoSession)?;
+        let question = Question::EditSubscriptions { client_id: client_id.to_owned(), edit };
+        self.nodes.ask(&location.node, question).await.unwrap_or(Err(EditError::Unavailable))
     }
 
     /// The number of waiting messages of each client that has any. A cluster leaves out persistent

@@ -246,10 +246,21 @@ catalogue! {
         Counter SESSIONS_EXPIRED;
     "publishedWills_total", "Published Wills." =>
         Counter WILLS_PUBLISHED;
+    "integrationEventsOmitted_total",
+    "Client events that integrations did not get, because too many clients were refused or denied \
+     (limited), or because storage failed. Connects and disconnects are never omitted." =>
+        Counter CLIENT_EVENTS_LIMITED ["reason" = "limited"],
+        Counter CLIENT_EVENTS_NOT_STORED ["reason" = "storage"];
+    "integrationLoops_total", "Messages that were not republished, because they were in a loop." =>
+        Counter REPUBLISH_LOOPS;
     "heldReaders",
     "Connections on which the node has paused reading, because routing is behind, too many of \
      their messages wait for the publish log, or too much of their output is unsent." =>
         UpDownCounter PAUSED_READERS;
+    "activeReplays", "Replays of past messages that are running." => UpDownCounter REPLAYS;
+    "replaysOvertaken_total",
+    "Clients that were disconnected because the history had deleted messages of their replay." =>
+        Counter REPLAYS_OVERTAKEN;
     "inboundBudgetUsedBytes",
     "Size of the messages that were received, but are not in the publish log yet." =>
         Gauge INBOUND_BUDGET_USED;

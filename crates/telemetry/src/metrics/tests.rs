@@ -126,6 +126,8 @@ const SECTIONS: [(&str, &[&str]); 12] = [
             "clientDisconnects_total",
             "nonWritableClients",
             "heldReaders",
+            "activeReplays",
+            "replaysOvertaken_total",
             "receivedBytes_total",
             "sentBytes_total",
             "receivedPayloadBytes_total",
@@ -203,6 +205,8 @@ const SECTIONS: [(&str, &[&str]); 12] = [
         &[
             "integrationMsgs_total",
             "integrationRetries_total",
+            "integrationEventsOmitted_total",
+            "integrationLoops_total",
             "integrationLagMsgs",
             "integrationLagSeconds",
         ],

@@ -1,0 +1,146 @@
+//! Explains where a past message went: `/api/messages/explain`.
+
+mod body;
+mod sentences;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use serde::Deserialize;
+use sluice_history::explain::{Explainer, Explanation, Found, Outcome, Wanted};
+use sluice_mqtt::{ClientId, TopicFilter};
+use sluice_storage::facts::{Gap, Journal};
+use sluice_storage::{HistoryError, PastMessage, SourceId};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use self::body::ExplanationBody;
+use super::access::{HistoryViewer, QueryParams};
+use super::browsing::history_error;
+use super::state::Api;
+use crate::http::error::{ApiError, ErrorBody};
+
+/// Limits how many questions are answered at the same time. Further ones wait.
+static PERMITS: Semaphore = Semaphore::const_new(2);
+const TIME_LIMIT: Duration = Duration::from_secs(15);
+/// How long a question about a very recent message waits for its records.
+const RECORDING_TIME: Duration = Duration::from_secs(2);
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new().routes(routes!(explain_message))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ExplainParams {
+    /// An ID from `/api/messages`. It takes the place of `topic`, `publisher`, `since` and `until`.
+    message: Option<String>,
+    /// A topic or a topic filter. Its newest message is explained.
+    topic: Option<String>,
+    /// Only a message from the client with this ID.
+    publisher: Option<String>,
+    /// The earliest time, in milliseconds since 1970-01-01 UTC.
+    since: Option<u64>,
+    /// The latest time.
+    until: Option<u64>,
+    /// The client that should have received the message.
+    client_id: Option<String>,
+}
+
+enum Question {
+    Id(SourceId),
+    Newest(Wanted),
+}
+
+impl ExplainParams {
+    fn question(self) -> Result<Question, ApiError> {
+        if let Some(id) = self.message {
+            let id = id.parse().map_err(|error| ApiError::invalid(format!("message: {error}")))?;
+            return Ok(Question::Id(id));
+        }
+        let topic = self.topic.ok_or_else(|| ApiError::invalid("topic or message is required"))?;
+        let filter = TopicFilter::new(&topic)
+            .map_err(|_| ApiError::invalid("topic must be a topic or a topic filter"))?;
+        let period = self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX);
+        if period.is_empty() {
+            return Err(ApiError::invalid("since must not be later than until"));
+        }
+        let publisher = self.publisher.filter(|id| !id.is_empty());
+        Ok(Question::Newest(Wanted { topic: filter.plain().to_owned(), publisher, period }))
+    }
+}
+
+/// Explains one past message: who sent it, and what happened to it for each subscription that
+/// matched at that moment. The payload needs the role ADMINISTRATOR or the grant `readHistory`.
+#[utoipa::path(get, path = "/api/messages/explain", tag = "messages", params(ExplainParams),
+    responses((status = 200, body = ExplanationBody),
+        (status = 404, description = "No message has this ID", body = ErrorBody),
+        (status = 409, description = "The history is off", body = ErrorBody),
+        (status = 410, description = "The message was deleted", body = ErrorBody)))]
+async fn explain_message(
+    State(api): State<Arc<Api>>,
+    viewer: HistoryViewer,
+    QueryParams(params): QueryParams<ExplainParams>,
+) -> Result<Json<ExplanationBody>, ApiError> {
+    let client = params.client_id.as_deref().filter(|id| !id.is_empty()).map(ClientId::new);
+    let answer = answer(&api, &viewer, params.question()?, client.as_ref());
+    let too_slow = |_| {
+        let reason = "the search takes too long: shorten the period, or try again later";
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+    };
+    let body = timeout(TIME_LIMIT, answer).await.map_err(too_slow)?.map_err(history_error)?;
+    body.map(Json).ok_or_else(|| ApiError::not_found("message"))
+}
+
+async fn answer(
+    api: &Api,
+    viewer: &HistoryViewer,
+    question: Question,
+    client: Option<&ClientId>,
+) -> Result<Option<ExplanationBody>, HistoryError> {
+    let _permit = PERMITS.acquire().await;
+    let explainer = &api.explainer;
+    let history = explainer.history();
+    let kept_since = history.kept().await?.since_ms;
+    let found = match &question {
+        Question::Id(id) => Found { message: history.message(*id).await?, ..Found::default() },
+        Question::Newest(wanted) => explainer.find(wanted).await?,
+    };
+    let body = ExplanationBody::new(&found, kept_since);
+    Ok(match (&found.message, &question) {
+        (Some(past), _) => {
+            let explanation = explain_when_recorded(explainer, past, client).await?;
+            let topic = past.message.view().topic;
+            let shows_payload = viewer.try_read_payloads("message explained", topic);
+            Some(body.with_message(past, shows_payload, &explanation, client))
+        }
+        (None, Question::Newest(wanted)) => {
+            let rewritten = api.sessions.rules().current().rewrites().topic(&wanted.topic, None);
+            Some(body.without_message(wanted, &history.policy(), rewritten.ok().flatten()))
+        }
+        (None, Question::Id(_)) => None,
+    })
+}
+
+async fn explain_when_recorded(
+    explainer: &Explainer,
+    past: &PastMessage,
+    client: Option<&ClientId>,
+) -> Result<Explanation, HistoryError> {
+    let (started, early) = (Instant::now(), [Outcome::NotRouted, Gap::NotYet.into()]);
+    loop {
+        let explanation = explainer.message(past, client).await?;
+        let is_early = explanation.recipients.iter().any(|it| early.contains(&it.outcome));
+        if !is_early || started.elapsed() >= RECORDING_TIME {
+            return Ok(explanation);
+        }
+        sleep(Journal::PAGE_INTERVAL / 2).await;
+    }
+}

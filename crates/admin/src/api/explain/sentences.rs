@@ -1,0 +1,207 @@
+//! Puts an explanation into words.
+
+use sluice_history::explain::{
+    Absence, Cause, Change, Doubt, Ending, Explanation, NearMiss, Outcome, Recipient,
+};
+use sluice_mqtt::ClientId;
+use sluice_storage::facts::{Gap, Refusal};
+use sluice_storage::{MessageRef, is_integration};
+use sluice_telemetry::DropReason;
+
+/// The name of an outcome in the REST API, and its sentence.
+type Verdict = (&'static str, String);
+
+pub(super) fn summary(explanation: &Explanation) -> String {
+    let all = &explanation.recipients;
+    let count = |outcome| all.iter().filter(|it| it.outcome == outcome).count();
+    match &all[..] {
+        [] if explanation.gap.is_some() => "No matching subscription is on record.".to_owned(),
+        [] => "No subscription matched at that moment.".to_owned(),
+        [only] => recipient(only).1,
+        _ => format!(
+            "{}{} subscriptions matched at that moment: {} acknowledged, {} sent at QoS 0.",
+            if explanation.is_truncated { "At least " } else { "" },
+            all.len(),
+            count(Outcome::Acknowledged),
+            count(Outcome::Sent),
+        ),
+    }
+}
+
+pub(super) fn recipient(recipient: &Recipient) -> Verdict {
+    let client = recipient.client_id.as_str();
+    let missed = |why: &str| format!("{client} did not get it: {why}.");
+    match &recipient.outcome {
+        Outcome::Acknowledged if is_integration(client) => {
+            ("ACKNOWLEDGED", format!("{client} passed it to its target."))
+        }
+        Outcome::Acknowledged => ("ACKNOWLEDGED", format!("{client} acknowledged it.")),
+        Outcome::Sent if recipient.qos.is_none() => ("SENT", format!("It was sent to {client}.")),
+        Outcome::Sent => {
+            ("SENT", format!("It was sent to {client} at QoS 0, which has no acknowledgement."))
+        }
+        Outcome::Waiting => {
+            ("WAITING", format!("It is waiting for {client} to take and acknowledge it."))
+        }
+        Outcome::Backlogged => ("WAITING", "It is waiting for a member of the group.".to_owned()),
+        Outcome::NotRouted => ("WAITING", "It is stored, and waiting to be routed.".to_owned()),
+        Outcome::Dropped(DropReason::MessageExpired) => {
+            ("EXPIRED", format!("It expired while it waited for {client}."))
+        }
+        Outcome::Dropped(DropReason::NotAuthorized) => {
+            ("DENIED", format!("A topic rule did not allow {client} to receive it."))
+        }
+        Outcome::Dropped(reason) => {
+            let ended = recipient.ending.map(|how| ending(how, recipient.filter.as_str()).1);
+            let why = ended.as_deref().unwrap_or(dropped(*reason));
+            ("DROPPED", format!("It was dropped for {client}: {why}."))
+        }
+        Outcome::Unacknowledged => (
+            "UNACKNOWLEDGED",
+            format!("It was sent to {client}, whose session ended without an acknowledgement."),
+        ),
+        Outcome::GivenTo(member) => {
+            ("OTHER_MEMBER", format!("It was given to {member}, another member of the group."))
+        }
+        Outcome::Offline => ("OFFLINE", missed("it was offline, and QoS 0 is not queued")),
+        Outcome::NoLocal => {
+            ("NO_LOCAL", missed("it published the message, and its subscription has No Local"))
+        }
+        Outcome::Filtered => ("FILTERED", format!("The condition of {client} left it out.")),
+        Outcome::Unknown(reason) => unknown(client, &doubt(*reason)),
+    }
+}
+
+pub(super) fn absence(client: &ClientId, absence: &Absence, message: &MessageRef) -> Verdict {
+    let when = |change: &Change, direction: &str| {
+        let apart =
+            change.time_ms.map(|ms| duration(ms.abs_diff(message.batch().received_at_ms())));
+        apart.map_or_else(|| direction.to_owned(), |apart| format!("{apart} {direction}"))
+    };
+    let later = absence.subscribed_later.as_ref().map(|change| {
+        format!("it subscribed to {} {}", change.filter.as_str(), when(change, "later"))
+    });
+    let and_later = later.as_ref().map(|later| format!(", and {later}")).unwrap_or_default();
+    let (outcome, why) = match (&absence.cause, later) {
+        (Cause::Unknown(reason), _) => return unknown(client.as_str(), gap(*reason)),
+        (Cause::Replay(filter), _) => {
+            let why = format!("the deliveries of its replay {} are not recorded", filter.as_str());
+            return unknown(client.as_str(), &why);
+        }
+        (Cause::Ended(change, how), _) => {
+            let (outcome, what) = ending(*how, change.filter.as_str());
+            (outcome, format!("{what} {}{and_later}", when(change, "earlier")))
+        }
+        (Cause::Denied { subscribe, reason }, _) => {
+            let (filter, when) = (subscribe.filter.as_str(), when(subscribe, "earlier"));
+            let why = format!("its SUBSCRIBE to {filter} was denied {when} ({reason}){and_later}");
+            ("SUBSCRIBE_DENIED", why)
+        }
+        (_, Some(later)) => ("SUBSCRIBED_LATER", later),
+        (Cause::NearMiss(filter, miss), None) => {
+            let but = near_miss(*miss, filter.plain(), message.view().topic);
+            ("NEAR_MISS", format!("its filter {} nearly matches, but {but}", filter.as_str()))
+        }
+        (Cause::NoMatch, None) => ("NOT_SUBSCRIBED", "it had no matching subscription".to_owned()),
+        (Cause::NoSession, None) => {
+            ("NO_SESSION", "no session with this client ID is on record for that moment".to_owned())
+        }
+    };
+    let then = if message.view().retain { " when it was published" } else { "" };
+    (outcome, format!("{client} did not get it{then}: {why}."))
+}
+
+pub(super) fn refusal(refusal: &Refusal) -> String {
+    let Refusal { client_id, topic, reason, .. } = refusal;
+    let why = if *reason == DropReason::DeliveryFailed {
+        "the topic is reserved or invalid"
+    } else {
+        dropped(*reason)
+    };
+    format!("The PUBLISH of {client_id} to {topic} was refused: {why}.")
+}
+
+fn unknown(client: &str, why: &str) -> Verdict {
+    ("UNKNOWN", format!("Sluice cannot tell whether {client} got it: {why}."))
+}
+
+fn ending(ending: Ending, filter: &str) -> Verdict {
+    let ended = |how: &str| ("SESSION_ENDED", how.to_owned());
+    match ending {
+        Ending::Unsubscribed => ("UNSUBSCRIBED", format!("it had unsubscribed from {filter}")),
+        Ending::CleanStart => ("CLEAN_START", "a clean start ended its session".to_owned()),
+        Ending::Disconnected => ended("its clean session ended with its connection"),
+        Ending::SessionExpired => ended("its session expired"),
+        Ending::SessionRemoved => ended("an administrator removed its session"),
+        Ending::SessionEnded => ended("its session ended"),
+        Ending::Unknown => ("NOT_SUBSCRIBED", format!("its subscription to {filter} ended")),
+    }
+}
+
+fn near_miss(miss: NearMiss, filter: &str, topic: &str) -> String {
+    match miss {
+        NearMiss::Case => "upper and lower case differ".to_owned(),
+        NearMiss::Ends => "a slash or a space at one end differs".to_owned(),
+        NearMiss::Dollar => "a wildcard does not match a first level that begins with $".to_owned(),
+        NearMiss::TopicIsLonger => "the topic has more levels".to_owned(),
+        NearMiss::TopicIsShorter => "the topic has fewer levels".to_owned(),
+        NearMiss::Level(index) => {
+            let [wanted, found] = [filter, topic].map(|it| it.split('/').nth(index).unwrap_or(""));
+            format!("the topic has \"{found}\" instead of \"{wanted}\"")
+        }
+    }
+}
+
+fn dropped(reason: DropReason) -> &'static str {
+    match reason {
+        DropReason::NoSubscribers => "no member of the group was connected",
+        DropReason::RateLimits => "a rate limit or the throughput quota was exceeded",
+        DropReason::PacketTooLarge => "it exceeded the maximum packet size",
+        DropReason::QuotaExceeded => "a limit on retained or delayed messages was reached",
+        DropReason::InflightWindowExceeded => "the client acknowledged too slowly",
+        DropReason::ChannelNotWritable => "the client read too slowly",
+        DropReason::QueueLimitExceeded => "the queue was full",
+        DropReason::MessageExpired => "it expired",
+        DropReason::SessionEnded => "the session ended before it was acknowledged",
+        DropReason::DeliveryFailed => "its destination rejected it",
+        DropReason::InvalidBridgeTopic => "the bridge had no valid topic for it",
+        DropReason::InternalError => "an internal error occurred",
+        DropReason::NotAuthorized => "the client's topic rules do not allow it",
+        DropReason::StorageDamaged => "it could not be read from storage",
+        DropReason::QueueEmptied => "an administrator emptied the queue",
+    }
+}
+
+fn doubt(doubt: Doubt) -> String {
+    match doubt {
+        Doubt::Gap(reason) => gap(reason).to_owned(),
+        Doubt::Twins => {
+            "identical copies of the same millisecond had different outcomes".to_owned()
+        }
+        Doubt::Race => "its connection began or ended while the message was routed".to_owned(),
+        Doubt::ManyDropped(reason) => {
+            format!("too many of its messages were dropped to list each ({})", dropped(reason))
+        }
+    }
+}
+
+pub(super) fn gap(gap: Gap) -> &'static str {
+    match gap {
+        Gap::Gone => "the records are no longer kept",
+        Gap::NotRecorded => "that was not recorded",
+        Gap::Overflow => "too much happened to record or search all of it",
+        Gap::Lost => "the records of that time are missing, for example because of a crash",
+        Gap::NotYet => "the records are not written yet",
+    }
+}
+
+/// The times of table rows are exact only to about a second.
+pub(super) fn duration(ms: u64) -> String {
+    match ms.saturating_add(500) / 1000 {
+        0 => "a moment".to_owned(),
+        seconds @ 1..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}

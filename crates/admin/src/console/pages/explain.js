@@ -1,0 +1,129 @@
+// Where one past message went, and why a client did not get it.
+
+import { DROP_REASONS } from '../advice.js';
+import { get } from '../api.js';
+import { h } from '../dom.js';
+import { bytes, number } from '../format.js';
+import { live } from '../live.js';
+import { address } from '../router.js';
+import { grid } from '../table.js';
+import { badge, clientLink, empty, facts, field, icon, input, link, moment, notice, prose, topicLink } from '../ui.js';
+
+/**
+ * @typedef {{ id: string, time: number, topic: string, publisher: string, qos: number, retain: boolean,
+ *   will: boolean, payloadSize: number, payload?: string, encoding?: string }} Message
+ * @typedef {{ clientId: string, topicFilter: string, qos: number | null, outcome: string,
+ *   reason: keyof typeof DROP_REASONS | null, sentence: string }} Recipient
+ * @typedef {{ time: number, count: number, sentence: string }} Refusal
+ * @typedef {{ summary: string, outcome: string | null, message: Message | null, recipients: Recipient[],
+ *   refusals: Refusal[], notes: string[] }} Explanation
+ */
+
+const INTEGRATION = '$integration/';
+const REFRESH_SECONDS = 5;
+
+/** @type {Record<string, [tone: string, label: string] | undefined>} */
+const OUTCOMES = {
+  ACKNOWLEDGED: ['ok', 'Acknowledged'],
+  SENT: ['ok', 'Sent'],
+  WAITING: ['warning', 'Waiting'],
+  UNACKNOWLEDGED: ['warning', 'Not acknowledged'],
+  EXPIRED: ['error', 'Expired'],
+  DROPPED: ['error', 'Dropped'],
+  DENIED: ['error', 'Denied'],
+  OFFLINE: ['error', 'Offline'],
+  OTHER_MEMBER: ['muted', 'Another member'],
+  NO_LOCAL: ['muted', 'No Local'],
+  FILTERED: ['muted', 'Left out'],
+  UNKNOWN: ['muted', 'Unknown'],
+};
+
+/** @param {string} id */
+const who = (id) =>
+  (id.startsWith(INTEGRATION) ? link(['integrations', id.slice(INTEGRATION.length)], {}, h('span.id', id)) : clientLink(id));
+
+/** @type {{ title: string, class?: string, cell: (recipient: Recipient) => unknown }[]} */
+const RECIPIENTS = [
+  { title: 'Client', cell: ({ clientId }) => who(clientId) },
+  { title: 'Filter', class: 'wide', cell: ({ topicFilter }) => h('span.id', topicFilter) },
+  { title: 'QoS', class: 'wide', cell: ({ qos }) => qos ?? '–' },
+  { title: 'Outcome', cell: ({ outcome }) => badge(...OUTCOMES[outcome] ?? ['muted', outcome]) },
+  { title: 'What happened', class: 'sentence', cell: ({ sentence }) => sentence },
+];
+
+/** @type {{ title: string, class?: string, cell: (refusal: Refusal) => unknown }[]} */
+const REFUSALS = [
+  { title: 'Last time', cell: ({ time }) => moment(time) },
+  { title: 'Count', class: 'number', cell: ({ count }) => number(count) },
+  { title: 'What happened', class: 'sentence', cell: ({ sentence }) => sentence },
+];
+
+/** @param {Record<string, string | undefined>} query */
+export function explain({ message, topic, clientId }) {
+  /** @type {Explanation | undefined} */
+  let shown;
+  const load = async () => {
+    // A refresh stays with the same message, although its topic may have a newer one.
+    /** @type {Explanation} */
+    const loaded = await get('messages/explain', { message: shown?.message?.id ?? message, topic, clientId });
+    shown = { ...loaded, refusals: (shown ?? loaded).refusals };
+    return shown;
+  };
+  const pause = () => (shown?.recipients.some(({ outcome }) => outcome === 'WAITING') ? REFRESH_SECONDS : 0);
+  const area = message || topic
+    ? live(pause, load, (/** @type {Explanation} */ explanation) => view(explanation, clientId))
+    : empty('Where did my message go?',
+      h('p', 'Enter a topic to see who got its newest message. Add a client ID to learn why that client did not.'));
+  /** @param {SubmitEvent & { currentTarget: HTMLFormElement }} event */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const asked = Object.fromEntries(new FormData(event.currentTarget));
+    const next = address(['topics', 'explain'], { message: asked.topic === (topic ?? '') && message, ...asked });
+    if (next === location.hash) {
+      shown = undefined;
+      area.refresh();
+    }
+    location.hash = next;
+  };
+  return [
+    h('form.lookup', { onsubmit },
+      field('Topic', input('topic', { value: topic, placeholder: 'plant/7/temp', required: !message })),
+      field('Client ID (optional)', input('clientId', { value: clientId })),
+      h('button.primary', 'Explain')),
+    area,
+  ];
+}
+
+/**
+ * @param {Explanation} explanation
+ * @param {string} [clientId]
+ */
+function view({ summary, outcome, message, recipients, refusals, notes }, clientId) {
+  const tone = outcome ? (OUTCOMES[outcome]?.[0] ?? 'warning').replace('muted', 'info') : 'info';
+  const reason = recipients.find((one) => one.clientId === clientId && one.outcome === outcome)?.reason;
+  return [
+    h(`div.status.verdict.${tone}`, icon(tone), h('h2', summary), reason && h('p', prose(DROP_REASONS[reason] ?? ''))),
+    message && h('section',
+      h('header.section', h('h2', 'The message'), link(['topics'], { topic: message.topic }, 'Other messages of this topic')),
+      describe(message)),
+    recipients.length > 0 && h('section', h('h2', 'Subscriptions that matched at that moment'),
+      grid(RECIPIENTS, recipients, (/** @type {Recipient} */ one) => `${one.clientId} ${one.topicFilter}`)),
+    refusals.length > 0 && h('section', h('h2', 'Refused messages'),
+      grid(REFUSALS, refusals, (/** @type {Refusal} */ { sentence }) => sentence)),
+    notes.map((note) => notice('info', note)),
+  ];
+}
+
+/** @param {Message} message */
+function describe({ time, topic, publisher, qos, retain, will, payloadSize, payload, encoding }) {
+  const isCut = new TextEncoder().encode(payload).length < payloadSize;
+  return h('div.explained.payload',
+    facts(
+      ['Topic', topicLink(topic)],
+      [will ? 'Will of' : 'Published by', who(publisher)],
+      ['Time', moment(time)],
+      ['QoS', `${qos}${retain ? ', retained' : ''}`],
+      ['Size', `${bytes(payloadSize)}${encoding === 'BASE64' ? ', binary' : ''}`],
+    ),
+    encoding === 'TEXT' && payload && h('pre.wrapped', { tabindex: 0 }, payload, isCut && '…'));
+}

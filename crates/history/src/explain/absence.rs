@@ -1,0 +1,171 @@
+//! Finds out why a client had no matching subscription.
+//!
+//! The table rows decide what happened. The client's timeline only adds reasons: it omits events
+//! under load, so the lack of one proves nothing.
+
+use sluice_events::history::{ClientEvent, ClientEventKind};
+use sluice_mqtt::{TopicFilter, matches};
+use sluice_routing::SessionRoute;
+use sluice_storage::Position;
+use sluice_storage::facts::{Gap, RowHistory};
+
+use super::answer::{Absence, Cause, Change, Ending};
+use super::near_miss::NearMiss;
+use super::tables::{Session, Subscription};
+
+/// An event belongs to a row only if their times differ by less than this.
+pub(super) const SAME_MOMENT_MS: u64 = 2000;
+
+/// What is known about one client.
+pub(super) struct Client<'a> {
+    pub(super) subscriptions: Vec<&'a Subscription>,
+    pub(super) gap: Option<Gap>,
+    pub(super) session: &'a Session,
+    pub(super) received_ms: u64,
+    /// Newest first.
+    pub(super) events: Vec<ClientEvent>,
+}
+
+impl Client<'_> {
+    pub(super) fn absence(&self, topic: &str) -> Absence {
+        let later = self.matching(topic).filter_map(|it| {
+            let version = it.row.after.iter().find(|version| version.value.is_some())?;
+            Some((version.position, Change { filter: it.filter.clone(), time_ms: version.time_ms }))
+        });
+        let subscribed_later = later.min_by_key(|(position, _)| *position).map(|(_, it)| it);
+        Absence { cause: self.cause(topic), subscribed_later }
+    }
+
+    fn matching(&self, topic: &str) -> impl Iterator<Item = &Subscription> {
+        self.subscriptions.iter().copied().filter(move |it| it.matches(topic))
+    }
+
+    fn cause(&self, topic: &str) -> Cause {
+        if let Some(gap) = self.gap {
+            return Cause::Unknown(gap);
+        }
+        let mut replays = self.subscriptions.iter().filter(|it| {
+            it.filter.is_replay() && !(it.was_absent(self.session) && it.row.after.is_empty())
+        });
+        if let Some(replay) = replays.find(|it| may_replay(&it.filter, topic)) {
+            return Cause::Replay(replay.filter.clone());
+        }
+        let ended = self.matching(topic).filter_map(|it| self.end_of(it)).max_by_key(|end| end.0);
+        let ended_ms = ended.as_ref().and_then(|(_, change, _)| change.time_ms).unwrap_or(0);
+        let began = self.events.iter().find(|it| it.time <= self.received_ms && is_new_session(it));
+        let period = began.map_or(0, |event| event.time).max(ended_ms)..=self.received_ms;
+        let mut since_end = self.events.iter().filter(|event| period.contains(&event.time));
+        if let Some(denial) = since_end.find_map(|event| denial(event, topic)) {
+            return denial;
+        }
+        if let Some((_, change, ending)) = ended {
+            return Cause::Ended(change, ending);
+        }
+        let present = || {
+            let known = self.subscriptions.iter().filter(|it| it.row.then.is_ok());
+            known.filter(|it| !it.was_absent(self.session)).map(|it| &it.filter)
+        };
+        let near = present().filter_map(|it| Some((it, NearMiss::between(it.plain(), topic)?)));
+        match near.min_by_key(|(_, miss)| *miss) {
+            Some((filter, miss)) => Cause::NearMiss(filter.clone(), miss),
+            None if matches!(self.session.then, Ok(None)) && present().next().is_none() => {
+                Cause::NoSession
+            }
+            None => Cause::NoMatch,
+        }
+    }
+
+    /// Returns `None` if no earlier form of the subscription is on record.
+    fn end_of(&self, subscription: &Subscription) -> Option<(Position, Change, Ending)> {
+        let Subscription { filter, row, .. } = subscription;
+        let put = row.before.iter().rfind(|version| version.value.is_some());
+        let is_after_put = |position| put.is_none_or(|put| put.position < position);
+        let deletion = row.before.iter().find(|version| is_after_put(version.position));
+        let last_value = row.value().or(put.and_then(|put| put.value.as_ref()));
+        if deletion.is_none() && last_value.is_none() {
+            return None;
+        }
+        let change = |time_ms| Change { filter: filter.clone(), time_ms };
+        let changes = &self.session.before;
+        let is_in_time = |position| deletion.is_none_or(|deletion| position <= deletion.position);
+        let end = changes.iter().position(|version| {
+            let has_ended = match (&version.value, last_value) {
+                (None, _) => true,
+                (Some(session), Some(row)) => session.incarnation != row.incarnation,
+                // The subscription is older than the history, and so than any new session in it.
+                (Some(_), None) => self.has_event(version.time_ms, is_new_session),
+            };
+            has_ended && is_after_put(version.position) && is_in_time(version.position)
+        });
+        if let Some(index) = end {
+            let end = &changes[index];
+            let previous = changes[..index].last().and_then(|it| it.value.as_ref());
+            let ending = self.session_ending(previous, end.time_ms);
+            return Some((end.position, change(end.time_ms), ending));
+        }
+        let deletion = deletion?;
+        let session_went_on = match changes.iter().rfind(|version| is_in_time(version.position)) {
+            None => changes.len() < RowHistory::MAX_CHANGES,
+            Some(_) if last_value.is_some() => true,
+            Some(last) => last.value.iter().any(|it| it.incarnation.first_epoch() != it.epoch),
+        };
+        let ending = if session_went_on { Ending::Unsubscribed } else { Ending::Unknown };
+        Some((deletion.position, change(deletion.time_ms), ending))
+    }
+
+    /// How the session of the message's time ended later.
+    pub(super) fn later_ending(&self) -> Option<Ending> {
+        let session = self.session.value()?;
+        let end = self.session.after.iter().find(|version| {
+            version.value.as_ref().is_none_or(|next| next.incarnation != session.incarnation)
+        })?;
+        Some(self.session_ending(Some(session), end.time_ms))
+    }
+
+    fn session_ending(&self, previous: Option<&SessionRoute>, time_ms: Option<u64>) -> Ending {
+        if self.has_event(time_ms, |event| event.kind == ClientEventKind::SessionRemoved) {
+            Ending::SessionRemoved
+        } else if previous.is_some_and(|session| !session.has_queue) {
+            Ending::Disconnected
+        } else if self.has_event(time_ms, |event| event.kind == ClientEventKind::SessionExpired) {
+            Ending::SessionExpired
+        } else if self.was_clean_start(time_ms) {
+            Ending::CleanStart
+        } else {
+            Ending::SessionEnded
+        }
+    }
+
+    fn was_clean_start(&self, time_ms: Option<u64>) -> bool {
+        let Some(time_ms) = time_ms else { return false };
+        let connects = self.events.iter().filter(|event| is_new_session(event));
+        connects.min_by_key(|event| event.time.abs_diff(time_ms)).is_some_and(|event| {
+            event.clean_start == Some(true) && event.time.abs_diff(time_ms) < SAME_MOMENT_MS
+        })
+    }
+
+    fn has_event(&self, time_ms: Option<u64>, is_wanted: fn(&ClientEvent) -> bool) -> bool {
+        let Some(time_ms) = time_ms else { return false };
+        self.events.iter().any(|it| it.time.abs_diff(time_ms) < SAME_MOMENT_MS && is_wanted(it))
+    }
+}
+
+fn is_new_session(event: &ClientEvent) -> bool {
+    event.session_present == Some(false)
+}
+
+/// A replay that names only its stream may cover any topic.
+fn may_replay(filter: &TopicFilter, topic: &str) -> bool {
+    filter.as_str().splitn(3, '/').nth(2).is_none_or(|filter| matches(filter, topic))
+}
+
+fn denial(event: &ClientEvent, topic: &str) -> Option<Cause> {
+    let subscription = event.subscription.as_ref().filter(|it| !it.truncated)?;
+    let filter = TopicFilter::new(&subscription.topic_filter).ok()?;
+    let is_relevant = event.kind == ClientEventKind::SubscribeDenied
+        && (matches(filter.plain(), topic) || (filter.is_replay() && may_replay(&filter, topic)));
+    is_relevant.then(|| Cause::Denied {
+        subscribe: Change { filter, time_ms: Some(event.time) },
+        reason: event.reason.clone().unwrap_or_default(),
+    })
+}

@@ -1,0 +1,115 @@
+//! What happened to a message. Times are Unix times in milliseconds.
+
+use sluice_mqtt::{ClientId, QoS, TopicFilter};
+use sluice_storage::facts::Gap;
+use sluice_telemetry::DropReason;
+
+use super::near_miss::NearMiss;
+
+#[derive(Clone, Debug)]
+pub struct Explanation {
+    /// Sorted by client and filter.
+    pub recipients: Vec<Recipient>,
+    /// More subscriptions matched than are listed.
+    pub is_truncated: bool,
+    /// Set if subscriptions may be missing because their records are.
+    pub gap: Option<Gap>,
+    /// Set if the question named a client that is not among the recipients.
+    pub absence: Option<Absence>,
+}
+
+/// A subscription that matched at the time, or a later member of a group that got the message.
+#[derive(Clone, Debug)]
+pub struct Recipient {
+    pub client_id: ClientId,
+    pub filter: TopicFilter,
+    /// The QoS of the copy, if known.
+    pub qos: Option<QoS>,
+    pub outcome: Outcome,
+    /// How the session ended, if that dropped the copy. Set only for the client in the question.
+    pub ending: Option<Ending>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Acknowledged,
+    /// The copy was passed to the connection at QoS 0.
+    Sent,
+    /// The copy is queued or in flight.
+    Waiting,
+    /// The copy waits for any member of the group.
+    Backlogged,
+    /// The dispatcher has not reached the message.
+    NotRouted,
+    /// This includes expiry, and a denial by the client's rules.
+    Dropped(DropReason),
+    /// The copy was sent, but the connection of a clean session ended without an acknowledgement.
+    Unacknowledged,
+    GivenTo(ClientId),
+    /// The client was offline, and the copy had QoS 0.
+    Offline,
+    NoLocal,
+    /// An integration left the message out.
+    Filtered,
+    Unknown(Doubt),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    Gap(Gap),
+    /// Copies that the journal cannot tell apart had different outcomes.
+    Twins,
+    /// The connection began or ended while the dispatcher routed the message.
+    Race,
+    /// More copies were dropped for this recipient than the journal lists.
+    ManyDropped(DropReason),
+}
+
+impl From<Gap> for Outcome {
+    fn from(gap: Gap) -> Self {
+        Self::Unknown(Doubt::Gap(gap))
+    }
+}
+
+/// Why a client had no matching subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Absence {
+    pub cause: Cause,
+    /// Its first matching subscription after the message.
+    pub subscribed_later: Option<Change>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    Ended(Change, Ending),
+    Denied {
+        subscribe: Change,
+        reason: Box<str>,
+    },
+    /// The client was reading the topic from the history, which leaves no records.
+    Replay(TopicFilter),
+    NearMiss(TopicFilter, NearMiss),
+    NoMatch,
+    NoSession,
+    Unknown(Gap),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub filter: TopicFilter,
+    pub time_ms: Option<u64>,
+}
+
+/// How a subscription ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    Unsubscribed,
+    CleanStart,
+    /// The session lasted only as long as its connection.
+    Disconnected,
+    SessionExpired,
+    SessionRemoved,
+    /// The session ended, and no record says why.
+    SessionEnded,
+    Unknown,
+}

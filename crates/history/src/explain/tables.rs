@@ -1,0 +1,136 @@
+//! Sessions and subscriptions around the time of a message.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use sluice_mqtt::{ClientId, TopicFilter, matches};
+use sluice_routing::{DecodeSession, SessionRoute, SubscriptionRow};
+use sluice_storage::facts::{Facts, Gap, RowChange, RowHistory, RowState, Want};
+use sluice_storage::{HistoryError, PastMessage, Position, StorageError, Table};
+
+/// A decoded [`RowHistory`].
+pub(super) struct Past<T> {
+    pub(super) before: Vec<Version<T>>,
+    pub(super) then: Result<Option<T>, Gap>,
+    pub(super) after: Vec<Version<T>>,
+}
+
+pub(super) struct Version<T> {
+    pub(super) position: Position,
+    pub(super) time_ms: Option<u64>,
+    pub(super) value: Option<T>,
+}
+
+pub(super) type Session = Past<SessionRoute>;
+
+impl<T> Past<T> {
+    fn decode(
+        row: &RowHistory,
+        decode: &dyn Fn(&[u8]) -> Result<T, StorageError>,
+    ) -> Result<Self, StorageError> {
+        let version = |change: &RowChange| -> Result<_, StorageError> {
+            let value = change.value.as_deref().map(decode).transpose()?;
+            Ok(Version { position: change.position, time_ms: change.time_ms, value })
+        };
+        Ok(Self {
+            before: row.before.iter().map(version).collect::<Result<_, _>>()?,
+            then: match &row.then {
+                RowState::Absent => Ok(None),
+                RowState::Present(value) => Ok(Some(decode(value)?)),
+                RowState::Unknown(gap) => Err(*gap),
+            },
+            after: row.after.iter().map(version).collect::<Result<_, _>>()?,
+        })
+    }
+
+    pub(super) fn value(&self) -> Option<&T> {
+        self.then.as_ref().ok()?.as_ref()
+    }
+}
+
+pub(super) struct Subscription {
+    pub(super) client_id: ClientId,
+    pub(super) filter: TopicFilter,
+    pub(super) row: Past<SubscriptionRow>,
+}
+
+impl Subscription {
+    pub(super) fn matches(&self, topic: &str) -> bool {
+        !self.filter.is_replay() && matches(self.filter.plain(), topic)
+    }
+
+    /// Whether it was not in effect. A row can outlast its session.
+    pub(super) fn was_absent(&self, session: &Session) -> bool {
+        match (&self.row.then, session.value()) {
+            (Ok(None), _) => true,
+            (Ok(Some(row)), Some(session)) => row.incarnation != session.incarnation,
+            (Ok(Some(_)), None) | (Err(_), _) => false,
+        }
+    }
+}
+
+/// The subscriptions that matched a message, and all those of one client.
+pub(super) struct Subscriptions {
+    pub(super) all: Vec<Subscription>,
+    pub(super) is_truncated: bool,
+    pub(super) gap: Option<Gap>,
+}
+
+impl Subscriptions {
+    pub(super) async fn read(
+        facts: &dyn Facts,
+        message: &PastMessage,
+        client: Option<&ClientId>,
+    ) -> Result<Self, HistoryError> {
+        let (topic, client) = (message.message.view().topic.to_owned(), client.cloned());
+        let select = move |key: &[u8]| match SubscriptionRow::parse_key(key) {
+            Ok((client_id, _)) if Some(&client_id) == client.as_ref() => Want::Always,
+            Ok((_, filter)) if matches(filter.plain(), &topic) => Want::IfPresent,
+            Ok(_) | Err(_) => Want::No,
+        };
+        let rows = facts.rows(message, Table::Subscriptions, Arc::new(select)).await?;
+        let mut all = Vec::new();
+        for row in &rows.rows {
+            let (client_id, filter) = SubscriptionRow::parse_key(&row.key)?;
+            let row = Past::decode(row, &SubscriptionRow::decode)?;
+            all.push(Subscription { client_id, filter, row });
+        }
+        Ok(Self { all, is_truncated: rows.is_truncated, gap: rows.gap })
+    }
+}
+
+pub(super) struct Sessions {
+    by_client: BTreeMap<ClientId, Session>,
+    /// Stands for a client without rows.
+    missing: Session,
+}
+
+impl Sessions {
+    /// Reads the sessions of `subscribers`, and those of `others` even if they had none then.
+    pub(super) async fn read(
+        facts: &dyn Facts,
+        message: &PastMessage,
+        decode: DecodeSession,
+        subscribers: &BTreeSet<ClientId>,
+        others: &BTreeSet<ClientId>,
+    ) -> Result<Self, HistoryError> {
+        let mut wanted = BTreeMap::new();
+        for (clients, want) in [(subscribers, Want::IfPresent), (others, Want::Always)] {
+            wanted.extend(clients.iter().map(|id| (id.as_str().as_bytes().to_vec(), want)));
+        }
+        let select = move |key: &[u8]| wanted.get(key).copied().unwrap_or(Want::No);
+        let rows = facts.rows(message, Table::Sessions, Arc::new(select)).await?;
+        let mut by_client = BTreeMap::new();
+        for row in &rows.rows {
+            let client_id = ClientId::new(&String::from_utf8_lossy(&row.key));
+            let session = Past::decode(row, &|value| decode(&client_id, value))?;
+            by_client.insert(client_id, session);
+        }
+        let then = rows.gap.or(rows.is_truncated.then_some(Gap::Overflow)).map_or(Ok(None), Err);
+        Ok(Self { by_client, missing: Past { before: Vec::new(), then, after: Vec::new() } })
+    }
+
+    pub(super) fn of(&self, client_id: &ClientId) -> &Session {
+        self.by_client.get(client_id).unwrap_or(&self.missing)
+    }
+}

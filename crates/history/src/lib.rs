@@ -1,0 +1,4 @@
+//! Answers administrators' questions about past messages, on either engine. It only reads.
+
+pub mod browse;
+pub mod explain;

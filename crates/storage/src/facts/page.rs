@@ -1,0 +1,166 @@
+//! The stored form of the journal. Times are Unix times in milliseconds.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sluice_telemetry::DropReason;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::codec::{decode_row, encode_row};
+use crate::ids::{Epoch, GroupId, Incarnation, LogOffset, Position};
+use crate::operation::StorageError;
+use crate::record::Batch;
+
+/// A key covers this much of each end of the payload.
+const HASHED_BYTES: usize = 128;
+
+/// Recognizes a message by its content, because a connection does not know its place in the log.
+/// Messages of the same millisecond can share a key, so a reader must look for such twins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CopyKey {
+    received_ms: u64,
+    hash: u32,
+}
+
+impl CopyKey {
+    /// `retain` is the RETAIN flag of the copy. It sets a later retained replay apart.
+    pub fn of(batch: &Batch, index: usize, retain: bool) -> Self {
+        let message = batch.view(index);
+        let (head, rest) = message.payload.split_at(message.payload.len().min(HASHED_BYTES));
+        let tail = &rest[rest.len().saturating_sub(HASHED_BYTES)..];
+        let seed = (message.payload.len() as u64) << 1 | u64::from(retain);
+        let parts = [message.topic.as_bytes(), head, tail];
+        let hash = parts.into_iter().fold(seed, |seed, part| xxh3_64_with_seed(part, seed));
+        Self { received_ms: batch.received_at_ms(), hash: hash as u32 }
+    }
+
+    pub fn received_ms(self) -> u64 {
+        self.received_ms
+    }
+}
+
+/// Something that happened to a copy, and that cannot be derived. An *unqueued* copy is neither in
+/// a durable queue nor leased.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyEvent {
+    Dropped(#[serde(with = "reason")] DropReason),
+    /// A QoS 0 copy reached a cluster node after the connection of a persistent session had ended.
+    Offline,
+    /// An unqueued QoS 1 or 2 copy was in flight or delayed at two sweeps in a row.
+    Overdue,
+    /// The client has acknowledged an overdue copy.
+    Acknowledged,
+    /// The connection ended while an unqueued copy was in flight.
+    Abandoned,
+    /// A connection was given an unqueued copy of this shared group.
+    Taken(GroupId),
+    /// An integration's condition or template left the message out.
+    Filtered,
+}
+
+/// The copies for one recipient to which the same thing happened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyNote {
+    pub event: CopyEvent,
+    pub copies: Vec<CopyKey>,
+    pub omitted: Option<Omitted>,
+}
+
+/// Stands for notes that did not fit into a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Omitted {
+    oldest_ms: u64,
+    newest_ms: u64,
+}
+
+impl Omitted {
+    pub(super) fn add(omitted: &mut Option<Self>, received_ms: u64) {
+        let range = omitted.get_or_insert(Self { oldest_ms: received_ms, newest_ms: received_ms });
+        range.oldest_ms = range.oldest_ms.min(received_ms);
+        range.newest_ms = range.newest_ms.max(received_ms);
+    }
+
+    /// Whether one of the notes may be about a message that was received at this time.
+    pub fn may_include(self, received_ms: u64) -> bool {
+        (self.oldest_ms..=self.newest_ms).contains(&received_ms)
+    }
+}
+
+/// On a single node, the dispatcher has gained or lost the connection of a session. That happens
+/// outside the order of the log, so the session's rows do not show which messages it affects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachment {
+    pub session: Incarnation,
+    pub is_attached: bool,
+    /// The messages below this range were routed earlier, and those above it later.
+    pub routing: Range<LogOffset>,
+}
+
+/// PUBLISH packets that never reached the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub client_id: Box<str>,
+    pub topic: Box<str>,
+    #[serde(with = "reason")]
+    pub reason: DropReason,
+    pub count: u64,
+    /// The time of the last one.
+    pub time_ms: u64,
+}
+
+/// What one node has noted since its previous page.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalPage {
+    pub node: Box<str>,
+    /// When the node began to record. It identifies a series of pages.
+    pub started_ms: u64,
+    /// In a cluster, the connections with lower epochs belonged to an earlier run of the node.
+    pub first_epoch: Epoch,
+    /// Counts the pages of a series from 0.
+    pub number: u64,
+    /// The time of the previous page, or `started_ms`.
+    pub since_ms: u64,
+    pub time_ms: u64,
+    /// The series ends here in good order.
+    pub is_last: bool,
+    /// This node's connections were offered all unqueued copies of the messages below these
+    /// positions. A partition is listed only if its position has changed.
+    pub reached: Vec<Position>,
+    /// By client ID, or by the complete filter of a shared group.
+    pub notes: BTreeMap<Box<str>, Vec<CopyNote>>,
+    /// The notes for recipients that did not fit.
+    pub omitted: Option<Omitted>,
+    pub attachments: Vec<Attachment>,
+    pub omits_attachments: bool,
+    pub refusals: Vec<Refusal>,
+    pub omits_refusals: bool,
+}
+
+impl JournalPage {
+    pub fn encode(&self) -> Bytes {
+        encode_row(self)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
+        decode_row(bytes, "journal page")
+    }
+}
+
+/// Stores a [`DropReason`] as its label, which never changes.
+mod reason {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+    use sluice_telemetry::DropReason;
+
+    pub(super) fn serialize<S: Serializer>(reason: &DropReason, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(reason.text())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<DropReason, D::Error> {
+        let label = <&str>::deserialize(from)?;
+        let reason = DropReason::ALL.into_iter().find(|reason| reason.text() == label);
+        reason.ok_or_else(|| D::Error::custom("unknown drop reason"))
+    }
+}
