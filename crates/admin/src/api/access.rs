@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Query, Request};
+use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::{Json, RequestPartsExt};
@@ -38,9 +39,13 @@ pub(super) struct StreamViewer {
 }
 
 impl StreamViewer {
+    pub(super) fn may_continue(&self, api: &Api) -> bool {
+        api.security.caller(&self.token).is_some() && !api.stop.is_cancelled()
+    }
+
     /// Waits until the stream must end: the token has expired or was revoked, or the server stops.
     pub(super) async fn ended(self, api: Arc<Api>) {
-        while api.security.caller(&self.token).is_some() && !api.stop.is_cancelled() {
+        while self.may_continue(&api) {
             drop(tokio::time::timeout(TOKEN_CHECK_INTERVAL, api.stop.cancelled()).await);
         }
     }
@@ -70,6 +75,37 @@ impl Administrator {
         self.history
             .audit
             .record(kind, AuditEntry::new(self.username(), self.address, action, target));
+    }
+}
+
+/// A caller with any role who asks about past messages. All roles see topics, publishers and times.
+/// A handler must get permission here before it reveals anything about payloads or properties.
+pub(super) struct HistoryViewer {
+    caller: Caller,
+    address: Option<IpAddr>,
+    history: Arc<History>,
+}
+
+impl HistoryViewer {
+    /// Returns whether the caller may read past payloads, and if so, adds the read to the audit
+    /// log. `target` names the messages, for example by their topic filter.
+    pub(super) fn try_read_payloads(&self, action: &'static str, target: &str) -> bool {
+        let is_allowed = self.caller.privileges().may_read_history();
+        if is_allowed {
+            let entry = AuditEntry::new(self.caller.name(), self.address, action, target);
+            self.history.audit.record_read(entry);
+        }
+        is_allowed
+    }
+
+    /// Like [`Self::try_read_payloads`], for a request that has no answer without payloads.
+    pub(super) fn read_payloads(&self, action: &'static str, target: &str) -> Result<(), ApiError> {
+        if self.try_read_payloads(action, target) {
+            return Ok(());
+        }
+        let reason = "reading past payloads requires the role ADMINISTRATOR, or the grant \
+                      readHistory on the account or API key";
+        Err(ApiError::new(StatusCode::FORBIDDEN, reason))
     }
 }
 
@@ -138,6 +174,16 @@ impl FromRequestParts<Arc<Api>> for Administrator {
         if caller.role() == Role::Viewer {
             return Err(ApiError::forbidden());
         }
+        let ClientAddress(address) = parts.extract().await?;
+        Ok(Self { caller, address, history: Arc::clone(api.sessions.history()) })
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for HistoryViewer {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        let caller = authenticate(parts, api)?;
         let ClientAddress(address) = parts.extract().await?;
         Ok(Self { caller, address, history: Arc::clone(api.sessions.history()) })
     }

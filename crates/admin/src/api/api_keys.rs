@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
-use sluice_security::{ApiKey, Role};
+use sluice_security::{ApiKey, Privileges, Role};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -28,6 +28,9 @@ struct ApiKeyBody {
     name: String,
     #[schema(value_type = RoleName)]
     role: Role,
+    /// Lets a viewer read the payloads of past messages. Administrators always may.
+    #[serde(default)]
+    read_history: bool,
     /// Milliseconds since 1970-01-01 UTC. For a key that never expires, send null.
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(required)]
@@ -40,6 +43,8 @@ struct ApiKeyView {
     name: String,
     #[schema(value_type = RoleName)]
     role: Role,
+    /// Whether the payloads of past messages may be read.
+    read_history: bool,
     created_by: String,
     created_time: u64,
     /// Null: never.
@@ -54,7 +59,8 @@ impl From<&ApiKey> for ApiKeyView {
     fn from(key: &ApiKey) -> Self {
         Self {
             name: key.name().to_owned(),
-            role: key.role(),
+            role: key.privileges().role(),
+            read_history: key.privileges().may_read_history(),
             created_by: key.created_by().to_owned(),
             created_time: key.created_ms(),
             expiration_time: key.expires_ms(),
@@ -100,12 +106,13 @@ async fn list(
 async fn create(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
-    JsonBody(ApiKeyBody { name, role, expiration_time }): JsonBody<ApiKeyBody>,
+    JsonBody(ApiKeyBody { name, role, read_history, expiration_time }): JsonBody<ApiKeyBody>,
 ) -> Result<Json<ApiKeyView>, ApiError> {
+    let privileges = Privileges::new(role, read_history);
     let created =
-        api.security.create_api_key(&name, role, expiration_time, administrator.username());
+        api.security.create_api_key(&name, privileges, expiration_time, administrator.username());
     let (key, secret) = created.await?;
-    administrator.log_change("API key created", &format!("{} ({role:?})", key.name()));
+    administrator.log_change("API key created", &format!("{} ({privileges})", key.name()));
     Ok(Json(ApiKeyView { key: Some(secret), ..ApiKeyView::from(&key) }))
 }
 

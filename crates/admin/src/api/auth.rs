@@ -6,8 +6,9 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use sluice_events::history::{AuditEntry, AuditKind};
-use sluice_security::{Account, AccountChange, ManageError, Role, Tokens};
+use sluice_security::{Account, AccountChange, ManageError, Privileges, Role, Tokens};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -18,6 +19,7 @@ use super::access::{
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
 use super::state::Api;
+use super::tbmq;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -69,6 +71,9 @@ struct AccountBody {
     password: String,
     #[schema(value_type = RoleName)]
     role: Role,
+    /// Lets a viewer read the payloads of past messages. Administrators always may.
+    #[serde(default)]
+    read_history: bool,
     /// Refuses to change an existing account.
     #[serde(default)]
     create_only: bool,
@@ -79,14 +84,24 @@ struct AccountBody {
 struct RoleBody {
     #[schema(value_type = RoleName)]
     role: Role,
+    /// Lets a viewer read the payloads of past messages. Administrators always may.
+    #[serde(default)]
+    read_history: bool,
 }
 
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct AccountView {
+    /// TBMQ's name for `username`, like `email`.
+    id: String,
+    email: String,
+    /// `SYS_ADMIN` for an administrator, as in TBMQ, and otherwise `VIEWER`.
+    authority: &'static str,
     username: String,
     #[schema(value_type = RoleName)]
     role: Role,
+    /// Whether the payloads of past messages may be read.
+    read_history: bool,
     /// 0 unless `hasPassword` is true.
     created_time: u64,
     /// False for an API key, and for a login by OpenID Connect.
@@ -103,8 +118,12 @@ impl From<Tokens> for TokenBody {
 impl AccountView {
     fn new(api: &Api, account: &Account) -> Self {
         Self {
+            id: account.username.clone(),
+            email: account.username.clone(),
+            authority: tbmq::authority(account.role),
             username: account.username.clone(),
             role: account.role,
+            read_history: account.privileges().may_read_history(),
             created_time: account.created_ms,
             has_password: true,
             has_weak_password: api.security.has_weak_password(account),
@@ -170,8 +189,12 @@ async fn user(State(api): State<Arc<Api>>, Viewer(caller): Viewer) -> Json<Accou
     Json(match caller.account() {
         Some(account) => AccountView::new(&api, account),
         None => AccountView {
+            id: caller.name().to_owned(),
+            email: caller.name().to_owned(),
+            authority: tbmq::authority(caller.role()),
             username: caller.name().to_owned(),
             role: caller.role(),
+            read_history: caller.privileges().may_read_history(),
             created_time: 0,
             has_password: false,
             has_weak_password: false,
@@ -215,6 +238,7 @@ async fn list_accounts(
         &paging,
         &[
             ("username", |account| SortKey::Text(account.username.clone())),
+            ("email", |account| SortKey::Text(account.username.clone())),
             ("createdTime", |account| SortKey::Number(account.created_ms)),
         ],
     )?;
@@ -227,6 +251,7 @@ async fn list_accounts(
 }
 
 /// Creates an account, or changes its password and role. This ends the account's logins.
+/// As in TBMQ, a body with only `email` and `password` creates an administrator.
 #[utoipa::path(post, path = "/api/admin", tag = "admin", request_body = AccountBody,
     responses((status = 200, body = AccountView), (status = 400, body = ErrorBody),
         (status = 409, description = "The account exists, or is the last administrator",
@@ -235,16 +260,17 @@ async fn save_account(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
     ClientAddress(address): ClientAddress,
-    JsonBody(body): JsonBody<AccountBody>,
+    JsonBody(body): JsonBody<Value>,
 ) -> Result<Json<AccountView>, ApiError> {
-    let AccountBody { username, password, role, create_only } = body;
+    let AccountBody { username, password, role, read_history, create_only } = tbmq::account(body)?;
+    let privileges = Privileges::new(role, read_history);
     let change = if create_only {
         AccountChange::Create(&password)
     } else {
         AccountChange::CreateOrReplace(&password)
     };
-    let account = api.security.put_account(address, &username, change, role).await?;
-    administrator.log_change("account saved", &format!("{} ({role:?})", account.username));
+    let account = api.security.put_account(address, &username, change, privileges).await?;
+    administrator.log_change("account saved", &format!("{} ({privileges})", account.username));
     Ok(Json(AccountView::new(&api, &account)))
 }
 
@@ -257,10 +283,12 @@ async fn change_role(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
     Path(username): Path<String>,
-    JsonBody(RoleBody { role }): JsonBody<RoleBody>,
+    JsonBody(RoleBody { role, read_history }): JsonBody<RoleBody>,
 ) -> Result<Json<AccountView>, ApiError> {
-    let account = api.security.put_account(None, &username, AccountChange::RoleOnly, role).await?;
-    administrator.log_change("role changed", &format!("{} ({role:?})", account.username));
+    let privileges = Privileges::new(role, read_history);
+    let account =
+        api.security.put_account(None, &username, AccountChange::RoleOnly, privileges).await?;
+    administrator.log_change("role changed", &format!("{} ({privileges})", account.username));
     Ok(Json(AccountView::new(&api, &account)))
 }
 

@@ -17,12 +17,53 @@ pub enum Role {
     Viewer,
 }
 
+/// A role, and what is granted beyond it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Privileges {
+    role: Role,
+    read_history: bool,
+}
+
+impl Privileges {
+    pub fn new(role: Role, read_history: bool) -> Self {
+        Self { role, read_history: read_history && role == Role::Viewer }
+    }
+
+    pub fn role(self) -> Role {
+        self.role
+    }
+
+    /// Whether the payloads of past messages may be read. Administrators need no grant.
+    pub fn may_read_history(self) -> bool {
+        self.read_history || self.role == Role::Administrator
+    }
+
+    pub(super) fn has_history_grant(self) -> bool {
+        self.read_history
+    }
+}
+
+impl From<Role> for Privileges {
+    fn from(role: Role) -> Self {
+        Self::new(role, false)
+    }
+}
+
+impl std::fmt::Display for Privileges {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let grant = if self.read_history { ", may read past payloads" } else { "" };
+        write!(f, "{:?}{grant}", self.role)
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
     pub username: String,
     /// The password hash.
     pub(super) password: String,
     pub role: Role,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    read_history: bool,
     pub created_ms: u64,
     /// A random number that changes whenever the account is saved, which invalidates older tokens.
     pub(super) revision: u64,
@@ -35,9 +76,19 @@ impl std::fmt::Debug for Account {
 }
 
 impl Account {
-    pub(super) fn new(username: &str, hash: String, role: Role, created_ms: u64) -> Self {
+    pub(super) fn new(
+        username: &str,
+        hash: String,
+        privileges: Privileges,
+        created_ms: u64,
+    ) -> Self {
         let revision = u64::from_le_bytes(random());
-        Self { username: username.to_owned(), password: hash, role, created_ms, revision }
+        let (username, Privileges { role, read_history }) = (username.to_owned(), privileges);
+        Self { username, password: hash, role, read_history, created_ms, revision }
+    }
+
+    pub fn privileges(&self) -> Privileges {
+        Privileges::new(self.role, self.read_history)
     }
 }
 

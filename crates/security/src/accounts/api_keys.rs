@@ -8,7 +8,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use sluice_telemetry::clock;
 
-use super::account::Role;
+use super::account::{Privileges, Role};
 use crate::Security;
 use crate::credential::random;
 use crate::management::ManageError;
@@ -26,6 +26,8 @@ const LATEST_EXPIRY_MS: u64 = 253_402_300_799_999;
 pub struct ApiKey {
     name: String,
     role: Role,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    read_history: bool,
     created_by: String,
     created_ms: u64,
     expires_ms: Option<u64>,
@@ -36,8 +38,8 @@ impl ApiKey {
         &self.name
     }
 
-    pub fn role(&self) -> Role {
-        self.role
+    pub fn privileges(&self) -> Privileges {
+        Privileges::new(self.role, self.read_history)
     }
 
     pub fn created_by(&self) -> &str {
@@ -89,12 +91,14 @@ impl Security {
     pub async fn create_api_key(
         &self,
         name: &str,
-        role: Role,
+        privileges: Privileges,
         expires_ms: Option<u64>,
         created_by: &str,
     ) -> Result<(ApiKey, String), ManageError> {
         let (name, created_by) = (name.trim().to_owned(), created_by.to_owned());
-        let key = ApiKey { name, role, created_by, created_ms: clock::wall_ms(), expires_ms };
+        let (role, read_history) = (privileges.role(), privileges.has_history_grant());
+        let created_ms = clock::wall_ms();
+        let key = ApiKey { name, role, read_history, created_by, created_ms, expires_ms };
         key.check().map_err(ManageError::Invalid)?;
         let _guard = self.writes.lock().await;
         let existing = self.api_keys();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_telemetry::clock;
 
-use super::account::{Account, Role};
+use super::account::{Account, Privileges, Role};
 use super::logouts::LoginId;
 use super::tokens::{Content, Tokens};
 use crate::Security;
@@ -43,7 +43,7 @@ impl Content for Login {
 /// The authenticated sender of a request.
 pub struct Caller {
     name: String,
-    role: Role,
+    privileges: Privileges,
     account: Option<Arc<Account>>,
     /// `None` for an API key.
     login: Option<Login>,
@@ -56,7 +56,11 @@ impl Caller {
     }
 
     pub fn role(&self) -> Role {
-        self.role
+        self.privileges.role()
+    }
+
+    pub fn privileges(&self) -> Privileges {
+        self.permissions
     }
 
     /// `None` unless the caller has logged in with a password.
@@ -149,7 +153,7 @@ impl Security {
     pub fn caller(&self, token: &str) -> Option<Caller> {
         if let Some(key) = self.valid_api_key(token) {
             let name = format!("api-key:{}", key.name());
-            return Some(Caller { name, role: key.role(), account: None, login: None });
+            return Some(Caller { name, privileges: key.privileges(), account: None, login: None });
         }
         let login = self.accounts.signing_key.verify::<Login>(token);
         self.caller_of_login(login.filter(|login| !login.refresh)?)
@@ -167,7 +171,7 @@ impl Security {
             login.revision == revision && !self.accounts.logouts.contains(&login.sub, &login.sid);
         is_open.then(|| Caller {
             name: login.sub.clone(),
-            role: login.role,
+            privileges: account.as_deref().map_or(login.role.into(), Account::privileges),
             account,
             login: Some(login),
         })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sluice_telemetry::clock;
 
-use super::account::{Account, Role, check_account_name};
+use super::account::{Account, Privileges, Role, check_account_name};
 use super::logouts::LoginId;
 use super::password_strength::is_weak;
 use super::tokens::Tokens;
@@ -75,7 +75,7 @@ impl Security {
             return Err(ManageError::WrongPassword);
         }
         let change = AccountChange::CreateOrReplace(new);
-        let account = self.store_account(address, username, change, account.role).await?;
+        let account = self.store_account(address, username, change, account.privileges()).await?;
         self.account_tokens(&account, LoginId::generate())
     }
 
@@ -85,10 +85,10 @@ impl Security {
         address: Option<IpAddr>,
         username: &str,
         change: AccountChange<'_>,
-        role: Role,
+        privileges: impl Into<Privileges>,
     ) -> Result<Account, ManageError> {
         let _guard = self.writes.lock().await;
-        self.store_account(address, username, change, role).await
+        self.store_account(address, username, change, privileges.into()).await
     }
 
     /// The caller must hold the `writes` lock.
@@ -97,7 +97,7 @@ impl Security {
         address: Option<IpAddr>,
         username: &str,
         change: AccountChange<'_>,
-        role: Role,
+        privileges: Privileges,
     ) -> Result<Account, ManageError> {
         let username = check_account_name(username)?;
         let old = self.account(username);
@@ -117,11 +117,11 @@ impl Security {
         if old.is_none() && self.accounts().len() >= ACCOUNTS {
             return Err(ManageError::Conflict("the maximum number of accounts is reached".into()));
         }
-        if role != Role::Administrator {
+        if privileges.role() != Role::Administrator {
             self.check_not_last_administrator(username)?;
         }
         let created_ms = old.map_or_else(clock::wall_ms, |old| old.created_ms);
-        let account = Account::new(username, hash, role, created_ms);
+        let account = Account::new(username, hash, privileges, created_ms);
         let weak_revision = has_weak_password.then_some(&account.revision);
         let rows = vec![
             self.accounts.by_name.row(username, Some(&account)),

@@ -32,7 +32,7 @@ use self::stored_map::StoredMap;
 use self::tokens::SigningKey;
 use crate::config::AccountsConfig;
 
-pub use self::account::{Account, Role, check_account_name};
+pub use self::account::{Account, Privileges, Role, check_account_name};
 pub use self::api_keys::ApiKey;
 pub use self::first_start::FirstAdministrator;
 pub use self::logins::Caller;
