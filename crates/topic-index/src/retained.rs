@@ -23,6 +23,15 @@ use std::sync::Arc;
 pub struct RetainedCursor(String);
 
 impl RetainedCursor {
+    pub fn at(topic: &str) -> Self {
+        Self(key_of(topic))
+    }
+
+    /// After a topic and all topics below it.
+    pub fn after_branch(topic: &str) -> Self {
+        Self(format!("{}{AFTER_LEVEL}", key_of(topic)))
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -1,0 +1,91 @@
+//! What the routes for past messages have in common.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
+use sluice_history::browse::{Coverage, InvalidQuery};
+use sluice_storage::HistoryError;
+use utoipa::ToSchema;
+
+use crate::http::error::ApiError;
+
+/// The default and the maximum of the parameter `scanSeconds`.
+const DEFAULT_SCAN_SECONDS: usize = 3;
+const MAX_SCAN_SECONDS: usize = 15;
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "UPPERCASE")]
+enum PastEncoding {
+    Text,
+    Base64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct PastPayload {
+    /// As text if it is valid UTF-8, and otherwise in base64.
+    payload: String,
+    encoding: PastEncoding,
+}
+
+impl PastPayload {
+    /// `bytes` is the beginning of a payload of this size, and may end within a character.
+    pub(super) fn new(bytes: &[u8], size: usize) -> Self {
+        let text = match str::from_utf8(bytes) {
+            Err(error) if bytes.len() < size && error.error_len().is_none() => {
+                str::from_utf8(&bytes[..error.valid_up_to()])
+            }
+            text => text,
+        };
+        match text {
+            Ok(text) => Self { payload: text.to_owned(), encoding: PastEncoding::Text },
+            Err(_) => Self { payload: STANDARD.encode(bytes), encoding: PastEncoding::Base64 },
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct CoverageBody {
+    /// Older messages are not kept, or were not read. In milliseconds since 1970-01-01 UTC.
+    since: u64,
+    /// False if `scanSeconds` was too short to read all messages.
+    complete: bool,
+}
+
+impl From<Coverage> for CoverageBody {
+    fn from(coverage: Coverage) -> Self {
+        Self { since: coverage.since_ms, complete: coverage.is_complete }
+    }
+}
+
+impl From<InvalidQuery> for ApiError {
+    fn from(error: InvalidQuery) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+pub(super) fn history_error(error: HistoryError) -> ApiError {
+    match error {
+        HistoryError::Off => ApiError::new(
+            StatusCode::CONFLICT,
+            format!("{error}: turn it on in the console, or with `sluice ctl history on`"),
+        ),
+        HistoryError::Gone => ApiError::new(StatusCode::GONE, error.to_string()),
+        HistoryError::Storage(error) => {
+            tracing::debug!(%error, "cannot read past messages");
+            ApiError::storage()
+        }
+    }
+}
+
+pub(super) fn between_one_and(max: usize, name: &str, value: usize) -> Result<usize, ApiError> {
+    let error = || ApiError::invalid(format!("{name} must be between 1 and {max}"));
+    (1..=max).contains(&value).then_some(value).ok_or_else(error)
+}
+
+pub(super) fn scan_time(seconds: Option<usize>) -> Result<Duration, ApiError> {
+    let seconds = seconds.unwrap_or(DEFAULT_SCAN_SECONDS);
+    Ok(Duration::from_secs(between_one_and(MAX_SCAN_SECONDS, "scanSeconds", seconds)? as u64))
+}

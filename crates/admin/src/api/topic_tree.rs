@@ -1,0 +1,154 @@
+//! The topic tree, one level at a time.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+use sluice_history::browse::{self, Coverage, LastMessage, Level};
+use sluice_mqtt::check_topic_name;
+use sluice_storage::HistoryError;
+use sluice_telemetry::clock;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::access::{HistoryViewer, QueryParams};
+use super::browsing::{CoverageBody, PastPayload, between_one_and, history_error, scan_time};
+use super::state::{Api, blocking};
+use crate::http::error::{ApiError, ErrorBody};
+
+const DEFAULT_LIMIT: usize = 50;
+const MAX_LIMIT: usize = 200;
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new().routes(routes!(topic_tree))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct TreeParams {
+    /// Omit it for the first level. An empty parent is that of topics such as `/a`.
+    parent: Option<String>,
+    /// Begin at this name, for example at `next` of the previous response.
+    start: Option<String>,
+    /// 1 to 200. Default: 50.
+    #[param(minimum = 1, maximum = 200)]
+    limit: Option<usize>,
+    /// How long to read the history at most, beginning with the newest message. Default: 3.
+    #[param(minimum = 1, maximum = 15)]
+    scan_seconds: Option<usize>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct TreeLevel {
+    /// Sorted by name.
+    data: Vec<TreeBranch>,
+    /// The first name of the next page. Null: there is none.
+    next: Option<String>,
+    /// Null: the history is off, so only topics with retained messages are listed.
+    coverage: Option<CoverageBody>,
+}
+
+/// A topic. The messages, their rate and the publishers include all topics below it.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct TreeBranch {
+    name: String,
+    topic: String,
+    /// 100 means at least 100.
+    topics_below: usize,
+    messages: u64,
+    /// The average of the last minute. Null: the history is off.
+    messages_per_second: Option<f64>,
+    /// 100 means at least 100.
+    publishers: usize,
+    /// Up to three client IDs: those of the newest past messages, then those of retained ones.
+    recent_publishers: Vec<String>,
+    /// How many subscriptions match the topic itself now.
+    subscribers: usize,
+    /// The newest message of the topic itself in the history.
+    last: Option<TreeValue>,
+    retained: Option<TreeValue>,
+}
+
+/// A message, with the first 256 bytes of its payload.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct TreeValue {
+    /// In milliseconds since 1970-01-01 UTC.
+    time: u64,
+    payload_size: usize,
+    #[serde(flatten)]
+    payload: Option<PastPayload>,
+}
+
+impl TreeValue {
+    fn new(last: &LastMessage, with_payload: bool) -> Self {
+        let payload = with_payload.then(|| PastPayload::new(&last.preview, last.payload_bytes));
+        Self { time: last.time_ms, payload_size: last.payload_bytes, payload }
+    }
+}
+
+/// Lists one level of the topics that have past or retained messages. The payload in `last` needs
+/// the role ADMINISTRATOR or the grant `readHistory`.
+#[utoipa::path(get, path = "/api/topics/tree", tag = "messages", params(TreeParams),
+    responses((status = 200, body = TreeLevel), (status = 400, body = ErrorBody)))]
+async fn topic_tree(
+    State(api): State<Arc<Api>>,
+    viewer: HistoryViewer,
+    QueryParams(params): QueryParams<TreeParams>,
+) -> Result<Json<TreeLevel>, ApiError> {
+    let (parent, start) = (params.parent.as_deref(), params.start.as_deref().unwrap_or_default());
+    if let Some(Err(error)) = parent.filter(|parent| !parent.is_empty()).map(check_topic_name) {
+        return Err(ApiError::invalid(format!("parent {error}")));
+    }
+    if start.contains(['/', '\0']) {
+        return Err(ApiError::invalid("start must be the name of a single level"));
+    }
+    let limit = between_one_and(MAX_LIMIT, "limit", params.limit.unwrap_or(DEFAULT_LIMIT))?;
+    let time_limit = scan_time(params.scan_seconds)?;
+    let empty = || Level::new(parent, start, limit, clock::wall_ms());
+    api.sessions.retained().wait_until_visible().await;
+    let scanned = browse::add_history(empty(), &*api.message_history, time_limit).await;
+    let (mut level, coverage) = match scanned {
+        Ok((level, coverage)) => (level, Some(coverage)),
+        Err(HistoryError::Off) => (empty(), None),
+        Err(error) => return Err(history_error(error)),
+    };
+    let body = blocking(api, move |api| {
+        browse::add_retained(&mut level, &|from| api.sessions.retained().page(None, Some(from)));
+        describe(api, &viewer, &level, coverage)
+    });
+    Ok(Json(body.await?))
+}
+
+fn describe(
+    api: &Api,
+    viewer: &HistoryViewer,
+    level: &Level,
+    coverage: Option<Coverage>,
+) -> TreeLevel {
+    let with_payloads = level.branches().any(|(_, branch)| branch.last().is_some())
+        && viewer.try_read_payloads("last values read", &level.topic("+"));
+    let branches = level.branches().map(|(name, branch)| {
+        let topic = level.topic(name);
+        let (publishers, recent) = branch.publishers();
+        TreeBranch {
+            name: name.clone(),
+            topics_below: branch.topics_below(),
+            messages: branch.messages(),
+            messages_per_second: coverage.map(|coverage| level.rate(branch, coverage.since_ms)),
+            publishers,
+            recent_publishers: recent.iter().map(ToString::to_string).collect(),
+            subscribers: api.sessions.views().subscribers(&topic, 0).0,
+            last: branch.last().map(|last| TreeValue::new(last, with_payloads)),
+            // All roles can read retained messages.
+            retained: branch.retained().map(|retained| TreeValue::new(retained, true)),
+            topic,
+        }
+    });
+    let (next, coverage) = (level.next().map(str::to_owned), coverage.map(CoverageBody::from));
+    TreeLevel { data: branches.collect(), next, coverage }
+}

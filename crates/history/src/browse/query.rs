@@ -1,0 +1,88 @@
+//! Which past messages are wanted.
+
+use regex::bytes::{Regex, RegexBuilder};
+use sluice_mqtt::TopicFilter;
+use sluice_storage::{Batch, Cursor, History, HistoryError, MessageView, Seek};
+use sluice_telemetry::clock;
+
+const MAX_TEXT_CHARS: usize = 256;
+/// The log is only roughly ordered by time, so a scan includes this much after its period.
+const DISORDER_MS: u64 = 60_000;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidQuery {
+    #[error("the topic filter {0}")]
+    Filter(String),
+    #[error("the text must not be longer than {MAX_TEXT_CHARS} characters")]
+    Text,
+    #[error("the period must not end before it begins")]
+    Period,
+}
+
+/// The default selects all messages, including those whose topic begins with `$`.
+#[derive(Clone, Debug, Default)]
+pub struct Query {
+    filter: Option<String>,
+    publisher: Option<String>,
+    text: Option<Regex>,
+    from_ms: Option<u64>,
+    to_ms: Option<u64>,
+}
+
+impl Query {
+    pub fn filter(self, filter: Option<&str>) -> Result<Self, InvalidQuery> {
+        match filter.map(TopicFilter::new) {
+            Some(Err(error)) => Err(InvalidQuery::Filter(error.to_string())),
+            Some(Ok(filter)) if filter.is_shared() => {
+                Err(InvalidQuery::Filter("must not be a shared subscription".into()))
+            }
+            Some(Ok(_)) | None => Ok(Self { filter: filter.map(str::to_owned), ..self }),
+        }
+    }
+
+    /// The topic `parent` and all topics below it.
+    pub(super) fn branch(parent: Option<&str>) -> Self {
+        Self { filter: parent.map(|parent| format!("{parent}/#")), ..Self::default() }
+    }
+
+    pub fn publisher(self, client_id: Option<&str>) -> Self {
+        Self { publisher: client_id.map(str::to_owned), ..self }
+    }
+
+    /// The payload must contain this text, in upper or lower case.
+    pub fn text(self, text: Option<&str>) -> Result<Self, InvalidQuery> {
+        let Some(text) = text else { return Ok(self) };
+        if text.chars().count() > MAX_TEXT_CHARS {
+            return Err(InvalidQuery::Text);
+        }
+        let text = RegexBuilder::new(&regex::escape(text)).case_insensitive(true).build();
+        Ok(Self { text: Some(text.map_err(|_| InvalidQuery::Text)?), ..self })
+    }
+
+    /// Both ends are included.
+    pub fn period(self, from_ms: Option<u64>, to_ms: Option<u64>) -> Result<Self, InvalidQuery> {
+        if to_ms.is_some() && to_ms < from_ms {
+            return Err(InvalidQuery::Period);
+        }
+        Ok(Self { from_ms, to_ms, ..self })
+    }
+
+    pub(super) fn matches(&self, batch: &Batch, message: &MessageView<'_>) -> bool {
+        let period = self.from_ms.unwrap_or(0)..=self.to_ms.unwrap_or(u64::MAX);
+        period.contains(&batch.received_at_ms())
+            && self.publisher.as_deref().is_none_or(|id| id == batch.publisher().client_id.as_str())
+            && self.filter.as_ref().is_none_or(|filter| sluice_mqtt::matches(filter, message.topic))
+            && self.text.as_ref().is_none_or(|text| text.is_match(message.payload))
+    }
+
+    /// The start and the end of the part of the log that can contain the messages.
+    pub(super) async fn range(
+        &self,
+        history: &dyn History,
+    ) -> Result<(Cursor, Cursor), HistoryError> {
+        let end_ms = self.to_ms.map(|to_ms| to_ms.saturating_add(DISORDER_MS));
+        let end = end_ms.filter(|end_ms| *end_ms < clock::wall_ms()).map_or(Seek::End, Seek::Time);
+        let start = history.seek(self.from_ms.map_or(Seek::Oldest, Seek::Time)).await?;
+        Ok((start, history.seek(end).await?))
+    }
+}

@@ -1,0 +1,66 @@
+//! Reads the history into a summary.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use sluice_storage::{History, HistoryError, MessageRef, Selector};
+use sluice_telemetry::clock;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::query::Query;
+
+/// The scans that a node runs at once. Further ones wait for their turn.
+pub(super) static SCANS: Semaphore = Semaphore::const_new(2);
+
+/// The messages on which a summary is based.
+#[derive(Clone, Copy, Debug)]
+pub struct Coverage {
+    /// Older messages are not kept, or were not read.
+    pub since_ms: u64,
+    /// False if the time limit has ended the scan.
+    pub is_complete: bool,
+}
+
+/// Passes the matching messages to `add`, newest first and off the network threads.
+pub(super) async fn summarize<T: Send + 'static>(
+    history: &dyn History,
+    query: Query,
+    time_limit: Duration,
+    mut summary: T,
+    add: fn(&mut T, &MessageRef),
+) -> Result<(T, Coverage), HistoryError> {
+    let _permit = SCANS.acquire().await;
+    let (start, mut cursor) = query.range(history).await?;
+    let reached_ms = Arc::new(AtomicU64::new(clock::wall_ms()));
+    let select = selector(query, Arc::clone(&reached_ms));
+    let deadline = Instant::now() + time_limit;
+    loop {
+        let step = history.read_back(&cursor, Some(&start), &select).await?;
+        if !step.messages.is_empty() {
+            let added = tokio::task::spawn_blocking(move || {
+                step.messages.iter().for_each(|past| add(&mut summary, &past.message));
+                summary
+            });
+            summary = added.await.expect("adding a message to a summary does not panic");
+        }
+        if step.is_last {
+            let since_ms = history.kept().await?.since_ms;
+            return Ok((summary, Coverage { since_ms, is_complete: true }));
+        }
+        if Instant::now() >= deadline {
+            let since_ms = reached_ms.load(Ordering::Relaxed);
+            return Ok((summary, Coverage { since_ms, is_complete: false }));
+        }
+        cursor = step.next;
+    }
+}
+
+/// Also sets `reached_ms` to the time of each message that is examined.
+pub(super) fn selector(query: Query, reached_ms: Arc<AtomicU64>) -> Selector {
+    Arc::new(move |batch, message| {
+        reached_ms.store(batch.received_at_ms(), Ordering::Relaxed);
+        query.matches(batch, message)
+    })
+}
