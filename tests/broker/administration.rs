@@ -445,10 +445,12 @@ fn the_rest_api_supports_https_and_certificate_reload() {
         encrypted_request(authority, https, [method, path, token, body])
     };
     assert_eq!(send_https(&authority, "GET", "/actuator/health", "", "").unwrap().0, 200);
-    let health = health_command(&authority, https, "server.pem");
-    assert!(health.status.success(), "{health:?}");
-    let health = health_command(&authority, https, "ca.pem");
-    assert!(!health.status.success(), "the server has a different certificate");
+    // The broker keeps its last valid certificate, so the files say nothing about its health.
+    authority.write("damaged.pem", "-----BEGIN CERT");
+    for file in ["server.pem", "damaged.pem", "missing.pem", "ca.pem"] {
+        let health = health_command(&authority, https, file);
+        assert!(health.status.success(), "{file}: {health:?}");
+    }
     let login = json!({ "username": "admin", "password": PASSWORD }).to_string();
     let (status, body) = send_https(&authority, "POST", "/api/auth/login", "", &login).unwrap();
     let body: Value = serde_json::from_str(&body).unwrap();

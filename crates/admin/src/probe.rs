@@ -5,9 +5,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use sluice_listener::{TlsConfig, connect_to_own_server};
-
-use crate::Config;
+use sluice_listener::connect_to_own_server;
 
 /// A healthy node responds much faster.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -15,23 +13,20 @@ const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
 /// Requests the health of the node. Returns the response body if the status is 200, and an error
 /// message otherwise. This function blocks.
-pub fn probe(config: &Config) -> Result<String, String> {
-    let address = local_address(config.bind);
-    let response = request_health(address, config.tls.as_ref())
+pub fn probe(bind: SocketAddr, uses_tls: bool) -> Result<String, String> {
+    let address = local_address(bind);
+    let response = request_health(address, uses_tls)
         .map_err(|error| format!("no response from {address}: {error}"))?;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let status = head.split(' ').nth(1).unwrap_or_default();
     if status == "200" { Ok(body.to_owned()) } else { Err(format!("{status}: {body}")) }
 }
 
-fn request_health(address: SocketAddr, tls: Option<&TlsConfig>) -> std::io::Result<String> {
+fn request_health(address: SocketAddr, uses_tls: bool) -> std::io::Result<String> {
     let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    match tls {
-        None => exchange(stream),
-        Some(_) => exchange(connect_to_own_server(stream)?),
-    }
+    if uses_tls { exchange(connect_to_own_server(stream)?) } else { exchange(stream) }
 }
 
 fn exchange(mut stream: impl Read + Write) -> std::io::Result<String> {
