@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved};
+use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
 
 use super::Security;
 use super::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
@@ -170,7 +170,9 @@ impl AuthRules {
             // To test whether the rule matches, evaluate it on its own as an allow rule.
             let single_rule = Rule { action: Action::Allow, ..rule.clone() };
             let single_rule = AuthRules { rules: Some(vec![single_rule]), ..AuthRules::default() };
-            if single_rule.allows(query)? {
+            let birth = sparkplug::birth_topic(query.topic).filter(|_| rule.action == Action::Deny);
+            let birth = birth.map(|topic| single_rule.allows(&AccessQuery { topic, ..*query }));
+            if single_rule.allows(query)? || birth.transpose()? == Some(true) {
                 let verb = match rule.action {
                     Action::Allow => "allow",
                     Action::Deny => "deny",

@@ -18,6 +18,8 @@ pub struct Config {
     /// while the configuration is read, so that an invalid key file is reported like any other
     /// invalid value.
     pub providers: Vec<ConfiguredProvider>,
+    /// Keeps providers that an administrator configures away from loopback and private addresses.
+    pub only_public_addresses: bool,
     /// Whether clients may authenticate with SCRAM, unless an administrator has changed this.
     pub scram: bool,
     /// Whether a credential without a password refuses its clients, instead of accepting any.
@@ -94,6 +96,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             providers: Vec::new(),
+            only_public_addresses: false,
             scram: false,
             require_password: false,
             anonymous: Anonymous::Loopback,

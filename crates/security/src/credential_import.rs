@@ -37,6 +37,8 @@ pub struct ImportedCredential {
     pub rules: Option<Vec<Rule>>,
     /// Requires a password, and denies an operation for which there are no rules.
     pub strict: bool,
+    /// Keeps an empty `publish` or `subscribe` list, which then allows nothing.
+    pub keeps_empty_lists: bool,
 }
 
 pub enum ImportedPassword {
@@ -261,12 +263,14 @@ impl Security {
         };
         basic.username = username.or(basic.username);
         basic.client_id = client_id.or(basic.client_id);
-        let not_empty = |list: Vec<String>| Some(list).filter(|list| !list.is_empty());
+        let kept = |list: Vec<String>| {
+            Some(list).filter(|list| imported.keeps_empty_lists || !list.is_empty())
+        };
         if let Some(publish) = imported.publish {
-            basic.rules.publish = not_empty(publish);
+            basic.rules.publish = kept(publish);
         }
         if let Some(subscribe) = imported.subscribe {
-            basic.rules.subscribe = not_empty(subscribe);
+            basic.rules.subscribe = kept(subscribe);
         }
         if let Some(rules) = imported.rules {
             basic.rules.rules = Some(rules);

@@ -286,6 +286,7 @@ mod tests {
             client_type: ClientType::Device,
             rules: credential.rules(None),
             username: Some("u".into()),
+            is_username_verified: true,
             cn: None,
             owner: None,
             expires_at_ms: None,

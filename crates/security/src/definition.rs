@@ -115,9 +115,9 @@ pub struct RulesDefinition(Object<RuleLists>);
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct RuleLists {
-    #[serde(rename = "pubAuthRulePatterns")]
+    #[serde(rename = "pubAuthRulePatterns", alias = "pub")]
     publish: Patterns,
-    #[serde(rename = "subAuthRulePatterns")]
+    #[serde(rename = "subAuthRulePatterns", alias = "sub")]
     subscribe: Patterns,
     rules: Field<Vec<Object<RuleDefinition>>>,
 }

@@ -86,6 +86,7 @@ fn identity(credential: &Credential, username: &str, attempt: &ConnectAttempt<'_
         client_type: credential.client_type,
         rules: credential.rules(None),
         username: Some(username.to_owned()),
+        is_username_verified: true,
         owner: Some(owner_of_user(username)),
         ..Identity::from_attempt(attempt)
     }

@@ -108,6 +108,8 @@ pub(super) struct Identity {
     pub(super) client_type: ClientType,
     pub(super) rules: AuthRules,
     pub(super) username: Option<String>,
+    /// Otherwise, the client could have chosen any name.
+    pub(super) is_username_verified: bool,
     pub(super) cn: Option<String>,
     /// The verified identity that owns the client's session: `user:…`, `cn:…` (certificate),
     /// `sub:…` (token), or [`OWNER_CLIENT_ID`]. It stays the same when a password, token or
@@ -125,6 +127,7 @@ impl Identity {
             client_type: ClientType::Device,
             rules: AuthRules::default(),
             username: attempt.username.map(str::to_owned),
+            is_username_verified: false,
             cn: attempt.cn().map(str::to_owned),
             owner: None,
             expires_at_ms: None,
@@ -144,6 +147,7 @@ pub struct Grant {
     pub(super) credential: Mutex<Option<Arc<Credential>>>,
     client_id: Arc<str>,
     username: Option<Arc<str>>,
+    is_username_verified: bool,
     cn: Option<Arc<str>>,
     owner: Option<Arc<str>>,
     /// When the authentication expires, or 0 if it never does.
@@ -171,6 +175,7 @@ impl Grant {
             credential: Mutex::new(None),
             client_id: Arc::from(client_id),
             username: identity.username.map(Arc::from),
+            is_username_verified: identity.is_username_verified,
             cn: identity.cn.map(Arc::from),
             owner: identity.owner.map(Arc::from),
             expires_at_ms: identity.expires_at_ms.unwrap_or(0),
@@ -272,6 +277,11 @@ impl Grant {
 
     pub fn username(&self) -> Option<&str> {
         self.username.as_deref()
+    }
+
+    /// The user name, if the provider has checked that it belongs to the client.
+    pub fn verified_username(&self) -> Option<&str> {
+        self.username().filter(|_| self.is_username_verified)
     }
 
     /// Returns the identity that owns the client's session. `None`: no identity was verified.

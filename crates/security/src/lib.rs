@@ -49,6 +49,7 @@ mod management;
 #[cfg(test)]
 mod management_tests;
 mod open_access;
+mod provider_management;
 mod provider_selection;
 mod providers;
 pub mod raw_value_key;
@@ -87,7 +88,7 @@ use unauthorized::UnauthorizedClients;
 pub use access_explanation::{AccessDecision, AccessQuery};
 pub use accounts::{
     Account, AccountChange, ApiKey, Caller, FirstAdministrator, OidcConfig, OidcError, OidcLogin,
-    OidcRedirect, Role, Tokens, check_account_name,
+    OidcRedirect, Privileges, Role, Tokens, check_account_name,
 };
 pub use blocked::{Block, BlockType, MatchTarget};
 pub use client_selector::{ClientMatcher, ClientSelector};
@@ -109,6 +110,7 @@ pub use login_key::LoginKey;
 pub use management::{CredentialDraft, ManageError, check_password_length};
 pub use open_access::OpenAccess;
 pub use provider_selection::{EnabledProviders, ProviderState};
+pub use providers::stored::{Configurable, StoredProvider};
 pub use providers::{ConfiguredProvider, provider_settings, read_providers};
 pub use rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule, as_filter};
 pub use scram::ScramExchange;
@@ -149,7 +151,8 @@ struct SettingsObserver {
 }
 
 impl SettingsObserver {
-    fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
+    /// Returns whether the row concerns the providers.
+    fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageError> {
         self.keyed_hashes.set(key, value);
         self.fingerprint.set(key, value);
         self.accounts.set(key, value).and(self.providers.set(key, value))
@@ -158,8 +161,12 @@ impl SettingsObserver {
 
 impl TableObserver for SettingsObserver {
     fn apply(&self, position: Position, row: &Row) {
-        if let Err(error) = self.set(&row.key, row.value.as_deref()) {
-            tracing::error!(%error, "skipping a settings record that cannot be decoded");
+        match self.set(&row.key, row.value.as_deref()) {
+            Ok(true) => self.providers.warn_about_missing(),
+            Ok(false) => {}
+            Err(error) => {
+                tracing::error!(%error, "skipping a settings record that cannot be decoded")
+            }
         }
         self.others.apply(position, row);
     }
@@ -214,12 +221,13 @@ impl Security {
             others,
         };
         self.tables.load(Table::Settings, &mut |position, key, value| {
-            collect(settings.set(key, Some(value)));
+            collect(settings.set(key, Some(value)).map(drop));
             let [key, value] = [key, value].map(Bytes::copy_from_slice);
             let row = Row { table: Table::Settings, key, value: Some(value) };
             settings.others.apply(position, &row);
         })?;
         first_error?;
+        self.providers.warn_about_missing();
         self.tables.observe(Table::Credentials, Arc::clone(&self.credentials) as _);
         self.tables.observe(Table::Blocked, Arc::clone(&self.blocked) as _);
         self.tables.observe(Table::Settings, Arc::new(settings));
@@ -230,9 +238,8 @@ impl Security {
     /// connections, and one per authentication provider.
     pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         let mut tasks = vec![task::spawn_essential("security", Arc::clone(self).apply_changes())];
-        for provider in &self.config.providers {
-            let run = Arc::clone(self).run_provider(provider.clone());
-            tasks.push(task::spawn(provider.name, run));
+        for name in self.providers.possible_names() {
+            tasks.push(task::spawn(name, Arc::clone(self).run_provider(name)));
         }
         tasks.extend(self.accounts.start());
         tasks

@@ -9,7 +9,7 @@ use sluice_storage::{Row, Table};
 use sluice_telemetry::clock;
 
 use super::accounts::FirstAdministrator;
-use super::blocked::{self, Block, BlockType};
+use super::blocked::{self, Block, BlockType, MatchTarget};
 use super::credential::{ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id};
 use super::durable_put::put_durably;
 use super::hashing::{Busy, Lane, PASSWORD_BYTES};
@@ -297,10 +297,19 @@ impl Security {
         Ok(())
     }
 
-    /// Removes all blocks of this type and value.
-    pub async fn unblock(&self, kind: BlockType, value: &str) -> Result<(), ManageError> {
+    /// Removes the blocks of this type and value. Unless `targets` is empty, a regular expression
+    /// must also have one of them.
+    pub async fn unblock(
+        &self,
+        kind: BlockType,
+        value: &str,
+        targets: &[MatchTarget],
+    ) -> Result<(), ManageError> {
         let _guard = self.writes.lock().await;
-        let found = self.blocked.find_by_value(kind, value);
+        let mut found = self.blocked.find_by_value(kind, value);
+        if !targets.is_empty() {
+            found.retain(|block| block.target.is_none_or(|target| targets.contains(&target)));
+        }
         if found.is_empty() {
             return Err(ManageError::NotFound);
         }

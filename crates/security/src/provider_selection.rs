@@ -1,10 +1,10 @@
-//! Which authentication providers are enabled, and in which order they are tried. Each node's
-//! configuration decides this until an administrator overrides it. The administrator's selection is
-//! stored in the settings table, so it applies to all nodes, and survives a restart.
+//! Which authentication providers exist, which are enabled, and in which order they are tried. Each
+//! node's settings decide this until an administrator overrides them. The administrator's selection
+//! and configurations are stored in the settings table, so they apply to all nodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::RwLock;
 use sluice_storage::{Row, StorageError, Table};
 use tokio::sync::watch;
@@ -12,10 +12,11 @@ use tokio::sync::watch;
 use super::Security;
 use super::config::Config;
 use super::credential::{decode, encode};
-use super::management::ManageError;
+use super::providers::stored::{Configurable, StoredProvider};
 use super::providers::{ConfiguredProvider, SCRAM};
 
-const SELECTION_ROW_KEY: &[u8] = b"authentication-providers";
+const SELECTION_ROW_KEY: &str = "authentication-providers";
+const CONFIGURATION_ROW_PREFIX: &str = "authentication-provider/";
 
 /// The enabled providers.
 pub struct EnabledProviders {
@@ -34,7 +35,7 @@ impl EnabledProviders {
         (self.scram && name == SCRAM) || self.ordered.iter().any(|provider| provider.name == name)
     }
 
-    fn names(&self) -> Vec<&'static str> {
+    pub(super) fn names(&self) -> Vec<&'static str> {
         let scram = self.scram.then_some(SCRAM);
         self.ordered.iter().map(|provider| provider.name).chain(scram).collect()
     }
@@ -51,75 +52,100 @@ pub struct ProviderState {
 }
 
 pub(super) struct ProviderSelection {
-    /// The providers that can be enabled, except SCRAM, in the configured order.
-    configured: Vec<ConfiguredProvider>,
-    /// The providers that this node's configuration enables.
-    from_settings: Arc<EnabledProviders>,
-    enabled: RwLock<Arc<EnabledProviders>>,
+    /// The providers whose settings are complete, except SCRAM, in the configured order.
+    from_settings: Vec<ConfiguredProvider>,
+    enabled_by_settings: Vec<String>,
+    only_public_addresses: bool,
+    state: RwLock<State>,
     changed: watch::Sender<()>,
 }
 
+struct State {
+    selected: Vec<String>,
+    stored: BTreeMap<Configurable, (StoredProvider, ConfiguredProvider)>,
+    /// Follows from the other fields.
+    enabled: Arc<EnabledProviders>,
+}
+
 impl ProviderSelection {
-    /// `changed` is notified whenever the selection changes, so that connections are rechecked.
+    /// `changed` is notified whenever a provider changes, so that connections are rechecked.
     pub(super) fn new(config: &Config, changed: watch::Sender<()>) -> Self {
-        let configured = config.providers.clone();
-        let ordered = configured.iter().filter(|provider| provider.enabled).cloned().collect();
-        let from_settings = Arc::new(EnabledProviders { ordered, scram: config.scram });
-        let enabled = RwLock::new(Arc::clone(&from_settings));
-        Self { configured, from_settings, enabled, changed }
-    }
-
-    pub(super) fn enabled(&self) -> Arc<EnabledProviders> {
-        Arc::clone(&self.enabled.read())
-    }
-
-    /// Applies a row of the settings table.
-    pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
-        if key != SELECTION_ROW_KEY {
-            return Ok(());
+        let ordered =
+            config.providers.iter().filter(|provider| provider.enabled).cloned().collect();
+        let enabled = Arc::new(EnabledProviders { ordered, scram: config.scram });
+        let selected: Vec<String> = enabled.names().into_iter().map(str::to_owned).collect();
+        Self {
+            from_settings: config.providers.clone(),
+            enabled_by_settings: selected.clone(),
+            only_public_addresses: config.only_public_addresses,
+            state: RwLock::new(State { selected, stored: BTreeMap::new(), enabled }),
+            changed,
         }
-        let enabled = match value {
-            Some(value) => {
-                let names: Vec<String> = decode(value, "authentication providers")?;
+    }
+
+    /// Applies a row of the settings table. Returns whether it concerns the providers.
+    pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageError> {
+        let key = std::str::from_utf8(key).unwrap_or_default();
+        let kind = key.strip_prefix(CONFIGURATION_ROW_PREFIX).and_then(Configurable::named);
+        if kind.is_none() && key != SELECTION_ROW_KEY {
+            return Ok(false);
+        }
+        let mut state = self.state.write();
+        match (kind, value) {
+            (Some(kind), Some(value)) => {
+                let stored: StoredProvider = decode(value, "authentication provider")?;
+                let provider = stored.provider(kind, self.only_public_addresses);
+                state.stored.insert(kind, (stored, provider));
                 tracing::info!(
-                    enabled = names.join(","),
+                    provider = kind.name(),
+                    "using the configuration that an administrator stored; this overrides the \
+                     provider's settings"
+                );
+            }
+            (Some(kind), None) => drop(state.stored.remove(&kind)),
+            (None, Some(value)) => {
+                state.selected = decode(value, "authentication providers")?;
+                tracing::info!(
+                    enabled = state.selected.join(","),
                     "using the authentication providers that an administrator selected; this \
                      overrides the configuration"
                 );
-                Arc::new(self.select(&names))
             }
-            None => Arc::clone(&self.from_settings),
-        };
-        *self.enabled.write() = enabled;
+            (None, None) => state.selected.clone_from(&self.enabled_by_settings),
+        }
+        let ordered = state.selected.iter().filter_map(|name| self.find(&state, name)).collect();
+        let scram = state.selected.iter().any(|name| name == SCRAM);
+        state.enabled = Arc::new(EnabledProviders { ordered, scram });
+        drop(state);
         self.changed.send_replace(());
-        Ok(())
+        Ok(true)
     }
 
-    fn select(&self, names: &[String]) -> EnabledProviders {
-        let mut enabled = EnabledProviders { ordered: Vec::new(), scram: false };
-        for name in names {
-            let provider = self.configured.iter().find(|provider| provider.name == name);
-            match provider {
-                Some(provider) => enabled.ordered.push(provider.clone()),
-                None if name == SCRAM => enabled.scram = true,
-                // The provider may be configured on other nodes, but not on this one.
-                None => tracing::warn!(
-                    provider = name,
-                    "cannot enable an authentication provider: its settings are incomplete"
-                ),
+    fn find(&self, state: &State, name: &str) -> Option<ConfiguredProvider> {
+        let stored = state.stored.values().map(|(_, provider)| provider);
+        stored.chain(&self.from_settings).find(|provider| provider.name == name).cloned()
+    }
+
+    /// A selected provider may have settings on other nodes, but not on this one.
+    pub(super) fn warn_about_missing(&self) {
+        let state = self.state.read();
+        for name in state.selected.iter().filter(|name| !state.enabled.contains(name)) {
+            tracing::warn!(
+                provider = name,
+                "cannot enable an authentication provider: its settings are incomplete"
+            );
+        }
+    }
+
+    /// The providers that are or can be configured, except SCRAM.
+    pub(super) fn possible_names(&self) -> Vec<&'static str> {
+        let mut names: Vec<_> = self.from_settings.iter().map(|provider| provider.name).collect();
+        for name in Configurable::ALL.map(Configurable::name) {
+            if !names.contains(&name) {
+                names.push(name);
             }
         }
-        enabled
-    }
-
-    fn setting_of(&self, name: &str) -> &'static str {
-        let provider = self.configured.iter().find(|provider| provider.name == name);
-        provider.map_or("security.mqtt.scram.enabled", |provider| provider.enabled_by)
-    }
-
-    /// The names of all providers that can be enabled.
-    fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.configured.iter().map(|provider| provider.name).chain([SCRAM])
+        names
     }
 }
 
@@ -127,16 +153,26 @@ impl Security {
     /// Returns the providers that are configured on this node. The enabled ones come first, in the
     /// order in which they are tried.
     pub fn providers(&self) -> Vec<ProviderState> {
-        let enabled = self.enabled_providers();
-        let others = self.providers.names().filter(|name| !enabled.contains(name));
-        let names = enabled.names().into_iter().chain(others);
-        let state = |name| ProviderState {
-            name,
-            enabled: enabled.contains(name),
-            enabled_by_settings: self.providers.from_settings.contains(name),
-            setting: self.providers.setting_of(name),
+        let providers = &self.providers;
+        let state = providers.state.read();
+        let others = providers.possible_names().into_iter().chain([SCRAM]);
+        let others = others.filter(|name| !state.enabled.contains(name));
+        let describe = |name: &'static str| {
+            Some(ProviderState {
+                name,
+                enabled: state.enabled.contains(name),
+                enabled_by_settings: providers.enabled_by_settings.iter().any(|one| one == name),
+                setting: match name {
+                    SCRAM => "security.mqtt.scram.enabled",
+                    _ => providers.find(&state, name)?.enabled_by,
+                },
+            })
         };
-        names.map(state).collect()
+        state.enabled.names().into_iter().chain(others).filter_map(describe).collect()
+    }
+
+    pub fn stored_provider(&self, kind: Configurable) -> Option<StoredProvider> {
+        self.providers.state.read().stored.get(&kind).map(|(stored, _)| stored.clone())
     }
 
     /// Whether any authentication provider is enabled.
@@ -145,70 +181,38 @@ impl Security {
     }
 
     pub fn enabled_providers(&self) -> Arc<EnabledProviders> {
-        self.providers.enabled()
+        Arc::clone(&self.providers.state.read().enabled)
     }
 
-    /// Enables exactly these providers, which are tried in this order. Disconnects clients that
-    /// were authenticated by any other provider.
-    pub async fn select_providers(&self, names: &[String]) -> Result<(), ManageError> {
-        let _guard = self.writes.lock().await;
-        self.store_selection(names).await
-    }
-
-    /// Enables or disables a provider. A newly enabled provider is added to the end of the order.
-    pub async fn enable_provider(&self, name: &str, enable: bool) -> Result<(), ManageError> {
-        let _guard = self.writes.lock().await;
-        self.check_is_configured(name)?;
-        let mut names = self.enabled_providers().names();
-        if names.contains(&name) == enable {
-            return Ok(());
-        }
-        names.retain(|other| *other != name);
-        let mut names: Vec<String> = names.into_iter().map(str::to_owned).collect();
-        names.extend(enable.then(|| name.to_owned()));
-        self.store_selection(&names).await
-    }
-
-    async fn store_selection(&self, names: &[String]) -> Result<(), ManageError> {
-        for (index, name) in names.iter().enumerate() {
-            self.check_is_configured(name)?;
-            if names[..index].contains(name) {
-                return Err(ManageError::Invalid(format!("{name} occurs twice")));
-            }
-        }
-        self.store(vec![selection_row(Some(encode(&names)))]).await
-    }
-
-    fn check_is_configured(&self, name: &str) -> Result<(), ManageError> {
-        match self.providers.names().any(|known| known == name) {
-            true => Ok(()),
-            false => {
-                let error =
-                    format!("provider {name} does not exist, or its settings are incomplete");
-                Err(ManageError::Invalid(error))
-            }
-        }
-    }
-
-    /// Reverts each node to the providers that its own configuration enables.
-    pub async fn reset_providers(&self) -> Result<(), ManageError> {
-        let _guard = self.writes.lock().await;
-        self.store(vec![selection_row(None)]).await
-    }
-
-    /// Runs the background work of a provider while it is enabled.
-    pub(super) async fn run_provider(self: Arc<Self>, provider: ConfiguredProvider) {
+    /// Runs the background work of a provider while it is enabled, and starts it again when the
+    /// provider's configuration changes.
+    pub(super) async fn run_provider(self: Arc<Self>, name: &'static str) {
         let mut changes = self.permission_changes();
-        let is_enabled = || self.enabled_providers().contains(provider.name);
-        while changes.wait_for(|()| is_enabled()).await.is_ok() {
+        let current = || {
+            let enabled = self.enabled_providers();
+            let provider = enabled.ordered.iter().find(|provider| provider.name == name)?;
+            Some(Arc::clone(&provider.authenticator))
+        };
+        while changes.wait_for(|()| current().is_some()).await.is_ok() {
+            let Some(running) = current() else { continue };
+            let work = async {
+                running.run().await;
+                std::future::pending::<()>().await;
+            };
+            let has_changed = || current().is_none_or(|now| !Arc::ptr_eq(&now, &running));
             tokio::select! {
-                () = provider.authenticator.run() => return,
-                _ = changes.wait_for(|()| !is_enabled()) => {}
+                () = work => {}
+                _ = changes.wait_for(|()| has_changed()) => {}
             }
         }
     }
 }
 
-fn selection_row(value: Option<Bytes>) -> Row {
-    Row { table: Table::Settings, key: Bytes::from_static(SELECTION_ROW_KEY), value }
+pub(super) fn selection_row(names: Option<&[String]>) -> Row {
+    Row { table: Table::Settings, key: SELECTION_ROW_KEY.into(), value: names.as_ref().map(encode) }
+}
+
+pub(super) fn configuration_row(kind: Configurable, stored: Option<&StoredProvider>) -> Row {
+    let key = format!("{CONFIGURATION_ROW_PREFIX}{}", kind.name()).into();
+    Row { table: Table::Settings, key, value: stored.map(encode) }
 }

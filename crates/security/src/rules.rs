@@ -13,7 +13,7 @@
 
 use regex::RegexBuilder;
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::{TopicFilter, is_client_event};
+use sluice_mqtt::{TopicFilter, covers, is_client_event, sparkplug};
 
 use super::credential::unsupported_expression;
 use super::expression::{EXPRESSION_NESTING, ExpressionList};
@@ -356,11 +356,15 @@ impl OperationRules {
 
 impl RuleList {
     fn allows(&self, checked: Operation, topic_or_filter: &str) -> bool {
-        let first = self.filters.iter().find(|(_, operation, filter)| match operation {
-            Operation::Publish | Operation::Subscribe | Operation::All => {
-                covers(filter, topic_or_filter)
-            }
-            Operation::Receive => checked == Operation::Receive && covers(filter, topic_or_filter),
+        // A rule that denies a Sparkplug birth also denies its retained copy.
+        let birth = sparkplug::birth_topic(topic_or_filter);
+        let applies = |action: &Action, filter: &str| {
+            covers(filter, topic_or_filter)
+                || (*action == Action::Deny && birth.is_some_and(|birth| covers(filter, birth)))
+        };
+        let first = self.filters.iter().find(|(action, operation, filter)| match operation {
+            Operation::Publish | Operation::Subscribe | Operation::All => applies(action, filter),
+            Operation::Receive => checked == Operation::Receive && applies(action, filter),
             Operation::SubscribeLiteral => {
                 checked == Operation::Subscribe && **filter == *topic_or_filter
             }
@@ -386,22 +390,4 @@ pub fn as_filter(expression: &str) -> Option<String> {
 /// Whether a character has a meaning in regular expressions, but none in filters.
 fn is_special(character: char) -> bool {
     "\\^$.|?*()[]{}".contains(character)
-}
-
-/// Whether the filter `rule` matches a topic, or every topic that another filter matches.
-fn covers(rule: &str, topic_or_filter: &str) -> bool {
-    if topic_or_filter.starts_with('$') && rule.starts_with(['+', '#']) {
-        return false;
-    }
-    let is_slash = |byte: &u8| *byte == b'/';
-    let mut levels = topic_or_filter.as_bytes().split(is_slash);
-    for rule_level in rule.as_bytes().split(is_slash) {
-        match (rule_level, levels.next()) {
-            (b"#", _) => return true,
-            (b"+", Some(level)) if level != b"#" => {}
-            (text, Some(level)) if text == level => {}
-            _ => return false,
-        }
-    }
-    levels.next().is_none()
 }

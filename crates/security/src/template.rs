@@ -34,6 +34,12 @@ impl PlaceholderTemplate {
         self.0.len() > 1
     }
 
+    pub(super) fn uses(&self, name: &str) -> bool {
+        self.0
+            .iter()
+            .any(|part| matches!(part, TemplateSegment::Placeholder(used) if *used == name))
+    }
+
     /// Replaces each placeholder with its `value`. Returns the text, or the first error.
     pub(super) fn fill(
         &self,

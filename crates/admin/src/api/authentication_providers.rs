@@ -1,13 +1,13 @@
 //! Enables and disables authentication providers while the broker runs. A provider can be enabled
-//! only if its settings are complete, for example if the JWT provider has a key.
+//! only if it is configured, for example if the JWT provider has a key.
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
-use sluice_security::ProviderState;
+use sluice_security::Configurable;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -15,6 +15,7 @@ use utoipa_axum::routes;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
+use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -40,6 +41,9 @@ struct ProviderBody {
     /// they are tried. If `SCRAM` is enabled, it is the last enabled provider. SCRAM applies only
     /// to clients that name it as their Authentication Method.
     position: u64,
+    /// When an administrator first stored its configuration. 0: the settings configure it.
+    #[serde(rename = "createdTime")]
+    created_time: u64,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -50,11 +54,12 @@ struct SelectionBody {
     enabled: Vec<String>,
 }
 
-/// Lists the authentication providers whose settings are complete. The others cannot be enabled.
+/// Lists the authentication providers that are configured. The others cannot be enabled.
 #[utoipa::path(get, path = "/api/mqtt/auth/providers", tag = "providers",
     params(PageParams), responses((status = 200, body = PageData<ProviderBody>)))]
 async fn list(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<ProviderBody>>, ApiError> {
@@ -62,14 +67,29 @@ async fn list(
         &paging,
         &[
             ("position", |provider| SortKey::Number(provider.position)),
+            ("enabled", |provider| SortKey::Number(provider.enabled.into())),
+            ("createdTime", |provider| SortKey::Number(provider.created_time)),
             ("type", |provider| SortKey::Text(provider.kind.to_owned())),
         ],
     )?;
-    for (position, provider) in (0..).zip(api.security.providers()) {
-        let ProviderState { name, enabled, enabled_by_settings, .. } = provider;
+    let providers = api.security.providers();
+    let state_of = |name: &str| providers.iter().find(|provider| provider.name == name);
+    // TBMQ's scripts look up a provider here before they configure it.
+    let others = Configurable::ALL.map(Configurable::name).into_iter();
+    let others = others.filter(|name| dialect == Dialect::Tbmq && state_of(name).is_none());
+    for (position, name) in (0..).zip(providers.iter().map(|provider| provider.name).chain(others))
+    {
         if pager.matches_search(&[name]) {
-            let body =
-                ProviderBody { id: name, kind: name, enabled, enabled_by_settings, position };
+            let stored =
+                Configurable::named(name).and_then(|kind| api.security.stored_provider(kind));
+            let body = ProviderBody {
+                id: name,
+                kind: name,
+                enabled: state_of(name).is_some_and(|state| state.enabled),
+                enabled_by_settings: state_of(name).is_some_and(|state| state.enabled_by_settings),
+                position,
+                created_time: stored.map_or(0, |stored| stored.created_ms()),
+            };
             pager.push(name.to_owned(), body);
         }
     }

@@ -58,6 +58,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
         let identity = Identity {
             client_type: credential.client_type,
             rules: basic.rules.clone(),
+            is_username_verified: username.is_some(),
             owner: Some(username.map_or(OWNER_CLIENT_ID.into(), |name| owner_of_user(name))),
             ..Identity::from_attempt(attempt)
         };

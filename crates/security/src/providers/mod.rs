@@ -11,6 +11,7 @@ mod fixed_token;
 mod http;
 pub(crate) mod jwt;
 mod nested_fields;
+pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 mod x509;
@@ -53,6 +54,11 @@ pub(super) trait Authenticator: Send + Sync {
     /// dropped when an administrator disables the provider. Enabling the provider calls this again.
     fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
+    }
+
+    /// Checks that the service which decides about clients responds, if there is one.
+    fn check_connection(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { Ok(()) })
     }
 }
 

@@ -6,12 +6,13 @@ import { ask } from '../forms.js';
 import { warningFor } from '../impact.js';
 import { live } from '../live.js';
 import { badge, button, notice, prose } from '../ui.js';
+import { configureProvider, isConfigurable } from './provider-form.js';
 
 const PROVIDERS = {
   MQTT_BASIC: ['Passwords', 'User names, client IDs and passwords from “Credentials”.'],
   X_509: ['Client certificates', 'Certificates that a TLS listener has verified.'],
-  JWT: ['JSON Web Tokens', 'A signed token instead of the password.', 'security.mqtt.jwt'],
-  HTTP: ['HTTP service', 'Your own service decides.', 'security.mqtt.http'],
+  JWT: ['JSON Web Tokens', 'A signed token instead of the password.'],
+  HTTP: ['HTTP service', 'Your own service decides.'],
   SCRAM: ['SCRAM', 'For MQTT 5 clients that prove their password without sending it.'],
 };
 
@@ -41,11 +42,12 @@ export function providers() {
       await request('DELETE', 'mqtt/auth/providers');
       list.refresh();
     };
+    const refresh = () => list.refresh();
     return [
       h('p', 'The broker tries the providers in this order. The first one that accepts or refuses a client decides.'),
       h('ol.providers',
-        data.map((provider) => configured(provider, enabled, anonymous, select)),
-        missing.map(incomplete)),
+        data.map((provider) => configured(provider, enabled, anonymous, select, refresh)),
+        missing.map((type) => incomplete(type, refresh))),
       canChange() && data.some((provider) => provider.enabled !== provider.enabledBySettings)
         && notice('info', 'This selection overrides the settings. ',
           button('Use the settings', () => useSettings(data, anonymous, reset))),
@@ -56,7 +58,7 @@ export function providers() {
   return list;
 }
 
-function configured({ type, enabled: isOn }, enabled, anonymous, select) {
+function configured({ type, enabled: isOn, createdTime }, enabled, anonymous, select, refresh) {
   const [title, description] = PROVIDERS[type] ?? [type, ''];
   const others = enabled.filter((other) => other !== type);
   const position = enabled.indexOf(type);
@@ -67,14 +69,30 @@ function configured({ type, enabled: isOn }, enabled, anonymous, select) {
       isOn
         ? button('Turn off', () => turnOff(type, title, !others.length && WITHOUT_PROVIDER[anonymous], () => select(others)))
         : button('Turn on', () => turnOn(title, !enabled.length, () => select([...enabled, type]))), ' ',
-      position > 0 && type !== 'SCRAM' && button('Ask earlier', () => select(earlier))));
+      position > 0 && type !== 'SCRAM' && button('Ask earlier', () => select(earlier)), ' ',
+      isConfigurable(type) && button('Configure', () => configureProvider(type, title, refresh)), ' ',
+      createdTime > 0 && button('Delete configuration', () => deleteConfiguration(type, title, refresh))));
 }
 
-const incomplete = (type) => {
-  const [title, description, section] = PROVIDERS[type] ?? [type, ''];
-  return h('li', h('h2', title), badge('muted', 'Off'),
-    h('p', description, prose(` To use it, set its values in \`${section}\` and restart the node.`)));
+/** @type {(type: string, refresh: () => void) => HTMLElement} */
+const incomplete = (type, refresh) => {
+  const [title, description] = PROVIDERS[type];
+  return h('li', h('h2', title), badge('muted', 'Off'), h('p', description),
+    canChange() && h('div', button('Configure', () => configureProvider(type, title, refresh))));
 };
+
+/** @type {(type: string, title: string, refresh: () => void) => void} */
+const deleteConfiguration = (type, title, refresh) => ask({
+  title: `Delete the configuration of “${title}”?`,
+  content: h('p', prose(`Each node then uses its settings in \`security.mqtt.${type.toLowerCase()}\` again.`)),
+  submit: 'Delete',
+  danger: true,
+  async run() {
+    await request('DELETE', `mqtt/auth/provider/${type}`);
+    refresh();
+    return 'The configuration is deleted';
+  },
+});
 
 /**
  * Asks first if the first provider would lock out connected clients.

@@ -3,6 +3,7 @@
 
 mod request;
 mod response;
+mod stored;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,10 +13,10 @@ use std::time::Duration;
 use hmac::{Hmac, KeyInit, Mac};
 use hyper::Method;
 use hyper::body::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use request::RequestTemplate;
-use response::{Decision, check_available, decision};
+use response::{Decision, Defaults, check_available, decision};
 use sha2::Sha256;
 use sluice_limits::{self as limits, KB};
 use sluice_outbound::{
@@ -36,6 +37,8 @@ use crate::identity::{
 };
 use crate::open_access::MissingRules;
 
+pub(super) use stored::from_json;
+
 /// Clients that wait for the HTTP authentication service; at most half of them from one address.
 /// Further ones are refused with 0x89 (v3: 3).
 const HTTP_AUTH_WAITING_CLIENTS: usize = 4096;
@@ -48,10 +51,11 @@ const HTTP_AUTH_PAUSE_MS: u64 = 1000;
 /// Entries in the cache of responses from the HTTP authentication service. A full cache is cleared.
 const PASSWORD_CACHE_ENTRIES: usize = 10_000;
 
-const ENABLED: &str = "security.mqtt.http.enabled";
+pub(super) const NAME: &str = "HTTP";
+pub(super) const ENABLED: &str = "security.mqtt.http.enabled";
 
 inventory::submit!(Provider {
-    name: "HTTP",
+    name: NAME,
     name_in_auth_order: "http",
     enabled_by: ENABLED,
     settings: None,
@@ -66,8 +70,8 @@ static MISSING_RULES: MissingRules =
 #[derive(Default)]
 struct HttpConfig {
     service: HttpClientConfig,
-    /// Whether to send a POST request with a body rather than a GET request.
-    is_post: bool,
+    /// All methods except GET have a body.
+    method: Method,
     /// The request body, with placeholders such as `${clientId}`. `None`: a JSON object with one
     /// field per placeholder name.
     body: Option<String>,
@@ -77,6 +81,7 @@ struct HttpConfig {
     /// How long a success or a rejection is cached for the same client with the same credentials.
     cache_ttl: Duration,
     require_rules: bool,
+    defaults: Defaults,
 }
 
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
@@ -103,8 +108,10 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
     let key_file = r.text("security.mqtt.http.key-file").map(file);
     let max_parallel = r.number("security.mqtt.http.max-parallel-requests", "requests", 1..=10_000);
     let response_kb: usize = r.number("security.mqtt.http.max-response-size-kb", "KB", 1..=1024);
+    let is_post = r.choice("security.mqtt.http.method", &[("POST", true), ("GET", false)]);
     HttpConfig {
-        is_post: r.choice("security.mqtt.http.method", &[("POST", true), ("GET", false)]),
+        method: if is_post { Method::POST } else { Method::GET },
+        defaults: Defaults::default(),
         body: r.text("security.mqtt.http.body").map(str::to_owned),
         content_type: text(r, "security.mqtt.http.content-type"),
         max_parallel,
@@ -132,6 +139,7 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
 struct HttpAuthenticator {
     client: HttpClient,
     template: RequestTemplate,
+    defaults: Defaults,
     require_rules: bool,
     /// One permit for each simultaneous request.
     permits: Semaphore,
@@ -197,6 +205,18 @@ impl Authenticator for HttpAuthenticator {
             outcome.inspect_err(|Busy| metrics::AUTHENTICATION_BUSY.inc())
         })
     }
+
+    fn check_connection(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async {
+            let path = self.template.example_path();
+            let response = self.client.request(Method::HEAD, &path, HeaderMap::new(), Bytes::new());
+            match response.await.map_err(|error| format!("request failed: {error}"))?.status {
+                // Many services only implement the method that they expect.
+                200..300 | 405 | 501 => Ok(()),
+                status => Err(format!("the service responded to HEAD with status {status}")),
+            }
+        })
+    }
 }
 
 impl HttpAuthenticator {
@@ -205,6 +225,7 @@ impl HttpAuthenticator {
         Ok(Self {
             client: HttpClient::new(&config.service).map_err(|error| error.to_string())?,
             template,
+            defaults: config.defaults.clone(),
             require_rules: config.require_rules,
             permits: Semaphore::new(config.max_parallel),
             waiting: Mutex::default(),
@@ -219,7 +240,7 @@ impl HttpAuthenticator {
     async fn check(&self, attempt: &ConnectAttempt<'_>) -> Result<AuthOutcome, Busy> {
         let key = self.cache_key(attempt);
         if let Some(decision) = self.cached(&key) {
-            return Ok(outcome(decision, attempt));
+            return Ok(outcome(decision, attempt, &self.template));
         }
         let (method, path, body) = match self.template.fill(attempt) {
             Ok(request) => request,
@@ -237,12 +258,12 @@ impl HttpAuthenticator {
         drop((probe_permit, waiting_client));
         Ok(match result {
             Ok(response) => {
-                let mut decision = decision(&response);
+                let mut decision = decision(&response, &self.defaults);
                 if let Decision::Success { rules, .. } = &mut decision {
                     MISSING_RULES.deny_or_log(rules, self.require_rules, attempt.client_id);
                 }
                 self.add_to_cache(key, &decision);
-                outcome(decision, attempt)
+                outcome(decision, attempt, &self.template)
             }
             Err(error) => AuthOutcome::Unavailable(format!("request failed: {error}")),
         })
@@ -352,7 +373,11 @@ impl HttpAuthenticator {
     }
 }
 
-fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
+fn outcome(
+    decision: Decision,
+    attempt: &ConnectAttempt<'_>,
+    sent: &RequestTemplate,
+) -> AuthOutcome {
     if decision.has_expired() {
         return AuthOutcome::Failure("the service's decision has expired".into());
     }
@@ -365,6 +390,7 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
             let identity = Identity {
                 client_type,
                 rules,
+                is_username_verified: sent.sends_username(),
                 owner: Some(owner.unwrap_or(OWNER_CLIENT_ID.into())),
                 expires_at_ms,
                 ..Identity::from_attempt(attempt)
@@ -385,11 +411,14 @@ mod tests {
     use crate::rules::AuthRules;
 
     fn decide(status: u16, body: &str) -> Decision {
-        decision(&HttpResponse {
-            status,
-            body: Bytes::copy_from_slice(body.as_bytes()),
-            ..HttpResponse::default()
-        })
+        decision(
+            &HttpResponse {
+                status,
+                body: Bytes::copy_from_slice(body.as_bytes()),
+                ..HttpResponse::default()
+            },
+            &Defaults::default(),
+        )
     }
 
     #[test]

@@ -25,7 +25,8 @@ pub(super) struct RequestTemplate {
     body_escaping: Escaping,
 }
 
-const PLACEHOLDERS: [&str; 5] = ["clientId", "username", "password", "commonName", "ipAddress"];
+pub(super) const PLACEHOLDERS: [&str; 5] =
+    ["clientId", "username", "password", "commonName", "ipAddress"];
 
 /// How values are escaped in a body or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +36,7 @@ enum Escaping {
     Plain,
 }
 
-/// The method, the path with its query, and for a POST request the content type and the body.
+/// The method, the path with its query, and except for GET the content type and the body.
 pub(super) type FilledRequest = (Method, String, Option<(HeaderValue, Vec<u8>)>);
 
 impl RequestTemplate {
@@ -61,7 +62,7 @@ impl RequestTemplate {
             );
         }
         Ok(Self {
-            method: if config.is_post { Method::POST } else { Method::GET },
+            method: config.method.clone(),
             path: PlaceholderTemplate::parse(path, &PLACEHOLDERS)?,
             query: PlaceholderTemplate::parse(query, &PLACEHOLDERS)?,
             body,
@@ -69,6 +70,21 @@ impl RequestTemplate {
                 .map_err(|_| "invalid content type")?,
             body_escaping,
         })
+    }
+
+    /// The service cannot verify a user name that it does not receive.
+    pub(super) fn sends_username(&self) -> bool {
+        let has_it = |part: &PlaceholderTemplate| part.uses("username");
+        has_it(&self.path)
+            || has_it(&self.query)
+            || (self.method != Method::GET && self.body.as_ref().is_none_or(has_it))
+    }
+
+    /// The path and the query for a request that concerns no client.
+    pub(super) fn example_path(&self) -> String {
+        [&self.path, &self.query]
+            .map(|part| part.fill(|_| Ok("check".into())).unwrap_or_default())
+            .concat()
     }
 
     /// Fills in the values of a client, or returns the reason why they cannot be sent.
@@ -99,7 +115,7 @@ impl RequestTemplate {
             .to_string(),
         };
         let body =
-            (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
+            (self.method != Method::GET).then(|| (self.content_type.clone(), body().into_bytes()));
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
             // Without this check, a client could get accepted by selecting a path that always
             // returns 200.
@@ -140,7 +156,7 @@ mod tests {
 
     fn path_and_body(url: &str, body: Option<&str>, content_type: &str) -> (String, String) {
         let mut config = HttpConfig {
-            is_post: true,
+            method: Method::POST,
             content_type: content_type.into(),
             ..HttpConfig::default()
         };
@@ -218,6 +234,21 @@ mod tests {
         }
         for client_id in ["plant/1", "/a//b", "a..b/.c", r"domain\user"] {
             assert!(is_sent(client_id), "{client_id}");
+        }
+    }
+
+    #[test]
+    fn the_template_knows_whether_it_sends_the_user_name() {
+        for (method, url, body, expected) in [
+            (Method::POST, "http://h/", None, true),
+            (Method::POST, "http://h/", Some("${password}"), false),
+            (Method::GET, "http://h/", Some("${username}"), false),
+            (Method::GET, "http://h/?u=${username}", None, true),
+        ] {
+            let (body, content_type) = (body.map(str::to_owned), "application/json".into());
+            let mut config = HttpConfig { method, body, content_type, ..HttpConfig::default() };
+            config.service.url = url.into();
+            assert_eq!(RequestTemplate::new(&config).unwrap().sends_username(), expected);
         }
     }
 

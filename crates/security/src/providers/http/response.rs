@@ -28,6 +28,13 @@ struct ResponseBody {
     others: Map<String, Value>,
 }
 
+/// The values for the fields that a response omits.
+#[derive(Clone, Default)]
+pub(super) struct Defaults {
+    pub(super) client_type: ClientType,
+    pub(super) rules: AuthRules,
+}
+
 /// The decision of the service.
 #[derive(Clone, Debug)]
 pub(super) enum Decision {
@@ -56,27 +63,26 @@ pub(super) fn check_available(response: HttpResponse) -> Result<HttpResponse, St
 /// Interprets a response as TBMQ does: a status other than 2xx leaves the decision to the next
 /// provider, and an empty body accepts the client. In addition, Sluice rejects the client if the
 /// body is invalid.
-pub(super) fn decision(response: &HttpResponse) -> Decision {
+pub(super) fn decision(response: &HttpResponse, defaults: &Defaults) -> Decision {
     if !(200..300).contains(&response.status) {
         return Decision::Skipped(format!("the service responded with status {}", response.status));
     }
     if response.body.is_empty() {
-        let client_type = ClientType::Device;
-        let rules = AuthRules::default();
+        let Defaults { client_type, rules } = defaults.clone();
         return Decision::Success { client_type, rules, expires_at_ms: None };
     }
-    parse(&response.body).unwrap_or_else(|error| {
+    parse(&response.body, defaults).unwrap_or_else(|error| {
         Decision::Failure(format!("the service sent an invalid response: {error}"))
     })
 }
 
-fn parse(json: &[u8]) -> Result<Decision, String> {
+fn parse(json: &[u8], defaults: &Defaults) -> Result<Decision, String> {
     if raw_value_key::is_in_json(json) {
         return Err(format!("it contains the text {}", raw_value_key::KEY));
     }
     let body: ResponseBody = parse_json(json)?;
     match body.result.to_ascii_lowercase().as_str() {
-        "success" => body.success(),
+        "success" => body.success(defaults),
         "failure" => Ok(Decision::Failure("rejected by the service".into())),
         "skipped" => Ok(Decision::Skipped("skipped by the service".into())),
         _ => Err("result must be success, failure or skipped".into()),
@@ -84,10 +90,14 @@ fn parse(json: &[u8]) -> Result<Decision, String> {
 }
 
 impl ResponseBody {
-    fn success(self) -> Result<Decision, String> {
+    fn success(self, defaults: &Defaults) -> Result<Decision, String> {
         let rules = self.auth_rules.not_null("authRules")?;
         let rules = rules.map(|rules| rules.into_service_rules("authRules"));
-        let rules = rules.transpose()?.unwrap_or_default();
+        let rules = rules.transpose()?;
+        if let Some(reason) = rules.as_ref().and_then(AuthRules::invalid_reason) {
+            return Err(format!("invalid rules: {reason}"));
+        }
+        let rules = rules.unwrap_or_else(|| defaults.rules.clone());
         let is_lifetime = |key: &&String| {
             self.expires_in_seconds.is_none() && normalize(key) == "expiresinseconds"
         };
@@ -95,13 +105,10 @@ impl ResponseBody {
         if let Some(key) = misplaced_rules(&self.others, &rules).or(misspelled_lifetime) {
             return Err(format!("{} is misspelled or misplaced", leading_name(key)));
         }
-        if let Some(reason) = rules.invalid_reason() {
-            return Err(format!("invalid rules: {reason}"));
-        }
-        let is_application = |text: &str| text.eq_ignore_ascii_case("APPLICATION");
-        let client_type = match self.client_type.as_deref() {
-            Some(text) if is_application(text) => ClientType::Application,
-            Some(_) | None => ClientType::Device,
+        let client_type = match self.client_type.map(|text| text.to_ascii_uppercase()).as_deref() {
+            Some("APPLICATION") => ClientType::Application,
+            Some("DEVICE") => ClientType::Device,
+            Some(_) | None => defaults.client_type,
         };
         let lifetime_ms = self.expires_in_seconds.map(|seconds| seconds.saturating_mul(1000));
         // At least 1, because a `Grant` stores 0 for "never expires".

@@ -14,6 +14,16 @@ pub(crate) fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
     })
 }
 
+/// Whether the claim is this string, or a number or a Boolean that is written like it.
+pub(super) fn equals(claims: &Claims, path: &str, expected: &str) -> bool {
+    match find(claims, path) {
+        Some(Value::String(text)) => text == expected,
+        Some(Value::Number(number)) => number.to_string() == expected,
+        Some(Value::Bool(flag)) => expected.parse() == Ok(*flag),
+        Some(_) | None => false,
+    }
+}
+
 /// The claims with which `path` can begin, each with the rest of the path.
 fn parents<'a, 'p>(
     claims: &'a Claims,

@@ -4,7 +4,9 @@
 pub(crate) mod claims;
 pub(crate) mod key_set;
 mod public_key;
+mod stored;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,10 +31,13 @@ use crate::open_access::MissingRules;
 use crate::raw_value_key;
 use crate::rules::AuthRules;
 
-const ENABLED: &str = "security.mqtt.jwt.enabled";
+pub(super) use stored::from_json;
+
+pub(super) const NAME: &str = "JWT";
+pub(super) const ENABLED: &str = "security.mqtt.jwt.enabled";
 
 inventory::submit!(Provider {
-    name: "JWT",
+    name: NAME,
     name_in_auth_order: "jwt",
     enabled_by: ENABLED,
     settings: None,
@@ -70,6 +75,7 @@ const EDDSA: &[Algorithm] = &[Algorithm::EdDSA];
 struct JwtConfig {
     secret: Option<Arc<str>>,
     public_key_file: Option<PathBuf>,
+    public_key: Option<KeyWithAlgorithms>,
     /// How to fetch the JSON Web Key Set (JWKS) with the public keys.
     key_set: Option<HttpClientConfig>,
     /// How often the key set is reloaded.
@@ -77,11 +83,18 @@ struct JwtConfig {
     issuer: Option<Arc<str>>,
     audience: Option<Arc<str>>,
     /// The names of the claims that must equal the client ID and the user name of the CONNECT.
-    client_id_claim: Option<Arc<str>>,
-    username_claim: Option<Arc<str>>,
+    client_id_claims: Vec<String>,
+    username_claims: Vec<String>,
+    /// The names and values of claims that every token must have.
+    fixed_claims: Vec<(String, String)>,
+    default_client_type: ClientType,
+    /// A token with all these claims gets the other client type.
+    other_type_claims: BTreeMap<String, String>,
     client_type_claim: Option<Arc<str>>,
     publish_claim: Option<Arc<str>>,
     subscribe_claim: Option<Arc<str>>,
+    /// For an operation for which the token has no rules.
+    default_rules: AuthRules,
     require_rules: bool,
 }
 
@@ -110,12 +123,17 @@ fn read_config(r: &mut Reader<'_>) -> JwtConfig {
         key_set_interval: r.millis("security.mqtt.jwt.jwks-refresh-ms", 1000..=86_400_000),
         issuer: r.text("security.mqtt.jwt.issuer").map(Arc::from),
         audience: r.text("security.mqtt.jwt.audience").map(Arc::from),
-        client_id_claim: r.text("security.mqtt.jwt.client-id-claim").map(Arc::from),
-        username_claim: r.text("security.mqtt.jwt.username-claim").map(Arc::from),
+        client_id_claims: Vec::from_iter(
+            r.text("security.mqtt.jwt.client-id-claim").map(String::from),
+        ),
+        username_claims: Vec::from_iter(
+            r.text("security.mqtt.jwt.username-claim").map(String::from),
+        ),
         client_type_claim: r.text("security.mqtt.jwt.client-type-claim").map(Arc::from),
         publish_claim: r.text("security.mqtt.jwt.pub-rules-claim").map(Arc::from),
         subscribe_claim: r.text("security.mqtt.jwt.sub-rules-claim").map(Arc::from),
         require_rules: r.flag(MISSING_RULES.setting),
+        ..JwtConfig::default()
     }
 }
 
@@ -129,15 +147,21 @@ fn read_key_set_config(r: &mut Reader<'_>) -> Option<HttpClientConfig> {
     let password = r.secret("security.mqtt.jwt.jwks-password").unwrap_or_default();
     let headers = r.pairs("security.mqtt.jwt.jwks-headers");
     url.map(|url| HttpClientConfig {
-        url: url.to_owned(),
         tls: OutboundTlsConfig { ca: ca_file, client_certificate: cert_file.zip(key_file) },
         basic: username.map(|username| (username.to_owned(), password.to_owned())),
         headers,
+        ..key_set_client(url)
+    })
+}
+
+fn key_set_client(url: &str) -> HttpClientConfig {
+    HttpClientConfig {
+        url: url.to_owned(),
         timeout: KEY_SET_TIMEOUT,
         max_response_bytes: MAX_KEY_SET_BYTES,
         redirects: Redirects::AnyOrigin,
         ..HttpClientConfig::default()
-    })
+    }
 }
 
 struct JwtAuthenticator {
@@ -223,8 +247,8 @@ struct TokenVerifier {
 }
 
 impl TokenVerifier {
-    fn new(config: JwtConfig) -> Result<Self, String> {
-        let mut keys = Vec::new();
+    fn new(mut config: JwtConfig) -> Result<Self, String> {
+        let mut keys = Vec::from_iter(config.public_key.take());
         if let Some(secret) = &config.secret {
             if secret.len() < MIN_SECRET_BYTES {
                 return Err(format!("the JWT secret is shorter than {MIN_SECRET_BYTES} bytes"));
@@ -267,17 +291,20 @@ impl TokenVerifier {
     ) -> Result<Identity, String> {
         let header = decode_header(token).map_err(|error| error.to_string())?;
         let claims = self.verified_claims(set, token, &header)?;
-        let matches = |claim: &Option<Arc<str>>, value: Option<&str>| match claim {
-            Some(claim) => claims::find(&claims, claim).and_then(Value::as_str) == value,
-            None => true,
+        let all_are = |names: &[String], value: Option<&str>| {
+            let text = |name: &str| claims::find(&claims, name).and_then(Value::as_str);
+            names.iter().all(|name| value.is_some() && text(name) == value)
         };
-        if !matches(&self.config.client_id_claim, Some(client_id)) {
+        if !all_are(&self.config.client_id_claims, Some(client_id)) {
             return Err("issued for another client ID".into());
         }
-        if self.config.username_claim.is_some()
-            && (username.is_none() || !matches(&self.config.username_claim, username))
-        {
+        if !all_are(&self.config.username_claims, username) {
             return Err("issued for another user name".into());
+        }
+        for (name, value) in &self.config.fixed_claims {
+            if !claims::equals(&claims, name, value) {
+                return Err(format!("the claim {name} is missing or has another value"));
+            }
         }
         for name in ["exp", "nbf"] {
             if claims.get(name).is_some_and(|time| !time.is_number()) {
@@ -299,8 +326,8 @@ impl TokenVerifier {
             Some(_) => return Err("the sub claim is neither a string nor a number".into()),
             None => None,
         };
-        let verified_username = username.filter(|_| self.config.username_claim.is_some());
-        let is_client_id_verified = self.config.client_id_claim.is_some();
+        let verified_username = username.filter(|_| !self.config.username_claims.is_empty());
+        let is_client_id_verified = !self.config.client_id_claims.is_empty();
         // Only a client that authenticates as the session's owner may take the session over, so the
         // owner must be an identity that the token proves.
         let owner = subject
@@ -311,6 +338,7 @@ impl TokenVerifier {
             client_type: self.client_type(&claims),
             rules,
             username: username.map(str::to_owned),
+            is_username_verified: verified_username.is_some(),
             cn: None,
             owner,
             expires_at_ms,
@@ -365,9 +393,14 @@ impl TokenVerifier {
     fn client_type(&self, claims: &Map<String, Value>) -> ClientType {
         let claim =
             self.config.client_type_claim.as_deref().and_then(|path| claims::find(claims, path));
-        match claim.and_then(Value::as_str) {
-            Some(text) if text.eq_ignore_ascii_case("APPLICATION") => ClientType::Application,
-            Some(_) | None => ClientType::Device,
+        let others = &self.config.other_type_claims;
+        let is_other = !others.is_empty()
+            && others.iter().all(|(name, value)| claims::equals(claims, name, value));
+        match (claim.and_then(Value::as_str), self.config.default_client_type) {
+            (Some(text), _) if text.eq_ignore_ascii_case("APPLICATION") => ClientType::Application,
+            (_, ClientType::Device) if is_other => ClientType::Application,
+            (_, ClientType::Application) if is_other => ClientType::Device,
+            (_, default) => default,
         }
     }
 
@@ -379,6 +412,8 @@ impl TokenVerifier {
         if let Some(reason) = rules.invalid_reason() {
             return Err(format!("invalid rules: {reason}"));
         }
+        rules.publish = rules.publish.or_else(|| self.config.default_rules.publish.clone());
+        rules.subscribe = rules.subscribe.or_else(|| self.config.default_rules.subscribe.clone());
         MISSING_RULES.deny_or_log(&mut rules, self.config.require_rules, client_id);
         Ok(rules)
     }
@@ -434,8 +469,8 @@ mod tests {
     #[test]
     fn a_valid_token_defines_permissions_and_expiry() {
         let verifier = verifier(JwtConfig {
-            client_id_claim: Some("sub".into()),
-            username_claim: Some("name".into()),
+            client_id_claims: vec!["sub".into()],
+            username_claims: vec!["name".into()],
             client_type_claim: Some("type".into()),
             publish_claim: Some("pub".into()),
             subscribe_claim: Some("sub_rules".into()),

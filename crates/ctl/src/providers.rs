@@ -1,0 +1,79 @@
+//! The commands for authentication providers.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde_json::json;
+
+use super::client::{Client, CtlError, escape};
+use super::commands::field;
+use super::integrations::read_json;
+use super::output::{Output, TableColumn};
+
+const ALL: &str = "/api/mqtt/auth/providers";
+const ONE: &str = "/api/mqtt/auth/provider";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ProvidersCommand {
+    /// List the providers in the order in which they are tried.
+    List,
+    /// Enable these providers in this order. Clients authenticated by any other provider are
+    /// disconnected.
+    Select {
+        /// MQTT_BASIC, X_509, JWT, HTTP or SCRAM.
+        #[arg(required = true)]
+        providers: Vec<String>,
+    },
+    /// Revert to the providers enabled in the configuration.
+    Reset,
+    /// Print a provider as JSON, without its secrets. You can edit the output and save it.
+    Show {
+        /// JWT or HTTP.
+        provider: String,
+    },
+    /// Configure the JWT or HTTP provider on all nodes, in place of its settings.
+    Save {
+        /// JSON with type, enabled and configuration.
+        file: PathBuf,
+    },
+    /// Check that the service of an HTTP provider responds, and save nothing.
+    Check {
+        /// The same file as for `save`.
+        file: PathBuf,
+    },
+    /// Delete a saved configuration, so that the provider's settings apply again.
+    Delete {
+        /// JWT or HTTP.
+        provider: String,
+    },
+}
+
+pub(crate) fn providers(
+    client: &mut Client,
+    command: ProvidersCommand,
+    output: &Output,
+) -> Result<(), CtlError> {
+    let path_of = |provider: &str| format!("{ONE}/{}", escape(&provider.to_uppercase()));
+    match command {
+        ProvidersCommand::List => {}
+        ProvidersCommand::Select { providers } => {
+            client.put(ALL, &json!({ "enabled": providers }))?;
+        }
+        ProvidersCommand::Reset => client.delete(ALL, &[])?,
+        ProvidersCommand::Show { provider } => {
+            let found = client.get(&path_of(&provider), &[])?;
+            return Output::new(true).value(&found, |_| Ok(()));
+        }
+        ProvidersCommand::Save { file } => {
+            client.post(ONE, &read_json(&file)?)?;
+        }
+        ProvidersCommand::Check { file } => {
+            client.post(&format!("{ONE}/http/check"), &read_json(&file)?)?;
+            return output.notice("the service responds");
+        }
+        ProvidersCommand::Delete { provider } => client.delete(&path_of(&provider), &[])?,
+    }
+    let columns: [TableColumn<'_>; 2] =
+        [("PROVIDER", &field("type")), ("ENABLED", &field("enabled"))];
+    output.table(&client.get(ALL, &[])?, &columns)
+}

@@ -1,0 +1,142 @@
+//! Providers that an administrator configures while the broker runs, in the JSON format of TBMQ.
+//! Such a configuration replaces the provider's settings as a whole, and can name no file.
+
+pub(super) mod fields;
+mod secrets;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sluice_storage::BoxFuture;
+use sluice_telemetry::clock;
+use sluice_telemetry::metrics::Authentications;
+use tokio::sync::OnceCell;
+
+use super::{AuthOutcome, Authenticator, ConfiguredProvider, http, jwt};
+use crate::Security;
+use crate::hashing::Busy;
+use crate::identity::ConnectAttempt;
+
+/// The error names the invalid field.
+pub(crate) type Built = Result<Arc<dyn Authenticator>, String>;
+
+/// A provider whose configuration can be stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Configurable {
+    Jwt,
+    Http,
+}
+
+impl Configurable {
+    pub const ALL: [Self; 2] = [Self::Jwt, Self::Http];
+
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Jwt => jwt::NAME,
+            Self::Http => http::NAME,
+        }
+    }
+}
+
+/// The configuration of a provider, as it is stored.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct StoredProvider {
+    created_ms: u64,
+    configuration: Value,
+}
+
+impl StoredProvider {
+    /// Secrets that are null keep their value in `old`.
+    pub(crate) fn new(mut configuration: Value, old: Option<&Self>) -> Result<Self, String> {
+        if let Some(old) = old {
+            secrets::keep(&mut configuration, &old.configuration)?;
+        }
+        Ok(Self { created_ms: old.map_or_else(clock::wall_ms, Self::created_ms), configuration })
+    }
+
+    pub fn created_ms(&self) -> u64 {
+        self.created_ms
+    }
+
+    /// The configuration, with null in place of each secret.
+    pub fn without_secrets(&self) -> Value {
+        secrets::hide(self.configuration.clone())
+    }
+
+    pub(crate) async fn build(&self, kind: Configurable, only_public_addresses: bool) -> Built {
+        let json = self.configuration.to_string();
+        // This compiles regular expressions, and reads the system's CA certificates.
+        let built = tokio::task::spawn_blocking(move || match kind {
+            Configurable::Jwt => jwt::from_json(&json, only_public_addresses),
+            Configurable::Http => http::from_json(&json, only_public_addresses),
+        });
+        built.await.map_err(|error| error.to_string())?
+    }
+
+    pub(crate) fn provider(
+        &self,
+        kind: Configurable,
+        only_public_addresses: bool,
+    ) -> ConfiguredProvider {
+        let (stored, built) = (self.clone(), OnceCell::new());
+        ConfiguredProvider {
+            name: kind.name(),
+            enabled: false,
+            enabled_by: match kind {
+                Configurable::Jwt => jwt::ENABLED,
+                Configurable::Http => http::ENABLED,
+            },
+            authenticator: Arc::new(Lazy { kind, stored, only_public_addresses, built }),
+            results: Authentications::of(kind.name()),
+        }
+    }
+}
+
+/// Builds the authenticator at its first use, because the thread that applies rows must not block.
+/// If that fails on this node, the provider is unavailable. Leaving it out instead could turn
+/// authentication off.
+struct Lazy {
+    kind: Configurable,
+    stored: StoredProvider,
+    only_public_addresses: bool,
+    built: OnceCell<Built>,
+}
+
+impl Lazy {
+    async fn get(&self) -> &Built {
+        self.built.get_or_init(|| self.stored.build(self.kind, self.only_public_addresses)).await
+    }
+}
+
+impl Authenticator for Lazy {
+    fn authenticate<'a>(
+        &'a self,
+        attempt: &'a ConnectAttempt<'a>,
+        security: &'a Security,
+    ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
+        Box::pin(async move {
+            match self.get().await {
+                Ok(authenticator) => authenticator.authenticate(attempt, security).await,
+                Err(error) => Ok(AuthOutcome::Unavailable(error.clone())),
+            }
+        })
+    }
+
+    fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            match self.get().await {
+                Ok(authenticator) => authenticator.run().await,
+                Err(error) => tracing::error!(
+                    provider = self.kind.name(),
+                    %error,
+                    "cannot use the stored configuration of an authentication provider"
+                ),
+            }
+        })
+    }
+}
