@@ -16,6 +16,23 @@ pub struct Config {
     pub prometheus: bool,
     /// Whether `/actuator/health` shows the status of each component.
     pub health_details: bool,
+    pub dialect: Dialect,
+}
+
+/// Whose behaviour the REST API has where Sluice and TBMQ differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    Sluice,
+    Tbmq,
+}
+
+impl Dialect {
+    pub const CHOICES: [(&'static str, Self); 2] = [("sluice", Self::Sluice), ("tbmq", Self::Tbmq)];
+
+    /// TBMQ writes a number such as 0 or -1 where Sluice writes null.
+    pub(crate) fn or_in_tbmq<T>(self, value: Option<T>, missing: T) -> Option<T> {
+        value.or((self == Self::Tbmq).then_some(missing))
+    }
 }
 
 impl Config {

@@ -80,7 +80,7 @@ impl Admin {
         });
         let tls_server = tls_server.transpose()?;
         if let Some(api) = api {
-            router = router.merge(api::router(api));
+            router = router.merge(api::router(api, config.dialect));
         }
         let router = router
             .layer(middleware::from_fn(buffer_request))

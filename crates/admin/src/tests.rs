@@ -34,6 +34,7 @@ fn config() -> Config {
         info: true,
         prometheus: true,
         health_details: true,
+        dialect: crate::Dialect::Sluice,
     }
 }
 

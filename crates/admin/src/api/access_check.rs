@@ -1,12 +1,13 @@
 //! Explains whether a client may use a topic.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::TopicFilter;
+use sluice_rules::{Client, FillError};
 use sluice_security::{AccessQuery, Operation};
 use sluice_session::{self as session, TopicRestriction};
 use utoipa::ToSchema;
@@ -66,13 +67,26 @@ async fn check(
         CheckedOperation::Publish => Operation::Publish,
         CheckedOperation::Subscribe => Operation::Subscribe,
     };
-    let query = AccessQuery {
+    let mut query = AccessQuery {
         client_id: &body.client_id,
         username: body.username.as_deref().filter(|name| !name.is_empty()),
         operation,
         topic: &body.topic,
     };
     let mut answer = api.security.explain_access(&query).map_err(ApiError::invalid)?;
+    let rewritten = if answer.allowed { rewritten(&api, &query, body.address) } else { Ok(None) };
+    match &rewritten {
+        Ok(None) => {}
+        Ok(Some(topic)) => {
+            query.topic = topic;
+            answer = api.security.explain_access(&query).map_err(ApiError::invalid)?;
+            answer.explanation.insert_str(0, &format!("The topic is rewritten to `{topic}`. "));
+        }
+        Err(error) => {
+            (answer.allowed, answer.rule) = (false, None);
+            answer.explanation = format!("The topic cannot be rewritten: {error}.");
+        }
+    }
     if answer.allowed
         && let Some(restriction) = restriction_of(api.sessions.config(), &query)
     {
@@ -91,6 +105,21 @@ async fn check(
         rule: answer.rule,
         explanation: answer.explanation,
     }))
+}
+
+fn rewritten(
+    api: &Api,
+    query: &AccessQuery<'_>,
+    address: Option<IpAddr>,
+) -> Result<Option<String>, FillError> {
+    let address = Some((address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0).into());
+    let client = Client { id: query.client_id, username: query.username, address };
+    let rules = api.sessions.rules().current();
+    if query.operation == Operation::Publish {
+        return rules.rewrites().topic(query.topic, Some(&client));
+    }
+    let new = rules.rewrites().filter(&TopicFilter::new(query.topic)?, &client)?;
+    Ok(new.map(|(filter, _)| filter.to_string()))
 }
 
 /// Returns the broker setting, if any, that forbids the topic for all clients.

@@ -22,12 +22,14 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 }
 
 /// `LOGIN` includes failed logins and logouts. Publishing a retained message is a `CHANGE`.
+/// `READ`: somebody has read the payloads of past messages.
 #[derive(Deserialize, Serialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE")]
 enum AuditType {
     Change,
     Login,
     Publish,
+    Read,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -71,6 +73,7 @@ fn view((kind, position, entry): (AuditKind, u64, AuditEntry)) -> AuditEntryView
         AuditKind::Change => (AuditType::Change, position.to_string()),
         AuditKind::Login => (AuditType::Login, format!("login-{position}")),
         AuditKind::Publish => (AuditType::Publish, format!("publish-{position}")),
+        AuditKind::Read => (AuditType::Read, format!("read-{position}")),
     };
     let AuditEntry { time, username, address, action, target } = entry;
     AuditEntryView { id, r#type, time, username, address, action, target }
@@ -95,6 +98,7 @@ async fn audit_log(
         AuditType::Change => AuditKind::Change,
         AuditType::Login => AuditKind::Login,
         AuditType::Publish => AuditKind::Publish,
+        AuditType::Read => AuditKind::Read,
     });
     let log = &api.sessions.history().audit;
     let data =

@@ -8,13 +8,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sluice_events::history::Traffic;
+use sluice_mqtt::ClientId;
 use sluice_session::{ConnectionState, DeliverySnapshot, WillView};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{QueryParams, Viewer};
-use super::state::Api;
+use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -31,6 +32,12 @@ pub(super) struct ClientParams {
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct DetailsBody {
+    /// As in TBMQ: `credential`, or else `authProvider`.
+    credentials_name: String,
+    /// As in TBMQ: the provider that accepted the client, or `unknown`.
+    auth_provider: String,
+    /// As in TBMQ: `MQTT_3_1`, `MQTT_3_1_1` or `MQTT_5`.
+    mqtt_version: &'static str,
     /// QoS 1 and 2 messages that the client has not acknowledged, including those in flight. Null
     /// if storage is unavailable.
     waiting_messages: Option<u64>,
@@ -141,7 +148,18 @@ async fn details(
     let DeliverySnapshot { backlog, state } =
         state.ok_or_else(|| ApiError::not_found("session"))?;
     let (incoming, outgoing) = api.sessions.views().rate_limits();
+    let view =
+        blocking(api, move |api| api.sessions.views().view_blocking(&ClientId::new(&client_id)));
+    let view = view.await?.ok_or_else(|| ApiError::not_found("session"))?;
+    let auth_provider = view.provider.unwrap_or_else(|| "unknown".into());
     Ok(Json(DetailsBody {
+        credentials_name: state.credential.clone().unwrap_or_else(|| auth_provider.clone()),
+        auth_provider,
+        mqtt_version: match view.version {
+            3 => "MQTT_3_1",
+            4 => "MQTT_3_1_1",
+            _ => "MQTT_5",
+        },
         waiting_messages: backlog.map(|backlog| backlog.messages),
         oldest_message_ts: backlog.and_then(|backlog| backlog.oldest_ms),
         listener: state.connection.as_ref().map(|connection| connection.listener.clone()),

@@ -1,13 +1,13 @@
-//! Sessions and subscriptions.
+//! Lists, disconnects and removes sessions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::{ClientId, TopicFilter};
+use sluice_mqtt::ClientId;
 use sluice_security::ClientType;
 use sluice_session::{SessionError, SessionView, SubscriptionView};
 use sluice_storage::is_integration;
@@ -16,12 +16,14 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
+use super::filters::{AnyOf, Comparison, TimeRange};
 use super::page::{
     PageData, PageParams, Pager, ScanPage, ScanParams, SortKey, TextSearch, contains, entry_name,
     is_listed,
 };
-use super::shares::{self, GroupBody};
 use super::state::{Api, blocking};
+use super::subscriptions::{ClientIdParams, SubscriptionBody};
+use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -32,13 +34,13 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(totals))
         .routes(routes!(disconnect))
         .routes(routes!(remove))
-        .routes(routes!(groups_or_subscriptions))
-        .routes(routes!(subscriptions))
 }
 
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct SessionBody {
+    /// It equals `clientId`.
+    id: String,
     client_id: String,
     /// Changes with each connection.
     session_id: String,
@@ -50,11 +52,14 @@ struct SessionBody {
     /// 3 (MQTT 3.1), 4 (3.1.1) or 5.
     mqtt_version: u8,
     persistent: bool,
+    /// For TBMQ's scripts: the opposite of `persistent`. The flag in CONNECT is not stored.
+    clean_start: bool,
     /// In seconds. 4294967295: the session never expires.
     session_expiry_interval: u32,
     /// When the session expires if the client does not reconnect, in milliseconds since 1970-01-01
     /// UTC.
-    session_end_ts: Option<u64>,
+    #[schema(value_type = Option<u64>)]
+    session_end_ts: Option<i64>,
     connected_at: Option<u64>,
     disconnected_at: Option<u64>,
     /// The client's IP address. The field is spelled as in TBMQ.
@@ -77,32 +82,8 @@ struct SessionBody {
     subscriptions: Option<Vec<SubscriptionBody>>,
 }
 
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-struct SubscriptionBody {
-    client_id: String,
-    topic_filter: String,
-    qos: u8,
-    no_local: bool,
-    retain_as_publish: bool,
-    retain_handling: u8,
-    subscription_id: Option<u32>,
-    /// When the client subscribed, in milliseconds since 1970-01-01 UTC. Only present in a single
-    /// session, and only if the event history shows it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    subscribed_at: Option<u64>,
-}
-
-#[derive(Deserialize, IntoParams)]
-#[serde(rename_all = "camelCase")]
-#[into_params(parameter_in = Query)]
-struct ClientIdParams {
-    /// Only this client.
-    client_id: Option<String>,
-}
-
-#[derive(Deserialize, IntoParams)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
 struct SessionFilters {
     /// A substring of the client ID.
@@ -113,15 +94,31 @@ struct SessionFilters {
     client_type_list: Option<String>,
     /// A substring of the IP address of connected clients.
     client_ip_address: Option<String>,
+    /// `true` or `false`.
+    #[param(value_type = Option<String>)]
+    clean_start_list: AnyOf<bool>,
+    /// A comma-separated list of node IDs.
+    node_id_list: Option<String>,
+    /// The number of subscriptions.
+    subscriptions: Option<usize>,
+    /// `EQUAL` (default), `NOT_EQUAL`, `GREATER`, `LESS`, `GREATER_OR_EQUAL` or `LESS_OR_EQUAL`.
+    #[param(value_type = Option<String>)]
+    subscription_operation: Comparison,
 }
 
 impl SessionFilters {
-    fn matches(&self, view: &SessionView) -> bool {
+    fn matches(&self, api: &Api, view: &SessionView) -> bool {
         let address = view.address.as_deref().unwrap_or_default();
         contains(view.client_id.as_str(), self.client_id.as_deref())
             && is_listed(self.connected_status_list.as_deref(), connection_state(view.connected))
             && is_listed(self.client_type_list.as_deref(), view.client_type.name())
             && contains(address, self.client_ip_address.as_deref())
+            && self.clean_start_list.allows(&!view.persistent)
+            && is_listed(self.node_id_list.as_deref(), &view.node)
+            && self.subscriptions.is_none_or(|wanted| {
+                let count = api.sessions.views().subscriptions_count(&view.client_id);
+                self.subscription_operation.holds(count, wanted)
+            })
     }
 }
 
@@ -143,16 +140,6 @@ struct SessionParams {
     session_id: Option<String>,
 }
 
-#[derive(Deserialize, IntoParams)]
-#[serde(rename_all = "camelCase")]
-#[into_params(parameter_in = Query)]
-struct SubscriptionFilters {
-    /// A substring of the client ID.
-    client_id: Option<String>,
-    /// A substring of the topic filter.
-    topic_filter: Option<String>,
-}
-
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct SessionTotals {
@@ -161,9 +148,11 @@ struct SessionTotals {
     total_count: usize,
 }
 
-impl From<SessionView> for SessionBody {
-    fn from(view: SessionView) -> Self {
+impl SessionBody {
+    fn new(view: SessionView, dialect: Dialect) -> Self {
         Self {
+            id: view.client_id.to_string(),
+            clean_start: !view.persistent,
             client_id: view.client_id.to_string(),
             session_id: view.session_id.to_string(),
             connection_state: connection_state(view.connected),
@@ -172,11 +161,11 @@ impl From<SessionView> for SessionBody {
             mqtt_version: view.version,
             persistent: view.persistent,
             session_expiry_interval: view.expiry_s,
-            session_end_ts: view.ends_at_ms,
-            connected_at: view.connected_ms,
-            disconnected_at: view.disconnected_ms,
+            session_end_ts: dialect.or_in_tbmq(view.ends_at_ms.map(u64::cast_signed), -1),
+            connected_at: dialect.or_in_tbmq(view.connected_ms, 0),
+            disconnected_at: dialect.or_in_tbmq(view.disconnected_ms, 0),
             client_ip_adr: view.address,
-            keep_alive_seconds: view.keep_alive_s,
+            keep_alive_seconds: dialect.or_in_tbmq(view.keep_alive_s, 0),
             subscriptions_count: view.subscriptions,
             lag: view.lag,
             username: view.username,
@@ -187,33 +176,20 @@ impl From<SessionView> for SessionBody {
     }
 }
 
-impl From<SubscriptionView> for SubscriptionBody {
-    fn from(view: SubscriptionView) -> Self {
-        let options = view.options;
-        Self {
-            client_id: view.client_id.to_string(),
-            topic_filter: view.filter.to_string(),
-            qos: options.qos.bits(),
-            no_local: options.no_local,
-            retain_as_publish: options.retain_as_published,
-            retain_handling: options.retain_handling as u8,
-            subscription_id: options.subscription_id,
-            subscribed_at: None,
-        }
-    }
-}
-
 /// Searches the event history, so it needs a thread that may block.
 pub(super) fn subscription_times(api: &Api, views: &[SubscriptionView]) -> Vec<Option<u64>> {
     let wanted = views.iter().map(|view| (view.client_id.as_str(), view.filter.as_str()));
     api.sessions.history().clients.subscription_times(&wanted.collect::<Vec<_>>())
 }
 
-fn subscriptions_of(api: &Api, client_id: &str) -> Vec<SubscriptionBody> {
+fn subscriptions_of(api: &Api, client_id: &str, dialect: Dialect) -> Vec<SubscriptionBody> {
     let views = api.sessions.views().subscriptions(client_id);
     let times = subscription_times(api, &views);
-    let bodies = views.into_iter().map(SubscriptionBody::from).zip(times);
-    bodies.map(|(body, subscribed_at)| SubscriptionBody { subscribed_at, ..body }).collect()
+    views
+        .iter()
+        .zip(times)
+        .map(|(view, time)| SubscriptionBody::in_session(view, time, dialect))
+        .collect()
 }
 
 fn connection_state(connected: bool) -> &'static str {
@@ -234,6 +210,7 @@ enum SessionReply {
     responses((status = 200, body = SessionReply), (status = 404, body = ErrorBody)))]
 async fn list_or_show(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filter): QueryParams<ClientIdParams>,
@@ -241,27 +218,36 @@ async fn list_or_show(
     Ok(match filter.client_id {
         Some(client_id) => {
             let view = api.sessions.views().view(&client_id).await;
-            let mut body = SessionBody::from(view.ok_or_else(|| ApiError::not_found("session"))?);
-            let subscriptions = blocking(api, move |api| subscriptions_of(api, &client_id));
+            let mut body =
+                SessionBody::new(view.ok_or_else(|| ApiError::not_found("session"))?, dialect);
+            let subscriptions =
+                blocking(api, move |api| subscriptions_of(api, &client_id, dialect));
             body.subscriptions = Some(subscriptions.await?);
             Json(SessionReply::One(Box::new(body)))
         }
-        None => Json(SessionReply::Page(session_page(api, paging, |_| true).await?)),
+        None => Json(SessionReply::Page(session_page(api, paging, dialect, |_, _| true).await?)),
     })
 }
 
 /// Lists sessions that match all filters. `textSearch` applies to client ID, user name, IP address
-/// and node. `sortProperty=lag` sorts by the number of waiting messages.
+/// and node. `sortProperty=lag` sorts by the number of waiting messages. The times apply to the
+/// client's last connect or disconnect.
 #[utoipa::path(get, path = "/api/v2/client-session", tag = "sessions",
-    params(PageParams, SessionFilters),
+    params(PageParams, SessionFilters, TimeRange),
     responses((status = 200, body = PageData<SessionBody>), (status = 400, body = ErrorBody)))]
 async fn list_v2(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<SessionFilters>,
+    QueryParams(period): QueryParams<TimeRange>,
 ) -> Result<Json<PageData<SessionBody>>, ApiError> {
-    Ok(Json(session_page(api, paging, move |view| filters.matches(view)).await?))
+    let matches = move |api: &Api, view: &SessionView| {
+        period.contains(view.connected_ms.or(view.disconnected_ms).unwrap_or(0))
+            && filters.matches(api, view)
+    };
+    Ok(Json(session_page(api, paging, dialect, matches).await?))
 }
 
 /// Lists all sessions that match, in the order of the client IDs. Use it in scripts that need more
@@ -271,6 +257,7 @@ async fn list_v2(
     responses((status = 200, body = ScanPage<SessionBody>), (status = 400, body = ErrorBody)))]
 async fn scan(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     QueryParams(paging): QueryParams<ScanParams>,
     QueryParams(filters): QueryParams<SessionFilters>,
@@ -284,13 +271,16 @@ async fn scan(
         // Integrations have sessions too, but they are not MQTT clients.
         let clients = clients.iter().filter(|client_id| !is_integration(client_id.as_str()));
         let views = clients.filter_map(|client_id| api.sessions.views().view_blocking(client_id));
-        let found =
-            views.filter(|view| search.matches(&searched_texts(view)) && filters.matches(view));
+        let found = views
+            .filter(|view| search.matches(&searched_texts(view)) && filters.matches(api, view));
         (found.collect::<Vec<_>>(), next_cursor)
     });
     let (mut views, next_cursor) = page.await?;
     api.sessions.views().add_remote_lags(&mut views).await;
-    Ok(Json(ScanPage { data: views.into_iter().map(SessionBody::from).collect(), next_cursor }))
+    Ok(Json(ScanPage {
+        data: views.into_iter().map(|view| SessionBody::new(view, dialect)).collect(),
+        next_cursor,
+    }))
 }
 
 fn searched_texts(view: &SessionView) -> [&str; 4] {
@@ -302,7 +292,8 @@ fn searched_texts(view: &SessionView) -> [&str; 4] {
 async fn session_page(
     api: Arc<Api>,
     paging: PageParams,
-    matches: impl Fn(&SessionView) -> bool + Send + 'static,
+    dialect: Dialect,
+    matches: impl Fn(&Api, &SessionView) -> bool + Send + 'static,
 ) -> Result<PageData<SessionBody>, ApiError> {
     let mut pager = Pager::<SessionView>::new(
         &paging,
@@ -311,6 +302,12 @@ async fn session_page(
             ("connectedAt", |view| SortKey::Number(view.connected_ms.unwrap_or(0))),
             ("disconnectedAt", |view| SortKey::Number(view.disconnected_ms.unwrap_or(0))),
             ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
+            ("id", |view| SortKey::text(view.client_id.as_str())),
+            ("connectionState", |view| SortKey::text(connection_state(view.connected))),
+            ("clientType", |view| SortKey::text(view.client_type.name())),
+            ("nodeId", |view| SortKey::text(&view.node)),
+            ("clientIpAdr", |view| SortKey::text(view.address.as_deref().unwrap_or_default())),
+            ("cleanStart", |view| SortKey::Number(u64::from(!view.persistent))),
             ("lag", |view| SortKey::Number(view.lag.unwrap_or(0))),
         ],
     )?;
@@ -323,7 +320,7 @@ async fn session_page(
     };
     let page = blocking(Arc::clone(&api), move |api| {
         api.sessions.views().each_summary(&mut |mut view| {
-            if pager.matches_search(&searched_texts(&view)) && matches(&view) {
+            if pager.matches_search(&searched_texts(&view)) && matches(api, &view) {
                 if needs_count {
                     view.subscriptions = api.sessions.views().subscriptions_count(&view.client_id);
                 }
@@ -343,7 +340,7 @@ async fn session_page(
     let mut views = Vec::new();
     let page = page.await?.map(|view| views.push(view));
     api.sessions.views().add_remote_lags(&mut views).await;
-    let mut bodies = views.into_iter().map(SessionBody::from);
+    let mut bodies = views.into_iter().map(|view| SessionBody::new(view, dialect));
     Ok(page.filter_map(|()| bodies.next()))
 }
 
@@ -427,78 +424,4 @@ async fn remove(
     removed.map_err(|error| session_error(error, "session"))?;
     administrator.log_change("session removed", &params.client_id);
     Ok(StatusCode::OK)
-}
-
-#[derive(Serialize, ToSchema)]
-#[serde(untagged)]
-enum SubscriptionReply {
-    Page(PageData<GroupBody>),
-    OfClient(Vec<SubscriptionBody>),
-}
-
-/// Lists shared groups with their members and the number of waiting messages. With `clientId`,
-/// returns all subscriptions of this client instead.
-#[utoipa::path(get, path = "/api/subscription", tag = "subscriptions",
-    params(PageParams, ClientIdParams),
-    responses((status = 200, body = SubscriptionReply), (status = 400, body = ErrorBody)))]
-async fn groups_or_subscriptions(
-    State(api): State<Arc<Api>>,
-    _: Viewer,
-    QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(filter): QueryParams<ClientIdParams>,
-) -> Result<Json<SubscriptionReply>, ApiError> {
-    Ok(match filter.client_id {
-        Some(client_id) => {
-            let subscriptions = api.sessions.views().subscriptions(&client_id).into_iter();
-            Json(SubscriptionReply::OfClient(
-                subscriptions.map(Into::into).collect::<Vec<SubscriptionBody>>(),
-            ))
-        }
-        None => Json(SubscriptionReply::Page(shares::groups(api, paging).await?)),
-    })
-}
-
-/// Lists subscriptions that match all filters.
-#[utoipa::path(get, path = "/api/subscription/all", tag = "subscriptions",
-    params(PageParams, SubscriptionFilters),
-    responses((status = 200, body = PageData<SubscriptionBody>), (status = 400, body = ErrorBody)))]
-async fn subscriptions(
-    State(api): State<Arc<Api>>,
-    _: Viewer,
-    QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(filters): QueryParams<SubscriptionFilters>,
-) -> Result<Json<PageData<SubscriptionBody>>, ApiError> {
-    let mut pager = Pager::<(ClientId, TopicFilter, u8)>::new(
-        &paging,
-        &[
-            ("clientId", |(client_id, ..)| SortKey::text(client_id.as_str())),
-            ("topicFilter", |(_, filter, _)| SortKey::text(filter.as_str())),
-            ("qos", |(.., qos)| SortKey::Number(u64::from(*qos))),
-        ],
-    )?;
-    // Looking up the QoS of every subscription is slow, so do it only if it is the sort key.
-    let needs_qos = paging.sort_property.as_deref() == Some("qos");
-    let by_client = TextSearch::new(filters.client_id.as_deref());
-    let by_filter = TextSearch::new(filters.topic_filter.as_deref());
-    let page = blocking(api, move |Api { sessions, .. }| {
-        sessions.views().each_subscription(&mut |client_id, filter| {
-            let texts = [client_id.as_str(), filter.as_str()];
-            if pager.matches_search(&texts)
-                && by_client.matches(&[client_id.as_str()])
-                && by_filter.matches(&[filter.as_str()])
-            {
-                let view = if needs_qos {
-                    sessions.views().subscription(&client_id, &filter)
-                } else {
-                    None
-                };
-                let qos = view.map_or(0, |view| view.options.qos.bits());
-                pager.push(entry_name(&texts), (client_id, filter, qos));
-            }
-        });
-        pager.finish().filter_map(|(client_id, filter, _)| {
-            sessions.views().subscription(&client_id, &filter).map(SubscriptionBody::from)
-        })
-    });
-    Ok(Json(page.await?))
 }

@@ -97,6 +97,10 @@ struct CertificateValue {
     cert_cn_pattern: String,
     #[serde(default)]
     cert_cn_is_regex: bool,
+    /// Only TBMQ can restrict the client ID.
+    client_id_pattern: Option<String>,
+    #[serde(rename = "clientIdIsRegex")]
+    _client_id_is_regex: Option<bool>,
     #[serde(default)]
     auth_rules_mapping: Field<BTreeMap<String, RulesDefinition>>,
 }
@@ -180,6 +184,9 @@ impl CredentialBody {
     fn certificate(&self) -> Result<ValueAndPassword, String> {
         const MAPPING: &str = "authRulesMapping";
         let value: CertificateValue = self.value()?;
+        if value.client_id_pattern.is_some_and(|pattern| !pattern.is_empty()) {
+            return Err("clientIdPattern is not supported; use ${cn} in the rules".into());
+        }
         let mapping = value.auth_rules_mapping.not_null(MAPPING)?;
         let is_response = self.credentials_value.is_string() || self.has_password.is_some();
         if !is_response && mapping.as_ref().is_some_and(BTreeMap::is_empty) {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
+use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use sluice_security::{
     CheckedCredential, ClientType, ImportedCredential, ImportedPassword, OpenAccess,
@@ -19,6 +19,7 @@ use super::access::{Administrator, ClientAddress, JsonBody};
 use super::credential_columns::{self, Column, ColumnType, Header};
 use super::credentials::credentials_id;
 use super::state::Api;
+use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
 /// Credentials that one request can import. A request with more gets status 400.
@@ -118,6 +119,7 @@ struct CheckedLine {
     responses((status = 200, body = ImportResult), (status = 400, body = ErrorBody)))]
 async fn import(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     administrator: Administrator,
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<ImportBody>,
@@ -137,7 +139,11 @@ async fn import(
         match mapping.parse_line(&columns, line) {
             Ok(credential) => {
                 line_numbers.push(number);
-                credentials.push(ImportedCredential { strict: body.strict, ..credential });
+                credentials.push(ImportedCredential {
+                    strict: body.strict,
+                    keeps_empty_lists: dialect == Dialect::Tbmq,
+                    ..credential
+                });
             }
             Err(error) => errors.push((number, error)),
         }

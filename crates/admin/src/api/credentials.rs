@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_security::{ClientType, Credential, CredentialKey, CredentialValue, OpenAccess};
@@ -17,6 +17,8 @@ use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer}
 use super::credential_body::CredentialBody;
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
 use super::state::{Api, blocking};
+use super::tbmq;
+use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -49,6 +51,9 @@ pub(super) struct CredentialView {
     open_access: Vec<&'static str>,
     /// A JSON object that is encoded as a string, as in TBMQ. It does not contain the password.
     credentials_value: String,
+    /// For MQTT_BASIC, `mqttBasicPasswordIsSet` repeats `hasPassword`, as in TBMQ.
+    #[schema(value_type = Option<Object>)]
+    additional_info: Option<Value>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -69,6 +74,8 @@ struct CredentialFilters {
     client_id: Option<String>,
     /// A substring of the user name.
     username: Option<String>,
+    /// A substring of `certCnPattern`.
+    certificate_cn: Option<String>,
     /// `DEVICE`, `APPLICATION`, or both, separated by a comma.
     client_type_list: Option<String>,
     /// `MQTT_BASIC`, `SCRAM`, `X_509`, separated by commas.
@@ -91,8 +98,8 @@ struct CredentialPasswordBody {
 }
 
 impl CredentialView {
-    fn new(api: &Api, credential: &Credential) -> Self {
-        let (has_password, value) = match &credential.value {
+    fn new(api: &Api, credential: &Credential, dialect: Dialect) -> Self {
+        let (has_password, mut value) = match &credential.value {
             CredentialValue::Basic(basic) => {
                 let value = json!({ "clientId": basic.client_id, "userName": basic.username,
                     "password": null, "authRules": basic.rules });
@@ -110,6 +117,10 @@ impl CredentialView {
                 (false, value)
             }
         };
+        if dialect == Dialect::Tbmq {
+            tbmq::write_credential_value(&mut value);
+        }
+        let is_basic = matches!(credential.value, CredentialValue::Basic(_));
         Self {
             id: credential.id.to_string(),
             created_time: credential.created_ms,
@@ -121,6 +132,7 @@ impl CredentialView {
             has_password,
             open_access: api.security.open_access(credential).map(OpenAccess::text).collect(),
             credentials_value: value.to_string(),
+            additional_info: is_basic.then(|| json!({ "mqttBasicPasswordIsSet": has_password })),
         }
     }
 }
@@ -153,14 +165,18 @@ pub(super) fn credentials_id(key: &CredentialKey) -> String {
         (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn save(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     administrator: Administrator,
     ClientAddress(address): ClientAddress,
-    JsonBody(body): JsonBody<Value>,
+    JsonBody(mut body): JsonBody<Value>,
 ) -> Result<Json<CredentialView>, ApiError> {
+    if dialect == Dialect::Tbmq {
+        tbmq::read_credential(&mut body).map_err(ApiError::invalid)?;
+    }
     let draft = CredentialBody::parse(&body).map_err(ApiError::invalid)?;
     let saved = api.security.save_credential(address, draft).await?;
     administrator.log_change("credential saved", &saved.name);
-    Ok(Json(CredentialView::new(&api, &saved)))
+    Ok(Json(CredentialView::new(&api, &saved, dialect)))
 }
 
 #[derive(Serialize, ToSchema)]
@@ -176,6 +192,7 @@ enum CredentialReply {
     responses((status = 200, body = CredentialReply), (status = 404, body = ErrorBody)))]
 async fn list(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<ByName>,
@@ -184,10 +201,10 @@ async fn list(
         Some(name) => {
             let found = api.security.credential_by_name(&name);
             let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
-            Json(CredentialReply::One(Box::new(CredentialView::new(&api, &found))))
+            Json(CredentialReply::One(Box::new(CredentialView::new(&api, &found, dialect))))
         }
         None => {
-            let found = blocking(api, move |api| page(api, &paging, |_| true)).await??;
+            let found = blocking(api, move |api| page(api, &paging, dialect, |_| true)).await??;
             Json(CredentialReply::Page(found))
         }
     })
@@ -199,26 +216,29 @@ async fn list(
     responses((status = 200, body = PageData<CredentialView>), (status = 400, body = ErrorBody)))]
 async fn list_v2(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<CredentialFilters>,
 ) -> Result<Json<PageData<CredentialView>>, ApiError> {
-    let search = move |api: &Api| page(api, &paging, |credential| filters.matches(credential));
+    let search =
+        move |api: &Api| page(api, &paging, dialect, |credential| filters.matches(credential));
     blocking(api, search).await?.map(Json)
 }
 
 impl CredentialFilters {
     fn matches(&self, credential: &Credential) -> bool {
-        let (client_id, username) = match &credential.value {
+        let (client_id, username, cn) = match &credential.value {
             CredentialValue::Basic(basic) => {
-                (basic.client_id.as_deref(), basic.username.as_deref())
+                (basic.client_id.as_deref(), basic.username.as_deref(), "")
             }
-            CredentialValue::Scram(scram) => (None, Some(scram.username.as_str())),
-            CredentialValue::Certificate(_) => (None, None),
+            CredentialValue::Scram(scram) => (None, Some(scram.username.as_str()), ""),
+            CredentialValue::Certificate(certificate) => (None, None, certificate.cn.as_str()),
         };
         contains(&credential.name, self.name.as_deref())
             && contains(client_id.unwrap_or_default(), self.client_id.as_deref())
             && contains(username.unwrap_or_default(), self.username.as_deref())
+            && contains(cn, self.certificate_cn.as_deref())
             && is_listed(self.client_type_list.as_deref(), credential.client_type.name())
             && is_listed(self.credentials_type_list.as_deref(), credentials_type(credential))
     }
@@ -227,6 +247,7 @@ impl CredentialFilters {
 fn page(
     api: &Api,
     paging: &PageParams,
+    dialect: Dialect,
     matches: impl Fn(&Credential) -> bool,
 ) -> Result<PageData<CredentialView>, ApiError> {
     let mut pager = Pager::<Arc<Credential>>::new(
@@ -234,6 +255,8 @@ fn page(
         &[
             ("createdTime", |credential| SortKey::Number(credential.created_ms)),
             ("name", |credential| SortKey::Text(credential.name.clone())),
+            ("clientType", |credential| SortKey::text(credential.client_type.name())),
+            ("credentialsType", |credential| SortKey::text(credentials_type(credential))),
             ("credentialsId", |credential| SortKey::Text(credentials_id(&credential.key()))),
         ],
     )?;
@@ -242,7 +265,7 @@ fn page(
             pager.push(credential.id.to_string(), credential);
         }
     }
-    Ok(pager.finish().map(|credential| CredentialView::new(api, &credential)))
+    Ok(pager.finish().map(|credential| CredentialView::new(api, &credential, dialect)))
 }
 
 /// Returns the number of credentials by client type.
@@ -270,11 +293,12 @@ async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Totals>, 
     responses((status = 200, body = CredentialView), (status = 404, body = ErrorBody)))]
 async fn show(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     Path(id): Path<String>,
 ) -> Result<Json<CredentialView>, ApiError> {
     let found = api.security.credential(&id).ok_or_else(|| ApiError::not_found("credential"))?;
-    Ok(Json(CredentialView::new(&api, &found)))
+    Ok(Json(CredentialView::new(&api, &found, dialect)))
 }
 
 /// Deletes a credential. Clients that use it are disconnected with 0x87 (Not authorized).
@@ -300,6 +324,7 @@ async fn delete(
         (status = 404, body = ErrorBody)))]
 async fn change_password(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     administrator: Administrator,
     ClientAddress(address): ClientAddress,
     Path(id): Path<String>,
@@ -309,5 +334,5 @@ async fn change_password(
     let new = &body.new_password;
     let changed = api.security.change_credential_password(address, &id, current, new).await?;
     administrator.log_change("credential password changed", &changed.name);
-    Ok(Json(CredentialView::new(&api, &changed)))
+    Ok(Json(CredentialView::new(&api, &changed, dialect)))
 }

@@ -1,14 +1,15 @@
 //! Publishes messages on behalf of administrators, and streams messages as they are routed.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{ConnectInfo, State};
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::stream::{Stream, StreamExt, unfold};
@@ -26,6 +27,7 @@ use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, StreamViewer};
 use super::state::Api;
+use crate::config::Dialect;
 use crate::http::connection::{ConnectionInfo, RequestGuard};
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -40,10 +42,9 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(publish)).routes(routes!(live))
 }
 
-#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE")]
 enum Encoding {
-    #[default]
     Text,
     Json,
     Base64,
@@ -56,15 +57,18 @@ struct PublishBody {
     /// A string. If `encoding` is `JSON`, any JSON value.
     #[serde(default)]
     payload: Value,
-    #[serde(default)]
-    encoding: Encoding,
+    /// Default: `TEXT`.
+    #[schema(nullable = false)]
+    encoding: Option<Encoding>,
+    /// TBMQ's name for `encoding`. With it, the default of `qos` is 0.
+    payload_encoding: Option<Encoding>,
     /// 0, 1 or 2. Default: 1.
     #[schema(maximum = 2)]
     qos: Option<u8>,
     #[serde(default)]
     retain: bool,
-    #[serde(default)]
-    properties: PropertiesBody,
+    #[schema(nullable = false)]
+    properties: Option<PropertiesBody>,
 }
 
 /// MQTT 5 properties.
@@ -80,7 +84,16 @@ struct PropertiesBody {
     /// 1: the payload is text in UTF-8.
     #[schema(maximum = 1)]
     payload_format_indicator: Option<u8>,
-    user_properties: Vec<UserPropertyBody>,
+    /// As in TBMQ, this can also be an object of names and values.
+    #[schema(value_type = Vec<UserPropertyBody>)]
+    user_properties: Option<UserProperties>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a list of names and values, or an object of strings")]
+enum UserProperties {
+    List(Vec<UserPropertyBody>),
+    Object(BTreeMap<String, String>),
 }
 
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -94,6 +107,7 @@ struct UserPropertyBody {
 struct PublishReply {
     /// 0, or 16 if no client has a matching subscription.
     reason_code: u8,
+    message: &'static str,
 }
 
 /// Publishes a message. The response is sent once the message is stored.
@@ -104,42 +118,70 @@ struct PublishReply {
         (status = 503, body = ErrorBody)))]
 async fn publish(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     administrator: Administrator,
     JsonBody(body): JsonBody<PublishBody>,
 ) -> Result<Response, ApiError> {
-    let qos = QoS::from_bits(body.qos.unwrap_or(1));
-    let message = ServerMessage {
-        payload: decode_payload(body.payload, body.encoding)?,
-        qos: qos.ok_or_else(|| ApiError::invalid("qos must be 0, 1 or 2"))?,
-        retain: body.retain,
-        expiry_s: body.properties.message_expiry_interval,
-        properties: body.properties.encode()?,
-        topic: body.topic.clone(),
-    };
+    let (topic, retain) = (body.topic.clone(), body.retain);
+    let message = body.into_message(dialect)?;
     let has_subscribers = api.sessions.publisher().publish(message).await.map_err(|error| {
         let status = match error {
             PublishError::InvalidTopic => StatusCode::BAD_REQUEST,
-            PublishError::RetainedLimit | PublishError::QuotaExceeded => {
-                StatusCode::TOO_MANY_REQUESTS
-            }
+            PublishError::RetainedLimit
+            | PublishError::DelayedLimit
+            | PublishError::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
             PublishError::NotConfirmed => {
-                administrator.audit(AuditKind::Publish, "message possibly published", &body.topic);
+                administrator.audit(AuditKind::Publish, "message possibly published", &topic);
                 StatusCode::SERVICE_UNAVAILABLE
             }
         };
         ApiError::new(status, error.to_string())
     })?;
-    if body.retain {
-        administrator.log_change("retained message published", &body.topic);
+    if retain {
+        administrator.log_change("retained message published", &topic);
     } else {
-        administrator.audit(AuditKind::Publish, "message published", &body.topic);
+        administrator.audit(AuditKind::Publish, "message published", &topic);
     }
-    let (status, reason_code) = if has_subscribers {
-        (StatusCode::OK, SUCCESS)
+    let (status, reason_code, message) = if has_subscribers {
+        (StatusCode::OK, SUCCESS, "Success")
     } else {
-        (StatusCode::ACCEPTED, NO_MATCHING_SUBSCRIBERS)
+        (StatusCode::ACCEPTED, NO_MATCHING_SUBSCRIBERS, "No matching subscribers")
     };
-    Ok((status, Json(PublishReply { reason_code })).into_response())
+    Ok((status, Json(PublishReply { reason_code, message })).into_response())
+}
+
+impl PublishBody {
+    fn into_message(self, dialect: Dialect) -> Result<ServerMessage, ApiError> {
+        // The name of the field shows for which API the request was written.
+        let (dialect, encoding) = match (self.encoding, self.payload_encoding, dialect) {
+            (Some(_), Some(_), _) => {
+                return Err(ApiError::invalid("give either encoding or payloadEncoding"));
+            }
+            (Some(encoding), None, _) => (Dialect::Sluice, encoding),
+            (None, Some(encoding), _) => (Dialect::Tbmq, encoding),
+            (None, None, Dialect::Sluice) => (dialect, Encoding::Text),
+            (None, None, Dialect::Tbmq) => (dialect, Encoding::Base64),
+        };
+        let mut properties = self.properties.unwrap_or_default();
+        if dialect == Dialect::Tbmq {
+            if self.payload.is_null() {
+                return Err(ApiError::invalid("payload is required"));
+            }
+            properties.response_topic.take_if(|topic| topic.is_empty());
+        }
+        let qos = QoS::from_bits(self.qos.unwrap_or(match dialect {
+            Dialect::Sluice => 1,
+            Dialect::Tbmq => 0,
+        }));
+        Ok(ServerMessage {
+            payload: decode_payload(self.payload, encoding)?,
+            qos: qos.ok_or_else(|| ApiError::invalid("qos must be 0, 1 or 2"))?,
+            retain: self.retain,
+            expiry_s: properties.message_expiry_interval,
+            properties: properties.encode()?,
+            topic: self.topic,
+        })
+    }
 }
 
 fn decode_payload(value: Value, encoding: Encoding) -> Result<Vec<u8>, ApiError> {
@@ -163,7 +205,14 @@ impl PropertiesBody {
         {
             return Err(ApiError::invalid(format!("responseTopic {error}")));
         }
-        let user_texts = self.user_properties.iter().flat_map(|pair| [&pair.name, &pair.value]);
+        let user: Vec<(&String, &String)> = match &self.user_properties {
+            Some(UserProperties::List(pairs)) => {
+                pairs.iter().map(|pair| (&pair.name, &pair.value)).collect()
+            }
+            Some(UserProperties::Object(pairs)) => pairs.iter().collect(),
+            None => Vec::new(),
+        };
+        let user_texts = user.iter().flat_map(|&(name, value)| [name, value]);
         if self.content_type.iter().chain(user_texts).any(|text| text.contains('\0')) {
             // Clients would close their connection (MQTT-1.5.4-2).
             return Err(ApiError::invalid("a property must not contain U+0000"));
@@ -182,8 +231,7 @@ impl PropertiesBody {
             self.response_topic.as_deref().map(ForwardedProperty::ResponseTopic),
             correlation.as_deref().map(ForwardedProperty::CorrelationData),
         ];
-        let user = self.user_properties.iter();
-        let user = user.map(|pair| ForwardedProperty::User(&pair.name, &pair.value));
+        let user = user.into_iter().map(|(name, value)| ForwardedProperty::User(name, value));
         let mut encoded = Vec::new();
         for property in standard.into_iter().flatten().chain(user) {
             put_forwarded_property(&mut encoded, property)

@@ -1,9 +1,9 @@
 //! The REST API under `/api`.
 //!
 //! `state` holds the parts of the broker that the handlers use, `access` checks a request's role,
-//! and `page` divides lists into pages. The other modules contain the handlers of one resource
-//! each, and `router` combines them. The doc comments of handlers and of their bodies are part of
-//! the OpenAPI document.
+//! `filters` narrows lists, `page` divides them, and `tbmq` serves scripts that were written for
+//! TBMQ. The other modules contain the handlers of one resource each, and `router` combines them.
+//! The doc comments of handlers and of their bodies are part of the OpenAPI document.
 
 mod access;
 mod access_check;
@@ -14,19 +14,28 @@ mod auth;
 mod authentication_providers;
 mod backup;
 mod blocked_clients;
+mod browsing;
 mod certificates;
 mod client_details;
 mod client_queue;
+mod client_subscriptions;
 mod clients;
 mod credential_body;
 mod credential_columns;
 mod credential_import;
 mod credentials;
+mod delayed_messages;
 mod dropped_messages;
+mod explain;
+mod filters;
 mod history;
+mod history_setting;
 mod integrations;
 mod license;
 mod log_level;
+mod message_rules;
+mod message_search;
+mod message_series;
 mod messages;
 mod nodes;
 mod oidc;
@@ -35,6 +44,7 @@ mod overview;
 mod page;
 mod partitions;
 mod problems;
+mod provider_configuration;
 mod retained;
 mod router;
 mod schemas;
@@ -42,6 +52,9 @@ mod settings;
 mod shares;
 mod state;
 mod storage;
+mod subscriptions;
+mod tbmq;
+mod topic_tree;
 mod topics;
 
 pub(crate) use router::router;

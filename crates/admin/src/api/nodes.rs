@@ -67,7 +67,7 @@ async fn resume(
     Ok(StatusCode::OK)
 }
 
-async fn set_draining(api: &Api, id: &str, draining: bool) -> Result<(), ApiError> {
+pub(super) async fn set_draining(api: &Api, id: &str, draining: bool) -> Result<(), ApiError> {
     let node = api.monitoring.reports().into_iter().find(|node| node.node_id == id);
     let node = node.ok_or_else(|| ApiError::not_found("node"))?;
     let requested = api.monitoring.set_draining(&node, draining).await;

@@ -17,7 +17,8 @@ pub(super) fn base_document() -> OpenApi {
         .title("Sluice administration API")
         .version(env!("CARGO_PKG_VERSION"))
         .description(Some(
-            "Paths and names are compatible with TBMQ where it has the same feature.",
+            "Paths and names are compatible with TBMQ where it has the same feature. This \
+             document describes the dialect `sluice`, which the header `X-Api-Dialect` can select.",
         ));
     let requirement = SecurityRequirement::new("bearer", Vec::<String>::new());
     OpenApiBuilder::new()

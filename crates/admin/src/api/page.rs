@@ -110,6 +110,14 @@ pub(super) struct PageData<T> {
 }
 
 impl<T> PageData<T> {
+    pub(super) fn whole(data: Vec<T>) -> Self {
+        Self { total_pages: 1, total_elements: data.len(), has_next: false, data }
+    }
+
+    pub(super) fn entries(&self) -> &[T] {
+        &self.data
+    }
+
     pub(super) fn map<U>(self, mut convert: impl FnMut(T) -> U) -> PageData<U> {
         self.filter_map(|entry| Some(convert(entry)))
     }

@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use sluice_mqtt::TopicFilter;
+use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
 use sluice_routing::RetainedCursor;
 use sluice_storage::MessageRef;
 use utoipa::{IntoParams, ToSchema};
@@ -16,18 +18,28 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
-use super::page::{PageData, PageParams, Pager, ScanPage, SortKey, entry_name};
+use super::filters::{AnyOf, TimeRange};
+use super::page::{PageData, PageParams, Pager, ScanPage, SortKey, contains, entry_name};
 use super::state::{Api, blocking};
+use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
+/// The payloads and properties on one page. A request for more gets status 400.
+const PAGE_CONTENT_BYTES: usize = 16 << 20;
+
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
-    OpenApiRouter::new().routes(routes!(list_or_show, delete)).routes(routes!(scan))
+    OpenApiRouter::new()
+        .routes(routes!(list_or_show, delete))
+        .routes(routes!(list_v2))
+        .routes(routes!(scan))
 }
 
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct RetainedBody {
     topic_name: String,
+    /// TBMQ's name for `topicName`.
+    topic: String,
     qos: u8,
     payload_size: usize,
     /// When the message was received, in milliseconds since 1970-01-01 UTC.
@@ -39,6 +51,9 @@ struct RetainedBody {
     /// In base64. Only present if a single message is requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<String>,
+    /// As in TBMQ: `props`, a list of `k` and `v`. Null if there are none, or without `payload`.
+    #[schema(value_type = Option<Object>)]
+    user_properties: Option<Value>,
 }
 
 impl RetainedBody {
@@ -51,9 +66,40 @@ impl RetainedBody {
             created_time: message.batch().received_at_ms(),
             expires_at: message.expires_at_ms(),
             publisher: message.batch().publisher().client_id.to_string(),
+            topic: view.topic.to_owned(),
             payload: None,
+            user_properties: None,
         }
     }
+
+    fn with_content(message: &MessageRef, dialect: Dialect) -> Self {
+        let view = message.view();
+        let payload = match dialect {
+            Dialect::Sluice => STANDARD.encode(view.payload),
+            Dialect::Tbmq => String::from_utf8_lossy(view.payload).into_owned(),
+        };
+        let mut pairs = Vec::new();
+        for property in forwarded_properties(view.properties) {
+            if let ForwardedProperty::User(name, value) = property {
+                pairs.push(json!({ "k": name, "v": value }));
+            }
+        }
+        let user_properties = (!pairs.is_empty()).then(|| json!({ "props": pairs }));
+        Self { payload: Some(payload), user_properties, ..Self::of(message) }
+    }
+}
+
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", default)]
+#[into_params(parameter_in = Query)]
+struct RetainedFilters {
+    /// A substring of the topic.
+    topic_name: Option<String>,
+    /// A substring of the payload.
+    payload: Option<String>,
+    /// QoS levels, separated by commas.
+    #[param(value_type = Option<String>)]
+    qos_list: AnyOf<u8>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -98,6 +144,7 @@ enum RetainedReply {
     responses((status = 200, body = RetainedReply), (status = 404, body = ErrorBody)))]
 async fn list_or_show(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<RetainedQuery>,
@@ -107,23 +154,51 @@ async fn list_or_show(
         Some(topic) => {
             let found = api.sessions.retained().get(&topic);
             let found = found.ok_or_else(|| ApiError::not_found("retained message"))?;
-            let mut body = RetainedBody::of(&found);
-            body.payload = Some(STANDARD.encode(found.view().payload));
+            let body = RetainedBody::with_content(&found, dialect);
             Json(RetainedReply::One(Box::new(body)))
         }
-        None => Json(RetainedReply::Page(page(api, &paging, query.topic_filter).await?)),
+        None => Json(RetainedReply::Page(
+            page(api, &paging, dialect, query.topic_filter, |_| true).await?,
+        )),
     })
+}
+
+/// Lists the retained messages that match all filters. As in TBMQ, each has its payload as text.
+#[utoipa::path(get, path = "/api/retained-msg/v2", tag = "retained messages",
+    params(PageParams, RetainedFilters, TimeRange),
+    responses((status = 200, body = PageData<RetainedBody>)))]
+async fn list_v2(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(paging): QueryParams<PageParams>,
+    QueryParams(filters): QueryParams<RetainedFilters>,
+    QueryParams(period): QueryParams<TimeRange>,
+) -> Result<Json<PageData<RetainedBody>>, ApiError> {
+    api.sessions.retained().wait_until_visible().await;
+    let matches = move |message: &MessageRef| {
+        let view = message.view();
+        let has_text = |part: &str| contains(&String::from_utf8_lossy(view.payload), Some(part));
+        contains(view.topic, filters.topic_name.as_deref())
+            && filters.qos_list.allows(&view.qos.bits())
+            && period.contains(message.batch().received_at_ms())
+            && filters.payload.as_deref().is_none_or(has_text)
+    };
+    page(api, &paging, Dialect::Tbmq, None, matches).await.map(Json)
 }
 
 async fn page(
     api: Arc<Api>,
     paging: &PageParams,
+    dialect: Dialect,
     filter: Option<String>,
+    matches: impl Fn(&MessageRef) -> bool + Send + 'static,
 ) -> Result<PageData<RetainedBody>, ApiError> {
     let mut pager = Pager::<MessageRef>::new(
         paging,
         &[
             ("topicName", |message| SortKey::text(message.view().topic)),
+            ("topic", |message| SortKey::text(message.view().topic)),
+            ("qos", |message| SortKey::Number(message.view().qos.bits().into())),
             ("createdTime", |message| SortKey::Number(message.batch().received_at_ms())),
             ("payloadSize", |message| SortKey::Number(message.view().payload.len() as u64)),
         ],
@@ -135,17 +210,35 @@ async fn page(
             let (messages, next) = api.sessions.retained().page(filter.as_deref(), from.as_ref());
             for message in messages {
                 let topic = message.view().topic;
-                if pager.matches_search(&[topic]) {
+                if pager.matches_search(&[topic]) && matches(&message) {
                     pager.push(entry_name(&[topic]), message);
                 }
             }
             match next {
                 Some(next) => from = Some(next),
-                None => return pager.finish().map(|message| RetainedBody::of(&message)),
+                None => return bodies(pager.finish(), dialect),
             }
         }
     })
-    .await
+    .await?
+}
+
+fn bodies(
+    page: PageData<MessageRef>,
+    dialect: Dialect,
+) -> Result<PageData<RetainedBody>, ApiError> {
+    if dialect == Dialect::Sluice {
+        return Ok(page.map(|message| RetainedBody::of(&message)));
+    }
+    let size =
+        |message: &MessageRef| message.view().payload.len() + message.view().properties.len();
+    if page.entries().len() > 1
+        && page.entries().iter().map(size).sum::<usize>() > PAGE_CONTENT_BYTES
+    {
+        let reason = format!("pageSize: these messages exceed {PAGE_CONTENT_BYTES} bytes");
+        return Err(ApiError::invalid(reason));
+    }
+    Ok(page.map(|message| RetainedBody::with_content(&message, dialect)))
 }
 
 fn checked_filter(filter: Option<String>) -> Result<Option<String>, ApiError> {

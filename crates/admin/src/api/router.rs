@@ -6,7 +6,7 @@ use axum::Router;
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{RawPathParams, Request, State};
 use axum::http::{HeaderValue, StatusCode, Uri, header};
-use axum::middleware::{map_request, map_response};
+use axum::middleware::{from_fn_with_state, map_request, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use utoipa_axum::router::OpenApiRouter;
@@ -14,10 +14,14 @@ use utoipa_axum::router::OpenApiRouter;
 use super::state::Api;
 use super::{
     access_check, affected_clients, api_keys, audit_log, auth, authentication_providers, backup,
-    blocked_clients, certificates, client_details, client_queue, clients, credential_import,
-    credentials, dropped_messages, history, integrations, license, log_level, messages, nodes,
-    oidc, openapi, overview, partitions, problems, retained, settings, shares, storage, topics,
+    blocked_clients, certificates, client_details, client_queue, client_subscriptions, clients,
+    credential_import, credentials, delayed_messages, dropped_messages, explain, filters, history,
+    history_setting, integrations, license, log_level, message_rules, message_search,
+    message_series, messages, nodes, oidc, openapi, overview, partitions, problems,
+    provider_configuration, retained, settings, shares, storage, subscriptions, tbmq, topic_tree,
+    topics,
 };
+use crate::config::Dialect;
 use crate::http::error::ApiError;
 use crate::{api_explorer, console};
 
@@ -30,13 +34,15 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
     img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; \
     frame-ancestors 'none'";
 
-pub(crate) fn router(api: Api) -> Router {
+pub(crate) fn router(api: Api, dialect: Dialect) -> Router {
     let (router, mut document) = documented_routes().split_for_parts();
     openapi::complete(&mut document);
     let document: Arc<str> = Arc::from(document.to_json().unwrap_or_default());
     let document_route = get(document_reply).with_state(document);
     router
         .route_layer(map_request(check_path))
+        .route_layer(map_request(filters::join_lists))
+        .route_layer(from_fn_with_state(dialect, tbmq::apply_dialect))
         .with_state(Arc::new(api))
         .method_not_allowed_fallback(wrong_method)
         .route(OPENAPI_PATH, document_route)
@@ -90,7 +96,9 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(credentials::routes())
         .merge(credential_import::routes())
         .merge(authentication_providers::routes())
+        .merge(provider_configuration::routes())
         .merge(clients::routes())
+        .merge(subscriptions::routes())
         .merge(client_details::routes())
         .merge(client_queue::routes())
         .merge(affected_clients::routes())
@@ -112,6 +120,15 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(settings::routes())
         .merge(log_level::routes())
         .merge(backup::routes())
+        .merge(client_subscriptions::routes())
+        .merge(explain::routes())
+        .merge(message_rules::routes())
+        .merge(message_search::routes())
+        .merge(message_series::routes())
+        .merge(topic_tree::routes())
+        .merge(history_setting::routes())
+        .merge(delayed_messages::routes())
+        .merge(tbmq::routes())
 }
 
 async fn document_reply(State(document): State<Arc<str>>) -> impl IntoResponse {

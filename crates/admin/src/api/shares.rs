@@ -17,7 +17,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
-use super::page::{PageData, PageParams, Pager, SortKey};
+use super::page::{PageData, PageParams, Pager, SortKey, contains};
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -92,9 +92,31 @@ pub(super) struct GroupBody {
     /// The number of messages in the group's backlog, as seen by this node.
     waiting_messages: u64,
     members: Vec<MemberBody>,
+    /// TBMQ's name for `members`.
+    clients: Vec<MemberBody>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct GroupFilters {
+    /// A substring of the share name.
+    share_name_search: Option<String>,
+    /// A substring of any member's client ID.
+    client_id_search: Option<String>,
+}
+
+impl GroupFilters {
+    fn matches(&self, group: &GroupView) -> bool {
+        let has_member = |part: &str| {
+            group.members.iter().any(|member| contains(member.client_id.as_str(), Some(part)))
+        };
+        contains(group.filter.share_name().unwrap_or_default(), self.share_name_search.as_deref())
+            && self.client_id_search.as_deref().is_none_or(has_member)
+    }
+}
+
+#[derive(Clone, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct MemberBody {
     client_id: String,
@@ -113,14 +135,17 @@ impl From<MemberView> for MemberBody {
 
 impl From<GroupView> for GroupBody {
     fn from(group: GroupView) -> Self {
+        let application = group.is_application();
+        let members: Vec<MemberBody> = group.members.into_iter().map(Into::into).collect();
         Self {
             share_name: group.filter.share_name().unwrap_or_default().to_owned(),
             topic_filter: group.filter.plain().to_owned(),
-            application: group.is_application(),
+            application,
             processing_type: group.policy.name(),
             entity_id: group.share.map(|share| share.id.to_string()),
             waiting_messages: group.waiting,
-            members: group.members.into_iter().map(Into::into).collect(),
+            clients: members.clone(),
+            members,
         }
     }
 }
@@ -303,6 +328,7 @@ async fn remove_topics(
 pub(super) async fn groups(
     api: Arc<Api>,
     paging: PageParams,
+    filters: GroupFilters,
 ) -> Result<PageData<GroupBody>, ApiError> {
     let mut pager = Pager::<GroupView>::new(
         &paging,
@@ -316,7 +342,7 @@ pub(super) async fn groups(
     let groups = api.sessions.shares().groups().await;
     blocking(api, move |_| {
         for group in groups {
-            if pager.matches_search(&[group.filter.as_str()]) {
+            if pager.matches_search(&[group.filter.as_str()]) && filters.matches(&group) {
                 pager.push(group.filter.to_string(), group);
             }
         }

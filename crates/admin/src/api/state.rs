@@ -5,15 +5,19 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sluice_history::explain::Explainer;
 use sluice_limits::quota::Quota;
 use sluice_listener::Certificates;
+use sluice_routing::DelayedScheduler;
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_server::monitoring::Monitoring;
 use sluice_server::problems::Problems;
 use sluice_session::Sessions;
 use sluice_settings::EffectiveSetting;
-use sluice_storage::{ApplicationTopics, DropStats, NodeReports, Peers, StorageError};
+use sluice_storage::{
+    ApplicationTopics, DropStats, History, HistorySetting, NodeReports, Peers, StorageError,
+};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +35,10 @@ pub struct Api {
     pub security: Arc<Security>,
     pub sessions: Sessions,
     pub integrations: Arc<Integrations>,
+    pub message_history: Arc<dyn History>,
+    pub history_setting: Arc<HistorySetting>,
+    pub delayed: Arc<DelayedScheduler>,
+    pub explainer: Explainer,
     /// The throughput quota. `None`: there is no limit.
     pub throughput: Option<Arc<Quota>>,
     /// The signed license, if one is installed.

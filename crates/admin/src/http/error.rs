@@ -12,7 +12,8 @@ use utoipa::ToSchema;
 /// How long to wait after too many failed logins. They are counted per minute.
 const LOGIN_RETRY_AFTER_S: u32 = 60;
 
-#[derive(Debug)]
+/// A response carries its error as an extension, for middleware.
+#[derive(Clone, Debug)]
 pub(crate) struct ApiError {
     status: StatusCode,
     message: String,
@@ -46,6 +47,10 @@ fn error_code(status: StatusCode) -> u16 {
 impl ApiError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into(), retry_after_s: None }
+    }
+
+    pub(crate) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -97,7 +102,7 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let body = ErrorBody {
             status: self.status.as_u16(),
-            message: self.message,
+            message: self.message.clone(),
             error_code: error_code(self.status),
             timestamp: clock::wall_ms(),
         };
@@ -105,6 +110,7 @@ impl IntoResponse for ApiError {
         if let Some(seconds) = self.retry_after_s {
             response.headers_mut().insert(header::RETRY_AFTER, header::HeaderValue::from(seconds));
         }
+        response.extensions_mut().insert(self);
         response
     }
 }
