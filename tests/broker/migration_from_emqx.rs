@@ -6,6 +6,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use crate::certificate_authority::Authority;
+use crate::http_service::HttpService;
 use crate::migration::{run_import, settings_and_notes};
 use crate::support::{Broker, Client, Connect, Level, Start};
 use crate::third_party_clients::text;
@@ -404,5 +405,75 @@ fn restrictions_of_listeners_are_listed_and_keep_anonymous_clients_out() {
         report_for_listeners(r#"tcp {default {access_rules = ["deny all"], mountpoint = "a/"}}"#);
     for part in ["allow-anonymous: false", "default.access_rules", "default.mountpoint"] {
         assert!(report.contains(part), "{part} is missing in: {report}");
+    }
+}
+
+const MESSAGE_RULES: &str = r##"
+auto_subscribe {topics = [{topic = "to/${clientid}/#", qos = 1, rh = 0, rap = 0, nl = 0}]}
+delayed {enable = false}
+streams {enable = true}
+rewrite = [
+  {action = publish, source_topic = "old/#", re = ".", dest_topic = shadowed},
+  {action = all, source_topic = "old/+", re = "^old/(\\d+)$", dest_topic = "in/$1"},
+  {action = all, source_topic = x, re = "(?!a)", dest_topic = y}
+]
+connectors {http {hook {url = "http://127.0.0.1:PORT", headers {Connection = keep-alive}}}}
+actions {http {hook {connector = hook, parameters {path = "/${clientid}", method = put}}}}
+rule_engine {
+  rules {
+    hot {
+      sql = "SELECT payload.t AS t, clientid FROM \"in/+\" WHERE t > 30"
+      actions = [
+        {function = republish, args {topic = "to/${clientid}/hot", qos = 1, payload = "t=${t}"}},
+        "kafka:archive"
+      ]
+    }
+    copy {
+      sql = "SELECT * FROM \"raw\""
+      actions = [{function = republish, args {topic = "to/r/${topic}"}}]
+    }
+    presence {
+      sql = "SELECT * FROM \"$events/client_connected\", \"$events/client/disconnected\""
+      actions = ["http:hook"]
+    }
+    upper {
+      sql = "SELECT upper(topic) AS t FROM \"in/+\""
+      actions = [{function = republish, args {topic = "${t}"}}]
+    }
+  }
+}
+"##;
+
+#[test]
+fn message_rules_and_simple_actions_are_imported_and_others_are_named() {
+    let hook = HttpService::start(|_| (200, String::new()));
+    let (authentication, _) = CONFIG.split_once("authorization {").unwrap();
+    let rules = MESSAGE_RULES.replace("PORT", &hook.port().to_string());
+    let (broker, report) = import(&format!("{authentication}{rules}"), &[]);
+    for part in [
+        "message rules: 3\n  integrations: 3",
+        "mqtt.delayed-publish.max-bytes: 0",
+        "not imported: re: look-around",
+        "rule hot-2: not imported: the action kafka:archive",
+        "rule upper: not imported: `upper",
+        "streams: EMQX exports neither",
+    ] {
+        assert!(report.contains(part), "{part} is missing in: {report}");
+    }
+    let mut root = Client::connect(&broker, &Connect::v5("r").user("root").password("s3cret"));
+    root.publish("old/1", r#"{"t":30}"#, 1);
+    root.publish("old/1", r#"{"t":31.5}"#, 1);
+    let hot = root.recv_and_ack();
+    assert_eq!([hot.topic(), hot.payload()], ["to/r/hot", "t=31.5"]);
+    root.publish("raw", [0xFF, 0], 1);
+    let copy = root.recv_and_ack();
+    assert_eq!((copy.topic().as_str(), copy.qos, copy.payload), ("to/r/raw", 1, vec![0xFF, 0]));
+    root.disconnect();
+    broker.eventually("the webhook has both events", |_| hook.requests().len() == 2);
+    for (request, event) in hook.requests().iter().zip(["connected", "disconnected"]) {
+        let body: serde_json::Value = request.body.parse().unwrap();
+        assert!(request.line.starts_with("PUT /r "), "{}", request.line);
+        assert!(body["event"] == format!("client.{event}") && body["username"] == "root", "{body}");
+        assert!(body[format!("{event}_at")].is_u64(), "{body}");
     }
 }

@@ -150,6 +150,7 @@ fn everything_is_imported_from_the_tbmq_rest_api() {
         assert!(report.contains(line), "{line} is missing in: {report}");
     }
     let (settings, notes) = settings_and_notes(&report);
+    assert!(settings.contains("server.api-dialect: tbmq"), "{settings}");
     assert!(settings.contains("auth-order: jwt,basic,x509,http"), "{settings}");
     for note in ["credential invalid: ", "payloads, which", "plant/binary", "with JWT", "sessions"]
     {

@@ -26,6 +26,9 @@ pub struct Import {
     pub sessions: Vec<ImportedSession>,
     pub retained: Vec<Arc<ImportedMessage>>,
     pub bridges: Vec<ImportedBridge>,
+    pub integrations: Vec<ImportedIntegration>,
+    /// Lists of message rules, as in the REST API.
+    pub rules: Vec<(sluice_rules::Kind, Vec<serde_json::Value>)>,
     /// Keys of Sluice's configuration file, with their values.
     pub settings: Vec<(String, String)>,
     /// Notes on features that Sluice lacks or handles differently.
@@ -41,6 +44,13 @@ pub struct ImportedBridge {
     pub queue: Vec<ImportedQueuedMessage>,
     /// QoS 2 messages from the third broker that it has not released with PUBREL.
     pub unreleased: Vec<(PacketId, Arc<ImportedMessage>)>,
+}
+
+/// An integration without a backlog. The fields are those of the REST API.
+pub struct ImportedIntegration {
+    pub name: String,
+    pub r#type: &'static str,
+    pub configuration: serde_json::Value,
 }
 
 /// A message that the other broker has stored.

@@ -1,7 +1,7 @@
-//! Turns the bridges of another broker into MQTT integrations.
+//! Turns the bridges and the rules of another broker into integrations.
 
 use serde_json::Value;
-use sluice_migration::{Import, ImportedBridge, ImportedSession};
+use sluice_migration::{Import, ImportedBridge, ImportedIntegration, ImportedSession};
 use sluice_server::integrations::{Draft, OfflineIntegrations, PreparedIntegration};
 use sluice_session::{INTEGRATION_SUBSCRIPTION, integration_client};
 use sluice_storage::Row;
@@ -9,21 +9,22 @@ use sluice_storage::Row;
 use crate::config::Config;
 use crate::error::BoxError;
 
-fn draft(bridge: &ImportedBridge) -> Draft {
+fn draft(name: &str, r#type: &str, configuration: &Value) -> Draft {
     Draft {
         id: None,
-        name: bridge.name.clone(),
-        r#type: "MQTT".into(),
+        name: name.into(),
+        r#type: r#type.into(),
         enabled: true,
-        configuration: bridge.configuration.clone(),
+        configuration: configuration.clone(),
         additional_info: Value::Null,
     }
 }
 
-/// Replaces each bridge that Sluice would refuse by a note.
+/// Replaces each bridge and rule that Sluice would refuse by a note.
 pub(super) fn remove_invalid(import: &mut Import, config: &Config) {
     import.bridges.retain(|bridge| {
-        let checked = OfflineIntegrations::check(&draft(bridge), &config.integrations);
+        let draft = draft(&bridge.name, "MQTT", &bridge.configuration);
+        let checked = OfflineIntegrations::check(&draft, &config.integrations);
         if let Err(error) = &checked {
             let (name, queued) = (&bridge.name, bridge.queue.len());
             import.notes.push(format!(
@@ -32,21 +33,42 @@ pub(super) fn remove_invalid(import: &mut Import, config: &Config) {
         }
         checked.is_ok()
     });
+    import.integrations.retain(|ImportedIntegration { name, r#type, configuration }| {
+        OfflineIntegrations::check(&draft(name, r#type, configuration), &config.integrations)
+            .map_err(|error| import.notes.push(format!("rule {name}: not imported: {error}")))
+            .is_ok()
+    });
 }
 
-/// Returns the row and the session of a bridge. A node would create the session itself, but only
-/// after it has begun to accept messages.
-pub(super) fn prepare(
-    mut bridge: ImportedBridge,
+/// Returns the rows and the sessions of the integrations. A node would create the sessions itself,
+/// but only after it has begun to accept messages.
+pub(super) fn prepare_all(
+    bridges: Vec<ImportedBridge>,
+    others: &[ImportedIntegration],
+    integrations: &OfflineIntegrations,
+    config: &Config,
+) -> Result<(Vec<Row>, Vec<ImportedSession>), BoxError> {
+    let bridges = bridges.into_iter().map(|bridge| {
+        let ImportedBridge { name, configuration, mut queue, unreleased } = bridge;
+        let (row, session) = prepare(draft(&name, "MQTT", &configuration), integrations, config)?;
+        // An integration chooses its own packet IDs. After a PUBREC, some brokers still withhold
+        // the message, so even that one is sent again.
+        queue.iter_mut().for_each(|queued| queued.in_flight = None);
+        Ok((row, ImportedSession { queue, unreleased, ..session }))
+    });
+    let others = others.iter().map(|other| draft(&other.name, other.r#type, &other.configuration));
+    bridges.chain(others.map(|draft| prepare(draft, integrations, config))).collect()
+}
+
+fn prepare(
+    draft: Draft,
     integrations: &OfflineIntegrations,
     config: &Config,
 ) -> Result<(Row, ImportedSession), BoxError> {
-    let prepared = integrations.prepare(draft(&bridge), &config.integrations);
+    let name = draft.name.clone();
+    let prepared = integrations.prepare(draft, &config.integrations);
     let PreparedIntegration { id, row, filters } =
-        prepared.map_err(|error| format!("bridge {}: {error}", bridge.name))?;
-    // An integration chooses its own packet IDs. After a PUBREC, some brokers still withhold the
-    // message, so even that one is sent again.
-    bridge.queue.iter_mut().for_each(|queued| queued.in_flight = None);
+        prepared.map_err(|error| format!("integration {name}: {error}"))?;
     let session = ImportedSession {
         client_id: integration_client(&id),
         owner: None,
@@ -56,8 +78,8 @@ pub(super) fn prepare(
             .into_iter()
             .map(|filter| (filter, INTEGRATION_SUBSCRIPTION))
             .collect(),
-        queue: bridge.queue,
-        unreleased: bridge.unreleased,
+        queue: Vec::new(),
+        unreleased: Vec::new(),
     };
     Ok((row, session))
 }

@@ -30,7 +30,7 @@ pub struct ImportArgs {
     /// Only show what would be imported, and write nothing.
     #[arg(long, global = true)]
     dry_run: bool,
-    /// Replace users, sessions and retained messages that already exist.
+    /// Replace users, sessions, rules and retained messages that already exist.
     #[arg(long, global = true)]
     overwrite: bool,
     #[command(subcommand)]
@@ -39,8 +39,8 @@ pub struct ImportArgs {
 
 #[derive(Debug, Subcommand)]
 enum ImportSource {
-    /// Import users, topic rules, banned clients and retained messages from an export of EMQX 5 or
-    /// later (`emqx ctl data export`). Stop Sluice first.
+    /// Import users, topic rules, banned clients, retained messages and message rules from an
+    /// export of EMQX 5 or later (`emqx ctl data export`). Stop Sluice first.
     Emqx {
         /// The archive, for example emqx-export-2026-01-31-12-00-00.000.tar.gz.
         #[arg(value_name = "FILE")]

@@ -31,7 +31,12 @@ impl<'a> Report<'a> {
             ("retained messages", import.retained.len()),
             ("bridges", import.bridges.len()),
         ];
-        let counts = counts.map(|(name, count)| format!("{name}: {count}")).into();
+        let of_emqx = [
+            ("message rules", import.rules.iter().map(|(_, list)| list.len()).sum()),
+            ("integrations", import.integrations.len()),
+        ];
+        let counts = counts.into_iter().chain(of_emqx.into_iter().filter(|(_, count)| *count > 0));
+        let counts = counts.map(|(name, count)| format!("{name}: {count}")).collect();
         Self { counts, file, notes: import.notes.iter().map(|note| format!("* {note}")).collect() }
     }
 

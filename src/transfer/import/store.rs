@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sluice_migration::Import;
 use sluice_routing::SharedSubscriptions;
+use sluice_rules::{RuleStore, checked_row};
 use sluice_security::{
     Block, CredentialChange, CredentialDraft, ImportedCredential, ImportedPassword, Security,
 };
@@ -87,9 +88,11 @@ async fn store(
     let integrations = OfflineIntegrations::load(Arc::clone(&stores.tables))?;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
     // While `security` loads the settings table, `marker` looks for the row that an unfinished
-    // import or restore leaves behind. It needs an observer for the other rows, so it gets a
+    // import or restore leaves behind. The rows that no observer needs go to a
     // `SharedSubscriptions` that is never read.
-    let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
+    let old_rules =
+        RuleStore::new(Arc::clone(&stores.tables), Arc::<SharedSubscriptions>::default());
+    let marker = IncompleteMarker::new(Arc::clone(&old_rules) as _);
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
         None => false,
@@ -104,12 +107,18 @@ async fn store(
     let imported: HashSet<&str> = names.clone().collect();
     let old_names = security.credentials().into_iter().map(|old| old.name.clone());
     let not_imported = old_names.filter(|name| !imported.contains(name.as_str())).collect();
+    let rules = import.rules.iter().map(|(kind, list)| checked_row(*kind, list.clone()));
+    let rules = rules.collect::<Result<Vec<_>, _>>()?;
     // A repeated import replaces the data that the interrupted one has stored.
     if !overwrite && !is_repeated {
         let existing = names.filter(|name| security.credential_by_name(name).is_some());
         refuse_existing("users", existing)?;
         let names = bridges.iter().map(|bridge| bridge.name.as_str());
         refuse_existing("bridges", names.filter(|name| integrations.id_of(name).is_some()))?;
+        let names = import.integrations.iter().map(|integration| integration.name.as_str());
+        refuse_existing("integrations", names.filter(|name| integrations.id_of(name).is_some()))?;
+        let lists = import.rules.iter().filter(|new| !old_rules.current().list(new.0).is_empty());
+        refuse_existing("lists of message rules", lists.map(|(kind, _)| kind.name()))?;
         let ids = sessions.iter().map(|session| session.client_id.as_str());
         refuse_stored("sessions", ids, &stored_keys(&stores, Table::Sessions)?)?;
         let topics = retained.iter().map(|message| message.topic.as_str());
@@ -117,9 +126,8 @@ async fn store(
     }
     refuse_conflicts(&security, &other_credentials)?;
     let mut users = check_users(config, &security, credentials).await?;
-    let prepared =
-        bridges.into_iter().map(|bridge| bridges::prepare(bridge, &integrations, config));
-    let (bridge_rows, bridge_sessions): (Vec<_>, Vec<_>) = prepared.collect::<Result<_, _>>()?;
+    let (bridge_rows, bridge_sessions) =
+        bridges::prepare_all(bridges, &import.integrations, &integrations, config)?;
     sessions.extend(bridge_sessions);
     let mut writer = ImportWriter::new(config, stores);
     // This fails if the log still contains unrouted messages.
@@ -131,6 +139,7 @@ async fn store(
     has_begun.set(true);
     // Blocks come first, so that an incomplete import lets no blocked client in.
     store_blocks(&security, blocks).await?;
+    writer.put(rules).await?;
     let mut progress = Progress::new("storing users", users.len());
     for users in users.chunks_mut(CHUNK_SIZE) {
         writer.put(security.rows_of_changes(None, users).await?).await?;

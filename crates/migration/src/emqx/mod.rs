@@ -1,14 +1,17 @@
 //! Reads the output of `emqx ctl data export`: users, topic rules, banned clients, retained
-//! messages and settings of EMQX 5 and later. EMQX does not export sessions.
+//! messages, rules and settings of EMQX 5 and later. EMQX does not export sessions.
 
 mod archive;
 mod denial;
 mod hocon;
+mod message_rules;
 mod names;
 mod retained;
+mod rule_engine;
 mod rule_fields;
 mod rules;
 mod settings;
+mod sql;
 mod term;
 mod users;
 
@@ -19,6 +22,8 @@ use super::{Import, ImportError};
 use archive::Archive;
 use names::NameOverrides;
 use rules::Rules;
+
+pub use rule_engine::translate as translate_rules;
 
 /// Tables that are not imported, each with a description.
 const SKIPPED_TABLES: [(&str, &str); 8] = [
@@ -39,6 +44,8 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let file_error = |problem| ImportError::File { path: path.into(), problem };
     let mut import = Import::default();
     settings::translate(&archive.config, &mut import);
+    message_rules::translate(&archive, &mut import);
+    translate_rules(&archive.config, &mut import);
     let rules = Rules::read(&archive, &mut import.notes).map_err(file_error)?;
     users::read(&archive, &rules, &mut import);
     users::read_banned(&archive, now_s, &mut import);

@@ -16,10 +16,19 @@ const MQTT_SETTINGS: [(&str, &str); 3] = [
 const TRANSPORTS: [&str; 4] = ["tcp", "ssl", "ws", "wss"];
 /// The port of Sluice's web console and REST API.
 const HTTP_PORT: &str = "8083";
-/// Sections that are skipped without a note. Other modules read `authentication` and
-/// `authorization`; the rest is not imported.
-const SKIPPED_SECTIONS: [&str; 6] =
-    ["authentication", "authorization", "log", "node", "retainer", "rpc"];
+/// Sections that are translated, here or by other modules.
+const READ_SECTIONS: [&str; 8] = [
+    "authentication",
+    "authorization",
+    "auto_subscribe",
+    "delayed",
+    "listeners",
+    "mqtt",
+    "rewrite",
+    "streams",
+];
+/// Sections that are skipped without a note.
+const SKIPPED_SECTIONS: [&str; 4] = ["log", "node", "retainer", "rpc"];
 /// Sections that exchange messages with other systems.
 const INTEGRATION_SECTIONS: [&str; 5] =
     ["actions", "bridges", "connectors", "rule_engine", "sources"];
@@ -59,11 +68,11 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
     for (key, value) in config.as_object().into_iter().flatten().filter(|(_, v)| not_empty(v)) {
         if INTEGRATION_SECTIONS.contains(&key.as_str()) {
             import.notes.push(format!(
-                "{key} ({}): not imported; to send messages to other systems, create an \
-                 integration (docs/integrations.md)",
+                "{key} ({}): only rules that republish or call a webhook are imported; for other \
+                 systems, create an integration (docs/integrations.md)",
                 names(value.as_object()).join(", ")
             ));
-        } else if !SKIPPED_SECTIONS.contains(&key.as_str()) && key != "mqtt" && key != "listeners" {
+        } else if !READ_SECTIONS.iter().chain(&SKIPPED_SECTIONS).any(|name| name == key) {
             import.notes.push(format!("{key}: Sluice has no such settings"));
         }
     }

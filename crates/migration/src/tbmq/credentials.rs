@@ -184,7 +184,7 @@ impl TbmqCredential {
             // `ImportedCredential`, it does so only if `rules` is `Some`. So in that case, set
             // `rules` to an empty list.
             rules: has_empty_list.then(Vec::new),
-            strict: false,
+            ..ImportedCredential::default()
         }))
     }
 

@@ -44,6 +44,7 @@ pub fn read(
         None => credentials::read(api, &mut import).map_err(ImportError::Api)?,
     }
     read_all_but_credentials(api, now_s, &mut import).map_err(ImportError::Api)?;
+    import.settings.push(("server.api-dialect".into(), "tbmq".into()));
     credentials::note_wildcard_rules(&mut import);
     import.notes.push(
         "administrators and registered shared subscriptions: not imported; create the admin \

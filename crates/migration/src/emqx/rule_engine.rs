@@ -1,0 +1,150 @@
+//! Turns each action of EMQX's rule engine that republishes or calls a webhook into an integration.
+
+use serde_json::{Value, json};
+
+use super::rules::is_enabled;
+use super::sql::{Fields, Statement};
+use crate::{Import, ImportedIntegration};
+
+/// The values of `user_properties` that add none.
+const NO_NEW_PROPERTIES: [&str; 4] =
+    ["", "${user_properties}", "${pub_props.'User-Property'}", "${.pub_props.'User-Property'}"];
+
+/// Adds an integration or a note for each action.
+pub fn translate(config: &Value, import: &mut Import) {
+    for (id, rule) in config["rule_engine"]["rules"].as_object().into_iter().flatten() {
+        let statement = match is_enabled(rule) {
+            true => Statement::parse(text(&rule["sql"])),
+            false => Err("it is disabled".into()),
+        };
+        let actions = rule["actions"].as_array().map(Vec::as_slice).unwrap_or_default();
+        for (action, number) in actions.iter().zip(1..) {
+            let name = if actions.len() == 1 { id.clone() } else { format!("{id}-{number}") };
+            let statement = statement.as_ref().map_err(String::clone);
+            match statement.and_then(|statement| integration(statement, action, config)) {
+                Ok((r#type, configuration)) => {
+                    import.integrations.push(ImportedIntegration { name, r#type, configuration });
+                }
+                Err(reason) => import.notes.push(format!("rule {name}: not imported: {reason}")),
+            }
+        }
+    }
+    if !import.integrations.is_empty() {
+        import.notes.push(
+            "imported rules are integrations now, so test them: SELECT * has fewer fields, \
+             comparisons do not convert text to numbers, reasons for a disconnect have other \
+             names, and republished messages keep their user properties"
+                .into(),
+        );
+    }
+}
+
+/// Returns the type and the configuration.
+fn integration(
+    statement: &Statement,
+    action: &Value,
+    config: &Value,
+) -> Result<(&'static str, Value), String> {
+    let Statement { filters, event_types, selected, condition } = statement;
+    let name = action.as_str().unwrap_or(text(&action["function"]));
+    let (r#type, mut settings, body) = match name.split_once(':') {
+        None if name == "republish" => {
+            let body = action["args"]["payload"].as_str().unwrap_or("${payload}");
+            ("REPUBLISH", republish(&action["args"], selected)?, body)
+        }
+        Some(("http" | "webhook", name)) => {
+            let action = &config["actions"]["http"][name];
+            let connector = &config["connectors"]["http"][text(&action["connector"])];
+            ("HTTP", webhook(action, connector, selected)?, text(&action["parameters"]["body"]))
+        }
+        _ => return Err(format!("the action {name} cannot be translated")),
+    };
+    let mut configuration = json!({ "topicFilters": filters, "lifecycleEventTypes": event_types });
+    if let Some(condition) = condition {
+        configuration["condition"] = condition.as_str().into();
+    }
+    if matches!(body, "" | "${.}") {
+        configuration["fields"] = selected.to_json()?;
+    } else {
+        match template(body, selected)? {
+            // A template would encode a binary payload.
+            body if body == "${payload}" => settings["sendOnlyMsgPayload"] = true.into(),
+            body => settings["body"] = body.into(),
+        }
+    }
+    configuration["clientConfiguration"] = settings;
+    Ok((r#type, configuration))
+}
+
+fn republish(args: &Value, fields: &Fields) -> Result<Value, String> {
+    let mut properties = args["mqtt_properties"].as_object().into_iter().flatten();
+    if let Some((name, _)) = properties.find(|(_, value)| !text(value).is_empty()) {
+        return Err(format!("it sets the property {name}"));
+    }
+    if !NO_NEW_PROPERTIES.contains(&text(&args["user_properties"])) {
+        return Err("it sets user_properties".into());
+    }
+    let topic = template(text(&args["topic"]), fields)?;
+    let mut settings = json!({ "topicName": topic });
+    if let Some((fixed, _)) = topic.split_once("${") {
+        let levels = fixed.trim_end_matches(|last| last != '/');
+        settings["allowedTopics"] = json!([format!("{levels}#")]);
+    }
+    for (name, setting, fallback) in [("qos", "qos", "0"), ("retain", "retained", "false")] {
+        // EMQX uses the fallback if the statement selects no such field. Without the setting, an
+        // integration keeps the value of the message.
+        let own = format!("${{{name}}}");
+        let value = template(args[name].as_str().unwrap_or(&own), fields);
+        let value = value.unwrap_or_else(|_| fallback.to_owned());
+        if value != own {
+            settings[setting] = value.parse().map_err(|_| format!("its {name} is computed"))?;
+        }
+    }
+    Ok(settings)
+}
+
+fn webhook(action: &Value, connector: &Value, fields: &Fields) -> Result<Value, String> {
+    let url = connector["url"].as_str().ok_or("the export has no connector for its webhook")?;
+    if !is_enabled(action) || !is_enabled(connector) {
+        return Err("its webhook is disabled".into());
+    }
+    if ["cacertfile", "certfile"].iter().any(|file| !text(&connector["ssl"][file]).is_empty()) {
+        return Err("its webhook needs certificate files".into());
+    }
+    let parameters = &action["parameters"];
+    let url = match text(&parameters["path"]) {
+        "" => url.to_owned(),
+        path => format!("{}/{}", url.trim_end_matches('/'), path.trim_start_matches('/')),
+    };
+    let mut headers = json!({});
+    let lists = [connector, parameters].map(|owner| owner["headers"].as_object());
+    for (name, value) in lists.into_iter().flatten().flatten() {
+        // EMQX sets these by default, but Sluice manages its connections itself.
+        let name = name.to_lowercase();
+        if name != "connection" && name != "keep-alive" {
+            headers[name] = template(text(value), fields)?.into();
+        }
+    }
+    Ok(json!({
+        "restEndpointUrl": template(&url, fields)?,
+        "requestMethod": parameters["method"].as_str().unwrap_or("post").to_uppercase(),
+        "headers": headers,
+    }))
+}
+
+fn template(text: &str, fields: &Fields) -> Result<String, String> {
+    let mut pieces = text.split("${");
+    let mut translated = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let (path, rest) = piece.split_once('}').ok_or("a placeholder has no closing brace")?;
+        let expression = fields.expression(path.strip_prefix('.').unwrap_or(path))?;
+        // EMQX inserts the text as it is, so a JSON payload becomes part of a JSON body.
+        let expression = if expression == "payloadText" { "payload" } else { &expression };
+        translated.extend(["${", expression, "}", rest]);
+    }
+    Ok(translated)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
