@@ -106,9 +106,9 @@ pub(super) struct Append {
     pub(super) bytes: usize,
     /// Number of new exchanges. They count towards the broker's Receive Maximum (RM-3).
     pub(super) exchanges: usize,
-    /// Number of outcomes still expected: one for the batch, and one for its retained rows if they
-    /// are stored separately. If it starts at 0, there is nothing to store, but the
-    /// acknowledgements have to wait for earlier ones.
+    /// Number of outcomes still expected: one for each batch, and one for each set of rows that is
+    /// stored separately. If it starts at 0, there is nothing to store, but the acknowledgements
+    /// have to wait for earlier ones.
     pub(super) pending_outcomes: u8,
     /// Retained messages of the batch, for which the retained table has reserved space.
     pub(super) retained: Vec<MessageRef>,

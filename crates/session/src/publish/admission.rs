@@ -22,7 +22,7 @@ const BYTES_PER_COPY: usize = 1024;
 /// A batch is full at this fraction of the gate's limit, so that clients take short turns.
 const BATCHES_PER_LIMIT: u64 = 4;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BatchSize {
     pub(super) messages: usize,
     pub(super) bytes: usize,

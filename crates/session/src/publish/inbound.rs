@@ -11,23 +11,31 @@ use sluice_delivery::OutgoingAck;
 use sluice_limits::quota::Charge;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
+use sluice_mqtt::sparkplug::certificate_topic;
 use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_bridge_state, is_reserved};
-use sluice_routing::{RateLimits, RetainedTable, Subscriptions};
+use sluice_routing::{DelayedMessages, RateLimits, RetainedTable, Subscriptions};
+use sluice_rules::RuleStore;
+use sluice_storage::facts::Journal;
 use sluice_storage::{
-    AppendCallback, AppendSource, Batch, BatchBuilder, Durability, MessageKind, MessageRef,
-    MessageView, PublishLog, Publisher, Row, TableStore, retained_row,
+    AppendCallback, AppendSource, BatchBuilder, Durability, MessageKind, MessageView, PublishLog,
+    Publisher, Row, TableStore, retained_row,
 };
 use sluice_telemetry::{CountGuard, Direction, DropReason, clock, metrics};
 
-use super::ack_window::{AckWindow, Acks, Append, PendingTotals, release_retained};
-use super::admission::{Admission, BatchSize, Ticket};
+use super::ack_window::{AckWindow, Append, PendingTotals, release_retained};
+use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
+use super::current_read::{CurrentRead, FinishedBatch};
 use super::flow::FlowControl;
 use super::limiter::{LimitDecision, PublishLimiter};
+use super::refusal::Refusal;
+use super::rules::ConnectionRules;
+use super::sparkplug::admit_certificate;
 use crate::client::conn::{Conn, EndReason};
 use crate::client::inbound_state::ExchangeState;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
+use crate::state::events::Events;
 
 const ALIAS_OUT_OF_RANGE: DecodeError =
     DecodeError::protocol("topic alias above the announced maximum (MQTT-3.3.2-9)")
@@ -37,15 +45,6 @@ const RECEIVE_MAXIMUM: DecodeError = DecodeError::protocol(
     "more unacknowledged messages than the broker's Receive Maximum (MQTT-3.3.4-7)",
 )
 .with_reason(ReasonCode::ReceiveMaximumExceeded);
-const DENIED_V3: DecodeError =
-    DecodeError::protocol("PUBLISH denied by topic rules; MQTT 3.x has no reason code for this")
-        .with_reason(ReasonCode::NotAuthorized);
-const INVALID_TOPIC_V3: DecodeError =
-    DecodeError::protocol("invalid or reserved topic name; MQTT 3.x has no reason code for this")
-        .with_reason(ReasonCode::TopicNameInvalid);
-const RETAINED_LIMIT_V3: DecodeError =
-    DecodeError::protocol("mqtt.retain-msg limit reached; MQTT 3.x has no reason code for this")
-        .with_reason(ReasonCode::QuotaExceeded);
 const RATE_LIMIT_V3: DecodeError =
     DecodeError::protocol("rate limit exceeded; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::QuotaExceeded);
@@ -61,10 +60,18 @@ pub(crate) struct Publishing {
     retained: Arc<RetainedTable>,
     subscriptions: Arc<Subscriptions>,
     limits: Arc<RateLimits>,
+    rules: Arc<RuleStore>,
+    delayed: Arc<DelayedMessages>,
+    events: Arc<Events>,
+    journal: Journal,
 }
 
 impl Publishing {
-    pub(crate) fn new(dependencies: &Dependencies, flow: &Arc<FlowControl>) -> Arc<Self> {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        flow: &Arc<FlowControl>,
+        events: &Arc<Events>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             config: dependencies.config.clone(),
             flow: Arc::clone(flow),
@@ -73,6 +80,10 @@ impl Publishing {
             retained: Arc::clone(&dependencies.retained),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             limits: Arc::clone(&dependencies.limits),
+            rules: Arc::clone(&dependencies.rules),
+            delayed: Arc::clone(&dependencies.delayed),
+            events: Arc::clone(events),
+            journal: dependencies.journal.clone(),
         })
     }
 
@@ -102,6 +113,8 @@ pub(crate) struct Inbound {
     /// messages may have been stored since.
     pending: PendingTotals,
     limiter: PublishLimiter,
+    /// Allocated on first use.
+    rules: Option<Box<ConnectionRules>>,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
     /// `None` on a single node.
@@ -125,7 +138,7 @@ pub(crate) enum PublishResult {
     Done,
     /// Call [`Inbound::wait_for_quota`], then pass in the same packet again.
     WaitForQuota,
-    /// Let other tasks run, then pass in the same packet again.
+    /// Append the batch, let other tasks run, then pass in the same packet again.
     Yield,
 }
 
@@ -135,34 +148,6 @@ enum DuplicateAction {
     Store,
     /// The message is acknowledged without being stored again.
     Skip,
-}
-
-/// The messages from the current socket read and their acknowledgements, until the messages are
-/// appended to the log.
-#[derive(Default)]
-struct CurrentRead {
-    batch: Option<BatchBuilder>,
-    acks: Acks,
-    /// `acks` contains a PUBREC for a retransmitted message whose first copy may be in the log.
-    has_repeats: bool,
-    /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
-    needs_sync: bool,
-    /// The indexes of the retained messages in the batch.
-    retained: Vec<usize>,
-    /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
-    /// is passed to the log. A batch that never gets there therefore changes nothing.
-    staged: Vec<(PacketId, ExchangeState)>,
-    /// Number of PUBLISH packets in the batch, which may also contain PUBRELs.
-    publishes: u64,
-    /// Number of QoS 0 messages. They are counted as dropped if the batch is not stored, because
-    /// the client does not resend them.
-    qos0_messages: u64,
-    /// Number of QoS 1 and 2 messages that count towards the broker's Receive Maximum: all except
-    /// repeated QoS 2 messages.
-    exchanges: usize,
-    /// The amount charged to the quota for the batch.
-    charge: Charge,
-    ticket: Option<Ticket>,
 }
 
 impl Inbound {
@@ -205,6 +190,7 @@ impl Inbound {
             current: None,
             pending: window.pending(),
             window,
+            rules: None,
             has_published: false,
             admission: gate.map(|gate| Box::new(Admission::new(&gate, &shared.config))),
             repeated_ids: None,
@@ -225,10 +211,54 @@ impl Inbound {
             self.resolved_bytes += topic.len();
         }
         let topic = resolved.as_deref().unwrap_or(publish.topic);
-        let exchange = match publish.packet_id {
-            Some(id) if publish.qos == QoS::ExactlyOnce => self.exchange_state(id),
-            Some(_) | None => None,
+        // Even without rules, `$delayed/` and a retained `$clientid` change the message.
+        if self.shared.rules.publish_version() != 0
+            || topic.starts_with('$')
+            || (publish.retain && publish.properties.contains(&b'$'))
+        {
+            return self.apply_rules(topic, publish);
+        }
+        self.admit(topic, publish, Ok(None))
+    }
+
+    /// Admits the message that the rules make of a PUBLISH. The client needs permission for the
+    /// topics before and after a rewrite.
+    fn apply_rules(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+    ) -> Result<PublishResult, DecodeError> {
+        let rules = ConnectionRules::current(&mut self.rules, &self.shared.rules);
+        let applied = rules.apply(topic, publish, &self.conn.rule_client());
+        let Some((destination, properties)) = applied else {
+            return self.admit(topic, publish, Err(Refusal::FailedRewrite));
         };
+        if let Some(denied) = destination.replaced().filter(|topic| self.is_denied(topic)) {
+            return self.admit(denied, publish, Err(Refusal::Denied));
+        }
+        let new = Publish { properties, subscription_ids: Vec::new(), ..*publish };
+        let bytes = view_of(destination.topic(), &new).bytes();
+        // A record has room for a full batch and one more packet, but the message may have grown.
+        if bytes > view_of(topic, publish).bytes() {
+            let Some(room) = self.shared.log.max_message_bytes().checked_sub(bytes) else {
+                return self.admit(destination.topic(), &new, Err(Refusal::TooLarge));
+            };
+            if self.size().bytes > room {
+                return Ok(PublishResult::Yield);
+            }
+        }
+        self.admit(destination.topic(), &new, Ok(destination.due_ms()))
+    }
+
+    /// `plan` is the due time of a delayed message, or a refusal. Even a refused message has to
+    /// pass through here, because it may repeat an accepted one.
+    fn admit(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+        plan: Result<Option<u64>, Refusal>,
+    ) -> Result<PublishResult, DecodeError> {
+        let exchange = qos2_id(publish).and_then(|id| self.exchange_state(id));
         if let Some(id) = publish.packet_id {
             if let Some(state) = exchange
                 && self.record_repeat(id, state, publish.retain) == DuplicateAction::Skip
@@ -247,11 +277,16 @@ impl Inbound {
             // Another node may have stored the first copy, even if this node has no record of it.
             self.current().has_repeats = true;
         }
-        if self.is_denied(topic) {
-            return self.reject(topic, publish, ReasonCode::NotAuthorized);
+        if matches!(plan, Ok(Some(_))) && self.skip_delayed_repeat(publish, exchange) {
+            return Ok(PublishResult::Done);
         }
+        let due_ms = match plan {
+            _ if self.is_denied(topic) => return self.reject(topic, publish, Refusal::Denied),
+            Err(refusal) => return self.reject(topic, publish, refusal),
+            Ok(due_ms) => due_ms,
+        };
         if self.is_invalid_topic(topic) {
-            return self.reject(topic, publish, ReasonCode::TopicNameInvalid);
+            return self.reject(topic, publish, Refusal::InvalidTopic);
         }
         let charge = match self.check_limits(topic, publish, exchange.is_some()) {
             LimitDecision::Allowed(charge) => charge,
@@ -263,16 +298,31 @@ impl Inbound {
                 return Ok(PublishResult::WaitForQuota);
             }
         };
-        if self.exceeds_retained_limit(topic, publish) {
+        let added = match due_ms {
+            Some(due_ms) => self.add_delayed(topic, publish, due_ms),
+            None => self.add_to_batch(topic, publish, exchange),
+        };
+        if let Err(refusal) = added {
             self.refund(charge);
-            return self.reject(topic, publish, ReasonCode::QuotaExceeded);
+            return self.reject(topic, publish, refusal);
         }
         self.current().charge = self.current().charge.and(charge);
-        if let Some(admission) = &mut self.admission {
-            admission.estimate_fan_out(|| self.shared.subscriptions.count_matching(topic));
-        }
-        self.add_to_batch(topic, publish, exchange);
+        self.accept(topic, publish, exchange.is_some());
         Ok(PublishResult::Done)
+    }
+
+    /// Acknowledges a repeated QoS 2 message that is already waiting for its time. Unlike other
+    /// messages, it must not be stored again, because no dispatcher would drop the second copy.
+    fn skip_delayed_repeat(&mut self, publish: &Publish<'_>, state: Option<ExchangeState>) -> bool {
+        let Some(id) = qos2_id(publish) else { return false };
+        if matches!(state, None | Some(ExchangeState::InDoubt)) {
+            if !publish.dup || self.shared.delayed.find_receipt(&self.publisher, id).is_none() {
+                return false;
+            }
+            self.current().staged.push((id, ExchangeState::Received));
+        }
+        self.acknowledge_duplicate(id);
+        true
     }
 
     /// Records that a QoS 2 message was repeated, and decides whether to store it again. Rate
@@ -330,11 +380,7 @@ impl Inbound {
 
     /// Whether the client's permissions forbid this topic.
     fn is_denied(&self, topic: &str) -> bool {
-        let denied = self.conn.grant.as_ref().is_some_and(|grant| !grant.may_publish(topic));
-        if denied {
-            metrics::AUTHORIZATION_PUBLISH.inc();
-        }
-        denied
+        self.conn.grant.as_ref().is_some_and(|grant| !grant.may_publish(topic))
     }
 
     /// Whether this node rejects all messages with this topic.
@@ -388,7 +434,7 @@ impl Inbound {
         topic: &str,
         publish: &Publish<'_>,
     ) -> Result<PublishResult, DecodeError> {
-        self.count_dropped(DropReason::RateLimits, topic, 1);
+        self.count_refused(DropReason::RateLimits, topic);
         if !self.conn.version.is_v5() {
             return Err(RATE_LIMIT_V3);
         }
@@ -400,16 +446,15 @@ impl Inbound {
         Ok(PublishResult::Done)
     }
 
-    /// Rejects a message because of its topic, or because of the limit on retained messages. An
-    /// MQTT 3.x client is disconnected, unless the message has QoS 0. A repeated QoS 2 message
-    /// whose first copy was accepted is acknowledged instead.
+    /// Rejects a message. An MQTT 3.x client is disconnected, unless the message has QoS 0. A
+    /// repeated QoS 2 message whose first copy was accepted is acknowledged instead.
     fn reject(
         &mut self,
         topic: &str,
         publish: &Publish<'_>,
-        reason: ReasonCode,
+        refusal: Refusal,
     ) -> Result<PublishResult, DecodeError> {
-        let qos2_id = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce);
+        let qos2_id = qos2_id(publish);
         let exchange = qos2_id.and_then(|id| self.exchange_state(id));
         if let Some(id) = qos2_id
             && exchange.is_some_and(|state| state != ExchangeState::InDoubt)
@@ -419,16 +464,15 @@ impl Inbound {
             self.acknowledge_duplicate(id);
             return Ok(PublishResult::Done);
         }
-        let (drop_reason, v3_error) = match reason {
-            ReasonCode::QuotaExceeded => (DropReason::QuotaExceeded, RETAINED_LIMIT_V3),
-            ReasonCode::NotAuthorized => (DropReason::NotAuthorized, DENIED_V3),
-            _ => (DropReason::DeliveryFailed, INVALID_TOPIC_V3),
-        };
-        self.count_dropped(drop_reason, topic, 1);
+        if refusal == Refusal::Denied {
+            metrics::AUTHORIZATION_PUBLISH.inc();
+            self.shared.events.reporter().publish_denied(&self.conn, topic);
+        }
+        self.count_refused(refusal.drop_reason(), topic);
         let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
         if !self.conn.version.is_v5() {
-            if reason != ReasonCode::NotAuthorized || !is_bridge_state(topic) {
-                return Err(v3_error);
+            if refusal != Refusal::Denied || !is_bridge_state(topic) {
+                return Err(refusal.v3_error());
             }
             // A Mosquitto bridge publishes its state after each CONNACK, so it could never stay
             // connected.
@@ -448,8 +492,13 @@ impl Inbound {
             self.add_release_to_batch(id);
         }
         let kind = ack_of(publish.qos);
-        self.current().acks.push(OutgoingAck { kind, id, reason });
+        self.current().acks.push(OutgoingAck { kind, id, reason: refusal.code() });
         Ok(PublishResult::Done)
+    }
+
+    fn count_refused(&self, reason: DropReason, topic: &str) {
+        self.shared.journal.note_refusal(self.publisher.client_id.as_str(), topic, reason);
+        self.count_dropped(reason, topic, 1);
     }
 
     fn count_dropped(&self, reason: DropReason, topic: &str, count: u64) {
@@ -462,8 +511,13 @@ impl Inbound {
         topic: &str,
         publish: &Publish<'_>,
         exchange: Option<ExchangeState>,
-    ) {
-        let repeated = exchange.is_some();
+    ) -> Result<(), Refusal> {
+        if self.exceeds_retained_limit(topic, publish) {
+            return Err(Refusal::RetainedLimit);
+        }
+        if let Some(admission) = &mut self.admission {
+            admission.estimate_fan_out(|| self.shared.subscriptions.count_matching(topic));
+        }
         let current = self.current.get_or_insert_default();
         let batch = current.batch.get_or_insert_with(|| {
             let bytes = topic.len() + publish.properties.len() + publish.payload.len();
@@ -482,16 +536,39 @@ impl Inbound {
         if publish.retain {
             current.retained.push(batch.len());
         }
-        batch.push(&MessageView {
-            kind: MessageKind::Publish,
-            qos: publish.qos,
-            retain: publish.retain,
-            packet_id: publish.packet_id,
-            expiry_s: publish.expiry_s,
-            topic,
-            properties: &publish.properties,
-            payload: publish.payload,
-        });
+        let message = view_of(topic, publish);
+        batch.push(&message);
+        if let Some(topic) = certificate_topic(topic) {
+            let (table, client_id) = (&self.shared.retained, &self.publisher.client_id);
+            let certificates = current.certificates.get_or_insert_with(|| {
+                Box::new(BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms()))
+            });
+            certificates.push(&admit_certificate(table, client_id, &topic, &message));
+        }
+        Ok(())
+    }
+
+    fn add_delayed(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+        due_ms: u64,
+    ) -> Result<(), Refusal> {
+        let now_ms = clock::wall_ms();
+        let message = view_of(topic, publish);
+        let admitted = self.shared.delayed.admit(&self.publisher, &message, now_ms, due_ms);
+        let (row, reservation) = admitted.ok_or(Refusal::DelayedLimit)?;
+        let rows = self.current.get_or_insert_default().delayed.get_or_insert_default();
+        rows.push(row, Some(reservation));
+        if let Some(id) = qos2_id(publish).filter(|_| self.conn.persistent) {
+            rows.push(DelayedMessages::receipt(&self.publisher, id, now_ms), None);
+        }
+        Ok(())
+    }
+
+    /// Counts a message that is going to be stored, and prepares its acknowledgement.
+    fn accept(&mut self, topic: &str, publish: &Publish<'_>, repeated: bool) {
+        let current = self.current.get_or_insert_default();
         current.publishes += 1;
         let client = &self.publisher.client_id;
         tracing::trace!(step = 4, %client, topic, qos = publish.qos.bits(), "admitted");
@@ -518,7 +595,8 @@ impl Inbound {
 
     /// Handles PUBREL, which is stored in the log like the PUBLISH (docs/decisions/015).
     pub(crate) fn release(&mut self, id: PacketId) {
-        let may_be_open = self.may_have_moved && !self.conn.inbound_state.is_complete();
+        let may_be_open = (self.may_have_moved && !self.conn.inbound_state.is_complete())
+            || self.shared.delayed.find_receipt(&self.publisher, id).is_some();
         let state = self.exchange_state(id).or(may_be_open.then_some(ExchangeState::InDoubt));
         let reason = match state {
             None if self.conn.version.is_v5() => ReasonCode::PacketIdentifierNotFound,
@@ -542,10 +620,13 @@ impl Inbound {
         });
         batch.push_release(id);
         current.needs_sync = true;
+        if let Some(deletion) = self.shared.delayed.find_receipt(&self.publisher, id) {
+            current.delayed.get_or_insert_default().push(deletion, None);
+        }
     }
 
     /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it must
-    /// wait for a [`Ticket`], or does not fit into the node's memory budget for messages
+    /// wait for a ticket, or does not fit into the node's memory budget for messages
     /// awaiting storage. Fails if a newer connection owns the session.
     pub(crate) fn try_flush(&mut self) -> Result<bool, EndReason> {
         if let Some(size) = self.size_to_admit()
@@ -555,10 +636,10 @@ impl Inbound {
             let Some(ticket) = ticket else { return Ok(false) };
             self.current().ticket = Some(ticket);
         }
-        let bytes = self.batch().map(BatchBuilder::bytes);
-        let has_memory = bytes.is_none_or(|bytes| self.shared.flow.budget().try_take(bytes));
+        let bytes = self.size().bytes;
+        let has_memory = bytes == 0 || self.shared.flow.budget().try_take(bytes);
         if has_memory {
-            self.append(bytes.unwrap_or(0))?;
+            self.append(bytes)?;
         }
         Ok(has_memory)
     }
@@ -577,12 +658,12 @@ impl Inbound {
             let ticket = admission.admit(size, conn.takeover_requested()).await;
             self.current().ticket = Some(ticket);
         }
-        let bytes = self.batch().map_or(0, BatchBuilder::bytes);
+        let bytes = self.size().bytes;
         self.shared.flow.budget().take(bytes).await;
         self.append(bytes)
     }
 
-    /// Returns the size of the batch, unless it already has a [`Ticket`].
+    /// Returns the size of the batch, unless it already has a ticket.
     fn size_to_admit(&self) -> Option<BatchSize> {
         let current = self.current.as_ref().filter(|current| current.ticket.is_none())?;
         current.batch.as_ref().map(BatchSize::of)
@@ -599,36 +680,37 @@ impl Inbound {
             self.shared.flow.budget().release(bytes);
             return Err(conn.end_reason().unwrap_or(EndReason::TakenOver));
         };
-        let Some(mut current) = self.current.take() else { return Ok(()) };
-        match current.batch.take() {
-            Some(batch) => self.append_batch(batch, *current, bytes),
-            // There is nothing to append, but these acknowledgements must wait for earlier ones.
-            None => {
-                let CurrentRead { acks, exchanges, .. } = *current;
-                self.window.push(Append { acks, exchanges, ..Append::default() });
-            }
+        if let Some(current) = self.current.take() {
+            self.append_batch(*current);
         }
         Ok(())
     }
 
-    /// Submits the batch to the log, without waiting for the outcome. `bytes` is its size.
-    fn append_batch(&mut self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
-        let batch = batch.finish();
+    /// Submits the batch to the log, without waiting for the outcome. Even if there is nothing to
+    /// store, the acknowledgements must wait for earlier ones.
+    fn append_batch(&mut self, mut current: CurrentRead) {
         metrics::PUBLISHED_TOTAL.add(current.publishes);
         self.update_qos2_exchanges(&current.staged);
         let durability =
             if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
-        let retained = std::mem::take(&mut current.retained);
-        let callback: Arc<dyn AppendCallback> = match current.ticket.take() {
-            Some(ticket) => Arc::new(ClusterAppend::new(Arc::clone(&self.window) as _, ticket)),
-            None => Arc::clone(&self.window) as _,
-        };
-        // The `AckWindow` holds back the acknowledgements until this append completes.
-        let append_id = self.hold_acks(&batch, current, &retained, bytes);
-        if retained.is_empty() {
-            self.shared.log.append(batch, durability, callback, append_id);
-        } else {
-            self.append_with_retained(batch, &retained, durability, callback, append_id);
+        let size = current.size();
+        let batches = current.take_batches();
+        // The `AckWindow` holds back the acknowledgements until all these appends complete.
+        let append_id = self.hold_acks(&mut current, &batches, size);
+        let window = || Arc::clone(&self.window) as Arc<dyn AppendCallback>;
+        let [certificates, batch] = batches;
+        if let Some(certificates) = certificates {
+            self.submit(certificates, durability, window(), append_id);
+        }
+        if let Some(batch) = batch {
+            let callback: Arc<dyn AppendCallback> = match current.ticket {
+                Some(ticket) => Arc::new(ClusterAppend::new(window(), ticket)),
+                None => window(),
+            };
+            self.submit(batch, durability, callback, append_id);
+        }
+        if let Some(rows) = current.delayed {
+            rows.store(&*self.shared.tables, window(), append_id);
         }
     }
 
@@ -642,51 +724,61 @@ impl Inbound {
     /// Adds the acknowledgements of a batch to the window, and returns the ID of its append.
     fn hold_acks(
         &self,
-        batch: &Arc<Batch>,
-        current: CurrentRead,
-        retained: &[usize],
-        bytes: usize,
+        current: &mut CurrentRead,
+        batches: &[Option<FinishedBatch>],
+        BatchSize { messages, bytes }: BatchSize,
     ) -> u64 {
-        // Some storage engines store the table rows of retained messages separately from the batch.
-        let has_separate_rows = !retained.is_empty() && self.shared.log.retaining().is_none();
+        let mut pending_outcomes = u8::from(current.delayed.is_some());
+        let mut retained = Vec::new();
+        for batch in batches.iter().flatten() {
+            pending_outcomes += 1;
+            if !batch.retained.is_empty() {
+                retained.extend(batch.retained_messages());
+                // Some engines store the rows of retained messages in a second append, which
+                // reports its outcome under the same ID.
+                pending_outcomes += u8::from(self.shared.log.retaining().is_none());
+            }
+        }
         let append_id = self.window.push(Append {
-            acks: current.acks,
+            acks: std::mem::take(&mut current.acks),
             has_repeats: current.has_repeats,
-            messages: batch.len(),
+            messages,
             publishes: current.publishes,
             qos0_messages: current.qos0_messages,
             bytes,
             exchanges: current.exchanges,
-            // Separate rows are a second append, which reports its outcome under the same ID.
-            pending_outcomes: if has_separate_rows { 2 } else { 1 },
-            retained: messages_at(batch, retained).collect(),
+            pending_outcomes,
+            retained,
             charge: current.charge,
         });
-        let client = &self.publisher.client_id;
-        let messages = batch.len();
-        tracing::trace!(step = 5, %client, append_id, messages, bytes, "appended to the log");
+        if messages > 0 {
+            let client = &self.publisher.client_id;
+            tracing::trace!(step = 5, %client, append_id, messages, bytes, "appended to the log");
+        }
         append_id
     }
 
-    /// Appends a batch, and stores its retained messages. `retained` contains their indexes.
-    fn append_with_retained(
+    /// Appends a batch, and stores its retained messages.
+    fn submit(
         &self,
-        batch: Arc<Batch>,
-        retained: &[usize],
+        finished: FinishedBatch,
         durability: Durability,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
         let shared = &self.shared;
+        if finished.retained.is_empty() {
+            return shared.log.append(finished.batch, durability, callback, append_id);
+        }
         if let Some(log) = shared.log.retaining() {
-            let indexes: Vec<u32> = retained.iter().map(|index| *index as u32).collect();
-            return log.append_and_retain(batch, &indexes, callback, append_id);
+            let indexes: Vec<u32> = finished.retained.iter().map(|index| *index as u32).collect();
+            return log.append_and_retain(finished.batch, &indexes, callback, append_id);
         }
         let rows: Vec<Row> =
-            messages_at(&batch, retained).map(|message| retained_row(&message)).collect();
+            finished.retained_messages().map(|message| retained_row(&message)).collect();
         // The lock keeps subscriptions from entering the log between the batch and its rows.
         shared.retained.with_shared_order_lock(|| {
-            shared.log.append(batch, durability, Arc::clone(&callback), append_id);
+            shared.log.append(finished.batch, durability, Arc::clone(&callback), append_id);
             match durability {
                 Durability::Durable => shared.tables.put(rows, durability, callback, append_id),
                 Durability::Unsynced => shared.tables.put_and_sync_later(rows, callback, append_id),
@@ -704,10 +796,9 @@ impl Inbound {
         if current.qos0_messages > 0 {
             self.count_dropped(DropReason::SessionEnded, "", current.qos0_messages);
         }
-        if let Some(batch) = current.batch.take() {
-            let batch = batch.finish();
-            for index in current.retained {
-                release_retained(&self.shared.retained, &batch.view(index));
+        for batch in current.take_batches().into_iter().flatten() {
+            for message in batch.retained_messages() {
+                release_retained(&self.shared.retained, &message.view());
             }
         }
     }
@@ -727,24 +818,19 @@ impl Inbound {
 
     /// Whether the batch has to be appended before further messages are added.
     pub(crate) fn batch_is_full(&self) -> bool {
-        self.batch().is_some_and(|batch| {
-            batch.bytes() >= BATCH_BYTES
-                || batch.len() >= BATCH_MESSAGES
-                || self.admission.as_ref().is_some_and(|gate| gate.is_full(BatchSize::of(batch)))
-        })
+        let size = self.size();
+        size.bytes >= BATCH_BYTES
+            || size.messages >= BATCH_MESSAGES
+            || self.admission.as_ref().is_some_and(|gate| size.messages > 0 && gate.is_full(size))
     }
 
     /// Like [`Self::read_ahead_is_full`], but uses the cached totals, which needs no lock. Called
     /// for each packet.
     pub(crate) fn batch_fills_read_ahead(&self) -> bool {
         let config = &self.shared.config;
-        let mut messages = self.pending.messages;
-        let mut bytes = self.pending.bytes;
-        if let Some(batch) = self.batch() {
-            messages += batch.len();
-            bytes += batch.bytes();
-        }
-        messages >= config.read_ahead_messages || bytes >= config.read_ahead_bytes
+        let size = self.size();
+        self.pending.messages + size.messages >= config.read_ahead_messages
+            || self.pending.bytes + size.bytes >= config.read_ahead_bytes
     }
 
     /// Updates the cached totals of the messages awaiting storage.
@@ -768,8 +854,8 @@ impl Inbound {
         self.current.get_or_insert_default()
     }
 
-    fn batch(&self) -> Option<&BatchBuilder> {
-        self.current.as_ref()?.batch.as_ref()
+    fn size(&self) -> BatchSize {
+        self.current.as_deref().map(CurrentRead::size).unwrap_or_default()
     }
 
     pub(crate) fn window(&self) -> &Arc<AckWindow> {
@@ -777,8 +863,21 @@ impl Inbound {
     }
 }
 
-fn messages_at(batch: &Arc<Batch>, indexes: &[usize]) -> impl Iterator<Item = MessageRef> {
-    indexes.iter().map(|index| MessageRef::new(Arc::clone(batch), *index))
+fn view_of<'a>(topic: &'a str, publish: &'a Publish<'_>) -> MessageView<'a> {
+    MessageView {
+        kind: MessageKind::Publish,
+        qos: publish.qos,
+        retain: publish.retain,
+        packet_id: publish.packet_id,
+        expiry_s: publish.expiry_s,
+        topic,
+        properties: &publish.properties,
+        payload: publish.payload,
+    }
+}
+
+fn qos2_id(publish: &Publish<'_>) -> Option<PacketId> {
+    publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce)
 }
 
 fn ack_of(qos: QoS) -> AckKind {

@@ -5,6 +5,10 @@
 //! * `flow`: pauses and resumes publishers
 //! * `limiter`: the rate limits and the quota, for one connection
 //! * `ack_window`, `cluster_append`: acknowledge messages once they are stored
+//! * `rules`: decides the topic, the time and the properties of a message
+//! * `sparkplug`, `delayed`: what births and delayed messages store outside their batch
+//! * `refusal`: why a message is refused
+//! * `current_read`: what one socket read has to store and to acknowledge
 //! * `inbound`: handles the PUBLISH and PUBREL packets of one connection
 //! * `server`: publishes Wills, and messages of administrators and integrations
 
@@ -12,8 +16,13 @@ mod ack_window;
 mod admission;
 pub(crate) mod budget;
 mod cluster_append;
+mod current_read;
+mod delayed;
 pub(crate) mod flow;
 mod gate;
 pub(crate) mod inbound;
 pub(crate) mod limiter;
+mod refusal;
+mod rules;
 pub(crate) mod server;
+mod sparkplug;

@@ -1,11 +1,15 @@
 //! Publishes messages that come from no connection: Wills, and the messages of administrators and
 //! integrations.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sluice_mqtt::sparkplug::certificate_topic;
 use sluice_mqtt::{ClientId, QoS, check_topic_name, is_reserved};
-use sluice_routing::{RateLimits, RetainedTable, Subscriptions};
+use sluice_routing::{DelayedMessages, RateLimits, RetainedTable, Subscriptions};
+use sluice_rules::{Client, RuleStore};
+use sluice_storage::facts::Journal;
 use sluice_storage::{
     AppendCallback, AppendOutcome, Batch, BatchBuilder, Durability, Epoch, Incarnation,
     MessageKind, MessageRef, MessageView, PendingAppend, PublishLog, Publisher, TableStore,
@@ -15,13 +19,16 @@ use sluice_telemetry::{Direction, DropReason, clock, metrics};
 
 use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
+use super::delayed::DelayedRows;
 use super::flow::FlowControl;
 use super::gate::Gate;
+use super::rules::Destination;
+use super::sparkplug::admit_certificate;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
 
 /// The client ID under which administrators publish messages.
-const ADMINISTRATION_CLIENT_ID: &str = "sluice-administration";
+pub(crate) const ADMINISTRATION_CLIENT_ID: &str = "sluice-administration";
 
 /// A message from an administrator or an integration rather than from an MQTT client.
 #[derive(Clone, Debug)]
@@ -45,6 +52,8 @@ pub enum PublishError {
     InvalidTopic,
     #[error("the limit for retained messages is reached")]
     RetainedLimit,
+    #[error("the limit for delayed messages is reached")]
+    DelayedLimit,
     #[error("the throughput quota is reached")]
     QuotaExceeded,
     #[error("storage did not confirm the message; it may or may not be delivered")]
@@ -80,6 +89,9 @@ pub struct ServerPublisher {
     retained: Arc<RetainedTable>,
     subscriptions: Arc<Subscriptions>,
     limits: Arc<RateLimits>,
+    rules: Arc<RuleStore>,
+    delayed: Arc<DelayedMessages>,
+    journal: Journal,
 }
 
 impl ServerPublisher {
@@ -97,18 +109,43 @@ impl ServerPublisher {
             retained: Arc::clone(&dependencies.retained),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             limits: Arc::clone(&dependencies.limits),
+            rules: Arc::clone(&dependencies.rules),
+            delayed: Arc::clone(&dependencies.delayed),
+            journal: dependencies.journal.clone(),
         })
     }
 
     /// Publishes an administrator's message and waits until it is stored. Returns whether it has
     /// subscribers.
     pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
-        let topic = message.topic.clone();
         let client_id = ClientId::new(ADMINISTRATION_CLIENT_ID);
+        let (destination, _) = self.apply_rules(&client_id, &message)?;
         let publisher = Publisher { client_id, incarnation: Incarnation::NONE, epoch: Epoch::NONE };
         self.append(Arc::new(publisher), &message)?.await?;
-        let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
+        let (_, subscription_count) = self.subscriptions.matching(destination.topic(), 0);
         Ok(subscription_count > 0)
+    }
+
+    /// Returns the destination and the properties with which a message is published.
+    fn apply_rules<'a>(
+        &self,
+        publisher: &ClientId,
+        message: &'a ServerMessage,
+    ) -> Result<(Destination<'a>, Cow<'a, [u8]>), PublishError> {
+        let rules = self.rules.current();
+        let rewrite = |topic: &str| Ok(rules.rewrites().topic(topic, None)?.map(Arc::from));
+        let destination =
+            Destination::of(&message.topic, rewrite).map_err(|_| PublishError::InvalidTopic)?;
+        let topic = destination.topic();
+        if check_topic_name(topic).is_err()
+            || is_reserved(topic)
+            || self.config.has_too_many_levels(topic)
+        {
+            return Err(PublishError::InvalidTopic);
+        }
+        let sender = Client { id: publisher.as_str(), username: None, address: None };
+        let properties = destination.stamp(&rules, &message.properties, message.retain, &sender);
+        Ok((destination, properties))
     }
 
     /// Returns the reason why a message can never be published, if any: it is too large for the
@@ -118,7 +155,8 @@ impl ServerPublisher {
         publisher: &ClientId,
         message: &ServerMessage,
     ) -> Option<DropReason> {
-        let ServerMessage { topic, payload, qos, properties, .. } = message;
+        let (destination, properties) = self.apply_rules(publisher, message).ok()?;
+        let (topic, ServerMessage { payload, qos, .. }) = (destination.topic(), message);
         if topic.len() + properties.len() + payload.len() > self.log.max_message_bytes() {
             return Some(DropReason::PacketTooLarge);
         }
@@ -134,46 +172,22 @@ impl ServerPublisher {
         publisher: Arc<Publisher>,
         message: &ServerMessage,
     ) -> Result<impl Future<Output = Result<(), PublishError>> + Send + use<>, PublishError> {
-        let ServerMessage { topic, payload, qos, retain, expiry_s, properties } = message;
-        if check_topic_name(topic).is_err()
-            || is_reserved(topic)
-            || self.config.has_too_many_levels(topic)
-        {
-            return Err(PublishError::InvalidTopic);
-        }
-        let client_id = publisher.client_id.clone();
-        let mut batch = BatchBuilder::new(publisher, clock::wall_ms());
-        batch.push(&MessageView {
+        let (destination, properties) = self.apply_rules(&publisher.client_id, message)?;
+        let message = MessageView {
             kind: MessageKind::Publish,
-            qos: *qos,
-            retain: *retain,
+            qos: message.qos,
+            retain: message.retain,
             packet_id: None,
-            expiry_s: *expiry_s,
-            topic,
-            properties,
-            payload,
-        });
-        let batch = batch.finish();
-        let bytes = payload.len() + properties.len();
-        // A retained message without a payload is a deletion.
-        let needs_retained_space = *retain && !payload.is_empty();
-        if needs_retained_space && !self.retained.admit(&client_id, topic, bytes) {
-            return Err(PublishError::RetainedLimit);
-        }
-        // The message is charged to the quota and appended in the same way as a Will.
-        if !self.try_charge_quota(&batch) {
-            if needs_retained_space {
-                self.retained.abandon(topic);
-            }
-            return Err(PublishError::QuotaExceeded);
-        }
-        let mut appends = self.append_batch(&batch, *retain, |callback| {
-            if !needs_retained_space {
-                return callback;
-            }
-            let table = Arc::clone(&self.retained);
-            Arc::new(ReleaseOnFailure { table, topic: topic.clone(), callback })
-        });
+            expiry_s: message.expiry_s,
+            topic: destination.topic(),
+            properties: &properties,
+            payload: &message.payload,
+        };
+        let batch = batch_of(publisher, &message);
+        let mut appends = match destination.due_ms() {
+            Some(due_ms) => vec![self.store_delayed(&batch, due_ms)?],
+            None => self.append_now(&batch)?,
+        };
         let timeout = self.config.append_timeout;
         Ok(async move {
             match tokio::time::timeout(timeout, all_stored(&mut appends)).await {
@@ -181,6 +195,53 @@ impl ServerPublisher {
                 Ok(false) | Err(_) => Err(PublishError::NotConfirmed),
             }
         })
+    }
+
+    fn append_now(&self, batch: &Arc<Batch>) -> Result<Vec<PendingAppend>, PublishError> {
+        let (publisher, message) = (batch.publisher(), batch.view(0));
+        let (client_id, topic) = (&publisher.client_id, message.topic);
+        let bytes = message.payload.len() + message.properties.len();
+        if needs_retained_space(&message) && !self.retained.admit(client_id, topic, bytes) {
+            return Err(PublishError::RetainedLimit);
+        }
+        // The message is charged to the quota and appended in the same way as a Will.
+        if !self.try_charge_quota(batch) {
+            if needs_retained_space(&message) {
+                self.retained.abandon(topic);
+            }
+            return Err(PublishError::QuotaExceeded);
+        }
+        let certificate = certificate_topic(topic).map(|topic| {
+            let certificate = admit_certificate(&self.retained, client_id, &topic, &message);
+            batch_of(Arc::clone(publisher), &certificate)
+        });
+        Ok(certificate.iter().chain([batch]).flat_map(|one| self.append_reserved(one)).collect())
+    }
+
+    /// Appends a message for which the table of retained messages has reserved any needed space.
+    fn append_reserved(&self, batch: &Arc<Batch>) -> Vec<PendingAppend> {
+        let message = batch.view(0);
+        self.append_batch(batch, message.retain, |callback| {
+            if !needs_retained_space(&message) {
+                return callback;
+            }
+            let table = Arc::clone(&self.retained);
+            Arc::new(ReleaseOnFailure { table, topic: message.topic.to_owned(), callback })
+        })
+    }
+
+    fn store_delayed(&self, batch: &Batch, due_ms: u64) -> Result<PendingAppend, PublishError> {
+        let now_ms = batch.received_at_ms();
+        let admitted = self.delayed.admit(batch.publisher(), &batch.view(0), now_ms, due_ms);
+        let (row, reservation) = admitted.ok_or(PublishError::DelayedLimit)?;
+        if !self.try_charge_quota(batch) {
+            return Err(PublishError::QuotaExceeded);
+        }
+        let mut rows = DelayedRows::default();
+        rows.push(row, Some(reservation));
+        let (callback, pending) = pending_append();
+        rows.store(&*self.tables, callback, 0);
+        Ok(pending)
     }
 
     /// Waits while routing lags behind the log. In a cluster, this does not wait for the turns of
@@ -218,6 +279,7 @@ impl ServerPublisher {
             metrics::LIMITED_BY_QUOTA.inc();
             let reason = DropReason::RateLimits;
             let client = publisher.as_str();
+            self.journal.note_refusal(client, view.topic, reason);
             sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
         }
         charged
@@ -255,6 +317,17 @@ impl ServerPublisher {
         appends.push(pending);
         appends
     }
+}
+
+fn batch_of(publisher: Arc<Publisher>, message: &MessageView<'_>) -> Arc<Batch> {
+    let mut batch = BatchBuilder::new(publisher, clock::wall_ms());
+    batch.push(message);
+    batch.finish()
+}
+
+/// A retained message without a payload is a deletion.
+fn needs_retained_space(message: &MessageView<'_>) -> bool {
+    message.retain && !message.payload.is_empty()
 }
 
 /// Waits for all appends, even after one has failed, and returns whether all were stored.

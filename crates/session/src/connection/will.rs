@@ -1,0 +1,104 @@
+//! Checks the Will of a CONNECT, and applies the message rules to it.
+
+use std::sync::Arc;
+
+use sluice_mqtt::codec::{Connect, Will};
+use sluice_mqtt::{ClientId, ReasonCode, is_bridge_state, is_reserved};
+use sluice_rules::{Client, RuleStore, sender};
+use sluice_security::{Grant, Security};
+use sluice_telemetry::{Throttle, clock, metrics};
+
+use super::authentication::Refusal;
+use crate::client::incoming::PeerInfo;
+use crate::config::Config;
+use crate::dependencies::Dependencies;
+
+static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
+
+pub(super) struct WillChecks {
+    config: Config,
+    security: Arc<Security>,
+    rules: Arc<RuleStore>,
+}
+
+impl WillChecks {
+    pub(super) fn new(dependencies: &Dependencies) -> Self {
+        Self {
+            config: dependencies.config.clone(),
+            security: Arc::clone(&dependencies.security),
+            rules: Arc::clone(&dependencies.rules),
+        }
+    }
+
+    /// Refuses an invalid topic before authentication, unless a rewrite rule may replace it.
+    pub(super) fn check_early(&self, connect: &Connect) -> Result<(), Refusal> {
+        let Some(Will { topic, .. }) = &connect.will else { return Ok(()) };
+        if self.rules.current().rewrites().rule_for_topic(topic).is_some() {
+            return Ok(());
+        }
+        self.check_topic(&connect.client_id, topic)
+    }
+
+    /// Returns the Will as it is to be published, or `None` if the client connects without one.
+    pub(super) fn admit(
+        &self,
+        will: Option<Will>,
+        client_id: &ClientId,
+        peer: &PeerInfo,
+        grant: Option<&Grant>,
+    ) -> Result<Option<Will>, Refusal> {
+        let Some(mut will) = will else { return Ok(None) };
+        let id = client_id.as_str();
+        let username = grant.and_then(Grant::verified_username);
+        let client = Client { id, username, address: peer.address };
+        let rules = self.rules.current();
+        let rewritten = rules.rewrites().topic(&will.topic, Some(&client)).map_err(|error| {
+            let reason = format!("it cannot be rewritten: {error}");
+            refuse_will(ReasonCode::TopicNameInvalid, id, &will.topic, &reason)
+        })?;
+        let original = rewritten.map(|topic| std::mem::replace(&mut will.topic, topic));
+        self.check_topic(id, &will.topic)?;
+        let mut topics = original.iter().chain([&will.topic]);
+        if let Some(denied) = grant.and_then(|grant| topics.find(|to| !grant.may_publish(to))) {
+            metrics::AUTHORIZATION_PUBLISH.inc();
+            // A Mosquitto bridge has a Will on its state topic by default, which few rules allow.
+            if self.security.config().ignore_denied_will || is_bridge_state(denied) {
+                return Ok(None);
+            }
+            let reason = "the client's topic rules deny it";
+            return Err(refuse_will(ReasonCode::NotAuthorized, id, denied, reason));
+        }
+        // A sender rule can be added before the Will is published, so the client's own sender
+        // properties are removed even if there is no rule yet.
+        let own = sender::strip(&will.properties);
+        let properties = rules.sender().stamp(&will.topic, &own, &client, clock::wall_ms).to_vec();
+        Ok(Some(Will { properties, ..will }))
+    }
+
+    fn check_topic(&self, client_id: &str, topic: &str) -> Result<(), Refusal> {
+        let reason = if is_reserved(topic) {
+            "topics that start with $ are reserved"
+        } else if self.config.has_too_many_levels(topic) {
+            "it has more levels than MQTT_TOPIC_MAX_SEGMENTS_COUNT"
+        } else {
+            return Ok(());
+        };
+        Err(refuse_will(ReasonCode::TopicNameInvalid, client_id, topic, reason))
+    }
+}
+
+/// Logs a warning, because this refusal is hard to diagnose. An MQTT 3.x CONNACK cannot carry the
+/// reason, and a Mosquitto bridge sets a Will by default, so its operator may not know of the Will.
+fn refuse_will(code: ReasonCode, client_id: &str, topic: &str, reason: &str) -> Refusal {
+    if let Some(suppressed) = REFUSED_WILL_LOG.ready() {
+        tracing::warn!(
+            client_id,
+            topic,
+            reason,
+            suppressed,
+            "rejecting client: the Will topic is not allowed; change the topic or the \
+             client's topic rules (for a Mosquitto bridge, see notification_topic)"
+        );
+    }
+    Refusal::because(code, &format!("the Will topic {topic:?} is not allowed: {reason}"))
+}

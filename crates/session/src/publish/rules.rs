@@ -1,0 +1,133 @@
+//! Applies the prefix `$delayed/`, rewrite rules and sender rules to a message, in this order.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use ahash::AHashMap;
+use sluice_mqtt::codec::Publish;
+use sluice_routing::split_delayed;
+use sluice_rules::{Client, FillError, RuleStore, Rules, sender};
+use sluice_telemetry::{Throttle, clock};
+
+/// A connection remembers rewritten topics up to this size, and then starts again.
+const CACHE_BYTES: usize = 16 << 10;
+/// The memory of a remembered topic in addition to its texts.
+const ENTRY_BYTES: usize = 64;
+
+static FAILED_REWRITE_LOG: Throttle = Throttle::per_minute();
+
+/// Where and when a message is published.
+pub(super) struct Destination<'a> {
+    /// The publisher's topic, without `$delayed/…/`.
+    requested: &'a str,
+    /// The result of a rewrite rule, and the length of its `$delayed/…/`.
+    rewritten: Option<(Arc<str>, usize)>,
+    due_ms: Option<u64>,
+}
+
+impl<'a> Destination<'a> {
+    pub(super) fn of(
+        topic: &'a str,
+        rewrite: impl FnOnce(&str) -> Result<Option<Arc<str>>, FillError>,
+    ) -> Result<Self, FillError> {
+        let (own_due_ms, requested) = split(topic);
+        let Some(new) = rewrite(requested)? else {
+            return Ok(Self { requested, rewritten: None, due_ms: own_due_ms });
+        };
+        let (due_ms, rest) = split(&new);
+        let prefix_len = new.len() - rest.len();
+        Ok(Self { requested, rewritten: Some((new, prefix_len)), due_ms: due_ms.max(own_due_ms) })
+    }
+
+    pub(super) fn topic(&self) -> &str {
+        self.rewritten.as_ref().map_or(self.requested, |(topic, prefix_len)| &topic[*prefix_len..])
+    }
+
+    /// The topic that a rule has replaced, if any.
+    pub(super) fn replaced(&self) -> Option<&'a str> {
+        self.rewritten.as_ref().map(|_| self.requested)
+    }
+
+    /// `None` unless the message is delayed.
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        self.due_ms
+    }
+
+    /// Returns the properties with which the message is published.
+    pub(super) fn stamp<'p>(
+        &self,
+        rules: &Rules,
+        properties: &'p [u8],
+        retain: bool,
+        client: &Client<'_>,
+    ) -> Cow<'p, [u8]> {
+        if (retain || self.due_ms.is_some()) && rules.sender().is_empty() {
+            // A sender rule can be added before the message is delivered.
+            return sender::strip(properties);
+        }
+        rules.sender().stamp(self.topic(), properties, client, clock::wall_ms)
+    }
+}
+
+fn split(topic: &str) -> (Option<u64>, &str) {
+    split_delayed(topic, clock::wall_ms).map_or((None, topic), |(due, rest)| (Some(due), rest))
+}
+
+/// One connection's snapshot of the rules.
+pub(super) struct ConnectionRules {
+    rules: Arc<Rules>,
+    /// Clients repeat their topics, and a regular expression is slow compared to the rest of a
+    /// PUBLISH.
+    results: AHashMap<Box<str>, Option<Arc<str>>>,
+    result_bytes: usize,
+}
+
+impl ConnectionRules {
+    /// Replaces the snapshot in `slot` if it is missing or outdated.
+    pub(super) fn current<'a>(slot: &'a mut Option<Box<Self>>, store: &RuleStore) -> &'a mut Self {
+        slot.take_if(|own| own.rules.publish_version() != store.publish_version());
+        slot.get_or_insert_with(|| {
+            Box::new(Self { rules: store.current(), results: AHashMap::new(), result_bytes: 0 })
+        })
+    }
+
+    /// Returns the destination and the properties of a message, or `None` if its rewrite fails.
+    pub(super) fn apply<'a>(
+        &mut self,
+        topic: &'a str,
+        publish: &'a Publish<'_>,
+        client: &Client<'_>,
+    ) -> Option<(Destination<'a>, Cow<'a, [u8]>)> {
+        let destination = Destination::of(topic, |topic| self.rewrite(topic, client));
+        let destination = destination.inspect_err(|error| warn(client.id, topic, *error)).ok()?;
+        let properties =
+            destination.stamp(&self.rules, &publish.properties, publish.retain, client);
+        Some((destination, properties))
+    }
+
+    fn rewrite(&mut self, topic: &str, client: &Client<'_>) -> Result<Option<Arc<str>>, FillError> {
+        if let Some(known) = self.results.get(topic) {
+            return Ok(known.clone());
+        }
+        let rewrites = self.rules.rewrites();
+        if rewrites.rule_for_topic(topic).is_none() {
+            return Ok(None);
+        }
+        let new: Option<Arc<str>> = rewrites.topic(topic, Some(client))?.map(Arc::from);
+        self.result_bytes += ENTRY_BYTES + topic.len() + new.as_deref().map_or(0, str::len);
+        if self.result_bytes <= CACHE_BYTES {
+            self.results.insert(topic.into(), new.clone());
+        } else {
+            self.results.clear();
+            self.result_bytes = 0;
+        }
+        Ok(new)
+    }
+}
+
+fn warn(client_id: &str, topic: &str, reason: FillError) {
+    if let Some(suppressed) = FAILED_REWRITE_LOG.ready() {
+        let text = "refusing a message whose topic cannot be rewritten";
+        tracing::warn!(client_id, topic, %reason, suppressed, "{text}");
+    }
+}

@@ -1,0 +1,158 @@
+//! Rewrite rules, sender properties and Sparkplug B.
+
+mod management;
+mod scenarios;
+
+use std::process::Command;
+
+use serde_json::json;
+
+use self::scenarios::{assert_sender, certificate, expect, forged, rewrite, set, subscriber};
+use crate::operator::{self, Operator};
+use crate::programs::{packages_folder, script, skipped, succeeds, text};
+use crate::support::wire::{QOS_1, RETAIN};
+use crate::support::{Broker, Client, Connect, Start, Will};
+
+fn prepared() -> Broker {
+    let start = scenarios::WARNINGS.into_iter().fold(Start::new(), Start::allow_log);
+    let settings = scenarios::SETTINGS.into_iter();
+    let broker = settings.fold(start, |start, (name, value)| start.env(name, value)).start();
+    scenarios::prepare(&broker, &broker);
+    broker
+}
+
+#[test]
+fn a_device_sees_only_its_old_topics() {
+    let broker = prepared();
+    scenarios::rewrites_in_both_directions(&broker, &broker);
+}
+
+#[test]
+fn a_rewrite_does_not_get_around_topic_rules() {
+    let broker = prepared();
+    scenarios::keeps_topic_rules(&broker, &broker);
+}
+
+#[test]
+fn sender_properties_cannot_be_forged() {
+    let broker = prepared();
+    scenarios::names_the_sender(&broker, &broker);
+}
+
+#[test]
+fn only_births_become_certificates() {
+    let broker = prepared();
+    scenarios::retains_births(&broker, &broker);
+}
+
+#[test]
+fn rules_subscriptions_and_births_survive_a_crash_and_a_restore() {
+    let mut broker = prepared();
+    scenarios::store_state(&broker);
+    broker.kill_and_restart();
+    scenarios::back_up(&broker);
+    scenarios::check_state(&broker);
+    scenarios::restore(&mut broker);
+    scenarios::check_state(&broker);
+}
+
+#[test]
+fn a_subscription_follows_changed_rules_when_it_is_repeated() {
+    let broker = operator::setup().start();
+    let (mut device, mut backend) = (subscriber(&broker, "a"), subscriber(&broker, "none"));
+    for (old, new) in [("a", "b"), ("b", "c"), ("c", "a"), ("a", "d")] {
+        set(&broker, &broker, "rewrite", &json!([rewrite("a", ".", new)]));
+        device.subscribe("a", 1);
+        let list = Operator::login(&broker).get("/api/subscription/all?pageSize=10").ok();
+        assert_eq!(list["totalElements"], 2, "after {old}: {list}");
+        for topic in [new, "a"] {
+            backend.publish(topic, "", 1);
+            expect(&mut device, "a");
+        }
+    }
+    set(&broker, &broker, "rewrite", &json!([]));
+    backend.publish("d", "", 1);
+    expect(&mut device, "a");
+    assert_eq!([device.unsubscribe(&[b"a"]), device.unsubscribe(&[b"d"])], [[0], [0x11]]);
+}
+
+#[test]
+fn kept_messages_from_before_the_rule_have_no_forged_sender() {
+    let broker = operator::setup().start();
+    let mut backend = subscriber(&broker, "t");
+    let will = Will::new("t", "").with(forged());
+    let mut device = Client::connect(&broker, &Connect::v5("d").will(will));
+    device.publish_with("t", "", QOS_1, &forged());
+    assert_eq!(backend.recv_and_ack().properties.user().len(), 5, "there is no rule yet");
+    device.publish_with("kept", "x", QOS_1 | RETAIN, &forged());
+    device.publish_with("$delayed/0/t", "", QOS_1, &forged());
+    set(&broker, &broker, "sender", &json!([{ "topic_filter": "#" }]));
+    device.reset();
+    backend.subscribe("kept", 1);
+    for _ in 0..3 {
+        assert_eq!(backend.recv_and_ack().properties.user(), [("own".into(), "1".into())]);
+    }
+}
+
+#[test]
+fn an_integration_is_the_sender_of_its_messages() {
+    let (broker, remote, start) = (prepared(), Broker::start(), scenarios::now_ms());
+    let mut backend = subscriber(&broker, "who/#");
+    let create = |kind: &str, filters: &[&str], client| {
+        let configuration = json!({ "topicFilters": filters, "clientConfiguration": client });
+        let body = json!({ "name": kind, "type": kind, "configuration": configuration });
+        let saved = Operator::login(&broker).post("/api/integration", &body).ok();
+        format!("$integration/{}", saved["id"].as_str().unwrap())
+    };
+    let mut far = Client::connect(&remote, &Connect::v5("far"));
+    far.publish_with("strip/who/far", "x", QOS_1 | RETAIN, &forged());
+    let bridge = json!({
+        "host": remote.address().ip(), "port": remote.address().port(), "mqttVersion": 5,
+        "topics": [{ "pattern": "strip/#", "direction": "in" }],
+    });
+    let id = create("MQTT", &[], bridge);
+    assert_sender(&expect(&mut backend, "who/far"), &id, None, start);
+
+    let again =
+        json!({ "topicName": "who/again", "userProperties": { "$clientid": "${payload}" } });
+    let id = create("REPUBLISH", &["source"], again);
+    backend.publish_with("source", "boss", QOS_1, &forged());
+    assert_sender(&expect(&mut backend, "who/again"), &id, None, start);
+    drop(broker);
+}
+
+#[test]
+fn a_birth_above_the_retained_limit_is_delivered_and_removes_its_old_certificate() {
+    let broker = Start::new().env("MQTT_RETAIN_MSG_MAX_BYTES", 1000).start();
+    let (grown, other) = ("spBv1.0/g/NBIRTH/a", "spBv1.0/g/NBIRTH/b");
+    let mut edge = subscriber(&broker, "spBv1.0/#");
+    for (topic, bytes) in [(grown, 1), (grown, 2000), (other, 1)] {
+        assert_eq!(edge.publish(topic, "x".repeat(bytes), 1), 0);
+        assert_eq!(expect(&mut edge, topic).payload.len(), bytes);
+    }
+    edge.subscribe(certificate(grown), 1);
+    edge.subscribe(certificate(other), 1);
+    expect(&mut edge, &certificate(other));
+    assert_eq!([broker.dropped("Quota exceeded"), broker.dropped("No subscribers")], [1, 0]);
+}
+
+/// Eclipse Tahu publishes its births at QoS 0, as the specification requires.
+#[test]
+fn the_births_of_a_sparkplug_client_survive_a_crash() {
+    if !succeeds(&"node".into(), &["-e", "require.resolve('sparkplug-client')"]) {
+        return skipped("the npm package sparkplug-client");
+    }
+    let run = |broker: &Broker, role: &str| {
+        let output = Command::new("node")
+            .arg(script("sparkplug_client.js"))
+            .args([&broker.address().to_string(), role])
+            .env("NODE_PATH", packages_folder().join("node_modules"))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{role}: {}", text(&output));
+    };
+    let mut broker = Broker::start();
+    run(&broker, "edge");
+    broker.kill_and_restart();
+    run(&broker, "host");
+}

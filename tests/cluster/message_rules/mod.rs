@@ -1,0 +1,36 @@
+//! Rewrite rules, sender properties and Sparkplug B across nodes.
+
+#[path = "../../broker/message_rules/scenarios.rs"]
+mod scenarios;
+
+use crate::nodes::nodes_with;
+
+#[test]
+fn rules_apply_on_all_nodes() {
+    let Some(nodes) = nodes_with(2, &scenarios::SETTINGS, &scenarios::WARNINGS) else { return };
+    let (a, b) = (&nodes[0], &nodes[1]);
+    scenarios::prepare(a, b);
+    scenarios::rewrites_in_both_directions(a, b);
+    scenarios::keeps_topic_rules(a, b);
+    scenarios::names_the_sender(a, b);
+    scenarios::retains_births(a, b);
+    scenarios::store_state(a);
+    scenarios::check_state(b);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn rules_subscriptions_and_births_survive_a_crash_and_a_restore() {
+        let Some(mut nodes) = nodes_with(1, &scenarios::SETTINGS, &["WARN"]) else { return };
+        let node = &mut nodes[0];
+        scenarios::prepare(node, node);
+        scenarios::store_state(node);
+        node.kill_and_restart();
+        scenarios::back_up(node);
+        scenarios::check_state(node);
+        scenarios::restore(node);
+        scenarios::check_state(node);
+    }
+}
