@@ -9,6 +9,7 @@ use sluice_cluster_services::{LogId, LogWriter, Logs, NewRecord, WriteError, Wri
 use sluice_storage::{
     AppendCallback, AppendOutcome, LogOffset, RunId, StorageError, pending_append,
 };
+use sluice_telemetry::clock::wall_ms;
 use tokio::time::Instant;
 
 use crate::record::{Body, ControlRecord, encode};
@@ -122,7 +123,7 @@ impl Appender {
     fn append(self: &Arc<Self>, stream: &mut Stream, body: Body) -> Option<usize> {
         let writer = stream.writer.as_mut()?;
         let sequence = stream.appended + 1;
-        let value = encode(&ControlRecord { run: self.run, sequence, body });
+        let value = encode(&(ControlRecord { run: self.run, sequence, body }, wall_ms()));
         let bytes = Some(value.len()).filter(|bytes| *bytes <= self.logs.max_record_bytes())?;
         if writer.has_failed() {
             *writer = self.logs.writer(LogId::CONTROL);

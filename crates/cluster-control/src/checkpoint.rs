@@ -3,13 +3,12 @@
 //! A state goes to the checkpoint log in chunks. It counts once a control record names them.
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_services::{
-    Layout, LogId, Logs, NewRecord, Read, ReadFrom, RecordNumber, write,
+    Layout, LogId, LogReader, Logs, NewRecord, Read, ReadFrom, RecordNumber, write,
 };
 use sluice_storage::{LogOffset, StorageError};
 use sluice_telemetry::fail_point;
@@ -57,8 +56,8 @@ fn recorded(run: &Run, log: LogId) -> Vec<RecordedCheckpoint> {
     all
 }
 
-pub(crate) fn newest_position(run: &Run, log: LogId) -> LogOffset {
-    recorded(run, log)[0].stored.position
+pub(crate) fn newest(run: &Run, log: LogId) -> StoredCheckpoint {
+    recorded(run, log).swap_remove(0).stored
 }
 
 pub(crate) async fn save(run: &Run, log: LogId, new: Checkpoint) -> Result<(), StorageError> {
@@ -110,13 +109,8 @@ pub(crate) async fn load(run: &Arc<Run>, log: LogId) -> Result<Checkpoint, Stora
     for candidate in recorded(run, log) {
         loaded.position = candidate.stored.position;
         loaded.control_position = candidate.stored.control_position.max(floor);
-        let state = match &candidate.stored.state {
-            StoredState::Inline(state) => Some(state.clone()),
-            StoredState::Chunks { first, last, checksum } => {
-                read_chunks(&*run.services.logs, chunk_log, *first..=*last, *checksum).await?
-            }
-        };
-        if let Some(state) = state {
+        let open = |from| run.services.logs.reader(chunk_log, ReadFrom::Number(from));
+        if let Some(state) = read_state(run, chunk_log, &candidate.stored, &open).await? {
             return Ok(Checkpoint { state, ..loaded });
         }
         // A node that is far behind may look for a checkpoint that was rightly deleted.
@@ -130,20 +124,34 @@ pub(crate) async fn load(run: &Arc<Run>, log: LogId) -> Result<Checkpoint, Stora
     Ok(loaded)
 }
 
-/// Returns `None` if the log does not have the whole state.
-async fn read_chunks(
-    logs: &dyn Logs,
+/// See [`Control::load_old_state`](crate::Control::load_old_state).
+pub(crate) async fn load_old(
+    run: &Run,
     log: LogId,
-    numbers: RangeInclusive<RecordNumber>,
-    checksum: u64,
+    stored: &StoredCheckpoint,
 ) -> Result<Option<Bytes>, StorageError> {
-    let bounds = logs.bounds(log).await?;
-    if *numbers.start() < bounds.first || *numbers.end() >= bounds.end {
+    let chunk_log = checkpoint_log(run.layout, log);
+    read_state(run, chunk_log, stored, &|from| run.services.logs.scanner(chunk_log, from)).await
+}
+
+/// Returns `None` if the log does not have the whole state.
+async fn read_state(
+    run: &Run,
+    chunk_log: LogId,
+    stored: &StoredCheckpoint,
+    open: &(dyn Fn(RecordNumber) -> Box<dyn LogReader> + Sync),
+) -> Result<Option<Bytes>, StorageError> {
+    let (first, last, checksum) = match stored.state {
+        StoredState::Inline(ref state) => return Ok(Some(state.clone())),
+        StoredState::Chunks { first, last, checksum } => (first, last, checksum),
+    };
+    let bounds = run.services.logs.bounds(chunk_log).await?;
+    if first < bounds.first || last >= bounds.end {
         return Ok(None);
     }
-    let mut reader = logs.reader(log, ReadFrom::Number(*numbers.start()));
+    let mut reader = open(first);
     let mut state = Vec::new();
-    while reader.next_number() <= *numbers.end() {
+    while reader.next_number() <= last {
         let Read::Records(records) = reader.next().await? else { return Ok(None) };
         for record in records {
             let (header, chunk) = decode(&record.value, "a chunk of a checkpoint")?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_cluster_services::{Layout, LogId, LogReader, ReadFrom, Services};
+use sluice_cluster_services::{Layout, LogId, LogReader, ReadFrom, SavedRow, Services};
 use sluice_storage::{
     BoxFuture, LogIncarnation, LogOffset, Peers, RunId, StorageError, Table, TableStore,
 };
@@ -17,12 +17,14 @@ use crate::checkpoint::{self, Checkpoint};
 use crate::downlink::{self, Downlink};
 use crate::losses::{self, GuardedReader};
 use crate::reader::ControlReader;
-use crate::record::{Body, Progress};
+use crate::record::{Body, Progress, StoredCheckpoint};
 use crate::run::Run;
 use crate::settings::Settings;
 use crate::startup::{self, in_time};
 use crate::state::Address;
+use crate::tables::changes::Change;
 use crate::tables::{Feed, RetainedTopic};
+use crate::trimming::Keeper;
 use crate::workers::{self, Assignment, Work};
 use crate::{first_state, liveness, reach, table_writer, trimming, witness};
 
@@ -45,6 +47,7 @@ pub struct Control {
 #[derive(Default)]
 struct Parts {
     feed: Option<Arc<dyn Feed>>,
+    keeper: Option<Keeper>,
     joined: Option<Joined>,
     supervisors: Vec<JoinHandle<()>>,
 }
@@ -72,6 +75,11 @@ impl Control {
     /// Call this before [`Self::join`].
     pub fn set_feed(&self, feed: Arc<dyn Feed>) {
         self.parts.lock().feed = Some(feed);
+    }
+
+    /// Call this before [`Self::start`].
+    pub fn set_keeper(&self, keeper: Keeper) {
+        self.parts.lock().keeper = Some(keeper);
     }
 
     /// Replays the control log, joins the cluster and starts the heartbeats. The tables then stand
@@ -102,7 +110,8 @@ impl Control {
         self.run.spawn_urgent("reach", reach::check_reach(run(), self.address().log()));
         self.spawn("seen records", losses::note_seen(run()));
         self.spawn("table writer", table_writer::write_tables(run()));
-        self.spawn("trimming", trimming::trim_logs(run()));
+        let keeper = self.parts.lock().keeper.take();
+        self.spawn("trimming", trimming::trim_logs(run(), keeper));
     }
 
     /// Takes a share of the partitions, and runs `work` for each. A worker that returns before it
@@ -192,6 +201,10 @@ impl Control {
 
     pub fn incarnation(&self) -> LogIncarnation {
         self.incarnation
+    }
+
+    pub fn node(&self) -> &str {
+        &self.run.settings.node
     }
 
     pub fn run(&self) -> RunId {
@@ -302,7 +315,42 @@ impl Control {
     }
 
     pub fn checkpoint_position(&self, log: LogId) -> LogOffset {
-        checkpoint::newest_position(&self.run, log)
+        self.newest_checkpoint(log).position
+    }
+
+    // === the past ===
+
+    /// See [`Settings::retention`].
+    pub fn retention(&self) -> Duration {
+        self.run.settings.retention
+    }
+
+    /// The last loss of each log.
+    pub fn losses(&self) -> Vec<(LogId, LogOffset)> {
+        self.run.state.lock().losses().map(|loss| (loss.log, loss.position)).collect()
+    }
+
+    pub fn newest_checkpoint(&self, log: LogId) -> StoredCheckpoint {
+        checkpoint::newest(&self.run, log)
+    }
+
+    /// The state in an earlier checkpoint of a log. `None` if it was deleted.
+    pub async fn load_old_state(
+        &self,
+        log: LogId,
+        stored: &StoredCheckpoint,
+    ) -> Result<Option<Bytes>, StorageError> {
+        checkpoint::load_old(&self.run, log, stored).await
+    }
+
+    /// The first current rows after a key.
+    pub fn rows_after(&self, table: Table, key: Option<Bytes>, limit: usize) -> Vec<SavedRow> {
+        self.run.rows.lock().after(table, key).take(limit).collect()
+    }
+
+    /// Those that may not be in [`LogId::ROW_CHANGES`] yet.
+    pub fn unsaved_changes(&self) -> Vec<Change> {
+        self.run.rows.lock().changes_up_to(LogOffset::MAX)
     }
 
     // === the downlink ===

@@ -11,7 +11,7 @@
 //! | `watched` | [`Watched`], a value that tasks can wait for |
 //! | `record` | the records of the control log |
 //! | `state` | the state of the cluster as a function of these records, and the placement of workers |
-//! | `tables` | the current rows, and those that are not in the table topics yet |
+//! | `tables` | the current rows, those that are not in the table topics yet, and their past |
 //! | `settings` | [`Settings`] |
 //! | `appender` | writes this run's records, and waits until they are read back |
 //! | `run` | what the tasks of a run share |
@@ -68,9 +68,11 @@ pub use checkpoint::Checkpoint;
 pub use control::Control;
 pub use downlink::{Channel, Downlink, DownlinkSender};
 pub use first_state::FirstState;
-pub use record::{Progress, describe_record, messages_record};
+pub use record::{Progress, StoredCheckpoint, describe_record, messages_record};
 pub use settings::Settings;
 pub use state::Address;
+pub use tables::changes::{Change, Values};
 pub use tables::{Feed, Resolve, RetainedRows, RetainedTopic, Rows, accept_all};
+pub use trimming::Keeper;
 pub use watched::Watched;
 pub use workers::Assignment;

@@ -34,9 +34,12 @@ pub(crate) async fn next_records(log: &mut dyn LogReader) -> Result<Vec<Record>,
     }
 }
 
-pub(crate) fn decode_record(record: &Record) -> Result<ControlRecord, StorageError> {
+/// Also returns the writer's time.
+pub(crate) fn decode_record(record: &Record) -> Result<(ControlRecord, Option<u64>), StorageError> {
     let offset = RecordNumber::at(record.position).get() - 1;
-    Ok(decode(&record.value, format_args!("the record at offset {offset} of the control log"))?.0)
+    let (record, rest) =
+        decode(&record.value, format_args!("the record at offset {offset} of the control log"))?;
+    Ok((record, postcard::from_bytes(&rest).ok()))
 }
 
 impl ControlReader {
@@ -81,11 +84,11 @@ impl ControlReader {
     pub(crate) fn apply_all(&mut self, records: &[Record]) -> Result<(), StorageError> {
         let mut own_sequence = None;
         for stored in records {
-            let record = decode_record(stored)?;
+            let (record, time_ms) = decode_record(stored)?;
             if record.run == self.run.settings.run {
                 own_sequence = own_sequence.max(Some(record.sequence));
             }
-            self.apply(stored.position, record)?;
+            self.apply(stored.position, time_ms, record)?;
         }
         self.run.advanced.notify_waiters();
         if let Some(sequence) = own_sequence {
@@ -97,6 +100,7 @@ impl ControlReader {
     fn apply(
         &mut self,
         position: LogOffset,
+        time_ms: Option<u64>,
         mut record: ControlRecord,
     ) -> Result<(), StorageError> {
         let run = Arc::clone(&self.run);
@@ -113,7 +117,7 @@ impl ControlReader {
             Body::Rows(rows) if !counts => rows.clear(),
             Body::Join { layout, .. } if !counts => run.check_layout(*layout)?,
             _ if !counts => {}
-            Body::Rows(rows) => *rows = self.apply_rows(position, std::mem::take(rows))?,
+            Body::Rows(rows) => *rows = self.apply_rows(position, time_ms, std::mem::take(rows))?,
             Body::Heartbeat { progress, unreachable, .. } => {
                 liveness::note_progress(&run, record.run, progress);
                 run.set_unreachable(record.run, *unreachable);
@@ -125,6 +129,7 @@ impl ControlReader {
             // Kafka may have lost a save that was announced before this run loaded the tables.
             Body::Saved(up_to) if self.has_joined => {
                 run.unsaved.lock().forget_up_to(up_to.control);
+                run.rows.lock().forget_changes_up_to(up_to.control);
                 run.retained.forget_up_to(up_to.retained);
             }
             Body::Found { .. }
@@ -151,8 +156,17 @@ impl ControlReader {
     }
 
     /// Returns the resolved rows.
-    fn apply_rows(&self, position: LogOffset, rows: Vec<Row>) -> Result<Vec<Row>, StorageError> {
-        let changes = self.run.rows.lock().apply(position, rows, self.run.settings.resolve);
+    fn apply_rows(
+        &self,
+        position: LogOffset,
+        time_ms: Option<u64>,
+        rows: Vec<Row>,
+    ) -> Result<Vec<Row>, StorageError> {
+        let (changes, due) =
+            self.run.rows.lock().apply(position, time_ms, rows, self.run.settings.resolve);
+        if let Some(feed) = &self.feed {
+            due.iter().try_for_each(|batch| feed.messages(position, batch.body()))?;
+        }
         for row in &changes {
             if let Some(feed) = self.feed.as_ref().filter(|_| FED_TABLES.contains(&row.table)) {
                 feed.change(position, row)?;

@@ -10,6 +10,7 @@ use sluice_storage::{LogIncarnation, LogOffset, Row, RunId, StorageError};
 
 const VERSION: u8 = 2;
 
+/// The writer's time in milliseconds may follow it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ControlRecord {
     pub(crate) run: RunId,
@@ -80,14 +81,31 @@ pub struct Progress {
     pub largest_queue_bytes: u64,
 }
 
+/// Where a checkpoint is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredCheckpoint {
+pub struct StoredCheckpoint {
     pub(crate) position: LogOffset,
     pub(crate) control_position: LogOffset,
     pub(crate) state: StoredState,
 }
 
 impl StoredCheckpoint {
+    pub fn position(&self) -> LogOffset {
+        self.position
+    }
+
+    pub fn control_position(&self) -> LogOffset {
+        self.control_position
+    }
+
+    /// The first record that it needs of the checkpoint log.
+    pub fn first_chunk(&self) -> Option<RecordNumber> {
+        match self.state {
+            StoredState::Chunks { first, .. } => Some(first),
+            StoredState::Inline(_) => None,
+        }
+    }
+
     pub(crate) fn is_behind(&self, other: &Self) -> bool {
         (self.position, self.control_position) < (other.position, other.control_position)
     }

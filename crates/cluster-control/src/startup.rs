@@ -69,7 +69,7 @@ async fn found(logs: &dyn Logs, settings: &Settings) -> Result<ClusterState, Sto
     loop {
         let records = next_records(&mut *reader).await?;
         let Some(first) = records.first() else { continue };
-        let Body::Found { incarnation, layout } = decode_record(first)?.body else {
+        let Body::Found { incarnation, layout } = decode_record(first)?.0.body else {
             let text = "the control log has records, but the state topic has lost its contents";
             return Err(StorageError::Damaged(text.into()));
         };
@@ -91,12 +91,12 @@ async fn recover_rows(
     while reader.next_number() < bounds.end.min(RecordNumber::at(state.position()).next()) {
         let records = in_time(settings.start_timeout, next_records(&mut *reader)).await?;
         for stored in records.iter().filter(|stored| stored.position <= state.position()) {
-            let (position, record) = (stored.position, decode_record(stored)?);
+            let (position, (record, time_ms)) = (stored.position, decode_record(stored)?);
             let left_at = state.members().by_run(record.run).and_then(|(_, run)| run.left_at);
             if let Body::Rows(new) = record.body
                 && left_at.is_none_or(|left_at| position < left_at)
             {
-                let changes = rows.apply(position, new, settings.resolve);
+                let (changes, _) = rows.apply(position, time_ms, new, settings.resolve);
                 recovered.extend(changes.into_iter().map(|row| SavedRow { position, row }));
             }
         }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::record::Body;
 use crate::run::Run;
-use crate::tables::SavedState;
+use crate::tables::{SavedState, changes};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -51,6 +51,9 @@ async fn write_while_responsible(run: &Run) -> Result<(), StorageError> {
             saved.as_ref().is_none_or(|saved| saved.up_to().control < state.up_to().control);
         let is_saving = !rows.is_empty() || Instant::now() >= due;
         if is_saving {
+            let changes = run.rows.lock().changes_up_to(state.up_to().control);
+            changes::append(&*run.services.logs, changes).await?;
+            run.rows.lock().forget_changes_up_to(state.up_to().control);
             writer.save(rows, state.encode()).await?;
             run.unsaved.lock().forget_up_to(state.up_to().control);
             run.appender.announce(Body::Saved(state.up_to()));

@@ -8,7 +8,8 @@ use sluice_telemetry::DropReason;
 use crate::codec;
 use crate::drops::Drops;
 use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads, placeholder};
-use crate::record::{Header, Limits, OfPart, Part};
+use crate::record::{Header, Limits, OfPart, Part, Recipient, Source};
+use crate::trace::{Place, Trace, TracedCopy};
 
 /// The size of a queue, or a limit for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +88,7 @@ pub(crate) struct Effects<'a> {
     payloads: &'a mut Payloads,
     drops: &'a mut Drops,
     output: &'a mut Output,
+    trace: Option<&'a mut Trace>,
 }
 
 impl<'a> Effects<'a> {
@@ -97,7 +99,43 @@ impl<'a> Effects<'a> {
         drops: &'a mut Drops,
         output: &'a mut Output,
     ) -> Self {
-        Self { position, header, question: 0, next_index: 0, payloads, drops, output }
+        Self { position, header, question: 0, next_index: 0, payloads, drops, output, trace: None }
+    }
+
+    pub(crate) fn with_trace(self, trace: Option<&'a mut Trace>) -> Self {
+        Self { trace, ..self }
+    }
+
+    pub(crate) fn trace_arrival(
+        &mut self,
+        source: Source,
+        recipients: &[Recipient],
+        payload: PayloadId,
+    ) {
+        if let Some(trace) = &mut self.trace {
+            trace.arrive(source, recipients, payload, self.header.now_ms);
+        }
+    }
+
+    /// If a copy for this client or group is being traced, passes it to `note` with the time.
+    pub(crate) fn trace(&mut self, name: &str, note: impl FnOnce(&mut TracedCopy, u64)) {
+        if let Some(copy) = self.trace.as_mut().and_then(|trace| trace.open_copy(name)) {
+            note(copy, self.header.now_ms);
+        }
+    }
+
+    /// Notes a drop, if the traced copy for this client or group is among the dropped ones.
+    pub(crate) fn trace_drop(
+        &mut self,
+        name: &str,
+        reason: DropReason,
+        is_dropped: impl FnOnce(&TracedCopy) -> bool,
+    ) {
+        self.trace(name, |copy, now_ms| {
+            if is_dropped(copy) {
+                copy.discard(reason, now_ms);
+            }
+        });
     }
 
     /// The position of the record in the queue log.
@@ -169,8 +207,9 @@ impl<'a> Effects<'a> {
         self.drops.add(reason, name, "", count);
     }
 
-    /// Like [`Self::dropped`], for one copy whose topic is known.
+    /// Like [`Self::dropped`], for a copy that reaches no queue.
     pub(crate) fn dropped_message(&mut self, reason: DropReason, name: &str, message: &MessageRef) {
+        self.trace_drop(name, reason, |copy| copy.place == Place::Arriving);
         self.drops.add(reason, name, message.view().topic, 1);
     }
 

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `codec`, `record` | the format of the queue log |
 //! | `settings`, `sessions`, `index_sizes` | what a node knows apart from that log |
-//! | `payloads`, `drops`, `effects` | what all kinds of queues in a partition share |
+//! | `payloads`, `drops`, `trace`, `effects` | what all kinds of queues in a partition share |
 //! | `bundle` | the format of the downlink |
 //! | `payload_log` | reads saved messages |
 //! | `requests` | writes a node's requests, and waits for the answers |
@@ -21,6 +21,7 @@
 //! | `owner` | runs the state machine, and does its I/O |
 //! | `node` | [`Queues`], the handle of a node |
 //! | `snapshot`, `transfer` | backups |
+//! | `tracer` | what became of the copies of a past message |
 //! | `import` | builds a first checkpoint from the queues of an earlier format |
 //! | `describe` | records as text |
 //!
@@ -52,6 +53,8 @@ mod settings;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod trace;
+mod tracer;
 mod transfer;
 
 pub use codec::StoredMessage;
@@ -65,4 +68,5 @@ pub use payloads::PayloadId;
 pub use record::{AppendRecord, Copies, GroupCopy, Limits, Recipient, SessionCopy, Source};
 pub use sessions::{DecodeSession, SessionState};
 pub use settings::Settings;
+pub use tracer::Tracer;
 pub use transfer::ExportedSessions;

@@ -13,13 +13,14 @@ use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::DropReason;
 
 use crate::application::Applications;
-use crate::codec::{self, take};
+use crate::codec::{self, StoredMessage, take};
 use crate::device::Devices;
 use crate::drops::Drops;
 use crate::effects::{Effects, Output, Size};
 use crate::group::Groups;
 use crate::payloads::{NewPayload, PayloadId, Payloads};
 use crate::record::{Content, Copies, GroupCopy, Header, OfPart, Part, Recipient, Source};
+use crate::trace::Trace;
 
 /// How many runs a partition remembers, to recognise their repeated records.
 const MAX_WRITERS: usize = 1024;
@@ -82,12 +83,22 @@ impl Partition {
         record: &Record,
         output: &mut Output,
     ) -> Result<(Header, usize), StorageError> {
+        self.apply_traced(record, output, None)
+    }
+
+    pub(crate) fn apply_traced(
+        &mut self,
+        record: &Record,
+        output: &mut Output,
+        trace: Option<&mut Trace>,
+    ) -> Result<(Header, usize), StorageError> {
         let (header, mut body) = codec::decode::<Header>(&record.value)?;
         if !self.admit(&header) {
             return Ok((header, 0));
         }
         let fx =
-            &mut Effects::new(record.position, header, &mut self.payloads, &mut self.drops, output);
+            &mut Effects::new(record.position, header, &mut self.payloads, &mut self.drops, output)
+                .with_trace(trace);
         let mut count = 0;
         while !body.is_empty() {
             if header.content != Content::Copies {
@@ -103,6 +114,10 @@ impl Partition {
         }
         self.parts.devices.send_pushes(fx);
         Ok((header, count))
+    }
+
+    pub(crate) fn is_past(&self, source: Source) -> bool {
+        self.sources.get(&source.log).is_some_and(|last| *last >= source)
     }
 
     /// Returns `false` for a repeated record of requests.
@@ -187,13 +202,13 @@ impl Partition {
 
 impl Parts {
     fn append(&mut self, copies: Copies, fx: &mut Effects<'_>) {
-        let message = &copies.message.0;
+        let Copies { source, message: StoredMessage(message), is_live, recipients } = copies;
+        let message = &message;
         fx.with_payload(message, message.expires_at_ms(), |payload, fx| {
-            for recipient in copies.recipients {
+            fx.trace_arrival(source, &recipients, payload.id);
+            for recipient in recipients {
                 match recipient {
-                    Recipient::Device(copy) => {
-                        self.devices.append(copy, payload, copies.is_live, fx)
-                    }
+                    Recipient::Device(copy) => self.devices.append(copy, payload, is_live, fx),
                     Recipient::Application(copy) => self.applications.append(&copy, payload, fx),
                     Recipient::Group(copy) => self.append_to_group(&copy, payload, fx),
                     Recipient::RateLimited(client_id) => {

@@ -115,6 +115,10 @@ impl Payloads {
         self.used.get(&id).map(|(info, _)| *info).unwrap_or_default()
     }
 
+    pub(crate) fn holders_of(&self, id: PayloadId) -> u32 {
+        self.used.get(&id).map_or(0, |(_, holders)| *holders)
+    }
+
     pub(crate) fn contains(&self, id: PayloadId) -> bool {
         self.used.contains_key(&id)
     }

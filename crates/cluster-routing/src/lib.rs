@@ -12,7 +12,8 @@
 //! * So every dispatcher of a log writes the same output. Each piece names its *source*, by which
 //!   readers skip repeats. A new dispatcher simply starts from the last checkpoint.
 //! * Nobody appends a Will. A session's row makes it due, and the dispatcher of the client's
-//!   partition routes it when its control position passes that row.
+//!   partition routes it when its control position passes that row. Delayed messages and some client
+//!   events take the same way.
 //! * A *checked* record counts only while its connection is open (docs/decisions/015).
 //! * A retained message takes a *detour*: its dispatcher *forwards* it to the retained log
 //!   (docs/decisions/022).
@@ -28,6 +29,7 @@
 //! |---|---|
 //! | `split`, `sources` | lists that fit into a record; the detection of repeats |
 //! | `codec`, `record`, `notice` | the records of the logs, and of the downlink |
+//! | `past` | what the history needs to know about these records |
 //! | `resume` | where a reader continues after a saved position |
 //! | `milestones` | how far other nodes have processed this node's output |
 //! | `tables` | versioned sessions and subscriptions, and matching |
@@ -58,6 +60,7 @@ mod live_feed;
 mod milestones;
 mod notice;
 mod outboxes;
+mod past;
 mod publish;
 mod receiver;
 mod record;
@@ -72,5 +75,6 @@ mod tables;
 mod tests;
 
 pub use dispatcher::DispatcherState;
+pub use past::{DueWill, Outline, Ruling};
 pub use record::describe_record;
 pub use router::Router;

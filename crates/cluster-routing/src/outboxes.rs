@@ -5,16 +5,18 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_cluster_control::Watched;
-use sluice_cluster_queues::SessionCopy;
+use sluice_cluster_queues::{SessionCopy, Source};
 use sluice_delivery::{Outgoing, SendLimits, SessionHandles};
 use sluice_limits::quota::TokenReservation;
 use sluice_routing::{RateLimits, Routing};
 use sluice_storage::LogOffset;
+use sluice_storage::facts::{CopyEvent, CopyKey, Journal};
 use sluice_telemetry::{Direction, DropReason, metrics, record_dropped};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::notice::DirectCopies;
+use crate::sources::HighestSources;
 use crate::tables::Tables;
 
 /// The size of the records that may wait for tokens of the throughput quota. The copies of further
@@ -32,11 +34,14 @@ pub(crate) struct Outboxes {
     has_waiting: Notify,
     /// How many records have finished waiting.
     offered: Watched<u64>,
+    /// The outboxes have got all copies up to these.
+    reached: Mutex<HighestSources>,
+    journal: Journal,
 }
 
 #[derive(Default)]
 struct WaitingRecords {
-    records: VecDeque<(Vec<DirectCopies>, usize)>,
+    records: VecDeque<(Vec<DirectCopies>, Source, usize)>,
     bytes: usize,
     /// How many records have begun to wait.
     added: u64,
@@ -51,22 +56,33 @@ impl Outboxes {
             waiting: Mutex::default(),
             has_waiting: Notify::new(),
             offered: Watched::new(0),
+            reached: Mutex::default(),
+            journal: Journal::default(),
         }
     }
 
-    /// Delivers the copies of one record, whose size is `bytes`.
-    pub(crate) fn deliver(&self, record: Vec<DirectCopies>, bytes: usize) {
+    pub(crate) fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    pub(crate) fn reached(&self) -> Vec<Source> {
+        self.reached.lock().iter().collect()
+    }
+
+    /// Delivers the copies of one record, which ends with the source `last`.
+    pub(crate) fn deliver(&self, record: Vec<DirectCopies>, last: Source, bytes: usize) {
         if self.limits.throughput.is_none() {
-            return self.offer(&record, &mut { TokenReservation::UNLIMITED });
+            return self.offer(&record, last, &mut { TokenReservation::UNLIMITED });
         }
         // Tokens can take a round trip to Redis, for which the downlink must not wait.
         let mut waiting = self.waiting.lock();
         if waiting.bytes >= MAX_WAITING_BYTES {
-            return copies_of(&record).for_each(|copy| count_dropped(DropReason::RateLimits, copy));
+            return copies_of(&record)
+                .for_each(|copy| self.count_dropped(DropReason::RateLimits, copy));
         }
         waiting.bytes += bytes;
         waiting.added += 1;
-        waiting.records.push_back((record, bytes));
+        waiting.records.push_back((record, last, bytes));
         self.has_waiting.notify_one();
     }
 
@@ -82,10 +98,10 @@ impl Outboxes {
         loop {
             self.has_waiting.notified().await;
             let records = std::mem::take(&mut self.waiting.lock().records);
-            for (record, bytes) in records {
+            for (record, last, bytes) in records {
                 let copies = copies_of(&record).count() as u64;
                 let mut tokens = quota.reserve_up_to(copies).await;
-                self.offer(&record, &mut tokens);
+                self.offer(&record, last, &mut tokens);
                 quota.release(tokens);
                 self.waiting.lock().bytes -= bytes;
                 self.offered.change(|offered| *offered += 1);
@@ -94,7 +110,7 @@ impl Outboxes {
     }
 
     /// Writes to each socket once.
-    fn offer(&self, record: &[DirectCopies], tokens: &mut TokenReservation) {
+    fn offer(&self, record: &[DirectCopies], last: Source, tokens: &mut TokenReservation) {
         let started = Instant::now();
         let mut copies: Vec<DirectCopy<'_>> = copies_of(record).collect();
         copies.sort_by_key(|(_, to)| (to.incarnation, &to.client_id));
@@ -103,6 +119,9 @@ impl Outboxes {
         };
         for copies in copies.chunk_by(is_same_session) {
             self.offer_to_session(copies, tokens);
+        }
+        if !record.is_empty() {
+            self.reached.lock().advance(last);
         }
         metrics::BATCH_DELIVERY_TIME.observe(started.elapsed());
     }
@@ -113,8 +132,11 @@ impl Outboxes {
         let session = session.filter(|it| it.incarnation == *incarnation).unwrap_or_default();
         let Some(outbox) = session.outbox else {
             // A persistent session is owed no QoS 0 messages once its connection has ended.
-            if !session.persistent {
-                copies.iter().for_each(|copy| count_dropped(DropReason::SessionEnded, *copy));
+            for copy in copies {
+                match session.persistent {
+                    true => self.note(CopyEvent::Offline, *copy),
+                    false => self.count_dropped(DropReason::SessionEnded, *copy),
+                }
             }
             return;
         };
@@ -124,6 +146,8 @@ impl Outboxes {
             && let Some(newest) = self.tables.read().newest().session(client_id)
         {
             connected_at = newest.epoch.claim_offset();
+            let earlier = copies.iter().filter(|(part, _)| part.control < connected_at);
+            earlier.for_each(|copy| self.note(CopyEvent::Offline, *copy));
         }
         let current = copies.iter().filter(|(part, _)| part.control >= connected_at);
         let outgoing = current.map(|(part, to)| Outgoing {
@@ -138,18 +162,22 @@ impl Outboxes {
         let subscriber = rates.map(|rates| (rates, rates.key(client_id.as_str())));
         outbox.offer(outgoing, &mut SendLimits { subscriber, tokens });
     }
+
+    fn count_dropped(&self, reason: DropReason, copy @ (part, to): DirectCopy<'_>) {
+        let topic = part.message.0.view().topic;
+        record_dropped(reason, Direction::Outbound, to.client_id.as_str(), topic, 1);
+        self.note(CopyEvent::Dropped(reason), copy);
+    }
+
+    fn note(&self, event: CopyEvent, (part, to): DirectCopy<'_>) {
+        if self.journal.is_on() {
+            let message = &part.message.0;
+            let key = CopyKey::of(message.batch(), message.index(), to.delivery.retain);
+            self.journal.note(to.client_id.as_str(), event, key);
+        }
+    }
 }
 
 fn copies_of(record: &[DirectCopies]) -> impl Iterator<Item = DirectCopy<'_>> {
     record.iter().flat_map(|copies| copies.recipients.iter().map(move |to| (copies, to)))
-}
-
-fn count_dropped(reason: DropReason, (part, to): DirectCopy<'_>) {
-    record_dropped(
-        reason,
-        Direction::Outbound,
-        to.client_id.as_str(),
-        part.message.0.view().topic,
-        1,
-    );
 }

@@ -48,7 +48,9 @@ impl Receiver {
     pub(crate) fn receive(&self, from: Address, body: &[u8]) -> Result<(), StorageError> {
         match Notice::decode(body)? {
             Notice::Output { items, milestone } => {
-                self.outboxes.deliver(self.accept(items), body.len());
+                if let Some(&(last, _)) = items.last() {
+                    self.outboxes.deliver(self.accept(items), last, body.len());
+                }
                 if let Some(milestone) = milestone {
                     // If this fails, the next milestone makes up for it.
                     let sender = self.control.downlink().sender(Channel::Routing);

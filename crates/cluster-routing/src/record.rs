@@ -90,11 +90,13 @@ impl Entry {
     }
 }
 
-fn serialize_batch<S: Serializer>(batch: &Arc<Batch>, to: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize_batch<S: Serializer>(batch: &Arc<Batch>, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_bytes(batch.body())
 }
 
-fn deserialize_batch<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<Batch>, D::Error> {
+pub(crate) fn deserialize_batch<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Arc<Batch>, D::Error> {
     let body = Bytes::copy_from_slice(<&[u8]>::deserialize(from)?);
     Batch::parse(body).map(Arc::new).map_err(D::Error::custom)
 }

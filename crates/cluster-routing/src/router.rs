@@ -6,10 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_cluster_control::{Assignment, Channel, Control};
-use sluice_cluster_queues::{Queues, Recipient, SessionCopy};
-use sluice_cluster_services::LogId;
+use sluice_cluster_queues::{Queues, Recipient, SessionCopy, Source};
+use sluice_cluster_services::{LogId, RecordNumber};
 use sluice_mqtt::ClientId;
 use sluice_routing::{ClusterRouting, DecodeSession, LiveMessages, RetainedReplay, Routing};
+use sluice_storage::facts::Journal;
 use sluice_storage::{
     AppendCallback, AppendOutcome, BoxFuture, LogOffset, Position, PublishLog, Row, StorageError,
     Table, retained_row,
@@ -147,6 +148,21 @@ impl Router {
     pub async fn wait_until_routed(&self) -> Result<(), StorageError> {
         self.0.node.requests.route_all().await?;
         self.0.node.retained.catch_up().await
+    }
+
+    /// Appends a marker to a log, and returns its number once the output for it and for all earlier
+    /// records is stored. The caller limits the wait. Cancel safe: yes.
+    pub async fn route_marker(&self, log: LogId) -> Result<RecordNumber, StorageError> {
+        self.0.node.requests.route(log, Content::Marker).await
+    }
+
+    pub fn journal(&self) -> &Journal {
+        self.0.outboxes.journal()
+    }
+
+    /// For each log, the source up to which this node's outboxes were offered their copies.
+    pub fn offered(&self) -> Vec<Source> {
+        self.0.outboxes.reached()
     }
 
     /// Stores rows of [`Table::Retained`] without publishing them. Concurrent calls have no order.

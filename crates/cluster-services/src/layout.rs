@@ -23,10 +23,12 @@ pub enum Topic {
     /// Messages that are still queued when their part of the queue log is deleted. This topic is
     /// compacted: a record stays until a later one has the same key.
     Payload,
+    /// What a reader of past messages needs beside the other logs.
+    History,
 }
 
 impl Topic {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Control,
         Self::Publish,
         Self::Retained,
@@ -34,6 +36,7 @@ impl Topic {
         Self::Downlink,
         Self::Checkpoint,
         Self::Payload,
+        Self::History,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -45,6 +48,7 @@ impl Topic {
             Self::Downlink => "downlink",
             Self::Checkpoint => "checkpoint",
             Self::Payload => "payload",
+            Self::History => "history",
         }
     }
 
@@ -63,6 +67,14 @@ pub struct LogId {
 impl LogId {
     pub const CONTROL: Self = Topic::Control.partition(0);
     pub const RETAINED: Self = Topic::Retained.partition(0);
+    pub const BOOKMARKS: Self = Topic::History.partition(0);
+    pub const ROW_CHANGES: Self = Topic::History.partition(1);
+    pub const JOURNAL: Self = Topic::History.partition(2);
+
+    /// Where the dispatcher of a publish partition notes its Wills, and the messages that it skips.
+    pub const fn rulings(publish_partition: u32) -> Self {
+        Topic::History.partition(3 + publish_partition)
+    }
 }
 
 impl fmt::Display for LogId {
@@ -86,6 +98,7 @@ impl Layout {
             Topic::Queue | Topic::Payload => self.queue,
             Topic::Downlink => self.publish + self.queue,
             Topic::Checkpoint => 1 + self.queue + self.publish,
+            Topic::History => LogId::rulings(self.publish).partition,
         }
     }
 

@@ -18,6 +18,9 @@ pub trait Logs: Send + Sync {
     /// A node can have several readers of one log, but only the first is cheap.
     fn reader(&self, log: LogId, from: ReadFrom) -> Box<dyn LogReader>;
 
+    /// A short-lived reader of old records. It starts quickly, and delays no [`Self::reader`].
+    fn scanner(&self, log: LogId, from: RecordNumber) -> Box<dyn LogReader>;
+
     /// Covers every record that was reported as stored before this call.
     fn bounds(&self, log: LogId) -> BoxFuture<'_, Result<Bounds, StorageError>>;
 

@@ -1,5 +1,5 @@
-//! Starts and stops the parts of a cluster node: the control log, the dispatchers and the queue
-//! owners. The broker runs them on Kafka and Redis, and the simulation in memory.
+//! Starts and stops the parts of a cluster node: the control log, the dispatchers, the queue owners
+//! and the history. The broker runs them on Kafka and Redis, and the simulation in memory.
 //!
 //! | module | contents |
 //! |---|---|

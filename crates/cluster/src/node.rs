@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_cluster_control::Control;
+use sluice_cluster_history::{ClusterHistory, MeteredLogs};
 use sluice_cluster_queues::Queues;
 use sluice_cluster_queues::application::Topics;
 use sluice_cluster_routing::Router;
@@ -11,6 +12,7 @@ use sluice_cluster_services::{Layout, Services, Topic};
 use sluice_routing::{ClusterRouting, Routing};
 use sluice_session::session_route;
 use sluice_storage::{BoxFuture, RunId, StorageError, Stores, TableStore, TokenBucket};
+use tokio::runtime::Handle;
 
 use crate::calls;
 use crate::sessions::{Outboxes, resolve, session_state};
@@ -22,6 +24,8 @@ pub struct Settings {
     pub queues: sluice_cluster_queues::Settings,
     /// How often expired retained messages are deleted.
     pub retained_expiry_period: Duration,
+    /// Where the history is read, so that clients do not wait for it.
+    pub history_runtime: Option<Handle>,
 }
 
 impl Settings {
@@ -30,6 +34,7 @@ impl Settings {
             control: sluice_cluster_control::Settings::new(node, run, layout, resolve),
             queues: sluice_cluster_queues::Settings::default(),
             retained_expiry_period: Duration::from_secs(60),
+            history_runtime: None,
         }
     }
 }
@@ -40,6 +45,7 @@ pub struct Cluster {
     control: Arc<AbortOnDrop>,
     queues: Queues,
     router: Router,
+    history: ClusterHistory,
     routing: Routing,
 }
 
@@ -60,16 +66,20 @@ impl Cluster {
         routing: Routing,
         settings: Settings,
     ) -> Result<Self, StorageError> {
+        let logs = Arc::new(MeteredLogs::new(services.logs));
+        let services = Services { logs: Arc::<MeteredLogs>::clone(&logs), ..services };
         let control = Control::open(services, settings.control).await?;
         let guard = Arc::new(AbortOnDrop(control.clone()));
         let queues = Queues::new(&control, settings.queues, session_state, topics);
         queues.set_sink(Arc::new(Outboxes(Arc::downgrade(&routing.session_handles))));
         let expiry_period = settings.retained_expiry_period;
         let router = Router::new(&control, &queues, &routing, session_route, expiry_period)?;
+        let runtime = settings.history_runtime.unwrap_or_else(Handle::current);
+        let history = ClusterHistory::new(&control, &queues, &router, logs, runtime);
         control.join().await?;
         queues.start();
         calls::connect(&control);
-        Ok(Self { control: guard, queues, router, routing })
+        Ok(Self { control: guard, queues, router, history, routing })
     }
 
     /// Catches up with the logs that every node reads. From now on, the stores accept changes.
@@ -99,14 +109,15 @@ impl Cluster {
         let this = self.clone();
         let start = async move {
             this.start().await?;
-            this.work().await
+            tokio::join!(biased; this.work(), this.history.start()).0
         };
         (self.routing.clone(), Arc::new(self.router.clone()), Box::pin(start))
     }
 
     /// Stores the last changes to queues, hands over the partitions, and leaves the cluster.
     pub async fn stop(&self, timeout: Duration) -> Result<(), StorageError> {
-        let flushed = tokio::time::timeout(timeout / 2, self.queues.flush()).await;
+        let flush = tokio::time::timeout(timeout / 2, self.queues.flush());
+        let (flushed, ()) = tokio::join!(biased; flush, self.history.stop());
         // Leave even after a failure, so that the other nodes need not wait for missed heartbeats.
         let left = self.control().stop(timeout / 2).await;
         let text = "Kafka did not confirm all records before shutdown";
@@ -121,6 +132,8 @@ impl Cluster {
         Stores {
             log: self.router.log(),
             local_log: None,
+            history: Arc::new(self.history.clone()),
+            facts: Arc::new(self.history.clone()),
             tables: self.tables(),
             queues: self.queues.handles(),
             leases: Some(self.queues.leases()),

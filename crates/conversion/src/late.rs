@@ -31,6 +31,10 @@ impl Logs for ConvertedLogs {
         self.0.writer(log)
     }
 
+    fn scanner(&self, log: LogId, from: RecordNumber) -> Box<dyn LogReader> {
+        self.0.scanner(log, from)
+    }
+
     fn bounds(&self, log: LogId) -> BoxFuture<'_, Result<Bounds, StorageError>> {
         self.0.bounds(log)
     }

@@ -13,11 +13,15 @@ use crate::config::Config;
 const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
 
 /// With two threads, heartbeats continue while the node applies many rows.
-static CONTROL_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+static CONTROL_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| runtime("control", 2));
+/// Searches and replays together take at most one core from the clients.
+static HISTORY_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| runtime("history", 1));
+
+fn runtime(name: &str, threads: usize) -> Runtime {
     let runtime =
-        Builder::new_multi_thread().worker_threads(2).thread_name("control").enable_all().build();
+        Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build();
     runtime.expect("a starting node can create threads")
-});
+}
 
 /// What a cluster node gets from Kafka and Redis.
 pub struct ClusterServices {
@@ -33,6 +37,7 @@ pub fn cluster_settings(config: &Config, run: RunId, layout: Layout) -> Settings
     let mut settings = Settings::new(&config.service.id, run, layout);
     settings.control.start_timeout = config.storage.kafka.command_timeout;
     settings.control.urgent_runtime = Some(CONTROL_RUNTIME.handle().clone());
+    settings.history_runtime = Some(HISTORY_RUNTIME.handle().clone());
     settings.retained_expiry_period = config.routing.retained_expiry_period;
     settings.queues.limits = QueueLimits {
         messages: config.storage.device_queue_messages as u64,

@@ -14,7 +14,8 @@ pub trait Feed: Send + Sync {
 
     fn change(&self, position: LogOffset, row: &Row) -> Result<(), StorageError>;
 
-    /// The body of a batch from a [`messages_record`](crate::messages_record).
+    /// The body of a batch to route: a delayed message that has become due, or the contents of a
+    /// [`messages_record`](crate::messages_record).
     fn messages(&self, _position: LogOffset, _body: &[u8]) -> Result<(), StorageError> {
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! The table topics have them as of one position of the control log. Every node keeps the later
 //! changes, so that any node can become the table writer.
 
+pub(crate) mod changes;
 mod feed;
 mod retained;
 mod rows;

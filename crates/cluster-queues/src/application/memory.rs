@@ -16,7 +16,7 @@ use sluice_storage::{
 use sluice_telemetry::task;
 
 use super::topics::{
-    DeliveryStates, ReaderId, Stored, TopicPage, TopicReaders, TopicState, Topics,
+    Delivered, DeliveryStates, ReaderId, Stored, TopicPage, TopicReaders, TopicState, Topics,
 };
 use crate::codec;
 
@@ -176,6 +176,24 @@ impl Topics for MemoryTopics {
 
     fn count<'a>(&'a self, topic: &'a TopicState) -> BoxFuture<'a, Result<u64, StorageError>> {
         Box::pin(ready(Ok(Delivery::of(topic).undelivered(topic.end).count() as u64)))
+    }
+
+    fn delivered(&self, topic: &TopicState) -> Result<Delivered, StorageError> {
+        let (delivery, topics) = (Delivery::of(topic), self.topics.lock());
+        let next_record = delivery.undelivered(u64::MAX).next().unwrap_or(u64::MAX);
+        let last =
+            topics.get(&key_of(topic)).and_then(|all| all.get(..next_record as usize - 1)?.last());
+        let has_later = delivery.acked.last() > Some(&next_record);
+        Ok(Delivered { next_record, last_source: last.map(|entry| entry.source), has_later })
+    }
+
+    fn first_record<'a>(
+        &'a self,
+        queue: &'a QueueKey,
+        incarnation: Incarnation,
+    ) -> BoxFuture<'a, Result<Option<u64>, StorageError>> {
+        let exists = self.topics.lock().contains_key(&(queue.clone(), incarnation));
+        Box::pin(ready(Ok(exists.then_some(1))))
     }
 
     fn delete<'a>(&'a self, topic: &'a TopicState) -> BoxFuture<'a, Result<(), StorageError>> {

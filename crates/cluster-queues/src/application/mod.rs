@@ -35,5 +35,6 @@ pub use memory::MemoryTopics;
 pub(crate) use protocol::{ApplicationNotice, ApplicationOp};
 pub(crate) use state::Applications;
 pub use topics::{
-    DeliveryStates, FORWARDED, ReaderId, Stored, TopicPage, TopicReaders, TopicState, Topics,
+    Delivered, DeliveryStates, FORWARDED, ReaderId, Stored, TopicPage, TopicReaders, TopicState,
+    Topics,
 };

@@ -14,6 +14,7 @@ use crate::codec;
 use crate::effects::{Effects, Size};
 use crate::group::GroupEntry;
 use crate::payloads::{NewPayload, PayloadId};
+use crate::trace::{Place, UNTRACED};
 
 /// The limit for the staged entries of a topic that does not accept them. Owners must agree on it,
 /// so it is part of the log's format.
@@ -87,6 +88,10 @@ impl Queue {
         self.id.incarnation
     }
 
+    pub(super) fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
     pub(super) fn control(&self) -> LogOffset {
         self.control
     }
@@ -126,6 +131,11 @@ impl Queue {
     ) {
         let for_group = matches!(self.id.name, Name::Group(_)).then(|| group_entry(payload).into());
         let (payload, bytes) = (payload.id, payload.info.bytes);
+        fx.trace(self.id.name.as_str(), |copy, _| match copy.is_in_group(payload) {
+            // A message comes back from an overflow as another payload.
+            true => copy.end(UNTRACED),
+            false => copy.enter(Place::Staged(self.id.incarnation, self.end)),
+        });
         fx.hold(payload);
         let subscription_ids = subscription_ids.into();
         self.staged.push_back(Staged { payload, bytes, delivery, subscription_ids, for_group });
@@ -144,7 +154,9 @@ impl Queue {
             if is_lost {
                 self.staged_bytes -= u64::from(entry.bytes);
                 fx.release(entry.payload);
-                fx.dropped(DropReason::StorageDamaged, self.id.name.as_str(), 1);
+                let (name, reason) = (self.id.name.as_str(), DropReason::StorageDamaged);
+                fx.trace_drop(name, reason, |copy| copy.is_staged(entry.payload));
+                fx.dropped(reason, name, 1);
             }
             !is_lost
         });
@@ -160,6 +172,13 @@ impl Queue {
         let is_next = |queue: &Self| queue.staged.front().map(|entry| entry.payload) <= through;
         self.unstage_while(is_next, are_rejected.then_some(DropReason::DeliveryFailed), fx);
         self.end = self.end.max(end);
+        fx.trace(self.id.name.as_str(), |copy, _| {
+            if let Place::Staged(session, start) = copy.place
+                && Some(copy.payload) <= through
+            {
+                copy.place = Place::Topic(session, start.min(self.end - 1)..self.end);
+            }
+        });
         if let Some((reader, notice)) = self.notice() {
             fx.notify(reader, &notice, Vec::new());
         }
@@ -182,6 +201,9 @@ impl Queue {
         {
             self.staged_bytes -= u64::from(entry.bytes);
             fx.release(entry.payload);
+            if let Some(reason) = dropped_as {
+                fx.trace_drop(self.id.name.as_str(), reason, |copy| copy.is_staged(entry.payload));
+            }
             count += 1;
         }
         if let Some(reason) = dropped_as.filter(|_| count > 0) {

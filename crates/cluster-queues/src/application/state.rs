@@ -104,6 +104,7 @@ impl Applications {
         let writer = fx.writer();
         match op {
             ApplicationOp::Claim { topic, epoch } => {
+                fx.trace(topic.name.as_str(), |copy, now_ms| copy.connect(epoch, now_ms));
                 let queue = self.get_or_create(topic, fx);
                 let status =
                     queue.and_then(|queue| queue.claim(epoch, writer).then(|| queue.status()));
@@ -289,6 +290,22 @@ impl Applications {
     /// Each with the sequence number below which its messages have moved to a group.
     pub(crate) fn topics(&self) -> impl Iterator<Item = (TopicState, u64)> {
         self.queues().map(|queue| (queue.topic(), queue.refilled_below()))
+    }
+
+    pub(crate) fn is_current(&self, client: &str, session: Incarnation) -> bool {
+        self.queues.get(&Name::Client(ClientId::new(client))).map(Queue::incarnation)
+            == Some(session)
+    }
+
+    /// The topic of a session, even if that has ended, and the epoch of its reader.
+    pub(crate) fn topic_of(
+        &self,
+        client: &str,
+        incarnation: Incarnation,
+    ) -> Option<(TopicState, Epoch)> {
+        let id = TopicId { name: Name::Client(ClientId::new(client)), incarnation };
+        let queue = self.queues.get(&id.name).filter(|queue| *queue.id() == id);
+        queue.or(self.ended.get(&id)).map(|queue| (queue.topic(), queue.epoch()))
     }
 
     pub(super) fn queues(&self) -> impl Iterator<Item = &Queue> {

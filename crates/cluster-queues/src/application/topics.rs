@@ -53,8 +53,29 @@ pub trait Topics: Send + Sync {
     /// The number of undelivered messages below [`TopicState::end`].
     fn count<'a>(&'a self, topic: &'a TopicState) -> BoxFuture<'a, Result<u64, StorageError>>;
 
+    /// Decodes [`TopicState::delivery`].
+    fn delivered(&self, topic: &TopicState) -> Result<Delivered, StorageError>;
+
+    /// The first record that retention has left. `None` if there is no topic.
+    fn first_record<'a>(
+        &'a self,
+        queue: &'a QueueKey,
+        incarnation: Incarnation,
+    ) -> BoxFuture<'a, Result<Option<u64>, StorageError>>;
+
     /// Deletes the topic, if it exists.
     fn delete<'a>(&'a self, topic: &'a TopicState) -> BoxFuture<'a, Result<(), StorageError>>;
+}
+
+/// How far the reader of a topic has come.
+#[derive(Clone, Copy, Debug)]
+pub struct Delivered {
+    /// It has finished or skipped all records below this one.
+    pub next_record: u64,
+    /// That of the last message that it has finished in order.
+    pub last_source: Option<SourceId>,
+    /// It has also finished some later messages.
+    pub has_later: bool,
 }
 
 /// The result of [`Topics::append`].

@@ -205,6 +205,13 @@ impl Groups {
         Some(Backlog { messages, bytes, application: group.is_application() })
     }
 
+    /// The member that has a lease on this payload.
+    pub(crate) fn holder_of(&self, filter: &str, payload: PayloadId) -> Option<MemberId> {
+        let (.., holder) =
+            self.groups.get(filter)?.entries().find(|(_, entry, _)| entry.payload == payload)?;
+        Some(holder?.member)
+    }
+
     /// All messages, group by group and oldest first.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&Arc<str>, GroupEntry, Option<Holder>)> {
         self.groups.iter().flat_map(|(filter, group)| {

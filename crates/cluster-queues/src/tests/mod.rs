@@ -4,6 +4,7 @@ mod application;
 mod capacity;
 mod contract;
 mod delivery;
+mod fates;
 mod faults;
 mod harness;
 mod payloads;

@@ -8,7 +8,7 @@ use sluice_cluster_queues::Recipient;
 use sluice_cluster_services::RecordNumber;
 use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
-use sluice_storage::MessageRef;
+use sluice_storage::{MessageKind, MessageRef};
 use sluice_telemetry::fail_point;
 
 use super::context::Context;
@@ -54,13 +54,15 @@ fn needs_token(node: &Context, recipient: &Recipient) -> bool {
     }
 }
 
-/// Charges a Will to the throughput quota, as a session does for a PUBLISH (QUO-2).
+/// Charges a Will to the throughput quota, as a session does for a PUBLISH (QUO-2). A delayed
+/// message was charged when it arrived, and client events are free.
 pub(super) fn charge_will(node: &Context, will: &Subject) -> bool {
     let Some(quota) = node.limits.throughput.as_ref().filter(|_| !will.may_repeat) else {
         return true;
     };
     let (view, publisher) = (will.message.view(), &will.message.batch().publisher().client_id);
-    quota.take_now(1 + node.subscriptions.fan_out(view.topic, view.qos, publisher)).is_some()
+    view.kind != MessageKind::Will
+        || quota.take_now(1 + node.subscriptions.fan_out(view.topic, view.qos, publisher)).is_some()
 }
 
 /// Space in the retained table for Wills on their way there. The table releases it when it stores a

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sluice_cluster_control::{Address, Channel, DownlinkSender};
 use sluice_cluster_queues::{AppendRecord, Copies, Source};
-use sluice_cluster_services::{LogId, LogWriter, OnWritten, Topic, Written};
+use sluice_cluster_services::{LogId, LogWriter, NewRecord, OnWritten, Topic, Written};
 use sluice_storage::LogOffset;
 use sluice_telemetry::fail_point;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -14,7 +14,9 @@ use super::completion::SentRound;
 use super::context::Context;
 use super::round::{QueueWrite, Round, cost, item_bytes, queued_bytes};
 use super::window::Window;
+use crate::codec;
 use crate::notice::{Item, Notice};
+use crate::past::Ruling;
 use crate::record::{Content, Entry};
 use crate::split::split;
 
@@ -27,6 +29,8 @@ const MAX_UNSTORED_BYTES: usize = 4 << 20;
 pub(super) struct Output<'a> {
     node: &'a Context,
     queue_logs: Vec<Arc<dyn LogWriter>>,
+    /// The dispatcher of the retained log has no rulings.
+    rulings: Arc<dyn LogWriter>,
     downlink: DownlinkSender,
     windows: Vec<Window>,
     unstored_bytes: Arc<Semaphore>,
@@ -36,11 +40,12 @@ pub(super) struct Output<'a> {
 }
 
 impl<'a> Output<'a> {
-    pub(super) fn new(node: &'a Context, sent: mpsc::Sender<SentRound>) -> Self {
+    pub(super) fn new(node: &'a Context, log: LogId, sent: mpsc::Sender<SentRound>) -> Self {
         let writer = |log| node.control.services().logs.writer(log);
         Self {
             node,
             queue_logs: node.control.layout().logs(Topic::Queue).map(writer).collect(),
+            rulings: writer(LogId::rulings(log.partition)),
             downlink: node.control.downlink().sender(Channel::Routing),
             windows: (0..node.control.layout().queue).map(Window::new).collect(),
             unstored_bytes: Arc::new(Semaphore::new(MAX_UNSTORED_BYTES)),
@@ -67,6 +72,11 @@ impl<'a> Output<'a> {
             for parts in split(parts, queued_bytes) {
                 self.send_queued(partition, &parts, control).await;
             }
+        }
+        for rulings in split(round.rulings, Ruling::bytes) {
+            let record = NewRecord::new(codec::encode(&rulings));
+            let on_written = self.track(record.value.len(), None).await;
+            self.rulings.append(record, on_written);
         }
         let forward_bytes = round.sequel.forwards.iter().map(|record| record.value.len()).sum();
         let sent = SentRound {

@@ -71,7 +71,7 @@ pub(super) async fn save(
     while let Some(PendingCheckpoint { checkpoint, has_detours }) = checkpoints.recv().await {
         if has_detours {
             let routed = node.requests.route(LogId::RETAINED, Content::Marker);
-            if !matches!(timeout(FORWARD_TIMEOUT, routed).await, Ok(Ok(()))) {
+            if !matches!(timeout(FORWARD_TIMEOUT, routed).await, Ok(Ok(_))) {
                 continue;
             }
             let position = checkpoint.position;

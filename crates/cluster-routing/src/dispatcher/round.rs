@@ -13,6 +13,7 @@ use sluice_storage::{LogOffset, MessageRef, QueueKey};
 
 use super::context::Context;
 use crate::notice::{Cause, DirectCopies, Dropped, Item};
+use crate::past::Ruling;
 use crate::record::Ticket;
 use crate::split::split;
 use crate::tables::{Match, Snapshot};
@@ -41,6 +42,7 @@ pub(super) struct Subject {
 pub(super) struct Round {
     pub(super) queued: BTreeMap<u32, Vec<Copies>>,
     pub(super) direct: BTreeMap<Address, Vec<(Source, Item)>>,
+    pub(super) rulings: Vec<Ruling>,
     pub(super) sequel: Sequel,
     cost: usize,
 }
@@ -95,6 +97,13 @@ impl Round {
     pub(super) fn add_forward(&mut self, record: NewRecord) {
         self.cost += cost(1, record.value.len());
         self.sequel.forwards.push(record);
+    }
+
+    /// Leaves out a ruling that Kafka would refuse forever.
+    pub(super) fn add_ruling(&mut self, node: &Context, ruling: Ruling) {
+        if RECORD_BYTES + ruling.bytes() <= node.control.services().logs.max_record_bytes() {
+            self.rulings.push(ruling);
+        }
     }
 
     /// Adds the copies of a newly published message.

@@ -17,6 +17,7 @@ use super::output::Output;
 use super::round::{FanOut, PendingCheckpoint, Round, Subject};
 use super::state::DispatcherState;
 use crate::notice::Cause;
+use crate::past::Ruling;
 use crate::record::{Content, Entry, Messages, Ticket};
 
 /// A dispatcher starts again if it has waited this long for that of the retained log.
@@ -82,9 +83,11 @@ impl<'a> Dispatcher<'a> {
             Content::Publish { mut messages, is_checked } => {
                 if !is_checked || self.is_connected(&messages.batch)? {
                     messages.skipped = self.state.deduplicate(&messages.batch);
+                    self.note(&messages, None);
                     return self.route(messages, ticket).await;
                 }
                 messages.keep_only_qos_0();
+                self.note(&messages, None);
                 if messages.skipped.len() < messages.batch.len() {
                     return self.route(messages, ticket).await;
                 }
@@ -128,10 +131,18 @@ impl<'a> Dispatcher<'a> {
         for (due, will) in wills {
             self.control = due;
             let messages = self.admit_will(will);
+            self.note(&messages, Some(due));
             self.route(messages, None).await?;
         }
         self.control = control;
         Ok(())
+    }
+
+    /// Tells the history about the next batch to route, if its record does not show enough.
+    fn note(&mut self, messages: &Messages, due_at: Option<LogOffset>) {
+        if let Some(ruling) = Ruling::of(self.next, messages, due_at) {
+            self.round.add_ruling(self.node, ruling);
+        }
     }
 
     fn admit_will(&mut self, batch: Arc<Batch>) -> Messages {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use sluice_cluster_control::Control;
-use sluice_cluster_services::{LogId, NewRecord, Topic, write};
+use sluice_cluster_services::{LogId, NewRecord, RecordNumber, Topic, write};
 use sluice_storage::{LogOffset, StorageError};
 use tokio::sync::{Mutex, oneshot};
 
@@ -42,10 +42,14 @@ impl Requests {
 
     /// Appends a record, and waits until the output for it and for all earlier records of its log
     /// is stored. Cancel safe: yes.
-    pub(crate) async fn route(&self, log: LogId, content: Content) -> Result<(), StorageError> {
+    pub(crate) async fn route(
+        &self,
+        log: LogId,
+        content: Content,
+    ) -> Result<RecordNumber, StorageError> {
         let (record, routed) = self.with_receipt(content);
-        write(&*self.control.services().logs.writer(log), record).await?;
-        routed.await
+        let number = write(&*self.control.services().logs.writer(log), record).await?;
+        routed.await.map(|()| number)
     }
 
     /// Like [`Self::route`], but the caller appends the record.
@@ -68,7 +72,7 @@ impl Requests {
     pub(crate) async fn route_all(&self) -> Result<(), StorageError> {
         let logs = self.control.layout().logs(Topic::Publish);
         try_join_all(logs.map(|log| self.route(log, Content::Marker))).await?;
-        self.route(LogId::RETAINED, Content::Marker).await
+        self.route(LogId::RETAINED, Content::Marker).await.map(drop)
     }
 }
 

@@ -6,9 +6,9 @@ use sluice_mqtt::{ClientId, PacketId};
 use sluice_storage::{Incarnation, LogOffset};
 
 use super::support::{batch, message};
-use crate::DispatcherState;
 use crate::notice::{Cause, Dropped, Item, Notice};
 use crate::record::{Content, Entry, Messages};
+use crate::{DispatcherState, Ruling, codec};
 
 const SOURCE: Source =
     Source { log: Topic::Publish.partition(2), position: LogOffset::new(3), index: 4, part: 5 };
@@ -55,4 +55,15 @@ fn notices_and_checkpoints_keep_their_encoding() {
     let mut state = DispatcherState::default();
     state.open_exchange(&ClientId::new("p"), Incarnation::new(7), PacketId::MIN);
     assert_eq!(*state.encode(), [1, 1, 1, b'p', 7, 1, 1, 0, 0]);
+}
+
+#[test]
+fn rulings_keep_their_encoding() {
+    let will =
+        Messages { skipped: vec![0], ..Messages::new(batch("p", 1, 0, &message("m")), vec![]) };
+    let body = will.batch.body();
+    let stored = [&[1, 1, 3, 4, 1, 9, body.len() as u8], &body[..], &[1, 0]].concat();
+    let rulings = Vec::from_iter(Ruling::of(SOURCE, &will, Some(LogOffset::new(9))));
+    assert_eq!(codec::encode(&rulings), stored);
+    assert_eq!(Ruling::decode_all(&stored).unwrap()[0].skipped, [0]);
 }

@@ -51,6 +51,10 @@ impl Logs for LogClient {
         })
     }
 
+    fn scanner(&self, log: LogId, from: RecordNumber) -> Box<dyn LogReader> {
+        self.reader(log, ReadFrom::Number(from))
+    }
+
     fn bounds(&self, log: LogId) -> BoxFuture<'_, Result<Bounds, StorageError>> {
         Box::pin(self.link.call(reads_of(log), move || Ok(self.server.log(log).borrow().bounds())))
     }

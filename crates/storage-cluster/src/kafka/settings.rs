@@ -27,7 +27,11 @@ const FETCH_WAIT_MS: &str = "500";
 /// The same for the logs. librdkafka has one fetch request in flight per broker, so a new reader,
 /// or one whose buffer was full, waits up to this long while the other logs are idle.
 const LOG_FETCH_WAIT_MS: &str = "100";
-/// The same for consumers of application logs. librdkafka omits a log whose buffer is full from the
+/// The same for scans of the history, each of which can wait for the last request of another.
+const SCAN_FETCH_WAIT_MS: &str = "2";
+/// A scan discards what it has fetched ahead, so it fetches little.
+const SCAN_FETCH_BYTES: &str = "262144";
+/// The `fetch.wait.max.ms` of application logs. librdkafka omits a log whose buffer is full from the
 /// next fetch request. If the other logs are idle, Kafka holds that request for this long, so a log
 /// with a backlog gets only one fetch response per wait. A shorter wait costs more CPU time while
 /// logs are idle.
@@ -187,6 +191,14 @@ impl KafkaSettings {
     pub(super) fn log_consumer(&self) -> ClientConfig {
         let mut consumer = self.consumer_with_wait(LOG_FETCH_WAIT_MS, &self.config.topics.log);
         consumer.remove("group.id");
+        consumer
+    }
+
+    pub(super) fn log_scanner(&self) -> ClientConfig {
+        let mut consumer = self.log_consumer();
+        consumer
+            .set("fetch.wait.max.ms", SCAN_FETCH_WAIT_MS)
+            .set("max.partition.fetch.bytes", SCAN_FETCH_BYTES);
         consumer
     }
 

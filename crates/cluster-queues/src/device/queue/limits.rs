@@ -65,7 +65,14 @@ impl Queue {
 
     fn drop_over_limit(&mut self, name: &str, mut seqs: Vec<u64>, fx: &mut Effects<'_>) {
         let removed = self.evict(&seqs, fx);
-        seqs.retain(|seq| self.reader.is_some() && self.has_packet_id(*seq));
+        let may_be_in_flight = |seq: &u64| self.reader.is_some() && self.has_packet_id(*seq);
+        fx.trace(name, |copy, now_ms| {
+            if copy.is_among(&seqs) {
+                copy.discard(DropReason::QueueLimitExceeded, now_ms);
+                copy.is_open = copy.seq().as_ref().is_some_and(may_be_in_flight);
+            }
+        });
+        seqs.retain(may_be_in_flight);
         fx.dropped(DropReason::QueueLimitExceeded, name, removed - seqs.len() as u64);
         self.trimmed.extend(seqs);
     }
@@ -88,8 +95,7 @@ impl Queue {
                 _ => due_ms = due_ms.min(now_ms + RECHECK_MS),
             }
         }
-        let removed = self.evict(&seqs, fx);
-        fx.dropped(DropReason::MessageExpired, name, removed);
+        self.drop_entries(name, &seqs, DropReason::MessageExpired, fx);
         self.expiry_due_ms = due_ms;
         self.no_scan_before_ms = now_ms + self.entries.size().messages;
     }
@@ -107,8 +113,7 @@ impl Queue {
         let entries = self.entries.starting_at(0).filter(|entry| lost.contains(&entry.payload));
         let mut seqs: Vec<u64> = entries.map(|entry| entry.seq).collect();
         seqs.retain(|seq| !self.keep_exchange(name, *seq, DropReason::StorageDamaged, fx));
-        let removed = self.evict(&seqs, fx);
-        fx.dropped(DropReason::StorageDamaged, name, removed);
+        self.drop_entries(name, &seqs, DropReason::StorageDamaged, fx);
     }
 
     /// The session has ended.
@@ -116,6 +121,7 @@ impl Queue {
         self.count_trimmed_from(0, name, fx);
         self.entries.starting_at(0).for_each(|entry| fx.release(entry.payload));
         let uncounted = self.entries.starting_at(0).filter(|entry| !entry.is_dropped).count();
+        fx.trace_drop(name, DropReason::SessionEnded, |copy| copy.seq().is_some());
         fx.dropped(DropReason::SessionEnded, name, uncounted as u64);
     }
 
@@ -134,9 +140,16 @@ impl Queue {
             return false;
         };
         fx.dropped(reason, name, u64::from(!entry.has_pubrec));
+        fx.trace_drop(name, reason, |copy| copy.seq() == Some(seq));
         self.entries.drop_payload(seq, fx);
         self.evicted += 1;
         true
+    }
+
+    fn drop_entries(&mut self, name: &str, seqs: &[u64], reason: DropReason, fx: &mut Effects<'_>) {
+        fx.trace_drop(name, reason, |copy| copy.is_among(seqs));
+        let removed = self.evict(seqs, fx);
+        fx.dropped(reason, name, removed);
     }
 
     fn evict(&mut self, seqs: &[u64], fx: &mut Effects<'_>) -> u64 {
@@ -146,6 +159,10 @@ impl Queue {
     }
 
     pub(super) fn count_trimmed_from(&mut self, seq: u64, name: &str, fx: &mut Effects<'_>) {
-        fx.dropped(DropReason::QueueLimitExceeded, name, self.trimmed.split_off(&seq).len() as u64);
+        let dropped = self.trimmed.split_off(&seq);
+        fx.trace(name, |copy, _| {
+            copy.is_open = copy.seq().is_none_or(|seq| !dropped.contains(&seq))
+        });
+        fx.dropped(DropReason::QueueLimitExceeded, name, dropped.len() as u64);
     }
 }

@@ -7,6 +7,7 @@ use super::Group;
 use crate::group::member::{Leased, Member};
 use crate::group::policy::Slot;
 use crate::group::protocol::{Context, Correction};
+use crate::trace::{TracedCopy, UNTRACED};
 
 impl Group {
     pub(in crate::group) fn request(
@@ -21,6 +22,9 @@ impl Group {
         }
         let Some(&slot) = self.slots.get(id) else { return };
         let Some(member) = self.members.get_mut(&slot) else { return };
+        context.effects.trace(context.group, |copy, now_ms| {
+            trace_request(copy, member, epoch, request, now_ms)
+        });
         let take = |member: &mut Member, numbers: &[u64]| -> Vec<Leased> {
             numbers.iter().filter_map(|number| member.take_lease(*number)).collect()
         };
@@ -155,6 +159,12 @@ impl Group {
             if exchange.may_repeat() {
                 self.wait(seq, entry);
             } else {
+                // Only the client knows whether it has received the message.
+                context.effects.trace(context.group, |copy, _| {
+                    if copy.is_in_group(entry.payload) {
+                        copy.end(UNTRACED);
+                    }
+                });
                 let reason = (!exchange.has_pubrec).then_some(DropReason::SessionEnded);
                 self.discard(seq, entry, reason, context);
             }
@@ -194,5 +204,24 @@ impl Group {
                 self.picker.key(entry).is_some_and(|key| newcomer(key) > holder(key))
             });
         }
+    }
+}
+
+fn trace_request(
+    copy: &mut TracedCopy,
+    member: &Member,
+    epoch: Epoch,
+    request: &MemberRequest,
+    now_ms: u64,
+) {
+    if let MemberRequest::Ack(numbers) | MemberRequest::Received(numbers) = request
+        && let Some((number, leased)) =
+            member.numbered_leases().find(|(_, leased)| copy.is_in_group(leased.entry.payload))
+        && numbers.contains(number)
+    {
+        copy.member = leased.exchange.packet_id.map(|_| member.id.clone());
+        copy.consume(epoch, now_ms);
+    } else if matches!(request, MemberRequest::Join { .. }) && epoch > member.epoch() {
+        copy.connect(epoch, now_ms);
     }
 }

@@ -94,6 +94,14 @@ impl DeliveryState {
         self.acked_below
     }
 
+    pub(super) fn last_source(&self) -> Option<SourceId> {
+        self.last_source
+    }
+
+    pub(super) fn has_later_acks(&self) -> bool {
+        self.acked.count_in(self.acked_below..u64::MAX) > 0
+    }
+
     pub(super) fn is_send_position_final(&self) -> bool {
         self.is_send_position_final
     }

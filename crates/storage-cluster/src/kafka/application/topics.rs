@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use sluice_cluster_queues::application::{
-    DeliveryStates, Stored, TopicPage, TopicReaders, TopicState, Topics,
+    Delivered, DeliveryStates, Stored, TopicPage, TopicReaders, TopicState, Topics,
 };
-use sluice_storage::{BoxFuture, QueueEntry, StorageError};
+use sluice_storage::{BoxFuture, Incarnation, QueueEntry, QueueKey, StorageError};
 
 use super::append::Appender;
 use super::consumer_pool::{ConsumerPool, LogBounds};
+use super::delivery_state::DeliveryState;
 use super::log::ApplicationLog;
+use super::numbering::Numbering;
 use super::readers::Readers;
 use super::registry::Registry;
 use crate::kafka::threads::blocking;
@@ -60,6 +62,24 @@ impl Topics for KafkaTopics {
             }
             Ok(log.depth())
         })
+    }
+
+    fn delivered(&self, topic: &TopicState) -> Result<Delivered, StorageError> {
+        let state = DeliveryState::decode(&topic.delivery)?;
+        Ok(Delivered {
+            next_record: Numbering::of(&topic.queue).record_of(state.acked_below()),
+            last_source: state.last_source(),
+            has_later: state.has_later_acks(),
+        })
+    }
+
+    fn first_record<'a>(
+        &'a self,
+        queue: &'a QueueKey,
+        incarnation: Incarnation,
+    ) -> BoxFuture<'a, Result<Option<u64>, StorageError>> {
+        let name = self.registry.topic_name(queue, incarnation);
+        Box::pin(async move { Ok(self.registry.bounds(&name).await?.map(|bounds| bounds.low)) })
     }
 
     fn delete<'a>(&'a self, topic: &'a TopicState) -> BoxFuture<'a, Result<(), StorageError>> {

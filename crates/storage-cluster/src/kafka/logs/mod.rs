@@ -1,7 +1,8 @@
 //! Implements [`Logs`] on librdkafka.
 //!
 //! The control log has a producer and a consumer of its own, so that heartbeats and claims never
-//! wait behind messages. All other logs share a second pair.
+//! wait behind messages. All other logs share a second pair. Scans of the history have further
+//! consumers, which start when they are first needed.
 //!
 //! A reader of the control log returns a record of data format 1 with its header as the key.
 //!
@@ -29,6 +30,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
+use rdkafka::ClientConfig;
 use rdkafka::types::RDKafkaType::RD_KAFKA_CONSUMER;
 use sluice_cluster_services::{
     Bounds, LogId, LogReader, LogWriter, Logs, ReadFrom, RecordNumber, Topic,
@@ -52,6 +54,7 @@ const DATA_TOPICS: &[Topic] = &[
     Topic::Downlink,
     Topic::Checkpoint,
     Topic::Payload,
+    Topic::History,
 ];
 
 pub(super) struct KafkaLogs {
@@ -59,6 +62,7 @@ pub(super) struct KafkaLogs {
     health: Arc<KafkaHealth>,
     control: Clients,
     data: Clients,
+    scanners: Consumers,
     extents: Arc<Extents>,
     /// `None` after [`Self::stop`].
     threads: Mutex<Option<Vec<JoinHandle<()>>>>,
@@ -66,10 +70,15 @@ pub(super) struct KafkaLogs {
 
 /// The clients for some of the topics.
 struct Clients {
-    topics: &'static [Topic],
     producer: Arc<Producer>,
+    consumers: Consumers,
+}
+
+struct Consumers {
+    topics: &'static [Topic],
+    config: fn(&KafkaSettings) -> ClientConfig,
     /// As many as one log has ever had readers at the same time.
-    consumers: Mutex<Vec<Arc<Consumer>>>,
+    running: Mutex<Vec<Arc<Consumer>>>,
 }
 
 impl KafkaLogs {
@@ -81,11 +90,21 @@ impl KafkaLogs {
         let health = Arc::<KafkaHealth>::default();
         let clients = |topics| -> Result<_, StorageError> {
             let producer = Producer::new(Arc::clone(&settings), topics, Arc::clone(&health))?;
-            Ok(Clients { topics, producer: Arc::new(producer), consumers: Mutex::default() })
+            let consumers = Consumers {
+                topics,
+                config: KafkaSettings::log_consumer,
+                running: Mutex::default(),
+            };
+            Ok(Clients { producer: Arc::new(producer), consumers })
         };
         let logs = Self {
             control: clients(&[Topic::Control])?,
             data: clients(DATA_TOPICS)?,
+            scanners: Consumers {
+                topics: DATA_TOPICS,
+                config: KafkaSettings::log_scanner,
+                running: Mutex::default(),
+            },
             extents: Arc::new(Extents::new(Arc::clone(&settings), duties)?),
             threads: Mutex::new(Some(Vec::new())),
             settings,
@@ -94,7 +113,7 @@ impl KafkaLogs {
         for clients in [&logs.control, &logs.data] {
             let producer = Arc::clone(&clients.producer);
             logs.spawn("kafka sender", move || producer.run())?;
-            logs.add_consumer(clients)?;
+            logs.add_consumer(&clients.consumers)?;
         }
         Ok(logs)
     }
@@ -104,7 +123,9 @@ impl KafkaLogs {
         let threads = self.threads.lock().take();
         for clients in [&self.control, &self.data] {
             clients.producer.stop();
-            clients.consumers.lock().iter().for_each(|consumer| consumer.stop());
+        }
+        for consumers in [&self.control.consumers, &self.data.consumers, &self.scanners] {
+            consumers.running.lock().iter().for_each(|consumer| consumer.stop());
         }
         // If a thread panicked, that has already been logged.
         threads.into_iter().flatten().for_each(|thread| drop(thread.join()));
@@ -121,26 +142,36 @@ impl KafkaLogs {
         if log == LogId::CONTROL { &self.control } else { &self.data }
     }
 
-    fn add_consumer(&self, clients: &Clients) -> Result<(), StorageError> {
+    fn add_consumer(&self, consumers: &Consumers) -> Result<(), StorageError> {
         let Self { settings, health, .. } = self;
-        let config = settings.log_consumer();
-        let client = LogClient::new(RD_KAFKA_CONSUMER, &config, settings, clients.topics, health)?;
+        let config = (consumers.config)(settings);
+        let client =
+            LogClient::new(RD_KAFKA_CONSUMER, &config, settings, consumers.topics, health)?;
         let consumer = Arc::new(Consumer::new(client));
         let running = Arc::clone(&consumer);
         // The lock keeps `stop` from finding the thread without its consumer.
-        let mut consumers = clients.consumers.lock();
+        let mut consumers = consumers.running.lock();
         self.spawn("kafka reader", move || running.run())?;
         consumers.push(consumer);
         Ok(())
     }
 
-    fn feed(&self, log: LogId, from: RecordNumber) -> Result<Feed, StorageError> {
-        let clients = self.clients(log);
+    fn open(&self, consumers: &Consumers, log: LogId, from: ReadFrom) -> Box<dyn LogReader> {
+        let (topic, extents) = (self.settings.log_topic(log.topic), Arc::clone(&self.extents));
+        Box::new(Reader::new(log, topic, from, extents, |number| self.feed(consumers, log, number)))
+    }
+
+    fn feed(
+        &self,
+        consumers: &Consumers,
+        log: LogId,
+        from: RecordNumber,
+    ) -> Result<Feed, StorageError> {
         loop {
-            if let Some(feed) = clients.consumers.lock().iter().find_map(|c| c.feed(log, from)) {
+            if let Some(feed) = consumers.running.lock().iter().find_map(|c| c.feed(log, from)) {
                 return Ok(feed);
             }
-            self.add_consumer(clients)?;
+            self.add_consumer(consumers)?;
         }
     }
 }
@@ -157,8 +188,11 @@ impl Logs for KafkaLogs {
     }
 
     fn reader(&self, log: LogId, from: ReadFrom) -> Box<dyn LogReader> {
-        let (topic, extents) = (self.settings.log_topic(log.topic), Arc::clone(&self.extents));
-        Box::new(Reader::new(log, topic, from, extents, |number| self.feed(log, number)))
+        self.open(&self.clients(log).consumers, log, from)
+    }
+
+    fn scanner(&self, log: LogId, from: RecordNumber) -> Box<dyn LogReader> {
+        self.open(&self.scanners, log, ReadFrom::Number(from))
     }
 
     fn bounds(&self, log: LogId) -> BoxFuture<'_, Result<Bounds, StorageError>> {

@@ -1,0 +1,125 @@
+//! The places at which reading can start, and which of them a policy keeps.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use sluice_cluster_control::StoredCheckpoint;
+use sluice_cluster_services::{Layout, LogId, RecordNumber, Topic};
+use sluice_storage::{HistoryError, HistoryPolicy, LogIncarnation};
+
+/// A place in every log. All that the logs say about the messages after it is also after it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Bookmark {
+    pub(crate) era: LogIncarnation,
+    /// Every message that was received later is after the bookmark.
+    pub(crate) at_ms: u64,
+    /// What the writer has added to the logs since its previous bookmark.
+    pub(crate) bytes: u64,
+    /// For each publish partition, its next record.
+    pub(crate) messages: Vec<RecordNumber>,
+    /// For each publish partition, the next record of its rulings.
+    pub(crate) rulings: Vec<RecordNumber>,
+    /// The next records of the retained log, the row changes and the journal.
+    pub(crate) retained: RecordNumber,
+    pub(crate) rows: RecordNumber,
+    pub(crate) journal: RecordNumber,
+    /// Of every worker.
+    pub(crate) checkpoints: BTreeMap<LogId, StoredCheckpoint>,
+}
+
+impl Bookmark {
+    /// The first record that this bookmark needs of each log.
+    fn needs(&self, layout: Layout) -> Vec<(LogId, RecordNumber)> {
+        let mut needs = vec![(LogId::ROW_CHANGES, self.rows), (LogId::JOURNAL, self.journal)];
+        needs.extend((0..).map(LogId::rulings).zip(self.rulings.iter().copied()));
+        for (&log, checkpoint) in &self.checkpoints {
+            needs.push((log, RecordNumber::at(checkpoint.position())));
+            if log.topic == Topic::Queue {
+                needs.extend(layout.checkpoint_log(log).zip(checkpoint.first_chunk()));
+            }
+        }
+        needs
+    }
+}
+
+/// With their numbers in the index, in that order. The places of different writers need not ascend.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Bookmarks(Vec<(RecordNumber, Arc<Bookmark>)>);
+
+impl Bookmarks {
+    pub(crate) fn push(&mut self, number: RecordNumber, bookmark: Bookmark) {
+        self.0.push((number, Arc::new(bookmark)));
+    }
+
+    pub(crate) fn forget_below(&mut self, first: RecordNumber) {
+        self.0.retain(|(number, _)| *number >= first);
+    }
+
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Bookmark> {
+        self.0.iter().map(|(_, bookmark)| &**bookmark)
+    }
+
+    pub(crate) fn oldest(&self) -> Result<&Bookmark, HistoryError> {
+        self.iter().next().ok_or(HistoryError::Gone)
+    }
+
+    /// The last bookmark before a record of a publish partition.
+    pub(crate) fn before(
+        &self,
+        partition: u32,
+        number: RecordNumber,
+    ) -> Result<&Bookmark, HistoryError> {
+        let found = self.iter().rfind(|it| it.messages[partition as usize] <= number);
+        found.ok_or(HistoryError::Gone)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.iter().skip(1).map(|bookmark| bookmark.bytes).sum()
+    }
+
+    /// The newest bookmarks, back to the first that reaches a limit.
+    pub(crate) fn kept(&self, policy: &HistoryPolicy, now_ms: u64) -> Self {
+        let mut later_bytes = 0;
+        let first = self.0.iter().rposition(|(_, bookmark)| {
+            let is_full = later_bytes >= policy.max_bytes;
+            later_bytes += bookmark.bytes;
+            !policy.enabled || is_full || bookmark.at_ms < policy.oldest_ms(now_ms)
+        });
+        Self(self.0[first.unwrap_or(0)..].to_vec())
+    }
+
+    /// The first record that any of these bookmarks needs of each log.
+    pub(crate) fn needs(&self, layout: Layout) -> BTreeMap<LogId, RecordNumber> {
+        let mut needs = BTreeMap::new();
+        needs.extend(self.0.first().map(|(number, _)| (LogId::BOOKMARKS, *number)));
+        for (log, number) in self.iter().flat_map(|bookmark| bookmark.needs(layout)) {
+            let first = needs.entry(log).or_insert(number);
+            *first = number.min(*first);
+        }
+        needs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stricter_limit_decides_and_the_newest_bookmark_always_stays() {
+        let mut all = Bookmarks::default();
+        for n in 1..=5 {
+            let bookmark = Bookmark { at_ms: n * 10, bytes: 100, ..Bookmark::default() };
+            all.push(RecordNumber::new(n), bookmark);
+        }
+        let oldest_ms = |enabled, max_age_ms, max_bytes| {
+            let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, excluded: Vec::new() };
+            all.kept(&policy, 55).oldest().unwrap().at_ms
+        };
+        assert_eq!(oldest_ms(true, 99, 999), 10);
+        assert_eq!(oldest_ms(true, 30, 999), 20);
+        assert_eq!(oldest_ms(true, 30, 150), 30);
+        assert_eq!(oldest_ms(true, 0, 0), 50);
+        assert_eq!(oldest_ms(false, 99, 999), 50);
+    }
+}

@@ -1,0 +1,156 @@
+//! Applies the queue log again, from before a message until its copies have left their queues.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sluice_cluster_control::{Control, StoredCheckpoint};
+use sluice_cluster_queues::{Queues, Tracer};
+use sluice_cluster_services::{LogId, RecordNumber};
+use sluice_storage::facts::{GroupFate, QueueFate};
+use sluice_storage::{HistoryError, QueueKey};
+use tokio::sync::Mutex;
+
+use crate::index::Index;
+use crate::origin::Origin;
+use crate::scan::{Scans, in_time};
+
+type Names = BTreeSet<Box<str>>;
+
+pub(crate) struct Fates {
+    control: Control,
+    queues: Queues,
+    scans: Arc<Scans>,
+    index: Arc<Index>,
+    /// A tracer has the whole state of a partition in memory, so a node runs one at a time.
+    turn: Mutex<()>,
+}
+
+impl Fates {
+    pub(crate) fn new(
+        control: &Control,
+        queues: &Queues,
+        scans: &Arc<Scans>,
+        index: &Arc<Index>,
+    ) -> Self {
+        Self {
+            control: control.clone(),
+            queues: queues.clone(),
+            scans: Arc::clone(scans),
+            index: Arc::clone(index),
+            turn: Mutex::new(()),
+        }
+    }
+
+    pub(crate) async fn in_queues(
+        &self,
+        origin: &Origin,
+        queues: &[QueueKey],
+    ) -> Result<Vec<QueueFate>, HistoryError> {
+        let mut fates = BTreeMap::new();
+        for (log, names) in self.by_log(queues) {
+            let _turn = self.turn.lock().await;
+            let tracer = self.trace(origin, log, names.clone(), false).await?;
+            for name in names {
+                let fate = in_time(log, tracer.fate_in_queue(&name)).await?;
+                fates.insert(name, fate);
+            }
+        }
+        Ok(queues.iter().map(|queue| fates[queue.name()].clone()).collect())
+    }
+
+    pub(crate) async fn in_groups(
+        &self,
+        origin: &Origin,
+        groups: &[QueueKey],
+    ) -> Result<Vec<GroupFate>, HistoryError> {
+        let mut fates = BTreeMap::new();
+        for (log, names) in self.by_log(groups) {
+            let _turn = self.turn.lock().await;
+            let tracer = self.trace(origin, log, names.clone(), true).await?;
+            fates.extend(names.iter().map(|name| (name.clone(), tracer.fate_in_group(name))));
+        }
+        Ok(groups.iter().map(|group| fates[group.name()].clone()).collect())
+    }
+
+    fn by_log(&self, queues: &[QueueKey]) -> BTreeMap<LogId, Names> {
+        let mut names = BTreeMap::<_, Names>::new();
+        for queue in queues {
+            let log = self.control.layout().queue_log(queue);
+            names.entry(log).or_default().insert(queue.name().into());
+        }
+        names
+    }
+
+    async fn trace(
+        &self,
+        origin: &Origin,
+        log: LogId,
+        names: Names,
+        is_for_groups: bool,
+    ) -> Result<Tracer, HistoryError> {
+        let first = &origin.bookmark.checkpoints[&log];
+        let state = self.load(log, first).await?;
+        let mut tracer = Tracer::new(&self.queues, &state, origin.source, names, is_for_groups)?;
+        drop(state);
+        let checkpoints = self.checkpoints_after(log, first).await?;
+        let end = self.scans.bounds(log).await?.end;
+        let (mut next, mut later) = (after(first), checkpoints.as_slice());
+        loop {
+            let mut scan = self.scans.open(log, next..later.first().map_or(end, after)).await;
+            while !tracer.is_finished()
+                && let Some(record) = scan.next().await?
+            {
+                tracer.apply(&record)?;
+            }
+            drop(scan);
+            if tracer.is_finished() || later.is_empty() {
+                return Ok(tracer);
+            }
+            let reached = self.skip(&mut tracer, log, later).await?;
+            (next, later) = (after(&later[reached]), &later[reached + 1..]);
+        }
+    }
+
+    /// A copy can wait for days. This takes the tracer from the first of these checkpoints to the
+    /// last one before which nothing happens to its copies, and returns the index of that one.
+    async fn skip(
+        &self,
+        tracer: &mut Tracer,
+        log: LogId,
+        checkpoints: &[StoredCheckpoint],
+    ) -> Result<usize, HistoryError> {
+        let (mut reached, mut too_late) = (0, checkpoints.len());
+        let mut probe = too_late - 1;
+        while probe > reached && tracer.has_all() {
+            match tracer.skip_to(&self.load(log, &checkpoints[probe]).await?)? {
+                true => reached = probe,
+                false => too_late = probe,
+            }
+            probe = usize::midpoint(reached, too_late);
+        }
+        Ok(reached)
+    }
+
+    /// In ascending order.
+    async fn checkpoints_after(
+        &self,
+        log: LogId,
+        first: &StoredCheckpoint,
+    ) -> Result<Vec<StoredCheckpoint>, HistoryError> {
+        let bookmarks = self.index.bookmarks().await?;
+        let mut all: Vec<_> = bookmarks.iter().map(|it| it.checkpoints[&log].clone()).collect();
+        all.retain(|it| it.position() > first.position());
+        all.sort_by_key(StoredCheckpoint::position);
+        all.dedup_by_key(|it| it.position());
+        Ok(all)
+    }
+
+    async fn load(&self, log: LogId, checkpoint: &StoredCheckpoint) -> Result<Bytes, HistoryError> {
+        in_time(log, self.control.load_old_state(log, checkpoint)).await?.ok_or(HistoryError::Gone)
+    }
+}
+
+fn after(checkpoint: &StoredCheckpoint) -> RecordNumber {
+    RecordNumber::at(checkpoint.position()).next()
+}

@@ -1,0 +1,279 @@
+//! Connects the parts, and runs each request off the threads that serve clients.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use sluice_cluster_control::Control;
+use sluice_cluster_queues::Queues;
+use sluice_cluster_routing::Router;
+use sluice_storage::facts::{
+    Facts, GroupFate, Journal, PageVisitor, QueueFate, Routed, RowSelector, Rows,
+};
+use sluice_storage::{
+    BoxFuture, Cursor, History, HistoryError, HistoryFuture, HistoryPolicy, Incarnation, KeptRange,
+    PastMessage, QueueKey, Seek, Selector, SourceId, Step, StorageError, Table,
+};
+use sluice_telemetry::task;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::fates::Fates;
+use crate::frontier::Frontier;
+use crate::index::Index;
+use crate::journal;
+use crate::messages::{Messages, message_of};
+use crate::meter::MeteredLogs;
+use crate::origin::{Origin, Published};
+use crate::pages::Pages;
+use crate::retention::Retention;
+use crate::rows::rows_at;
+use crate::scan::Scans;
+
+const TICK: Duration = Duration::from_secs(1);
+/// How long a starting node waits for its bookmark, and a stopping one for its last page.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// One node's access to the history of its cluster. Clones share it.
+#[derive(Clone)]
+pub struct ClusterHistory(Arc<Parts>);
+
+struct Parts {
+    control: Control,
+    router: Router,
+    runtime: Handle,
+    scans: Arc<Scans>,
+    index: Arc<Index>,
+    retention: Arc<Retention>,
+    frontier: Arc<Frontier>,
+    pages: Arc<Pages>,
+    messages: Messages,
+    fates: Fates,
+    /// One explanation asks several questions about the same message.
+    last_origin: Mutex<Option<(SourceId, Arc<Origin>)>>,
+}
+
+impl ClusterHistory {
+    /// Call this before [`Control::start`]. Reads run on `runtime`.
+    pub fn new(
+        control: &Control,
+        queues: &Queues,
+        router: &Router,
+        logs: Arc<MeteredLogs>,
+        runtime: Handle,
+    ) -> Self {
+        let layout = control.layout();
+        let scans = Arc::new(Scans::new(control));
+        let index = Arc::new(Index::new(control, &scans));
+        let retention = Arc::new(Retention::new(layout, &index, logs, control.retention()));
+        let frontier = Arc::new(Frontier::new(control, router, &scans, &index));
+        let pages = Arc::new(Pages::new(layout.publish, &scans, &index));
+        let keeper = Arc::clone(&retention);
+        control.set_keeper(Box::new(move || {
+            let keeper = Arc::clone(&keeper);
+            Box::pin(async move { keeper.first_kept().await })
+        }));
+        Self(Arc::new(Parts {
+            messages: Messages::new(layout, &scans, &index, &retention, &frontier, &pages),
+            fates: Fates::new(control, queues, &scans, &index),
+            control: control.clone(),
+            router: router.clone(),
+            last_origin: Mutex::default(),
+            runtime,
+            scans,
+            index,
+            retention,
+            frontier,
+            pages,
+        }))
+    }
+
+    /// Call this before the node accepts clients, so that a bookmark precedes their messages.
+    pub async fn start(&self) {
+        let (control, parts) = (&self.0.control, Arc::clone(&self.0));
+        let (sender, has_bookmark) = oneshot::channel::<()>();
+        control.spawn("bookmarks", async move {
+            let mut sender = Some(sender);
+            loop {
+                match parts.retention.add_bookmark_if_due().await {
+                    Ok(()) => drop(sender.take()),
+                    Err(error) => tracing::debug!(%error, "cannot add a bookmark; will retry"),
+                }
+                parts.pages.shrink_cache();
+                sleep(TICK).await;
+            }
+        });
+        let parts = Arc::clone(&self.0);
+        control.spawn("journal", async move {
+            loop {
+                sleep(Journal::PAGE_INTERVAL).await;
+                journal::turn_page(&parts.control, &parts.router, false).await;
+            }
+        });
+        let frontier = Arc::clone(&self.0.frontier);
+        control.spawn("history follower", async move { frontier.follow().await });
+        timeout(PATIENCE, has_bookmark).await.ok();
+    }
+
+    /// Call this once all connections have ended.
+    pub async fn stop(&self) {
+        timeout(PATIENCE, journal::turn_page(&self.0.control, &self.0.router, true)).await.ok();
+        self.journal().set_on(false);
+    }
+
+    /// The request ends when its future is dropped.
+    fn run<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(Arc<Parts>) -> HistoryFuture<'static, T>,
+    ) -> HistoryFuture<'_, T> {
+        let (request, (sender, answer)) = (request(Arc::clone(&self.0)), oneshot::channel());
+        Box::pin(async move {
+            if !self.policy().enabled {
+                return Err(HistoryError::Off);
+            }
+            let work = request.map(|answer| drop(sender.send(answer))).boxed();
+            let _task = AbortOnDropHandle::new(task::spawn_on(&self.0.runtime, "history", work));
+            answer.await.map_err(|_| StorageError::Unavailable("the read has failed".into()))?
+        })
+    }
+}
+
+impl Parts {
+    async fn origin(&self, id: SourceId) -> Result<Arc<Origin>, HistoryError> {
+        let last = self.last_origin.lock().clone();
+        if let Some((_, origin)) =
+            last.filter(|it| it.0 == id && id.incarnation == self.index.era())
+        {
+            return Ok(origin);
+        }
+        let published = self.messages.find(id, Published::of).await?.ok_or(HistoryError::Gone)?;
+        let bookmarks = self.index.bookmarks().await?;
+        let origin =
+            Arc::new(Origin::find(&self.scans, &self.router, &bookmarks, published).await?);
+        *self.last_origin.lock() = Some((id, Arc::clone(&origin)));
+        Ok(origin)
+    }
+}
+
+impl History for ClusterHistory {
+    fn policy(&self) -> Arc<HistoryPolicy> {
+        self.0.retention.policy()
+    }
+
+    fn set_policy(&self, policy: HistoryPolicy) {
+        self.journal().set_on(policy.enabled);
+        self.0.retention.set_policy(policy);
+    }
+
+    fn kept(&self) -> HistoryFuture<'_, KeptRange> {
+        self.run(|parts| Box::pin(async move { parts.messages.kept().await }))
+    }
+
+    fn seek(&self, to: Seek) -> HistoryFuture<'_, Cursor> {
+        self.run(|parts| Box::pin(async move { parts.messages.seek(to).await }))
+    }
+
+    fn read(
+        &self,
+        from: &Cursor,
+        until: Option<&Cursor>,
+        select: &Selector,
+    ) -> HistoryFuture<'_, Step> {
+        let (from, until, select) = (from.clone(), until.cloned(), Arc::clone(select));
+        self.run(|parts| {
+            Box::pin(async move { parts.messages.read(&from, until.as_ref(), &select).await })
+        })
+    }
+
+    fn read_back(
+        &self,
+        from: &Cursor,
+        until: Option<&Cursor>,
+        select: &Selector,
+    ) -> HistoryFuture<'_, Step> {
+        let (from, until, select) = (from.clone(), until.cloned(), Arc::clone(select));
+        self.run(|parts| {
+            Box::pin(async move { parts.messages.read_back(&from, until.as_ref(), &select).await })
+        })
+    }
+
+    fn wait<'a>(&'a self, cursor: &'a Cursor) -> BoxFuture<'a, ()> {
+        Box::pin(self.0.frontier.wait(cursor))
+    }
+
+    fn message(&self, id: SourceId) -> HistoryFuture<'_, Option<PastMessage>> {
+        self.run(|parts| {
+            Box::pin(async move {
+                let message = parts.messages.find(id, message_of).await?;
+                Ok(message.map(|message| PastMessage { id, message }))
+            })
+        })
+    }
+}
+
+impl Facts for ClusterHistory {
+    fn journal(&self) -> &Journal {
+        self.0.router.journal()
+    }
+
+    fn pages(&self, period: RangeInclusive<u64>, visit: PageVisitor) -> HistoryFuture<'_, ()> {
+        self.run(|parts| {
+            Box::pin(async move {
+                let bookmarks = parts.index.bookmarks().await?;
+                journal::read_pages(&parts.scans, &bookmarks, period, visit).await
+            })
+        })
+    }
+
+    fn routed(&self, message: &PastMessage) -> HistoryFuture<'_, Routed> {
+        let id = message.id;
+        self.run(|parts| {
+            Box::pin(async move {
+                Ok(Routed::From(journal::position_of(parts.origin(id).await?.source)))
+            })
+        })
+    }
+
+    fn rows(
+        &self,
+        message: &PastMessage,
+        table: Table,
+        select: RowSelector,
+    ) -> HistoryFuture<'_, Rows> {
+        let id = message.id;
+        self.run(|parts| {
+            Box::pin(async move {
+                let origin = parts.origin(id).await?;
+                let from = parts.retention.kept().await?.oldest()?.rows.min(origin.bookmark.rows);
+                rows_at(&parts.control, &parts.scans, from, origin.control, table, select).await
+            })
+        })
+    }
+
+    fn queued(
+        &self,
+        message: &PastMessage,
+        queues: &[(QueueKey, Incarnation)],
+    ) -> HistoryFuture<'_, Vec<QueueFate>> {
+        let (id, queues) = (message.id, Vec::from_iter(queues.iter().map(|(key, _)| key.clone())));
+        self.run(|parts| {
+            Box::pin(async move { parts.fates.in_queues(&*parts.origin(id).await?, &queues).await })
+        })
+    }
+
+    fn shared(
+        &self,
+        message: &PastMessage,
+        groups: &[Arc<str>],
+    ) -> HistoryFuture<'_, Vec<GroupFate>> {
+        let groups: Vec<_> = groups.iter().cloned().map(QueueKey::DeviceGroup).collect();
+        let id = message.id;
+        self.run(|parts| {
+            Box::pin(async move { parts.fates.in_groups(&*parts.origin(id).await?, &groups).await })
+        })
+    }
+}
