@@ -220,6 +220,7 @@ impl Connections {
         let _end_on_panic = EndOnPanic::new(&self.lifecycle, &conn);
         metrics::CONNECTION_ACCEPTED.inc();
         self.events.record_connect(&conn);
+        // CONNACK is not written yet, so the client sees it when its subscriptions are in effect.
         self.subscribing.handler(&conn).connected().await;
         let HandshakeStream { read, write, buffer, .. } = stream;
         start_writing(&conn, write, socket);

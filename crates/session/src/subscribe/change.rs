@@ -295,15 +295,17 @@ impl Change<'_> {
             return Err(Denial::ClientReplayLimit);
         }
         let permit = (is_new && self.conn.is_some()).then(|| catalog.permit()).transpose()?;
-        let kept = Bookmark::load(subscriptions, self.handle, filter)
-            .filter(|stored| offset.is_none_or(|offset| offset == stored.offset));
-        let replay = match kept {
-            Some(bookmark) => Replay { bookmark, restarts: false, permit },
-            None => {
-                let seek = catalog.seek(offset.unwrap_or(ReplayOffset::Latest));
-                let found = timeout_at(self.seek_deadline, seek).await;
-                let bookmark = found.map_err(|_| Denial::HistoryUnavailable)??;
-                Replay { bookmark, restarts: true, permit }
+        let replay = match Bookmark::load(subscriptions, self.handle, filter) {
+            Some(bookmark) if offset.is_none_or(|offset| offset == bookmark.offset) => {
+                Replay { bookmark, restarts: false, permit }
+            }
+            stored => {
+                let offset = offset.unwrap_or(ReplayOffset::Latest);
+                let is_older_than_history = !is_new && stored.is_none();
+                let from = if is_older_than_history { ReplayOffset::Earliest } else { offset };
+                let found = timeout_at(self.seek_deadline, catalog.seek(from)).await;
+                let cursor = found.map_err(|_| Denial::HistoryUnavailable)??;
+                Replay { bookmark: Bookmark { offset, cursor }, restarts: true, permit }
             }
         };
         self.changes.replay_count = Some(count);

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use sluice_mqtt::codec::{DecodeError, Packet, Suback, Subscribe, Unsuback, Unsubscribe};
-use sluice_mqtt::{QoS, ReasonCode, ReplayOffset, SubscriptionOptions, TopicFilter};
+use sluice_mqtt::{
+    QoS, ReasonCode, ReplayOffset, RetainHandling, SubscriptionOptions, TopicFilter,
+};
 use sluice_rules::AutoSubscription;
 use tokio::task::JoinHandle;
 
@@ -171,6 +173,7 @@ impl SubscribeHandler<'_> {
             }
         }
         for (filter, options) in wanted {
+            let Some(options) = self.merged_options(&change, &filter, options) else { continue };
             if let Err(denial) = self.add(&mut change, &filter, options, None).await {
                 self.deny(Some(&filter), denial);
             }
@@ -180,6 +183,23 @@ impl SubscribeHandler<'_> {
         }
         change.finish();
         Ok(())
+    }
+
+    /// A rule must not weaken a subscription that the client has made, so it can only raise its QoS.
+    /// Returns `None` if there is nothing to store, and no retained messages are due.
+    fn merged_options(
+        &self,
+        change: &Change<'_>,
+        filter: &TopicFilter,
+        wanted: SubscriptionOptions,
+    ) -> Option<SubscriptionOptions> {
+        let stored = filter.expanded().ok().and_then(|own| self.stored_as(change, &own));
+        let Some(own) = stored.and_then(|stored| change.options(&stored)) else {
+            return Some(wanted);
+        };
+        let (qos, retain_handling) = (own.qos.max(wanted.qos), wanted.retain_handling);
+        (qos != own.qos || retain_handling == RetainHandling::SendAtSubscribe)
+            .then_some(SubscriptionOptions { qos, retain_handling, ..own })
     }
 
     fn apply_rule(&self, rule: &AutoSubscription) -> Option<(TopicFilter, SubscriptionOptions)> {

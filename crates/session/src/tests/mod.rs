@@ -2,10 +2,12 @@
 
 mod batches;
 mod claims;
+mod client_events;
 mod cluster;
 pub(crate) mod cluster_support;
 mod groups;
 mod moves;
+mod prefixes;
 mod storage_faults;
 mod support;
 mod wills;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ReplayFilter, ReplayOffset, TopicFilter, covers};
 use sluice_rules::RuleStore;
-use sluice_storage::{History, HistoryError, Seek};
+use sluice_storage::{Cursor, History, HistoryError, Seek};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::bookmark::{Bookmark, first_ms};
+use super::bookmark::first_ms;
 use crate::dependencies::Dependencies;
 use crate::subscribe::denial::Denial;
 
@@ -52,14 +52,14 @@ impl Catalog {
         Arc::clone(&self.permits).try_acquire_owned().map_err(|_| Denial::NodeReplayLimit)
     }
 
-    pub(crate) async fn seek(&self, offset: ReplayOffset) -> Result<Bookmark, Denial> {
+    pub(crate) async fn seek(&self, offset: ReplayOffset) -> Result<Cursor, Denial> {
         let to = match offset {
             ReplayOffset::Earliest => Seek::Oldest,
             ReplayOffset::Latest => Seek::End,
             ReplayOffset::Time(_) => Seek::Time(first_ms(offset)),
         };
         match self.history.seek(to).await {
-            Ok(cursor) => Ok(Bookmark { offset, cursor }),
+            Ok(cursor) => Ok(cursor),
             Err(HistoryError::Off) => Err(Denial::NoHistory),
             Err(HistoryError::Gone | HistoryError::Storage(_)) => Err(Denial::HistoryUnavailable),
         }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::bookmark::{Bookmark, first_ms};
 use super::catalog::{Catalog, requested_offset};
+use super::pace::next_burst;
 use super::progress::Progress;
 use crate::client::conn::{Conn, EndReason};
 use crate::dependencies::Dependencies;
@@ -29,8 +30,6 @@ use crate::state::registry::Registry;
 use crate::state::tables::TableWriter;
 use crate::subscribe::denial::Denial;
 
-/// Other tasks can run after this many messages.
-const BURST: usize = 128;
 /// At the end of the history, new messages accumulate for this long, so that one read gets many.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(5);
 /// How often a waiting replay checks whether it may, or must not, continue.
@@ -108,11 +107,10 @@ impl Shared {
             return stored;
         }
         // The subscription is older than this history, so even `latest` needs all of it.
-        let offset =
-            requested_offset(filter, None).ok().flatten().unwrap_or(ReplayOffset::Earliest);
+        let offset = requested_offset(filter, None).ok().flatten().unwrap_or(ReplayOffset::Latest);
         loop {
             match self.catalog.seek(ReplayOffset::Earliest).await {
-                Ok(oldest) => return Bookmark { offset, ..oldest },
+                Ok(cursor) => return Bookmark { offset, cursor },
                 Err(_) => sleep(CHECK_INTERVAL).await,
             }
         }
@@ -167,18 +165,20 @@ impl Replay<'_> {
         &self,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Infallible, Interruption> {
-        let Shared { catalog, history, .. } = self.shared;
+        let Shared { catalog, history, limits, .. } = self.shared;
         let topics = catalog.topics(&self.filter)?;
         let _permit = permit.map_or_else(|| catalog.permit(), Ok)?;
         let _counted = CountGuard::new(&metrics::REPLAYS);
         let mut next_id = PacketId::MIN;
         loop {
+            // A step may come from a cache, without any wait.
+            tokio::task::yield_now().await;
             let selector = self.selector(&topics, self.check(&topics)?);
             let from = self.progress.lock().sent().clone();
             let read = history.read(&from, None, &selector).await;
             let mut step = read.map_err(|error| self.read_failed(error))?;
             while !step.messages.is_empty() {
-                let count = self.reserve_quota(step.messages.len().min(BURST)).await;
+                let count = next_burst(limits, &self.conn.client_id, &step.messages).await;
                 let burst: Vec<_> = step.messages.drain(..count).map(with_origin).collect();
                 self.send(&burst, &topics, &mut next_id).await?;
                 tokio::task::yield_now().await;
@@ -226,17 +226,6 @@ impl Replay<'_> {
                     tracing::warn!(client_id, %error, suppressed, "cannot read a replay; will retry");
                 }
                 Denial::HistoryUnavailable.into()
-            }
-        }
-    }
-
-    /// Waits until the throughput quota allows some of `wanted` messages, and returns their number.
-    async fn reserve_quota(&self, wanted: usize) -> usize {
-        let Some(quota) = &self.shared.limits.throughput else { return wanted };
-        loop {
-            match quota.reserve_up_to(wanted as u64).await.available().min(wanted as u64) {
-                0 => sleep(CHECK_INTERVAL).await,
-                allowed => return allowed as usize,
             }
         }
     }
@@ -294,7 +283,7 @@ impl Replay<'_> {
     /// Closing the connection is the only way to tell any MQTT client that it has missed messages.
     async fn end_as_overtaken(&self) {
         if let Ok(oldest) = self.shared.catalog.seek(ReplayOffset::Earliest).await {
-            self.progress.lock().skip_deleted(oldest.cursor);
+            self.progress.lock().skip_deleted(oldest);
         }
         metrics::REPLAYS_OVERTAKEN.inc();
         let cause = "the history has deleted messages that its replay had not reached";
