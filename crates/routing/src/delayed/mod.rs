@@ -1,0 +1,5 @@
+//! Delayed messages: those published to `$delayed/<seconds>/<topic>` (docs/decisions/040).
+
+pub(crate) mod scheduler;
+pub(crate) mod table;
+pub(crate) mod topic;

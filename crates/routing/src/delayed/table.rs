@@ -1,0 +1,234 @@
+//! The delayed messages that are not published yet, kept in sync with their table rows.
+//!
+//! A delayed PUBLISH never reaches the dispatcher, which detects repeated QoS 2 messages. So a
+//! persistent session also has a *receipt* row for each of them, from PUBLISH to PUBREL.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use ahash::{AHashMap, AHashSet};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sluice_limits::DataLimit;
+use sluice_mqtt::{ClientId, PacketId, QoS};
+use sluice_storage::delayed::RECEIPT_PREFIX;
+use sluice_storage::{
+    Batch, BatchBuilder, Epoch, MessageRef, MessageView, Position, Publisher, Row, Table,
+    TableObserver, delayed,
+};
+use tokio::sync::Notify;
+
+/// A client that has not sent its PUBREL within a week is not expected back.
+const RECEIPT_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
+/// The memory of a row in addition to its value.
+const ROW_BYTES: u64 = 400;
+/// An ID starts with the due time, in this many hexadecimal digits.
+const TIME_DIGITS: usize = 12;
+
+#[derive(Clone, Debug)]
+pub struct DelayedMessage {
+    /// IDs are sorted by due time, and then by the order of each connection's messages.
+    pub id: String,
+    pub due_ms: u64,
+    pub message: MessageRef,
+}
+
+pub struct DelayedMessages {
+    max_bytes: DataLimit,
+    state: Mutex<State>,
+    /// Saves each PUBREL the lock.
+    has_receipts: AtomicBool,
+    has_new_first: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    messages: BTreeMap<String, Arc<Batch>>,
+    receipts: BTreeMap<String, Arc<Batch>>,
+    /// The IDs of the reservations whose rows have not arrived.
+    expected: AHashSet<String>,
+    /// Includes the rows that are being stored.
+    bytes: u64,
+    bytes_by_client: AHashMap<ClientId, u64>,
+    /// Starts at a random number, so that the IDs of different nodes and runs differ.
+    last_number: u64,
+}
+
+/// Space for rows that are being stored. Drop it when their outcome is known.
+pub struct DelayedReservation {
+    table: Arc<DelayedMessages>,
+    id: String,
+    client: ClientId,
+    bytes: u64,
+}
+
+impl DelayedMessages {
+    pub(crate) fn new(max_bytes: DataLimit) -> Arc<Self> {
+        let last_number = RandomState::new().hash_one(0) >> 1;
+        let state = Mutex::new(State { last_number, ..State::default() });
+        let (has_receipts, has_new_first) = Default::default();
+        Arc::new(Self { max_bytes, state, has_receipts, has_new_first })
+    }
+
+    /// Returns the row for a new message, or `None` at the limit.
+    pub fn admit(
+        self: &Arc<Self>,
+        publisher: &Publisher,
+        message: &MessageView<'_>,
+        now_ms: u64,
+        due_ms: u64,
+    ) -> Option<(Row, DelayedReservation)> {
+        // Only the messages that a client must not deliver twice name their `delayed::writer`.
+        let is_exchange = message.qos == QoS::ExactlyOnce && message.packet_id.is_some();
+        let epoch = if is_exchange { publisher.epoch } else { Epoch::NONE };
+        let mut batch =
+            BatchBuilder::new(Arc::new(Publisher { epoch, ..publisher.clone() }), now_ms);
+        batch.push(&MessageView { packet_id: None, ..*message });
+        let batch = batch.finish();
+        let (client, bytes) = (publisher.client_id.clone(), row_bytes(&batch));
+        let mut state = self.state.lock();
+        let own_bytes = state.bytes_by_client.get(&client).copied().unwrap_or(0);
+        let DataLimit { total, per_client } = self.max_bytes;
+        if state.bytes + bytes > total || own_bytes + bytes > per_client {
+            return None;
+        }
+        state.add_bytes(&client, bytes);
+        state.last_number += 1;
+        let id = format!("{due_ms:0TIME_DIGITS$x}-{:016x}", state.last_number);
+        let row = Row { value: Some(batch.body().clone()), ..delayed::deletion(&id) };
+        state.expected.insert(id.clone());
+        Some((row, DelayedReservation { table: Arc::clone(self), id, client, bytes }))
+    }
+
+    pub fn receipt(publisher: &Publisher, id: PacketId, now_ms: u64) -> Row {
+        let batch = BatchBuilder::new(Arc::new(publisher.clone()), now_ms).finish();
+        let value = Some(batch.body().clone());
+        Row { value, ..receipt_deletion(&receipt_name(publisher, id)) }
+    }
+
+    /// If the session has a receipt for this packet ID, returns the row that deletes it.
+    pub fn find_receipt(&self, publisher: &Publisher, id: PacketId) -> Option<Row> {
+        if !self.has_receipts.load(Ordering::Acquire) {
+            return None;
+        }
+        let name = receipt_name(publisher, id);
+        let state = self.state.lock();
+        // After a restore, another client's session can have the same incarnation.
+        let is_own = state.receipts.get(&name)?.publisher().client_id == publisher.client_id;
+        is_own.then(|| receipt_deletion(&name))
+    }
+
+    pub(super) fn expired_receipts(&self, now_ms: u64, max: usize) -> Vec<Row> {
+        let state = self.state.lock();
+        let oldest_ms = now_ms.saturating_sub(RECEIPT_TTL_MS);
+        let expired = state.receipts.iter().filter(|(_, row)| row.received_at_ms() < oldest_ms);
+        expired.take(max).map(|(name, _)| receipt_deletion(name)).collect()
+    }
+
+    /// Up to `max` messages whose IDs follow `after`, the next one due first.
+    pub fn page(&self, after: &str, max: usize) -> Vec<DelayedMessage> {
+        let state = self.state.lock();
+        let following = state.messages.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        following.take(max).map(|(id, batch)| delayed_message(id, batch)).collect()
+    }
+
+    pub fn get(&self, id: &str) -> Option<DelayedMessage> {
+        self.state.lock().messages.get(id).map(|batch| delayed_message(id, batch))
+    }
+
+    pub fn count(&self) -> usize {
+        self.state.lock().messages.len()
+    }
+
+    /// The bytes in use, and their limit.
+    pub fn usage(&self) -> (u64, u64) {
+        (self.state.lock().bytes, self.max_bytes.total)
+    }
+
+    /// Waits for a message that is due before all others.
+    pub(super) async fn new_first(&self) {
+        self.has_new_first.notified().await;
+    }
+}
+
+impl TableObserver for DelayedMessages {
+    fn apply(&self, _: Position, row: &Row) {
+        let key = std::str::from_utf8(&row.key).unwrap_or_default();
+        let id = key.strip_prefix(delayed::KEY_PREFIX);
+        let Some(name) = id.or(key.strip_prefix(RECEIPT_PREFIX)) else { return };
+        let new = row.value.as_ref().and_then(|value| {
+            // The value can be a slice of a much larger buffer.
+            let batch = Batch::parse(Bytes::copy_from_slice(value)).ok();
+            batch.filter(|batch| batch.len() == usize::from(id.is_some())).map(Arc::new)
+        });
+        let mut state = self.state.lock();
+        state.expected.remove(name);
+        if let Some(new) = &new {
+            state.add_bytes(&new.publisher().client_id, row_bytes(new));
+        } else if row.value.is_some() {
+            tracing::error!(key, "skipping a delayed message that cannot be decoded");
+        }
+        let rows = if id.is_some() { &mut state.messages } else { &mut state.receipts };
+        let old = match new {
+            Some(new) => rows.insert(name.into(), new),
+            None => rows.remove(name),
+        };
+        if let Some(old) = old {
+            state.free_bytes(&old.publisher().client_id, row_bytes(&old));
+        }
+        self.has_receipts.store(!state.receipts.is_empty(), Ordering::Release);
+        if state.messages.keys().next().is_some_and(|first| first == name) {
+            self.has_new_first.notify_one();
+        }
+    }
+}
+
+impl State {
+    fn add_bytes(&mut self, client: &ClientId, bytes: u64) {
+        self.bytes += bytes;
+        *self.bytes_by_client.entry(client.clone()).or_default() += bytes;
+    }
+
+    fn free_bytes(&mut self, client: &ClientId, bytes: u64) {
+        self.bytes -= bytes;
+        if let Some(own) = self.bytes_by_client.remove(client).filter(|own| *own > bytes) {
+            self.bytes_by_client.insert(client.clone(), own - bytes);
+        }
+    }
+}
+
+impl DelayedReservation {
+    /// A cluster can store a row and then ignore it.
+    pub fn has_arrived(&self) -> bool {
+        !self.table.state.lock().expected.contains(&self.id)
+    }
+}
+
+impl Drop for DelayedReservation {
+    fn drop(&mut self) {
+        let mut state = self.table.state.lock();
+        state.expected.remove(&self.id);
+        state.free_bytes(&self.client, self.bytes);
+    }
+}
+
+fn row_bytes(batch: &Batch) -> u64 {
+    ROW_BYTES + batch.body().len() as u64
+}
+
+fn delayed_message(id: &str, batch: &Arc<Batch>) -> DelayedMessage {
+    let due_ms = id.get(..TIME_DIGITS).and_then(|time| u64::from_str_radix(time, 16).ok());
+    let message = MessageRef::new(Arc::clone(batch), 0);
+    DelayedMessage { id: id.into(), due_ms: due_ms.unwrap_or(0), message }
+}
+
+fn receipt_name(publisher: &Publisher, id: PacketId) -> String {
+    format!("{}/{}", publisher.incarnation, id.get())
+}
+
+fn receipt_deletion(name: &str) -> Row {
+    Row { table: Table::Settings, key: format!("{RECEIPT_PREFIX}{name}").into(), value: None }
+}
