@@ -33,6 +33,9 @@ server:
   # [port, 0 to 65535, default 8083] Port of the HTTP server. 0 selects a free port, which appears
   # in the log.
   port: "${HTTP_BIND_PORT:8083}"
+  # [sluice or tbmq, default sluice] Whose behaviour the REST API has where Sluice and TBMQ differ,
+  # for example in the default payload encoding. docs/migration.md lists the differences.
+  api-dialect: "${REST_API_DIALECT:sluice}"
   ssl:
     # [true or false, default false] Accept HTTPS, and refuse plain HTTP.
     enabled: "${SSL_ENABLED:false}"
@@ -205,8 +208,9 @@ queue:
     msg-all:
       # [letters, digits, dot, _ and -, default tbmq.msg.all] Topic of the control log, which has
       # the cluster's membership and all changes to tables, in one partition. The topics of the
-      # other logs add `.publish`, `.retained`, `.queue`, `.downlink`, `.checkpoint` and `.payload`
-      # to this name. Sluice deletes records when no node needs them any more, not by age or size.
+      # other logs add `.publish`, `.retained`, `.queue`, `.downlink`, `.checkpoint`, `.payload` and
+      # `.history` to this name. Sluice deletes records when neither a node nor the message history
+      # needs them any more.
       topic: "${TB_KAFKA_MSG_ALL_TOPIC:tbmq.msg.all}"
       # [name:value;name:value;…, default empty] Settings used to create these topics, including
       # `replication.factor` (by default, `queue.kafka.replication-factor`). `partitions`,
@@ -826,6 +830,14 @@ mqtt:
     # client. Further ones are refused with 0x97 (MQTT 3.x: 0x80). Each shared group gets its own
     # copy of a message, which needs memory during routing. 0 means no limit.
     max-shared-filters: "${MQTT_SUBSCRIPTION_MAX_SHARED_FILTERS:256}"
+  replay:
+    # [subscriptions, 0 to 4096, default 32] Maximum number of replays (`$stream/` and `$s/`
+    # subscriptions) that run on one node. Further ones are refused with 0x97 (MQTT 3.x: 0x80). Each
+    # replay reads the whole log, and needs a few MiB of memory. 0 turns replay off.
+    max-per-node: "${MQTT_REPLAY_MAX_PER_NODE:32}"
+    # [subscriptions, 0 to 4096, default 4] Maximum number of replays per client. Further ones are
+    # refused with 0x97 (MQTT 3.x: 0x80).
+    max-per-client: "${MQTT_REPLAY_MAX_PER_CLIENT:4}"
   shared-subscriptions:
     # [true or false, default true] Allow shared subscriptions. If `false`, MQTT 5 clients that try
     # to use them are disconnected with 0x9E, and MQTT 3.x clients receive 0x80. Existing ones
@@ -866,6 +878,16 @@ mqtt:
     # the memory (docs/limits.md), and one client can then use at most half of the limit. 0 means no
     # limit.
     max-bytes: "${MQTT_RETAIN_MSG_MAX_BYTES:auto}"
+  delayed-publish:
+    # [bytes, 0 to 1125899906842624, or auto, default auto] Maximum total size of the messages that
+    # were published to `$delayed/<seconds>/<topic>` and are not due yet. Each counts about 450
+    # bytes more than its size. Further ones are refused with 0x97 (MQTT 3.x: the connection is
+    # closed); QoS 0 is dropped and counted. `auto` means 1/32 of the memory or the volume, up to
+    # 128 MiB. 0 refuses all.
+    max-bytes: "${MQTT_DELAYED_PUBLISH_MAX_BYTES:auto}"
+    # [bytes, 0 to 1125899906842624, or auto, default auto] The part that one client may use. `auto`
+    # means a quarter.
+    max-bytes-per-client: "${MQTT_DELAYED_PUBLISH_MAX_BYTES_PER_CLIENT:auto}"
   client-session-expiry:
     # [s, 0 to 4294967294, default 604800] Longest Session Expiry Interval of MQTT 5 clients.
     # CONNACK assigns this value to clients that request more. 0 means no limit.
@@ -1162,6 +1184,7 @@ security:
 integrations:
   # [true or false, default true] Allow integrations to connect to this machine and to private
   # networks. If `false`, they can reach only public addresses, and Kafka integrations are disabled.
+  # The limit also applies to authentication providers that are configured through the REST API.
   allow-local-network-hosts: "${INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS:true}"
   files:
     # [text, default empty] Folder under which integrations may write files. If empty, they cannot
@@ -1197,6 +1220,20 @@ history:
   max-events: "${HISTORY_MAX_EVENTS:auto}"
   # [days, 1 to 365, default 7] How long events are kept. Older events are not shown.
   ttl-days: "${HISTORY_TTL_DAYS:7}"
+  messages:
+    # [auto, true or false, default auto] Whether Sluice keeps past messages, to browse, explain and
+    # replay them (docs/history.md). With `auto`, history is on in a new installation and off in an
+    # upgraded one, and administrators can change it and the following settings at run time. With
+    # `true` or `false`, only the configuration counts.
+    enabled: "${HISTORY_MESSAGES_ENABLED:auto}"
+    # [s, 1 to 315360000, default 86400] How long past messages are kept.
+    max-age-seconds: "${HISTORY_MESSAGES_MAX_AGE_SECONDS:86400}"
+    # [bytes, 1048576 to 1099511627776, or auto, default auto] Maximum size of the history. `auto`
+    # means 256 MiB, but at most 1/16 of a single node's volume.
+    max-bytes: "${HISTORY_MESSAGES_MAX_BYTES:auto}"
+    # [topic filters, default empty] Comma-separated topics that the history hides. Their messages
+    # stay on disk as long as all others, and count towards its size.
+    excluded-topics: "${HISTORY_MESSAGES_EXCLUDED_TOPICS:}"
 
 # Log output, on standard error.
 logging:

@@ -58,8 +58,8 @@ enum Command {
         #[command(flatten)]
         config: ConfigArgs,
     },
-    /// Show the health of the broker on this machine. The exit code is 0 if it is up, 2 if the
-    /// configuration is invalid, and otherwise 1.
+    /// Show the health of the broker on this machine. The exit code is 0 if it is up, 2 if its
+    /// address cannot be read from the configuration, and otherwise 1.
     Health(ConfigArgs),
     /// Monitor and control a local or remote broker through its REST API.
     Ctl(Box<CtlArgs>),
@@ -109,7 +109,7 @@ fn main() -> ExitCode {
         Command::CheckConfig { connect, config } => {
             with_config(file(config), |loaded| check_config(&loaded, connect))
         }
-        Command::Health(args) => with_config(file(args), |loaded| health(&loaded.config)),
+        Command::Health(args) => health(file(args)),
         Command::Ctl(args) => sluice_ctl::run(*args),
         Command::Bench(args) => sluice_loadgen::run(*args),
         Command::Import(args) => import::run(file(ConfigArgs { file: args.config.clone() }), &args),
@@ -196,8 +196,12 @@ fn add_partitions(loaded: LoadedConfig) -> ExitCode {
     }
 }
 
-fn health(config: &Config) -> ExitCode {
-    match sluice_admin::probe(&config.admin) {
+fn health(file: Option<PathBuf>) -> ExitCode {
+    let (address, uses_tls) = match config::http_endpoint(file.as_deref()) {
+        Ok(endpoint) => endpoint,
+        Err(errors) => return fail(EXIT_INVALID_CONFIG, &errors),
+    };
+    match sluice_admin::probe(address, uses_tls) {
         Ok(report) => print(&format!("{report}\n")),
         Err(error) => fail(EXIT_FAILURE, &error),
     }

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use sluice_security::{Anonymous, FirstAdministrator};
-use sluice_storage::Peers;
+use sluice_storage::{HistoryChoice, Peers};
 use sluice_telemetry::LogFormat;
 
 use super::login_key;
@@ -28,6 +28,11 @@ pub(super) async fn prepare(
         && peers.is_some_and(|peers| !peers.is_table_writer())
     {
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    // Only an installation that has never run has no administrator.
+    if !node.security().has_administrator() {
+        let choice = HistoryChoice { is_on_by_default: true, ..HistoryChoice::default() };
+        node.history_setting().change(choice).await?;
     }
     let show_password = match config.telemetry.log_format {
         LogFormat::Text => print_password,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use sluice_admin::{Admin, Api, BackupSource, HttpSocket, Info};
 use sluice_events::history;
+use sluice_history::explain::Explainer;
 use sluice_listener::{Certificates, Listeners};
 use sluice_server::monitoring::{self, Monitoring, RunningArchive};
 use sluice_server::problems::Problems;
@@ -98,8 +99,8 @@ impl Broker {
         let cluster = engine.cluster().map(|cluster| cluster.for_sessions());
         #[cfg(not(feature = "cluster"))]
         let cluster = None;
-        let node_config = config.clone();
-        let load = move || Node::load(&node_config, &stores, cluster);
+        let (node_config, node_stores) = (config.clone(), stores.clone());
+        let load = move || Node::load(&node_config, &node_stores, cluster);
         let loaded = tokio::task::spawn_blocking(load).await??;
         match loaded.incomplete_import_or_restore() {
             Some(command @ (IncompleteCommand::Restore | IncompleteCommand::OlderImport)) => {
@@ -147,6 +148,14 @@ impl Broker {
             security: Arc::clone(node.security()),
             sessions: node.sessions(),
             integrations: Arc::clone(node.integrations()),
+            message_history: Arc::clone(&stores.history),
+            history_setting: Arc::clone(node.history_setting()),
+            explainer: Explainer::new(
+                &stores,
+                Arc::clone(node.sessions().history()),
+                sluice_session::session_route,
+            ),
+            delayed: Arc::clone(node.delayed()),
             throughput: node.limits().throughput.clone(),
             plan: plan.clone().map(plan::info),
             drop_stats: services.drop_stats,
@@ -173,6 +182,8 @@ impl Broker {
         let addresses = listeners.addresses();
         let listeners = listeners.start(&node.sessions());
         health.set_listening(true);
+        let delayed = Arc::clone(node.delayed()).run();
+        background.push(task::spawn_essential("delayed messages", delayed));
         // Start monitoring only after the listeners. Otherwise, the first report would say that the
         // node is down.
         background.extend(start_monitoring(&config, &node, monitoring, health.clone()));

@@ -7,6 +7,7 @@
 mod auto;
 mod kafka;
 mod listeners;
+mod message_history;
 mod modules;
 mod problems;
 pub(crate) mod record_limit;
@@ -21,6 +22,7 @@ mod documentation_tests;
 mod tests;
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +45,7 @@ pub struct Config {
     pub admin: sluice_admin::Config,
     pub telemetry: sluice_telemetry::Config,
     pub history: sluice_events::history::Config,
+    pub message_history: sluice_storage::HistoryConfig,
     pub problems: sluice_server::problems::Config,
     /// The resources that integrations are allowed to access.
     pub integrations: sluice_integrations::TargetRestrictions,
@@ -105,6 +108,16 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<LoadedConfig, ConfigErrors
 /// Like [`load`], as if `file` contained `text`.
 pub fn load_text(file: &Path, text: &str, env: &Env) -> Result<LoadedConfig, ConfigErrors> {
     from_settings(schema().load_text(Some(file), text, env)?)
+}
+
+/// Returns the address of the HTTP server, and whether it uses TLS. Other values and the files that
+/// they name are not checked: a running broker keeps their last valid version.
+pub fn http_endpoint(file: Option<&Path>) -> Result<(SocketAddr, bool), ConfigErrors> {
+    let settings = schema().load(file, &settings::process_env())?;
+    let mut r = Reader::new(&settings.by_key);
+    let endpoint = (r.socket("server.address", "server.port"), r.flag("server.ssl.enabled"));
+    let errors = [settings.errors, r.errors].concat();
+    if errors.is_empty() { Ok(endpoint) } else { Err(ConfigErrors(errors)) }
 }
 
 fn from_settings(settings: settings::Settings) -> Result<LoadedConfig, ConfigErrors> {

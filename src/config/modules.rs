@@ -43,6 +43,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
         admin: admin(r),
         telemetry: telemetry(r),
         history: history(r, memory_bytes),
+        message_history: super::message_history::read(r, log_volume_bytes),
         problems: super::problems::read(r, memory_bytes, log_volume_bytes),
         integrations: TargetRestrictions {
             files_dir: r.text("integrations.files.path").map(PathBuf::from),
@@ -122,6 +123,8 @@ fn session(
         max_shared_filters: r
             .limit("mqtt.subscription.max-shared-filters", "subscriptions", u32::MAX as usize)
             .into(),
+        max_replays: r.number("mqtt.replay.max-per-node", "subscriptions", 0..=4096),
+        max_replays_per_client: r.number("mqtt.replay.max-per-client", "subscriptions", 0..=4096),
         sessions_limit: r.limit("mqtt.sessions-limit", "sessions", u32::MAX.into()).into(),
         sessions_max_bytes: limit_or_auto(
             r,
@@ -193,10 +196,18 @@ fn routing(
             retained_count,
         ),
         retained_max_bytes: limit_or_auto(r, "mqtt.retain-msg.max-bytes", "bytes", retained_bytes),
+        delayed_max_bytes: delayed_limit(r, memory_bytes.into_iter().chain(log_volume_bytes).min()),
         device_persisted_rate: r
             .flag("mqtt.rate-limits.device-persisted-messages.enabled")
             .then_some(device_rate),
     }
+}
+
+fn delayed_limit(r: &mut Reader<'_>, available_bytes: Option<u64>) -> DataLimit {
+    let total = auto::read(r, "mqtt.delayed-publish.max-bytes", "bytes", 0..=PIB)
+        .unwrap_or_else(|| auto::share(available_bytes, 32, 128 << 20) as u64);
+    let per_client = auto::read(r, "mqtt.delayed-publish.max-bytes-per-client", "bytes", 0..=PIB);
+    DataLimit { total, per_client: per_client.unwrap_or(total / 4) }
 }
 
 /// Reads a limit. If the setting is `auto`, the limit is `auto_total`, and one client may use half
@@ -289,6 +300,7 @@ fn admin(r: &mut Reader<'_>) -> admin::Config {
     admin::Config {
         tls: listeners::https(r),
         bind: r.socket("server.address", "server.port"),
+        dialect: r.choice("server.api-dialect", &admin::Dialect::CHOICES),
         health: exposed.contains(&"health"),
         info: exposed.contains(&"info"),
         prometheus: exposed.contains(&"prometheus"),

@@ -35,6 +35,7 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_secu
         listeners,
         ignore_denied_will: r.flag("security.mqtt.ignore-denied-will"),
         providers: read_providers(r),
+        only_public_addresses: !r.flag("integrations.allow-local-network-hosts"),
         scram: r.flag("security.mqtt.scram.enabled"),
         require_password: r.flag("security.mqtt.basic.require-password"),
         credentials_file: r.text("security.credentials-file").map(PathBuf::from),

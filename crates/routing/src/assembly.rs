@@ -10,6 +10,7 @@ use crate::cluster::ClusterRouting;
 use crate::config::Config;
 use crate::dedup::deduplicator::Deduplicator;
 use crate::dedup::filter::DuplicateFilter;
+use crate::delayed::table::DelayedMessages;
 use crate::dispatcher::stored_state::DurableState;
 use crate::dispatcher::task::Dispatcher;
 use crate::groups::backlog_queues::BacklogQueues;
@@ -43,6 +44,7 @@ pub struct Routing {
     pub session_handles: Arc<SessionHandles>,
     pub subscriptions: Arc<Subscriptions>,
     pub retained: Arc<RetainedTable>,
+    pub delayed: Arc<DelayedMessages>,
     pub live_messages: Arc<LiveMessages>,
     pub limits: Arc<RateLimits>,
     pub group_quota: Arc<GroupQuota>,
@@ -91,9 +93,12 @@ impl Routing {
         refill_limit: u64,
     ) -> Result<(Self, LocalRouting, Dispatcher), StorageError> {
         let log_end = log.end(committed.position.partition).offset;
+        let journal = log.journal();
+        journal.begin_routing(committed.position.offset);
+        journal.end_routing(committed.position.offset);
         let assembly =
             Assembly::new(config, log, queues, committed, log_end, limits, refill_limit)?;
-        Ok((assembly.routing(), assembly.local_routing(), assembly.dispatcher()))
+        Ok((assembly.routing(config), assembly.local_routing(), assembly.dispatcher()))
     }
 
     /// Creates empty tables. The subscriptions always show the newest rows, because the dispatchers
@@ -113,6 +118,7 @@ impl Routing {
             session_handles,
             subscriptions,
             retained: Arc::new(retained),
+            delayed: DelayedMessages::new(config.delayed_max_bytes),
             live_messages: Arc::default(),
             limits,
             group_quota: Arc::new(group_quota),
@@ -230,6 +236,7 @@ impl Assembly {
             Arc::clone(&self.state.moves),
             self.eligible,
             self.replay,
+            self.log.journal(),
         );
         Matcher::new(
             Arc::clone(&self.session_handles),
@@ -303,7 +310,7 @@ impl Assembly {
         }
     }
 
-    fn routing(&self) -> Routing {
+    fn routing(&self, config: &Config) -> Routing {
         let group_quota = GroupQuota::new(Arc::clone(&self.subscriptions), None);
         let unlogged = UnloggedSender::new(
             Arc::clone(&self.session_handles),
@@ -314,6 +321,7 @@ impl Assembly {
             session_handles: Arc::clone(&self.session_handles),
             subscriptions: Arc::clone(&self.subscriptions),
             retained: Arc::clone(&self.retained),
+            delayed: DelayedMessages::new(config.delayed_max_bytes),
             live_messages: Arc::clone(&self.live_messages),
             limits: Arc::clone(&self.limits),
             group_quota: Arc::new(group_quota),

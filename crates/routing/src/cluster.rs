@@ -65,7 +65,7 @@ pub struct SessionRoute {
     pub has_queue: bool,
     pub is_application: bool,
     /// The Wills that become due at the position of this row, one per batch. No other row makes
-    /// the same Will due, and a deletion makes none due.
+    /// the same Will due, and a deletion makes none due. A batch of client events may follow.
     pub due_wills: Vec<Arc<Batch>>,
 }
 

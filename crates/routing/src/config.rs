@@ -26,6 +26,8 @@ pub struct Config {
     /// Maximum size of retained messages, in total and per publisher. A message that would exceed
     /// either limit is refused with 0x97.
     pub retained_max_bytes: Option<DataLimit>,
+    /// Maximum memory of the messages that were published to `$delayed/…` and are not due yet.
+    pub delayed_max_bytes: DataLimit,
     /// Rate limit for copies that are stored in DEVICE queues (DEV-7).
     pub device_persisted_rate: Option<RateWindows>,
 }
@@ -42,6 +44,7 @@ impl Config {
             retained_expiry_period: Duration::from_secs(60),
             retained_max_count: None,
             retained_max_bytes: None,
+            delayed_max_bytes: DataLimit { total: 0, per_client: 0 },
             device_persisted_rate: None,
         }
     }

@@ -8,10 +8,12 @@ use bytes::Bytes;
 use sluice_storage::{
     AddressedRecord, AtomicLogOffset, Batch, LogItem, LogOffset, Row, StorageError, Table,
 };
+use sluice_telemetry::clock::wall_ms;
 
 use super::checkpoint::CheckpointTrigger;
 use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
-use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
+use super::format::{read_addressed_frame, read_durable_rows, read_rows, read_unsynced_flag};
+use super::history::recorder::Recorder;
 use super::queues::Queues;
 use super::records::Checkpoint;
 use super::tables::{ROUTING_TABLES, Tables};
@@ -22,6 +24,7 @@ pub(super) struct FrameApplier {
     pub(super) tables: Arc<Tables>,
     pub(super) queues: Arc<Queues>,
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
+    pub(super) recorder: Arc<Recorder>,
     /// All frames below this offset are applied.
     pub(super) applied: Arc<AtomicLogOffset>,
     /// Items of applied frames. They go to the consumer buffer once their appends have completed.
@@ -68,7 +71,11 @@ impl FrameApplier {
             FrameKind::Publishes | FrameKind::Addressed => {
                 let item =
                     log_item(frame.kind, &frame.metadata, &frame.body, frame.decoded.as_ref())?;
+                self.recorder.add_frame(frame.offsets(offset), Some(&item));
                 self.push_item(offset, BufferedItem::Log(item));
+                if frame.kind == FrameKind::Publishes && !frame.metadata.is_empty() {
+                    self.apply_rows(offset, &read_rows(&frame.metadata)?.into(), false);
+                }
             }
             FrameKind::Rows => {
                 let rows = match &frame.decoded {
@@ -77,12 +84,17 @@ impl FrameApplier {
                         read_rows(&frame.body)?.into()
                     }
                 };
-                self.apply_rows(offset, &rows, read_unsynced_flag(&frame.metadata)?);
+                let unsynced = read_unsynced_flag(&frame.metadata)?;
+                self.recorder.add_rows(frame.offsets(offset), &rows, unsynced, Some(wall_ms()));
+                self.apply_rows(offset, &rows, unsynced);
             }
             FrameKind::Pubrec
             | FrameKind::PacketIdRange
             | FrameKind::QueueOpen
-            | FrameKind::QueueRemove => self.queues.apply(offset, frame.kind, &frame.metadata)?,
+            | FrameKind::QueueRemove => {
+                self.recorder.add_frame(frame.offsets(offset), None);
+                self.queues.apply(offset, frame.kind, &frame.metadata)?;
+            }
         }
         Ok(())
     }
@@ -125,6 +137,7 @@ impl Applier for FrameApplier {
         let start = self.applied.swap(end, Ordering::AcqRel);
         let settings = &self.consumer_buffer.settings;
         if self.tables.dirty_bytes() > settings.max_unsaved_row_bytes / 8
+            || self.recorder.needs_checkpoint()
             || settings.is_sync_due(start, end)
         {
             self.checkpoint_trigger.request_now();
@@ -138,6 +151,23 @@ impl Applier for FrameApplier {
     fn appends_completed(&mut self, end: LogOffset) {
         self.consumer_buffer.push(&mut self.new_items, end);
     }
+}
+
+/// Adds a frame to the history during recovery.
+pub(super) fn replay_history(
+    recorder: &Recorder,
+    offset: LogOffset,
+    frame: &Frame,
+) -> Result<(), StorageError> {
+    let (Frame { kind, metadata, body, .. }, offsets) = (frame, frame.offsets(offset));
+    if *kind == FrameKind::Rows {
+        recorder.add_rows(offsets, &read_rows(body)?, read_unsynced_flag(metadata)?, None);
+    } else {
+        let has_item = matches!(kind, FrameKind::Publishes | FrameKind::Addressed);
+        let item = has_item.then(|| log_item(*kind, metadata, body, None)).transpose()?;
+        recorder.add_frame(offsets, item.as_ref());
+    }
+    Ok(())
 }
 
 /// Applies a frame during recovery. Messages are skipped: the consumer reads them from the log,
@@ -157,16 +187,13 @@ pub(super) fn replay(
     checkpoint: &Checkpoint,
 ) -> Result<(), StorageError> {
     match kind {
-        FrameKind::Publishes | FrameKind::Addressed => Ok(()),
-        FrameKind::Rows => {
-            if !read_unsynced_flag(metadata)? {
-                let rows = read_rows(body)?;
-                let is_missing = |row: &&Row| match ROUTING_TABLES.contains(&row.table) {
-                    true => offset >= checkpoint.committed,
-                    false => offset >= checkpoint.applied,
-                };
-                rows.iter().filter(is_missing).for_each(|row| tables.record_row(offset, row));
-            }
+        FrameKind::Publishes | FrameKind::Addressed | FrameKind::Rows => {
+            let rows = read_durable_rows(kind, metadata, body)?;
+            let is_missing = |row: &&Row| match ROUTING_TABLES.contains(&row.table) {
+                true => offset >= checkpoint.committed,
+                false => offset >= checkpoint.applied,
+            };
+            rows.iter().filter(is_missing).for_each(|row| tables.record_row(offset, row));
             Ok(())
         }
         FrameKind::Pubrec

@@ -27,6 +27,8 @@ use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
 use super::durable_queues::{log_range, submit_removal};
 use super::format::key_bytes;
+use super::history::recorder::Recorder;
+use super::history::saver::Saver;
 use super::queue::Queue;
 use super::queue_meta::{ChunkChanges, Evict, Expiry, QueueMeta};
 use super::queues::Queues;
@@ -140,6 +142,8 @@ pub(super) struct Checkpointer {
     pub(super) tables: Arc<Tables>,
     pub(super) queues: Arc<Queues>,
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
+    pub(super) recorder: Arc<Recorder>,
+    pub(super) saver: Saver,
     pub(super) wal: Wal,
     /// The log below this offset has been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicLogOffset>,
@@ -252,6 +256,7 @@ impl Checkpointer {
         // A write would also reopen the database, but the steps below may read first, or write
         // nothing at all.
         self.database.reopen_if_failed()?;
+        self.saver.trim(&self.wal, self.settings().history_min_free_bytes);
         self.write_rows()?;
         self.queues.check_bursts(expiry_ms());
         self.remove_expired_from_full_queues()?;
@@ -262,6 +267,7 @@ impl Checkpointer {
         }
         progress.unsynced |= self.write_queues(kind)?;
         self.delete_removed_queues(&[])?;
+        progress.unsynced |= self.saver.commit(WriteBatch::default(), is_final)?;
         let log = progress.last.log;
         let previous = &progress.last;
         let has_changed = (previous.applied, previous.committed) != (applied, committed)
@@ -300,6 +306,7 @@ impl Checkpointer {
             progress.retention.checkpointed_below = applied.min(committed);
         }
         self.remove_segments(&mut progress.retention, must_sync)?;
+        self.saver.maintain(&self.tables, applied)?;
         self.shrink_database(&mut progress.retention)
     }
 
@@ -401,9 +408,9 @@ impl Checkpointer {
                 // A new queue in the batch may overwrite the record of a removed queue with the
                 // same key. Delete the removed queue first: without its record, nothing would
                 // delete its entries after a crash.
-                result = self
-                    .delete_removed_queues(&written)
-                    .and_then(|()| self.database.commit(std::mem::take(&mut changes)));
+                result = self.delete_removed_queues(&written).and_then(|()| {
+                    self.saver.commit(std::mem::take(&mut changes), false).map(drop)
+                });
             }
             changes = WriteBatch::default();
             let evict = match kind {
@@ -431,7 +438,9 @@ impl Checkpointer {
         // A short list of chunks is part of the queue record. A long one needs its own record.
         let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));
         let record = queue_record(&queue.meta, list);
+        let losses = queue.has_losses().then(|| queue.take_losses(&key));
         drop(shard);
+        losses.iter().for_each(|losses| self.saver.add_losses(losses));
         self.queues.apply_delta(&key, delta);
         for (first, record) in chunks {
             changes.put(Space::Entries, chunk_key(number, first), record);
@@ -461,6 +470,7 @@ impl Checkpointer {
         if removed.is_empty() {
             return Ok(());
         }
+        self.queues.take_final_losses().iter().for_each(|losses| self.saver.add_losses(losses));
         let uncommitted: AHashSet<u64> = uncommitted.iter().map(|queue| queue.number).collect();
         let (later, removed): (Vec<_>, Vec<_>) =
             removed.into_iter().partition(|(_, number)| uncommitted.contains(number));

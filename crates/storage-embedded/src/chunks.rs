@@ -96,7 +96,7 @@ pub(super) struct Chunks {
 }
 
 /// The locations of the chunks that are needed to read one page of a queue.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct PageSources {
     /// The key and the record of each chunk that must be read from memory.
     pub(super) in_memory: Vec<(u64, Bytes)>,

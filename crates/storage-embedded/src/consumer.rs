@@ -13,6 +13,7 @@ use super::applier::log_item;
 use super::consumer_buffer::{BufferRead, BufferedItem, ConsumerBuffer, item_bytes};
 use super::driver::Driver;
 use super::format::{read_rows, read_unsynced_flag};
+use super::history::recorder::Recorder;
 use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
@@ -30,6 +31,7 @@ pub(super) struct Consumer {
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) wal: Wal,
     pub(super) tables: Arc<Tables>,
+    pub(super) recorder: Arc<Recorder>,
     pub(super) driver: Driver,
     /// The size of the dispatcher's state when it was last encoded.
     pub(super) state_len: usize,
@@ -146,6 +148,14 @@ impl LogConsumer for Consumer {
         }
     }
 
+    fn skipped(&mut self, duplicates: &[(LogOffset, u32)]) {
+        if !duplicates.is_empty() {
+            self.recorder.add_duplicates(duplicates);
+        }
+    }
+
     /// `next` applies the retained messages and updates the lag.
-    fn routed(&mut self, _end: Position) {}
+    fn routed(&mut self, end: Position) {
+        self.recorder.set_routed(end.offset);
+    }
 }

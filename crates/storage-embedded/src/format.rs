@@ -12,6 +12,8 @@ use sluice_storage::{
     StorageError, Table, put_varint,
 };
 
+use super::wal::FrameKind;
+
 const VERSION: u8 = 1;
 /// Marks a frame whose table rows were written with `Durability::Unsynced`.
 const UNSYNCED: u8 = 1;
@@ -330,6 +332,21 @@ pub(super) fn read_unsynced_flag(metadata: &[u8]) -> Result<bool, StorageError> 
         0 => Ok(false),
         UNSYNCED => Ok(true),
         other => Err(reader.damaged(&format!("unknown flags {other}"))),
+    }
+}
+
+/// The rows in a frame of any kind that must survive a restart.
+pub(super) fn read_durable_rows(
+    kind: FrameKind,
+    metadata: &Bytes,
+    body: &Bytes,
+) -> Result<Vec<Row>, StorageError> {
+    if kind == FrameKind::Publishes {
+        read_rows(metadata)
+    } else if kind == FrameKind::Rows && !read_unsynced_flag(metadata)? {
+        read_rows(body)
+    } else {
+        Ok(Vec::new())
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sluice_storage::facts::Journal;
 use sluice_storage::{
     AddressedRecord, AppendCallback, AppendSource, AtomicLogOffset, Batch, Committed, DecisionKey,
     Durability, LocalLog, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
@@ -16,6 +17,7 @@ use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
 use super::driver::Driver;
 use super::format::addressed_frame;
+use super::history::recorder::Recorder;
 use super::tables::Tables;
 use super::wal::{Decoded, Frame, FrameKind, Wal};
 
@@ -28,6 +30,7 @@ pub(super) struct EmbeddedLog {
     pub(super) wal: Wal,
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) tables: Arc<Tables>,
+    pub(super) recorder: Arc<Recorder>,
     pub(super) driver: Driver,
     /// All frames below this log offset have been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicLogOffset>,
@@ -107,11 +110,16 @@ impl LocalLog for EmbeddedLog {
             consumer_buffer: Arc::clone(&self.consumer_buffer),
             wal: self.wal.clone(),
             tables: Arc::clone(&self.tables),
+            recorder: Arc::clone(&self.recorder),
             driver: self.driver,
             state_len,
             state_encoded_at: Instant::now(),
         };
         (committed, Box::new(consumer))
+    }
+
+    fn journal(&self) -> Journal {
+        self.recorder.journal().clone()
     }
 
     fn end(&self, partition: u32) -> Position {

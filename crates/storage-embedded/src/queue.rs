@@ -12,16 +12,18 @@
 //! that the *log replay*.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Appended, Incarnation, IntegrationProgress, LogBatch, LogOffset, PacketIdRange, QueueEntry,
-    QueuePointer, QueueState, QueuedMessage, SourceId,
+    Appended, Incarnation, IntegrationProgress, LogBatch, LogIncarnation, LogOffset, PacketIdRange,
+    QueueEntry, QueueKey, QueuePointer, QueueState, QueuedMessage, SourceId,
 };
 
 use super::chunks::{Chunk, ChunkEntry, Chunks, MessageLocation, PageSources};
 use super::expiry_order::ExpiryOrder;
+use super::losses::{Cause, Locator, Losses, Place, QueueLosses};
 use super::queue_limits::{QueueLimit, SizeExtents};
 use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
@@ -87,6 +89,7 @@ pub(super) struct Queue {
     retention_bytes: Option<u64>,
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
+    losses: Option<Box<Losses>>,
 }
 
 /// When `Queue::hot` becomes empty, it is freed if its capacity exceeds this many entries.
@@ -147,6 +150,7 @@ impl Queue {
             removal_pending: false,
             retention_bytes: None,
             lost: 0,
+            losses: None,
         }
     }
 
@@ -436,6 +440,7 @@ impl Queue {
             // The end of a burst can remove millions of entries, while other queues wait for the
             // shard's lock.
             let count = self.meta.unacked.remove_run(seq, max_count.min(end - seq));
+            self.note_loss(seq..seq + count, Cause::Limit);
             delta.dropped += count;
             self.evict_below(self.floor(), delta);
             return Some(count);
@@ -455,7 +460,7 @@ impl Queue {
         } else {
             delta.dropped += 1;
         }
-        self.forget(seq, delta);
+        self.lose(seq, if may_be_in_flight { Cause::LimitInFlight } else { Cause::Limit }, delta);
         Some(1)
     }
 
@@ -628,6 +633,7 @@ impl Queue {
     /// Removes all entries below `end`. Those that were not sent are counted as dropped.
     pub(super) fn remove_below(&mut self, end: u64, delta: &mut CounterDelta) {
         self.meta.unacked.remove_below(end.min(self.meta.sent_below));
+        self.note_loss_below(end, Cause::Limit);
         let unsent = self.meta.unacked.remove_below(end);
         delta.dropped += unsent;
         self.lost += unsent;
@@ -655,8 +661,10 @@ impl Queue {
             if self.forget(seq, &mut delta) {
                 self.acked += 1;
                 self.meta.pubrecs.remove(&seq);
-            } else {
-                self.trimmed.remove(&seq);
+            } else if self.trimmed.remove(&seq) {
+                let newest = Locator::Known(self.newest_place());
+                let losses = self.losses.get_or_insert_default();
+                losses.add(seq..seq + 1, Cause::LateAck, &|_| newest.clone());
             }
         }
         self.mark_sent(sent_below);
@@ -686,7 +694,7 @@ impl Queue {
     pub(super) fn remove_unreadable(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut delta = CounterDelta::default();
         for &seq in seqs {
-            delta.damaged += u64::from(self.forget(seq, &mut delta));
+            delta.damaged += u64::from(self.lose(seq, Cause::Damaged, &mut delta));
             self.meta.pubrecs.remove(&seq);
         }
         self.prune_metadata(&mut delta);
@@ -886,7 +894,7 @@ impl Queue {
             self.expiries.invalidate();
         }
         for seq in expired {
-            self.forget(seq, &mut delta);
+            self.lose(seq, Cause::Expired, &mut delta);
             // The client may have received the message, and its acknowledgement may still arrive.
             if seq < sent_below {
                 self.trimmed.insert(seq);
@@ -927,12 +935,97 @@ impl Queue {
         let mut delta = CounterDelta::default();
         let from = self.unread_from();
         for &seq in seqs {
-            if seq >= from && self.forget(seq, &mut delta) {
+            if seq >= from && self.lose(seq, Cause::Expired, &mut delta) {
                 delta.expired += 1;
             }
         }
         self.prune_metadata(&mut delta);
         delta
+    }
+
+    // === message history ===
+
+    /// The place of the last message that was added.
+    pub(super) fn newest_place(&self) -> Place {
+        // The entries of a restored cluster backup were never in this log.
+        let newest =
+            self.meta.last_sources.last().filter(|last| last.incarnation != LogIncarnation::NONE);
+        newest.map(|source| (source.position.offset, source.index)).unwrap_or_default()
+    }
+
+    /// The first entry from `seq` on that the reader has not finished.
+    pub(super) fn waiting_from(&self, seq: u64) -> Option<(u64, Locator)> {
+        let seq =
+            self.meta.unacked.above(seq.max(self.finished_below()).saturating_sub(1)).next()?;
+        Some((seq, self.locate(seq)))
+    }
+
+    /// An integration keeps the entries that it has sent.
+    fn finished_below(&self) -> u64 {
+        self.retention_bytes.map_or(0, |_| self.meta.sent_below)
+    }
+
+    fn locate(&self, seq: u64) -> Locator {
+        match seq.checked_sub(self.hot_first).and_then(|index| self.hot.get(index as usize)) {
+            Some(entry) => Locator::Known((entry.source.position.offset, entry.source.index)),
+            None => Locator::InChunk(seq, self.chunks.sources(seq, seq)),
+        }
+    }
+
+    /// Call this before the entries are evicted.
+    fn note_loss(&mut self, seqs: Range<u64>, cause: Cause) {
+        // The last crash may have undone the acknowledgements of the entries below this one.
+        let certain = self.maybe_sent_below.min(self.first_seq_after_replay.unwrap_or(u64::MAX));
+        let certain = certain.clamp(seqs.start, seqs.end);
+        let mut losses = self.losses.take().unwrap_or_default();
+        for (seqs, cause) in [(seqs.start..certain, Cause::Unknown), (certain..seqs.end, cause)] {
+            if !seqs.is_empty() {
+                losses.add(seqs, cause, &|seq| self.locate(seq));
+            }
+        }
+        self.losses = Some(losses);
+    }
+
+    fn note_loss_below(&mut self, end: u64, cause: Cause) {
+        let runs: Vec<_> = self.meta.unacked.iter().take_while(|run| run.0 < end).collect();
+        runs.into_iter().for_each(|run| self.note_loss(run.0..run.1.min(end), cause));
+    }
+
+    /// Like [`Self::forget`], for an entry that its reader has not finished.
+    fn lose(&mut self, seq: u64, cause: Cause, delta: &mut CounterDelta) -> bool {
+        if self.meta.unacked.contains(seq) {
+            self.note_loss(seq..seq + 1, cause);
+        }
+        self.forget(seq, delta)
+    }
+
+    /// The losses of a queue that has been removed. See [`QueueLosses::close`].
+    pub(super) fn lose_all(
+        &mut self,
+        key: &QueueKey,
+        replayed_at: Option<LogOffset>,
+    ) -> QueueLosses {
+        self.meta.unacked.remove_below(self.finished_below());
+        for seq in &self.meta.pubrecs {
+            self.meta.unacked.remove(*seq);
+        }
+        if replayed_at.is_some() {
+            self.recover();
+        }
+        self.note_loss_below(u64::MAX, Cause::SessionEnded);
+        let mut losses = self.take_losses(key);
+        losses.close(replayed_at);
+        losses
+    }
+
+    pub(super) fn has_losses(&self) -> bool {
+        self.losses.is_some()
+    }
+
+    pub(super) fn take_losses(&mut self, key: &QueueKey) -> QueueLosses {
+        let QueueMeta { number, incarnation, .. } = self.meta;
+        let losses = self.losses.take().map(|losses| losses.into_runs()).unwrap_or_default();
+        QueueLosses { key: key.clone(), number, incarnation, newest: self.newest_place(), losses }
     }
 
     // === checkpoints ===

@@ -20,6 +20,7 @@ use sluice_telemetry::{Direction, DropReason, record_dropped};
 use super::bursts::Bursts;
 use super::chunks::{Chunk, PageSources};
 use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
+use super::losses::QueueLosses;
 use super::queue::Queue;
 use super::queue_limits::{QueueLimit, reached_limit};
 use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
@@ -58,6 +59,8 @@ pub(super) struct Queues {
     unstored_chunk_bytes: AtomicI64,
     /// Removed queues, with their numbers. The next checkpoint deletes them from the database.
     removed: Mutex<Vec<(QueueKey, u64)>>,
+    /// The entries that were lost with these queues.
+    final_losses: Mutex<Vec<QueueLosses>>,
     /// Queues whose removal the log could not store, with their incarnations. The next checkpoint
     /// submits the removals again.
     failed_removals: Mutex<Vec<(QueueKey, Incarnation)>>,
@@ -125,6 +128,7 @@ impl Queues {
             hot_bytes: AtomicI64::new(0),
             unstored_chunk_bytes: AtomicI64::new(0),
             removed: Mutex::new(Vec::new()),
+            final_losses: Mutex::new(Vec::new()),
             failed_removals: Mutex::new(Vec::new()),
             expiry_scans: Mutex::new(Vec::new()),
             integrations: Mutex::new(HashSet::with_hasher(hasher.clone())),
@@ -263,8 +267,8 @@ impl Queues {
         let mut fresh = self.register_if_integration(&key, Queue::new(offset.get(), incarnation));
         // No connection attaches to a backlog. Its members count as present until they stall.
         fresh.meta.has_reader = key.group_filter().is_some();
-        if let Some(old) = shard.queues.insert(key.clone(), fresh) {
-            self.discard(&key, &old);
+        if let Some(mut old) = shard.queues.insert(key.clone(), fresh) {
+            self.discard(offset, &key, &mut old);
             if old.dirty {
                 shard.dirty.retain(|dirty| *dirty != key);
             }
@@ -279,11 +283,11 @@ impl Queues {
         if meta.number > offset.get() || meta.incarnation != incarnation {
             return;
         }
-        let old = known.remove();
+        let mut old = known.remove();
         if key.is_integration() {
             self.integrations.lock().remove(key);
         }
-        self.discard(key, &old);
+        self.discard(offset, key, &mut old);
         if old.dirty {
             shard.dirty.retain(|dirty| dirty != key);
         }
@@ -307,11 +311,13 @@ impl Queues {
 
     /// Schedules the deletion of a removed queue, and counts the messages that are lost with its
     /// session (DEV-8).
-    fn discard(&self, key: &QueueKey, old: &Queue) {
+    fn discard(&self, offset: LogOffset, key: &QueueKey, old: &mut Queue) {
         let lost = old.lost_on_removal();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, key.name(), "", lost);
         self.apply_delta(key, old.removal_delta());
         self.bursts.set_bytes(old.meta.number, 0);
+        let is_recovery = self.replay_end.load(Ordering::Relaxed) == LogOffset::ZERO;
+        self.final_losses.lock().push(old.lose_all(key, is_recovery.then_some(offset)));
         self.removed.lock().push((key.clone(), old.meta.number));
     }
 
@@ -774,6 +780,10 @@ impl Queues {
 
     pub(super) fn take_removed(&self) -> Vec<(QueueKey, u64)> {
         std::mem::take(&mut *self.removed.lock())
+    }
+
+    pub(super) fn take_final_losses(&self) -> Vec<QueueLosses> {
+        std::mem::take(&mut *self.final_losses.lock())
     }
 
     pub(super) fn put_back_removed(&self, removed: Vec<(QueueKey, u64)>) {

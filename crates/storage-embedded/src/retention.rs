@@ -4,7 +4,7 @@
 //! exceeds its size limit, the messages that queues still need from the oldest segment are first
 //! *relocated*: copied into the database (see `relocated`). A *sweep* later deletes the copies that
 //! are no longer needed. Messages that have not been dispatched yet are never removed (IN-8), nor
-//! are segments that a running backup needs.
+//! are segments that a running backup or the message history needs.
 //!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
 //! log.
@@ -132,6 +132,9 @@ impl Checkpointer {
         // Raise the limit by the size of the largest integration queue. Such a queue often contains
         // most of the messages in the log, so relocating them would free no space.
         let max_bytes = max_log_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
+        let (history_start, history_bytes) = self.recorder.needed();
+        let max_bytes = max_bytes.max(history_bytes);
+        let removable_below = retention.removable_below().min(history_start);
         loop {
             let segments = self.wal.segments();
             let excess = total_bytes(&segments).saturating_sub(max_bytes);
@@ -140,7 +143,7 @@ impl Checkpointer {
             }
             // The oldest segment can be removed only if the next one starts at or below
             // `removable_below`.
-            let next = segments.get(1).filter(|next| next.base <= retention.removable_below());
+            let next = segments.get(1).filter(|next| next.base <= removable_below);
             let Some(end) = next.map(|next| next.base) else { break };
             // Use the segment's own end. A power failure can leave a gap before the next segment,
             // and queues may still point to the frames that were lost there.

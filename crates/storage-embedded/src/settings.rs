@@ -72,6 +72,8 @@ pub struct EmbeddedSettings {
     /// Size limit for the messages that were copied out of removed segments. Above it, the largest
     /// queues drop their oldest messages. It also caps the retention of each integration.
     pub max_relocated_bytes: u64,
+    /// The message history gives way if less of the disk than this is free.
+    pub history_min_free_bytes: u64,
     /// The size of fjall's block cache. A small cache is enough, because only consecutive reads of
     /// one queue need the same block twice.
     pub cache_bytes: u64,
@@ -105,6 +107,7 @@ impl Default for EmbeddedSettings {
             max_unsaved_row_bytes: 256 << 20,
             max_log_bytes: 1 << 30,
             max_relocated_bytes: u64::MAX,
+            history_min_free_bytes: 0,
             cache_bytes: 4 << 20,
             quota_windows: Vec::new(),
             device_rate_windows: Vec::new(),
@@ -119,6 +122,7 @@ impl EmbeddedSettings {
         self.wal.segment_bytes = self.wal.segment_bytes.min(share(64));
         self.wal.reserved_bytes = (bytes / 6).min(64 * MIB);
         self.max_log_bytes = self.max_log_bytes.min(share(4));
+        self.history_min_free_bytes = (bytes / 2).min(1024 * MIB);
         self.sync_bytes = self.sync_bytes.min(share(24));
         self.max_journal_bytes = self.max_journal_bytes.min(share(48));
         self.max_garbage_bytes = (bytes < AMPLE_DISK_BYTES).then(|| share(48));

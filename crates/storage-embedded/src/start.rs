@@ -16,7 +16,7 @@ use sluice_storage_io::{Database, Disk, Space, WriteBatch};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::applier::{FrameApplier, replay};
+use super::applier::{FrameApplier, replay, replay_history};
 use super::backup::finish_restore;
 use super::check::{CheckedFolder, check_log, replay_from, with_advice};
 use super::checkpoint::{CheckpointDelays, CheckpointKind, CheckpointProgress, Checkpointer};
@@ -27,6 +27,9 @@ use super::conversion::convert_queues;
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
 use super::fjall_database::FjallDatabase;
 use super::format::{read_addressed_frame, read_key};
+use super::history::reader::EmbeddedHistory;
+use super::history::recorder::Recorder;
+use super::history::saver::Saver;
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
 use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list, read_queue};
@@ -35,7 +38,7 @@ use super::retention::RetentionProgress;
 use super::startup_progress::StartupProgress;
 use super::state_files::io_error;
 use super::tables::{EmbeddedTables, Tables};
-use super::wal::{CheckedLog, FolderLock, FrameKind, Wal};
+use super::wal::{CheckedLog, FolderLock, Frame, FrameKind, Wal};
 use super::{Driver, Embedded, EmbeddedSettings, format_file};
 
 /// Unless the next checkpoint is urgent, the pause after a checkpoint is at least its duration
@@ -53,6 +56,7 @@ struct RecoveredEngine {
     wal: Wal,
     tables: Arc<Tables>,
     queues: Arc<Queues>,
+    recorder: Arc<Recorder>,
     checkpoint: Checkpoint,
     /// Which member of a shared group the dispatcher chose for each message, since its last stored
     /// commit.
@@ -126,12 +130,13 @@ fn start(
     settings: EmbeddedSettings,
     driver: Driver,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let RecoveredEngine { wal, tables, queues, checkpoint, decided } = recovered;
+    let RecoveredEngine { wal, tables, queues, recorder, checkpoint, decided } = recovered;
     let end = wal.end();
     // If the dispatcher has never committed, it starts at the first segment.
     let committed = checkpoint.committed.max(wal.first());
     let state = checkpoint.state.clone();
     queues.set_replay_end(end);
+    recorder.resume(&wal, committed);
     let consumer_buffer =
         Arc::new(ConsumerBuffer::new(settings.clone(), wal.incarnation(), committed, state, end));
     let synced = Instant::now();
@@ -148,6 +153,8 @@ fn start(
         scanned: Instant::now(),
     };
     let checkpointer = Arc::new(Checkpointer {
+        saver: Saver::new(&recorder, &database),
+        recorder,
         database,
         tables,
         queues,
@@ -218,6 +225,7 @@ fn frame_applier(checkpointer: &Checkpointer) -> FrameApplier {
         queues: Arc::clone(&checkpointer.queues),
         consumer_buffer: Arc::clone(&checkpointer.consumer_buffer),
         applied: Arc::clone(&checkpointer.applied),
+        recorder: Arc::clone(&checkpointer.recorder),
         new_items: Vec::new(),
         checkpoint_trigger: Arc::clone(&checkpointer.checkpoint_trigger),
     }
@@ -233,6 +241,7 @@ fn create_stores(
         wal: checkpointer.wal.clone(),
         consumer_buffer: Arc::clone(&checkpointer.consumer_buffer),
         tables: Arc::clone(&checkpointer.tables),
+        recorder: Arc::clone(&checkpointer.recorder),
         driver,
         applied: Arc::clone(&checkpointer.applied),
         decided: Mutex::new(decided),
@@ -257,8 +266,10 @@ fn create_stores(
         shared_frames: Arc::default(),
     };
     let log = Arc::new(log);
+    let history = Arc::new(EmbeddedHistory::new(checkpointer, driver));
     Stores {
-        history: Arc::new(sluice_storage::NoHistory),
+        history: Arc::<EmbeddedHistory>::clone(&history),
+        facts: history,
         log: Arc::<EmbeddedLog>::clone(&log),
         local_log: Some(log),
         tables: Arc::new(tables),
@@ -317,6 +328,7 @@ fn recover(
         Some(checked) => checked,
         None => check_log(disk, stored_checkpoint.as_ref())?,
     };
+    let recorder = Arc::new(Recorder::load(database, applied, settings.max_unsaved_row_bytes)?);
     let mut decided = GroupDecisions::new();
     startup.step("replaying the log");
     let wal = Wal::recover(checked, settings.wal.clone(), &mut |offset, kind, metadata, body| {
@@ -333,7 +345,11 @@ fn recover(
         if offset < applied && kind != FrameKind::Rows {
             return Ok(());
         }
-        replay(&tables, &queues, offset, kind, &metadata, &body, &checkpoint)
+        replay(&tables, &queues, offset, kind, &metadata, &body, &checkpoint)?;
+        if recorder.is_on() {
+            replay_history(&recorder, offset, &Frame { kind, metadata, body, decoded: None })?;
+        }
+        Ok(())
     })?;
     if !checkpoint.clean {
         queues.recover_after_crash();
@@ -347,7 +363,7 @@ fn recover(
     changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), checkpoint.encode());
     database.commit(changes)?;
     database.sync()?;
-    Ok(RecoveredEngine { wal, tables, queues, checkpoint, decided })
+    Ok(RecoveredEngine { wal, tables, queues, recorder, checkpoint, decided })
 }
 
 fn load_queues(

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Durability, LogOffset, MessageKind, Position, Row, StorageError,
-    Table, TableObserver, TableStore, retained_message,
+    AppendCallback, AppendOutcome, Batch, Durability, LogOffset, MessageKind, Position, Row,
+    StorageError, Table, TableObserver, TableStore, delayed, retained_message,
 };
 use sluice_storage_io::{Database, Space, WriteBatch};
 
@@ -126,6 +126,18 @@ impl Tables {
         }
         observer.apply(position, row);
         true
+    }
+
+    /// The offset of the first subscription that [`Self::load`] omits, or [`LogOffset::MAX`].
+    pub(super) fn first_uncommitted(&self) -> LogOffset {
+        let rows = self.after_commit.lock();
+        let first = rows.iter().find(|(_, row)| row.table == Table::Subscriptions);
+        first.map_or(LogOffset::MAX, |(offset, _)| *offset)
+    }
+
+    pub(super) fn unsynced_rows(&self, table: Table) -> Vec<(LogOffset, Row)> {
+        let observer = self.tables[table_index(table)].lock().observer.clone();
+        observer.map(|observer| observer.unsynced_rows()).unwrap_or_default()
     }
 
     /// Passes the rows of retained messages from one log frame to their observer. If the observer
@@ -290,6 +302,16 @@ impl TableStore for EmbeddedTables {
             Some(frame) => self.wal.submit(frame, Durability::Unsynced, callback, append_id),
             None => callback.on_complete(append_id, AppendOutcome::NotStored),
         }
+    }
+
+    /// A retry cannot publish twice: the log cuts off a failed write before it accepts another.
+    fn publish_delayed(&self, id: &str, batch: Arc<Batch>, callback: Arc<dyn AppendCallback>) {
+        let Some(rows) = self.frame(vec![delayed::deletion(id)], Durability::Durable) else {
+            return callback.on_complete(0, AppendOutcome::NotStored);
+        };
+        let (body, decoded) = (batch.body().clone(), Some(Decoded::Batch(batch)));
+        let frame = Frame { kind: FrameKind::Publishes, metadata: rows.body, body, decoded };
+        self.wal.submit(frame, Durability::Durable, callback, 0);
     }
 
     fn load(

@@ -20,6 +20,7 @@
 //! | `tables` | [`TableStore`] and its observers |
 //! | `queue` | the durable queues, with one trait for each caller ([`QueueHandles`]) |
 //! | `history` | [`History`], the past messages in the log |
+//! | [`facts`] | what happened to a past message |
 //! | `lease` | [`Leases`], the queues of shared groups in a cluster |
 //! | `bucket` | [`TokenBucket`] |
 //! | `monitoring` | events, node reports and drop statistics, which a store may lose |
@@ -30,6 +31,7 @@ mod bucket;
 mod calls;
 pub mod cluster;
 mod codec;
+pub mod facts;
 mod history;
 mod ids;
 mod lease;
@@ -50,8 +52,8 @@ pub use calls::{Call, Calls};
 pub use cluster::{ApplicationTopics, TopicOwner};
 pub use codec::{DataFormat, FieldReader, decode_leading_row, decode_row, encode_row, put_varint};
 pub use history::{
-    Cursor, History, HistoryError, HistoryFuture, HistoryPolicy, InvalidId, KeptRange, NoHistory,
-    PastMessage, Seek, Selector, Step,
+    Cursor, History, HistoryChoice, HistoryConfig, HistoryError, HistoryFuture, HistoryPolicy,
+    HistorySetting, InvalidId, KeptRange, NoHistory, PastMessage, Seek, Selector, Step,
 };
 pub use ids::{
     AtomicEpoch, AtomicLogOffset, DecisionSubject, Epoch, GroupId, INTEGRATION_PREFIX, Incarnation,
@@ -77,6 +79,6 @@ pub use queue::{
 pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
 pub use stores::Stores;
 pub use tables::{
-    Row, Table, TableObserver, TableStore, retained_message, retained_row,
+    Row, Table, TableObserver, TableStore, delayed, retained_message, retained_row,
     retained_row_with_publisher, retained_rows_for_put, stored_value,
 };

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::bucket::TokenBucket;
+use crate::facts::Facts;
 use crate::history::History;
 use crate::lease::Leases;
 use crate::log::{LocalLog, PublishLog};
@@ -17,6 +18,7 @@ pub struct Stores {
     /// The same log, for the dispatcher of a single node. `None` in a cluster.
     pub local_log: Option<Arc<dyn LocalLog>>,
     pub history: Arc<dyn History>,
+    pub facts: Arc<dyn Facts>,
     pub tables: Arc<dyn TableStore>,
     pub queues: QueueHandles,
     /// The queues of shared groups. `None` for a single node.

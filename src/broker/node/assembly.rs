@@ -8,16 +8,17 @@ use sluice_delivery::SessionHandles;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::WILL_GRACE_MS;
 use sluice_routing::{
-    ClusterRouting, Dispatcher, GroupBacklogs, LocalRouting, RateLimits, RetainedTable, Router,
-    Routing, Subscriptions,
+    ClusterRouting, DelayedScheduler, Dispatcher, GroupBacklogs, LocalRouting, RateLimits,
+    RetainedTable, Router, Routing, Subscriptions,
 };
+use sluice_rules::RuleStore;
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_server::problems::Silences;
 use sluice_session::{Dependencies, Sessions};
 use sluice_storage::{
-    BoxFuture, Committed, LogConsumer, LogOffset, NodeId, QueueHandles, StorageError, Stores,
-    TokenBucket,
+    BoxFuture, Committed, HistorySetting, LogConsumer, LogOffset, NodeId, QueueHandles,
+    StorageError, Stores, TableObserver, TokenBucket,
 };
 use tokio::task::JoinHandle;
 
@@ -66,6 +67,8 @@ pub struct Node {
     security: Arc<Security>,
     routing: Routing,
     silences: Arc<Silences>,
+    history_setting: Arc<HistorySetting>,
+    delayed: Arc<DelayedScheduler>,
     lacks_imported_data: bool,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -98,11 +101,20 @@ impl Node {
         };
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
         // `security` loads the settings table. Each observer passes the rows on to the next.
-        let silences = Silences::new(Arc::clone(routing.subscriptions.shared()) as _);
-        let incomplete_marker = IncompleteMarker::new(Arc::clone(&silences) as _);
+        let history_setting =
+            HistorySetting::new(config.message_history.clone(), &stores.history, &stores.tables);
+        let last_observers: Vec<Arc<dyn TableObserver>> = vec![
+            Arc::clone(routing.subscriptions.shared()) as _,
+            Arc::clone(&routing.delayed) as _,
+            Arc::clone(&history_setting) as _,
+        ];
+        let silences = Silences::new(Arc::new(last_observers));
+        let rules = RuleStore::new(Arc::clone(&stores.tables), Arc::clone(&silences) as _);
+        let incomplete_marker = IncompleteMarker::new(Arc::clone(&rules) as _);
         security.load(Arc::clone(&incomplete_marker) as _)?;
+        history_setting.activate();
         let sessions =
-            Sessions::new(session_dependencies(config, stores, &routing, router, &security));
+            Sessions::new(session_dependencies(config, stores, &routing, router, &security, rules));
         let integrations =
             Integrations::load(&sessions, config.integrations.clone(), Arc::clone(&stores.tables))?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
@@ -111,8 +123,10 @@ impl Node {
             sessions,
             integrations,
             security,
+            delayed: DelayedScheduler::new(&routing.delayed, &routing.retained, stores),
             routing,
             silences,
+            history_setting,
             lacks_imported_data: incomplete_marker.lacks_imported_data(),
             tasks: Vec::new(),
         };
@@ -147,6 +161,14 @@ impl Node {
 
     pub(crate) fn silences(&self) -> &Arc<Silences> {
         &self.silences
+    }
+
+    pub(crate) fn history_setting(&self) -> &Arc<HistorySetting> {
+        &self.history_setting
+    }
+
+    pub(crate) fn delayed(&self) -> &Arc<DelayedScheduler> {
+        &self.delayed
     }
 
     /// Whether the last import did not finish.
@@ -270,6 +292,7 @@ fn session_dependencies(
     routing: &Routing,
     router: Router,
     security: &Arc<Security>,
+    rules: Arc<RuleStore>,
 ) -> Dependencies {
     let storage = &config.storage;
     let application_ttls = [storage.application.ttl, storage.application_shared.ttl];
@@ -288,11 +311,15 @@ fn session_dependencies(
         router,
         live_messages: Arc::clone(&routing.live_messages),
         history: Arc::default(),
+        journal: stores.facts.journal().clone(),
+        delayed: Arc::clone(&routing.delayed),
+        message_history: Arc::clone(&stores.history),
         system_topics: Arc::new(SystemTopics::new(
             Arc::clone(&routing.subscriptions),
             Arc::clone(&routing.unlogged),
         )),
         security: Arc::clone(security),
+        rules,
         limits: Arc::clone(&routing.limits),
         retained_expiry_period: config.routing.retained_expiry_period,
         max_message_ttl,

@@ -55,6 +55,8 @@ pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), B
         if let Some(bytes) = embedded.usable_bytes() {
             settings.fit_disk(bytes);
         }
+        settings.history_min_free_bytes =
+            settings.history_min_free_bytes.max(2 * embedded.min_free_bytes);
         if let Some(bytes) = embedded.volume_bytes.filter(|_| embedded.drop_when_full) {
             settings.limit_queues_to_volume(bytes);
         }

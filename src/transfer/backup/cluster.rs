@@ -64,6 +64,8 @@ impl ClusterBackups {
         for table in NON_SESSION_TABLES {
             self.write_table(out, table, |_, _| Ok(true))?;
         }
+        // A delayed message that has just left its table must first reach the queues.
+        self.runtime.block_on(self.catch_up())?;
         self.runtime.block_on(self.cluster.queues().export(
             &sessions,
             |queue, message, packet_id| {

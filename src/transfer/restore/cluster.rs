@@ -8,7 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use sluice_cluster::Cluster;
-use sluice_mqtt::ClientId;
+use sluice_mqtt::{ClientId, RequestedFilter};
 use sluice_routing::SubscriptionRow;
 use sluice_session::OfflineSession;
 use sluice_storage::{
@@ -38,7 +38,7 @@ struct BackupTables {
     rows: Vec<Row>,
     sessions: Vec<(ClientId, OfflineSession)>,
     /// The subscriptions of each client, with the keys of their rows.
-    subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow)>>,
+    subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow, Option<RequestedFilter>)>>,
     /// The messages to which the limit of a DEVICE queue applies.
     queue_lengths: HashMap<QueueKey, usize>,
     queue_bytes: HashMap<QueueKey, u64>,
@@ -72,7 +72,8 @@ impl BackupTables {
             }
             ClusterItem::Row { table: Table::Subscriptions, key, value } => {
                 let (client_id, _) = SubscriptionRow::parse_key(key)?;
-                let row = (Bytes::copy_from_slice(key), SubscriptionRow::decode(value)?);
+                let requested = SubscriptionRow::requested(value);
+                let row = (Bytes::copy_from_slice(key), SubscriptionRow::decode(value)?, requested);
                 self.subscriptions.entry(client_id).or_default().push(row);
             }
             ClusterItem::Row { table, key, value } => {
@@ -94,7 +95,7 @@ impl BackupTables {
             } else {
                 QueueKey::DeviceGroup
             };
-            for (key, _) in self.subscriptions.get(client_id).into_iter().flatten() {
+            for (key, ..) in self.subscriptions.get(client_id).into_iter().flatten() {
                 let (_, filter) = SubscriptionRow::parse_key(key)?;
                 queues.extend(filter.is_shared().then(|| of_kind(filter.as_str().into())));
             }
@@ -286,8 +287,9 @@ async fn store_sessions(
     for (incarnation, (id, session)) in incarnations_from(first_incarnation).zip(sessions) {
         queues.push((QueueKey::of(id, session.application), incarnation));
         rows.push(OfflineSession { incarnation, ..session.clone() }.replacement(id, &node));
-        for (key, old) in loaded.subscriptions.get(id).into_iter().flatten() {
-            let value = SubscriptionRow { options: old.options, incarnation, since: None }.encode();
+        for (key, old, requested) in loaded.subscriptions.get(id).into_iter().flatten() {
+            let value = SubscriptionRow { options: old.options, incarnation, since: None }
+                .encode_with(requested.as_ref());
             rows.push(Row { table: Table::Subscriptions, key: key.clone(), value: Some(value) });
         }
     }

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_storage::facts::Journal;
 use sluice_storage::{Batch, DecisionKey, LocalLog, LogBatch, LogConsumer, LogItem, Position};
 use sluice_telemetry::{fail_point, metrics, task};
 use tokio::task::JoinHandle;
@@ -45,6 +46,7 @@ pub struct Dispatcher {
     output: Output,
     subscriptions: Arc<Subscriptions>,
     log: Arc<dyn LocalLog>,
+    journal: Journal,
     state: DurableState,
     decisions: Decisions,
     matching: ParallelMatching,
@@ -67,6 +69,7 @@ impl Dispatcher {
             matcher,
             output,
             subscriptions,
+            journal: log.journal(),
             log,
             state,
             decisions,
@@ -141,7 +144,10 @@ impl Dispatcher {
         let deadline = started + PICK_COLLECTION_TIME;
         let end = loop {
             let end = batch.end;
+            self.journal.begin_routing(end.offset);
             self.route_batch(&Arc::new(batch)).await;
+            self.journal.end_routing(end.offset);
+            consumer.skipped(&self.matcher.take_skipped());
             consumer.routed(end);
             let is_caught_up = || end >= self.log.end(end.partition);
             if self.picks.is_empty() || is_caught_up() || Instant::now() >= deadline {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sluice_delivery::HandleId;
 use sluice_mqtt::QoS;
+use sluice_storage::facts::Journal;
 use sluice_storage::{Batch, DecisionKey, MessageView, Position, QueueKey};
 use sluice_telemetry::{Direction, DropReason};
 
@@ -46,6 +47,7 @@ pub(crate) struct GroupPicker {
     /// Which members can be picked, as set by `mqtt.shared-subscriptions.skip-non-writable`.
     eligible: Eligible,
     replay: Replay,
+    journal: Journal,
 }
 
 impl GroupPicker {
@@ -55,8 +57,9 @@ impl GroupPicker {
         moves: Arc<MoveState>,
         eligible: Eligible,
         replay: Replay,
+        journal: Journal,
     ) -> Self {
-        Self { members, backlogs, moves, eligible, replay }
+        Self { members, backlogs, moves, eligible, replay, journal }
     }
 
     /// Returns `true` if the message needs no pick now: the log already names its member,
@@ -145,6 +148,7 @@ impl GroupPicker {
                 if !self.replay.contains(decision.position) {
                     let direction = Direction::Outbound;
                     sluice_telemetry::record_dropped(reason, direction, publisher, topic, 1);
+                    self.journal.note_dropped(filter, reason, batch, decision.index as usize);
                 }
                 GroupRecipient::Nobody
             }

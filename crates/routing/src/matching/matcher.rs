@@ -7,8 +7,8 @@ use std::sync::Arc;
 use sluice_delivery::{HandleId, SessionHandles};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    Batch, DecisionKey, LogBatch, LogIncarnation, LogItem, MessageKind, MessageView, Position,
-    is_integration,
+    Batch, DecisionKey, LogBatch, LogIncarnation, LogItem, LogOffset, MessageKind, MessageView,
+    Position, is_integration,
 };
 use sluice_telemetry::{Direction, DropReason};
 
@@ -45,6 +45,11 @@ impl Matcher {
     /// Prepares `matches` for the next messages.
     pub(super) fn reset(&self, matches: &mut MatchedCopies) {
         matches.clear(self.session_handles.id_upper_bound());
+    }
+
+    /// The duplicates since the last call, by offset and index.
+    pub(crate) fn take_skipped(&self) -> Vec<(LogOffset, u32)> {
+        self.duplicates.take_skipped()
     }
 
     /// Whether administrators are watching the messages.
@@ -86,7 +91,7 @@ impl Matcher {
             }
             for index in 0..publishes.len() {
                 messages += u64::from(publishes.kind(index) != MessageKind::Release);
-                if self.duplicates.is_new_message(publishes, index) {
+                if self.duplicates.is_new_message(position.offset, publishes, index) {
                     for observer in observers.iter().flat_map(|observers| observers.iter()) {
                         observer.offer(publishes, index);
                     }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use sluice_delivery::{HandleId, ReturnedMessage, SessionHandles, SessionSnapshot};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
+use sluice_storage::facts::Journal;
 use sluice_storage::{
     AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Incarnation, LocalLog, MessageRef,
     MovedFrom, QueueAppender, QueueKey, QueuedMessage, SessionQueues, SourceQueue, StorageError,
@@ -478,7 +479,7 @@ impl Mover {
                 }
             } else if message.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
                 plan.dropped.push(message.seq);
-                count_dropped(DropReason::MessageExpired, group, message);
+                count_dropped(&self.log.journal(), DropReason::MessageExpired, group, message);
                 continue;
             }
             if waiting_groups.contains(&filter_hash) {
@@ -515,7 +516,7 @@ impl Mover {
             } else if is_denied {
                 if !self.may_be_received_later(group, message) {
                     plan.dropped.push(message.seq);
-                    count_dropped(DropReason::NotAuthorized, group, message);
+                    count_dropped(&self.log.journal(), DropReason::NotAuthorized, group, message);
                 }
             } else {
                 waiting_groups.insert(filter_hash);
@@ -657,18 +658,14 @@ impl Drop for OpenedQueue<'_> {
 
 /// Counts a waiting message that is dropped (DEV-4).
 fn count_dropped(
+    journal: &Journal,
     reason: DropReason,
     group: &Group<HandleId, SubscriptionEntry>,
     message: &QueuedMessage,
 ) {
-    let topic = message.message.view().topic;
-    sluice_telemetry::record_dropped(
-        reason,
-        Direction::Outbound,
-        group.filter().as_str(),
-        topic,
-        1,
-    );
+    let (filter, message) = (group.filter().as_str(), &message.message);
+    sluice_telemetry::record_dropped(reason, Direction::Outbound, filter, message.view().topic, 1);
+    journal.note_dropped(filter, reason, message.batch(), message.index());
 }
 
 impl MovePlan {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    CopyOrigin, Incarnation, LocalLog, MovedFrom, QueueAppend, QueueEntry, QueueKey, SourceId,
-    SourceQueue,
+    AddressedRecord, CopyOrigin, Incarnation, LocalLog, MovedFrom, QueueAppend, QueueEntry,
+    QueueKey, SourceId, SourceQueue,
 };
 use sluice_telemetry::{Direction, DropReason};
 
@@ -22,7 +22,7 @@ pub(crate) const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
 /// A flag in the [`Destination::incarnation`] of a moved copy: the receiving group member has no
 /// durable queue.
-pub(crate) const NO_QUEUE: u64 = 1 << 63;
+pub(crate) const NO_QUEUE: u64 = AddressedRecord::NO_QUEUE;
 
 /// Builds and appends the log records that return copies.
 pub(crate) struct Returns {

@@ -1,5 +1,6 @@
 //! The subscriptions of all sessions.
 //!
+//! * `notes`: the data that only few subscriptions have.
 //! * `row`: the stored form of a subscription.
 //! * `shared_group`: the members of each shared group, and the policies that choose among them.
 //! * `shares`: the settings of shared groups.
@@ -7,6 +8,7 @@
 //! * `table`: keeps the index in step with the log.
 
 pub(crate) mod index;
+pub(crate) mod notes;
 pub(crate) mod row;
 pub(crate) mod shared_group;
 pub(crate) mod shares;

@@ -1,14 +1,20 @@
 //! The rows of the subscriptions table.
+//!
+//! A *trailer* can follow the fields of a row: an epoch, and then a [`Note`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
+use sluice_mqtt::{ClientId, RequestedFilter, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     Epoch, Incarnation, LogOffset, Row, StorageError, Table, decode_row, encode_row,
 };
 
+use super::notes::Note;
+
 /// First byte of a row that deletes a subscription, in place of the version byte.
 const DELETED: u8 = 0xFF;
+/// Stands for the epoch in a trailer without one. No claim is newer.
+const ANY_EPOCH: [u8; 8] = u64::MAX.to_le_bytes();
 
 /// A subscription. The key consists of the client ID and the filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,17 +74,48 @@ impl SubscriptionRow {
     /// Appends the epoch of the connection that subscribes or unsubscribes. In a cluster, the row
     /// is then ignored if it reaches the log after the claim of a newer connection.
     pub fn with_epoch(row: Row, epoch: Epoch) -> Row {
-        let value = row.value.map(|value| [&value[..], &epoch.get().to_le_bytes()].concat().into());
+        let value = row.value.map(|value| {
+            let trailer = Self::trailer(&value).unwrap_or_default();
+            let fields = &value[..value.len() - trailer.len()];
+            let note = trailer.get(ANY_EPOCH.len()..).unwrap_or_default();
+            [fields, &epoch.get().to_le_bytes(), note].concat().into()
+        });
         Row { value, ..row }
     }
 
     /// Returns the epoch that [`Self::with_epoch`] has appended.
     pub fn epoch(value: &[u8]) -> Option<Epoch> {
-        let rest = match value.split_first()? {
-            (&DELETED, fields) => fields.get(size_of::<u64>()..)?,
-            (_, fields) => postcard::take_from_bytes::<SubscriptionFields>(fields).ok()?.1,
-        };
-        Some(Epoch::new(u64::from_le_bytes(*rest.first_chunk()?)))
+        Some(Epoch::new(u64::from_le_bytes(*Self::trailer(value)?.first_chunk()?)))
+    }
+
+    /// If a rule has rewritten the subscription, returns the filter that the client has requested.
+    pub fn requested(value: &[u8]) -> Option<RequestedFilter> {
+        Self::note(value)?.requested()
+    }
+
+    /// Adds an epoch, and the position of a replay, to a row that has no trailer.
+    pub fn with_bookmark(row: Row, epoch: Epoch, bookmark: &str) -> Row {
+        let (epoch, note) = (epoch.get().to_le_bytes(), Note::Bookmark(bookmark.into()).encode());
+        let value = row.value.map(|fields| [&fields[..], &epoch, &note].concat().into());
+        Row { value, ..row }
+    }
+
+    pub(super) fn note(value: &[u8]) -> Option<Note> {
+        Note::decode(Self::trailer(value)?.get(ANY_EPOCH.len()..)?)
+    }
+
+    fn trailer(value: &[u8]) -> Option<&[u8]> {
+        match value.split_first()? {
+            (&DELETED, fields) => fields.get(size_of::<u64>()..),
+            (_, fields) => Some(postcard::take_from_bytes::<SubscriptionFields>(fields).ok()?.1),
+        }
+    }
+
+    /// Like [`Self::encode`], with the filter that [`Self::requested`] returns.
+    pub fn encode_with(&self, requested: Option<&RequestedFilter>) -> Bytes {
+        let Some(requested) = requested else { return self.encode() };
+        let note = Note::Requested(requested.clone()).encode();
+        [&self.encode()[..], &ANY_EPOCH, &note].concat().into()
     }
 
     pub fn encode(&self) -> Bytes {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{RwLock, RwLockReadGuard};
 use sluice_delivery::{HandleId, SessionHandles};
 use sluice_limits::SUBSCRIPTION_BYTES;
-use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
+use sluice_mqtt::{ClientId, QoS, RequestedFilter, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     GroupId, LogOffset, Position, Row, StorageError, Table, TableObserver, is_integration,
 };
@@ -22,6 +22,7 @@ use sluice_telemetry::metrics;
 use sluice_topic_index::{Subscriber, Subscribers};
 
 use super::index::{SubscriptionIndex, group_bytes};
+use super::notes::{Note, Notes};
 use super::row::SubscriptionRow;
 use super::shared_group::Group;
 use super::shares::SharedSubscriptions;
@@ -58,6 +59,7 @@ pub(crate) struct SubscriptionState {
     /// The filters of each session, as the session sees them. A [`HandleId`] identifies a session
     /// on this node, and is reused after the session has ended.
     filters: HashMap<HandleId, SubscribedFilters, ahash::RandomState>,
+    notes: Notes,
     /// Estimated memory of all subscriptions.
     bytes: u64,
     /// Changes that the dispatcher has not reached yet, in log order. Bounded by the lag of the
@@ -235,6 +237,24 @@ impl Subscriptions {
         entries.iter().map(|entry| entry.key.clone()).collect()
     }
 
+    /// If this subscription is rewritten, returns the filter that the client has requested.
+    pub fn requested(&self, handle: HandleId, filter: &TopicFilter) -> Option<RequestedFilter> {
+        self.state.read().notes.of(handle)?.get(filter)?.requested()
+    }
+
+    /// See [`SubscriptionRow::with_bookmark`].
+    pub fn bookmark(&self, handle: HandleId, filter: &TopicFilter) -> Option<String> {
+        self.state.read().notes.of(handle)?.get(filter)?.bookmark()
+    }
+
+    /// The rewritten subscriptions of a client.
+    pub fn rewritten(&self, client_id: &ClientId) -> Vec<(TopicFilter, RequestedFilter)> {
+        let handle = self.session_handles.by_client(client_id.as_str());
+        let state = self.state.read();
+        let notes = handle.and_then(|handle| state.notes.of(handle.id())).into_iter().flatten();
+        notes.filter_map(|(filter, note)| Some((filter.clone(), note.requested()?))).collect()
+    }
+
     pub fn shared_filters(&self, handle: HandleId) -> Vec<TopicFilter> {
         let state = self.state.read();
         let filters = state.filters.get(&handle).filter(|filters| filters.shared > 0);
@@ -328,7 +348,7 @@ impl Subscriptions {
     pub fn load(&self, position: Position, key: &[u8], value: &[u8]) -> Result<bool, StorageError> {
         let (client_id, filter) = SubscriptionRow::parse_key(key)?;
         let row = SubscriptionRow::decode(value)?;
-        Ok(self.put(position, &client_id, filter, &row))
+        Ok(self.put(position, &client_id, filter, &row, SubscriptionRow::note(value)))
     }
 
     /// Whether the key of this row belongs to a current subscription.
@@ -341,13 +361,14 @@ impl Subscriptions {
         is_subscription && SubscriptionRow::parse_key(&row.key).ok().and_then(current).is_some()
     }
 
-    /// Adds or replaces a subscription. Returns `false` if its session has ended.
+    /// Adds or replaces a subscription. Returns `false` if its session has ended, or cannot have it.
     fn put(
         &self,
         position: Position,
         client_id: &ClientId,
         filter: TopicFilter,
         row: &SubscriptionRow,
+        note: Option<Note>,
     ) -> bool {
         let Some(handle) = self.session_handles.by_client(client_id.as_str()) else { return false };
         if handle.snapshot().incarnation != row.incarnation {
@@ -355,12 +376,17 @@ impl Subscriptions {
         }
         let since = row.since.unwrap_or(position.offset);
         let queues_qos_0 = is_integration(client_id.as_str());
+        // SUBSCRIBE refuses such a filter, but an import or an earlier release may have stored it.
+        if sluice_mqtt::is_integration_topic(filter.plain()) && !queues_qos_0 {
+            return false;
+        }
         let entry = SubscriptionEntry { since, options: row.options, queues_qos_0 };
         let mut state = self.state.write();
         if state.newest(handle.id(), &filter).is_none() {
             let added = state.filters.entry(handle.id()).or_default().add(filter.clone());
             state.bytes += added;
         }
+        state.set_note(handle.id(), &filter, note);
         state.change(position, handle.id(), filter, Some(entry));
         self.increase_version();
         true
@@ -372,6 +398,7 @@ impl Subscriptions {
         if state.newest(handle.id(), &filter).is_none() {
             return;
         }
+        state.set_note(handle.id(), &filter, None);
         let mut removed = 0;
         if let Entry::Occupied(mut filters) = state.filters.entry(handle.id()) {
             removed = filters.get_mut().remove(&filter);
@@ -387,6 +414,7 @@ impl Subscriptions {
     /// Removes all subscriptions of a session that has ended, without waiting for the dispatcher.
     pub fn remove_all(&self, handle: HandleId) {
         let mut state = self.state.write();
+        state.notes.remove_all(handle);
         let SubscriptionState { index, filters, bytes, pending_by_handle, .. } = &mut *state;
         let removed = filters.remove(&handle).unwrap_or_default();
         *bytes -= removed.bytes;
@@ -536,6 +564,13 @@ impl SubscriptionState {
         }
     }
 
+    fn set_note(&mut self, handle: HandleId, filter: &TopicFilter, note: Option<Note>) {
+        let Some(filters) = self.filters.get_mut(&handle) else { return };
+        let growth = self.notes.set(handle, filter, note);
+        filters.bytes = filters.bytes.saturating_add_signed(growth);
+        self.bytes = self.bytes.saturating_add_signed(growth);
+    }
+
     fn update_metrics(&self) {
         metrics::SUBSCRIPTIONS.set(self.index.len() as i64);
         metrics::TRIE_SIZE.set(self.index.len() as i64);
@@ -544,6 +579,22 @@ impl SubscriptionState {
 }
 
 impl TableObserver for Subscriptions {
+    fn unsynced_rows(&self) -> Vec<(LogOffset, Row)> {
+        let (mut handles, mut rows) = (Vec::new(), Vec::new());
+        self.session_handles.each(|handle| handles.push(Arc::clone(handle)));
+        for handle in handles.iter().filter(|handle| !handle.is_persistent()) {
+            let incarnation = handle.snapshot().incarnation;
+            for filter in self.filters(handle.id()) {
+                let Some(entry) = self.get(handle.id(), &filter) else { continue };
+                let row = SubscriptionRow { options: entry.options, incarnation, since: None };
+                let key = SubscriptionRow::key(handle.client_id(), &filter);
+                let value = Some(row.encode());
+                rows.push((entry.since, Row { table: Table::Subscriptions, key, value }));
+            }
+        }
+        rows
+    }
+
     fn apply(&self, position: Position, row: &Row) {
         let parsed = SubscriptionRow::parse_key(&row.key).and_then(|(client_id, filter)| {
             let value = row.value.as_deref().map(SubscriptionRow::decode).transpose()?;
@@ -551,7 +602,8 @@ impl TableObserver for Subscriptions {
         });
         match parsed {
             Ok((client_id, filter, Some(value))) => {
-                self.put(position, &client_id, filter, &value);
+                let note = row.value.as_deref().and_then(SubscriptionRow::note);
+                self.put(position, &client_id, filter, &value, note);
             }
             Ok((client_id, filter, None)) => self.delete(position, &client_id, filter),
             Err(error) => tracing::error!(%error, "skipping a subscription that cannot be decoded"),

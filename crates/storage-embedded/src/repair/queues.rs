@@ -11,6 +11,7 @@ use super::report::Report;
 use super::state::SalvagedState;
 use crate::chunks::{Chunk, MessageLocation, visit_chunk};
 use crate::format::{key_bytes, read_key};
+use crate::history::notes;
 use crate::long_keys;
 use crate::queue_meta::QueueMeta;
 use crate::records::{
@@ -55,7 +56,7 @@ pub(super) fn survey(
         let is_chunk = key != chunk_list_key(number);
         match queues.get_mut(&number) {
             Some(queue) if is_chunk => queue.add_chunk(first, record, &is_readable)?,
-            None if must_correct => {
+            None if must_correct && number != notes::QUEUE_NUMBER => {
                 survey.corrections.delete(Space::Entries, key.to_vec());
                 if is_chunk {
                     visit_chunk(first, record, &mut |_, _| {

@@ -9,11 +9,12 @@ use sluice_storage_io::{Database, Space, WriteBatch};
 use super::report::Report;
 use crate::checkpoint::BATCH_BYTES;
 use crate::fjall_database::{FjallDatabase, KEYSPACES, keyspace_name};
-use crate::format::{read_rows, read_unsynced_flag};
+use crate::format::read_durable_rows;
+use crate::history::notes;
 use crate::records::{CHECKPOINT_KEY, Checkpoint, read_row, row_record};
 use crate::state_files::{FileDamage, LostRows, StateFiles, VisitRow};
 use crate::tables::ROUTING_TABLES;
-use crate::wal::{FrameKind, SalvagedLog};
+use crate::wal::SalvagedLog;
 
 const CACHE_BYTES: u64 = 4 << 20;
 /// Longer keys are shortened in the report.
@@ -110,6 +111,8 @@ impl SalvagedState {
         database.commit(rows)?;
         if !self.incomplete.is_empty() {
             self.add_rows_from_log(&database, checkpoint, log)?;
+            // A history with missing notes would give wrong answers.
+            corrections.delete(Space::Entries, notes::header_key());
         }
         corrections.put(Space::Meta, CHECKPOINT_KEY.to_vec(), checkpoint.encode());
         database.commit(corrections)?;
@@ -127,10 +130,7 @@ impl SalvagedState {
         log: &mut SalvagedLog,
     ) -> Result<(), StorageError> {
         log.visit(&mut |offset, kind, metadata, body| {
-            if kind != FrameKind::Rows || read_unsynced_flag(&metadata)? {
-                return Ok(());
-            }
-            for row in read_rows(&body)? {
+            for row in read_durable_rows(kind, &metadata, &body)? {
                 let space = Space::Table(row.table);
                 let is_routing = ROUTING_TABLES.contains(&row.table);
                 let saved_below =

@@ -102,6 +102,7 @@ impl Harness {
             let batch = self.next().await;
             self.enqueue(&batch).await;
             end = batch.end;
+            self.consumer.routed(end);
             self.consumer.commit(end, &mut Vec::new);
         }
     }

@@ -12,6 +12,7 @@ mod crash_or_damage;
 mod damage;
 mod damaged_files;
 mod harness;
+mod history;
 mod late_wills;
 mod limits;
 mod long_keys;

@@ -29,6 +29,11 @@ impl Reserve {
         self.compaction_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// The free space of the disk, or `u64::MAX` if it is unknown.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.segments.disk().free_bytes().unwrap_or(u64::MAX)
+    }
+
     /// Whether the last [`Self::check`] has found no room for new messages.
     pub(crate) fn is_reached(&self) -> bool {
         self.is_reached.load(Ordering::Relaxed)

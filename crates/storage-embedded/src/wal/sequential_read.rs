@@ -7,7 +7,7 @@ use super::frame_reader::FrameReader;
 use super::segments::Segments;
 
 /// The size of one read from disk.
-const READ_BYTES: usize = 1 << 20;
+const READ_BYTES: u64 = 1 << 20;
 
 impl Segments {
     /// Reads the frames in `from..to` until `visit` returns `false`. Returns the offset at which to
@@ -24,7 +24,7 @@ impl Segments {
             let inside = |reader: &FrameReader| (reader.base..reader.end).contains(&at);
             let current = match reader.take().filter(inside) {
                 Some(current) => Some(current),
-                None => self.reader_from(at)?,
+                None => self.reader_from(at, (to - at).min(READ_BYTES) as usize)?,
             };
             let Some(mut current) = current else { return Ok(to) };
             at = at.max(current.base);
@@ -46,9 +46,13 @@ impl Segments {
     }
 
     /// A reader for the segment that contains `offset`, or for the next one.
-    fn reader_from(&self, offset: LogOffset) -> Result<Option<FrameReader>, StorageError> {
+    fn reader_from(
+        &self,
+        offset: LogOffset,
+        read_bytes: usize,
+    ) -> Result<Option<FrameReader>, StorageError> {
         let infos = self.infos();
         let info = infos.iter().find(|info| offset.max(info.base) < info.end);
-        info.map(|info| self.reader(offset.max(info.base), READ_BYTES)).transpose()
+        info.map(|info| self.reader(offset.max(info.base), read_bytes)).transpose()
     }
 }

@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sluice_storage::{Batch, LogIncarnation, LogItem, LogOffset, Row, Table};
+use sluice_storage::{Batch, LogIncarnation, LogItem, LogOffset, Row, Table, delayed};
+
+use super::format::{FRAME_HEADER, padded};
 
 /// The type of a [`Frame`] (a log record). The numbers are part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A batch of published messages.
+    /// A batch of published messages. The metadata is empty, or contains table rows that take
+    /// effect with them.
     Publishes = 1,
     /// Copies of messages that are addressed to one specific queue ([`LogItem::Addressed`]).
     Addressed = 2,
@@ -54,11 +57,18 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Whether the frame contains newly published messages, or their retained copies.
+    /// The part of the log that the frame occupies if it starts at `offset`.
+    pub(crate) fn offsets(&self, offset: LogOffset) -> Range<LogOffset> {
+        offset..offset + padded(FRAME_HEADER + self.metadata.len() + self.body.len()) as u64
+    }
+
+    /// Whether the frame contains newly published messages, or their rows.
     pub(super) fn has_new_messages(&self) -> bool {
-        let retains = |row: &Row| row.table == Table::Retained && row.value.is_some();
+        let is_message = |row: &Row| {
+            (row.table == Table::Retained || delayed::is_message(row)) && row.value.is_some()
+        };
         self.kind == FrameKind::Publishes
-            || matches!(&self.decoded, Some(Decoded::Rows(rows)) if rows.iter().any(retains))
+            || matches!(&self.decoded, Some(Decoded::Rows(rows)) if rows.iter().any(is_message))
     }
 }
 

@@ -13,7 +13,8 @@ mod tables;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{LocalBucket, QueueHandles, Stores, Window};
+use sluice_storage::facts::NoFacts;
+use sluice_storage::{LocalBucket, NoHistory, QueueHandles, Stores, Window};
 use sluice_telemetry::task;
 
 use self::engine::Engine;
@@ -85,7 +86,8 @@ impl Memory {
     pub fn stores(&self) -> Stores {
         let engine = || Arc::clone(&self.engine);
         Stores {
-            history: Arc::new(sluice_storage::NoHistory),
+            history: Arc::new(NoHistory),
+            facts: Arc::new(NoFacts::default()),
             log: Arc::new(MemoryLog { engine: engine() }),
             local_log: Some(Arc::new(MemoryLog { engine: engine() })),
             tables: Arc::new(MemoryTables { engine: engine() }),

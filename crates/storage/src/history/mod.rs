@@ -3,9 +3,11 @@
 mod cursor;
 mod policy;
 mod reader;
+mod setting;
 
 pub use cursor::{Cursor, InvalidId};
 pub use policy::HistoryPolicy;
 pub use reader::{
     History, HistoryError, HistoryFuture, KeptRange, NoHistory, PastMessage, Seek, Selector, Step,
 };
+pub use setting::{HistoryChoice, HistoryConfig, HistorySetting};

@@ -1,6 +1,12 @@
 //! Which past messages are kept.
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
+use sluice_mqtt::{TopicFilter, is_integration_topic, matches};
+
+const MAX_EXCLUDED: usize = 100;
+const MAX_FILTER_BYTES: usize = 1024;
 
 /// The default keeps nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,8 +20,29 @@ pub struct HistoryPolicy {
 }
 
 impl HistoryPolicy {
+    /// Up to ten years.
+    pub const AGE_SECONDS: RangeInclusive<u64> = 1..=315_360_000;
+    /// The index of a single node needs 64 bytes of memory per MiB.
+    pub const BYTES: RangeInclusive<u64> = 1 << 20..=1 << 40;
+
+    /// Checks a value for [`Self::excluded`].
+    pub fn check_excluded(filters: &[String]) -> Result<(), String> {
+        if filters.len() > MAX_EXCLUDED || filters.iter().any(|text| text.len() > MAX_FILTER_BYTES)
+        {
+            return Err(format!(
+                "expected at most {MAX_EXCLUDED} filters of up to {MAX_FILTER_BYTES} bytes"
+            ));
+        }
+        filters.iter().try_for_each(|text| match TopicFilter::new(text) {
+            Ok(filter) if filter.is_shared() => Err(format!("{text:?} is a shared subscription")),
+            Ok(_) => Ok(()),
+            Err(error) => Err(format!("{text:?}: {error}")),
+        })
+    }
+
+    /// Also excludes the broker's own messages to integrations.
     pub fn excludes(&self, topic: &str) -> bool {
-        self.excluded.iter().any(|filter| sluice_mqtt::matches(filter, topic))
+        is_integration_topic(topic) || self.excluded.iter().any(|filter| matches(filter, topic))
     }
 
     /// Messages that were received before this time are too old.

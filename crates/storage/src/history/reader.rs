@@ -31,6 +31,11 @@ pub trait History: Send + Sync {
     /// delete history, except to free a full disk.
     fn set_policy(&self, policy: HistoryPolicy);
 
+    /// After history is turned on, waits until new messages have all their facts recorded.
+    fn prepare(&self) -> HistoryFuture<'_, ()> {
+        Box::pin(ready(Ok(())))
+    }
+
     fn kept(&self) -> HistoryFuture<'_, KeptRange>;
 
     fn seek(&self, to: Seek) -> HistoryFuture<'_, Cursor>;

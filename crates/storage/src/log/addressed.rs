@@ -76,6 +76,9 @@ pub struct AddressedRecord {
 }
 
 impl AddressedRecord {
+    /// A flag in the incarnation of moved copies: the receiving member has no durable queue.
+    pub const NO_QUEUE: u64 = 1 << 63;
+
     /// A record with one copy for each message of the batch. Engines also use this to rebuild a
     /// record of any kind from its stored fields.
     #[inline]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::addressed::AddressedRecord;
 use super::copy_origin::DecisionKey;
-use crate::ids::{LogIncarnation, Position};
+use crate::ids::{LogIncarnation, LogOffset, Position};
 use crate::operation::{BoxFuture, StorageError};
 use crate::record::Batch;
 
@@ -57,6 +57,9 @@ pub trait LogConsumer: Send {
     ///
     /// Cancel safe: yes.
     fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>>;
+
+    /// Reports the duplicates in the last batch, by offset and index, before [`Self::routed`].
+    fn skipped(&mut self, _duplicates: &[(LogOffset, u32)]) {}
 
     /// Called when all items of the last batch, which ends at `end`, are routed.
     fn routed(&mut self, end: Position);

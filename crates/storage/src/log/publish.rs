@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use super::addressed::AddressedRecord;
 use super::consumer::{Committed, LogConsumer};
 use crate::append::{AppendCallback, Durability};
+use crate::facts::Journal;
 use crate::ids::Position;
 use crate::record::Batch;
 
@@ -77,6 +78,11 @@ pub trait LocalLog: PublishLog {
 
     /// The position of the next record. The records of all completed appends are below it.
     fn end(&self, partition: u32) -> Position;
+
+    /// Where the dispatcher notes its progress and its drops. The default is always off.
+    fn journal(&self) -> Journal {
+        Journal::default()
+    }
 }
 
 /// A log that stores retained messages and their table rows in one record.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::store::{Row, Table};
+use super::row::{Row, Table};
 use crate::operation::StorageError;
 use crate::record::{Batch, MessageKind, MessageRef};
 

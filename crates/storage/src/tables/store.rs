@@ -1,51 +1,13 @@
-//! Table rows, the trait that stores them, and the observers that receive them.
+//! The trait that stores table rows, and the observers that receive them.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
+use super::delayed;
+use super::row::{Row, Table};
 use crate::append::{AppendCallback, Durability};
-use crate::ids::Position;
+use crate::ids::{LogOffset, Position};
 use crate::operation::StorageError;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[repr(u8)]
-pub enum Table {
-    Sessions = 1,
-    Subscriptions = 2,
-    Retained = 3,
-    Credentials = 4,
-    /// The rules that block clients.
-    Blocked = 5,
-    Settings = 6,
-    /// Integrations, and the messages that their targets have rejected.
-    Integrations = 7,
-}
-
-impl Table {
-    pub const ALL: [Table; 7] = [
-        Table::Sessions,
-        Table::Subscriptions,
-        Table::Retained,
-        Table::Credentials,
-        Table::Blocked,
-        Table::Settings,
-        Table::Integrations,
-    ];
-
-    /// The table that is stored as this number.
-    pub fn from_number(number: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|table| *table as u8 == number)
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
-    pub table: Table,
-    pub key: Bytes,
-    /// `None` deletes the row.
-    pub value: Option<Bytes>,
-}
+use crate::record::Batch;
 
 /// Receives the rows of one table.
 ///
@@ -67,6 +29,19 @@ pub trait TableObserver: Send + Sync {
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true
+    }
+
+    /// The current rows that were stored as `Unsynced`, with their offsets. Only the observer has
+    /// them, and a single node needs them when its history is turned on.
+    fn unsynced_rows(&self) -> Vec<(LogOffset, Row)> {
+        Vec::new()
+    }
+}
+
+/// Passes each row to several observers. Not for the table of retained messages.
+impl TableObserver for Vec<Arc<dyn TableObserver>> {
+    fn apply(&self, position: Position, row: &Row) {
+        self.iter().for_each(|observer| observer.apply(position, row));
     }
 }
 
@@ -104,6 +79,13 @@ pub trait TableStore: Send + Sync {
         append_id: u64,
     ) {
         self.put(rows, Durability::Durable, callback, append_id);
+    }
+
+    /// Publishes a delayed message and deletes its row, in one durable record. After a failure,
+    /// the caller may try again while the row exists. The default is for a cluster.
+    fn publish_delayed(&self, id: &str, batch: Arc<Batch>, callback: Arc<dyn AppendCallback>) {
+        let trigger = delayed::trigger(id, batch.received_at_ms());
+        self.put(vec![trigger], Durability::Durable, callback, 0);
     }
 
     fn load(

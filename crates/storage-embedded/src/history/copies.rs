@@ -1,0 +1,202 @@
+//! Follows the copies of a message through the routing decisions in the log, and through queues.
+
+use std::ops::Range;
+
+use ahash::{AHashMap, AHashSet};
+use sluice_storage::facts::{Gap, QueueFate};
+use sluice_storage::{
+    AddressedKind, AddressedRecord, CopyOrigin, DecisionSubject, GroupId, HistoryError,
+    Incarnation, LogItem, LogOffset, MovedFrom, PastMessage, QueueKey,
+};
+
+use super::notes::{self, Kind, LossNote};
+use super::reader::EmbeddedHistory;
+use crate::applier::log_item;
+use crate::checkpoint::Checkpointer;
+use crate::losses::{Cause, Place};
+use crate::wal::FrameKind;
+
+/// A copy for a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct QueuedCopy {
+    pub(super) queue: QueueKey,
+    /// `None` for the backlog of a group, whose records do not name it.
+    pub(super) incarnation: Option<Incarnation>,
+    pub(super) place: Place,
+}
+
+/// What the log says about a message after its own record.
+#[derive(Debug, Default)]
+pub(super) struct Decisions {
+    /// The clients and groups for which a rate limit has refused it.
+    pub(super) refused: AHashSet<DecisionSubject>,
+    pub(super) groups: AHashMap<GroupId, GroupTrail>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct GroupTrail {
+    /// `None` if the message went straight to a connection.
+    pub(super) last: Option<QueuedCopy>,
+    moves: Vec<MovedFrom>,
+    has_twin: bool,
+}
+
+impl GroupTrail {
+    /// Moves are recognized by their content, which another message of that millisecond can share.
+    pub(super) fn is_ambiguous(&self) -> bool {
+        self.has_twin && !self.moves.is_empty()
+    }
+}
+
+impl Decisions {
+    fn add(&mut self, offset: LogOffset, record: &AddressedRecord, past: &PastMessage) {
+        for (index, copy) in record.copies().iter().enumerate() {
+            let own = copy.decision();
+            let own =
+                own.filter(|key| (key.position, key.index) == (past.id.position, past.id.index));
+            if record.kind() == AddressedKind::Refusals {
+                self.refused.extend(own.map(|key| key.subject));
+                continue;
+            }
+            let is_equal = record.batch().view(index) == past.message.view();
+            let Some(group) = copy.group().filter(|_| is_equal) else { continue };
+            let trail = self.groups.entry(group).or_default();
+            // Like the dispatcher, count only the first of repeated records.
+            match &copy.origin {
+                CopyOrigin::Moved(from) if !trail.moves.contains(from) => {
+                    trail.has_twin |= *trail == GroupTrail::default() && own.is_none();
+                    trail.moves.push(from.clone());
+                }
+                CopyOrigin::Decided(_)
+                    if own.is_some() && trail.moves.is_empty() && trail.last.is_none() => {}
+                CopyOrigin::Decided(_) => {
+                    trail.has_twin |= own.is_none();
+                    continue;
+                }
+                CopyOrigin::Moved(_) | CopyOrigin::RetainedOrImported => continue,
+            }
+            let has_queue = record.incarnation().get() & AddressedRecord::NO_QUEUE == 0;
+            trail.last = (has_queue && copy.delivery.qos.is_acknowledged()).then(|| QueuedCopy {
+                queue: record.to().clone(),
+                incarnation: record.to().client().map(|_| record.incarnation()),
+                place: (offset, index as u32),
+            });
+        }
+    }
+}
+
+pub(super) fn decisions(
+    history: &EmbeddedHistory,
+    past: &PastMessage,
+) -> Result<Decisions, HistoryError> {
+    let batch = past.message.batch();
+    let parts: Vec<_> = history.engine.recorder.read(|index| {
+        let blocks = index.blocks_from(past.id.position.offset);
+        let blocks = blocks.filter(|(.., block)| block.oldest_copy_ms <= batch.received_at_ms());
+        blocks.map(|(_, offsets, _)| offsets).collect()
+    })?;
+    let mut decisions = Decisions::default();
+    for part in parts {
+        history.scan(part, &mut |offset, kind, metadata, body| {
+            if kind == FrameKind::Addressed
+                && let LogItem::Addressed(record) = log_item(kind, metadata, &body, None)?
+                && record.batch().received_at_ms() == batch.received_at_ms()
+                && record.batch().publisher() == batch.publisher()
+            {
+                decisions.add(offset, &record, past);
+            }
+            Ok(true)
+        })?;
+    }
+    Ok(decisions)
+}
+
+/// The fates of copies whose messages are at `offset` or later.
+pub(super) fn fates(
+    history: &EmbeddedHistory,
+    offset: LogOffset,
+    copies: &[QueuedCopy],
+) -> Result<Vec<QueueFate>, HistoryError> {
+    // The queues come first: an entry that has left its queue by now has its note saved below.
+    let mut found: Vec<(QueueFate, Range<u64>)> =
+        copies.iter().map(|copy| (look_in_queue(&history.engine, copy), 0..0)).collect();
+    let mut by_name = AHashMap::<&str, Vec<usize>>::new();
+    for (at, copy) in copies.iter().enumerate().filter(|(at, _)| found[*at].0 != QueueFate::Waiting)
+    {
+        by_name.entry(copy.queue.name()).or_default().push(at);
+    }
+    if !by_name.is_empty() {
+        history.save_notes()?;
+        let blocks = history.block_at(offset)?.0..u64::MAX;
+        notes::scan(&*history.engine.database, Kind::Loss, blocks, &mut |record| {
+            let note: LossNote<'_> = notes::take(record)?;
+            for &at in by_name.get(note.queue).into_iter().flatten() {
+                apply_note(&note, &copies[at], &mut found[at]);
+            }
+            Ok(())
+        })?;
+    }
+    history.block_at(offset)?;
+    Ok(found.into_iter().map(|(fate, _)| fate).collect())
+}
+
+const CONSUMED: QueueFate = QueueFate::Consumed { during: None };
+const NO_RECORD: QueueFate = QueueFate::Unknown(Gap::NotRecorded);
+
+/// `seqs` are the entries of the note from which `fate` has come.
+fn apply_note(note: &LossNote<'_>, copy: &QueuedCopy, (fate, seqs): &mut (QueueFate, Range<u64>)) {
+    if copy.incarnation.is_some_and(|incarnation| incarnation != note.incarnation) {
+        return;
+    }
+    let is_covered = (note.first..=note.last).contains(&copy.place);
+    match note.cause {
+        Cause::LateAck if note.seqs.start < seqs.end && seqs.start < note.seqs.end => {
+            let has_all = note.seqs.start <= seqs.start && seqs.end <= note.seqs.end;
+            *fate = if has_all { CONSUMED } else { NO_RECORD };
+        }
+        Cause::LateAck => {}
+        _ if matches!(fate, QueueFate::Dropped { .. }) || !seqs.is_empty() => {}
+        // The queue had got the copy, and none of its earlier notes covers it.
+        Cause::Closed if !is_covered && *fate == NO_RECORD => *fate = CONSUMED,
+        // A later backlog of the group may have got the copy.
+        Cause::Closed if copy.incarnation.is_none() || *fate != NO_RECORD => {}
+        cause if is_covered => match cause.reason() {
+            Some(reason) => {
+                *fate = QueueFate::Dropped { reason, time_ms: Some(note.time_ms) };
+                *seqs = note.seqs.clone();
+            }
+            None => *fate = QueueFate::Unknown(Gap::Lost),
+        },
+        _ => {}
+    }
+}
+
+/// Searches the queue, whose entries are in the order of the log. A copy that has left it counts as
+/// consumed.
+fn look_in_queue(engine: &Checkpointer, copy: &QueuedCopy) -> QueueFate {
+    if copy.place.0 >= engine.recorder.routed() {
+        return QueueFate::Waiting;
+    }
+    // Keeps checkpoints from deleting the chunks that the search has located.
+    let _checkpoints = engine.progress.lock();
+    let mut seqs = 0..u64::MAX;
+    while !seqs.is_empty() {
+        let shard = engine.queues.shard(&copy.queue);
+        let queue = shard.queues.get(&copy.queue).filter(|queue| {
+            copy.incarnation.is_none_or(|incarnation| incarnation == queue.meta.incarnation)
+                && copy.place <= queue.newest_place()
+        });
+        let Some(queue) = queue else { return NO_RECORD };
+        seqs.end = seqs.end.min(queue.meta.next_seq);
+        let (middle, number) = (seqs.start.midpoint(seqs.end), queue.meta.number);
+        let entry = queue.waiting_from(middle).filter(|(seq, _)| *seq < seqs.end);
+        drop(shard);
+        match entry.map(|(seq, entry)| (seq, entry.resolve(&*engine.database, number))) {
+            Some((_, None)) => return QueueFate::Unknown(Gap::Lost),
+            Some((_, Some(place))) if place == copy.place => return QueueFate::Waiting,
+            Some((seq, Some(place))) if place < copy.place => seqs.start = seq + 1,
+            Some(_) | None => seqs.end = middle,
+        }
+    }
+    CONSUMED
+}

@@ -1,0 +1,104 @@
+//! Which past messages a single node keeps.
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::backup::{back_up, restore, succeeds};
+use crate::operator::{self, Operator, Response};
+use crate::stored_data::release_files;
+use crate::support::wire::{DUP, QOS_2};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
+
+fn setup() -> Start {
+    operator::setup().env("STORAGE_TYPE", "embedded")
+}
+
+fn change(admin: &Operator, body: &Value) -> Response {
+    admin.request("PUT", "/api/history", Some(&body.to_string()))
+}
+
+fn topics(admin: &Operator) -> Vec<Value> {
+    let page = admin.get("/api/messages?oldestFirst=true").ok();
+    page["data"].as_array().unwrap().iter().map(|message| message["topic"].clone()).collect()
+}
+
+#[test]
+fn each_message_is_kept_once_across_crashes_and_a_restore() {
+    let send = |broker: &Broker, flags| {
+        let mut client = Client::connect(broker, &Connect::v5("p").persistent());
+        client.send(&wire::publish(Level::V5, flags, "once", 1, &[], "m"));
+        client.wait_for_ack(AckKind::Pubrec, 1);
+    };
+    let mut broker = setup().start();
+    Client::connect(&broker, &Connect::v5("w").will(Will::new("will", "m").qos(1))).reset();
+    let admin = Operator::login(&broker);
+    broker.eventually("the Will", |_| topics(&admin) == ["will"]);
+    // After a restart, the repeated PUBLISH reaches the log, too.
+    for flags in [QOS_2, QOS_2 | DUP] {
+        send(&broker, flags);
+        broker.kill_and_restart();
+    }
+    assert_eq!(topics(&Operator::login(&broker)), ["will", "once"]);
+    let file = broker.folder().join("backup");
+    succeeds(&back_up(&broker, &file));
+    broker.stop();
+    succeeds(&restore(&file, &broker.data(), &["--overwrite"]));
+    broker.start_again();
+    assert_eq!(topics(&Operator::login(&broker)), ["will", "once"]);
+}
+
+#[test]
+fn administrators_change_the_limits_unless_the_configuration_fixes_them() {
+    let mut broker = setup().env("HISTORY_MESSAGES_EXCLUDED_TOPICS", "a/#, b").start();
+    let mut client = Client::connect(&broker, &Connect::v5("p"));
+    for topic in ["a/1", "b", "c"] {
+        client.publish(topic, "m", 1);
+    }
+    let admin = Operator::login(&broker);
+    assert_eq!(topics(&admin), ["c"]);
+    for invalid in [
+        json!({ "maxBytes": 1 }),
+        json!({ "maxAgeSeconds": u64::MAX }),
+        json!({ "excludedTopics": ["a/#/b"] }),
+        json!({ "maxAge": 1 }),
+    ] {
+        change(&admin, &invalid).refused(400);
+    }
+    assert_eq!(change(&admin, &json!({ "excludedTopics": ["c"] })).ok()["source"], "api");
+    broker.kill_and_restart();
+    let admin = Operator::login(&broker);
+    assert_eq!(topics(&admin), ["a/1", "b"]);
+    change(&admin, &json!({ "maxAgeSeconds": 1 })).ok();
+    broker.eventually("the age limit", |_| topics(&admin).is_empty());
+
+    broker.change_setting("HISTORY_MESSAGES_ENABLED", false);
+    broker.restart();
+    let admin = Operator::login(&broker);
+    change(&admin, &json!({ "enabled": true })).refused(409);
+    let setting = admin.get("/api/history").ok();
+    assert_eq!([&setting["enabled"], &setting["offered"]], [false, false]);
+}
+
+#[test]
+fn an_upgraded_installation_is_offered_history() {
+    let data = TempDir::new().unwrap();
+    let mut tar = std::process::Command::new("tar");
+    tar.arg("-xf").arg(&release_files("stopped.tar.xz")[0]).arg("-C").arg(data.path());
+    succeeds(&tar.output().unwrap());
+    let setup = setup().env("STORAGE_EMBEDDED_PATH", data.path().display()).allow_log("WARN");
+    let broker = setup.env("SECURITY_ALLOW_ANONYMOUS", true).start();
+    let admin = Operator::login(&broker);
+    let setting = admin.get("/api/history").ok();
+    assert_eq!([&setting["enabled"], &setting["offered"]], [false, true]);
+
+    let mut client = Client::connect(&broker, &Connect::v5("early"));
+    client.subscribe("after", 1);
+    client.publish("before", "m", 1);
+    assert_eq!(change(&admin, &json!({ "enabled": true })).ok()["offered"], false);
+    client.publish("after", "m", 1);
+    client.recv_and_ack();
+    assert_eq!(topics(&admin), ["after"]);
+    // The subscription is older than the history, and was never in the database.
+    let path = "/api/messages/explain?topic=after&clientId=early";
+    broker.eventually("the outcome", |_| admin.get(path).ok()["outcome"] == "ACKNOWLEDGED");
+}
