@@ -23,6 +23,7 @@ mod cluster;
 mod cluster_faults;
 mod connection;
 mod exchanges;
+mod explanations;
 mod fault_injection;
 mod final_checks;
 mod history;
@@ -80,11 +81,16 @@ fn run_seeds(kind: Kind, default: u64) {
     }
     let first = env_number("SLUICE_SIMULATION_FIRST_SEED").unwrap_or(0);
     let seeds = first..first + env_number("SLUICE_SIMULATION_SEEDS").unwrap_or(default);
+    let is_representative = seeds.end - first >= default;
+    explanations::forget_outcomes();
     let failures: Vec<_> =
         seeds.filter_map(|seed| run::run(kind, seed, false).err()).take(MAX_FAILURES).collect();
     if let Some(first) = failures.first() {
         let summaries: Vec<_> = failures.iter().filter_map(|text| text.lines().next()).collect();
         panic!("{first}\n\n{}", summaries.join("\n"));
+    }
+    if is_representative {
+        explanations::assert_most_outcomes_were_definite();
     }
 }
 
