@@ -58,8 +58,8 @@ impl WillChecks {
         })?;
         let original = rewritten.map(|topic| std::mem::replace(&mut will.topic, topic));
         self.check_topic(id, &will.topic)?;
-        let mut topics = original.iter().chain([&will.topic]);
-        if let Some(denied) = grant.and_then(|grant| topics.find(|to| !grant.may_publish(to))) {
+        let is_denied = |topic: &&String| grant.is_some_and(|grant| !grant.may_publish(topic));
+        if let Some(denied) = original.iter().chain([&will.topic]).find(is_denied) {
             metrics::AUTHORIZATION_PUBLISH.inc();
             // A Mosquitto bridge has a Will on its state topic by default, which few rules allow.
             if self.security.config().ignore_denied_will || is_bridge_state(denied) {
@@ -71,8 +71,8 @@ impl WillChecks {
         // A sender rule can be added before the Will is published, so the client's own sender
         // properties are removed even if there is no rule yet.
         let own = sender::strip(&will.properties);
-        let properties = rules.sender().stamp(&will.topic, &own, &client, clock::wall_ms).to_vec();
-        Ok(Some(Will { properties, ..will }))
+        will.properties = rules.sender().stamp(&will.topic, &own, &client, clock::wall_ms).to_vec();
+        Ok(Some(will))
     }
 
     fn check_topic(&self, client_id: &str, topic: &str) -> Result<(), Refusal> {
