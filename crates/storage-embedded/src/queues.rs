@@ -75,7 +75,8 @@ pub(super) struct Queues {
 
 #[derive(Debug, Default)]
 pub(super) struct QueueShard {
-    pub(super) queues: HashMap<QueueKey, Queue, RandomState>,
+    /// A queue is large, and half of the map's slots can be empty, so it is boxed.
+    pub(super) queues: HashMap<QueueKey, Box<Queue>, RandomState>,
     /// The queues that the next checkpoint must visit.
     dirty: Vec<QueueKey>,
 }
@@ -99,7 +100,10 @@ impl QueueShard {
     }
 
     fn find(&mut self, key: &QueueKey, incarnation: Incarnation) -> Option<&mut Queue> {
-        self.queues.get_mut(key).filter(|queue| queue.meta.incarnation == incarnation)
+        self.queues
+            .get_mut(key)
+            .map(Box::as_mut)
+            .filter(|queue| queue.meta.incarnation == incarnation)
     }
 }
 
@@ -202,7 +206,7 @@ impl Queues {
             self.bursts.begin(&key, queue.meta.number, is_recovered);
             self.bursts.set_bytes(queue.meta.number, queue.burst_bytes());
         }
-        self.shard(&key).queues.insert(key, queue);
+        self.shard(&key).queues.insert(key, Box::new(queue));
     }
 
     /// Calls [`Queue::recover`] on every queue. Recovery must have applied all queue frames.
@@ -267,7 +271,7 @@ impl Queues {
         let mut fresh = self.register_if_integration(&key, Queue::new(offset.get(), incarnation));
         // No connection attaches to a backlog. Its members count as present until they stall.
         fresh.meta.has_reader = key.group_filter().is_some();
-        if let Some(mut old) = shard.queues.insert(key.clone(), fresh) {
+        if let Some(mut old) = shard.queues.insert(key.clone(), Box::new(fresh)) {
             self.discard(offset, &key, &mut old);
             if old.dirty {
                 shard.dirty.retain(|dirty| *dirty != key);
@@ -709,7 +713,7 @@ impl Queues {
     }
 
     pub(super) fn depth(&self, key: &QueueKey) -> u64 {
-        self.shard(key).queues.get(key).map_or(0, Queue::depth)
+        self.shard(key).queues.get(key).map_or(0, |queue| queue.depth())
     }
 
     // === expired entries in full queues ===

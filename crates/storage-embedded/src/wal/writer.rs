@@ -35,6 +35,9 @@ use super::types::{Applier, Frame, SyncMode, WalConfig};
 /// The maximum size of one write, unless a single frame is larger. A larger group is split into
 /// several writes, each with its own sync.
 const WRITE_BYTES_MAX: u64 = 8 << 20;
+/// After a sync, frames are completed in parts of this size. Each acknowledgement is a write to a
+/// socket, and the dispatcher should not wait for thousands of them.
+const COMPLETED_TOGETHER: usize = 128;
 /// Space reserved at the end of a segment for the frame that ends it.
 const SEAL_BYTES: u64 = FRAME_HEADER as u64;
 /// How long the writer waits for disk space before it rejects messages. Fast publishers can fill a
@@ -233,26 +236,29 @@ impl Writer {
     /// Stores the staged frames. A frame is one append, such as a batch of messages or some table
     /// rows.
     fn write_frames(&mut self, frames: &mut [Submission], applier: &mut dyn Applier) {
-        let start = self.active.at;
+        let mut start = self.active.at;
         if let Err(outcome) = self.write_and_sync(frames) {
             frames.iter_mut().for_each(|submission| submission.reply.complete(outcome));
             return;
         }
-        let end = self.active.at;
-        // Apply table rows and the like to the state in memory. Messages are not routed here.
-        for (offset, submission) in with_offsets(start, frames) {
-            applier.apply(offset, &submission.frame);
+        for frames in frames.chunks_mut(COMPLETED_TOGETHER) {
+            let end = start + frames.iter().map(Submission::frame_len).sum::<u64>();
+            // Apply table rows and the like to the state in memory. Messages are not routed here.
+            for (offset, submission) in with_offsets(start, frames) {
+                applier.apply(offset, &submission.frame);
+            }
+            applier.frames_applied(end);
+            // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
+            for (offset, submission) in with_offsets(start, frames) {
+                let outcome = AppendOutcome::Stored(Position { partition: 0, offset });
+                // If one callback panics, the others still get their outcomes. The panic hook has
+                // already reported the panic.
+                drop(catch_unwind(AssertUnwindSafe(|| submission.reply.complete(outcome))));
+            }
+            // Only now can the dispatcher read the messages.
+            applier.appends_completed(end);
+            start = end;
         }
-        applier.frames_applied(end);
-        // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
-        for (offset, submission) in with_offsets(start, frames) {
-            let outcome = AppendOutcome::Stored(Position { partition: 0, offset });
-            // If one callback panics, the others still get their outcomes. The panic hook has
-            // already reported the panic.
-            drop(catch_unwind(AssertUnwindSafe(|| submission.reply.complete(outcome))));
-        }
-        // Only now can the dispatcher read the messages.
-        applier.appends_completed(end);
     }
 
     /// Writes the staged frames, and syncs them if any of them is durable. On failure, returns the

@@ -55,12 +55,6 @@ pub trait SessionQueues: QueueLifecycle + QueueReader {
         append_id: u64,
     );
 
-    /// The most packet IDs that one range should have. An engine whose reservations take long
-    /// allows more, so that a fast client need not wait for them.
-    fn max_reserved_ids(&self) -> u16 {
-        1024
-    }
-
     /// Stores a range of packet IDs, so that its messages keep their IDs after a crash.
     fn reserve_ids(
         &self,
