@@ -2,7 +2,7 @@
 //! (docs/decisions/037). Queues and shared groups know which of their copies are unacknowledged.
 //! This module tracks all others.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
 use sluice_mqtt::PacketId;
 use sluice_storage::facts::{CopyEvent, CopyKey, Journal, Sweep};
@@ -25,12 +25,32 @@ pub(super) struct CopyNotes {
     unacked: Option<Box<Unacked>>,
 }
 
+/// The copies in flight, limited by Receive Maximum. Delayed messages have their own [`Age`].
 #[derive(Default)]
 struct Unacked {
-    /// Limited by Receive Maximum. Delayed messages have their own [`Age`].
-    in_flight: HashMap<PacketId, (CopyKey, Age), ahash::RandomState>,
+    /// In the order of sending, which is nearly always that of the acknowledgements.
+    recent: VecDeque<(PacketId, (CopyKey, Age))>,
+    /// The copies that a sweep or a later acknowledgement has passed.
+    older: HashMap<PacketId, (CopyKey, Age), ahash::RandomState>,
     needs_sweep: bool,
     is_watched: bool,
+}
+
+impl Unacked {
+    #[inline]
+    fn remove(&mut self, id: PacketId) -> Option<(CopyKey, Age)> {
+        if !self.older.is_empty()
+            && let Some(copy) = self.older.remove(&id)
+        {
+            return Some(copy);
+        }
+        loop {
+            match self.recent.pop_front()? {
+                (first, copy) if first == id => return Some(copy),
+                (passed, copy) => self.older.insert(passed, copy),
+            };
+        }
+    }
 }
 
 impl CopyNotes {
@@ -50,7 +70,7 @@ impl CopyNotes {
             let unacked = self.unacked.get_or_insert_default();
             unacked.needs_sweep = true;
             if let Some(id) = id {
-                unacked.in_flight.insert(id, (key_of(copy), age));
+                unacked.recent.push_back((id, (key_of(copy), age)));
             }
         }
     }
@@ -88,16 +108,17 @@ impl WriteState {
     #[inline]
     pub(super) fn note_acknowledged(&mut self, id: PacketId) {
         let Some(unacked) = &mut self.notes.unacked else { return };
-        if let Some((key, Age::Overdue)) = unacked.in_flight.remove(&id) {
+        if let Some((key, Age::Overdue)) = unacked.remove(id) {
             // The next sweep frees the table.
-            unacked.needs_sweep |= unacked.in_flight.is_empty();
+            unacked.needs_sweep |= unacked.older.is_empty();
             self.note_key(CopyEvent::Acknowledged, key);
         }
     }
 
     pub(super) fn note_abandoned(&mut self) {
         let Some(unacked) = self.notes.unacked.take() else { return };
-        let in_flight = unacked.in_flight.iter().map(|(id, (key, _))| (*id, *key));
+        let in_flight =
+            unacked.older.into_iter().chain(unacked.recent).map(|(id, (key, _))| (id, key));
         self.note_in_order(CopyEvent::Abandoned, in_flight.collect());
     }
 
@@ -119,7 +140,8 @@ impl Sweep for Outbox {
             needs_sweep |= earlier == Age::New;
             earlier == Age::Seen
         };
-        let in_flight = unacked.in_flight.iter_mut();
+        unacked.older.extend(unacked.recent.drain(..));
+        let in_flight = unacked.older.iter_mut();
         let overdue =
             in_flight.filter_map(|(id, (key, age))| becomes_overdue(age).then_some((*id, *key)));
         state.note_in_order(CopyEvent::Overdue, overdue.collect());
@@ -132,7 +154,7 @@ impl Sweep for Outbox {
             state.delayed = Some(delayed);
         }
         (unacked.needs_sweep, unacked.is_watched) = (needs_sweep, needs_sweep);
-        state.notes.unacked = (needs_sweep || !unacked.in_flight.is_empty()).then_some(unacked);
+        state.notes.unacked = (needs_sweep || !unacked.older.is_empty()).then_some(unacked);
         needs_sweep
     }
 }

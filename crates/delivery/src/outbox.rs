@@ -141,7 +141,7 @@ impl Outbox {
         if state.closing {
             return;
         }
-        let cursor = QueueCursor::new(queue, queue_state, self.queues.max_reserved_ids());
+        let cursor = QueueCursor::new(queue, queue_state);
         if let Some(id) = cursor.last_id() {
             state.ids.continue_after(id);
         }

@@ -13,6 +13,8 @@ use super::pause::Pause;
 
 /// Packet IDs are reserved in bulk, because each reservation costs a durable write.
 const MIN_RESERVATION: u16 = 1024;
+/// While one reservation is stored, a whole fleet can send a message each to the same subscriber.
+const MAX_RESERVATION: u16 = 16_384;
 
 /// A cursor is *behind* while the queue has messages that were not sent, *reading* while a page is
 /// read, and *following* when everything was sent:
@@ -41,8 +43,9 @@ pub(super) struct QueueCursor {
     id_ranges: VecDeque<PacketIdRange>,
     /// A reservation that is being stored.
     reserving: Option<PacketIdRange>,
-    /// The most IDs in one reservation.
-    max_reservation: u16,
+    /// The queue has had a message of a shared group. After a crash, such a message cannot move to
+    /// another member at once if it has a reserved ID, so reservations then stay small.
+    pub serves_groups: bool,
     /// A page of the queue is being read.
     pub reading: bool,
     /// The writer task has read a page, and has not begun to write it yet.
@@ -62,7 +65,7 @@ pub(super) struct QueueCursor {
 }
 
 impl QueueCursor {
-    pub(super) fn new(queue: QueueKey, state: &QueueState, max_reservation: u16) -> Self {
+    pub(super) fn new(queue: QueueKey, state: &QueueState) -> Self {
         Self {
             ack_timer: AckTimer::new(queue.is_application()),
             queue,
@@ -76,7 +79,7 @@ impl QueueCursor {
             first_unreported: None,
             id_ranges: state.id_ranges.iter().copied().collect(),
             reserving: None,
-            max_reservation,
+            serves_groups: false,
             reading: false,
             page_is_buffered: false,
             read_was_postponed: false,
@@ -229,8 +232,11 @@ impl QueueCursor {
     /// How many IDs to reserve at once. A client gets at most this many messages while a reservation
     /// is stored, so the size grows with its backlog.
     pub(super) fn reservation_size(&self) -> u16 {
+        if self.serves_groups {
+            return MIN_RESERVATION;
+        }
         let wanted = u16::try_from(self.unsent().saturating_mul(2)).unwrap_or(u16::MAX);
-        wanted.max(MIN_RESERVATION).min(self.max_reservation)
+        wanted.clamp(MIN_RESERVATION, MAX_RESERVATION)
     }
 
     /// The sequence number after the last reserved range, and at least `next_seq`.
@@ -294,7 +300,7 @@ mod tests {
             sent_below,
             id_ranges,
         };
-        QueueCursor::new(queue, &state, 16 * MIN_RESERVATION)
+        QueueCursor::new(queue, &state)
     }
 
     /// FLO-5: packet IDs wrap from 65 535 to 1.
@@ -378,5 +384,7 @@ mod tests {
             cursor.extended_to(600 + unsent);
             assert_eq!(cursor.reservation_size(), size);
         }
+        cursor.serves_groups = true;
+        assert_eq!(cursor.reservation_size(), 1024);
     }
 }

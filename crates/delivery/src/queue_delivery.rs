@@ -74,6 +74,7 @@ impl Outbox {
         let client_is_ready = state.can_send_queued();
         let Some(cursor) = state.queue.as_deref_mut() else { return };
         cursor.extended_to(seq + 1);
+        cursor.serves_groups |= entry.group.is_some();
         // Sending needs credit and buffer space, and all earlier messages must have been sent.
         if !client_is_ready || !cursor.is_next(seq) {
             return;
@@ -257,6 +258,7 @@ impl Outbox {
         }
         if let Some(cursor) = state.queue.as_deref_mut() {
             cursor.page_is_buffered = true;
+            cursor.serves_groups |= page.messages.iter().any(|message| message.group.is_some());
             cursor.extended_to(page.next_seq);
             if all_sent && page_end >= page.next_seq {
                 cursor.reached_end(page.next_seq);
