@@ -101,7 +101,12 @@ impl Index {
         let writer = self.control.services().logs.writer(LogId::BOOKMARKS);
         let written = write(&*writer, NewRecord::new(encode_row(&bookmark))).await;
         written.map_err(|error| HistoryError::Storage(error.into()))?;
-        self.loaded.lock().await.at = None;
+        self.expire().await;
         Ok(())
+    }
+
+    /// Makes the next call of [`Self::bookmarks`] ask Kafka.
+    pub(crate) async fn expire(&self) {
+        self.loaded.lock().await.at = None;
     }
 }

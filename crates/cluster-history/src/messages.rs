@@ -119,6 +119,22 @@ impl Messages {
         until: Option<&Cursor>,
         select: &Selector,
     ) -> Result<Step, HistoryError> {
+        match self.step_back(from, until, select).await {
+            // The oldest records were deleted just now.
+            Err(HistoryError::Gone) => {
+                self.index.expire().await;
+                self.step_back(from, until, select).await
+            }
+            step => step,
+        }
+    }
+
+    async fn step_back(
+        &self,
+        from: &Cursor,
+        until: Option<&Cursor>,
+        select: &Selector,
+    ) -> Result<Step, HistoryError> {
         let mut starts = starts_of(&self.retention.kept().await?.oldest()?.messages);
         if let Some(until) = until {
             starts = starts.into_iter().zip(self.places(until)?).map(|(a, b)| a.max(b)).collect();

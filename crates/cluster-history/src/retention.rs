@@ -19,8 +19,9 @@ use crate::meter::{KEPT_TOPICS, MeteredLogs};
 const STEPS: u64 = 128;
 /// A search reads up to one step before it finds its first message.
 const STEP_BYTES: RangeInclusive<u64> = (64 << 10)..=(256 << 20);
-/// After this many rounds of deletion with an unreadable index, the history gives way.
-const MAX_FAILURES: u32 = 3;
+/// After this many rounds of deletion with an unreadable index, the history gives way. That is
+/// half of the hour for which Kafka should have room.
+const MAX_FAILURES: u32 = 25;
 
 pub(crate) struct Retention {
     layout: Layout,

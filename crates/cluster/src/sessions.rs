@@ -8,7 +8,9 @@ use sluice_delivery::{Outbox, SessionHandles};
 use sluice_mqtt::ClientId;
 use sluice_routing::{SessionRoute, SubscriptionRow};
 use sluice_session::{resolve_session, resolve_subscription, session_route};
-use sluice_storage::{Incarnation, LogOffset, Position, QueueEntry, Row, StorageError, Table};
+use sluice_storage::{
+    Incarnation, LogOffset, Position, QueueEntry, Row, StorageError, Table, delayed,
+};
 
 /// Resolves conflicts between the rows of different nodes.
 pub(crate) fn resolve(offset: LogOffset, rows: &Rows, row: Row) -> Option<Row> {
@@ -21,12 +23,18 @@ pub(crate) fn resolve(offset: LogOffset, rows: &Rows, row: Row) -> Option<Row> {
                 key.and_then(|(client, _)| rows.value(Table::Sessions, client.as_str().as_bytes()));
             resolve_subscription(session, before, row)
         }
-        Table::Retained
-        | Table::Credentials
-        | Table::Blocked
-        | Table::Settings
-        | Table::Integrations => Some(row),
+        Table::Settings => resolve_setting(rows, row),
+        Table::Retained | Table::Credentials | Table::Blocked | Table::Integrations => Some(row),
     }
+}
+
+/// Ignores the late row of a delayed QoS 2 message, whose exchange the client's next connection may
+/// have finished.
+fn resolve_setting(rows: &Rows, row: Row) -> Option<Row> {
+    let Some((writer, row)) = delayed::writer(&row) else { return Some(row) };
+    let session = rows.value(Table::Sessions, writer.client_id.as_str().as_bytes());
+    let session = session.and_then(|value| session_route(&writer.client_id, value).ok());
+    session.is_none_or(|session| session.epoch <= writer.epoch).then_some(row)
 }
 
 pub(crate) fn session_state(client: &ClientId, value: &[u8]) -> Result<SessionState, StorageError> {

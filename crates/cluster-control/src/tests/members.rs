@@ -13,7 +13,10 @@ use crate::record::Body;
 /// How often a run was relieved of its partitions.
 fn moves(servers: &Servers) -> usize {
     let records = servers.records(LogId::CONTROL);
-    records.iter().filter(|it| matches!(decode_record(it).unwrap().body, Body::Relieve(_))).count()
+    records
+        .iter()
+        .filter(|it| matches!(decode_record(it).unwrap().0.body, Body::Relieve(_)))
+        .count()
 }
 
 #[tokio::test(start_paused = true)]

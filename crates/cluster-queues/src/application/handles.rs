@@ -198,10 +198,6 @@ impl<D: SessionQueues> SessionQueues for AllQueues<D> {
         self.of(queue).message_limit(queue)
     }
 
-    fn max_reserved_ids(&self) -> u16 {
-        self.devices.max_reserved_ids()
-    }
-
     fn mark_received(
         &self,
         queue: &QueueKey,

@@ -321,10 +321,6 @@ impl SessionQueues for DeviceQueues {
         Some(self.message_limit)
     }
 
-    fn max_reserved_ids(&self) -> u16 {
-        16_384
-    }
-
     fn mark_received(
         &self,
         queue: &QueueKey,
