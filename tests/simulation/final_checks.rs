@@ -39,9 +39,9 @@ pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
     }
 }
 
-/// When the clients are idle, the nodes of a cluster write nothing but heartbeats, markers and
-/// checkpoints, and no messages remain queued. All nodes have the same tables, in which no
-/// non-persistent session is left behind. No node reports a problem.
+/// When the clients are idle, the nodes of a cluster write nothing but heartbeats, markers,
+/// checkpoints and bookmarks, and no messages remain queued. All nodes have the same tables, in
+/// which no non-persistent session is left behind. No node reports a problem.
 async fn check_idle_cluster(sim: &Simulation, servers: &Servers) {
     while !sim.hosts.iter().all(Host::is_running) {
         sleep(Duration::from_millis(100)).await;
@@ -49,7 +49,7 @@ async fn check_idle_cluster(sim: &Simulation, servers: &Servers) {
     sleep(Duration::from_secs(3)).await;
     let layout = sim.scenario.shape.layout;
     let mut problems = Vec::from_iter(leaked_payloads(sim, servers).await);
-    problems.extend(records_while_idle(servers, layout).await);
+    problems.extend(records_while_idle(servers, layout, sim.hosts.len()).await);
     let mut tables = Vec::new();
     for cluster in sim.hosts.iter().filter_map(Host::cluster) {
         let control = cluster.control();
@@ -76,7 +76,7 @@ async fn check_idle_cluster(sim: &Simulation, servers: &Servers) {
 }
 
 /// Watches the logs for five seconds, and describes the kinds of records that are too frequent.
-async fn records_while_idle(servers: &Servers, layout: Layout) -> Vec<String> {
+async fn records_while_idle(servers: &Servers, layout: Layout, nodes: usize) -> Vec<String> {
     let counts = Arc::new(Mutex::new(BTreeMap::<(LogId, String), usize>::new()));
     servers.observe({
         let counts = Arc::clone(&counts);
@@ -95,6 +95,9 @@ async fn records_while_idle(servers: &Servers, layout: Layout) -> Vec<String> {
         (Topic::Publish | Topic::Retained | Topic::Checkpoint, _) => 2,
         (_, "Checkpoint" | "Seen") => 2 * layout.worked_logs().count(),
         (_, "Saved" | "Settle") => 5,
+        _ if *log == LogId::BOOKMARKS => 2 * nodes,
+        // The last rows of the run may be saved only now.
+        _ if *log == LogId::ROW_CHANGES => 2,
         _ => 0,
     };
     let counts = counts.lock();

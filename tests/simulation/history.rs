@@ -47,7 +47,7 @@ impl Message {
     /// message was resent after `later` was first sent. In a cluster, any order is also allowed if
     /// the publisher reconnected and this message was unacknowledged when `later` was first sent,
     /// because the previous node may store it late.
-    fn must_precede(&self, later: &Message, has_several_nodes: bool) -> bool {
+    pub(crate) fn must_precede(&self, later: &Message, has_several_nodes: bool) -> bool {
         let is_stored = !has_several_nodes
             || self.connection == later.connection
             || self.acknowledged.is_some_and(|time| Some(&time) < later.attempts.first());

@@ -65,6 +65,7 @@ struct Endpoint {
     sessions: Sessions,
     session_handles: Arc<SessionHandles>,
     cluster: Option<Cluster>,
+    stores: Stores,
     power: Arc<Power>,
     serving: Vec<JoinHandle<()>>,
 }
@@ -142,6 +143,10 @@ impl Host {
         self.endpoint.lock().as_ref()?.cluster.clone()
     }
 
+    pub(crate) fn stores(&self) -> Option<Stores> {
+        Some(self.endpoint.lock().as_ref()?.stores.clone())
+    }
+
     pub(crate) async fn start(
         &self,
         scenario: &Scenario,
@@ -161,6 +166,7 @@ impl Host {
             sessions: node.sessions(),
             session_handles: Arc::clone(node.session_handles()),
             cluster,
+            stores,
             power: Arc::clone(&power),
             serving: Vec::new(),
         });

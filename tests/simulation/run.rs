@@ -23,7 +23,9 @@ use crate::scenario::{MAX_PACKET_BYTES, Scenario};
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
-use crate::{cluster, cluster_faults, fault_injection, final_checks, one_shot_clients};
+use crate::{
+    cluster, cluster_faults, explanations, fault_injection, final_checks, one_shot_clients,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
@@ -213,6 +215,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         Kind::SingleNode => Scenario::new(&mut rng),
         Kind::Cluster => Scenario::cluster(&mut rng),
     };
+    let scenario = scenario.with_history(seed);
     let (panics, dropped) = (metrics::TASK_PANICS.get(), dropped_copies());
     let sim = Arc::new(Simulation {
         hosts: (1..=scenario.nodes).map(Host::new).collect(),
@@ -240,6 +243,9 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     if ended && sim.trace.violation().is_none() {
         let lost = dropped_copies() - dropped;
         final_checks::check(&sim, lost, rng.fork()).await;
+        if sim.scenario.keeps_all_messages {
+            explanations::check(&sim, rng.fork()).await;
+        }
         sim.enter(Phase::End);
         // Give the subscribers time to report unfinished exchanges.
         sleep(Duration::from_secs(2)).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sluice::config::{self, Config};
 use sluice_cluster_services::Layout;
+use sluice_storage::{HistoryConfig, HistoryPolicy};
 
 use crate::rng::Rng;
 
@@ -93,6 +94,8 @@ pub(crate) struct Scenario {
     pub(crate) shape: ClusterShape,
     /// The high-water mark of each connection's outbox.
     pub(crate) high_bytes: usize,
+    /// The message history is on, and reaches no limit.
+    pub(crate) keeps_all_messages: bool,
     pub(crate) config: Config,
 }
 
@@ -125,6 +128,18 @@ impl Scenario {
             scenario.overload(rng);
         }
         scenario
+    }
+
+    /// The message history is off in a quarter of the runs, and tiny in another quarter.
+    pub(crate) fn with_history(mut self, seed: u64) -> Self {
+        let (enabled, is_tiny) = (seed % 4 != 3, seed % 4 == 2);
+        let (max_age_ms, max_bytes) =
+            if is_tiny { (10_000, 64 << 10) } else { (1_200_000, 32 << 20) };
+        let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, excluded: Vec::new() };
+        self.config.message_history = HistoryConfig { policy, is_fixed: true };
+        // The in-memory engine has no history.
+        self.keeps_all_messages = enabled && !is_tiny && self.storage_kind != StorageKind::Memory;
+        self
     }
 
     /// The publishers send faster than the cluster can route, so that it must slow them down.
@@ -163,6 +178,7 @@ impl Scenario {
             max_publish_pause_ms: 400,
             shape: ClusterShape::default(),
             high_bytes,
+            keeps_all_messages: false,
             config: settings(rng, high_bytes),
         }
     }
