@@ -7,7 +7,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sluice_mqtt::{TopicFilter, check_topic_name, matches};
+use sluice_mqtt::{ReplayOffset, TopicFilter, check_topic_name, matches};
 
 fuzz_target!(|data: &str| {
     let (filter_text, topic_text) = data.split_once('\0').unwrap_or((data, data));
@@ -15,6 +15,9 @@ fuzz_target!(|data: &str| {
     let topic = check_topic_name(topic_text);
     // Invalid text must not cause a panic, either.
     let _ = matches(filter_text, topic_text);
+    if let Some(offset) = ReplayOffset::parse(topic_text) {
+        assert_eq!(ReplayOffset::parse(&offset.to_string()), Some(offset));
+    }
     if let Ok(filter) = &filter {
         match filter.share_name() {
             Some(share) => {
@@ -25,6 +28,10 @@ fuzz_target!(|data: &str| {
             None => assert_eq!(filter.plain(), filter.as_str()),
         }
         assert!(!filter.plain().is_empty());
+        assert!(filter.replay().is_none() || filter.unserved_prefix().is_none());
+        if let Ok(expanded) = filter.expanded() {
+            assert_eq!(expanded.is_shared(), filter.is_shared() || filter.has_queue_prefix());
+        }
         if let Ok(topic) = topic {
             let reserved = topic.starts_with('$') && !filter.plain().starts_with('$');
             assert!(!reserved || !matches(filter.plain(), topic));

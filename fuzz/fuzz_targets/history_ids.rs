@@ -1,0 +1,18 @@
+//! Parses the cursors and message IDs of the history, which arrive in URLs. What is accepted must
+//! survive a round trip.
+//!
+//! `cargo +nightly fuzz run history_ids`
+
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use sluice_storage::{Cursor, SourceId};
+
+fuzz_target!(|text: &str| {
+    if let Ok(cursor) = text.parse::<Cursor>() {
+        assert_eq!(cursor.to_string().parse(), Ok(cursor));
+    }
+    if let Ok(id) = text.parse::<SourceId>() {
+        assert_eq!(id.to_string().parse(), Ok(id));
+    }
+});
