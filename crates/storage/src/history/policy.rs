@@ -42,7 +42,10 @@ impl HistoryPolicy {
 
     /// Also excludes the broker's own messages to integrations.
     pub fn excludes(&self, topic: &str) -> bool {
-        is_integration_topic(topic) || self.excluded.iter().any(|filter| matches(filter, topic))
+        // Excluding a Sparkplug birth also excludes its retained copy.
+        let mut topics = std::iter::once(topic).chain(sluice_mqtt::sparkplug::birth_topic(topic));
+        is_integration_topic(topic)
+            || topics.any(|topic| self.excluded.iter().any(|filter| matches(filter, topic)))
     }
 
     /// Messages that were received before this time are too old.
