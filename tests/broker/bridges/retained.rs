@@ -1,13 +1,16 @@
 //! INT-6: both ends of a bridge retain the same messages.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use super::setup::{Site, mosquitto, mosquitto_with};
 use crate::support::wire::RETAIN;
-use crate::support::{Client, Connect, free_port};
+use crate::support::{Client, Connect, Level, Packet, free_port, parse};
 
 /// Waits until the retained messages below `t/` are these, written as `name=payload`.
 fn await_retained(site: &Site, client: &mut Client, expected: &str) {
@@ -127,4 +130,74 @@ fn a_bridge_with_receive_topic_filters_infers_no_deletions_by_default() {
     // The bridge would delete before it sends.
     await_retained(&site, &mut remote, "local=1");
     await_retained(&site, &mut local, "local=1 remote=1");
+}
+
+/// Returns the port of a proxy for an MQTT 3.1.1 broker, which behaves as in [`pause_messages`].
+fn slow_proxy(port: u16) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let own_port = listener.local_addr().unwrap().port();
+    thread::spawn(move || {
+        for mut bridge in listener.incoming().map_while(Result::ok) {
+            let Ok(mut broker) = TcpStream::connect(("127.0.0.1", port)) else { return };
+            let (from, to) = (broker.try_clone().unwrap(), bridge.try_clone().unwrap());
+            thread::spawn(move || pause_messages(from, to));
+            thread::spawn(move || {
+                drop(std::io::copy(&mut bridge, &mut broker));
+                broker.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    own_port
+}
+
+/// In a resumed session, messages pause after the first one. All other packets pass.
+fn pause_messages(mut from: TcpStream, mut to: TcpStream) -> Option<()> {
+    from.set_read_timeout(Some(Duration::from_millis(50))).ok()?;
+    let (mut unread, mut held, mut chunk) = (Vec::new(), Vec::new(), [0; 1024]);
+    let (mut until, mut messages) = (Instant::now(), 0);
+    loop {
+        match from.read(&mut chunk) {
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+            Ok(0) | Err(_) => return None,
+            Ok(count) => unread.extend_from_slice(&chunk[..count]),
+        }
+        while let Some((packet, length)) = parse(Level::V311, &unread).unwrap() {
+            let bytes: Vec<u8> = unread.drain(..length).collect();
+            if matches!(packet, Packet::Connack { session_present: true, .. }) {
+                until += Duration::from_secs(3);
+            }
+            let is_message = matches!(packet, Packet::Publish(_));
+            messages += usize::from(is_message);
+            if is_message && messages > 1 {
+                held.extend(bytes)
+            } else {
+                to.write_all(&bytes).ok()?
+            }
+        }
+        if Instant::now() >= until {
+            to.write_all(&std::mem::take(&mut held)).ok()?;
+        }
+    }
+}
+
+#[test]
+fn a_retained_message_that_is_only_late_is_not_deleted() {
+    let port = free_port();
+    let Some(mosquitto) = mosquitto(port) else { return };
+    let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    let mut site = Site::start();
+    let mut local = site.client("local");
+    for name in ["a", "b", "c"] {
+        remote.retain(format!("t/{name}"), "1");
+    }
+    let topics = json!([{"pattern": "t/#", "direction": "in"}]);
+    site.bridge(slow_proxy(port), json!({"mqttVersion": 4, "topics": topics}));
+    await_retained(&site, &mut local, "a=1 b=1 c=1");
+    site.pause();
+    remote.publish_with("t/c", "", RETAIN, &[]);
+    remote.ping();
+    site.resume();
+    let mut messages = std::iter::repeat_with(|| local.recv_and_ack());
+    assert_eq!(messages.find(|message| message.payload.is_empty()).unwrap().topic(), "t/c");
+    local.expect_silence(Duration::from_millis(200));
 }

@@ -79,7 +79,7 @@ impl MqttTarget {
         let sender = Arc::new(Sender::read(settings, &broker, will));
         // Cloud services charge for each message, and Azure IoT Hub retains none.
         let syncs = settings.flag("clientConfiguration.syncRetained", !broker.service().is_cloud());
-        // A deletion is inferred from silence, so an upgrade must not enable it for a stored bridge.
+        // A deletion is only inferred, so an upgrade must not enable it for a stored bridge.
         let may_delete =
             settings.flag("clientConfiguration.syncDeletions", topics.receives_entries());
         let sync = syncs.then(|| {

@@ -162,9 +162,10 @@ impl Receiver {
     ) -> Result<PendingAck, BridgeError> {
         let (storing, ack) = match packet {
             Incoming::Publish(publish) => {
-                replay.record(&publish);
+                let is_witness = replay.record(&publish);
                 let qos_2_id = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce);
-                let is_duplicate = qos_2_id.is_some_and(|id| unreleased.contains(&id));
+                let is_duplicate =
+                    is_witness || qos_2_id.is_some_and(|id| unreleased.contains(&id));
                 let message = if is_duplicate { None } else { self.convert(&publish, inbox) };
                 let storing = message.map(|message| inbox.publish(message)).transpose();
                 let storing = storing.map_err(BridgeError::NotStored)?;

@@ -2,6 +2,9 @@
 //!
 //! MQTT marks neither these messages nor their end. The replay counts as finished when no new
 //! retained topic has arrived for a while, and the broker has nothing queued for the bridge.
+//!
+//! Silence does not justify a deletion, because the broker may only be slow. So the bridge first
+//! asks again for one message that it has seen, the *witness*, which follows all late ones.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -10,6 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::QoS;
 use sluice_mqtt::codec::Publish;
+use tokio::sync::oneshot;
 
 use super::connection::Connection;
 use super::error::BridgeError;
@@ -34,16 +38,48 @@ struct Received {
     topics: HashSet<u64>,
     /// The messages that may have waited in the other broker's queue.
     messages: usize,
+    witness: Option<Witness>,
+}
+
+struct Witness {
+    topic: String,
+    payload_hash: u64,
+    repeated: Option<oneshot::Sender<()>>,
 }
 
 impl Replay {
-    pub(super) fn record(&self, &Publish { topic, qos, retain, .. }: &Publish<'_>) {
+    /// Returns whether this is the requested repeat of the witness, which must not be published.
+    pub(super) fn record(
+        &self,
+        &Publish { topic, qos, retain, payload, .. }: &Publish<'_>,
+    ) -> bool {
         let mut received = self.received.lock();
         let is_new = retain
             && received.topics.len() < MAX_TOPICS
             && received.topics.insert(self.hasher.hash_one(topic));
         let may_have_waited = is_new || qos != QoS::AtMostOnce;
         received.messages = received.messages.saturating_add(may_have_waited.into());
+        if !retain || received.witness.as_ref().is_some_and(|witness| witness.topic != topic) {
+            return false;
+        }
+        if payload.is_empty() {
+            received.witness = None;
+            return false;
+        }
+        let payload_hash = self.hasher.hash_one(payload);
+        let new = || Witness { topic: topic.to_owned(), payload_hash, repeated: None };
+        let witness = received.witness.get_or_insert_with(new);
+        std::mem::replace(&mut witness.payload_hash, payload_hash) == payload_hash
+            && witness.repeated.take().is_some_and(|repeated| repeated.send(()).is_ok())
+    }
+
+    /// Returns the topic of the witness, and a channel that reports its next repeat.
+    pub(super) fn expect_witness(&self) -> Option<(String, oneshot::Receiver<()>)> {
+        let mut received = self.received.lock();
+        let witness = received.witness.as_mut()?;
+        let (sender, repeated) = oneshot::channel();
+        witness.repeated = Some(sender);
+        Some((witness.topic.clone(), repeated))
     }
 
     pub(super) fn contains(&self, topic: &str) -> bool {

@@ -108,6 +108,11 @@ impl RetainedSync {
         Some(missing)
     }
 
+    /// Whether [`Absence::Deleted`] could make [`Self::settle_missing`] delete a message.
+    pub(super) async fn might_delete(&self, inbox: &dyn Inbox, replay: &Replay) -> bool {
+        self.may_delete && self.missing(inbox, replay, 0).await.is_none()
+    }
+
     /// Sends or deletes the retained messages from before `before_ms` that a replay lacks. Returns
     /// a notice if that fails.
     pub(super) async fn settle_missing(

@@ -25,6 +25,8 @@ const FILTERS_PER_PACKET: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// If a replay lacks more topics, the bridge does not ask for each of them.
 const MAX_MISSING_TOPICS: usize = 1000;
+/// If the witness takes longer, nothing is deleted.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A message that the other broker does not accept delays the replay only for this long.
 const BACKLOG_STALL: Duration = Duration::from_secs(60);
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -93,7 +95,7 @@ impl Subscriber {
             let is_complete = self.complete_replay(connection, inbox, sync, replay).await?;
             let absence = match (is_complete, terms.session_present) {
                 (false, _) => Absence::Unknown,
-                (true, true) => Absence::Deleted,
+                (true, true) => self.confirm_deletions(connection, inbox, sync, replay).await?,
                 (true, false) => Absence::MaybeLost,
             };
             let notice = sync.settle_missing(inbox, started_ms, replay, absence).await;
@@ -118,24 +120,61 @@ impl Subscriber {
         let Some(missing) = sync.missing(inbox, replay, MAX_MISSING_TOPICS).await else {
             return Ok(false);
         };
-        let routes = self.topics.received();
-        let narrowed = |topic: &String| {
-            routes.iter().filter_map(|route| route.narrowed_to(topic)).max_by_key(|route| route.qos)
-        };
-        let requests: Vec<_> = missing.iter().filter_map(narrowed).collect();
+        let requests: Vec<_> = missing.iter().filter_map(|topic| self.narrowed(topic)).collect();
         for group in requests.chunks(FILTERS_PER_PACKET) {
-            let mut group = Vec::from_iter(group);
+            let group = Vec::from_iter(group);
             let refused =
                 self.subscribe(connection, &group, RetainHandling::SendAtSubscribe).await?;
             exchange_queued(connection).await?;
-            group.retain(|request| routes.iter().all(|route| route.filter != request.filter));
-            let temporary: Vec<_> = group.iter().map(|r| r.filter.as_str().to_owned()).collect();
-            unsubscribe(connection, &temporary).await?;
+            self.end_requests(connection, group).await?;
             if !refused.is_empty() {
                 return Ok(false);
             }
         }
         replay.finished(connection).await
+    }
+
+    /// Asks for the witness of the replay, if there is anything to delete.
+    async fn confirm_deletions(
+        &self,
+        connection: &Connection,
+        inbox: &dyn Inbox,
+        sync: &RetainedSync,
+        replay: &Replay,
+    ) -> Result<Absence, BridgeError> {
+        if sync.might_delete(inbox, replay).await
+            && let Some((topic, repeated)) = replay.expect_witness()
+            && let Some(request) = self.narrowed(&topic)
+            && self
+                .subscribe(connection, &[&request], RetainHandling::SendAtSubscribe)
+                .await?
+                .is_empty()
+        {
+            let repeated = tokio::time::timeout(WITNESS_TIMEOUT, repeated).await;
+            self.end_requests(connection, vec![&request]).await?;
+            if matches!(repeated, Ok(Ok(()))) {
+                return Ok(Absence::Deleted);
+            }
+        }
+        Ok(Absence::Unknown)
+    }
+
+    /// A subscription that requests the retained message of one topic.
+    fn narrowed(&self, topic: &str) -> Option<Route> {
+        let routes = self.topics.received().iter();
+        routes.filter_map(|route| route.narrowed_to(topic)).max_by_key(|route| route.qos)
+    }
+
+    /// Ends such subscriptions, unless the bridge has the same ones permanently.
+    async fn end_requests(
+        &self,
+        connection: &Connection,
+        mut requests: Vec<&Route>,
+    ) -> Result<(), BridgeError> {
+        let routes = self.topics.received();
+        requests.retain(|request| routes.iter().all(|route| route.filter != request.filter));
+        let temporary: Vec<_> = requests.iter().map(|r| r.filter.as_str().to_owned()).collect();
+        unsubscribe(connection, &temporary).await
     }
 
     /// The replay of a topic that the bridge also sends must follow the bridge's backlog. Otherwise,
