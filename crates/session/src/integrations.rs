@@ -8,6 +8,7 @@ use sluice_mqtt::{
     ClientId, ProtocolVersion, QoS, RetainHandling, SubscriptionOptions, TopicFilter,
 };
 use sluice_routing::{SubscriptionRow, Subscriptions};
+use sluice_storage::facts::Journal;
 use sluice_storage::{
     Durability, Epoch, INTEGRATION_PREFIX, Incarnation, IntegrationQueues, NodeId, Publisher,
     QueueKey, QueueState, Row, StorageError, Table,
@@ -66,6 +67,7 @@ pub struct IntegrationSessions {
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     retained: Arc<RetainedMessages>,
+    journal: Journal,
     buffer_bytes: usize,
 }
 
@@ -88,6 +90,7 @@ impl IntegrationSessions {
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             retained: RetainedMessages::new(dependencies),
+            journal: dependencies.journal.clone(),
             buffer_bytes: dependencies.config.integration_buffer_bytes,
         })
     }
@@ -95,6 +98,10 @@ impl IntegrationSessions {
     /// How many bytes of messages an integration may read ahead from its queue.
     pub fn buffer_bytes(&self) -> usize {
         self.buffer_bytes
+    }
+
+    pub fn journal(&self) -> &Journal {
+        &self.journal
     }
 
     pub fn retained(&self) -> &Arc<RetainedMessages> {

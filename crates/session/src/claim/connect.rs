@@ -9,7 +9,9 @@ use std::sync::Arc;
 use sluice_delivery::{DeliveryConfig, Outbox, SessionSnapshot};
 use sluice_mqtt::codec::{Connack, Packet};
 use sluice_mqtt::{ProtocolVersion, ReasonCode};
+use sluice_routing::Subscriptions;
 use sluice_security::Security;
+use sluice_storage::facts::Journal;
 use sluice_storage::{NodeId, SessionQueues};
 use sluice_telemetry::metrics;
 use tokio::time::timeout_at;
@@ -60,8 +62,10 @@ pub(crate) struct Connector {
     session_limits: SessionLimits,
     delivery: Arc<DeliveryConfig>,
     queues: Arc<dyn SessionQueues>,
+    journal: Journal,
     opener: Arc<QueueOpener>,
     security: Arc<Security>,
+    subscriptions: Arc<Subscriptions>,
 }
 
 impl Connector {
@@ -88,8 +92,10 @@ impl Connector {
             session_limits: SessionLimits::new(dependencies, engine),
             delivery: Arc::clone(&dependencies.delivery),
             queues: Arc::clone(&dependencies.queues.session),
+            journal: dependencies.journal.clone(),
             opener: QueueOpener::new(dependencies, engine.has_remote_queues(), members),
             security: Arc::clone(&dependencies.security),
+            subscriptions: Arc::clone(&dependencies.subscriptions),
         }
     }
 
@@ -131,6 +137,12 @@ impl Connector {
         // Step 9: store the claim. If this succeeds, the older connection can no longer append.
         let claim = request.claim(&self.node.0);
         let claim = self.store.prepare_claim(claim, locked.session().as_ref(), Some(&request));
+        let connected_ms = claim.connected_ms();
+        let reporter = self.lifecycle.reporter();
+        let claim = claim.with_report(reporter.connecting(&request, connected_ms));
+        if let Some(Session { conn: Some(older), report, .. }) = locked.session() {
+            reporter.watch(older, report);
+        }
         let claim = self
             .claims
             .claim_session(&request.client_id, &mut locked, claim, deadlines)
@@ -138,7 +150,7 @@ impl Connector {
             .map_err(ClaimError::reject)?;
 
         // Step 10: give the session to the new connection, and close the older one.
-        let owner = self.take_over(&mut locked, &request, claim, permits);
+        let owner = self.take_over(&mut locked, &request, claim, permits, connected_ms);
 
         // Step 11: put CONNACK into the outbox, and then start delivering messages.
         Ok(self.start_delivery(&mut locked, &request, owner, connack).await)
@@ -151,6 +163,7 @@ impl Connector {
         request: &ConnectRequest,
         StoredClaim { old, row, has_durable_row }: StoredClaim,
         permits: Permits,
+        connected_ms: u64,
     ) -> NewOwner {
         let client_id = &request.client_id;
         let incarnation = row.incarnation;
@@ -173,16 +186,18 @@ impl Connector {
                 Arc::new(self.registry.counter(SessionLimit::Applications).acquire())
             })
         });
-        let outbox = Outbox::new(
+        let outbox = Outbox::with_journal(
             request.settings.clone(),
             Arc::clone(&self.delivery),
             Arc::clone(&self.queues),
+            Some(self.journal.clone()),
         );
         // A resumed session keeps its queue even if its new expiry interval is 0, because the
         // queued messages must still be delivered.
         let persistent = request.expiry_s > 0 || session_present;
-        let conn =
+        let mut conn =
             Conn::new(request, &row, persistent, Arc::clone(&outbox), Arc::clone(&inbound_state));
+        conn.connected_ms = connected_ms;
         let conn = Arc::new(conn);
         let end_on_panic = EndOnPanic::new(&self.lifecycle, &conn);
         let session = locked.session().insert(Session {
@@ -221,6 +236,11 @@ impl Connector {
         // Set Session Present (MQTT-3.2.2-2), except in MQTT 3.1, which has no such flag.
         connack.session_present =
             session_present && request.settings.version != ProtocolVersion::V31;
+        if session_present {
+            for (filter, requested) in self.subscriptions.rewritten(client_id) {
+                conn.outbox.set_requested_filter(&filter, Some(requested));
+            }
+        }
         // CONNACK must be in the outbox before routing adds messages to it.
         conn.outbox.control(&Packet::Connack(Box::new(connack)));
         self.store.attach_to_routing(client_id, snapshot);
@@ -228,6 +248,9 @@ impl Connector {
         if conn.persistent {
             let has_left_group = locked.session().as_ref().is_some_and(|new| new.has_left_group);
             self.opener.attach(&conn, has_left_group).await;
+        }
+        if let Some(session) = locked.session() {
+            self.lifecycle.report_connect(&conn, session).await;
         }
         if self.engine.is_superseded(client_id, conn.epoch) {
             // Another node has claimed the session before this connection was registered.

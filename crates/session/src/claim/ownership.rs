@@ -220,6 +220,9 @@ impl Ownership {
         let was_connected = row.offline_since_ms.is_none();
         if was_connected {
             self.events.record_lost_connection(client_id, &row, clock::wall_ms());
+            // The row's own events are already being routed.
+            row = row.without_due_wills();
+            self.events.reporter().connection_lost(&mut row);
             // If the previous owner has been restarted, its clients may reconnect soon. An offline
             // time in the future delays their Wills by the grace period.
             let has_restarted = self.directory.peers().members().is_alive(&row.node);

@@ -178,8 +178,10 @@ impl Claims {
         current: Option<SessionRow>,
         deadline: Instant,
     ) -> Result<ClaimOutcome, ClaimError> {
-        let has_too_many_wills = |row: &SessionRow| !has_space(&row.pending_wills);
-        if claim.has_will() && current.as_ref().is_some_and(has_too_many_wills) {
+        let is_full = |row: &SessionRow| {
+            row.report.is_full() || (claim.has_will() && !has_space(&row.pending_wills))
+        };
+        if current.as_ref().is_some_and(is_full) {
             return Err(ClaimError::Unavailable);
         }
         let claim = claim.expecting(current.as_ref().map(|current| current.epoch));

@@ -60,11 +60,13 @@ impl SingleNodeClaims {
         let after = after.ok_or(ClaimError::AnotherUser)?;
         // The incarnation of a session is the epoch of its first connection.
         let is_resumed = after.incarnation.first_epoch() != after.epoch;
-        // A new session that ends with its connection and has no Wills needs no durable row.
+        // A new session that ends with its connection and has nothing to publish needs no durable
+        // row.
         let has_durable_row = after.expiry_s > 0
             || is_resumed
             || after.will.is_some()
-            || !after.pending_wills.is_empty();
+            || !after.pending_wills.is_empty()
+            || !after.report.is_empty();
         Ok(ClaimResult { before, after, has_durable_row, exceeded_limit: None })
     }
 

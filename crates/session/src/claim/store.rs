@@ -23,7 +23,7 @@ use crate::state::session::Session;
 /// Why a claim has failed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimError {
-    /// Storage has failed, the deadline has passed, or too many Wills wait to be stored.
+    /// Storage has failed, the deadline has passed, or too many Wills or events wait to be stored.
     Unavailable,
     /// The session belongs to another identity.
     AnotherUser,

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use sluice_delivery::{SessionHandles, SessionSnapshot};
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{SubscriptionRow, Subscriptions};
+use sluice_storage::facts::Journal;
 use sluice_storage::{
     AppendOutcome, AtomicEpoch, Durability, Epoch, Incarnation, LocalLog, NodeId, Row, Table,
     TableStore,
@@ -41,6 +42,7 @@ pub(crate) struct SingleNode {
     log: Arc<dyn LocalLog>,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
+    journal: Journal,
     unstored: Arc<UnstoredSessions>,
     /// A failed claim may still be in the log, so [`Self::restore_row`] overwrites it. This set
     /// holds the clients for which that write is waiting to be retried, so that only one task per
@@ -65,6 +67,7 @@ impl SingleNode {
             log: Arc::clone(log),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
+            journal: dependencies.journal.clone(),
             unstored: Arc::default(),
             rows_to_restore: Mutex::default(),
             last_epoch: AtomicEpoch::default(),
@@ -87,14 +90,23 @@ impl SingleNode {
     /// startup.
     pub(crate) fn delete_subscription_rows(&self, client_id: &ClientId, session: &Session) {
         let rows = self.subscription_tombstones(client_id, session);
-        if !rows.is_empty() {
-            self.tables.put(rows, "subscriptions of a session that has ended");
+        if rows.is_empty() {
+            return;
         }
+        match session.has_durable_row {
+            true => self.tables.put(rows, "subscriptions of a session that has ended"),
+            false => self.delete_unsynced(rows),
+        }
+    }
+
+    /// Only the message history needs to know when unsynced rows end.
+    fn delete_unsynced(&self, rows: Vec<Row>) {
+        drop(self.tables.begin_put(rows, Durability::Unsynced));
     }
 
     /// Returns the rows that delete the session's subscriptions.
     fn subscription_tombstones(&self, client_id: &ClientId, session: &Session) -> Vec<Row> {
-        if !session.has_durable_row {
+        if !session.has_durable_row && !self.journal.is_on() {
             return Vec::new();
         }
         let Some(handle) = self.session_handles.by_client(client_id.as_str()) else {
@@ -226,6 +238,10 @@ impl Engine for SingleNode {
             rows.push(tombstone(client_id));
             let retry_info = UnstoredRow { epoch: session.epoch, is_end: true };
             self.tables.put_with_callback(rows, self.unstored.callback(client_id, retry_info));
+        } else if self.journal.is_on() {
+            let mut rows = self.subscription_tombstones(client_id, session);
+            rows.push(tombstone(client_id));
+            self.delete_unsynced(rows);
         }
         self.data.delete(client_id, session);
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {

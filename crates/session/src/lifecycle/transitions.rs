@@ -33,10 +33,14 @@ use crate::publish::inbound::Inbound;
 use crate::row::format::SessionRow;
 use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
+use crate::state::reporter::Reporter;
 use crate::state::session::Session;
 
 /// How long a shutdown waits for the last messages of a connection, which are not acknowledged.
 const SHUTDOWN_APPEND_WAIT: Duration = Duration::from_millis(500);
+
+/// The pause before client events that could not be stored are appended again.
+const REPORT_RETRY_MS: u64 = 500;
 
 /// Applies the events in the life of a session, and owns the timers of offline sessions.
 pub(crate) struct Lifecycle {
@@ -77,6 +81,10 @@ impl Lifecycle {
         })
     }
 
+    pub(crate) fn reporter(&self) -> &Reporter {
+        self.events.reporter()
+    }
+
     /// Loads one session. If its client was connected when the process ended, the client counts as
     /// offline after `will_grace`. In that case, returns the updated row for the caller to store. A
     /// cluster node only adds the session to its directory.
@@ -93,6 +101,7 @@ impl Lifecycle {
         let was_connected = row.offline_since_ms.is_none();
         if was_connected {
             self.events.record_lost_connection(client_id, &row, clock::wall_ms());
+            self.reporter().connection_lost(&mut row);
             row = row.with_grace_period(true);
         }
         // A client that was connected counts as offline only after `will_grace`. A stored
@@ -139,6 +148,7 @@ impl Lifecycle {
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
             handle.detach(&conn.outbox);
         }
+        self.reporter().settle(conn).await;
         let mut locked = self.registry.lock(client_id).await;
         if !locked.is_current(conn) {
             return;
@@ -152,6 +162,7 @@ impl Lifecycle {
             return self.leave_to_other_node(client_id, &mut locked);
         }
         let Some(session) = locked.session() else { return };
+        self.reporter().disconnected(conn, end, &mut session.report);
         session.conn = None;
         session.offline_since_ms = Some(clock::steady_ms());
         if let EndReason::Disconnect(_) = end
@@ -194,8 +205,8 @@ impl Lifecycle {
         self.handle_offline_session(client_id, &mut locked, false);
     }
 
-    /// Does whatever is due for an offline session: publishes its Will, ends the session, or sets
-    /// its next timer. Set `row_changed` if the session's row has to be stored.
+    /// Does whatever is due for an offline session: publishes its Will and its events, ends the
+    /// session, or sets its next timer. Set `row_changed` if the session's row has to be stored.
     pub(crate) fn handle_offline_session(
         self: &Arc<Self>,
         client_id: &ClientId,
@@ -206,8 +217,11 @@ impl Lifecycle {
         if session.conn.is_some() {
             return;
         }
-        if row_changed && !session.pending_wills.is_empty() {
-            // Store the row without waiting for the pending Wills of earlier connections.
+        // If a connection is still watched, a claim has failed after it had an effect.
+        let detail = "the session could not be given to a new connection";
+        session.report.close(clock::wall_ms(), ReasonCode::UnspecifiedError, detail);
+        if row_changed && session.has_unpublished() {
+            // Store the row without waiting for events, or for the Wills of earlier connections.
             // Otherwise, a crash in the meantime would restore a Will that a DISCONNECT has
             // cancelled.
             self.engine.store(client_id, session);
@@ -217,8 +231,12 @@ impl Lifecycle {
             row_changed = true;
         }
         self.publish_wills(client_id, session);
-        if !session.pending_wills.is_empty() {
-            // This function runs again once the Will is stored. Until then, the row contains it.
+        // In a cluster, the row has made the events due, as it does with Wills.
+        if session.report.has_due_events() && self.wills.is_some() {
+            self.report_disconnect(client_id);
+        }
+        if session.has_unpublished() {
+            // This function runs again once they are stored. Until then, the row contains them.
             return self.timers.set(&mut session.timer_ms, None, client_id);
         }
         if !session.has_expired() {
@@ -243,6 +261,38 @@ impl Lifecycle {
             self.timers.set(&mut session.timer_ms, None, client_id);
             self.engine.end(client_id, &session);
         }
+    }
+
+    /// Appends the events of a claim on a single node, before the client gets its CONNACK.
+    pub(crate) async fn report_connect(&self, conn: &Conn, session: &mut Session) {
+        if !session.report.has_due_events() {
+            return;
+        }
+        match self.reporter().append_due(&conn.client_id, &mut session.report).await {
+            true => self.engine.store(&conn.client_id, session),
+            false => conn.end(EndReason::StorageFailed),
+        }
+    }
+
+    /// Appends the events of an offline session on a single node. The session stays locked
+    /// meanwhile, so that the events of its next connection follow them.
+    fn report_disconnect(self: &Arc<Self>, client_id: &ClientId) {
+        let (lifecycle, client_id) = (Arc::clone(self), client_id.clone());
+        let tracker_token = self.drain.token();
+        task::spawn("client events", async move {
+            let mut locked = lifecycle.registry.lock(&client_id).await;
+            let Some(session) = locked.session() else { return };
+            if session.conn.is_some() || !session.report.has_due_events() {
+                return;
+            }
+            if lifecycle.reporter().append_due(&client_id, &mut session.report).await {
+                lifecycle.handle_offline_session(&client_id, &mut locked, true);
+            } else {
+                let retry_ms = Some(clock::steady_ms() + REPORT_RETRY_MS);
+                lifecycle.timers.set(&mut session.timer_ms, retry_ms, &client_id);
+            }
+            drop(tracker_token);
+        });
     }
 
     /// Appends all pending Wills of a session that was taken over, so that they precede the
@@ -294,7 +344,7 @@ impl Lifecycle {
     }
 
     /// In a cluster: lets an offline session continue once the stored `row` shows that its pending
-    /// Wills have become due.
+    /// Wills and its events have become due.
     pub(crate) fn row_stored(
         self: &Arc<Self>,
         client_id: &ClientId,
@@ -305,7 +355,11 @@ impl Lifecycle {
         let row = row.without_due_wills();
         let count_before = session.pending_wills.len();
         session.pending_wills.retain(|pending| row.has_will(pending));
-        if session.pending_wills.len() < count_before {
+        let is_reported = session.report.has_due_events() && row.offline_since_ms.is_some();
+        if is_reported {
+            session.report.clear_due_events();
+        }
+        if is_reported || session.pending_wills.len() < count_before {
             self.handle_offline_session(client_id, locked, false);
         }
     }

@@ -10,6 +10,7 @@ use sluice_mqtt::{ClientId, ReasonCode, SubscriptionOptions, TopicFilter};
 use sluice_storage::NodeId;
 use sluice_telemetry::{Throttle, clock, metrics};
 
+use super::reporter::Reporter;
 use crate::client::conn::{Conn, EndReason};
 use crate::dependencies::Dependencies;
 use crate::row::format::SessionRow;
@@ -24,6 +25,7 @@ static DENIAL_LOG: Throttle = Throttle::per_minute();
 pub(crate) struct Events {
     node: NodeId,
     history: Arc<History>,
+    reporter: Reporter,
     /// Limits log lines about disconnected clients. `None` if disconnects are not logged.
     disconnect_log: Option<Throttle>,
     /// Those of the last minute.
@@ -35,9 +37,14 @@ impl Events {
         Arc::new(Self {
             node: dependencies.node.clone(),
             history: Arc::clone(&dependencies.history),
+            reporter: Reporter::new(dependencies),
             disconnect_log: dependencies.config.disconnects_logged_per_minute.map(Throttle::bursts),
             tls_failures: Mutex::default(),
         })
+    }
+
+    pub(crate) fn reporter(&self) -> &Reporter {
+        &self.reporter
     }
 
     /// Creates a history event for a client, without connection details.
@@ -74,20 +81,31 @@ impl Events {
         });
     }
 
+    /// There is no `conn` if an administrator has changed an offline session.
     pub(crate) fn record_subscribed(
         &self,
-        conn: &Conn,
+        client_id: &ClientId,
+        conn: Option<&Conn>,
         filter: &TopicFilter,
         options: SubscriptionOptions,
     ) {
-        self.record_limited(conn, ClientEventKind::Subscribed, |event| {
+        self.record_limited(client_id, conn, ClientEventKind::Subscribed, |event| {
             let (qos, no_local) = (Some(options.qos.bits()), options.no_local);
             event.subscription = Some(EventSubscription { qos, no_local, ..about(filter) }.into());
+            event.reason = filter.unserved_prefix().map(|prefix| {
+                format!("nothing will arrive: Sluice does not serve the prefix {prefix:.64}/")
+                    .into()
+            });
         });
     }
 
-    pub(crate) fn record_unsubscribed(&self, conn: &Conn, filter: &TopicFilter) {
-        self.record_limited(conn, ClientEventKind::Unsubscribed, |event| {
+    pub(crate) fn record_unsubscribed(
+        &self,
+        client_id: &ClientId,
+        conn: Option<&Conn>,
+        filter: &TopicFilter,
+    ) {
+        self.record_limited(client_id, conn, ClientEventKind::Unsubscribed, |event| {
             event.subscription = Some(about(filter).into());
         });
     }
@@ -100,33 +118,42 @@ impl Events {
         code: ReasonCode,
         reason: &str,
     ) {
+        if let (Some(filter), ReasonCode::NotAuthorized) = (filter, code) {
+            self.reporter.subscribe_denied(conn, filter);
+        }
         if let Some(suppressed) = DENIAL_LOG.ready() {
             let (client_id, filter) = (conn.client_id.as_str(), filter.map(TopicFilter::as_str));
             tracing::info!(client_id, filter, reason, suppressed, "subscription denied");
         }
-        self.record_limited(conn, ClientEventKind::SubscribeDenied, |event| {
-            event.subscription = filter.map(|filter| about(filter).into());
-            (event.reason, event.reason_code) = (Some(reason.into()), Some(code.byte()));
-        });
+        self.record_limited(
+            &conn.client_id,
+            Some(conn),
+            ClientEventKind::SubscribeDenied,
+            |event| {
+                event.subscription = filter.map(|filter| about(filter).into());
+                (event.reason, event.reason_code) = (Some(reason.into()), Some(code.byte()));
+            },
+        );
     }
 
     /// Subscription events give way to connects and disconnects, which `$SYS` publishes.
     fn record_limited(
         &self,
-        conn: &Conn,
+        client_id: &ClientId,
+        conn: Option<&Conn>,
         kind: ClientEventKind,
         fill: impl FnOnce(&mut ClientEvent),
     ) {
         if self.history.clients.is_congested() {
             return;
         }
-        match conn.count_subscription_event().cmp(&SUBSCRIPTION_EVENTS_PER_MINUTE) {
+        match conn.map_or(0, Conn::count_subscription_event).cmp(&SUBSCRIPTION_EVENTS_PER_MINUTE) {
             Ordering::Less => {
-                let mut event = self.event(kind, &conn.client_id);
+                let mut event = self.event(kind, client_id);
                 fill(&mut event);
                 self.record_event(event);
             }
-            Ordering::Equal => self.record(ClientEventKind::EventsOmitted, &conn.client_id),
+            Ordering::Equal => self.record(ClientEventKind::EventsOmitted, client_id),
             Ordering::Greater => {}
         }
     }

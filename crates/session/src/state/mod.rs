@@ -6,13 +6,15 @@
 //! * `registry`: all sessions and connections of this node, and their locks
 //! * `data`: the subscriptions, queue and QoS 2 exchanges of a session
 //! * `tables`: writes table rows
-//! * `events`: records client events
+//! * `reporter`: reports client events to integrations
+//! * `events`: records client events for administrators
 
 pub(crate) mod counter;
 pub(crate) mod data;
 pub(crate) mod deadlines;
 pub(crate) mod events;
 pub(crate) mod registry;
+pub(crate) mod reporter;
 pub(crate) mod session;
 pub(crate) mod tables;
 pub(crate) mod will_in_progress;

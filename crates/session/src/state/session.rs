@@ -14,6 +14,7 @@ use super::will_in_progress::WillInProgress;
 use crate::client::conn::{Conn, EndReason};
 use crate::client::inbound_state::InboundState;
 use crate::row::format::{NEVER, SessionRow};
+use crate::row::report::Report;
 use crate::row::will::{PendingWill, WillRow};
 
 /// Estimates the memory of a session.
@@ -43,6 +44,8 @@ pub(crate) struct Session {
     pub(crate) pending_wills: ThinVec<PendingWill>,
     /// The pending Wills that a task of this node is publishing.
     pub(crate) wills_in_progress: ThinVec<Arc<WillInProgress>>,
+    /// The session does not end while this has due events.
+    pub(crate) report: Report,
     /// The permissions of the last connection. They also apply to the Will. `None` if the client is
     /// anonymous, or if the session was rebuilt from its row.
     pub(crate) grant: Option<Arc<Grant>>,
@@ -92,6 +95,7 @@ impl Session {
             will: row.will,
             pending_wills: row.pending_wills.into(),
             wills_in_progress: ThinVec::new(),
+            report: row.report,
             grant: None,
             owner: row.owner,
             inbound_state: Arc::new(inbound_state),
@@ -119,6 +123,7 @@ impl Session {
         .with_grace_period(self.has_grace_period)
         .with_left_group(self.has_left_group)
         .with_pending_wills(self.pending_wills.to_vec())
+        .with_report(self.report.clone())
         .owned_by(self.owner.clone())
     }
 
@@ -169,10 +174,17 @@ impl Session {
         self.wills_in_progress.iter().any(|will| will.epoch == epoch)
     }
 
+    /// Whether Wills or client events wait to be stored.
+    pub(crate) fn has_unpublished(&self) -> bool {
+        !self.pending_wills.is_empty() || self.report.has_due_events()
+    }
+
     /// When the session's timer has to fire next.
     pub(crate) fn due_ms(&self) -> Option<u64> {
-        if self.pending_wills.iter().any(|will| !self.is_publishing_will(will.epoch)) {
-            // A pending Will is not being published yet, so the timer is due at once.
+        if self.report.has_due_events()
+            || self.pending_wills.iter().any(|will| !self.is_publishing_will(will.epoch))
+        {
+            // An event or a pending Will is not being published yet, so the timer is due at once.
             return Some(0);
         }
         match (self.expires_at_ms(), self.will_due_ms()) {
