@@ -194,8 +194,11 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
         Some(file) => read_json(file)?,
         None => json!({ "clientConfiguration": {} }),
     };
-    apply_options(&mut configuration, &args.topics, args.target_url.as_deref())?;
-    let kind = args.r#type.to_uppercase();
+    set_sources(&mut configuration, &args.topics, &args.events);
+    set_target(&mut configuration, "restEndpointUrl", args.target_url.as_deref())?;
+    set_target(&mut configuration, "topicName", args.republish.as_deref())?;
+    let kind =
+        if args.republish.is_some() { "REPUBLISH".into() } else { args.r#type.to_uppercase() };
     let body = json!({ "name": args.name, "type": kind, "configuration": configuration });
     save(client, &body, &args.save, "created", output)
 }
@@ -208,6 +211,7 @@ fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Resu
         integration["name"] = json!(name);
     }
     let kind = args.r#type.map(|kind| kind.to_uppercase());
+    let kind = kind.or_else(|| args.republish.is_some().then(|| "REPUBLISH".into()));
     if let Some(kind) = kind.filter(|kind| integration["type"] != *kind) {
         integration["type"] = json!(kind);
         integration["configuration"]["clientConfiguration"] = json!({});
@@ -216,7 +220,9 @@ fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Resu
     if let Some(file) = &args.file {
         merge(configuration, read_json(file)?);
     }
-    apply_options(configuration, &args.topics, args.target_url.as_deref())?;
+    set_sources(configuration, &args.topics, &args.events);
+    set_target(configuration, "restEndpointUrl", args.target_url.as_deref())?;
+    set_target(configuration, "topicName", args.republish.as_deref())?;
     save(client, &integration, &args.save, "saved", output)
 }
 
@@ -270,24 +276,31 @@ fn show_example(response: &Value, output: &Output) -> Result<()> {
     output.value(response, |output| show_json(&response["example"], output))
 }
 
-/// Applies `--topic` and `--target-url`.
-fn apply_options(configuration: &mut Value, topics: &[String], url: Option<&str>) -> Result<()> {
+/// Applies `--topic` and `--event`.
+fn set_sources(configuration: &mut Value, topics: &[String], events: &[String]) {
     if !topics.is_empty() {
         configuration["topicFilters"] = json!(topics);
     }
-    url.map_or(Ok(()), |url| set_target_url(configuration, url))
+    if !events.is_empty() {
+        let full_name = |name: &String| {
+            let name = name.to_uppercase().replace('-', "_");
+            format!("CLIENT_{}", name.trim_start_matches("CLIENT_"))
+        };
+        configuration["lifecycleEventTypes"] = events.iter().map(full_name).collect();
+    }
 }
 
-fn set_target_url(configuration: &mut Value, url: &str) -> Result<()> {
+fn set_target(configuration: &mut Value, name: &str, value: Option<&str>) -> Result<()> {
+    let Some(value) = value else { return Ok(()) };
     let settings = &mut configuration["clientConfiguration"];
     if !settings.is_object() && !settings.is_null() {
         return Err(CtlError::Other("clientConfiguration: expected a JSON object".to_owned()));
     }
-    settings["restEndpointUrl"] = json!(url);
+    settings[name] = json!(value);
     Ok(())
 }
 
-fn read_json(file: &Path) -> Result<Value> {
+pub(crate) fn read_json(file: &Path) -> Result<Value> {
     let failed = |error: String| CtlError::Other(format!("{}: {error}", file.display()));
     let text = sluice_user_files::read_text(file).map_err(|error| failed(error.to_string()))?;
     let value: Value = serde_json::from_str(&text).map_err(|error| failed(error.to_string()))?;
@@ -376,6 +389,7 @@ mod tests {
 
     #[test]
     fn the_target_url_needs_an_object_for_its_settings() {
+        let set_target_url = |to: &mut Value, url| set_target(to, "restEndpointUrl", Some(url));
         assert!(set_target_url(&mut json!({ "clientConfiguration": [] }), "http://a").is_err());
         let mut configuration = json!({});
         set_target_url(&mut configuration, "http://a").expect("the object is created");

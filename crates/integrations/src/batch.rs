@@ -126,7 +126,7 @@ impl<'a, T> TargetBatch<'a, T> {
         let mut outcomes = self.outcomes.clone();
         let mut unfinished = HashSet::new();
         for PreparedMessage { message, index, .. } in &self.items {
-            let key = (&message.client_id, &message.topic);
+            let key = (&message.client_id, message.stream_topic());
             match &outcomes[*index] {
                 None => drop(unfinished.insert(key)),
                 Some(Outcome::Delivered) if unfinished.contains(&key) => outcomes[*index] = None,

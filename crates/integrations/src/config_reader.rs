@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
+use sluice_mqtt::TopicFilter;
 
 use crate::FieldError;
 
@@ -119,6 +120,16 @@ impl<'a> ConfigReader<'a> {
             self.error(key, "expected an object with string values, such as {\"name\": \"value\"}");
         }
         pairs.unwrap_or_default()
+    }
+
+    /// Reads a list of topic filters, without reporting an error.
+    pub(crate) fn filters(&mut self, key: &'static str) -> Result<Vec<TopicFilter>, String> {
+        let Some(list) = self.value(key) else { return Ok(Vec::new()) };
+        let filter = |value: &Value| {
+            let filter = value.as_str().and_then(|text| TopicFilter::new(text).ok());
+            filter.ok_or_else(|| format!("{value} is not a valid topic filter"))
+        };
+        list.as_array().ok_or("expected a list of topic filters")?.iter().map(filter).collect()
     }
 
     /// Returns all errors, including one for each unknown key.

@@ -296,7 +296,7 @@ mod tests {
         let credentials = json!({ "type": "bearer", "token": "t" });
         let configuration = json!({ "clientConfiguration": { "credentials": credentials } });
         // Files have no credentials.
-        for kind in kinds().iter().copied().filter(|kind| *kind != "FILE") {
+        for kind in kinds().iter().copied().filter(|kind| !["FILE", "REPUBLISH"].contains(kind)) {
             let opened = open(kind, &configuration, &TargetRestrictions::default());
             let errors = opened.err().unwrap_or_default();
             let error =

@@ -9,10 +9,10 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::MessageId;
 use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, ExpressionContext};
 use crate::output::Fields;
+use crate::{Message, MessageId};
 
 /// A special name in `fields`: its expression yields an object, and all fields of that object are
 /// added to the result.
@@ -147,7 +147,7 @@ impl Format {
     /// Returns the raw payload if [`Format::is_raw_payload`], and otherwise the same as
     /// [`Format::json`].
     pub(crate) fn body(&self, context: &ExpressionContext<'_>) -> Result<Bytes, String> {
-        if !self.is_raw_payload() {
+        if !self.is_raw_payload() || context.message.event_type().is_some() {
             return Ok(self.json(context)?.into());
         }
         // Only checks that the payload is of the configured type.
@@ -159,6 +159,8 @@ impl Format {
     pub(crate) fn json(&self, context: &ExpressionContext<'_>) -> Result<Vec<u8>, String> {
         let json = if !self.fields.is_empty() {
             serde_json::to_vec(&self.evaluate_fields(context)?)
+        } else if context.message.event_type().is_some() {
+            self.event(context.message)
         } else if self.only_payload {
             serde_json::to_vec(&self.payload(context)?)
         } else {
@@ -171,6 +173,14 @@ impl Format {
             json.iter_mut().filter(|byte| matches!(**byte, b'\n' | b'\r')).for_each(|c| *c = b' ');
         }
         Ok(json)
+    }
+
+    /// A client event needs no [`Envelope`].
+    fn event(&self, message: &Message) -> serde_json::Result<Vec<u8>> {
+        let mut event: Map<String, Value> = serde_json::from_slice(&message.payload)?;
+        event.insert("id".into(), message.id.to_string().into());
+        event.insert("metadata".into(), self.metadata.clone().into());
+        serde_json::to_vec(&event)
     }
 
     /// Returns the object with the configured fields.
@@ -199,7 +209,7 @@ impl Format {
             payload,
             topic_name: &message.topic,
             client_id: &message.client_id,
-            event_type: "PUBLISH_MSG",
+            event_type: message.event_name(),
             qos: message.qos,
             retain: message.retain,
             ts: message.received_ms,

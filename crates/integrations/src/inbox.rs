@@ -38,6 +38,19 @@ pub trait Inbox: Send + Sync {
 /// Resolves when a received message is stored. The error says why it could not be stored.
 pub type StoreFuture = BoxFuture<'static, Result<(), String>>;
 
+/// Publishes in Sluice. Unlike an [`Inbox`], it also exists while the integration does not run.
+pub struct LocalPublisher {
+    pub integration_id: String,
+    /// Appends the message at once.
+    pub publish: Box<dyn Fn(ReceivedMessage) -> Result<StoreFuture, NotPublished> + Send + Sync>,
+}
+
+/// Why Sluice has refused a message.
+pub enum NotPublished {
+    Never(String),
+    NotNow(String),
+}
+
 pub type TopicPages<'a> = Box<dyn Iterator<Item = Vec<String>> + Send + 'a>;
 
 pub struct RetainedMessage {

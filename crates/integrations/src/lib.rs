@@ -30,6 +30,7 @@ mod mqtt;
 mod output;
 #[cfg(feature = "postgresql")]
 mod postgresql;
+mod republish;
 mod template;
 #[cfg(test)]
 mod test_process;
@@ -48,10 +49,11 @@ use config_reader::ConfigReader;
 use file::FileTarget;
 use http::HttpTarget;
 use mqtt::MqttTarget;
+use republish::RepublishTarget;
 
 pub use credentials::{hide_private_settings, hide_secrets, keep_secrets};
 pub use http::without_response_body;
-pub use inbox::{Inbox, RetainedMessage, StoreFuture, TopicPages};
+pub use inbox::{Inbox, LocalPublisher, NotPublished, RetainedMessage, StoreFuture, TopicPages};
 pub use message::{Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
 
@@ -118,6 +120,9 @@ pub trait Target: Send + Sync {
         is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>>;
 
+    /// Must be called before the first message is sent.
+    fn set_local_publisher(&self, _publisher: LocalPublisher) {}
+
     /// Cleans up after a crash. Called when the integration starts to send messages.
     fn recover(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
@@ -170,7 +175,8 @@ pub struct TargetRestrictions {
 }
 
 /// The caller of [`open`] reads these settings itself, so they are not reported as unknown.
-const CALLER_SETTINGS: [&str; 4] = ["topicFilters", "batch", "parallelRequests", "retention"];
+const CALLER_SETTINGS: [&str; 5] =
+    ["topicFilters", "lifecycleEventTypes", "batch", "parallelRequests", "retention"];
 
 /// Checks the settings without accessing the network, and creates the target. `kind` is one of
 /// [`kinds`]. This function must be called in a Tokio runtime. It may block while it reads the
@@ -204,6 +210,7 @@ fn open_with(
         "HTTP" => HttpTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
         "FILE" => FileTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
         "MQTT" => MqttTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
+        "REPUBLISH" => Some(Arc::new(RepublishTarget::open(&mut settings))),
         #[cfg(feature = "kafka")]
         "KAFKA" => kafka::KafkaTarget::open(&mut settings, restrictions)
             .map(|target| Arc::new(target) as _),
@@ -269,6 +276,7 @@ pub fn kinds() -> &'static [&'static str] {
         "KAFKA",
         #[cfg(feature = "postgresql")]
         "POSTGRESQL",
+        "REPUBLISH",
     ]
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
-use sluice_mqtt::QoS;
-use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
+use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
+use sluice_mqtt::{EventType, QoS, is_integration_topic};
 
 /// Identifies a message by its sequence number in the queue of an integration. It stays the same
 /// when the message is sent again, so that a target can recognize duplicates. It is displayed as
@@ -34,7 +34,7 @@ impl Serialize for MessageId {
     }
 }
 
-/// A message as its publisher sent it.
+/// A message as its publisher sent it, or a client event, whose payload is a JSON object.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
     pub id: MessageId,
@@ -57,6 +57,51 @@ pub struct Message {
 }
 
 impl Message {
+    pub fn event_type(&self) -> Option<EventType> {
+        EventType::from_topic(&self.topic)
+    }
+
+    pub(crate) fn event_name(&self) -> &'static str {
+        self.event_type().map_or("PUBLISH_MSG", EventType::name)
+    }
+
+    /// The messages of a client stay in order if this is the same. All its events do.
+    pub fn stream_topic(&self) -> Option<&str> {
+        (!is_integration_topic(&self.topic)).then_some(&self.topic)
+    }
+
+    /// 0 if the message has expired.
+    pub(crate) fn remaining_expiry_s(&self, now_ms: u64) -> Option<u32> {
+        let seconds = self.expires_at_ms?.saturating_sub(now_ms).div_ceil(1000);
+        Some(u32::try_from(seconds).unwrap_or(u32::MAX))
+    }
+
+    /// Encodes the MQTT 5 properties, followed by the user properties in `added`.
+    pub(crate) fn encode_properties<'a>(
+        &'a self,
+        is_same_payload: bool,
+        added: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Vec<u8>, String> {
+        // The first two describe the original payload.
+        let standard = [
+            (is_same_payload && self.payload_is_text)
+                .then_some(ForwardedProperty::PayloadIsText(true)),
+            self.content_type
+                .as_deref()
+                .filter(|_| is_same_payload)
+                .map(ForwardedProperty::ContentType),
+            self.response_topic.as_deref().map(ForwardedProperty::ResponseTopic),
+            self.correlation_data.as_deref().map(ForwardedProperty::CorrelationData),
+        ];
+        let own = self.user_properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let user = own.chain(added).map(|(name, value)| ForwardedProperty::User(name, value));
+        let mut encoded = Vec::new();
+        for property in standard.into_iter().flatten().chain(user) {
+            put_forwarded_property(&mut encoded, property).map_err(|error| error.to_string())?;
+        }
+        Ok(encoded)
+    }
+
     /// Adds MQTT 5 properties, encoded as in [`sluice_mqtt::codec::Publish::properties`].
     pub fn add_properties(&mut self, encoded: &[u8]) {
         for property in forwarded_properties(encoded) {

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,8 @@ use utoipa_axum::routes;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
+use super::tbmq;
+use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
 /// Payloads in the list of dead letters are truncated to this size.
@@ -55,9 +57,9 @@ struct IntegrationBody {
     r#type: String,
     /// Whether messages are sent. If `false`, they wait in the queue. Default: `true`.
     enabled: Option<bool>,
-    /// `topicFilters`, and the settings of the target. When you change an integration, passwords
-    /// that are `null` or missing keep their values. If the address of the target changes, they
-    /// must be given again.
+    /// `topicFilters`, `lifecycleEventTypes`, and the settings of the target. When you change an
+    /// integration, passwords that are `null` or missing keep their values. If the address of the
+    /// target changes, they must be given again.
     #[schema(value_type = Object)]
     configuration: Value,
     #[schema(value_type = Option<Object>)]
@@ -65,32 +67,29 @@ struct IntegrationBody {
     additional_info: Value,
 }
 
-impl From<IntegrationBody> for Draft {
-    fn from(body: IntegrationBody) -> Self {
-        Self {
-            id: body.id,
-            name: body.name,
-            r#type: body.r#type,
-            enabled: body.enabled.unwrap_or(true),
-            configuration: body.configuration,
-            additional_info: body.additional_info,
+impl IntegrationBody {
+    fn into_draft(self, api: &Api, dialect: Dialect) -> Draft {
+        let mut draft = Draft {
+            id: self.id,
+            name: self.name,
+            r#type: self.r#type,
+            enabled: self.enabled.unwrap_or(dialect == Dialect::Sluice),
+            configuration: self.configuration,
+            additional_info: self.additional_info,
+        };
+        if dialect == Dialect::Tbmq {
+            tbmq::add_integration_defaults(api, &mut draft);
         }
+        draft
     }
 }
 
 #[derive(Deserialize, IntoParams)]
-#[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
 struct SaveOptions {
     /// Whether to connect to the target first, and to refuse the settings if that fails. Default:
     /// `true`.
-    check: bool,
-}
-
-impl Default for SaveOptions {
-    fn default() -> Self {
-        Self { check: true }
-    }
+    check: Option<bool>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -315,21 +314,20 @@ fn reason_for<'a>(by: &Viewer, letter: &'a DeadLetter) -> &'a str {
 async fn save(
     State(api): State<Arc<Api>>,
     by: Administrator,
+    Extension(dialect): Extension<Dialect>,
     QueryParams(options): QueryParams<SaveOptions>,
     JsonBody(body): JsonBody<IntegrationBody>,
 ) -> Result<Json<IntegrationView>, ApiError> {
     let name = body.name.clone();
+    let checks = options.check.unwrap_or(dialect == Dialect::Sluice);
     let saving = async {
-        let draft = Draft::from(body);
-        let warning = if options.check {
-            api.integrations.test_connection(draft.clone()).await?
-        } else {
-            None
-        };
+        let draft = body.into_draft(&api, dialect);
+        let warning =
+            if checks { api.integrations.test_connection(draft.clone()).await? } else { None };
         api.integrations.save(draft).await.map(|saved| (saved, warning))
     };
     let saved = saving.await;
-    if options.check && saved.is_err() {
+    if checks && saved.is_err() {
         // The check may have sent credentials to the target.
         by.log_change("integration checked", &name);
     }
@@ -351,6 +349,7 @@ async fn list(
         &[
             ("name", |integration| SortKey::Text(integration.name.to_lowercase())),
             ("createdTime", |integration| SortKey::Number(integration.created_time)),
+            ("enabled", |integration| SortKey::Number(integration.enabled.into())),
             ("type", |integration| SortKey::Text(integration.r#type.clone())),
         ],
     )?;
@@ -379,7 +378,7 @@ async fn topic_filters(
     QueryParams(params): QueryParams<IntegrationIdParams>,
 ) -> Result<Json<Value>, ApiError> {
     let found = api.integrations.get(&params.integration_id).ok_or(IntegrationError::NotFound)?;
-    Ok(Json(found.configuration["topicFilters"].clone()))
+    Ok(Json(found.configuration["topicFilters"].as_array().cloned().unwrap_or_default().into()))
 }
 
 /// Connects to the target, and returns what would be sent for an example message. The message is
@@ -389,6 +388,7 @@ async fn topic_filters(
     responses((status = 200, body = Value), (status = 404, body = ErrorBody)))]
 async fn check(
     State(api): State<Arc<Api>>,
+    Extension(dialect): Extension<Dialect>,
     by: Administrator,
     QueryParams(ExampleParams { topic, payload }): QueryParams<ExampleParams>,
     JsonBody(body): JsonBody<IntegrationBody>,
@@ -396,7 +396,7 @@ async fn check(
     // Even a check that fails may have sent credentials to the target.
     by.log_change("integration checked", &body.name);
     let (preview, warning) =
-        api.integrations.check(body.into(), Example { topic, payload }).await?;
+        api.integrations.check(body.into_draft(&api, dialect), Example { topic, payload }).await?;
     Ok(Json(json!({ "example": preview, "warning": warning })))
 }
 

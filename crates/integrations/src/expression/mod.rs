@@ -61,7 +61,7 @@ const FUNCTIONS: [&str; 15] = [
 const TYPE_NAMES: [&str; 9] =
     ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint"];
 /// The variables available in expressions.
-pub(crate) const VARIABLES: [&str; 16] = [
+pub(crate) const VARIABLES: [&str; 17] = [
     "topic",
     "levels",
     "payload",
@@ -78,6 +78,7 @@ pub(crate) const VARIABLES: [&str; 16] = [
     "contentType",
     "responseTopic",
     "correlationData",
+    "eventType",
 ];
 
 /// Provides the variables of one message. The payload is parsed on first use, and all expressions
@@ -176,6 +177,7 @@ impl<'a> ExpressionContext<'a> {
             "topic" => message.topic.as_str().into(),
             "levels" => message.topic.split('/').collect(),
             "clientId" => (*message.client_id).into(),
+            "eventType" => message.event_name().into(),
             "qos" => message.qos.into(),
             "retain" => message.retain.into(),
             "ts" => message.received_ms.into(),

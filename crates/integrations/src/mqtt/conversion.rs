@@ -109,9 +109,8 @@ impl Converter {
         id: Option<MessageId>,
     ) -> Result<Option<Publication>, String> {
         let message = context.message;
-        let now_ms = clock::expiry_ms();
-        let is_expired = message.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        if !self.format.includes(context)? || is_expired {
+        let expiry_s = message.remaining_expiry_s(clock::expiry_ms());
+        if !self.format.includes(context)? || expiry_s == Some(0) {
             return Ok(None);
         }
         let (rename, max_qos) = self.topics.for_sending(&message.topic);
@@ -120,52 +119,30 @@ impl Converter {
         check_topic_name(&topic).map_err(|error| format!("the topic {topic:?} {error}"))?;
         let payload = self.format.body(context)?;
         self.broker.service().check_message(&topic, &payload)?;
-        let qos = self.qos.or(QoS::from_bits(message.qos)).unwrap_or(QoS::AtLeastOnce);
+        // As in TBMQ, these two settings do not apply to client events.
+        let (qos, retain) =
+            if message.event_type().is_some() { (None, None) } else { (self.qos, self.retain) };
+        let qos = qos.or(QoS::from_bits(message.qos)).unwrap_or(QoS::AtLeastOnce);
         Ok(Some(Publication {
             topic,
             qos: qos.min(max_qos).min(self.broker.max_qos()),
-            retain: self.retain.unwrap_or(message.retain),
-            expiry_s: message
-                .expires_at_ms
-                .map(|at_ms| (at_ms - now_ms).div_ceil(1000).min(u32::MAX.into()) as u32),
+            retain: retain.unwrap_or(message.retain),
+            expiry_s,
             properties: self.properties(message, id)?,
             payload,
         }))
     }
 
     fn properties(&self, message: &Message, id: Option<MessageId>) -> Result<Vec<u8>, String> {
-        let is_raw_payload = self.format.is_raw_payload();
         let id = id.map(|id| id.to_string());
-        let mut properties = Vec::new();
-        let mut put = |property| {
-            put_forwarded_property(&mut properties, property).map_err(|error| error.to_string())
-        };
-        // These two properties describe the original payload, so they do not apply to other bodies.
-        if is_raw_payload && message.payload_is_text {
-            put(ForwardedProperty::PayloadIsText(true))?;
-        }
-        if let Some(content_type) = message.content_type.as_deref().filter(|_| is_raw_payload) {
-            put(ForwardedProperty::ContentType(content_type))?;
-        }
-        if let Some(topic) = &message.response_topic {
-            put(ForwardedProperty::ResponseTopic(topic))?;
-        }
-        if let Some(data) = &message.correlation_data {
-            put(ForwardedProperty::CorrelationData(data))?;
-        }
-        for (name, value) in &message.user_properties {
-            put(ForwardedProperty::User(name, value))?;
-        }
-        if let Some(id) = &id {
-            put(ForwardedProperty::User(MESSAGE_ID, id))?;
-        }
-        if !self.topics.received().is_empty() {
+        let added = [
+            id.as_deref().map(|id| (MESSAGE_ID, id)),
             // Unlike the origin ID, the client ID lets the receiver recognize the message after a
             // restart.
-            put(ForwardedProperty::User(ORIGIN, self.broker.client_id()))?;
-        }
-        put(ForwardedProperty::User(ORIGIN, &self.origin_id))?;
-        Ok(properties)
+            (!self.topics.received().is_empty()).then(|| (ORIGIN, self.broker.client_id())),
+            Some((ORIGIN, self.origin_id.as_str())),
+        ];
+        message.encode_properties(self.format.is_raw_payload(), added.into_iter().flatten())
     }
 
     /// Whether a received message has already crossed this bridge.

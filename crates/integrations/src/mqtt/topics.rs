@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::Value;
-use sluice_mqtt::{QoS, TopicFilter, check_topic_name, is_reserved, matches};
+use sluice_mqtt::{QoS, TopicFilter, check_topic_name, is_integration_topic, is_reserved, matches};
 
 use crate::config_reader::ConfigReader;
 use crate::template::Template;
 
 const TOPICS: &str = "clientConfiguration.topics";
 const SEND_TOPIC: &str = "clientConfiguration.topicName";
+const EVENTS_TOPIC: &str = "clientConfiguration.eventsTopicName";
 const RECEIVE_FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const RECEIVE_TOPIC: &str = "clientConfiguration.receiveTopicName";
 const STATE_TOPIC: &str = "clientConfiguration.stateTopic";
@@ -129,6 +130,7 @@ pub(super) struct Topics {
     received: Vec<Route>,
     /// For messages that match no route: examples, and those that a former filter has queued.
     default_rename: Rename,
+    events_rename: Rename,
     /// The bridge publishes its state on each broker separately, so it never receives this topic.
     state: Option<String>,
 }
@@ -137,6 +139,7 @@ impl Topics {
     pub(super) fn read(settings: &mut ConfigReader<'_>) -> Self {
         let mut topics = Self {
             default_rename: read_send_topic(settings),
+            events_rename: read_events_topic(settings),
             state: read_state_topic(settings),
             ..Self::default()
         };
@@ -163,9 +166,9 @@ impl Topics {
             })
         };
         // The caller of `open` reports the errors in this setting.
-        let filters = parse_filters(settings.value("topicFilters")).unwrap_or_default();
+        let filters = settings.filters("topicFilters").unwrap_or_default();
         topics.sent.extend(routes(filters, topics.default_rename.clone(), "topicFilters"));
-        let filters = parse_filters(settings.value(RECEIVE_FILTERS));
+        let filters = settings.filters(RECEIVE_FILTERS);
         let filters = settings.value_or_report(RECEIVE_FILTERS, filters);
         let rename = read_receive_topic(settings, &filters);
         topics.received.extend(routes(filters, rename, RECEIVE_FILTERS));
@@ -227,6 +230,9 @@ impl Topics {
 
     /// How a message is sent, and its highest QoS.
     pub(super) fn for_sending(&self, topic: &str) -> (&Rename, QoS) {
+        if is_integration_topic(topic) {
+            return (&self.events_rename, QoS::AtLeastOnce);
+        }
         choose(&self.sent, topic).unwrap_or((&self.default_rename, QoS::ExactlyOnce))
     }
 
@@ -297,15 +303,6 @@ pub fn bridged_filters(configuration: &Value) -> Option<Vec<TopicFilter>> {
     Some(routes.filter(|route| route.field == TOPICS).map(|route| route.filter).collect())
 }
 
-fn parse_filters(list: Option<&Value>) -> Result<Vec<TopicFilter>, String> {
-    let Some(list) = list else { return Ok(Vec::new()) };
-    let filter = |value: &Value| {
-        let filter = value.as_str().and_then(|text| TopicFilter::new(text).ok());
-        filter.ok_or_else(|| format!("{value} is not a valid topic filter"))
-    };
-    list.as_array().ok_or("expected a list of topic filters")?.iter().map(filter).collect()
-}
-
 fn read_template<'a>(
     settings: &mut ConfigReader<'a>,
     key: &'static str,
@@ -323,6 +320,15 @@ fn read_state_topic(settings: &mut ConfigReader<'_>) -> Option<String> {
         settings.error(STATE_TOPIC, reason);
     }
     Some(topic.to_owned())
+}
+
+fn read_events_topic(settings: &mut ConfigReader<'_>) -> Rename {
+    let text = settings.text(EVENTS_TOPIC).unwrap_or("sluice/events");
+    let template = Template::parse(text).and_then(|template| {
+        let topic = template.with_dummy_values();
+        check_topic_name(&topic).map(|_| template).map_err(|error| format!("the topic {error}"))
+    });
+    Rename::Template(Arc::new(settings.value_or_report(EVENTS_TOPIC, template)))
 }
 
 fn read_send_topic(settings: &mut ConfigReader<'_>) -> Rename {

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use serde_json::json;
 use sluice_integrations::{Message, MessageId};
-use sluice_mqtt::{TopicFilter, check_topic_name, matches};
+use sluice_mqtt::{EventType, TopicFilter, check_topic_name, matches};
 use sluice_telemetry::clock;
 
 use super::error::{IntegrationError, invalid};
@@ -32,12 +33,14 @@ impl Example {
             }
         }
         let first_filter = filters.first().map_or("example", |filter| filter.as_str());
+        let topic = self.topic.unwrap_or_else(|| first_filter.replace(['+', '#'], "example"));
+        let payload = self.payload.or_else(|| EventType::from_topic(&topic).map(example_event));
         Ok(Message {
             // No real message has this ID, so the target cannot mistake a real message for a
             // duplicate of the example.
             id: MessageId { incarnation: 0, seq: 0, received_ms: 0 },
-            topic: self.topic.unwrap_or_else(|| first_filter.replace(['+', '#'], "example")),
-            payload: self.payload.unwrap_or_else(|| DEFAULT_PAYLOAD.to_owned()).into(),
+            topic,
+            payload: payload.unwrap_or_else(|| DEFAULT_PAYLOAD.to_owned()).into(),
             qos: 1,
             client_id: Arc::from("example"),
             received_ms: clock::wall_ms(),
@@ -45,4 +48,30 @@ impl Example {
             ..Message::default()
         })
     }
+}
+
+fn example_event(event_type: EventType) -> String {
+    let mut event = match event_type {
+        EventType::Connected => json!({
+            "cleanStart": true, "keepAlive": 60, "protocolVersion": 5, "sessionExpiryInterval": 0,
+        }),
+        EventType::Disconnected => json!({ "disconnectReason": "NORMAL_DISCONNECT" }),
+        EventType::Subscribed => {
+            json!({ "subscriptions": [{ "topicFilter": "example", "qos": 1 }] })
+        }
+        EventType::Unsubscribed => json!({ "subscriptions": [{ "topicFilter": "example" }] }),
+        EventType::AuthenticationFailed => json!({ "protocolVersion": 5, "reason": "example" }),
+        EventType::AuthorizationFailed => json!({ "action": "publish", "topic": "example" }),
+        EventType::ConnectionFailed => {
+            json!({ "protocolVersion": 5, "reason": "CONNECTION_REFUSED_QUOTA_EXCEEDED" })
+        }
+    };
+    for name in ["clientId", "username", "tbmqNode"] {
+        event[name] = "example".into();
+    }
+    event["eventType"] = event_type.name().into();
+    event["sessionId"] = "00000000-0000-0000-0000-000000000000".into();
+    event["ipAddress"] = "192.0.2.1".into();
+    event["ts"] = clock::wall_ms().into();
+    event.to_string()
 }

@@ -42,10 +42,10 @@ impl Integrations {
         restrictions: TargetRestrictions,
         tables: Arc<dyn TableStore>,
     ) -> Result<Arc<Self>, StorageError> {
-        let store = Store::load(tables)?;
+        let store = Store::load_with(tables, Arc::clone(sessions.wanted_events()))?;
         let publisher = Arc::clone(sessions.publisher());
         let sessions = Arc::clone(sessions.integrations());
-        let targets = Arc::new(Targets::new(restrictions));
+        let targets = Arc::new(Targets::new(restrictions, Arc::clone(&publisher)));
         let supervisor = Arc::new(Supervisor::new(
             Arc::clone(&sessions),
             publisher,

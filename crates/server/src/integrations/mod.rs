@@ -24,6 +24,7 @@ mod dead_letters;
 mod error;
 mod example;
 mod inbox;
+mod local_publisher;
 mod manage;
 mod offline;
 mod settings;

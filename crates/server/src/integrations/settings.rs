@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 use sluice_integrations::{FieldError, bridged_filters};
-use sluice_mqtt::TopicFilter;
+use sluice_mqtt::{EventType, TopicFilter};
 use sluice_storage::RetentionLimits;
 
 /// The maximum number of topic filters.
 const MAX_FILTERS: usize = 100;
+
+const EVENT_TYPES: &str = "lifecycleEventTypes";
 
 /// The optional groups of settings, and the names of their settings.
 const SECTIONS: [(&str, &[&str]); 2] = [
@@ -25,6 +27,7 @@ const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 /// The part of `configuration` that is common to all integration types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct IntegrationSettings {
+    /// Includes the topics of client events.
     pub(super) filters: Vec<TopicFilter>,
     /// The maximum number of messages in one batch.
     pub(super) batch_messages: usize,
@@ -62,7 +65,7 @@ impl IntegrationSettings {
             batch_bytes: reader.number("batch.maxBytes", MIB, 1..=64 * MIB) as usize,
             batch_wait: Duration::from_millis(reader.number("batch.maxWaitMs", 0, 0..=60_000)),
             parallel_requests: reader.number("parallelRequests", 4, 1..=64) as usize,
-            orders_by_publisher: kind != "MQTT",
+            orders_by_publisher: !matches!(kind, "MQTT" | "REPUBLISH"),
             retention: RetentionLimits {
                 max_bytes: reader.number("retention.maxBytes", GIB, MIB..=PIB),
                 max_age: Duration::from_millis(reader.number(
@@ -130,8 +133,10 @@ impl SettingsReader<'_> {
 
     fn filters(&mut self) -> Vec<TopicFilter> {
         let bridged = bridged_filters(self.configuration);
+        let events = event_types(self.configuration);
+        let has_other_source = bridged.is_some() || !events.as_ref().is_ok_and(Vec::is_empty);
         let list = match &self.configuration["topicFilters"] {
-            Value::Null if bridged.is_some() => Some(&[][..]),
+            Value::Null if has_other_source => Some(&[][..]),
             list => list.as_array().map(Vec::as_slice),
         };
         // The list is required, but it is empty for an MQTT bridge that only receives.
@@ -139,7 +144,7 @@ impl SettingsReader<'_> {
             self.configuration.pointer("/clientConfiguration/receiveTopicFilters");
         let receives =
             receive_filters.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
-        let min = if bridged.is_some() || receives { 0 } else { 1 };
+        let min = if has_other_source || receives { 0 } else { 1 };
         let Some(list) = list.filter(|list| (min..=MAX_FILTERS).contains(&list.len())) else {
             let reason = if receives {
                 format!(
@@ -162,8 +167,46 @@ impl SettingsReader<'_> {
                 Err(reason) => self.error("topicFilters", format!("{value}: {reason}")),
             }
         }
+        match events {
+            Ok(events) => {
+                filters.extend(events.iter().flat_map(|event| TopicFilter::new(event.topic())))
+            }
+            Err(reason) => self.error(EVENT_TYPES, reason),
+        }
         filters
     }
+}
+
+/// The client events for which an integration asks.
+pub(super) fn event_types(configuration: &Value) -> Result<Vec<EventType>, String> {
+    let expected = |found: &Value| {
+        let names = EventType::ALL.map(EventType::name).join(", ");
+        format!("found {found}, expected a list with any of: {names}")
+    };
+    let list = match &configuration[EVENT_TYPES] {
+        Value::Null => return Ok(Vec::new()),
+        list => list.as_array().ok_or_else(|| expected(list))?,
+    };
+    let mut events = Vec::new();
+    for name in list {
+        let event = name.as_str().and_then(EventType::from_name).ok_or_else(|| expected(name))?;
+        if !events.contains(&event) {
+            events.push(event);
+        }
+    }
+    Ok(events)
+}
+
+/// The configuration for the target. As in TBMQ, the metadata of events names the integration.
+pub(super) fn target_configuration(name: &str, configuration: &Value) -> Value {
+    let mut configuration = configuration.clone();
+    if event_types(&configuration).is_ok_and(|events| !events.is_empty())
+        && let metadata @ (Value::Null | Value::Object(_)) = &mut configuration["metadata"]
+        && metadata["integrationName"].is_null()
+    {
+        metadata["integrationName"] = name.into();
+    }
+    configuration
 }
 
 fn read_filter(value: &Value) -> Result<TopicFilter, &'static str> {

@@ -14,11 +14,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_integrations::{hide_secrets, receive_filters};
 use sluice_limits::BATCH_BYTES;
+use sluice_session::WantedEvents;
 use sluice_storage::{
     AppendOutcome, Batch, Durability, MessageRef, Position, Row, StorageError, Table,
     TableObserver, TableStore, decode_row, encode_row, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
+
+use super::settings::event_types;
 use tokio::sync::watch;
 
 /// The maximum number and total size of one integration's dead letters. Above either limit, the
@@ -172,6 +175,7 @@ struct IntegrationRows {
 pub(super) struct Store {
     tables: Arc<dyn TableStore>,
     state: Mutex<IntegrationRows>,
+    wanted_events: Arc<WantedEvents>,
     /// Held while dead letters are added. Otherwise, parallel requests would delete the same old
     /// letters, and together exceed the limits.
     adding: tokio::sync::Mutex<()>,
@@ -197,11 +201,20 @@ fn decode_integration(value: &[u8]) -> Result<Integration, StorageError> {
 impl Store {
     /// Loads the table, and follows its changes.
     pub(super) fn load(tables: Arc<dyn TableStore>) -> Result<Arc<Self>, StorageError> {
+        Self::load_with(tables, Arc::default())
+    }
+
+    /// Also keeps `wanted_events` up to date.
+    pub(super) fn load_with(
+        tables: Arc<dyn TableStore>,
+        wanted_events: Arc<WantedEvents>,
+    ) -> Result<Arc<Self>, StorageError> {
         let state = Mutex::default();
         let adding = tokio::sync::Mutex::default();
         let store = Arc::new(Self {
             tables,
             state,
+            wanted_events,
             adding,
             change_lock: tokio::sync::Mutex::default(),
             changed: watch::Sender::default(),
@@ -260,6 +273,9 @@ impl Store {
             }
             None => drop(state.integrations.remove(id)),
         }
+        let configurations = state.integrations.values().map(|one| &one.integration.configuration);
+        let wanted: Vec<_> = configurations.flat_map(event_types).flatten().collect();
+        self.wanted_events.set(&wanted);
         drop(state);
         self.changed.send_replace(());
         Ok(())

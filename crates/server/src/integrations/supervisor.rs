@@ -247,6 +247,7 @@ impl Supervisor {
             target: Arc::clone(&target),
             store: Arc::clone(&self.store),
             status: Arc::clone(status),
+            journal: self.sessions.journal().clone(),
             stop: stop.clone(),
         };
         status.clear_receive_failure();

@@ -6,13 +6,17 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use serde_json::Value;
 use sluice_integrations::{Target, TargetRestrictions};
+use sluice_session::ServerPublisher;
 
 use super::error::IntegrationError;
+use super::local_publisher::local_publisher;
+use super::settings::target_configuration;
 use super::store::Integration;
 
 /// The targets that are open on this node.
 pub(super) struct Targets {
     restrictions: TargetRestrictions,
+    publisher: Arc<ServerPublisher>,
     by_id: Mutex<HashMap<String, OpenTarget>>,
 }
 
@@ -25,8 +29,8 @@ struct OpenTarget {
 }
 
 impl Targets {
-    pub(super) fn new(restrictions: TargetRestrictions) -> Self {
-        Self { restrictions, by_id: Mutex::default() }
+    pub(super) fn new(restrictions: TargetRestrictions, publisher: Arc<ServerPublisher>) -> Self {
+        Self { restrictions, publisher, by_id: Mutex::default() }
     }
 
     pub(super) fn restrictions(&self) -> &TargetRestrictions {
@@ -40,7 +44,8 @@ impl Targets {
         &self,
         integration: &Integration,
     ) -> Result<Arc<dyn Target>, IntegrationError> {
-        let Integration { id, r#type, configuration, .. } = integration;
+        let Integration { id, name, r#type, configuration, .. } = integration;
+        let configuration = &target_configuration(name, configuration);
         let mut targets = self.by_id.lock();
         let is_same =
             |open: &&OpenTarget| open.r#type == *r#type && open.configuration == *configuration;
@@ -50,6 +55,7 @@ impl Targets {
         }
         let target = sluice_integrations::open_stored(r#type, configuration, &self.restrictions);
         let target = target.map_err(IntegrationError::Invalid)?;
+        target.set_local_publisher(local_publisher(&self.publisher, id));
         targets.retain(|_, open| open.target.strong_count() > 0);
         let open = OpenTarget {
             r#type: r#type.clone(),

@@ -9,7 +9,7 @@ use sluice_integrations::{
 use sluice_telemetry::clock;
 
 use super::error::IntegrationError;
-use super::settings::IntegrationSettings;
+use super::settings::{IntegrationSettings, target_configuration};
 use super::store::{Integration, Store, StoredIntegration};
 
 const MAX_NAME_CHARS: usize = 255;
@@ -73,7 +73,11 @@ pub(super) fn validate(
         .map_err(|new_errors| errors.extend(new_errors))
         .ok();
     errors.extend(IntegrationSettings::unknown_keys(&configuration));
-    let target = sluice_integrations::open(&draft.r#type, &configuration, restrictions);
+    let target = sluice_integrations::open(
+        &draft.r#type,
+        &target_configuration(name, &configuration),
+        restrictions,
+    );
     let target = target.map_err(|new_errors| errors.extend(new_errors)).ok();
     let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
         return Err(IntegrationError::Invalid(errors));

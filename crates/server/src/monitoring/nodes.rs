@@ -11,7 +11,7 @@ use sluice_telemetry::clock;
 use tokio::sync::watch;
 
 use super::report::{Departure, NodeReport, Problem, Reporter};
-use super::series::{Recorder, TimeSeries};
+use super::series::{Measure, Recorder, TimeSeries};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has not reported for this long is considered down, unless it has heartbeats.
@@ -98,6 +98,11 @@ impl Monitoring {
     /// Returns the measurements of the last `period`.
     pub fn series(&self, period: Duration) -> TimeSeries {
         self.recorder.lock().series(period, clock::wall_ms())
+    }
+
+    /// Returns the start and the average of each complete minute of the last week, oldest first.
+    pub fn minutes(&self, measure: Measure) -> Vec<(u64, f32)> {
+        self.recorder.lock().minutes(measure, clock::wall_ms())
     }
 
     pub(super) fn recorder(&self) -> &Mutex<Recorder> {

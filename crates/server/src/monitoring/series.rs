@@ -184,6 +184,11 @@ impl Recorder {
         self.coarse.add(now_ms, COARSE, values);
     }
 
+    pub(super) fn minutes(&self, measure: Measure, now_ms: u64) -> Vec<(u64, f32)> {
+        let complete = self.coarse.0.iter().filter(|step| step.index < Scale::Coarse.index(now_ms));
+        complete.map(|step| (step.index * COARSE.step_ms, step.average[measure as usize])).collect()
+    }
+
     pub(super) fn series(&self, period: Duration, now_ms: u64) -> TimeSeries {
         let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
         let is_short = period_ms <= FINE.step_ms * (FINE.steps_kept as u64 - 1);
@@ -255,6 +260,8 @@ mod tests {
             recorder.add(start_ms + second * 1000, &load);
         }
         let now_ms = start_ms + day_ms;
+        let minutes = recorder.minutes(Measure::Connections, now_ms - 1);
+        assert_eq!((minutes.len(), minutes[2]), (1439, (start_ms + 120_000, 2.0)));
         let short = recorder.series(Duration::from_secs(60), now_ms);
         assert_eq!((short.from, short.step_ms), (now_ms - 60_000, 5000));
         assert_eq!(connections(&short), [Some(1439.0); 12]);

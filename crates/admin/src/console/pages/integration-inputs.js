@@ -9,8 +9,8 @@ import { button, field } from '../ui.js';
  * @typedef {object} Setting
  * @property {string[]} path Where the value is in the configuration.
  * @property {string} label
- * @property {'long' | 'lines' | 'number' | 'flag' | 'pairs' | 'list'} [kind] By default, one line of text.
- * @property {[any, string][]} [choices] Values and their labels. The first is the default.
+ * @property {'long' | 'lines' | 'number' | 'flag' | 'pairs' | 'list' | 'set'} [kind] By default, one line of text.
+ * @property {[any, string][]} [choices] Values and their labels. The first is the default, except in a set.
  * @property {string} [hint]
  * @property {string} [placeholder]
  * @property {boolean} [required]
@@ -76,6 +76,20 @@ function choice({ label, hint, choices = [] }, value) {
   return { element: field(label, control, hint), read };
 }
 
+/** @type {Builder} */
+function set({ label, hint, choices = [] }, value) {
+  const chosen = [value ?? []].flat();
+  // The broker explains an unknown value, so it must not vanish here.
+  const all = new Map([...choices, ...chosen.filter((one) => !choices.some(([known]) => known === one))
+    .map((one) => /** @type {[any, string]} */ ([one, String(one)]))]);
+  const boxes = [...all].map(([one, name]) => ({ one, ...flag({ path: [], label: name }, chosen.includes(one)) }));
+  const read = () => boxes.filter((box) => box.read()).map(({ one }) => one);
+  return {
+    element: h('fieldset', h('legend', label), hint && h('small', hint), boxes.map(({ element }) => element)),
+    read: () => (read().length ? read() : undefined),
+  };
+}
+
 /** Entries that the user can add and remove. @type {(setting: Setting, values: any[], build: (value?: any) => Input) => Input} */
 function entries({ label, hint, item }, values, build) {
   /** @type {Set<Input>} */
@@ -133,6 +147,6 @@ function list(setting, values) {
 
 /** @type {Builder} */
 export function inputFor(setting, value) {
-  const builders = { text, long: text, lines, number, flag, pairs, list };
-  return (setting.choices ? choice : builders[setting.kind ?? 'text'])(setting, value);
+  const builders = { text, long: text, lines, number, flag, pairs, list, set, choice };
+  return builders[setting.kind ?? (setting.choices ? 'choice' : 'text')](setting, value);
 }

@@ -21,7 +21,19 @@ const qos = (usual) => ({ choices: [[undefined, usual], [0, '0'], [1, '1'], [2, 
 /** @type {(item: string, hint?: string) => Details} */
 const pairs = (item, hint) => ({ kind: 'pairs', item, hint });
 
-const TOPICS = common('topicFilters', 'Topics', { kind: 'lines', required: true, hint: 'MQTT filters, one per line.' });
+const TOPICS = common('topicFilters', 'Topics', { kind: 'lines', hint: 'MQTT filters, one per line. Empty if you want only client events.' });
+const EVENTS = common('lifecycleEventTypes', 'Send an event when a client', {
+  kind: 'set',
+  choices: [
+    ['CLIENT_CONNECTED', 'connects'],
+    ['CLIENT_DISCONNECTED', 'disconnects'],
+    ['CLIENT_SUBSCRIBED', 'subscribes'],
+    ['CLIENT_UNSUBSCRIBED', 'unsubscribes'],
+    ['CLIENT_AUTHENTICATION_FAILED', 'fails to log in'],
+    ['CLIENT_CONNECTION_FAILED', 'is refused for another reason'],
+    ['CLIENT_AUTHORIZATION_FAILED', 'is denied by its rules'],
+  ],
+});
 const TLS = client('ssl', 'Use TLS', { kind: 'flag' });
 
 /** @type {(...more: [string, string][]) => Setting[]} */
@@ -95,6 +107,7 @@ export const TYPES = {
       client('credentials.token', 'Token', { authentication: 'bearer', secret: true }),
     ],
     sections: {
+      'Client events': [EVENTS],
       'Method, headers and body': [
         client('requestMethod', 'Method', oneOf('POST', 'PUT', 'GET', 'DELETE')),
         client('headers', 'Headers', pairs('header')),
@@ -110,7 +123,7 @@ export const TYPES = {
     title: 'MQTT bridge',
     target: (settings) => `${server(settings, settings.ssl ? 8883 : 1883)}, as ${settings.clientId}`,
     main: [
-      { ...TOPICS, label: 'Topics to send', required: false },
+      { ...TOPICS, label: 'Topics to send', hint: 'MQTT filters, one per line.' },
       client('receiveTopicFilters', 'Topics to receive', { kind: 'lines', placeholder: 'commands/plant-1/#' }),
       client('host', 'Host', required('broker.example.com')),
       client('port', 'Port', number('1883, or 8883 with TLS')),
@@ -119,6 +132,7 @@ export const TYPES = {
       ...credentials(),
     ],
     sections: {
+      'Client events': [EVENTS, client('eventsTopicName', 'Topic for events', { placeholder: 'sluice/events' })],
       'Rename topics': [
         client('topicName', 'Topic on the other broker', { placeholder: 'plant-1/${topic}' }),
         client('receiveTopicName', 'Topic for received messages', { placeholder: 'cloud/${topic}' }),
@@ -171,6 +185,7 @@ export const TYPES = {
       client('saslMechanism', 'SASL mechanism', { authentication: 'basic', ...oneOf('PLAIN', 'SCRAM-SHA-256', 'SCRAM-SHA-512') }),
     ],
     sections: {
+      'Client events': [EVENTS],
       Producer: [
         client('key', 'Record key', { placeholder: '${clientId}' }),
         client('kafkaHeaders', 'Record headers', pairs('header')),
@@ -201,19 +216,43 @@ export const TYPES = {
       client('table', 'Table', required('measurements', 'The table must exist.')),
       common('fields', 'Columns', pairs('column', 'Values are expressions, such as payload.temperature, levels[1] or id.')),
     ],
-    sections: { Certificates: CERTIFICATES, Filter: [CONDITION], 'Backlog and batches': limits(500) },
+    sections: { 'Client events': [EVENTS], Certificates: CERTIFICATES, Filter: [CONDITION], 'Backlog and batches': limits(500) },
   },
   FILE: {
     title: 'Files',
     target: ({ folder }) => `folder ${folder}`,
     main: [TOPICS, client('folder', 'Folder', required('plant', 'Below the folder that INTEGRATIONS_FILES_PATH names.'))],
     sections: {
+      'Client events': [EVENTS],
       'File sizes': [
         client('maxFileSizeMb', 'Start a new file at (MB)', number(100)),
         client('maxFileAgeMinutes', 'Start a new file after (minutes)', number(60)),
         client('maxTotalSizeMb', 'Size of all files (MB)', number(10_240)),
       ],
       'Filter and format': content(false),
+      'Backlog and batches': limits(500),
+    },
+  },
+  REPUBLISH: {
+    title: 'Republish in Sluice',
+    target: ({ topicName }) => `topic ${topicName}`,
+    main: [
+      TOPICS,
+      client('topicName', 'New topic', required('plant-1/${topic}')),
+      client('allowedTopics', 'Allowed new topics', {
+        kind: 'lines',
+        hint: 'MQTT filters. Required if the new topic depends on the payload, or if its first level is not fixed.',
+      }),
+      client('body', 'New payload', { kind: 'long', placeholder: '{"value": ${payload.temperature}}', hint: 'If empty, it is unchanged.' }),
+    ],
+    sections: {
+      'Client events': [EVENTS],
+      'QoS, retain and properties': [
+        client('qos', 'QoS', qos('as published')),
+        client('retained', 'Retain', yesOrNo('as published')),
+        client('userProperties', 'Added user properties', pairs('property')),
+      ],
+      'Filter and format': content(true),
       'Backlog and batches': limits(500),
     },
   },

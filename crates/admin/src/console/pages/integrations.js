@@ -110,13 +110,15 @@ function details(id) {
     if (!integration) return empty('This integration does not exist', h('p', link(['integrations'], {}, 'All integrations')));
     const { name, type, enabled, configuration, status, deadLetters } = integration;
     const { sent, received } = routes(configuration);
+    const events = configuration.lifecycleEventTypes ?? [];
     const isBridge = type === 'MQTT';
     return [
       heading(name,
         action('Edit', () => edit(integration, main.refresh)),
         enabled ? action('Pause', control('pause', 'The integration is paused'))
           : action('Resume', control('resume', 'The integration has resumed')),
-        sent.length > 0 && action('Send an example', () => sendExample(path, sent[0][0])),
+        sent.length + events.length > 0
+          && action('Send an example', () => sendExample(path, sent[0]?.[0] ?? `$integration/events/${events[0]}`)),
         action('Rewind…', () => rewind(path, main.refresh)),
         action('Delete', () => remove(path, name))),
       h('p', `${TYPES[type].title}: `, h('span.id', TYPES[type].target(configuration.clientConfiguration))),
@@ -130,6 +132,7 @@ function details(id) {
       facts(
         ['State', state(integration)],
         ['Sends', routeList(sent)],
+        ['Client events', events.length > 0 && events.map((event) => h('div.id', event))],
         ['Condition', configuration.condition && h('span.id', configuration.condition)],
         ['Receives', isBridge && routeList(received)],
         ['Received since startup', isBridge && status && number(status.received)],

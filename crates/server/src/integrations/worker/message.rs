@@ -82,5 +82,9 @@ pub(in crate::integrations) fn to_target_message(
         user_properties: Vec::new(),
     };
     message.add_properties(view.properties);
+    if message.event_type().is_some() {
+        message.qos = 1;
+        message.content_type = Some("application/json".into());
+    }
     message
 }

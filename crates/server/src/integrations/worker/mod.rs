@@ -189,8 +189,10 @@ impl Worker {
             let message = to_target_message(*incarnation, queued.seq, &queued.message);
             let seq = queued.seq;
             self.pending.add(seq, message.received_ms, size(&message));
-            let publisher = self.settings.orders_by_publisher.then_some(&message.client_id);
-            let stream = self.hasher.hash_one((publisher, &message.topic));
+            let topic = message.stream_topic();
+            let publisher = (self.settings.orders_by_publisher || topic.is_none())
+                .then_some(&message.client_id);
+            let stream = self.hasher.hash_one((publisher, topic));
             let index = (stream % self.send_queues.len() as u64) as usize;
             let waiting = WaitingMessage { seq, stream, stored: queued.message, message };
             let batch_wait = self.settings.batch_wait;
@@ -271,6 +273,7 @@ impl Worker {
         self.report_result(index, result);
         if self.position() > before {
             self.queues.set_position(&self.queue.key, self.queue.incarnation, self.position());
+            self.sender.journal.touch();
         }
         self.report_position();
         Ok(())

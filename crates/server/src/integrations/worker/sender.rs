@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sluice_integrations::{Message, Outcome, Target, TemporaryError};
+use sluice_session::integration_client;
 use sluice_storage::MessageRef;
-use sluice_telemetry::clock;
+use sluice_storage::facts::{CopyEvent, CopyKey, Journal};
+use sluice_telemetry::{DropReason, clock};
 use tokio_util::sync::CancellationToken;
 
 use super::message::{WaitingMessage, size, sizes};
@@ -23,6 +25,7 @@ pub(in crate::integrations) struct IntegrationSender {
     pub(in crate::integrations) target: Arc<dyn Target>,
     pub(in crate::integrations) store: Arc<Store>,
     pub(in crate::integrations) status: Arc<SharedStatus>,
+    pub(in crate::integrations) journal: Journal,
     /// No request begins after this is cancelled.
     pub(in crate::integrations) stop: CancellationToken,
 }
@@ -162,10 +165,30 @@ impl IntegrationSender {
                 () = self.stop.cancelled() => return None,
             }
         }
+        if self.journal.is_on() && (skipped > 0 || !rejected.is_empty()) {
+            self.note_undelivered(messages, outcomes);
+        }
         self.status.sent.fetch_add(sent, Ordering::Relaxed);
         self.status.skipped.fetch_add(skipped, Ordering::Relaxed);
         self.status.rejected.fetch_add(rejected.len() as u64, Ordering::Relaxed);
         Some(())
+    }
+
+    fn note_undelivered(&self, messages: &[(u64, MessageRef)], outcomes: &[Option<Outcome>]) {
+        let (client_id, now_ms) = (integration_client(&self.id), clock::expiry_ms());
+        for ((_, message), outcome) in messages.iter().zip(outcomes) {
+            let is_expired = message.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
+            let event = match outcome {
+                None | Some(Outcome::Delivered) => continue,
+                Some(Outcome::Skipped) if is_expired => {
+                    CopyEvent::Dropped(DropReason::MessageExpired)
+                }
+                Some(Outcome::Skipped) => CopyEvent::Filtered,
+                Some(Outcome::Rejected(_)) => CopyEvent::Dropped(DropReason::DeliveryFailed),
+            };
+            let copy = CopyKey::of(message.batch(), message.index(), false);
+            self.journal.note(client_id.as_str(), event, copy);
+        }
     }
 
     /// Shows the error and the time of the next attempt in the status.

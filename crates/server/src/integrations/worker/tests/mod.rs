@@ -47,6 +47,7 @@ fn rejecting_sender(storage: &Memory) -> IntegrationSender {
             .expect("valid settings"),
         store: Store::load(storage.stores().tables).expect("an empty table"),
         status: Arc::default(),
+        journal: Default::default(),
         stop: CancellationToken::new(),
     }
 }

@@ -1,0 +1,77 @@
+//! The topic of a republished message.
+//!
+//! The integration publishes on behalf of its administrator. A publisher that could choose the new
+//! topic would get around its own topic rules, so the administrator must set a limit for that.
+
+use sluice_mqtt::{EventType, TopicFilter, check_topic_name, matches};
+
+use crate::config_reader::ConfigReader;
+use crate::expression::{ExpressionContext, VARIABLES};
+use crate::template::{Escape, Template};
+
+const TOPIC: &str = "clientConfiguration.topicName";
+const ALLOWED: &str = "clientConfiguration.allowedTopics";
+
+/// Topic rules have checked these variables, or can rely on them in the same way.
+const CHECKED_VARIABLES: [&str; 4] = ["topic", "levels", "clientId", "eventType"];
+
+pub(super) struct NewTopic {
+    template: Template,
+    /// May be empty if the template itself is a sufficient limit.
+    allowed: Vec<TopicFilter>,
+}
+
+impl NewTopic {
+    pub(super) fn read(settings: &mut ConfigReader<'_>) -> Self {
+        let text = settings.required_text(TOPIC, "plant-1/${topic}");
+        let template = Template::parse(text).and_then(|template| {
+            let checked =
+                if text.is_empty() { Ok(()) } else { check(&template.with_dummy_values()) };
+            checked.map(|()| template).map_err(|reason| format!("the topic {reason}"))
+        });
+        let template = settings.value_or_report(TOPIC, template);
+        let allowed = settings.filters(ALLOWED).and_then(|allowed| match free_choice(&template) {
+            Some(cause) if allowed.is_empty() => Err(format!(
+                "required, because {cause}, so publishers could reach topics that their rules \
+                 deny; list the intended ones, such as [\"alerts/+\"]"
+            )),
+            Some(_) | None => Ok(allowed),
+        });
+        Self { template, allowed: settings.value_or_report(ALLOWED, allowed) }
+    }
+
+    pub(super) fn of(&self, context: &ExpressionContext<'_>) -> Result<String, String> {
+        let topic = self.template.fill(context, Escape::No)?;
+        check(&topic).map_err(|reason| format!("the topic {topic:?} {reason}"))?;
+        if self.allowed.is_empty() {
+            let is_refused = matches!(
+                context.message.event_type(),
+                Some(EventType::AuthenticationFailed | EventType::ConnectionFailed)
+            );
+            if self.template.uses_variable("clientId")
+                && (is_refused || context.message.client_id.contains('/'))
+            {
+                return Err(
+                    "a client ID with a slash, or of a refused client, needs allowedTopics".into(),
+                );
+            }
+        } else if !self.allowed.iter().any(|filter| matches(filter.as_str(), &topic)) {
+            return Err(format!("the topic {topic:?} matches none of the allowedTopics"));
+        }
+        Ok(topic)
+    }
+}
+
+fn check(topic: &str) -> Result<(), String> {
+    check_topic_name(topic).map_err(|error| error.to_string())?;
+    if topic.starts_with('$') { Err("must not start with $".into()) } else { Ok(()) }
+}
+
+/// Explains how the template lets a publisher choose the topic, if it does.
+fn free_choice(template: &Template) -> Option<String> {
+    if template.has_expressions() && !template.prefix().contains('/') {
+        return Some("the first level of topicName is not fixed".into());
+    }
+    let mut unchecked = VARIABLES.into_iter().filter(|name| !CHECKED_VARIABLES.contains(name));
+    unchecked.find(|name| template.uses_variable(name)).map(|name| format!("topicName uses {name}"))
+}
