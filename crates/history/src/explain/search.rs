@@ -110,10 +110,8 @@ pub(super) async fn count_twins(
     message: &MessageRef,
 ) -> Result<usize, HistoryError> {
     let key_of = |message: &MessageRef| CopyKey::of(message.batch(), message.index(), false);
-    let (key, topic) = (key_of(message), message.view().topic.to_owned());
-    let select: Selector = Arc::new(move |batch, message| {
-        batch.received_at_ms() == key.received_ms() && message.topic == topic
-    });
+    let key = key_of(message);
+    let select: Selector = Arc::new(move |batch, _| batch.received_at_ms() == key.received_ms());
     let mut cursor = history.seek(Seek::Time(key.received_ms())).await?;
     let end = history.seek(after(key.received_ms())).await?;
     let mut twins = 0;

@@ -34,8 +34,6 @@ pub struct SessionView {
     pub version: u8,
     /// Whether the session outlives its connection.
     pub persistent: bool,
-    /// The flag in CONNECT. Only known while the client is connected to this node.
-    pub clean_start: Option<bool>,
     /// Session Expiry Interval in seconds. `u32::MAX` means that the session never expires.
     pub expiry_s: u32,
     /// When the session expires if the client does not reconnect.
@@ -179,7 +177,6 @@ impl SessionViews {
             connected,
             version: row.version().level(),
             persistent: row.expiry_s > 0,
-            clean_start: None,
             expiry_s: row.expiry_s,
             ends_at_ms: row.expires_at_ms(),
             connected_ms: online.map(|client| client.connected_ms),
@@ -222,7 +219,6 @@ impl SessionViews {
             connected: conn.is_some(),
             version: session.version.level(),
             persistent: session.expiry_s > 0,
-            clean_start: conn.map(|conn| conn.clean_start),
             expiry_s: session.expiry_s,
             ends_at_ms: session.expires_at_ms().map(clock::to_wall),
             connected_ms: conn.map(|conn| conn.connected_ms),

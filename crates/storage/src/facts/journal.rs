@@ -146,6 +146,14 @@ impl Journal {
         self.0.watched.lock().push(connection);
     }
 
+    /// Whether the next page may say that a copy was removed without an acknowledgement.
+    pub fn has_drops(&self) -> bool {
+        let page = &self.0.draft.lock().page;
+        let is_drop =
+            |note: &CopyNote| matches!(note.event, CopyEvent::Dropped(_) | CopyEvent::Filtered);
+        page.omitted.is_some() || page.notes.values().flatten().any(is_drop)
+    }
+
     /// Returns the next page to store, unless the node is idle. The engine sets `is_last` at a
     /// shutdown. This locks outboxes, so the caller must hold no lock of a queue.
     pub fn turn_page(

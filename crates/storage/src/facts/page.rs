@@ -13,7 +13,7 @@ use crate::ids::{Epoch, GroupId, Incarnation, LogOffset, Position};
 use crate::operation::StorageError;
 use crate::record::Batch;
 
-/// A key covers this much of each end of the payload.
+/// A key covers this much of each end of a message's topic, properties and payload together.
 const HASHED_BYTES: usize = 128;
 
 /// Recognizes a message by its content, because a connection does not know its place in the log.
@@ -27,12 +27,13 @@ pub struct CopyKey {
 impl CopyKey {
     /// `retain` is the RETAIN flag of the copy. It sets a later retained replay apart.
     pub fn of(batch: &Batch, index: usize, retain: bool) -> Self {
-        let message = batch.view(index);
-        let (head, rest) = message.payload.split_at(message.payload.len().min(HASHED_BYTES));
+        // Unlike `Batch::view`, this does not validate the topic.
+        let [_, encoded] = batch.encoded_parts(index..index + 1);
+        let content = &encoded[encoded.len() - batch.message_bytes(index)..];
+        let (head, rest) = content.split_at(content.len().min(HASHED_BYTES));
         let tail = &rest[rest.len().saturating_sub(HASHED_BYTES)..];
-        let seed = (message.payload.len() as u64) << 1 | u64::from(retain);
-        let parts = [message.topic.as_bytes(), head, tail];
-        let hash = parts.into_iter().fold(seed, |seed, part| xxh3_64_with_seed(part, seed));
+        let seed = (content.len() as u64) << 1 | u64::from(retain);
+        let hash = xxh3_64_with_seed(head, seed) ^ xxh3_64_with_seed(tail, !seed);
         Self { received_ms: batch.received_at_ms(), hash: hash as u32 }
     }
 
