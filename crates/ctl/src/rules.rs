@@ -161,6 +161,7 @@ fn show(kind: &str, list: &Value, output: &Output) -> Result<(), CtlError> {
 fn read_list(file: &Path) -> Result<Value, CtlError> {
     let failed = |error: String| CtlError::Other(format!("{}: {error}", file.display()));
     let text = sluice_user_files::read_text(file).map_err(|error| failed(error.to_string()))?;
-    let list: Value = serde_json::from_str(&text).map_err(|error| failed(error.to_string()))?;
+    let list: Value =
+        serde_json::from_str(&text).map_err(|error| failed(format!("invalid JSON: {error}")))?;
     if list.is_array() { Ok(list) } else { Err(failed("expected a JSON array of rules".into())) }
 }

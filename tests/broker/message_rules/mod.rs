@@ -107,7 +107,7 @@ fn an_integration_is_the_sender_of_its_messages() {
     let mut far = Client::connect(&remote, &Connect::v5("far"));
     far.publish_with("strip/who/far", "x", QOS_1 | RETAIN, &forged());
     let bridge = json!({
-        "host": remote.address().ip(), "port": remote.address().port(), "mqttVersion": 5,
+        "host": remote.address().ip(), "port": remote.address().port(), "clientId": "bridge",
         "topics": [{ "pattern": "strip/#", "direction": "in" }],
     });
     let id = create("MQTT", &[], bridge);
