@@ -4,8 +4,6 @@ const SESSION_KEY = 'sluice-session';
 const LONGEST_TIMER_MS = 2 ** 31 - 1;
 const TIMEOUT_MS = 20_000;
 
-export const ROLES = { ADMINISTRATOR: 'Administrator', VIEWER: 'Viewer (read-only)' };
-
 let session = JSON.parse(sessionStorage.getItem(SESSION_KEY));
 let timer;
 let renewal;
@@ -17,6 +15,9 @@ export function currentSession() {
 
 /** Whether the account may change something. Others do not see the buttons. */
 export const canChange = () => session?.role === 'ADMINISTRATOR';
+
+/** Whether the account may read the payloads of past messages. */
+export const canReadHistory = () => canChange() || Boolean(session?.readHistory);
 
 function storeSession(next) {
   session = next;
@@ -78,11 +79,11 @@ export async function login(username, password) {
 export async function startSession(tokens) {
   const times = withTimes(tokens);
   session = times;
-  const { username, role, hasPassword } = await get('auth/user');
+  const { username, role, readHistory, hasPassword } = await get('auth/user');
   // The MQTT port is only needed for the example commands, so the login succeeds even if this request fails.
   const settings = await get('settings').catch(() => null);
   const mqttPort = settings?.data.find(({ key }) => key === 'listener.tcp.bind_port').value ?? '1883';
-  setSession({ ...times, username, role, hasPassword, mqttPort });
+  setSession({ ...times, username, role, readHistory, hasPassword, mqttPort });
 }
 
 /** Ends the session at once, and then revokes its tokens. */
@@ -106,7 +107,7 @@ export class ApiError extends Error {
 
 async function exchange(login, method, path, query, options) {
   const present = Object.entries(query).filter(([, value]) => value || value === 0);
-  const headers = { ...options.headers };
+  const headers = { ...options.headers, 'X-Api-Dialect': 'sluice' };
   if (login) headers.Authorization = `Bearer ${login.token}`;
   let response;
   try {

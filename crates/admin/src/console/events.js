@@ -46,7 +46,8 @@ function sentence(event) {
     case 'CONNECTED': return [from, ` to ${nodeId}`, sessionStart(event)];
     case 'REFUSED': return [reason, ',', from];
     case 'TLS_FAILED': return ['for a client', from, ': ', reason];
-    case 'SUBSCRIBED': return ['to ', filter, ` with QoS ${subscription.qos}`, subscription.noLocal && ' and No Local'];
+    case 'SUBSCRIBED': return ['to ', filter, ` with QoS ${subscription.qos}`, subscription.noLocal && ' and No Local',
+      reason && [', but ', h('strong', reason)]];
     case 'SUBSCRIBE_DENIED': return [filter && [filter, ': '], reason];
     case 'UNSUBSCRIBED': return ['from ', filter];
     case 'EVENTS_OMITTED': return 'for up to a minute, because the client changes so many subscriptions';

@@ -14,6 +14,7 @@ import { dropped } from './pages/dropped.js';
 import { integrations } from './pages/integrations.js';
 import { liveMessages } from './pages/live.js';
 import { loginPage } from './pages/login.js';
+import { messageRules } from './pages/message-rules.js';
 import { overview } from './pages/overview.js';
 import { problems } from './pages/problems.js';
 import { settings } from './pages/settings.js';
@@ -31,6 +32,7 @@ const PAGES = {
   live: ['Live messages', liveMessages],
   dropped: ['Dropped messages', dropped],
   integrations: ['Integrations', integrations],
+  rules: ['Message rules', messageRules],
   access: ['Access control', access],
   cluster: ['Cluster', cluster],
   settings: ['Settings', settings],

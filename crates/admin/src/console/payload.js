@@ -8,9 +8,9 @@ const SHOWN_BYTES = 16_384;
 export const decode = (base64) => Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
 
 /** The text, or null if the payload is not text. */
-function textOf(data) {
+function textOf(data, isTruncated) {
   try {
-    const text = new TextDecoder('utf-8', { fatal: true }).decode(data);
+    const text = new TextDecoder('utf-8', { fatal: true }).decode(data, { stream: isTruncated });
     return /[\0-\x08\x0e-\x1f]/.test(text) ? null : text;
   } catch {
     return null;
@@ -42,16 +42,16 @@ function hexOf(data) {
 }
 
 /** One line for lists. */
-export function preview(data) {
+export function preview(data, size = data.length) {
   if (!data.length) return 'empty';
-  const text = textOf(data.slice(0, 200)) ?? textOf(data);
-  return text === null ? `binary, ${bytes(data.length)}` : text.slice(0, 200);
+  const text = textOf(data.slice(0, 200), size > 200);
+  return text === null ? `binary, ${bytes(size)}` : text.slice(0, 200);
 }
 
 /** `size`: the size of the whole payload, if `data` is only its beginning. */
 export function payload(data, size = data.length) {
   const shown = data.slice(0, SHOWN_BYTES);
-  const text = textOf(data);
+  const text = textOf(data, size > data.length);
   const views = { JSON: jsonOf(text), Text: text?.slice(0, SHOWN_BYTES), Hex: hexOf(shown) };
   const names = Object.keys(views).filter((name) => typeof views[name] === 'string');
   const area = h('div.payload');

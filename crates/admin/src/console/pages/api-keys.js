@@ -1,17 +1,19 @@
 // The API keys with which scripts use the REST API.
 
-import { ROLES, request } from '../api.js';
+import { request } from '../api.js';
 import { h } from '../dom.js';
 import { date, quote } from '../format.js';
 import { ask, show } from '../forms.js';
 import { live } from '../live.js';
+import { roleFields, roleOf, roleText } from '../roles.js';
 import { grid } from '../table.js';
 import { ago, badge, button, command, empty, field, input, notice, select } from '../ui.js';
 
 /**
  * @typedef {object} ApiKey
  * @property {string} name
- * @property {keyof typeof ROLES} role
+ * @property {'ADMINISTRATOR' | 'VIEWER'} role
+ * @property {boolean} readHistory
  * @property {string} createdBy
  * @property {number} createdTime
  * @property {number | null} expirationTime
@@ -27,7 +29,7 @@ export function apiKeys() {
   /** @type {{ title: string, class?: string, cell: (key: ApiKey) => unknown }[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => h('span.id', name) },
-    { title: 'Role', cell: ({ role }) => ROLES[role] },
+    { title: 'Role', cell: roleText },
     { title: 'Expires', cell: expiry },
     { title: 'Created', class: 'wide', cell: (key) => [ago(key.createdTime), ' by ', h('bdi', key.createdBy)] },
     { title: 'Actions', class: 'buttons', cell: ({ name }) => button('Delete', () => deleteKey(name, list.refresh)) },
@@ -56,16 +58,16 @@ const createKey = (onDone) => ask({
   title: 'New API key',
   content: [
     field('Name', input('name', { required: true, maxlength: 100 }), 'Identifies the key in the audit log.'),
-    field('Role', select('role', ROLES, 'VIEWER')),
+    roleFields({}),
     field('Expires', select('days', LIFETIMES, '90')),
   ],
   submit: 'Create',
   danger: false,
   /** @param {FormData} form */
   async run(form) {
-    const { name, role, days } = Object.fromEntries(form);
+    const { name, days } = Object.fromEntries(form);
     const expirationTime = days === 'never' ? null : Date.now() + Number(days) * DAY_MS;
-    const { key } = await request('POST', 'api-keys', {}, { name, role, expirationTime });
+    const { key } = await request('POST', 'api-keys', {}, { name, ...roleOf(form), expirationTime });
     onDone();
     show('Your new API key',
       notice('warning', 'Copy the key now. Sluice cannot show it again.'),

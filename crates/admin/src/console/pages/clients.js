@@ -6,12 +6,13 @@ import { EVENT_TYPES, timeline } from '../events.js';
 import { bytes, count, duration, number } from '../format.js';
 import { live } from '../live.js';
 import { address } from '../router.js';
-import { grid, table } from '../table.js';
+import { table } from '../table.js';
 import {
   action, ago, badge, brokerOptions, clientLink, clipped, command, empty, facts, heading, link, moment, prose, select,
 } from '../ui.js';
 import { block } from './access.js';
 import { emptyQueue, queue, willSection } from './client-queue.js';
+import { subscriptionSection } from './client-subscriptions.js';
 import { connectDevice } from './connect-device.js';
 
 const NEVER_EXPIRES = 4_294_967_295;
@@ -19,7 +20,6 @@ const PROTOCOLS = { 3: 'MQTT 3.1', 4: 'MQTT 3.1.1', 5: 'MQTT 5' };
 const PROVIDERS = {
   MQTT_BASIC: 'password', X_509: 'certificate', JWT: 'JSON Web Token', HTTP: 'HTTP service', SCRAM: 'SCRAM',
 };
-const SHOWN = 20;
 
 export const clients = ({ path: [, clientId], query }) => (clientId ? client(clientId, query) : list());
 
@@ -99,7 +99,7 @@ function client(clientId, { type }) {
     delivery?.traffic
       ? traffic('This connection', delivery.traffic) : lastEnd?.traffic && traffic('Last connection', lastEnd.traffic),
     delivery?.will && willSection(delivery.will),
-    session?.subscriptions.length > 0 && subscriptionList(session),
+    session && subscriptionSection(session, () => details.refresh()),
     canChange() && session?.persistent && delivery?.waitingMessages > 0 && queueSection(session, delivery.waitingMessages),
   ]);
   const types = select('type', { '': 'All events', ...EVENT_TYPES }, type, {
@@ -182,19 +182,6 @@ function properties(session, { credential, listener }) {
     ['Session', session.persistent ? expiry : 'Ends with the connection'],
     ['Session ends', session.sessionEndTs && moment(session.sessionEndTs)],
     ['Type', session.clientType === 'APPLICATION' && 'Application'],
-  ];
-}
-
-function subscriptionList({ clientId, subscriptions }) {
-  const rest = subscriptions.length - SHOWN;
-  return [
-    h('h2', 'Subscriptions'),
-    grid([
-      { title: 'Topic filter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
-      { title: 'Since', cell: ({ subscribedAt }) => subscribedAt && moment(subscribedAt) },
-      { title: 'QoS', class: 'number', cell: ({ qos }) => qos },
-    ], subscriptions.slice(0, SHOWN), ({ topicFilter }) => topicFilter),
-    rest > 0 && h('p', link(['topics', 'subscriptions'], { clientId }, `Show ${count(rest, 'more subscription')}`)),
   ];
 }
 

@@ -2,6 +2,7 @@ import { canChange, request, stream } from '../api.js';
 import { h, render } from '../dom.js';
 import { panel } from '../forms.js';
 import { count, time } from '../format.js';
+import { whileOnPage } from '../past.js';
 import { decode, payload, preview } from '../payload.js';
 import { remember } from '../router.js';
 import { clientLink, empty, field, heading, input, notice, problem, prose, select, topicLink } from '../ui.js';
@@ -48,7 +49,7 @@ function watcher(topicFilter) {
   };
 
   async function start(filter) {
-    const control = new AbortController();
+    const control = whileOnPage();
     const { signal } = control;
     watching = { filter, control };
     list.replaceChildren();
@@ -56,9 +57,6 @@ function watcher(topicFilter) {
     toggle.textContent = 'Stop';
     remember({ topicFilter: filter });
     draw();
-    // The stream ends when the user leaves the page.
-    addEventListener('hashchange', () => control.abort(), { signal });
-    addEventListener('session', () => control.abort(), { signal });
     try {
       await stream('live/messages', { topicFilter: filter }, signal, receive);
       throw new Error('The broker has ended the stream');

@@ -8,6 +8,7 @@ import { overallStatus, problemList } from '../problems.js';
 import { address } from '../router.js';
 import { brokerOptions, command, icon, link, lookup, notice } from '../ui.js';
 import { connectDevice } from './connect-device.js';
+import { historyOffer } from './history.js';
 
 const PERIODS = { 900: '15 minutes', 3600: '1 hour', 86_400: '1 day', 604_800: '1 week' };
 const FEWEST_VALUES = 12;
@@ -20,12 +21,14 @@ export function overview({ query: { period = 900 } }) {
   const questions = h('section.questions', { 'data-key': 'questions', 'aria-label': 'Find out' },
     lookup('Why did a client disconnect?', { placeholder: 'Client ID' }, 'Show its timeline',
       (clientId) => { location.hash = address(['clients', clientId]); }),
-    lookup('Where did my message go?', { placeholder: 'Topic' }, 'Follow the topic',
-      (topic) => { location.hash = address(['topics'], { topic }); }));
+    lookup('Where did my message go?', { placeholder: 'Topic' }, 'Explain',
+      (topic) => { location.hash = address(['topics', 'explain'], { topic }); }));
+  const offer = historyOffer();
   return live(5, load, ({ state, history, found }) => [
     status(overallStatus(state, found)),
     problemList(found.filter(({ silenced }) => !silenced)),
     state.nodes.filter(({ draining }) => draining).map((node) => notice('info', link(['cluster'], {}, drainProgress(node)))),
+    offer,
     questions,
     !state.totals.sessions && firstSteps(),
     h('section',

@@ -1,21 +1,24 @@
-import { ROLES, canChange, currentSession, get, request, startSession } from '../api.js';
+import { canChange, currentSession, get, request, startSession } from '../api.js';
 import { h, render } from '../dom.js';
 import { ask, panel } from '../forms.js';
 import { count, date, duration } from '../format.js';
 import { live } from '../live.js';
+import { roleFields, roleOf, roleText } from '../roles.js';
 import { choose, remember } from '../router.js';
 import { grid, table } from '../table.js';
 import {
   action, ago, announce, badge, button, empty, field, heading, input, moment, notice, problem, prose, select, tabs,
 } from '../ui.js';
 import { apiKeys } from './api-keys.js';
+import { historySetting } from './history.js';
 
 export function settings({ path, query }) {
-  const parts = { logging, certificates, administrators, keys: apiKeys, audit, account, api };
+  const parts = { history: historySetting, logging, certificates, administrators, keys: apiKeys, audit, account, api };
   return [
     heading('Settings'),
     tabs('Settings', path, [
       [['settings'], 'Configuration'],
+      [['settings', 'history'], 'Message history'],
       [['settings', 'logging'], 'Log level'],
       [['settings', 'certificates'], 'Certificates'],
       canChange() && [['settings', 'administrators'], 'Administrators'],
@@ -148,7 +151,7 @@ function administrators() {
       { title: 'User name', sort: 'username', cell: ({ username, hasWeakPassword }) => [
         h('bdi', username), ' ', hasWeakPassword && badge('warning', 'Weak password'),
       ] },
-      { title: 'Role', cell: ({ role }) => ROLES[role] },
+      { title: 'Role', cell: roleText },
       { title: 'Created', class: 'wide', sort: 'createdTime', cell: ({ createdTime }) => ago(createdTime) },
       { title: 'Actions', class: 'buttons', cell: (row) => [
         button('Edit', () => editAccount(row, list.refresh)),
@@ -160,18 +163,19 @@ function administrators() {
   return list;
 }
 
-const editAccount = ({ username, role = 'VIEWER' }, onDone) => ask({
+const editAccount = ({ username, role, readHistory }, onDone) => ask({
   title: username ? `Edit ${username}` : 'New account',
   content: [
     field('User name', input('username', { value: username, readonly: Boolean(username), required: true })),
-    field('Role', select('role', ROLES, role)),
+    roleFields({ role, readHistory }),
     field('New password', input('password', { type: 'password', autocomplete: 'new-password', required: !username }),
       username ? 'Leave it empty to keep the password. The account has to log in again.' : PASSWORD_ADVICE),
   ],
   submit: username ? 'Save' : 'Create',
   async run(form) {
-    if (form.get('password')) await request('POST', 'admin', {}, { ...Object.fromEntries(form), createOnly: !username });
-    else await request('PUT', `admin/${encodeURIComponent(username)}/role`, {}, { role: form.get('role') });
+    const body = { ...Object.fromEntries(form), ...roleOf(form), createOnly: !username };
+    if (body.password) await request('POST', 'admin', {}, body);
+    else await request('PUT', `admin/${encodeURIComponent(username)}/role`, {}, roleOf(form));
     onDone();
     return `${form.get('username')} is saved`;
   },
@@ -189,7 +193,9 @@ const deleteAccount = ({ username }, onDone) => ask({
   },
 });
 
-const AUDIT_TYPES = { '': 'All entries', CHANGE: 'Changes', LOGIN: 'Logins', PUBLISH: 'Published messages' };
+const AUDIT_TYPES = {
+  '': 'All entries', CHANGE: 'Changes', LOGIN: 'Logins', PUBLISH: 'Published messages', READ: 'Reads of past payloads',
+};
 
 function audit({ type = '' }) {
   let before;

@@ -11,31 +11,46 @@ import {
   action, ago, badge, brokerOptions, button, clientLink, command, empty, facts, heading, icon, link, lookup,
   moment, notice, prose, tabs, topicLink,
 } from '../ui.js';
+import { delayed } from './delayed.js';
+import { explain } from './explain.js';
 import { state as integrationState } from './integrations.js';
+import { messageSearch } from './message-search.js';
+import { topicHistory } from './topic-history.js';
+import { topicTree } from './topic-tree.js';
 
 const SHOWN = 50;
 
 export function topics({ path, query }) {
-  const parts = { subscriptions, retained, shared };
+  const parts = { search: messageSearch, explain, subscriptions, retained, delayed, shared };
   return [
     heading('Topics'),
     tabs('Topics', path, [
-      [['topics'], 'Follow a topic'],
+      [['topics'], 'Tree'],
+      [['topics', 'search'], 'Search'],
+      [['topics', 'explain'], 'Explain'],
       [['topics', 'subscriptions'], 'Subscriptions'],
       [['topics', 'retained'], 'Retained messages'],
+      [['topics', 'delayed'], 'Delayed messages'],
       [['topics', 'shared'], 'Shared subscriptions'],
     ]),
-    (choose(parts, path[1]) ?? follow)(query),
+    (choose(parts, path[1]) ?? browse)(query),
   ].flat();
 }
 
-function follow({ topic }) {
-  const search = lookup('Topic', { value: topic, placeholder: 'plant/temperature', required: true }, 'Follow',
-    (wanted) => { location.hash = address(['topics'], { topic: wanted }); });
-  if (!topic) {
-    return [search, empty('Where did my message go?',
-      h('p', 'Enter the topic of a message to see who receives it, whether it is retained, and what was dropped.'))];
-  }
+function browse({ topic }) {
+  const open = (wanted) => {
+    location.hash = /[+#]/.test(wanted)
+      ? address(['topics', 'search'], { topicFilter: wanted }) : address(['topics'], { topic: wanted });
+  };
+  return [
+    topic && h('p.next', link(['topics'], {}, '← All topics')),
+    lookup('Topic', { value: topic, placeholder: 'plant/7/temp', required: true }, 'Open', open),
+    ...topic ? [topicHistory(topic), present(topic)] : [topicTree()],
+  ];
+}
+
+/** The current state of a topic. It does not tell who received an earlier message. */
+function present(topic) {
   const load = async () => {
     const [subscribers, retainedOnes, drops] = await Promise.all([
       get('topics/subscribers', { topic, limit: SHOWN }),
@@ -49,13 +64,12 @@ function follow({ topic }) {
     }
     return { subscribers, message: retainedOnes.data[0], drops: drops.data };
   };
-  return [search, live(5, load, ({ subscribers, message, drops }) => [
+  return live(5, load, ({ subscribers, message, drops }) => [
     h('section',
-      h('h2', subscribers.total
-        ? `${count(subscribers.total, 'subscription matches', 'subscriptions match')}` : 'Nobody receives this topic'),
+      h('h2', 'Subscribed now'),
       subscribers.total ? subscriberList(subscribers.data)
         : h('p', prose('No subscription matches. Topics are case-sensitive, and `/a` is not `a`.')),
-      subscribers.total > SHOWN && h('p', `The first ${SHOWN} are shown.`)),
+      subscribers.total > SHOWN && h('p', `The first ${SHOWN} of ${number(subscribers.total)} are shown.`)),
     h('section', h('h2', 'Dropped messages'),
       drops.length ? h('ul.findings', drops.map(drop))
         : h('p', 'No dropped messages are recorded for this topic. Some drops, such as those from a full queue, are recorded without a topic.')),
@@ -65,9 +79,10 @@ function follow({ topic }) {
           ago(message.createdTime), '. ', button('Show', () => view(topic)))
         : h('p', 'There is none: new subscribers wait for the next message.')),
     h('p.next',
+      link(['topics', 'explain'], { topic }, 'Where did a message go?'),
       link(['live'], { topicFilter: topic }, 'Watch this topic live'),
       link(['access', 'test'], { topic }, 'Test who may use it')),
-  ])];
+  ]);
 }
 
 /** Integrations subscribe like clients. */
@@ -82,17 +97,10 @@ function subscriberLink({ clientId, integration }) {
   return link(['integrations', id], {}, integration ? `${integration.name} (integration)` : 'Integration');
 }
 
-function subscriberState({ connected, integration }) {
+function subscriberState({ allowed, connected, integration }) {
+  if (allowed === false) return badge('error', 'Denied by its rules');
   if (integration) return integrationState(integration);
   return connected ? badge('ok', 'Connected') : badge('muted', 'Offline');
-}
-
-function receives({ allowed, connected, integration, qos, shared: isShared }) {
-  if (allowed === false) return badge('error', 'nothing: its rules deny this topic');
-  if (isShared) return 'its share of the messages';
-  if (connected || integration) return 'messages published since it subscribed';
-  if (!qos) return 'nothing while it is offline';
-  return `QoS 1 and 2 messages, when it reconnects${allowed ? '' : ' and its rules allow them'}`;
 }
 
 const subscriberList = (subscribers) => grid([
@@ -101,7 +109,6 @@ const subscriberList = (subscribers) => grid([
   { title: 'Topic filter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
   { title: 'QoS', class: 'wide', cell: ({ qos }) => qos },
   { title: 'Subscribed', class: 'wide', cell: ({ subscribedAt }) => subscribedAt && moment(subscribedAt) },
-  { title: 'Receives', cell: receives },
 ], subscribers, ({ clientId, topicFilter }) => `${clientId} ${topicFilter}`);
 
 const drop = ({ reason, clientId, direction, count: messages, lastTs }) => h('li.warning', icon('warning'), h('div',

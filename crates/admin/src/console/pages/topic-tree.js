@@ -1,0 +1,189 @@
+// The topic tree. Only the open levels are loaded, each one page at a time.
+
+import { request } from '../api.js';
+import { h } from '../dom.js';
+import { number, time } from '../format.js';
+import { live } from '../live.js';
+import {
+  LONGEST_SCAN_SECONDS, distinct, hiddenPayloads, lastValue, partial, pauseAfterScan, rate, valuePreview, whileOnPage,
+  withQuery,
+} from '../past.js';
+import { address } from '../router.js';
+import { SeenTopics } from '../seen-topics.js';
+import { ago, brokerOptions, button, clientLink, command, empty, icon, input, moment } from '../ui.js';
+import { historyIsOff } from './history.js';
+
+/**
+ * @typedef {import('../past.js').Branch} Branch
+ * @typedef {import('../past.js').Level} Level
+ */
+
+const PAGE_SIZE = 50;
+const MAX_INDENT = 10;
+const COLUMNS = [
+  ['Topic'], ['Last value'], ['Received', 'wide'], ['Rate', 'number wide'], ['Publishers', 'wide'],
+  ['Subscribers', 'number wide'],
+];
+
+/**
+ * The open levels, by their prefix such as `plant/7/`, with the first names of the pages that the user has turned to.
+ * They stay open while the user visits other pages.
+ * @type {Map<string, string[]>}
+ */
+const opened = new Map();
+addEventListener('session', () => opened.clear());
+
+/** @param {string} prefix */
+const indent = (prefix) => prefix.split('/').slice(1, MAX_INDENT + 1).map(() => h('span.indent'));
+
+class Tree {
+  /** @type {Map<string, Level>} The responses, by the address of their request. */
+  #responses = new Map();
+  #reusesResponses = false;
+  #scanTime = 0;
+  /** @type {number | undefined} */
+  #scanSeconds;
+  #seen = new SeenTopics();
+  #signal = whileOnPage().signal;
+  #loadedAt = 0;
+  element = live(() => pauseAfterScan(this.#scanTime), this.#load.bind(this), this.#view.bind(this));
+
+  async #load() {
+    if (!this.#reusesResponses) {
+      this.#responses.clear();
+      this.#scanTime = 0;
+      this.#loadedAt = Date.now();
+    }
+    this.#reusesResponses = false;
+    /** @type {Map<string, Level>} */
+    const levels = new Map();
+    const prefixes = [''];
+    for (const prefix of prefixes) {
+      const level = await this.#level(prefix);
+      levels.set(prefix, level);
+      if (this.#signal.aborted) break;
+      prefixes.push(...level.data.map(({ topic }) => `${topic}/`).filter((below) => opened.has(below)));
+    }
+    return levels;
+  }
+
+  /**
+   * @param {string} prefix
+   * @returns {Promise<Level>}
+   */
+  async #level(prefix) {
+    const page = { start: opened.get(prefix)?.at(-1) ?? '', limit: PAGE_SIZE };
+    const parent = prefix ? prefix.slice(0, -1) : undefined;
+    const path = withQuery('topics/tree', { parent, ...page, scanSeconds: this.#scanSeconds });
+    const begin = performance.now();
+    const level = this.#responses.get(path) ?? await request('GET', path);
+    this.#responses.set(path, level);
+    if (level.coverage) {
+      this.#scanTime += (performance.now() - begin) / 1000;
+      return level;
+    }
+    this.#seen.listen(this.#signal);
+    return this.#seen.addTo(level, { prefix, ...page });
+  }
+
+  async #refresh() {
+    this.element.ariaBusy = 'true';
+    await this.element.refresh();
+    this.element.ariaBusy = null;
+  }
+
+  /**
+   * @param {string} prefix
+   * @param {string[] | null} starts Null closes the level.
+   */
+  #open(prefix, starts) {
+    if (starts) opened.set(prefix, starts);
+    else opened.delete(prefix);
+    this.#reusesResponses = true;
+    this.#refresh();
+  }
+
+  /** @param {Map<string, Level>} levels */
+  #view(levels) {
+    const coverages = [...levels.values()].map(({ coverage }) => coverage);
+    const [shortest] = coverages.sort((a, b) => (b?.since ?? 0) - (a?.since ?? 0));
+    const readFurther = () => {
+      this.#scanSeconds = LONGEST_SCAN_SECONDS;
+      this.#refresh();
+    };
+    const rows = this.#rows(levels, '');
+    const head = h('tr', COLUMNS.map(([title, kind]) => h('th', { scope: 'col', class: kind }, title)));
+    return [
+      !shortest && historyIsOff(`The tree shows retained messages, and ${this.#seen.isSample ? 'a sample of ' : ''}`
+        + 'the messages that arrive while this page is open.'),
+      partial(shortest, !this.#scanSeconds && readFurther),
+      rows.length
+        ? h('div.scroll', { tabindex: 0, 'data-key': 'tree' }, h('table.tree', h('thead', head), h('tbody', rows)))
+        : empty('There are no topics yet', command(`mosquitto_pub ${brokerOptions()} -t plant/7/temp -m 21.5`)),
+      h('footer.pages',
+        h('span', shortest && `Retained messages, and messages since ${moment(shortest.since)}. `,
+          `Updated at ${time(this.#loadedAt)}.`),
+        button('Refresh', () => this.#refresh())),
+      shortest && hiddenPayloads(),
+    ];
+  }
+
+  /**
+   * @param {Map<string, Level>} levels
+   * @param {string} prefix
+   * @returns {Element[]}
+   */
+  #rows(levels, prefix) {
+    const level = levels.get(prefix);
+    if (!level) return [];
+    const rows = level.data.flatMap((branch) => [this.#row(prefix, branch), ...this.#rows(levels, `${branch.topic}/`)]);
+    return level.next || opened.get(prefix)?.length ? [this.#pager(prefix, level.next), ...rows] : rows;
+  }
+
+  /**
+   * @param {string} prefix
+   * @param {Branch} branch
+   */
+  #row(prefix, branch) {
+    const { name, topic, topicsBelow, publishers, mayHaveMore } = branch;
+    const value = lastValue(branch);
+    const isOpen = opened.has(`${topic}/`);
+    const label = name || '(empty)';
+    const toggle = h('button.toggle', {
+      type: 'button',
+      'aria-expanded': String(isOpen),
+      'aria-label': `Topics below ${prefix}${label}`,
+      onclick: () => this.#open(`${topic}/`, isOpen ? null : []),
+    }, icon('expand'), !value && h('span.id', label));
+    return h('tr', { 'data-key': topic },
+      h('td', h('div.branch', indent(prefix), topicsBelow ? toggle : h('span.leaf'),
+        value && h('a.id', { href: address(['topics'], { topic }) }, label))),
+      h('td.last', h('div', value
+        ? [valuePreview(value), branch.retained?.time === value.time && h('small.wide', 'retained')]
+        : h('a.muted', { href: address(['topics', 'search'], { topicFilter: `${topic}/#` }) },
+          `${distinct(topicsBelow, mayHaveMore)} ${topicsBelow === 1 && !mayHaveMore ? 'topic' : 'topics'}`))),
+      h('td.wide', value && ago(value.time)),
+      h('td.number.wide', rate(branch)),
+      h('td.wide', h('span.clipped', publishers === 1
+        ? clientLink(branch.recentPublishers[0]) : `${distinct(publishers, mayHaveMore)} clients`)),
+      h('td.number.wide', value && number(branch.subscribers)));
+  }
+
+  /**
+   * @param {string} prefix
+   * @param {string | null} next
+   */
+  #pager(prefix, next) {
+    const starts = opened.get(prefix) ?? [];
+    /** @param {{ target: HTMLInputElement }} event */
+    const onchange = ({ target }) => this.#open(prefix, target.value ? [...starts, target.value.split('/')[0]] : []);
+    // No topic contains `#`, so the key is unique.
+    return h('tr', { 'data-key': `${prefix}#` }, h('td', { colspan: COLUMNS.length }, h('div.branch', indent(prefix),
+      h('div.actions',
+        input('start', { type: 'search', placeholder: 'Jump to a name', 'aria-label': 'Jump to a name', onchange }),
+        next && button(`Next ${PAGE_SIZE}`, () => this.#open(prefix, [...starts, next])),
+        starts.length > 0 && button('Back', () => this.#open(prefix, starts.slice(0, -1)))))));
+  }
+}
+
+export const topicTree = () => new Tree().element;
