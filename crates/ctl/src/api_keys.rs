@@ -2,12 +2,13 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::arguments::ApiKeysCommand;
 use super::client::{Client, CtlError};
 use super::commands::field;
 use super::output::{Output, TableColumn, text};
+use super::security::{role_and_grant, role_body};
 
 const PATH: &str = "/api/api-keys";
 
@@ -25,19 +26,20 @@ pub(crate) fn api_keys(
         ApiKeysCommand::List(limit) => {
             let columns: [TableColumn<'_>; 4] = [
                 ("NAME", &field("name")),
-                ("ROLE", &field("role")),
+                ("ROLE", &role_and_grant),
                 ("EXPIRES", &expires),
                 ("CREATED BY", &field("createdBy")),
             ];
             output.table(&client.get(PATH, &[("pageSize", &limit.limit.to_string())])?, &columns)
         }
-        ApiKeysCommand::Create { name, role, expires_in, no_expiry } => {
+        ApiKeysCommand::Create { name, role, read_history, expires_in, no_expiry } => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let end_ms =
                 u64::try_from(now.saturating_add(expires_in).as_millis()).unwrap_or(u64::MAX);
             let end_ms = (!no_expiry).then_some(end_ms);
-            let body =
-                json!({ "name": name, "role": role.to_uppercase(), "expirationTime": end_ms });
+            let mut body = role_body(&role, read_history);
+            body["name"] = name.into();
+            body["expirationTime"] = end_ms.into();
             let created = client.post(PATH, &body)?;
             output.value(&created, |output| {
                 output.line(&text(&created["key"]))?;

@@ -1,11 +1,17 @@
 //! The commands and their arguments.
 
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+
+use super::delayed::DelayedCommand;
+use super::explain::ExplainArgs;
+use super::history::HistoryCommand;
+use super::messages::MessagesArgs;
+use super::periods::{parse_period, parse_since};
+use super::providers::ProvidersCommand;
+use super::rules::RulesCommand;
 
 /// The help heading for options shared by all commands.
 const GLOBAL: &str = "Global options";
@@ -60,9 +66,21 @@ pub(crate) enum CtlCommand {
     /// Inspect subscriptions and find the subscribers of a topic.
     #[command(subcommand)]
     Topics(TopicsCommand),
+    /// Search and export past messages, and browse the topic tree.
+    Messages(MessagesArgs),
+    /// Show where a past message went, or why a client did not get it.
+    Explain(ExplainArgs),
+    /// Show or change which past messages are kept.
+    History {
+        #[command(subcommand)]
+        command: Option<HistoryCommand>,
+    },
     /// Show and delete retained messages.
     #[command(subcommand)]
     Retained(RetainedCommand),
+    /// List or cancel delayed messages.
+    #[command(subcommand)]
+    Delayed(DelayedCommand),
     /// Publish a message.
     Publish(PublishArgs),
     /// Show messages as they arrive, up to 50 per second.
@@ -75,7 +93,7 @@ pub(crate) enum CtlCommand {
     /// Block clients by their ID, user name or address.
     #[command(subcommand)]
     Blocks(BlocksCommand),
-    /// Show or select the authentication providers.
+    /// Show, configure or select the authentication providers.
     #[command(subcommand)]
     Providers(ProvidersCommand),
     /// Manage the accounts of administrators and viewers.
@@ -89,6 +107,9 @@ pub(crate) enum CtlCommand {
     /// Manage integrations, which send messages to other systems.
     #[command(subcommand)]
     Integrations(IntegrationsCommand),
+    /// Manage message rules: rewrites, sender properties, streams and subscriptions at connect.
+    #[command(subcommand)]
+    Rules(RulesCommand),
     /// Show whether a client may use a topic, and which rule applies.
     Access(AccessArgs),
     /// Show the settings of the broker and where their values come from.
@@ -102,10 +123,10 @@ pub(crate) enum CtlCommand {
         /// until the node restarts.
         level: Option<String>,
     },
-    /// Show who has changed something, logged in, or published through the REST API.
+    /// Show who has changed something, logged in, published, or read past payloads.
     AuditLog {
         /// Only entries of this type.
-        #[arg(long, value_parser = ["change", "login", "publish"])]
+        #[arg(long, value_parser = ["change", "login", "publish", "read"])]
         r#type: Option<String>,
         #[command(flatten)]
         limit: LimitArgs,
@@ -196,6 +217,16 @@ pub(crate) enum ClientsCommand {
     },
     /// Delete the messages that wait for a client. This disconnects it, and keeps its session.
     EmptyQueue { client_id: String },
+    /// Add a subscription to the session of a client, connected or not.
+    Subscribe {
+        client_id: String,
+        filter: String,
+        /// The maximum QoS of the subscription.
+        #[arg(long, short, default_value_t = 1, value_parser = clap::value_parser!(u8).range(..=2))]
+        qos: u8,
+    },
+    /// Delete a subscription of a client.
+    Unsubscribe { client_id: String, filter: String },
     /// Disconnect a client. It can connect again.
     Disconnect { client_id: String },
     /// Delete a session and its queued messages.
@@ -262,21 +293,6 @@ pub(crate) struct BlockArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ProvidersCommand {
-    /// List the providers in the order in which they are tried.
-    List,
-    /// Enable these providers in this order. Clients authenticated by any other provider are
-    /// disconnected.
-    Select {
-        /// MQTT_BASIC, X_509, JWT, HTTP or SCRAM.
-        #[arg(required = true)]
-        providers: Vec<String>,
-    },
-    /// Revert to the providers enabled in the configuration.
-    Reset,
-}
-
-#[derive(Debug, Subcommand)]
 pub(crate) enum AccountsCommand {
     /// List accounts.
     List(LimitArgs),
@@ -296,6 +312,9 @@ pub(crate) struct AccountArgs {
     /// Role of the account. A viewer has read-only access.
     #[arg(long, value_parser = ["administrator", "viewer"])]
     pub(crate) role: String,
+    /// Let a viewer read the payloads of past messages.
+    #[arg(long)]
+    pub(crate) read_history: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -309,6 +328,9 @@ pub(crate) enum ApiKeysCommand {
         /// Role of the key. A viewer has read-only access.
         #[arg(long, default_value = "viewer", value_parser = ["administrator", "viewer"])]
         role: String,
+        /// Let a viewer read the payloads of past messages.
+        #[arg(long)]
+        read_history: bool,
         /// How long the key is valid, for example 12h or 365d.
         #[arg(long, value_name = "PERIOD", default_value = "90d", value_parser = parse_period)]
         expires_in: Duration,
@@ -495,10 +517,17 @@ pub(crate) enum IntegrationsCommand {
 pub(crate) struct CreateIntegrationArgs {
     pub(crate) name: String,
     /// MQTT topic filter that selects the messages to send. Can be repeated.
-    #[arg(long = "topic", value_name = "FILTER", required_unless_present = "file")]
+    #[arg(long = "topic", value_name = "FILTER", required_unless_present_any = ["file", "events"])]
     pub(crate) topics: Vec<String>,
+    /// Client events to send: connected, disconnected, subscribed, unsubscribed,
+    /// authentication-failed, authorization-failed, connection-failed.
+    #[arg(long = "event", value_name = "EVENTS", value_delimiter = ',')]
+    pub(crate) events: Vec<String>,
+    /// Publish the messages in Sluice again, on a topic such as 'plant-1/${topic}'.
+    #[arg(long, value_name = "TOPIC", conflicts_with_all = ["target_url", "type"])]
+    pub(crate) republish: Option<String>,
     /// URL of the HTTP service to which the messages are sent.
-    #[arg(long, required_unless_present = "file")]
+    #[arg(long, required_unless_present_any = ["file", "republish"])]
     pub(crate) target_url: Option<String>,
     /// Type of the target. Types other than HTTP need --file.
     #[arg(long, default_value = "HTTP")]
@@ -523,6 +552,12 @@ pub(crate) struct EditIntegrationArgs {
     /// URL of the HTTP service to which the messages are sent.
     #[arg(long)]
     pub(crate) target_url: Option<String>,
+    /// Client events that replace the current ones, such as connected,disconnected.
+    #[arg(long = "event", value_name = "EVENTS", value_delimiter = ',')]
+    pub(crate) events: Vec<String>,
+    /// Publish the messages in Sluice again, on this topic, instead of sending them elsewhere.
+    #[arg(long, value_name = "TOPIC", conflicts_with_all = ["target_url", "type"])]
+    pub(crate) republish: Option<String>,
     /// New type of the target. Changing the type discards the current `clientConfiguration`.
     #[arg(long)]
     pub(crate) r#type: Option<String>,
@@ -555,35 +590,6 @@ pub(crate) struct DeadLettersArgs {
     /// Delete the selected messages.
     #[arg(long)]
     pub(crate) delete: bool,
-}
-
-/// Parses an RFC 3339 timestamp, or a period that ends now. Returns milliseconds since 1970.
-fn parse_since(text: &str) -> Result<u64, String> {
-    let since = match OffsetDateTime::parse(text, &Rfc3339) {
-        Ok(time) => SystemTime::from(time),
-        Err(_) => {
-            let period = parse_period(text)
-                .map_err(|error| format!("{error}, or a time such as 2026-12-20T08:00:00Z"))?;
-            SystemTime::now().checked_sub(period).unwrap_or(UNIX_EPOCH)
-        }
-    };
-    Ok(since.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
-}
-
-/// Parses a number with a unit: s, m, h or d.
-fn parse_period(text: &str) -> Result<Duration, String> {
-    let period = || {
-        let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-        let unit_seconds = match unit {
-            "s" => 1,
-            "m" => 60,
-            "h" => 3600,
-            "d" => 86_400,
-            _ => return None,
-        };
-        Some(Duration::from_secs(number.parse::<u64>().ok()?.checked_mul(unit_seconds)?))
-    };
-    period().ok_or_else(|| "expected a number and a unit, for example 30m, 12h or 7d".to_owned())
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]

@@ -195,6 +195,7 @@ impl Client {
     ) -> Result<Response<Body>, CtlError> {
         let url = &self.context.url;
         let mut request = Request::builder().method(method).uri(format!("{url}{path}"));
+        request = request.header("X-Api-Dialect", "sluice");
         if !self.context.token.is_empty() {
             request = request.header("Authorization", format!("Bearer {}", self.context.token));
         }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::arguments::{ClientListArgs, ClientsCommand};
 use super::client::{Client, CtlError};
+use super::client_subscriptions::{subscribe, unsubscribe};
 use super::commands::{SCAN_PAGE_SIZE, field, list_all};
 use super::output::{Output, TableColumn, text};
 
@@ -32,6 +33,12 @@ pub(crate) fn clients(client: &mut Client, command: ClientsCommand, output: &Out
             output.value(&page, |output| show_queue(&page, output))
         }
         ClientsCommand::EmptyQueue { client_id } => empty_queue(client, &client_id, output),
+        ClientsCommand::Subscribe { client_id, filter, qos } => {
+            subscribe(client, &client_id, &filter, qos, output)
+        }
+        ClientsCommand::Unsubscribe { client_id, filter } => {
+            unsubscribe(client, &client_id, &filter, output)
+        }
         ClientsCommand::Disconnect { client_id } => {
             client.delete("/api/client-session/disconnect", &[("clientId", &client_id)])?;
             output.notice("disconnected")

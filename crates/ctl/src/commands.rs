@@ -16,14 +16,20 @@ use super::arguments::{
 };
 use super::client::{Client, CtlError, escape};
 use super::clients::clients;
+use super::delayed::delayed;
+use super::explain::explain;
+use super::history::history;
 use super::import::import_credentials;
 use super::integrations::integrations;
 use super::login::{log_in, log_out};
+use super::messages::messages;
 use super::output::{Output, TableColumn, text};
 use super::password::read_password;
 use super::problems::{problems, show_overview_problems};
+use super::providers::providers;
 use super::reload::reload;
-use super::security::{accounts, blocks, certificates, providers};
+use super::rules::rules;
+use super::security::{accounts, blocks, certificates};
 
 type Result<T> = std::result::Result<T, CtlError>;
 
@@ -53,7 +59,11 @@ pub(crate) fn run(command: CtlCommand, mut client: Client, output: &Output) -> R
             subscriptions(client, &limit, output)
         }
         CtlCommand::Topics(TopicsCommand::Shared(limit)) => shared_groups(client, &limit, output),
+        CtlCommand::Messages(args) => messages(client, args, output),
+        CtlCommand::Explain(args) => explain(client, &args, output),
+        CtlCommand::History { command } => history(client, command, output),
         CtlCommand::Retained(command) => retained(client, command, output),
+        CtlCommand::Delayed(command) => delayed(client, command, output),
         CtlCommand::Publish(args) => publish(client, args, output),
         CtlCommand::Subscribe(args) => subscribe(client, &args, output),
         CtlCommand::Drops(args) => drops(client, &args, output),
@@ -65,6 +75,7 @@ pub(crate) fn run(command: CtlCommand, mut client: Client, output: &Output) -> R
         CtlCommand::Reload => reload(client, output),
         CtlCommand::Certificates => certificates(client, output),
         CtlCommand::Integrations(command) => integrations(client, command, output),
+        CtlCommand::Rules(command) => rules(client, command, output),
         CtlCommand::Access(args) => access(client, &args, output),
         CtlCommand::Settings(args) => settings(client, &args, output),
         CtlCommand::LogLevel { level } => log_level(client, level, output),

@@ -7,19 +7,27 @@
 mod api_keys;
 mod arguments;
 mod client;
+mod client_subscriptions;
 mod clients;
 mod commands;
 mod context;
+mod delayed;
+mod explain;
+mod history;
 mod https;
 mod import;
 mod import_check;
 mod integrations;
 mod login;
+mod messages;
 mod output;
 mod password;
+mod periods;
 pub mod private_file;
 mod problems;
+mod providers;
 mod reload;
+mod rules;
 mod security;
 
 use std::io::{Read, Write};

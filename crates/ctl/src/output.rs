@@ -75,6 +75,13 @@ impl Output {
         }
     }
 
+    /// Replaces the status line of a terminal. An empty text removes it.
+    pub(crate) fn progress(&self, text: &str) {
+        if io::stderr().is_terminal() {
+            let _written = write!(io::stderr(), "\r\x1b[K{text}");
+        }
+    }
+
     /// Prints a streamed value as one line of JSON in JSON mode, and calls `print` otherwise.
     pub(crate) fn streamed_value(
         &self,

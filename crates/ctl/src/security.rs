@@ -1,8 +1,8 @@
-//! The commands for blocked clients, authentication providers, accounts and certificates.
+//! The commands for blocked clients, accounts and certificates.
 
 use serde_json::{Value, json};
 
-use super::arguments::{AccountArgs, AccountsCommand, BlockArgs, BlocksCommand, ProvidersCommand};
+use super::arguments::{AccountArgs, AccountsCommand, BlockArgs, BlocksCommand};
 use super::client::{Client, CtlError, escape};
 use super::commands::field;
 use super::output::{Output, TableColumn};
@@ -38,24 +38,6 @@ pub(crate) fn blocks(client: &mut Client, command: BlocksCommand, output: &Outpu
     }
 }
 
-pub(crate) fn providers(
-    client: &mut Client,
-    command: ProvidersCommand,
-    output: &Output,
-) -> Result<()> {
-    const PATH: &str = "/api/mqtt/auth/providers";
-    match command {
-        ProvidersCommand::List => {}
-        ProvidersCommand::Select { providers } => {
-            client.put(PATH, &json!({ "enabled": providers }))?;
-        }
-        ProvidersCommand::Reset => client.delete(PATH, &[])?,
-    }
-    let columns: [TableColumn<'_>; 2] =
-        [("PROVIDER", &field("type")), ("ENABLED", &field("enabled"))];
-    output.table(&client.get(PATH, &[])?, &columns)
-}
-
 pub(crate) fn accounts(
     client: &mut Client,
     command: AccountsCommand,
@@ -70,7 +52,7 @@ pub(crate) fn accounts(
                 if account["hasWeakPassword"] == true { "weak password" } else { "" }.to_owned()
             };
             let columns: [TableColumn<'_>; 3] =
-                [("USER", &field("username")), ("ROLE", &field("role")), ("NOTE", &note)];
+                [("USER", &field("username")), ("ROLE", &role_and_grant), ("NOTE", &note)];
             output.table(&page, &columns)
         }
         AccountsCommand::Create(account) | AccountsCommand::Save(account) => {
@@ -78,6 +60,7 @@ pub(crate) fn accounts(
                 "username": account.username,
                 "password": read_password(&format!("New password for {}", account.username))?,
                 "role": account.role.to_uppercase(),
+                "readHistory": account.read_history,
                 "createOnly": create_only,
             });
             if client.post(PATH, &body)?["hasWeakPassword"] == true {
@@ -87,8 +70,8 @@ pub(crate) fn accounts(
             }
             output.notice("saved")
         }
-        AccountsCommand::SetRole(AccountArgs { username, role }) => {
-            let body = json!({ "role": role.to_uppercase() });
+        AccountsCommand::SetRole(AccountArgs { username, role, read_history }) => {
+            let body = role_body(&role, read_history);
             client.put(&format!("{PATH}/{}/role", escape(&username)), &body)?;
             output.notice("saved")
         }
@@ -97,6 +80,21 @@ pub(crate) fn accounts(
             output.notice("deleted")
         }
     }
+}
+
+/// Omits a grant that is not given, because older brokers refuse the field.
+pub(crate) fn role_body(role: &str, read_history: bool) -> Value {
+    let mut body = json!({ "role": role.to_uppercase() });
+    if read_history {
+        body["readHistory"] = true.into();
+    }
+    body
+}
+
+pub(crate) fn role_and_grant(entry: &Value) -> String {
+    let role = entry["role"].as_str().unwrap_or_default();
+    let is_granted = role == "VIEWER" && entry["readHistory"] == true;
+    format!("{role}{}", if is_granted { " +history" } else { "" })
 }
 
 pub(crate) fn certificates(client: &mut Client, output: &Output) -> Result<()> {

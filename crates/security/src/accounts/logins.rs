@@ -60,7 +60,7 @@ impl Caller {
     }
 
     pub fn privileges(&self) -> Privileges {
-        self.permissions
+        self.privileges
     }
 
     /// `None` unless the caller has logged in with a password.
