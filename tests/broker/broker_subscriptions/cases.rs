@@ -105,10 +105,10 @@ fn a_refused_list_changes_nothing(publisher: &mut Client, node: &Broker, admin: 
         json!([{ "topicFilter": "m/new", "qos": 3 }]),
         json!([{ "topicFilter": "m/new", "qos": 1, "subscriptionId": 0 }]),
         json!([{ "topicFilter": "m/new", "qos": 1, "options": { "retainHandling": 3 } }]),
-        Value::Null,
     ] {
         post(admin, "strict", &invalid).refused(400);
     }
+    post(admin, "strict", &Value::Null).refused(422);
     replace(admin, "nobody", &["m/new"]).refused(404);
     replace(&Operator::anonymous(node), "strict", &["m/new"]).refused(401);
     expect_last(publisher, &mut client, &["m/new", "m/own"]);

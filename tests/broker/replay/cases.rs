@@ -278,8 +278,11 @@ fn a_crash_loses_nothing(nodes: &mut [Broker]) {
     expect_numbers(&mut client, first + 1..20);
 }
 
-/// `forget` must make the history delete all messages so far.
-pub(super) fn an_overtaken_client_is_told(nodes: &[Broker], forget: fn(&mut Client, &Operator)) {
+/// `overflow` must publish until the earlier messages are deleted.
+pub(super) fn an_overtaken_client_is_told(
+    nodes: &[Broker],
+    overflow: impl Fn(&mut Client, &Operator),
+) {
     let (admin, node) = (prepare(nodes), &nodes[0]);
     let mut client = connect(node, durable());
     client.subscribe("$stream/plant", 1);
@@ -287,10 +290,9 @@ pub(super) fn an_overtaken_client_is_told(nodes: &[Broker], forget: fn(&mut Clie
     await_offline(node);
     let mut publisher = connect(node, Connect::v5("sensor"));
     publisher.publish("p/lost", "", 1);
-    let is_kept = || admin.get("/api/messages?topicFilter=p/lost").ok()["data"] != json!([]);
-    node.eventually("the message is in the history", |_| is_kept());
-    forget(&mut publisher, &admin);
-    node.eventually("the message is deleted", |_| !is_kept());
+    set_history(&admin, &json!({ "maxBytes": 1 << 20 }));
+    overflow(&mut publisher, &admin);
+    set_history(&admin, &json!({ "maxBytes": 64 << 20 }));
     publisher.publish("p/kept", "", 1);
     connect(node, durable()).expect_disconnect(&[0x83]);
     await_event(node, &admin, "durable", OVERTAKEN);

@@ -22,11 +22,14 @@ fn clients_replay_past_messages() {
 #[test]
 fn a_replay_never_skips_deleted_messages_silently() {
     let start = setup().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).allow_log(cases::OVERTAKEN);
-    cases::an_overtaken_client_is_told(&[start.start()], |publisher, admin| {
-        cases::set_history(admin, &json!({ "maxBytes": 4 << 20 }));
-        for _ in 0..12 {
+    let nodes = [start.start()];
+    cases::an_overtaken_client_is_told(&nodes, |publisher, admin| {
+        for _ in 0..4 {
             publisher.publish("filler", vec![0; 900_000], 1);
         }
+        nodes[0].eventually("the message is deleted", |_| {
+            admin.get("/api/messages?topicFilter=p/lost&oldestFirst=true").ok()["data"] == json!([])
+        });
     });
 }
 

@@ -14,18 +14,35 @@ fn clients_replay_the_messages_of_another_node() {
 }
 
 mod long {
-    use serde_json::json;
+    use std::time::{Duration, Instant};
+
+    use rdkafka::config::ClientConfig;
+    use rdkafka::consumer::{BaseConsumer, Consumer};
 
     use super::{cases, million, nodes_with};
+    use crate::services::services;
+    use crate::support::TIMEOUT;
+
+    /// A cluster deletes records about once a minute, and needs several rounds.
+    const DELETION_TIMEOUT: Duration = Duration::from_secs(400);
 
     #[test]
     fn a_replay_never_skips_deleted_messages_silently() {
-        let allowed = ["open access", cases::OVERTAKEN];
-        let Some(nodes) = nodes_with(1, &cases::SETTINGS, &allowed) else { return };
-        cases::an_overtaken_client_is_told(&nodes, |publisher, admin| {
-            cases::set_history(admin, &json!({ "maxBytes": 4 << 20 }));
-            for _ in 0..12 {
-                publisher.publish("filler", vec![0; 900_000], 1);
+        let Some(services) = services() else { return };
+        let prefix = services.prefix();
+        let own = [("TB_KAFKA_PREFIX", prefix.as_str()), ("TB_KAFKA_PUBLISH_PARTITIONS", "1")];
+        let settings = [&cases::SETTINGS[..], &own].concat();
+        let nodes = nodes_with(1, &settings, &["open access", cases::OVERTAKEN]).unwrap();
+        let kafka: BaseConsumer =
+            ClientConfig::new().set("bootstrap.servers", services.kafka()).create().unwrap();
+        let topic = format!("{prefix}tbmq.msg.all.publish");
+        let bounds = || kafka.fetch_watermarks(&topic, 0, TIMEOUT).unwrap();
+        cases::an_overtaken_client_is_told(&nodes, |publisher, _| {
+            let (started, (_, end)) = (Instant::now(), bounds());
+            while bounds().0 < end {
+                assert!(started.elapsed() < DELETION_TIMEOUT, "the log is not being deleted");
+                publisher.publish("filler", vec![0; 100_000], 1);
+                std::thread::sleep(Duration::from_secs(1));
             }
         });
     }
