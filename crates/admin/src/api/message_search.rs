@@ -204,7 +204,7 @@ async fn search_messages(
 /// `/api/messages`. If the export cannot be completed, the connection is aborted. Needs the role
 /// ADMINISTRATOR or the grant `readHistory`.
 #[utoipa::path(get, path = "/api/messages/export", tag = "messages", params(SearchParams),
-    responses((status = 200, body = String, content_type = "application/jsonl"),
+    responses((status = 200, body = String, content_type = "text/plain"),
         (status = 403, body = ErrorBody),
         (status = 409, description = "The history is off", body = ErrorBody)))]
 async fn export_messages(
@@ -225,7 +225,8 @@ async fn export_messages(
         Ok(Some((lines, (export, next))))
     });
     let body = Body::from_stream(iter([Ok(first)]).chain(rest));
-    Ok(([(header::CONTENT_TYPE, "application/jsonl")], body).into_response())
+    // Generators of API clients refuse `application/jsonl`.
+    Ok(([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response())
 }
 
 struct Export {
