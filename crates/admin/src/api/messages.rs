@@ -73,7 +73,7 @@ struct PublishBody {
 
 /// MQTT 5 properties.
 #[derive(Default, Deserialize, ToSchema)]
-#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct PropertiesBody {
     content_type: Option<String>,
     response_topic: Option<String>,
@@ -85,7 +85,7 @@ struct PropertiesBody {
     #[schema(maximum = 1)]
     payload_format_indicator: Option<u8>,
     /// As in TBMQ, this can also be an object of names and values.
-    #[schema(value_type = Vec<UserPropertyBody>)]
+    #[schema(value_type = Option<Vec<UserPropertyBody>>, nullable = false)]
     user_properties: Option<UserProperties>,
 }
 
