@@ -60,10 +60,10 @@ fn administrators_change_the_limits_unless_the_configuration_fixes_them() {
         json!({ "maxBytes": 1 }),
         json!({ "maxAgeSeconds": u64::MAX }),
         json!({ "excludedTopics": ["a/#/b"] }),
-        json!({ "maxAge": 1 }),
     ] {
         change(&admin, &invalid).refused(400);
     }
+    change(&admin, &json!({ "maxAge": 1 })).refused(422);
     assert_eq!(change(&admin, &json!({ "excludedTopics": ["c"] })).ok()["source"], "api");
     broker.kill_and_restart();
     let admin = Operator::login(&broker);
