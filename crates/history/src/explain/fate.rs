@@ -36,13 +36,17 @@ pub(super) struct Evidence<'a> {
 
 impl Evidence<'_> {
     pub(super) fn queued(&self, copy: Subject<'_>, fate: &QueueFate) -> Outcome {
+        // A member can abandon a group's copy, and then get it again through a queue.
+        let notes = self.records.about(copy.recipient).iter();
+        let exception =
+            self.exception_in(copy, &mut notes.filter(|it| it.event != CopyEvent::Abandoned));
         match fate {
             QueueFate::Waiting => Outcome::Waiting,
             QueueFate::Dropped { reason, .. } => Outcome::Dropped(*reason),
-            QueueFate::Unknown(gap) => self.exception(copy).unwrap_or((*gap).into()),
+            QueueFate::Unknown(gap) => exception.unwrap_or((*gap).into()),
             QueueFate::Consumed { during } => {
                 let hole = || Some(self.hole(copy.session, during.as_ref()?)?.into());
-                self.exception(copy).or_else(hole).unwrap_or(Outcome::Acknowledged)
+                exception.or_else(hole).unwrap_or(Outcome::Acknowledged)
             }
         }
     }
@@ -130,8 +134,16 @@ impl Evidence<'_> {
 
     /// Returns `None` if no stored page can mean that the copy failed.
     pub(super) fn exception(&self, copy: Subject<'_>) -> Option<Outcome> {
+        self.exception_in(copy, &mut self.records.about(copy.recipient).iter())
+    }
+
+    fn exception_in(
+        &self,
+        copy: Subject<'_>,
+        notes: &mut dyn Iterator<Item = &Noted>,
+    ) -> Option<Outcome> {
         let mut doubt = self.records.has_overflowed().then_some(Doubt::Gap(Gap::Overflow));
-        for noted in self.records.about(copy.recipient) {
+        for noted in notes {
             let outcome = match noted.event {
                 CopyEvent::Dropped(reason) => Outcome::Dropped(reason),
                 CopyEvent::Offline => Outcome::Offline,

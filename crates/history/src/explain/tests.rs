@@ -91,6 +91,12 @@ fn a_missing_page_is_no_acknowledgement() {
 }
 
 #[test]
+fn only_a_copy_without_a_queue_can_be_abandoned() {
+    let pages = pages(|journal| journal.note("c", CopyEvent::Abandoned, key(5)));
+    assert_eq!(outcomes(5, &pages), [Outcome::Unacknowledged, Outcome::Acknowledged]);
+}
+
+#[test]
 fn a_flood_of_drops_makes_only_its_own_messages_unknown() {
     let flood = |client| {
         pages(|it| (10..9000).for_each(|ms| it.note(client, CopyEvent::Dropped(SLOW), key(ms))))

@@ -47,7 +47,7 @@ const RECIPIENTS = [
   { title: 'Client', cell: ({ clientId }) => who(clientId) },
   { title: 'Filter', class: 'wide', cell: ({ topicFilter }) => h('span.id', topicFilter) },
   { title: 'QoS', class: 'wide', cell: ({ qos }) => qos ?? '–' },
-  { title: 'Outcome', cell: ({ outcome }) => badge(...OUTCOMES[outcome] ?? ['muted', outcome]) },
+  { title: 'Outcome', class: 'wide', cell: ({ outcome }) => badge(...OUTCOMES[outcome] ?? ['muted', outcome]) },
   { title: 'What happened', class: 'sentence', cell: ({ sentence }) => sentence },
 ];
 
