@@ -1231,7 +1231,7 @@ history:
     # [bytes, 1048576 to 1099511627776, or auto, default auto] Maximum size of the history. `auto`
     # means 256 MiB, but at most 1/16 of a single node's volume.
     max-bytes: "${HISTORY_MESSAGES_MAX_BYTES:auto}"
-    # [topic filters, default empty] Comma-separated topics that the history hides. Their messages
+    # [text, default empty] Comma-separated topic filters that the history hides. Their messages
     # stay on disk as long as all others, and count towards its size.
     excluded-topics: "${HISTORY_MESSAGES_EXCLUDED_TOPICS:}"
 
