@@ -7,19 +7,13 @@ use std::process::Command;
 
 use serde_json::json;
 
-use self::scenarios::{assert_sender, certificate, expect, forged, rewrite, set, subscriber};
+use self::scenarios::{
+    assert_sender, certificate, expect, forged, prepared, rewrite, set, subscriber,
+};
 use crate::operator::{self, Operator};
 use crate::programs::{packages_folder, script, skipped, succeeds, text};
 use crate::support::wire::{QOS_1, RETAIN};
 use crate::support::{Broker, Client, Connect, Start, Will};
-
-fn prepared() -> Broker {
-    let start = scenarios::WARNINGS.into_iter().fold(Start::new(), Start::allow_log);
-    let settings = scenarios::SETTINGS.into_iter();
-    let broker = settings.fold(start, |start, (name, value)| start.env(name, value)).start();
-    scenarios::prepare(&broker, &broker);
-    broker
-}
 
 #[test]
 fn a_device_sees_only_its_old_topics() {
@@ -47,13 +41,7 @@ fn only_births_become_certificates() {
 
 #[test]
 fn rules_subscriptions_and_births_survive_a_crash_and_a_restore() {
-    let mut broker = prepared();
-    scenarios::store_state(&broker);
-    broker.kill_and_restart();
-    scenarios::back_up(&broker);
-    scenarios::check_state(&broker);
-    scenarios::restore(&mut broker);
-    scenarios::check_state(&broker);
+    scenarios::survives_a_crash_and_a_restore();
 }
 
 #[test]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::operator::{Operator, PASSWORD};
 use crate::programs::text;
 use crate::support::wire::{QOS_1, QOS_2};
-use crate::support::{Broker, Client, Connect, Level, Publish, Will, prop};
+use crate::support::{Broker, Client, Connect, Level, Publish, Start, Will, prop};
 
 pub(crate) const SETTINGS: [(&str, &str); 4] = [
     ("SECURITY_ADMIN_PASSWORD", PASSWORD),
@@ -52,6 +52,14 @@ pub(crate) fn prepare(a: &Broker, b: &Broker) {
     ]);
     set(a, b, "rewrite", &rewrites);
     set(a, b, "sender", &json!([{ "topic_filter": "who/#" }]));
+}
+
+pub(crate) fn prepared() -> Broker {
+    let start = WARNINGS.into_iter().fold(Start::new(), Start::allow_log);
+    let settings = SETTINGS.into_iter();
+    let broker = settings.fold(start, |start, (name, value)| start.env(name, value)).start();
+    prepare(&broker, &broker);
+    broker
 }
 
 fn ann(id: &str) -> Connect {
@@ -247,14 +255,24 @@ fn sluice(arguments: &[&str], broker: &Broker) {
     assert!(output.status.success(), "{}", text(&output));
 }
 
-pub(crate) fn back_up(broker: &Broker) {
+pub(crate) fn survives_a_crash_and_a_restore() {
+    let mut broker = prepared();
+    store_state(&broker);
+    broker.kill_and_restart();
+    back_up(&broker);
+    check_state(&broker);
+    restore(&mut broker);
+    check_state(&broker);
+}
+
+fn back_up(broker: &Broker) {
     let url = format!("http://{}", broker.http_address());
     let token = Operator::login(broker).token.unwrap();
     sluice(&["backup", "rules.backup", "--url", &url, "--token", &token], broker);
 }
 
 /// Removes the state of [`store_state`] and the rules, and then restores the backup.
-pub(crate) fn restore(broker: &mut Broker) {
+fn restore(broker: &mut Broker) {
     set(broker, broker, "rewrite", &json!([]));
     set(broker, broker, "sender", &json!([]));
     Client::connect(broker, &Connect::v311("sleeper")).publish("spBv1.0/stored/NBIRTH/n", "", 1);

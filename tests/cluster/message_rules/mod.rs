@@ -19,18 +19,12 @@ fn rules_apply_on_all_nodes() {
 }
 
 mod long {
-    use super::*;
+    use super::scenarios;
 
     #[test]
     fn rules_subscriptions_and_births_survive_a_crash_and_a_restore() {
-        let Some(mut nodes) = nodes_with(1, &scenarios::SETTINGS, &["WARN"]) else { return };
-        let node = &mut nodes[0];
-        scenarios::prepare(node, node);
-        scenarios::store_state(node);
-        node.kill_and_restart();
-        scenarios::back_up(node);
-        scenarios::check_state(node);
-        scenarios::restore(node);
-        scenarios::check_state(node);
+        if crate::services::services().is_some() {
+            scenarios::survives_a_crash_and_a_restore();
+        }
     }
 }
