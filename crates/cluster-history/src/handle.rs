@@ -1,5 +1,6 @@
 //! Connects the parts, and runs each request off the threads that serve clients.
 
+use std::future::ready;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use sluice_cluster_control::Control;
 use sluice_cluster_queues::Queues;
 use sluice_cluster_routing::Router;
 use sluice_storage::facts::{
-    Facts, GroupFate, Journal, PageVisitor, QueueFate, Routed, RowSelector, Rows,
+    Facts, Gap, GroupFate, Journal, PageVisitor, QueueFate, Routed, RowSelector, Rows,
 };
 use sluice_storage::{
     BoxFuture, Cursor, History, HistoryError, HistoryFuture, HistoryPolicy, Incarnation, KeptRange,
@@ -230,6 +231,10 @@ impl Facts for ClusterHistory {
     }
 
     fn routed(&self, message: &PastMessage) -> HistoryFuture<'_, Routed> {
+        // The limit was lowered since, so a dispatcher may have dropped copies without a record.
+        if message.message.view().bytes() > self.0.router.log().max_message_bytes() {
+            return Box::pin(ready(Ok(Routed::Unknown(Gap::NotRecorded))));
+        }
         let id = message.id;
         self.run(|parts| {
             Box::pin(async move {
