@@ -3,6 +3,7 @@
 //! * `handshake_stream`: the stream before the outbox takes over writing
 //! * `authentication`: authenticates a client, at CONNECT and later
 //! * `large_packets`: the memory for packets that are larger than one read
+//! * `will`: checks the Will of a CONNECT, and applies the message rules to it
 //! * `handshake`: reads, checks and answers CONNECT
 //! * `task`: reads and handles all later packets
 //! * `checks`: ends connections that are silent or have lost their permissions
