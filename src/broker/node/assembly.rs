@@ -216,6 +216,7 @@ impl LoadedNode {
             }
             Workers::Cluster(start) => start.await?,
         }
+        node.history_setting.prepare().await;
         node.tasks.extend(node.sessions.start());
         node.tasks.extend(node.security.start());
         Ok(node)

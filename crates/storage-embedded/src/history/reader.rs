@@ -192,8 +192,17 @@ impl History for EmbeddedHistory {
 
     fn prepare(&self) -> HistoryFuture<'_, ()> {
         Box::pin(async {
+            if !self.engine.recorder.is_new() {
+                return Ok(());
+            }
             self.readable_up_to((self.engine.wal.end(), 0)).await?;
-            self.blocking(Self::save_notes).await
+            let save = self.blocking(|history| {
+                // The first checkpoint copies the base, and the second records that.
+                history.save_notes()?;
+                history.save_notes()?;
+                Ok(history.engine.database.sync()?)
+            });
+            save.await
         })
     }
 

@@ -130,6 +130,11 @@ impl Recorder {
         state.replace(empty);
     }
 
+    /// Whether this process has begun the history, instead of loading it.
+    pub(super) fn is_new(&self) -> bool {
+        self.is_on() && self.generation() > 0
+    }
+
     pub(super) fn generation(&self) -> u64 {
         self.state.lock().generation
     }

@@ -165,6 +165,18 @@ async fn rows_that_are_older_than_the_history_are_known() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_new_history_survives_an_early_power_failure() {
+    let sync_every = std::time::Duration::MAX;
+    let mut engine = with_history(EmbeddedSettings { sync_every, ..settings() }, MIB);
+    engine.stores.history.prepare().await.unwrap();
+    engine.publish(&["1"]).await;
+    let mut engine = engine.crash();
+    keep(&engine, MIB);
+    engine.route().await;
+    assert_eq!(numbers(&read_all(&engine).await), [1]);
+}
+
 /// One letter for each message.
 async fn fates(engine: &Harness) -> String {
     let (queues, mut letters) = ([(engine.queue.clone(), FIRST)], String::new());

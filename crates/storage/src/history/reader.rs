@@ -31,7 +31,8 @@ pub trait History: Send + Sync {
     /// delete history, except to free a full disk.
     fn set_policy(&self, policy: HistoryPolicy);
 
-    /// After history is turned on, waits until new messages have all their facts recorded.
+    /// After history is turned on, waits until new messages are sure to be in it, with their facts,
+    /// even after a power failure.
     fn prepare(&self) -> HistoryFuture<'_, ()> {
         Box::pin(ready(Ok(())))
     }

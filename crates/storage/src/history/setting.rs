@@ -79,11 +79,17 @@ impl HistorySetting {
         }
     }
 
+    /// See [`History::prepare`]. After a failure, the engine retries by itself.
+    pub async fn prepare(&self) {
+        if let Some(history) = self.history.upgrade() {
+            history.prepare().await.ok();
+        }
+    }
+
     /// Stores the values that `new` has, and keeps the others.
     pub async fn change(&self, new: HistoryChoice) -> Result<(), StorageError> {
         let failed = || StorageError::Unavailable("cannot store the history setting".into());
-        let (history, tables) =
-            self.history.upgrade().zip(self.tables.upgrade()).ok_or_else(failed)?;
+        let tables = self.tables.upgrade().ok_or_else(failed)?;
         let _writing = self.writing.lock().await;
         let old = self.choice();
         let choice = HistoryChoice {
@@ -100,8 +106,7 @@ impl HistorySetting {
         if !matches!(outcome, Ok(AppendOutcome::Stored(_))) {
             return Err(failed());
         }
-        // The setting is stored, and the engine retries by itself.
-        history.prepare().await.ok();
+        self.prepare().await;
         Ok(())
     }
 }
