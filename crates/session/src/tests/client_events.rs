@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sluice_mqtt::{EventType, TopicFilter};
+use sluice_telemetry::clock;
 
 use crate::testing::Node;
 
@@ -40,9 +41,14 @@ async fn a_limited_number_of_events_wait_in_the_row_until_the_log_accepts_them()
             node = node.crash(Duration::ZERO);
         }
         let tasks = node.sessions.start();
+        // The timers of sessions follow the real clock. Only the integration's session remains.
+        let deadline_ms = clock::steady_ms() + 30_000;
+        while node.sessions.total() > 1 {
+            assert!(clock::steady_ms() < deadline_ms, "the client's session does not end");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         tokio::time::sleep(QUIET_PERIOD).await;
         assert_eq!(queued_events(&node).await, TYPES.repeat(8), "crashes: {crashes}");
-        assert_eq!(node.sessions.total(), 1, "only the integration has a session");
         tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }
 }
