@@ -41,6 +41,7 @@ fn the_console_browses_past_messages() {
     flood(&mut oven, 0, (0..12).map(|n| ("plant/temp".to_owned(), reading(n))));
     flood(&mut oven, 0, (0..60).map(|n| (format!("/{n:02}"), format!("value {n}"))));
     oven.retain("plant/state", "running");
+    oven.publish("$delayed/900/lamp", "dimmed", 1);
     console.run(&broker, "browse", "oven");
     let setting = Operator::login(&broker).get("/api/history").ok();
     assert_eq!(setting["maxAgeSeconds"], 5400);
