@@ -23,7 +23,7 @@ use super::import::import_credentials;
 use super::integrations::integrations;
 use super::login::{log_in, log_out};
 use super::messages::messages;
-use super::output::{Output, TableColumn, text};
+use super::output::{Output, TableColumn, client_name, text};
 use super::password::read_password;
 use super::problems::{problems, show_overview_problems};
 use super::providers::providers;
@@ -232,7 +232,7 @@ fn subscribers(client: &mut Client, topic: &str, limit: &LimitArgs, output: &Out
     let found = client.get("/api/topics/subscribers", &[("topic", topic), ("limit", &limit)])?;
     let since = |subscriber: &Value| output.time(&subscriber["subscribedAt"]);
     let columns: [TableColumn<'_>; 7] = [
-        ("CLIENT", &field("clientId")),
+        ("CLIENT", &|subscriber| client_name(&found, &subscriber["clientId"])),
         ("CONNECTED", &field("connected")),
         ("FILTER", &field("topicFilter")),
         ("QOS", &field("qos")),
@@ -240,7 +240,8 @@ fn subscribers(client: &mut Client, topic: &str, limit: &LimitArgs, output: &Out
         ("ALLOWED", &field("allowed")),
         ("SINCE", &since),
     ];
-    output.table(&found, &columns)
+    output.table(&found, &columns)?;
+    output.notes(&found)
 }
 
 fn retained(client: &mut Client, command: RetainedCommand, output: &Output) -> Result<()> {

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::client::{Client, CtlError};
 use super::commands::field;
-use super::output::{Output, TableColumn, text};
+use super::output::{Output, TableColumn, client_name, text};
 use super::periods::parse_since;
 
 /// The largest page of `/api/messages`.
@@ -54,7 +54,7 @@ struct Selection {
     /// Topic or MQTT topic filter [default: all topics]
     #[arg(long, short, value_name = "FILTER")]
     topic: Option<String>,
-    /// Only messages from this client.
+    /// Only messages from this client, or from the integration with this name.
     #[arg(long, value_name = "CLIENT_ID")]
     publisher: Option<String>,
     /// Only payloads that contain this text, in upper or lower case.
@@ -148,17 +148,21 @@ fn each_page(
     parameters: &[Parameter],
     limit: usize,
     output: &Output,
-    print: &mut dyn FnMut(&[Value]) -> Result<(), CtlError>,
+    print: &mut dyn FnMut(&Value, &[Value]) -> Result<(), CtlError>,
 ) -> Result<(), CtlError> {
-    let (mut found, mut cursor) = (0, None);
+    let (mut found, mut cursor) = (0, None::<String>);
     loop {
+        let is_first = cursor.is_none();
         let paging =
             [("cursor", cursor), ("limit", Some(PAGE_SIZE.min(limit - found).to_string()))];
         let page = get(client, "/api/messages", &[parameters, &paging].concat());
         output.progress("");
         let page = page?;
         let messages = page["data"].as_array().map(Vec::as_slice).unwrap_or_default();
-        print(messages)?;
+        if is_first {
+            output.notes(&page)?;
+        }
+        print(&page, messages)?;
         found += messages.len();
         let Some(next) = page["nextCursor"].as_str() else { return Ok(()) };
         if found >= limit {
@@ -172,16 +176,16 @@ fn each_page(
 
 fn search(client: &mut Client, args: SearchArgs, output: &Output) -> Result<(), CtlError> {
     let time = |message: &Value| output.time(&message["time"]);
-    let columns: [TableColumn<'_>; 5] = [
-        ("TIME", &time),
-        ("ID", &field("id")),
-        ("PUBLISHER", &field("publisher")),
-        ("TOPIC", &field("topic")),
-        ("PAYLOAD", &preview),
-    ];
     let limit = if args.all { usize::MAX } else { args.limit };
     let mut is_empty = true;
-    each_page(client, &args.selection.parameters(), limit, output, &mut |messages| {
+    each_page(client, &args.selection.parameters(), limit, output, &mut |page, messages| {
+        let columns: [TableColumn<'_>; 5] = [
+            ("TIME", &time),
+            ("ID", &field("id")),
+            ("PUBLISHER", &|message| client_name(page, &message["publisher"])),
+            ("TOPIC", &field("topic")),
+            ("PAYLOAD", &preview),
+        ];
         output.streamed_values(messages, |output| output.entries(messages, &columns, is_empty))?;
         is_empty &= messages.is_empty();
         Ok(())
@@ -195,7 +199,7 @@ fn export(client: &mut Client, selection: Selection) -> Result<(), CtlError> {
     let output = Output::new(json);
     let mut parameters = selection.parameters();
     parameters.push(("oldestFirst", Some("true".into())));
-    each_page(client, &parameters, usize::MAX, &output, &mut |messages| {
+    each_page(client, &parameters, usize::MAX, &output, &mut |_, messages| {
         if messages.iter().any(|message| message["payload"].is_null()) {
             let reason = "an export requires the role administrator, or the grant --read-history";
             return Err(CtlError::NotAllowed(reason.into()));
@@ -243,6 +247,7 @@ fn tree(client: &mut Client, args: TreeArgs, output: &Output) -> Result<(), CtlE
     if let Some(next) = level["next"].as_str() {
         output.note(&format!("for more, pass the next name to --start: {next}"))?;
     }
+    output.notes(&level)?;
     note_coverage(&level["coverage"], output)
 }
 
@@ -275,6 +280,7 @@ fn values(client: &mut Client, args: ValuesArgs, output: &Output) -> Result<(), 
     if series["skipped"] != 0 {
         output.note(&format!("messages without this number: {}", series["skipped"]))?;
     }
+    output.notes(&series)?;
     note_coverage(&series["coverage"], output)
 }
 

@@ -75,6 +75,11 @@ impl Output {
         }
     }
 
+    /// Prints the `notes` of a response.
+    pub(crate) fn notes(&self, body: &Value) -> Result<(), CtlError> {
+        body["notes"].as_array().into_iter().flatten().try_for_each(|note| self.note(&text(note)))
+    }
+
     /// Replaces the status line of a terminal. An empty text removes it.
     pub(crate) fn progress(&self, text: &str) {
         if io::stderr().is_terminal() {
@@ -183,6 +188,13 @@ pub(crate) fn text(value: &Value) -> String {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
+}
+
+/// Formats a client ID, or the name that the response gives it if it belongs to an integration.
+pub(crate) fn client_name(body: &Value, client_id: &Value) -> String {
+    let id = text(client_id);
+    let name = body["integrationNames"][id.as_str()].as_str();
+    name.map_or(id, |name| format!("{name} (integration)"))
 }
 
 /// Whether a character could control the terminal, break a line, or reorder the text around it.

@@ -57,7 +57,7 @@ fn tree(operator: &Operator, query: &str) -> Value {
     operator.get(&format!("/api/topics/tree?scanSeconds=15&{query}")).ok()
 }
 
-fn try_ctl(operator: &Operator, arguments: &str) -> Output {
+pub(super) fn try_ctl(operator: &Operator, arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
     command.env_clear().env("SLUICE_URL", format!("http://{}", operator.address));
     command.env("SLUICE_TOKEN", operator.token.as_ref().unwrap());
@@ -65,7 +65,7 @@ fn try_ctl(operator: &Operator, arguments: &str) -> Output {
 }
 
 #[track_caller]
-fn ctl(operator: &Operator, arguments: &str) -> String {
+pub(super) fn ctl(operator: &Operator, arguments: &str) -> String {
     let output = try_ctl(operator, arguments);
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()

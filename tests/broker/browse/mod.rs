@@ -4,7 +4,7 @@ mod cases;
 
 use serde_json::json;
 
-use self::cases::{column, flood};
+use self::cases::{column, ctl, flood, try_ctl};
 use crate::operator::{self, Operator};
 use crate::programs::Console;
 use crate::support::{Client, Connect};
@@ -29,6 +29,31 @@ fn a_grant_and_a_search_survive_a_crash() {
         format!("/api/messages?topicFilter=t&cursor={}", first["nextCursor"].as_str().unwrap());
     let rest = Operator { address: broker.http_address(), token }.get(&path).ok();
     assert_eq!([column(&first, "payload"), column(&rest, "payload")].concat(), ["3", "2", "1"]);
+}
+
+#[test]
+fn answers_mention_rewrites_replays_and_integrations() {
+    let broker = operator::setup().start();
+    let admin = Operator::login(&broker);
+    ctl(&admin, "rules add rewrite old/# ^old/(.+)$ plant/$1");
+    ctl(&admin, "rules add streams plant plant/#");
+    ctl(&admin, "integrations create copier --topic plant/# --republish copy");
+    Client::connect(&broker, &Connect::v5("p")).publish("old/a", "1", 1);
+    for (command, note) in [
+        ("topics match old/a", "turns old/a into plant/a"),
+        ("messages values --topic old/a", "turns old/a into plant/a"),
+        ("messages --topic old/#", "turns old/1 into plant/1"),
+        ("messages tree old", "turns old/1 into plant/1"),
+        ("topics match plant/a", "do not include replays"),
+        ("messages tree plant", "do not include replays"),
+    ] {
+        let output = try_ctl(&admin, command);
+        assert!(String::from_utf8_lossy(&output.stderr).contains(note), "{command}: {output:?}");
+    }
+    assert!(try_ctl(&admin, "topics match other").stderr.is_empty());
+    for command in ["messages --publisher copier", "topics match plant/a"] {
+        broker.eventually(command, |_| ctl(&admin, command).contains("copier (integration)"));
+    }
 }
 
 /// The steps are in `tests/third_party/browse_console.js`.

@@ -1,5 +1,6 @@
 //! What the routes for past messages have in common.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -7,9 +8,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use sluice_history::browse::{Coverage, InvalidQuery};
-use sluice_storage::HistoryError;
+use sluice_storage::{HistoryError, INTEGRATION_PREFIX};
 use utoipa::ToSchema;
 
+use super::state::Api;
 use crate::http::error::ApiError;
 
 /// The default and the maximum of the parameter `scanSeconds`.
@@ -58,6 +60,53 @@ impl From<Coverage> for CoverageBody {
     fn from(coverage: Coverage) -> Self {
         Self { since: coverage.since_ms, complete: coverage.is_complete }
     }
+}
+
+/// Helps people to read a response about topics.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct TopicHints {
+    /// Sentences about what the response leaves out.
+    notes: Vec<String>,
+    /// The names of the integrations, by the client ID with which they publish and subscribe.
+    integration_names: BTreeMap<String, String>,
+}
+
+impl TopicHints {
+    /// `filter` is what was asked for, and `is_empty` whether nothing was found.
+    pub(super) fn new(api: &Api, filter: Option<&str>, is_empty: bool) -> Self {
+        let notes = filter.and_then(|filter| rewrite_note(api, filter, is_empty));
+        Self { notes: Vec::from_iter(notes), integration_names: integration_names(api) }
+    }
+
+    /// For a response that lists or counts the subscribers of these topics.
+    pub(super) fn with_subscribers_of(mut self, api: &Api, topics: &[&str]) -> Self {
+        let rules = api.sessions.rules().current();
+        let covers = |filter: &str| topics.iter().any(|topic| sluice_mqtt::matches(filter, topic));
+        if rules.streams().iter().any(|stream| covers(stream.filter().as_str())) {
+            let note = "The subscribers do not include replays ($stream/… and $s/…), which are in \
+                        the list of all subscriptions.";
+            self.notes.push(note.to_owned());
+        }
+        self
+    }
+}
+
+pub(super) fn integration_names(api: &Api) -> BTreeMap<String, String> {
+    let all = api.integrations.all().into_iter();
+    all.map(|it| (format!("{INTEGRATION_PREFIX}{}", it.id), it.name)).collect()
+}
+
+fn rewrite_note(api: &Api, filter: &str, is_empty: bool) -> Option<String> {
+    let (rules, example) = (api.sessions.rules().current(), filter.replace(['+', '#'], "1"));
+    let number = rules.rewrites().rule_for_topic(&example)? + 1;
+    let effect = match rules.rewrites().topic(&example, None) {
+        Ok(Some(new)) => format!("turns {example} into {new}"),
+        // The result can depend on the client, or on the levels that the wildcards stand for.
+        Ok(None) | Err(_) if is_empty => format!("may apply to {filter}"),
+        Ok(None) | Err(_) => return None,
+    };
+    Some(format!("Rewrite rule {number} {effect}. Look under the new topic."))
 }
 
 impl From<InvalidQuery> for ApiError {

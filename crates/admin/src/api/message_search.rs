@@ -21,7 +21,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{HistoryViewer, QueryParams, StreamViewer};
-use super::browsing::{PastPayload, between_one_and, history_error};
+use super::browsing::{PastPayload, TopicHints, between_one_and, history_error, integration_names};
 use super::state::Api;
 use crate::http::connection::{ConnectionInfo, RequestGuard};
 use crate::http::error::{ApiError, ErrorBody};
@@ -40,7 +40,7 @@ struct SearchParams {
     /// An MQTT topic filter. Default: all topics, including those that begin with `$`.
     #[serde(alias = "topic")]
     topic_filter: Option<String>,
-    /// The client ID of the publisher.
+    /// The client ID of the publisher, or the name of an integration.
     #[serde(alias = "clientId")]
     publisher: Option<String>,
     /// The earliest time, in milliseconds since 1970-01-01 UTC.
@@ -52,8 +52,11 @@ struct SearchParams {
 }
 
 impl SearchParams {
-    fn query(&self) -> Result<Query, ApiError> {
-        let query = Query::default().publisher(self.publisher.as_deref());
+    fn query(&self, api: &Api) -> Result<Query, ApiError> {
+        let mut named = integration_names(api);
+        named.retain(|_, name| self.publisher.as_ref() == Some(&*name));
+        let query =
+            Query::default().publishers(named.into_keys().chain(self.publisher.clone()).collect());
         let query = query.filter(self.topic_filter.as_deref())?.text(self.text.as_deref())?;
         Ok(query.period(self.since, self.until)?)
     }
@@ -93,6 +96,8 @@ struct SearchPage {
     scanned: u64,
     /// How much of the period has been searched, from 0 to 1.
     progress: f64,
+    #[serde(flatten)]
+    hints: TopicHints,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -175,7 +180,7 @@ async fn search_messages(
     QueryParams(paging): QueryParams<SearchPageParams>,
 ) -> Result<Response, ApiError> {
     const ACTION: &str = "past messages read";
-    let query = search.query()?;
+    let query = search.query(&api)?;
     let limit = between_one_and(MAX_LIMIT, "limit", paging.limit.unwrap_or(DEFAULT_LIMIT))?;
     let cursor = paging.cursor.map(|text| text.parse::<SearchCursor>()).transpose();
     let cursor = cursor.map_err(|error| ApiError::invalid(format!("cursor: {error}")))?;
@@ -193,6 +198,7 @@ async fn search_messages(
             data: messages.iter().map(|past| FoundMessage::new(past, shown_bytes)).collect(),
             next_cursor: next.as_ref().map(SearchCursor::to_string),
             scanned,
+            hints: TopicHints::new(&api, search.topic_filter.as_deref(), messages.is_empty()),
             progress: next.as_ref().map_or(1.0, SearchCursor::progress),
         };
         Json(page).into_response()
@@ -214,7 +220,7 @@ async fn export_messages(
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     QueryParams(search): QueryParams<SearchParams>,
 ) -> Result<Response, ApiError> {
-    let query = search.query()?;
+    let query = search.query(&api)?;
     viewer.read_payloads("past messages exported", &search.audit_target())?;
     let export = Export { api, login, query, _request: connection.start_request() };
     // An error in the first page can still get a status of its own.

@@ -12,7 +12,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{HistoryViewer, QueryParams};
-use super::browsing::{CoverageBody, history_error, scan_time};
+use super::browsing::{CoverageBody, TopicHints, history_error, scan_time};
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -48,6 +48,8 @@ struct ValueSeries {
     /// How many messages have no number in the field.
     skipped: u64,
     coverage: CoverageBody,
+    #[serde(flatten)]
+    hints: TopicHints,
 }
 
 /// The values of one interval.
@@ -86,5 +88,6 @@ async fn message_series(
         fields: series.fields().to_vec(),
         skipped: series.skipped(),
         coverage: coverage.into(),
+        hints: TopicHints::new(&api, Some(&topic), series.points().next().is_none()),
     }))
 }

@@ -14,7 +14,9 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{HistoryViewer, QueryParams};
-use super::browsing::{CoverageBody, PastPayload, between_one_and, history_error, scan_time};
+use super::browsing::{
+    CoverageBody, PastPayload, TopicHints, between_one_and, history_error, scan_time,
+};
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -49,6 +51,8 @@ struct TreeLevel {
     next: Option<String>,
     /// Null: the history is off, so only topics with retained messages are listed.
     coverage: Option<CoverageBody>,
+    #[serde(flatten)]
+    hints: TopicHints,
 }
 
 /// A topic. The messages, their rate and the publishers include all topics below it.
@@ -150,5 +154,9 @@ fn describe(
         }
     });
     let (next, coverage) = (level.next().map(str::to_owned), coverage.map(CoverageBody::from));
-    TreeLevel { data: branches.collect(), next, coverage }
+    let data: Vec<TreeBranch> = branches.collect();
+    let topics: Vec<&str> = data.iter().map(|branch| branch.topic.as_str()).collect();
+    let hints = TopicHints::new(api, Some(&level.topic("+")), data.is_empty())
+        .with_subscribers_of(api, &topics);
+    TreeLevel { data, next, coverage, hints }
 }

@@ -12,6 +12,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{QueryParams, Viewer};
+use super::browsing::TopicHints;
 use super::clients::subscription_times;
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};
@@ -38,6 +39,8 @@ struct SubscribersBody {
     /// The total number of subscriptions that match the topic, regardless of `limit`.
     total: usize,
     data: Vec<SubscriberBody>,
+    #[serde(flatten)]
+    hints: TopicHints,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -77,6 +80,8 @@ async fn subscribers(
         (total, subscription_times(api, &views), views)
     });
     let (total, times, views) = found.await?;
+    let hints = TopicHints::new(&api, Some(&query.topic), total == 0)
+        .with_subscribers_of(&api, &[query.topic.as_str()]);
     let client_ids = views.iter().map(|view| view.client_id.to_string()).collect();
     let allowed = api.sessions.inspector().may_receive(query.topic, client_ids).await;
     let body = |((view, allowed), subscribed_at): ((SubscriptionView, _), _)| SubscriberBody {
@@ -89,5 +94,5 @@ async fn subscribers(
         subscribed_at,
     };
     let data = views.into_iter().zip(allowed).zip(times).map(body).collect();
-    Ok(Json(SubscribersBody { total, data }))
+    Ok(Json(SubscribersBody { total, data, hints }))
 }

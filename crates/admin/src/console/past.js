@@ -4,7 +4,7 @@ import { canReadHistory } from './api.js';
 import { h } from './dom.js';
 import { bytes } from './format.js';
 import { decode, preview } from './payload.js';
-import { button, clientLink, moment, notice } from './ui.js';
+import { button, clientLink, link, moment, notice } from './ui.js';
 
 /**
  * A payload, or its beginning. Only the size is present if the user may not read it.
@@ -28,7 +28,8 @@ import { button, clientLink, moment, notice } from './ui.js';
  * @property {Value | null} retained
  */
 
-/** @typedef {{ data: Branch[], next: string | null, coverage: Coverage | null }} Level */
+/** @typedef {{ notes: string[], integrationNames: Record<string, string> }} Hints */
+/** @typedef {Hints & { data: Branch[], next: string | null, coverage: Coverage | null }} Level */
 
 /** The broker counts topics and publishers up to this number. */
 const MAX_DISTINCT = 100;
@@ -73,9 +74,20 @@ export function rate({ messagesPerSecond }) {
   return `${messagesPerSecond.toLocaleString('en', { maximumSignificantDigits: messagesPerSecond < 100 ? 2 : 3 })}/s`;
 }
 
-/** @param {Branch} branch */
-export const publisherList = ({ publishers, recentPublishers }) => [
-  recentPublishers.map((clientId, index) => [index > 0 && ', ', clientLink(clientId)]),
+/**
+ * @param {string} clientId
+ * @param {Hints} hints
+ */
+export const publisherLink = (clientId, { integrationNames }) => (Object.hasOwn(integrationNames, clientId)
+  ? link(['integrations', clientId.split('/')[1]], {}, h('bdi', integrationNames[clientId]), ' (integration)')
+  : clientLink(clientId));
+
+/**
+ * @param {Branch} branch
+ * @param {Hints} hints
+ */
+export const publisherList = ({ publishers, recentPublishers }, hints) => [
+  recentPublishers.map((clientId, index) => [index > 0 && ', ', publisherLink(clientId, hints)]),
   publishers > recentPublishers.length && ` (${distinct(publishers)} in all)`,
 ];
 

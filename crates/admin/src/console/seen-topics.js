@@ -88,7 +88,7 @@ export class SeenTopics {
     const names = [...new Set([...retained.keys(), ...byName.keys(), ...level.next ? [level.next] : []])].sort(compare);
     const data = names.slice(0, limit).map((name) =>
       this.#branch(name, prefix + name, byName.get(name) ?? [], retained.get(name)));
-    return { data, next: names[limit] ?? null, coverage: null };
+    return { ...level, data, next: names[limit] ?? null };
   }
 
   /**

@@ -23,7 +23,7 @@ pub enum InvalidQuery {
 #[derive(Clone, Debug, Default)]
 pub struct Query {
     filter: Option<String>,
-    publisher: Option<String>,
+    publishers: Vec<String>,
     text: Option<Regex>,
     from_ms: Option<u64>,
     to_ms: Option<u64>,
@@ -45,8 +45,9 @@ impl Query {
         Self { filter: parent.map(|parent| format!("{parent}/#")), ..Self::default() }
     }
 
-    pub fn publisher(self, client_id: Option<&str>) -> Self {
-        Self { publisher: client_id.map(str::to_owned), ..self }
+    /// The client IDs of the wanted publishers. Without any, all are wanted.
+    pub fn publishers(self, publishers: Vec<String>) -> Self {
+        Self { publishers, ..self }
     }
 
     /// The payload must contain this text, in upper or lower case.
@@ -69,8 +70,9 @@ impl Query {
 
     pub(super) fn matches(&self, batch: &Batch, message: &MessageView<'_>) -> bool {
         let period = self.from_ms.unwrap_or(0)..=self.to_ms.unwrap_or(u64::MAX);
+        let publisher = batch.publisher().client_id.as_str();
         period.contains(&batch.received_at_ms())
-            && self.publisher.as_deref().is_none_or(|id| id == batch.publisher().client_id.as_str())
+            && (self.publishers.is_empty() || self.publishers.iter().any(|id| id == publisher))
             && self.filter.as_ref().is_none_or(|filter| sluice_mqtt::matches(filter, message.topic))
             && self.text.as_ref().is_none_or(|text| text.is_match(message.payload))
     }

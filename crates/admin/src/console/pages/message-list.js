@@ -4,10 +4,10 @@ import { canReadHistory, get } from '../api.js';
 import { h, render } from '../dom.js';
 import { count, number } from '../format.js';
 import { show } from '../forms.js';
-import { bytesOf, hiddenPayloads, valuePreview, whileOnPage } from '../past.js';
+import { bytesOf, hiddenPayloads, publisherLink, valuePreview, whileOnPage } from '../past.js';
 import { payload } from '../payload.js';
 import { grid } from '../table.js';
-import { button, clientLink, facts, link, moment, problem, topicLink } from '../ui.js';
+import { button, facts, link, moment, notice, problem, topicLink } from '../ui.js';
 
 /**
  * @typedef {import('../past.js').Search} Search
@@ -15,7 +15,8 @@ import { button, clientLink, facts, link, moment, problem, topicLink } from '../
  *   userProperties?: { name: string, value: string }[] }} Properties
  * @typedef {import('../past.js').Value
  *   & { id: string, topic: string, publisher: string, qos: number, retain: boolean, properties?: Properties }} Message
- * @typedef {{ data: Message[], nextCursor: string | null, progress: number }} Page
+ * @typedef {import('../past.js').Hints} Hints
+ * @typedef {Hints & { data: Message[], nextCursor: string | null, progress: number }} Page
  */
 
 const SHOWN_BYTES = 16_384;
@@ -29,12 +30,15 @@ const received = ({ time }) => `${moment(time)}.${String(time % 1000).padStart(3
 /** @param {Message} message */
 const explainLink = ({ id, topic }) => link(['topics', 'explain'], { message: id, topic }, 'Explain');
 
-/** @param {Message} message */
-function details(message) {
+/**
+ * @param {Message} message
+ * @param {Hints} hints
+ */
+function details(message, hints) {
   const { contentType, responseTopic, correlationData, messageExpiryInterval, userProperties = [] } = message.properties ?? {};
   show(message.topic,
     facts(
-      ['From', clientLink(message.publisher)],
+      ['From', publisherLink(message.publisher, hints)],
       ['Received', received(message)],
       ['QoS', `${message.qos}${message.retain ? ', retained' : ''}`],
       ['Content type', contentType],
@@ -46,17 +50,17 @@ function details(message) {
     h('p', 'Who received it? ', explainLink(message)));
 }
 
-/** @type {{ title: string, class?: string, cell: (message: Message) => unknown }[]} */
-const COLUMNS = [
+/** @type {(hints: Hints) => { title: string, class?: string, cell: (message: Message) => unknown }[]} */
+const columns = (hints) => [
   { title: 'Received', class: 'received', cell: (message) => {
     const [day, time] = received(message).split(' ');
     return h('time', h('span.wide', `${day} `), time);
   } },
   { title: 'Topic', class: 'topic', cell: ({ topic }) => topicLink(topic) },
-  { title: 'Publisher', class: 'wide', cell: ({ publisher }) => h('span.clipped', clientLink(publisher)) },
+  { title: 'Publisher', class: 'wide', cell: ({ publisher }) => h('span.clipped', publisherLink(publisher, hints)) },
   { title: 'Payload', class: 'last', cell: (message) => h('div', valuePreview(message)) },
   { title: 'Actions', class: 'buttons', cell: (message) => [
-    button('Show', () => details(message)), h('span.wide', explainLink(message)),
+    button('Show', () => details(message, hints)), h('span.wide', explainLink(message)),
   ] },
 ];
 
@@ -64,7 +68,9 @@ class MessageList {
   element = h('div.live');
   #search;
   #pageSize;
-  #columns;
+  #withTopic;
+  /** @type {Hints} */
+  #hints = { notes: [], integrationNames: {} };
   /** @type {Message[]} */
   #messages = [];
   /** @type {string | null} Where the search continues. Empty: at the newest message. Null: it is complete. */
@@ -82,7 +88,7 @@ class MessageList {
   constructor(search, { pageSize, withTopic }) {
     this.#search = search;
     this.#pageSize = pageSize;
-    this.#columns = COLUMNS.filter(({ title }) => withTopic || title !== 'Topic');
+    this.#withTopic = withTopic;
     this.#turnTo('');
   }
 
@@ -126,6 +132,7 @@ class MessageList {
     const missing = () => this.#pageSize - this.#messages.length;
     this.#run('Searching', () => ({ cursor: this.#cursor, limit: missing(), maxPayloadBytes: SHOWN_BYTES }), (page) => {
       this.#messages.push(...page.data);
+      this.#hints = page;
       this.#cursor = page.nextCursor;
       return this.#cursor !== null && missing() > 0;
     });
@@ -170,10 +177,12 @@ class MessageList {
   }
 
   #draw() {
+    const shown = columns(this.#hints).filter(({ title }) => this.#withTopic || title !== 'Topic');
     render(this.element,
       h('div.toolbar', this.#status()),
+      this.#hints.notes.map((note) => notice('info', note)),
       this.#error && problem(this.#error),
-      this.#messages.length > 0 && [grid(this.#columns, this.#messages, (/** @type {Message} */ { id }) => id), hiddenPayloads()]);
+      this.#messages.length > 0 && [grid(shown, this.#messages, (/** @type {Message} */ { id }) => id), hiddenPayloads()]);
   }
 }
 

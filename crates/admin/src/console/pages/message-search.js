@@ -31,7 +31,7 @@ export const messageSearch = (query) => withHistory('There are no past messages 
   };
   const form = h('form.search', { role: 'search', onsubmit: run },
     field('Topic filter', input('topicFilter', { value: query.topicFilter, placeholder: 'plant/+/temp' })),
-    field('Publisher', input('publisher', { value: query.publisher, placeholder: 'Client ID' })),
+    field('Publisher', input('publisher', { value: query.publisher, placeholder: 'Client ID or integration' })),
     field('Payload contains', input('text', canReadHistory() ? { value: query.text } : { disabled: true })),
     field('Since', timeInput('since', query.since)),
     field('Until', timeInput('until', query.until)),

@@ -32,10 +32,12 @@ function activity(topic) {
   const slash = topic.lastIndexOf('/');
   const query = { parent: slash < 0 ? undefined : topic.slice(0, slash), start: topic.slice(slash + 1), limit: 1 };
   /** @param {import('../past.js').Level} level */
-  const view = ({ data: [branch] }) => {
+  const view = (level) => {
+    const [branch] = level.data;
     if (branch?.topic !== topic) return null;
     const [last, scope] = [lastValue(branch), branch.topicsBelow ? ', with the topics below' : ''];
-    return facts(['Last message', last && ago(last.time)], [`Rate${scope}`, rate(branch)], [`Publishers${scope}`, publisherList(branch)]);
+    return facts(
+      ['Last message', last && ago(last.time)], [`Rate${scope}`, rate(branch)], [`Publishers${scope}`, publisherList(branch, level)]);
   };
   return live(pauseAfterScan, () => request('GET', withQuery('topics/tree', query)), view);
 }

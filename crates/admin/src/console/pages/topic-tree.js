@@ -5,12 +5,12 @@ import { h } from '../dom.js';
 import { number, time } from '../format.js';
 import { live } from '../live.js';
 import {
-  LONGEST_SCAN_SECONDS, distinct, hiddenPayloads, lastValue, partial, pauseAfterScan, rate, valuePreview, whileOnPage,
-  withQuery,
+  LONGEST_SCAN_SECONDS, distinct, hiddenPayloads, lastValue, partial, pauseAfterScan, publisherLink, rate,
+  valuePreview, whileOnPage, withQuery,
 } from '../past.js';
 import { address } from '../router.js';
 import { SeenTopics } from '../seen-topics.js';
-import { ago, brokerOptions, button, clientLink, command, empty, icon, input, moment } from '../ui.js';
+import { ago, brokerOptions, button, command, empty, icon, input, moment } from '../ui.js';
 import { historyIsOff } from './history.js';
 
 /**
@@ -124,6 +124,7 @@ class Tree {
         h('span', shortest && `Retained messages, and messages since ${moment(shortest.since)}. `,
           `Updated at ${time(this.#loadedAt)}.`),
         button('Refresh', () => this.#refresh())),
+      [...new Set([...levels.values()].flatMap(({ notes }) => notes))].map((note) => h('p.muted', note)),
       shortest && hiddenPayloads(),
     ];
   }
@@ -136,15 +137,17 @@ class Tree {
   #rows(levels, prefix) {
     const level = levels.get(prefix);
     if (!level) return [];
-    const rows = level.data.flatMap((branch) => [this.#row(prefix, branch), ...this.#rows(levels, `${branch.topic}/`)]);
+    const rows = level.data.flatMap((branch) =>
+      [this.#row(prefix, branch, level), ...this.#rows(levels, `${branch.topic}/`)]);
     return level.next || opened.get(prefix)?.length ? [this.#pager(prefix, level.next), ...rows] : rows;
   }
 
   /**
    * @param {string} prefix
    * @param {Branch} branch
+   * @param {Level} level
    */
-  #row(prefix, branch) {
+  #row(prefix, branch, level) {
     const { name, topic, topicsBelow, publishers, mayHaveMore } = branch;
     const value = lastValue(branch);
     const isOpen = opened.has(`${topic}/`);
@@ -165,7 +168,7 @@ class Tree {
       h('td.wide', value && ago(value.time)),
       h('td.number.wide', rate(branch)),
       h('td.wide', h('span.clipped', publishers === 1
-        ? clientLink(branch.recentPublishers[0]) : `${distinct(publishers, mayHaveMore)} clients`)),
+        ? publisherLink(branch.recentPublishers[0], level) : `${distinct(publishers, mayHaveMore)} clients`)),
       h('td.number.wide', value && number(branch.subscribers)));
   }
 

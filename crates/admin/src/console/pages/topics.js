@@ -69,6 +69,7 @@ function present(topic) {
       h('h2', 'Subscribed now'),
       subscribers.total ? subscriberList(subscribers.data)
         : h('p', prose('No subscription matches. Topics are case-sensitive, and `/a` is not `a`.')),
+      subscribers.notes.map((note) => h('p.muted', note)),
       subscribers.total > SHOWN && h('p', `The first ${SHOWN} of ${number(subscribers.total)} are shown.`)),
     h('section', h('h2', 'Dropped messages'),
       drops.length ? h('ul.findings', drops.map(drop))
