@@ -30,11 +30,17 @@ impl ReplayOffset {
     /// The User Property of a SUBSCRIBE that contains the offset for [`ReplayFilter::Named`].
     pub const PROPERTY: &str = "stream-offset";
 
+    /// Refuses a time that is evidently in another unit. Seconds and milliseconds would replay
+    /// everything, and nanoseconds nothing.
     pub fn parse(text: &str) -> Option<Self> {
         match text {
             "earliest" => Some(Self::Earliest),
             "latest" => Some(Self::Latest),
-            _ => text.parse().ok().map(Self::Time),
+            _ => {
+                let time: u64 = text.parse().ok()?;
+                let digits = time.max(1).ilog10() + 1;
+                matches!(digits, 1..=9 | 15..=17).then_some(Self::Time(time))
+            }
         }
     }
 }
@@ -63,6 +69,10 @@ impl TopicFilter {
 
     pub fn is_replay(&self) -> bool {
         self.replay().is_some()
+    }
+
+    pub fn is_shared_replay(&self) -> bool {
+        self.is_shared() && Self::new(self.plain()).is_ok_and(|plain| plain.is_replay())
     }
 
     pub fn has_queue_prefix(&self) -> bool {
@@ -115,7 +125,16 @@ mod tests {
         for text in ["earliest", "latest", "0", "1767225600000000"] {
             assert_eq!(ReplayOffset::parse(text).expect("valid").to_string(), text);
         }
-        for text in ["", "Latest", "-1", "1.5", "18446744073709551616"] {
+        for text in [
+            "",
+            "Latest",
+            "-1",
+            "1.5",
+            "1767225600",
+            "1767225600000",
+            "1767225600000000000",
+            "18446744073709551616",
+        ] {
             assert_eq!(ReplayOffset::parse(text), None, "{text}");
         }
     }
@@ -123,7 +142,7 @@ mod tests {
     #[test]
     fn only_unknown_prefixes_are_unserved() {
         assert_eq!(filter("$exclusive/a").unserved_prefix(), Some("$exclusive"));
-        assert_eq!(filter("$share/g/$stream/n").unserved_prefix(), Some("$stream"));
+        assert_eq!(filter("$share/g/$q/n").unserved_prefix(), Some("$q"));
         for text in ["#", "a/$b", "$SYS/#", "$sparkplug/#", "$share/g/a", "$queue/a", "$s/0/a"] {
             assert_eq!(filter(text).expanded().expect("valid").unserved_prefix(), None, "{text}");
         }

@@ -70,6 +70,7 @@ pub(super) fn run_all(nodes: &mut [Broker]) {
     the_queue_prefix_is_a_shared_subscription(publisher, node);
     the_timeline_reports_an_unserved_prefix(node, &admin);
     an_offline_member_joins_and_leaves_a_group(publisher, node, &admin);
+    a_rewritten_subscription_has_both_names(node, &local);
     rules_subscribe_each_client(publisher, node, &local);
     subscriptions_and_rules_survive_a_crash(&mut nodes[0], &admin);
 }
@@ -170,6 +171,24 @@ fn an_offline_member_joins_and_leaves_a_group(
     expect_last(publisher, &mut meter(node, "leaves"), &["m/other"]);
     assert_eq!(meter(node, "stays").recv_and_ack().payload(), "waited");
     await_event(node, admin, "leaves", "UNSUBSCRIBED");
+}
+
+fn a_rewritten_subscription_has_both_names(node: &Broker, admin: &Operator) {
+    let rule = json!({
+        "action": "all", "source_topic": "m/old/#", "re": "^m/old/(.+)$", "dest_topic": "plant/$1"
+    });
+    admin.post("/api/rules/rewrite", &rule).ok();
+    assert_eq!(meter(node, "denied").subscribe("m/old/a", 1), 0x80);
+    await_event(node, admin, "denied", "plant/a");
+    await_event(node, admin, "denied", "rewritten from m/old/a");
+
+    let mut client = connect(node, Connect::v5("renamed"));
+    client.subscribe("m/old/a", 1);
+    assert_eq!(session(admin, "renamed")["subscriptions"][0]["requestedFilter"], "m/old/a");
+    let change = json!({ "clientId": "renamed", "unsubscribe": ["m/old/a"] });
+    admin.post("/api/subscription/change", &change).ok();
+    assert_eq!(session(admin, "renamed")["subscriptions"], json!([]));
+    await_event(node, admin, "renamed", "removed by an administrator");
 }
 
 fn rules_subscribe_each_client(publisher: &mut Client, node: &Broker, admin: &Operator) {

@@ -191,6 +191,9 @@ fn invalid_requests_are_refused(_: &mut Client, node: &Broker, admin: &Operator)
         ("$stream/plant/#", "earliest", 0x8F),
         ("$stream/#", "earliest", 0x8F),
         ("$s/-1/p/a", "earliest", 0x8F),
+        ("$s/1767225600/p/a", "earliest", 0x8F),
+        ("$stream/plant", "1767225600000", 0x8F),
+        ("$share/g/$s/0/p/a", "earliest", 0x8F),
         ("$s/0/other", "earliest", 0x8F),
         ("$s/0", "earliest", 0x8F),
         ("$stream/plant/p/private/v", "earliest", 0x83),
@@ -199,6 +202,7 @@ fn invalid_requests_are_refused(_: &mut Client, node: &Broker, admin: &Operator)
     }
     assert_eq!(connect(node, Connect::v311("refused-3")).subscribe("$s/x/p/a", 1), 0x80);
     await_event(node, admin, "refused", "the offset is not earliest");
+    await_event(node, admin, "refused", "a replay cannot be shared");
 }
 
 fn replays_are_limited(_: &mut Client, node: &Broker, _: &Operator) {

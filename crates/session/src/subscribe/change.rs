@@ -149,6 +149,8 @@ struct Changes {
     /// Each with its earlier options.
     added: Vec<(TopicFilter, Option<SubscriptionOptions>)>,
     deleted: Vec<TopicFilter>,
+    /// For the timeline, unless the client has asked for the deletions.
+    deletion_reason: Option<&'static str>,
     /// The filters in `added` and `deleted`.
     handled: HashSet<TopicFilter, ahash::RandomState>,
     replays: BTreeMap<TopicFilter, Replay>,
@@ -186,6 +188,16 @@ impl Change<'_> {
     /// See [`Request::requested`].
     pub(super) fn requested(&self, filter: &TopicFilter) -> Option<RequestedFilter> {
         self.shared.subscriptions.requested(self.handle, filter)
+    }
+
+    /// Maps the filters that the client has requested to their rewritten forms.
+    pub(super) fn rewritten(&self) -> BTreeMap<TopicFilter, TopicFilter> {
+        let all = self.shared.subscriptions.rewritten(self.client_id).into_iter();
+        all.map(|(stored, requested)| (requested.filter().clone(), stored)).collect()
+    }
+
+    pub(super) fn set_deletion_reason(&mut self, reason: &'static str) {
+        self.changes.deletion_reason = Some(reason);
     }
 
     /// Adds or replaces a subscription, and returns the granted QoS.
@@ -383,7 +395,7 @@ impl Change<'_> {
     fn record(&self) {
         let (events, conn) = (&self.shared.events, self.conn.map(|conn| &**conn));
         for filter in self.changes.deleted.iter().filter(|_| self.stored.is_some()) {
-            events.record_unsubscribed(self.client_id, conn, filter);
+            events.record_unsubscribed(self.client_id, conn, filter, self.changes.deletion_reason);
         }
         for (filter, earlier) in &self.changes.added {
             match (self.stored, self.options(filter), conn) {

@@ -18,6 +18,7 @@ pub(crate) enum Denial {
     TooManyGroups,
     NotStored,
     InvalidOffset,
+    SharedReplay,
     NoStream,
     NoHistory,
     HistoryUnavailable,
@@ -37,6 +38,7 @@ impl Denial {
             | Self::IncompleteFilter
             | Self::RewriteFailed
             | Self::InvalidOffset
+            | Self::SharedReplay
             | Self::NoStream
             | Self::TooManyLevels
             | Self::RootWildcard
@@ -69,8 +71,9 @@ impl Denial {
             Self::TooManyGroups => "the limit on the number of shared groups is reached",
             Self::NotStored => "the subscription could not be stored",
             Self::InvalidOffset => {
-                "the offset is not earliest, latest or Unix time in microseconds"
+                "the offset is not earliest, latest or Unix time in microseconds (16 digits)"
             }
+            Self::SharedReplay => "a replay cannot be shared",
             Self::NoStream => "the stream does not exist, or does not include all these topics",
             Self::NoHistory => "message history is turned off, or excludes these topics",
             Self::HistoryUnavailable => "the message history cannot be read",

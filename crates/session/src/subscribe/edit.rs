@@ -57,14 +57,16 @@ impl Subscribing {
         };
         let change = self.begin(client_id, conn.as_ref(), true).await;
         let mut change = change.map_err(|_| EditError::Unavailable)?;
+        change.set_deletion_reason("removed by an administrator");
+        let rewritten = change.rewritten();
         let mut wanted = BTreeMap::new();
         for (text, options, id) in &edit.subscribe {
             let options = SubscriptionOptions::from_byte(*options, *id);
             let options = options.ok_or_else(|| refused(text, "its options are invalid"))?;
-            wanted.insert(parse(&change, text)?, options);
+            wanted.insert(parse(&change, &rewritten, text)?, options);
         }
         let unwanted = match &edit.unsubscribe {
-            Some(texts) => texts.iter().map(|text| parse(&change, text)).collect(),
+            Some(texts) => texts.iter().map(|text| parse(&change, &rewritten, text)).collect(),
             None => Ok(self.filters(client_id)),
         };
         for filter in unwanted?.iter().filter(|filter| !wanted.contains_key(*filter)) {
@@ -86,11 +88,15 @@ impl Subscribing {
     }
 }
 
-/// Expands `$queue/`, unless the session has a subscription with exactly this filter.
-fn parse(change: &Change<'_>, text: &str) -> Result<TopicFilter, EditError> {
+/// Returns the filter as it is stored. `text` can also be the form that the client has sent.
+fn parse(
+    change: &Change<'_>,
+    rewritten: &BTreeMap<TopicFilter, TopicFilter>,
+    text: &str,
+) -> Result<TopicFilter, EditError> {
     let expand = |filter: TopicFilter| match change.options(&filter) {
         Some(_) => Ok(filter),
-        None => filter.expanded(),
+        None => filter.expanded().map(|own| rewritten.get(&own).cloned().unwrap_or(own)),
     };
     let filter = TopicFilter::new(text).and_then(expand);
     filter.map_err(|error| refused(text, &format!("the filter {error}")))

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::codec::{DecodeError, Packet, Suback, Subscribe, Unsuback, Unsubscribe};
 use sluice_mqtt::{
-    QoS, ReasonCode, ReplayOffset, RetainHandling, SubscriptionOptions, TopicFilter,
+    QoS, ReasonCode, ReplayOffset, RequestedFilter, RetainHandling, SubscriptionOptions,
+    TopicFilter,
 };
 use sluice_rules::AutoSubscription;
 use tokio::task::JoinHandle;
@@ -51,12 +52,10 @@ impl SubscribeHandler<'_> {
             let offset = offset.map(|(_, value)| value.as_str());
             let mut codes = Vec::with_capacity(packet.filters.len());
             for requested in &packet.filters {
-                let filter = requested.filter.as_ref().ok();
-                let added = match filter {
-                    Some(filter) => self.add(&mut change, filter, requested.options, offset).await,
-                    None => Err(Denial::InvalidFilter),
-                };
-                codes.push(added.map_or_else(|denial| self.deny(filter, denial), granted_code));
+                codes.push(match &requested.filter {
+                    Ok(filter) => self.add(&mut change, filter, requested.options, offset).await,
+                    Err(_) => self.deny(None, None, Denial::InvalidFilter),
+                });
             }
             answers.push(Suback { packet_id: packet.packet_id, codes, properties: None });
         }
@@ -72,31 +71,45 @@ impl SubscribeHandler<'_> {
         if all_are_allowed { Ok(()) } else { Err(EndReason::ProtocolError(SHARES_DISABLED)) }
     }
 
-    /// Adds a subscription, after expanding and rewriting its filter.
+    /// Adds a subscription, after expanding and rewriting its filter. Returns its code for SUBACK.
     async fn add(
         &self,
         change: &mut Change<'_>,
         filter: &TopicFilter,
         options: SubscriptionOptions,
         offset: Option<&str>,
-    ) -> Result<QoS, Denial> {
-        let own = filter.expanded().map_err(|_| Denial::IncompleteFilter)?;
-        let rewritten = match own.is_replay() {
-            true => Ok(None),
-            false => self.shared.rules.current().rewrites().filter(&own, &self.conn.rule_client()),
+    ) -> ReasonCode {
+        let Ok(own) = filter.expanded() else {
+            return self.deny(Some(filter), None, Denial::IncompleteFilter);
         };
-        let (filter, requested) = rewritten.map_err(|_| Denial::RewriteFailed)?.unzip();
-        if filter.as_ref().is_some_and(|new| new.is_replay() || new.has_queue_prefix()) {
-            return Err(Denial::RewriteFailed);
-        }
+        let (new, requested) = match self.rewrite(&own) {
+            Ok(rewritten) => rewritten.unzip(),
+            Err(denial) => return self.deny(Some(filter), None, denial),
+        };
         let earlier = self.stored_as(change, &own);
-        let filter = filter.unwrap_or(own);
-        let qos = change.add(Request { filter, options, requested, offset }).await?;
+        let (replaced, new) = (new.is_some().then_some(filter), new.unwrap_or(own));
+        let qos =
+            match change.add(Request { filter: new.clone(), options, requested, offset }).await {
+                Ok(qos) => qos,
+                Err(denial) => return self.deny(Some(&new), replaced, denial),
+            };
         // This has an effect only if the rewrite rules have changed since the earlier SUBSCRIBE.
         if let Some(earlier) = earlier {
             change.delete(&earlier);
         }
-        Ok(qos)
+        granted_code(qos)
+    }
+
+    fn rewrite(&self, own: &TopicFilter) -> Result<Option<(TopicFilter, RequestedFilter)>, Denial> {
+        if own.is_replay() {
+            return Ok(None);
+        }
+        match self.shared.rules.current().rewrites().filter(own, &self.conn.rule_client()) {
+            Ok(Some((new, _))) if new.is_replay() || new.has_queue_prefix() => {
+                Err(Denial::RewriteFailed)
+            }
+            rewritten => rewritten.map_err(|_| Denial::RewriteFailed),
+        }
     }
 
     /// The filter under which the subscription would be stored that the client knows as `own`.
@@ -105,9 +118,18 @@ impl SubscribeHandler<'_> {
         rewritten.or_else(|| change.requested(own).is_none().then(|| own.clone()))
     }
 
-    /// Records the denial, and returns its code for SUBACK.
-    fn deny(&self, filter: Option<&TopicFilter>, denial: Denial) -> ReasonCode {
-        self.shared.events.record_denial(self.conn, filter, denial.code(), denial.text());
+    /// Records the denial, and returns its code for SUBACK. `replaced` is the client's own filter,
+    /// if a rule has rewritten it.
+    fn deny(
+        &self,
+        filter: Option<&TopicFilter>,
+        replaced: Option<&TopicFilter>,
+        denial: Denial,
+    ) -> ReasonCode {
+        let text =
+            replaced.map(|own| format!("{} (rewritten from {:.128})", denial.text(), own.as_str()));
+        let text = text.as_deref().unwrap_or(denial.text());
+        self.shared.events.record_denial(self.conn, filter, denial.code(), text);
         // MQTT 3.x has only one failure code, 0x80.
         if self.conn.version.is_v5() { denial.code() } else { ReasonCode::UnspecifiedError }
     }
@@ -174,9 +196,7 @@ impl SubscribeHandler<'_> {
         }
         for (filter, options) in wanted {
             let Some(options) = self.merged_options(&change, &filter, options) else { continue };
-            if let Err(denial) = self.add(&mut change, &filter, options, None).await {
-                self.deny(Some(&filter), denial);
-            }
+            self.add(&mut change, &filter, options, None).await;
         }
         if !change.commit().await? {
             return Err(not_stored(&change));

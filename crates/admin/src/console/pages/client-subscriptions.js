@@ -10,7 +10,7 @@ import { action, field, input, link, moment, select } from '../ui.js';
 const SHOWN = 20;
 const PATH = 'subscription/change';
 
-/** @typedef {{ topicFilter: string, qos: number, subscribedAt?: number }} Subscription */
+/** @typedef {{ topicFilter: string, requestedFilter?: string, qos: number, subscribedAt?: number }} Subscription */
 
 /**
  * @param {string} clientId
@@ -55,7 +55,11 @@ const unsubscribe = (clientId, topicFilter, onDone) => ask({
 export function subscriptionSection({ clientId, subscriptions }, onDone) {
   /** @type {{ title: string, class?: string, cell: (subscription: Subscription) => unknown }[]} */
   const columns = [
-    { title: 'Topic filter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
+    {
+      title: 'Topic filter',
+      cell: ({ topicFilter, requestedFilter }) =>
+        [h('span.id', topicFilter), requestedFilter && [', rewritten from ', h('span.id', requestedFilter)]],
+    },
     { title: 'Since', cell: ({ subscribedAt }) => subscribedAt && moment(subscribedAt) },
     { title: 'QoS', class: 'number', cell: ({ qos }) => qos },
     {

@@ -29,6 +29,7 @@ impl Catalog {
     /// Returns the filter for the messages of a subscription. Except for a replay, this is its own.
     pub(crate) fn topics(&self, filter: &TopicFilter) -> Result<TopicFilter, Denial> {
         let (name, topics) = match filter.replay() {
+            None if filter.is_shared_replay() => return Err(Denial::SharedReplay),
             None => return Ok(filter.clone()),
             Some(ReplayFilter::Named { name, topics }) => (Some(name), topics),
             Some(ReplayFilter::WithOffset { topics, .. }) => (None, Some(topics)),
