@@ -34,6 +34,9 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 pub(super) struct SubscriptionBody {
     client_id: String,
     topic_filter: String,
+    /// The client's own filter. Only present if a rule has rewritten it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    requested_filter: Option<String>,
     share_name: Option<String>,
     #[schema(value_type = u8)]
     qos: Value,
@@ -73,6 +76,7 @@ impl SubscriptionBody {
                 "retainHandling": options.retain_handling as u8,
             }),
             subscription_id: options.subscription_id.map(i64::from),
+            requested_filter: view.requested.as_ref().map(|own| own.filter().to_string()),
             subscribed_at: None,
             subscription: None,
         }

@@ -104,8 +104,10 @@ impl Events {
         client_id: &ClientId,
         conn: Option<&Conn>,
         filter: &TopicFilter,
+        reason: Option<&str>,
     ) {
         self.record_limited(client_id, conn, ClientEventKind::Unsubscribed, |event| {
+            event.reason = reason.map(Into::into);
             event.subscription = Some(about(filter).into());
         });
     }
