@@ -67,6 +67,7 @@ struct TbmqCertificateValue {
     cert_cn_pattern: String,
     #[serde(default)]
     cert_cn_is_regex: bool,
+    client_id_pattern: Option<String>,
     auth_rules_mapping: Option<BTreeMap<String, AuthRules>>,
 }
 
@@ -213,6 +214,9 @@ impl TbmqCredential {
         let pattern = value.cert_cn_pattern;
         if pattern.is_empty() {
             return Err(no_value("certCnPattern"));
+        }
+        if value.client_id_pattern.is_some_and(|pattern| !pattern.is_empty()) {
+            return Err("Sluice cannot enforce clientIdPattern; use ${cn} in the rules".into());
         }
         let is_expression = value.cert_cn_is_regex;
         let certificate = Certificate {
@@ -368,6 +372,8 @@ mod tests {
         let user = json!({ "userName": "u" });
         let any_name = json!({ "certCnPattern": "", "certCnIsRegex": true,
             "authRulesMapping": { "a": {} } });
+        let bound = json!({ "certCnPattern": "a", "clientIdPattern": "a",
+            "authRulesMapping": { "a": {} } });
         let unclear = json!({ "additionalInfo": { "mqttBasicPasswordIsSet": "true" } });
         for (kind, value, mut row, named) in [
             ("MQTT_BASIC", &json!({ "userName": "u", "pasword": "p" }), json!({}), "pasword"),
@@ -375,6 +381,7 @@ mod tests {
             ("MQTT_BASIC", &user, json!({ "password": "p" }), "password"),
             ("MQTT_BASIC", &user, unclear, "password"),
             ("X_509", &any_name, json!({}), "certCnPattern"),
+            ("X_509", &bound, json!({}), "clientIdPattern"),
         ] {
             row["name"] = "n".into();
             row["clientType"] = "DEVICE".into();
