@@ -119,14 +119,16 @@ pub(crate) fn rules(
         RulesCommand::Add(new) => {
             let new = json!(new);
             let kind = text(&new["kind"]);
-            show(&kind, &client.post(&path(&kind), &new["rule"])?, output)
+            show(&kind, &client.post(&path(&kind), &new["rule"])?, output)?;
+            note_missing_history(client, &kind, output)
         }
         RulesCommand::Remove { kind, number } => {
             client.delete(&format!("{}/{number}", path(&kind)), &[])?;
             output.notice("removed")
         }
         RulesCommand::Set { kind, file } => {
-            show(&kind, &client.put(&path(&kind), &read_list(&file)?)?, output)
+            show(&kind, &client.put(&path(&kind), &read_list(&file)?)?, output)?;
+            note_missing_history(client, &kind, output)
         }
         RulesCommand::Test { topic, client_id, username } => {
             let [id, name] = [client_id, username].map(Option::unwrap_or_default);
@@ -142,6 +144,15 @@ pub(crate) fn rules(
             })
         }
     }
+}
+
+fn note_missing_history(client: &mut Client, kind: &str, output: &Output) -> Result<(), CtlError> {
+    // The rules are saved, so a failure of this request must not fail the command.
+    if kind == "streams" && client.get("/api/history", &[]).is_ok_and(|it| it["enabled"] == false) {
+        output
+            .note("message history is off, so clients cannot replay streams (docs/history.md)")?;
+    }
+    Ok(())
 }
 
 fn show(kind: &str, list: &Value, output: &Output) -> Result<(), CtlError> {

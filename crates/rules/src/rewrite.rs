@@ -173,7 +173,7 @@ impl Rewrites {
 
     /// The index of the rule that decides about a filter, whose wildcards count as plain text.
     pub fn rule_for_filter(&self, filter: &TopicFilter) -> Option<usize> {
-        first_match(&self.for_filters, filter.plain())
+        first_match(&self.for_filters, filter.plain()).filter(|_| !filter.is_replay())
     }
 
     /// Returns the new topic of a message, or `None` if it stays. Without a client, a rule with a

@@ -45,9 +45,13 @@ impl Security {
                 return decide(false, "Topics that start with `$` are reserved for the broker.");
             }
         }
-        // Remove the `$share/{group}/` prefix of a shared subscription. Publishing to a topic with
-        // this prefix was already denied above.
-        let filter = TopicFilter::new(query.topic).map_err(invalid)?;
+        self.explain_rules(query)
+    }
+
+    /// Like [`Self::explain_access`], for a topic that may be reserved because it is rewritten.
+    pub fn explain_rules(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
+        // Remove the `$share/{group}/` prefix of a shared subscription.
+        let filter = TopicFilter::new(query.topic).map_err(|error| format!("topic {error}"))?;
         let query = &AccessQuery { topic: filter.plain(), ..*query };
         // A query names no listener. So the best result counts, with its listeners if they differ.
         let mut decisions = Vec::new();

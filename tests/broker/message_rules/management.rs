@@ -54,13 +54,14 @@ fn an_invalid_rule_is_refused_with_its_field_and_changes_nothing() {
 
 #[test]
 fn ctl_changes_and_tries_rules() {
-    let broker = operator::setup().start();
+    let broker = operator::setup().env("HISTORY_MESSAGES_ENABLED", false).start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let run = |line: &str| ctl.run(&Vec::from_iter(["rules"].into_iter().chain(line.split(' '))));
     run("add rewrite old/# ^old/(.+)$ new/${clientid}/$1");
     run("add sender who/#");
-    run("add streams plant plant/#");
+    let added = text(&ctl.run_with(&["rules", "add", "streams", "plant", "plant/#"], ""));
+    assert!(added.contains("history is off"), "{added}");
     run("add auto-subscribe to/${username} --qos 1");
     let all = run("list");
     assert!(["^old/", "who/#", "plant/#", "to/$"].iter().all(|part| all.contains(part)), "{all}");
@@ -75,6 +76,10 @@ fn ctl_changes_and_tries_rules() {
     std::fs::write(&file, Vec::from_iter(saved.encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
     ctl.run(&["rules", "set", "rewrite", file.to_str().unwrap()]);
     assert_eq!(run("test old/+ --client-id c"), "subscribe  new/c/+ (rule 1)\n");
+    for prefix in ["$delayed/5", "$queue", "$share/g"] {
+        let result = run(&format!("test {prefix}/old/a --client-id c"));
+        assert!(result.contains(&format!("{prefix}/new/c/a (rule 1)")), "{result}");
+    }
 
     // This list is close to the limit.
     let rule = |number| json!({ "topic_filter": format!("{number:045}") });

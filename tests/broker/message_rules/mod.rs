@@ -28,6 +28,34 @@ fn a_rewrite_does_not_get_around_topic_rules() {
 }
 
 #[test]
+fn the_access_check_agrees_with_a_real_client() {
+    let broker = prepared();
+    let streams = json!([{ "name": "s", "topic_filter": "new/#" }]);
+    set(&broker, &broker, "streams", &streams);
+    let operator = Operator::login(&broker);
+    let mut ann = Client::connect(&broker, &Connect::v5("c").user("ann").password("p"));
+    let mut anonymous = Client::connect(&broker, &Connect::v5("d"));
+    assert_eq!(ann.publish("$delayed/10s/a", "", 1), 0x90);
+    let prefixes =
+        ["", "$delayed/900/", "$delayed/x/", "$queue/", "$s/latest/", "$s/x/", "$stream/s/"];
+    let topics = ["new/a", "new/secret/a", "old/1/a", "old/1/secret", "$aws/a", "later"];
+    for (client, username) in [(&mut ann, "ann"), (&mut anonymous, "")] {
+        let all = prefixes.iter().flat_map(|prefix| topics.map(|topic| format!("{prefix}{topic}")));
+        for topic in all.chain(["$stream/s".into(), "$stream/none".into()]) {
+            let codes = [client.publish(&topic, "", 1), client.subscribe(&topic, 0)];
+            client.unsubscribe(&[topic.as_bytes()]);
+            for (operation, code) in ["PUBLISH", "SUBSCRIBE"].into_iter().zip(codes) {
+                let query = json!({
+                    "clientId": "c", "username": username, "operation": operation, "topic": topic,
+                });
+                let answer = operator.post("/api/access-check", &query).ok();
+                assert_eq!(answer["allowed"], code < 0x80, "{query}: {code:#x}, but {answer}");
+            }
+        }
+    }
+}
+
+#[test]
 fn sender_properties_cannot_be_forged() {
     let broker = prepared();
     scenarios::names_the_sender(&broker, &broker);

@@ -7,9 +7,9 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::TopicFilter;
-use sluice_rules::{Client, FillError};
-use sluice_security::{AccessQuery, Operation};
-use sluice_session::{self as session, TopicRestriction};
+use sluice_rules::Client;
+use sluice_security::{AccessDecision, AccessQuery, Operation};
+use sluice_session::{self as session, Destination, TopicRestriction};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -67,33 +67,13 @@ async fn check(
         CheckedOperation::Publish => Operation::Publish,
         CheckedOperation::Subscribe => Operation::Subscribe,
     };
-    let mut query = AccessQuery {
+    let query = AccessQuery {
         client_id: &body.client_id,
         username: body.username.as_deref().filter(|name| !name.is_empty()),
         operation,
         topic: &body.topic,
     };
-    let mut answer = api.security.explain_access(&query).map_err(ApiError::invalid)?;
-    let rewritten = if answer.allowed { rewritten(&api, &query, body.address) } else { Ok(None) };
-    match &rewritten {
-        Ok(None) => {}
-        Ok(Some(topic)) => {
-            query.topic = topic;
-            answer = api.security.explain_access(&query).map_err(ApiError::invalid)?;
-            answer.explanation.insert_str(0, &format!("The topic is rewritten to `{topic}`. "));
-        }
-        Err(error) => {
-            (answer.allowed, answer.rule) = (false, None);
-            answer.explanation = format!("The topic cannot be rewritten: {error}.");
-        }
-    }
-    if answer.allowed
-        && let Some(restriction) = restriction_of(api.sessions.config(), &query)
-    {
-        answer.allowed = false;
-        answer.rule = None;
-        answer.explanation = explain(restriction).to_owned();
-    }
+    let mut answer = decide(&api, &query, body.address).map_err(ApiError::invalid)?;
     if let Some(block) = api.security.block_of(query.client_id, query.username, body.address) {
         answer.allowed = false;
         answer.rule = None;
@@ -107,19 +87,61 @@ async fn check(
     }))
 }
 
-fn rewritten(
+/// Checks each topic that a session would check. Fails if the query's topic is invalid.
+fn decide(
     api: &Api,
     query: &AccessQuery<'_>,
     address: Option<IpAddr>,
-) -> Result<Option<String>, FillError> {
+) -> Result<AccessDecision, String> {
+    let mut answer = api.security.explain_access(query)?;
+    let topics = match checked_topics(api, query, address) {
+        Ok(topics) => topics,
+        Err(reason) => return Ok(refused(answer, format!("Sluice refuses this: {reason}."))),
+    };
+    for (topic, number) in topics.iter().zip(1..) {
+        let step = AccessQuery { topic, ..*query };
+        if query.operation == Operation::Publish && number < topics.len() {
+            answer = api.security.explain_rules(&step)?;
+        } else {
+            answer = api.security.explain_access(&step)?;
+            if answer.allowed
+                && let Some(restriction) = restriction_of(api.sessions.config(), &step)
+            {
+                answer = refused(answer, explain(restriction).to_owned());
+            }
+        }
+        if topic != query.topic {
+            let verb = if number == 1 { "stands for" } else { "is rewritten to" };
+            answer.explanation.insert_str(0, &format!("The topic {verb} `{topic}`. "));
+        }
+        if !answer.allowed {
+            break;
+        }
+    }
+    Ok(answer)
+}
+
+fn refused(answer: AccessDecision, explanation: String) -> AccessDecision {
+    AccessDecision { allowed: false, rule: None, explanation, ..answer }
+}
+
+/// Returns the topic behind any prefix, and then its rewrite, if there is one.
+fn checked_topics(
+    api: &Api,
+    query: &AccessQuery<'_>,
+    address: Option<IpAddr>,
+) -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let address = Some((address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0).into());
     let client = Client { id: query.client_id, username: query.username, address };
-    let rules = api.sessions.rules().current();
-    if query.operation == Operation::Publish {
-        return rules.rewrites().topic(query.topic, Some(&client));
+    if query.operation != Operation::Publish {
+        let filters = api.sessions.checked_filters(&TopicFilter::new(query.topic)?, &client)?;
+        return Ok(filters.iter().map(ToString::to_string).collect());
     }
-    let new = rules.rewrites().filter(&TopicFilter::new(query.topic)?, &client)?;
-    Ok(new.map(|(filter, _)| filter.to_string()))
+    let to = Destination::new(query.topic, &api.sessions.rules().current(), Some(&client))?;
+    if to.has_invalid_delay() {
+        return Err("expected `$delayed/SECONDS/TOPIC`".into());
+    }
+    Ok(to.replaced().into_iter().chain([to.topic()]).map(str::to_owned).collect())
 }
 
 /// Returns the broker setting, if any, that forbids the topic for all clients.

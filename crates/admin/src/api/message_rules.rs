@@ -10,7 +10,9 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_mqtt::{TopicFilter, check_topic_name};
+use sluice_routing::split_delayed;
 use sluice_rules::{Client, FillError, Kind, Rewrites, SaveError};
+use sluice_telemetry::clock;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -168,14 +170,20 @@ async fn test(
 
 fn try_rewrites(rules: &Rewrites, query: &TestParams) -> Result<RewriteTest, ApiError> {
     let old = query.topic.as_str();
-    let filter =
-        TopicFilter::new(old).map_err(|error| ApiError::invalid(format!("topic {error}")))?;
+    let filter = TopicFilter::new(old)
+        .and_then(|filter| filter.expanded())
+        .map_err(|error| ApiError::invalid(format!("topic {error}")))?;
     let client = Client {
         id: query.client_id.as_deref().unwrap_or_default(),
         username: query.username.as_deref(),
         address: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))),
     };
-    let publish = || outcome(old, rules.rule_for_topic(old), rules.topic(old, Some(&client)));
+    let publish = || {
+        let topic = split_delayed(old, clock::wall_ms).map_or(old, |(_, topic)| topic);
+        let delay = old.strip_suffix(topic).unwrap_or_default();
+        let new = rules.topic(topic, Some(&client)).map(|new| Some(format!("{delay}{}", new?)));
+        outcome(old, rules.rule_for_topic(topic), new)
+    };
     let new_filter = rules.filter(&filter, &client).map(|new| Some(new?.0.to_string()));
     Ok(RewriteTest {
         publish: check_topic_name(old).is_ok().then(publish),
@@ -190,7 +198,7 @@ fn outcome(
 ) -> RewriteOutcome {
     let rule = index.map(|index| index + 1);
     let explanation = match (rule, &new) {
-        (None, _) => "unchanged: no rule has a matching source_topic".to_owned(),
+        (None, _) => "unchanged: no rule applies to this topic".to_owned(),
         (Some(rule), Ok(Some(new))) => format!("{new} (rule {rule})"),
         (Some(rule), Ok(None)) => {
             format!("unchanged: rule {rule} matches first, but its expression yields no new topic")

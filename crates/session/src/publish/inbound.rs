@@ -233,6 +233,9 @@ impl Inbound {
         let Some((destination, properties)) = applied else {
             return self.admit(topic, publish, Err(Refusal::FailedRewrite));
         };
+        if destination.has_invalid_delay() {
+            return self.admit(topic, publish, Err(Refusal::InvalidTopic));
+        }
         if let Some(denied) = destination.replaced().filter(|topic| self.is_denied(topic)) {
             return self.admit(denied, publish, Err(Refusal::Denied));
         }
@@ -281,7 +284,7 @@ impl Inbound {
             return Ok(PublishResult::Done);
         }
         let due_ms = match plan {
-            _ if self.is_denied(topic) => return self.reject(topic, publish, Refusal::Denied),
+            Ok(_) if self.is_denied(topic) => return self.reject(topic, publish, Refusal::Denied),
             Err(refusal) => return self.reject(topic, publish, refusal),
             Ok(due_ms) => due_ms,
         };

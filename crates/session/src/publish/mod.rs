@@ -23,6 +23,6 @@ mod gate;
 pub(crate) mod inbound;
 pub(crate) mod limiter;
 mod refusal;
-mod rules;
+pub(crate) mod rules;
 pub(crate) mod server;
 mod sparkplug;

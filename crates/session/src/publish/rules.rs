@@ -17,7 +17,7 @@ const ENTRY_BYTES: usize = 64;
 static FAILED_REWRITE_LOG: Throttle = Throttle::per_minute();
 
 /// Where and when a message is published.
-pub(super) struct Destination<'a> {
+pub struct Destination<'a> {
     /// The publisher's topic, without `$delayed/…/`.
     requested: &'a str,
     /// The result of a rewrite rule, and the length of its `$delayed/…/`.
@@ -26,7 +26,15 @@ pub(super) struct Destination<'a> {
 }
 
 impl<'a> Destination<'a> {
-    pub(super) fn of(
+    pub fn new(
+        topic: &'a str,
+        rules: &Rules,
+        client: Option<&Client<'_>>,
+    ) -> Result<Self, FillError> {
+        Self::of(topic, |topic| Ok(rules.rewrites().topic(topic, client)?.map(Arc::from)))
+    }
+
+    fn of(
         topic: &'a str,
         rewrite: impl FnOnce(&str) -> Result<Option<Arc<str>>, FillError>,
     ) -> Result<Self, FillError> {
@@ -39,13 +47,17 @@ impl<'a> Destination<'a> {
         Ok(Self { requested, rewritten: Some((new, prefix_len)), due_ms: due_ms.max(own_due_ms) })
     }
 
-    pub(super) fn topic(&self) -> &str {
+    pub fn topic(&self) -> &str {
         self.rewritten.as_ref().map_or(self.requested, |(topic, prefix_len)| &topic[*prefix_len..])
     }
 
     /// The topic that a rule has replaced, if any.
-    pub(super) fn replaced(&self) -> Option<&'a str> {
+    pub fn replaced(&self) -> Option<&'a str> {
         self.rewritten.as_ref().map(|_| self.requested)
+    }
+
+    pub fn has_invalid_delay(&self) -> bool {
+        self.topic().starts_with("$delayed/")
     }
 
     /// `None` unless the message is delayed.

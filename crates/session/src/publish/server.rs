@@ -133,9 +133,8 @@ impl ServerPublisher {
         message: &'a ServerMessage,
     ) -> Result<(Destination<'a>, Cow<'a, [u8]>), PublishError> {
         let rules = self.rules.current();
-        let rewrite = |topic: &str| Ok(rules.rewrites().topic(topic, None)?.map(Arc::from));
-        let destination =
-            Destination::of(&message.topic, rewrite).map_err(|_| PublishError::InvalidTopic)?;
+        let destination = Destination::new(&message.topic, &rules, None)
+            .map_err(|_| PublishError::InvalidTopic)?;
         let topic = destination.topic();
         if check_topic_name(topic).is_err()
             || is_reserved(topic)

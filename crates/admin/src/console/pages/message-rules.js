@@ -5,7 +5,7 @@ import { h } from '../dom.js';
 import { ask, panel } from '../forms.js';
 import { live } from '../live.js';
 import { grid } from '../table.js';
-import { action, button, empty, facts, field, heading, input, prose, select, tabs } from '../ui.js';
+import { action, button, empty, facts, field, heading, input, notice, prose, select, tabs } from '../ui.js';
 
 /**
  * @typedef {Record<string, string | number>} Rule
@@ -100,6 +100,7 @@ export function messageRules({ path }) {
     heading('Message rules'),
     tabs('Message rules', ['rules', kind.name], KINDS.map(({ name, title }) => [['rules', name], title])),
     h('div.toolbar', h('p.muted', prose(kind.purpose)), h('div.actions', action('New rule', add))),
+    kind.name === 'streams' && live(30, () => request('GET', 'history'), historyWarning),
     list,
     kind === REWRITE && rewriteTest(),
   ];
@@ -161,6 +162,10 @@ const edit = (title, { fields }, rule, save) => ask({
     return 'The rule is saved';
   },
 });
+
+/** @param {{ enabled: boolean }} history */
+const historyWarning = ({ enabled }) =>
+  !enabled && notice('warning', 'Message history is off, so clients cannot replay streams.');
 
 function rewriteTest() {
   /** @param {FormData} form */
