@@ -79,7 +79,6 @@ pub(crate) struct Components {
     pub(crate) live_messages: Arc<LiveMessages>,
     #[cfg(test)]
     pub(crate) flow: Arc<FlowControl>,
-    #[cfg(test)]
     pub(crate) subscribing: Arc<Subscribing>,
     pub(crate) directory: Option<Arc<Directory>>,
 }
@@ -176,7 +175,6 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         publisher,
         #[cfg(test)]
         flow,
-        #[cfg(test)]
         subscribing,
         directory,
     }

@@ -151,6 +151,7 @@ pub use integrations::{
 pub use orphan_topics::OrphanTopics;
 #[doc(hidden)]
 pub use publish::limiter::{LimitDecision, PublishLimiter};
+pub use publish::rules::Destination;
 pub use publish::server::{PublishError, ServerMessage, ServerPublisher};
 pub use retained::RetainedMessages;
 pub use row::offline::OfflineSession;

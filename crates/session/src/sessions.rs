@@ -183,6 +183,16 @@ impl Sessions {
         &self.components.rules
     }
 
+    /// Returns the filters that a client's topic rules must allow for a SUBSCRIBE, or why it is
+    /// refused under any rules.
+    pub fn checked_filters(
+        &self,
+        filter: &TopicFilter,
+        client: &sluice_rules::Client<'_>,
+    ) -> Result<Vec<TopicFilter>, &'static str> {
+        self.components.subscribing.checked_filters(filter, client)
+    }
+
     pub fn shares(&self) -> &Arc<Shares> {
         &self.components.shares
     }

@@ -47,7 +47,7 @@ pub(crate) struct Subscribing {
     engine: Arc<dyn Engine>,
     members: Arc<GroupMembers>,
     checks: Checks,
-    catalog: Arc<Catalog>,
+    pub(super) catalog: Arc<Catalog>,
     retained: Arc<Replayer>,
     tables: TableWriter,
     session_handles: Arc<SessionHandles>,

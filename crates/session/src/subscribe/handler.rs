@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::codec::{DecodeError, Packet, Suback, Subscribe, Unsuback, Unsubscribe};
 use sluice_mqtt::{
-    QoS, ReasonCode, ReplayOffset, RequestedFilter, RetainHandling, SubscriptionOptions,
-    TopicFilter,
+    QoS, ReasonCode, ReplayOffset, RetainHandling, SubscriptionOptions, TopicFilter,
 };
 use sluice_rules::AutoSubscription;
 use tokio::task::JoinHandle;
@@ -82,7 +81,7 @@ impl SubscribeHandler<'_> {
         let Ok(own) = filter.expanded() else {
             return self.deny(Some(filter), None, Denial::IncompleteFilter);
         };
-        let (new, requested) = match self.rewrite(&own) {
+        let (new, requested) = match self.shared.rewrite(&own, &self.conn.rule_client()) {
             Ok(rewritten) => rewritten.unzip(),
             Err(denial) => return self.deny(Some(filter), None, denial),
         };
@@ -98,18 +97,6 @@ impl SubscribeHandler<'_> {
             change.delete(&earlier);
         }
         granted_code(qos)
-    }
-
-    fn rewrite(&self, own: &TopicFilter) -> Result<Option<(TopicFilter, RequestedFilter)>, Denial> {
-        if own.is_replay() {
-            return Ok(None);
-        }
-        match self.shared.rules.current().rewrites().filter(own, &self.conn.rule_client()) {
-            Ok(Some((new, _))) if new.is_replay() || new.has_queue_prefix() => {
-                Err(Denial::RewriteFailed)
-            }
-            rewritten => rewritten.map_err(|_| Denial::RewriteFailed),
-        }
     }
 
     /// The filter under which the subscription would be stored that the client knows as `own`.

@@ -5,6 +5,7 @@
 //! * `streams`: replays past messages
 //! * `checks`: whether a client may have a subscription
 //! * `change`: checks, stores and starts subscriptions, whoever has asked for them
+//! * `resolve`: the filters that a client's own filter stands for
 //! * `handler`: SUBSCRIBE, UNSUBSCRIBE, and the subscriptions of a new connection
 //! * `edit`: the changes of administrators
 
@@ -15,5 +16,6 @@ pub(crate) mod edit;
 pub(crate) mod handler;
 pub(crate) mod pipelined;
 mod replay_queue;
+mod resolve;
 mod retained_replay;
 mod streams;
