@@ -12,7 +12,7 @@ pub(crate) struct ExplainArgs {
     /// Explain the newest message of this topic or topic filter.
     #[arg(long, short, required_unless_present = "message")]
     topic: Option<String>,
-    /// The client that should have received the message.
+    /// The client, or the name of the integration, that should have received the message.
     #[arg(long, value_name = "CLIENT_ID")]
     client: Option<String>,
     /// Only a message from this client.
@@ -54,16 +54,17 @@ fn show(body: &Value, output: &Output) -> Result<(), CtlError> {
     let message = &body["message"];
     if !message.is_null() {
         let [publisher, topic, qos, size] =
-            ["publisher", "topic", "qos", "payloadSize"].map(|name| text(&message[name]));
+            ["publisherName", "topic", "qos", "payloadSize"].map(|name| text(&message[name]));
         let time = output.time(&message["time"]);
+        let unit = if size == "1" { "byte" } else { "bytes" };
         let will = if message["will"] == true { "its Will on " } else { "" };
         output.line(&format!(
-            "{publisher} published {will}{topic} at {time} (QoS {qos}, {size} bytes)."
+            "{publisher} published {will}{topic} at {time} (QoS {qos}, {size} {unit})."
         ))?;
     }
     output.line(&text(&body["summary"]))?;
     let recipients: [TableColumn<'_>; 4] = [
-        ("CLIENT", &field("clientId")),
+        ("CLIENT", &field("name")),
         ("FILTER", &field("topicFilter")),
         ("OUTCOME", &|entry| text(&entry["outcome"]).to_lowercase().replace('_', " ")),
         ("DETAILS", &field("sentence")),

@@ -39,6 +39,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_server::session::drain", "sluice_session::drain"),
     ("sluice_server::session::groups", "sluice_session::lifecycle::group_returns"),
     ("sluice_server::session::handshake", "sluice_session::connection::handshake"),
+    ("sluice_server::session::handshake", "sluice_session::connection::will"),
     ("sluice_server::session::inbound", "sluice_session::publish::inbound"),
     ("sluice_server::session::inbound::ack_window", "sluice_session::publish::ack_window"),
     ("sluice_server::session::large_packets", "sluice_session::connection::large_packets"),

@@ -9,7 +9,7 @@ use self::stage::{SETTINGS, explain};
 use crate::ctl_command::Ctl;
 use crate::operator::{self, Operator, PASSWORD};
 use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Client, Connect, Level, Start, wire};
+use crate::support::{AckKind, Client, Connect, Level, Start, Will, wire};
 
 #[test]
 fn every_outcome_is_explained_before_and_after_a_crash() {
@@ -25,14 +25,37 @@ fn every_outcome_is_explained_before_and_after_a_crash() {
 #[test]
 fn a_copy_that_was_in_flight_at_a_crash_is_not_called_acknowledged() {
     let mut broker = operator::setup().start();
-    let mut clients = [Connect::v5("clean"), Connect::v5("device").persistent()]
-        .map(|connect| Client::connect(&broker, &connect));
+    let mut clients =
+        [Connect::v5("clean").will(Will::new("w", "gone")), Connect::v5("device").persistent()]
+            .map(|connect| Client::connect(&broker, &connect));
     clients.iter_mut().for_each(|client| _ = client.subscribe("t", 1));
     Client::connect(&broker, &Connect::v5("publisher")).publish("t", "x", 1);
     clients.iter_mut().for_each(|client| _ = client.expect_publish());
     broker.kill_and_restart();
     let recipients = &explain(&Operator::login(&broker), "topic=t")["recipients"];
     assert_eq!([&recipients[0]["outcome"], &recipients[1]["outcome"]], ["UNKNOWN", "WAITING"]);
+
+    // Because of its Will, the clean session outlasts its subscription for a moment.
+    let operator = Operator::login(&broker);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.publish("t", "y", 1);
+    let answer = explain(&operator, "topic=t&clientId=clean");
+    assert_eq!(answer["outcome"], "SESSION_ENDED", "{answer}");
+}
+
+#[test]
+fn the_last_member_of_a_group_was_sent_its_copy() {
+    let broker = operator::setup().start();
+    let mut member = Client::connect(&broker, &Connect::v5("member"));
+    member.subscribe("$share/team/t", 1);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.subscribe("t", 0);
+    publisher.publish("t", "x", 1);
+    member.expect_publish();
+    member.disconnect();
+    broker.await_dropped("Session ended", 1);
+    let summary = &explain(&Operator::login(&broker), "topic=t")["summary"];
+    assert_eq!(summary, "2 subscriptions matched at that moment: 1 sent, 1 unacknowledged.");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::stage::{Script, Stage, clean, explain};
 use crate::http_service::HttpService;
+use crate::operator::Operator;
 use crate::support::wire::QOS_1;
 use crate::support::{Broker, Connect, Will, prop, wire};
 
@@ -18,6 +19,7 @@ pub(super) fn run(home: &Broker, other: &Broker) -> Script {
     for scenario in [delivered, queued, dropped, denied, groups, not_subscribed, ended_sessions] {
         scenario(&mut stage);
     }
+    indirect(&mut stage);
     integration(&mut stage, &target);
     slow_clients(&mut stage);
     let script = stage.finish();
@@ -164,6 +166,10 @@ fn not_subscribed(stage: &mut Stage<'_>) {
         stage.keep(client);
         stage.expect(topic, id, "UNSUBSCRIBED", "it had unsubscribed from order/#");
     }
+    stage.offline("edited", "dev", "order/#");
+    let nothing = json!({ "clientId": "edited", "subscriptions": [] });
+    stage.operator.post("/api/subscription", &nothing).ok();
+    stage.expect(topic, "edited", "UNSUBSCRIBED", "an administrator had unsubscribed it");
     stage.publish(topic, 1);
     stage.keep(stage.subscriber(&clean("late"), "order/#", 1));
     stage.expect(topic, "late", "SUBSCRIBED_LATER", "it subscribed to order/#");
@@ -191,6 +197,30 @@ fn ended_sessions(stage: &mut Stage<'_>) {
     stage.expect("ended/after", "gone", "SESSION_ENDED", "ended with its connection");
 }
 
+/// Replays, rewritten filters and delayed messages.
+fn indirect(stage: &mut Stage<'_>) {
+    let home = Operator::login(stage.home);
+    home.post("/api/rules/streams", &json!({ "name": "past", "topic_filter": "past/#" })).ok();
+    let rule = json!({ "source_topic": "limited/old", "re": "^.*$", "dest_topic": "past/1", "action": "all" });
+    home.post("/api/rules/rewrite", &rule).ok();
+    let mut old = stage.connect(&Connect::v5("old").user("limited"));
+    assert_eq!(old.subscribe("limited/old", 1), 0x87);
+    stage.keep(old);
+    let replayer = stage.subscriber(&clean("replayer"), "$stream/past", 0);
+    stage.publish("past/1", 1);
+    stage.publish("present", 1);
+    replayer.disconnect();
+    assert_eq!(explain(&home, "topic=past/1")["recipients"][0]["clientId"], "replayer");
+    assert_eq!(explain(&home, "topic=present")["recipients"], json!([]));
+    stage.expect("past/1", "replayer", "UNKNOWN", "replay");
+    stage.expect("past/1", "old", "SUBSCRIBE_DENIED", "was denied");
+
+    stage.publish("$delayed/900/later", 1);
+    for topic in ["later", "$delayed/900/later"] {
+        stage.expect(topic, "anybody", "DELAYED", "of publisher to later is due in 1");
+    }
+}
+
 fn integration(stage: &mut Stage<'_>, target: &HttpService) {
     let configuration = json!({
         "topicFilters": ["export/+"],
@@ -203,11 +233,12 @@ fn integration(stage: &mut Stage<'_>, target: &HttpService) {
     stage.publish("export/no", 1);
     stage.publish("export/yes", 0);
     stage.expect("export/no", &id, "FILTERED", "left it out");
-    stage.expect("export/yes", &id, "ACKNOWLEDGED", "passed it to its target");
+    stage.expect("export/yes", "warehouse", "ACKNOWLEDGED", "warehouse passed it to its target");
 }
 
 /// These scenarios share the time that they have to wait.
 fn slow_clients(stage: &mut Stage<'_>) {
+    stage.offline("dormant", "dev", "perishable");
     stage.offline("sleeper", "dev", "perishable");
     stage.publisher.publish_with("perishable", "x", QOS_1, &prop::message_expiry(1));
     stage.disconnect("brief", stage.subscriber(&clean("brief").expiry(1), "brief", 1));
@@ -227,6 +258,7 @@ fn slow_clients(stage: &mut Stage<'_>) {
     stage.expect("slow", "slow", "ACKNOWLEDGED", "slow acknowledged it");
     stage.expect("slow", "stuck", "WAITING", "waiting for stuck").after_crash("UNKNOWN", "a crash");
     stage.expect("perishable", "sleeper", "EXPIRED", "It expired");
+    stage.expect("perishable", "dormant", "EXPIRED", "It expired");
     stage.expect("perishable", "tardy", "SUBSCRIBED_LATER", " s later");
     stage.expect("brief", "brief", "SESSION_ENDED", "its session expired");
 }

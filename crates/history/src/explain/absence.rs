@@ -11,7 +11,7 @@ use sluice_storage::facts::{Gap, RowHistory};
 
 use super::answer::{Absence, Cause, Change, Ending};
 use super::near_miss::NearMiss;
-use super::tables::{Session, Subscription};
+use super::tables::{Session, Subscription, may_replay};
 
 /// An event belongs to a row only if their times differ by less than this.
 pub(super) const SAME_MOMENT_MS: u64 = 2000;
@@ -44,9 +44,7 @@ impl Client<'_> {
         if let Some(gap) = self.gap {
             return Cause::Unknown(gap);
         }
-        let mut replays = self.subscriptions.iter().filter(|it| {
-            it.filter.is_replay() && !(it.was_absent(self.session) && it.row.after.is_empty())
-        });
+        let mut replays = self.subscriptions.iter().filter(|it| !it.row.after.is_empty());
         if let Some(replay) = replays.find(|it| may_replay(&it.filter, topic)) {
             return Cause::Replay(replay.filter.clone());
         }
@@ -95,9 +93,13 @@ impl Client<'_> {
                 // The subscription is older than the history, and so than any new session in it.
                 (Some(_), None) => self.has_event(version.time_ms, is_new_session),
             };
-            has_ended && is_after_put(version.position) && is_in_time(version.position)
+            has_ended && is_after_put(version.position)
         });
-        if let Some(index) = end {
+        // A restart can delete a subscription before its session, so the order proves no UNSUBSCRIBE.
+        let event = deletion.and_then(|deletion| self.unsubscribe_event(filter, deletion.time_ms?));
+        if let Some(index) =
+            end.filter(|index| event.is_none() || is_in_time(changes[*index].position))
+        {
             let end = &changes[index];
             let previous = changes[..index].last().and_then(|it| it.value.as_ref());
             let ending = self.session_ending(previous, end.time_ms);
@@ -109,8 +111,28 @@ impl Client<'_> {
             Some(_) if last_value.is_some() => true,
             Some(last) => last.value.iter().any(|it| it.incarnation.first_epoch() != it.epoch),
         };
-        let ending = if session_went_on { Ending::Unsubscribed } else { Ending::Unknown };
+        let ending = match event {
+            Some(event) if event.reason.is_some() => Ending::RemovedByAdministrator,
+            Some(_) => Ending::Unsubscribed,
+            // The subscriptions of a clean session end at a restart, which has no time.
+            None if deletion.time_ms.is_none()
+                && self.session.value().is_some_and(|it| !it.has_queue) =>
+            {
+                Ending::SessionEnded
+            }
+            None if session_went_on && deletion.time_ms.is_some() => Ending::Removed,
+            None => Ending::Unknown,
+        };
         Some((deletion.position, change(deletion.time_ms), ending))
+    }
+
+    fn unsubscribe_event(&self, filter: &TopicFilter, time_ms: u64) -> Option<&ClientEvent> {
+        let events = self.events.iter().filter(|event| {
+            event.kind == ClientEventKind::Unsubscribed
+                && event.time.abs_diff(time_ms) < SAME_MOMENT_MS
+                && event.subscription.iter().any(|it| *it.topic_filter == *filter.as_str())
+        });
+        events.min_by_key(|event| event.time.abs_diff(time_ms))
     }
 
     /// How the session of the message's time ended later.
@@ -154,16 +176,11 @@ fn is_new_session(event: &ClientEvent) -> bool {
     event.session_present == Some(false)
 }
 
-/// A replay that names only its stream may cover any topic.
-fn may_replay(filter: &TopicFilter, topic: &str) -> bool {
-    filter.as_str().splitn(3, '/').nth(2).is_none_or(|filter| matches(filter, topic))
-}
-
 fn denial(event: &ClientEvent, topic: &str) -> Option<Cause> {
     let subscription = event.subscription.as_ref().filter(|it| !it.truncated)?;
     let filter = TopicFilter::new(&subscription.topic_filter).ok()?;
     let is_relevant = event.kind == ClientEventKind::SubscribeDenied
-        && (matches(filter.plain(), topic) || (filter.is_replay() && may_replay(&filter, topic)));
+        && (matches(filter.plain(), topic) || may_replay(&filter, topic));
     is_relevant.then(|| Cause::Denied {
         subscribe: Change { filter, time_ms: Some(event.time) },
         reason: event.reason.clone().unwrap_or_default(),

@@ -63,6 +63,8 @@ pub enum Doubt {
     Race,
     /// More copies were dropped for this recipient than the journal lists.
     ManyDropped(DropReason),
+    /// The subscription reads from the history, which leaves no records.
+    Replay,
 }
 
 impl From<Gap> for Outcome {
@@ -86,7 +88,7 @@ pub enum Cause {
         subscribe: Change,
         reason: Box<str>,
     },
-    /// The client was reading the topic from the history, which leaves no records.
+    /// The client later read the topic from the history, which leaves no records.
     Replay(TopicFilter),
     NearMiss(TopicFilter, NearMiss),
     NoMatch,
@@ -104,6 +106,9 @@ pub struct Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     Unsubscribed,
+    RemovedByAdministrator,
+    /// The session went on, and no record says who removed the subscription.
+    Removed,
     CleanStart,
     /// The session lasted only as long as its connection.
     Disconnected,

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, QoS};
 use sluice_routing::SubscriptionRow;
-use sluice_storage::facts::{Gap, GroupFate, QueueFate};
+use sluice_storage::facts::{Gap, GroupFate, QueueFate, RowHistory};
 use sluice_storage::{Incarnation, MessageRef, QueueKey, is_integration};
+use sluice_telemetry::DropReason;
 
 use super::answer::{Outcome, Recipient};
 use super::fate::{Evidence, Subject};
@@ -69,7 +70,15 @@ impl<'a> Copies<'a> {
             let all = self.by_client.values().flatten();
             let members: Vec<_> = all.filter(|it| *it.filter.as_str() == **group).collect();
             let Some(first) = members.first() else { continue };
-            let (holder, outcome) = self.group_outcome(first, fate, evidence);
+            let (mut holder, mut outcome) = self.group_outcome(first, fate, evidence);
+            // If the group ended with the member that had the copy, that delivery says more.
+            if holder.is_none()
+                && outcome == Outcome::Dropped(DropReason::SessionEnded)
+                && let last @ (_, Outcome::Unacknowledged) =
+                    self.unqueued_group_outcome(group, evidence)
+            {
+                (holder, outcome) = last;
+            }
             for member in &members {
                 let other = holder.clone().filter(|holder| *holder != member.client_id);
                 recipients
@@ -82,7 +91,28 @@ impl<'a> Copies<'a> {
                 recipients.push(Recipient { client_id, filter, qos: None, outcome, ending: None });
             }
         }
+        if self.message.expires_at_ms().is_some_and(|time_ms| time_ms <= evidence.now_ms) {
+            for recipient in recipients.iter_mut().filter(|it| self.can_expire(it)) {
+                recipient.outcome = Outcome::Dropped(DropReason::MessageExpired);
+            }
+        }
         recipients
+    }
+
+    /// A queue removes an expired copy only some time later, but never starts to send it.
+    fn can_expire(&self, recipient: &Recipient) -> bool {
+        let session = self.sessions.of(&recipient.client_id);
+        let later = session.after.iter().filter_map(|version| version.value.as_ref());
+        let mut states = session.value().into_iter().chain(later);
+        // An exchange at QoS 2 continues on the next connection.
+        let may_be_in_flight = match recipient.qos {
+            Some(QoS::AtLeastOnce) => states.next_back().is_none_or(|it| it.is_connected),
+            _ => states.any(|it| it.is_connected),
+        };
+        let is_known = session.after.len() < RowHistory::MAX_CHANGES
+            && !is_integration(recipient.client_id.as_str());
+        recipient.outcome == Outcome::Backlogged
+            || (recipient.outcome == Outcome::Waiting && is_known && !may_be_in_flight)
     }
 
     fn recipient(&self, subscription: &Subscription, outcome: Outcome) -> Recipient {

@@ -11,12 +11,12 @@ use sluice_storage::{History, HistoryError, PastMessage, Stores};
 use sluice_telemetry::{DropReason, clock};
 
 use super::absence::{Client, SAME_MOMENT_MS};
-use super::answer::{Explanation, Outcome, Recipient};
+use super::answer::{Doubt, Explanation, Outcome, Recipient};
 use super::copies::{Copies, Fates};
 use super::fate::Evidence;
 use super::records::Records;
 use super::search::{Found, Wanted, count_twins};
-use super::tables::{Sessions, Subscriptions};
+use super::tables::{Sessions, Subscriptions, may_replay};
 
 /// The journals are read from this long before the message, because clocks differ.
 const CLOCK_SKEW_MS: u64 = 5000;
@@ -87,6 +87,7 @@ impl Explainer {
                 self.outcomes(message, &copies, fates, &records).await?
             }
         };
+        recipients.extend(replays(&subscriptions, &sessions, topic));
         recipients.sort_by_cached_key(|it| (it.client_id.clone(), it.filter.to_arc_str()));
         let mut absence = None;
         if let Some(client_id) = client {
@@ -163,6 +164,18 @@ impl Explainer {
             events: events.into_iter().map(|(_, event)| event).collect(),
         }
     }
+}
+
+fn replays(subscriptions: &Subscriptions, sessions: &Sessions, topic: &str) -> Vec<Recipient> {
+    let replays = subscriptions.all.iter().filter(|it| may_replay(&it.filter, topic));
+    let present = replays.filter(|it| !it.was_absent(sessions.of(&it.client_id)));
+    Vec::from_iter(present.map(|it| Recipient {
+        client_id: it.client_id.clone(),
+        filter: it.filter.clone(),
+        qos: None,
+        outcome: Outcome::Unknown(Doubt::Replay),
+        ending: None,
+    }))
 }
 
 fn members(fates: &Fates) -> impl Iterator<Item = (&ClientId, &QueueFate)> {

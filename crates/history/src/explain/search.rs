@@ -36,10 +36,10 @@ pub struct Found {
 }
 
 impl Wanted {
-    fn fits(&self, publisher: &str, topic: &str, time_ms: u64) -> bool {
+    pub fn fits(&self, publisher: &str, topic: &str, time_ms: u64) -> bool {
         self.period.contains(&time_ms)
             && self.publisher.as_ref().is_none_or(|wanted| wanted == publisher)
-            && matches(&self.topic, topic)
+            && matches(without_delay(&self.topic), without_delay(topic))
     }
 
     pub(super) async fn find(
@@ -123,6 +123,12 @@ pub(super) async fn count_twins(
         }
         cursor = step.next;
     }
+}
+
+/// A delayed message is published without its prefix, but may be refused or asked for with it.
+fn without_delay(topic: &str) -> &str {
+    let parts = topic.strip_prefix("$delayed/").and_then(|rest| rest.split_once('/'));
+    parts.map_or(topic, |(_, topic)| topic)
 }
 
 /// A place after the messages of this time.

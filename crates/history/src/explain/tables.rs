@@ -69,6 +69,11 @@ impl Subscription {
     }
 }
 
+/// A replay that names only its stream may cover any topic.
+pub(super) fn may_replay(filter: &TopicFilter, topic: &str) -> bool {
+    filter.is_replay() && filter.as_str().splitn(3, '/').nth(2).is_none_or(|it| matches(it, topic))
+}
+
 /// The subscriptions that matched a message, and all those of one client.
 pub(super) struct Subscriptions {
     pub(super) all: Vec<Subscription>,
@@ -85,7 +90,9 @@ impl Subscriptions {
         let (topic, client) = (message.message.view().topic.to_owned(), client.cloned());
         let select = move |key: &[u8]| match SubscriptionRow::parse_key(key) {
             Ok((client_id, _)) if Some(&client_id) == client.as_ref() => Want::Always,
-            Ok((_, filter)) if matches(filter.plain(), &topic) => Want::IfPresent,
+            Ok((_, filter)) if matches(filter.plain(), &topic) || may_replay(&filter, &topic) => {
+                Want::IfPresent
+            }
             Ok(_) | Err(_) => Want::No,
         };
         let rows = facts.rows(message, Table::Subscriptions, Arc::new(select)).await?;

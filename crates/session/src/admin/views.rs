@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use sluice_delivery::SessionHandles;
 use sluice_limits::RateWindows;
-use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
+use sluice_mqtt::{ClientId, RequestedFilter, SubscriptionOptions, TopicFilter};
 use sluice_routing::Subscriptions;
 use sluice_security::{ClientType, Grant};
 use sluice_storage::{NodeId, QueueInspector, QueueKey, is_integration};
@@ -64,6 +64,8 @@ pub struct SessionView {
 pub struct SubscriptionView {
     pub client_id: ClientId,
     pub filter: TopicFilter,
+    /// The client's own filter, if a rule has rewritten it.
+    pub requested: Option<RequestedFilter>,
     pub options: SubscriptionOptions,
     /// Whether the client is connected, to this node or another one.
     pub connected: bool,
@@ -246,7 +248,8 @@ impl SessionViews {
         let view = |filter: TopicFilter| {
             let options = subscriptions.get(handle.id(), &filter)?.options;
             let client_id = handle.client_id().clone();
-            Some(SubscriptionView { client_id, filter, options, connected })
+            let requested = subscriptions.requested(handle.id(), &filter);
+            Some(SubscriptionView { client_id, filter, requested, options, connected })
         };
         subscriptions.filters(handle.id()).into_iter().filter_map(view).collect()
     }
@@ -263,6 +266,7 @@ impl SessionViews {
         Some(SubscriptionView {
             client_id: client_id.clone(),
             filter: filter.clone(),
+            requested: self.subscriptions.requested(handle.id(), filter),
             options,
             connected,
         })

@@ -3,13 +3,16 @@
 use serde::Serialize;
 use sluice_history::explain::{Explanation, Found, Outcome, Recipient, Wanted};
 use sluice_mqtt::{ClientId, QoS};
+use sluice_routing::DelayedMessage;
 use sluice_storage::facts::{Refusal, Rows};
-use sluice_storage::{HistoryPolicy, MessageKind, PastMessage};
+use sluice_storage::{MessageKind, PastMessage};
 use sluice_telemetry::clock;
 use utoipa::ToSchema;
 
+use super::lookups::name;
 use super::sentences;
 use crate::api::browsing::PastPayload;
+use crate::api::state::Api;
 
 const SHOWN_BYTES: usize = 1024;
 
@@ -20,7 +23,7 @@ pub(super) struct ExplanationBody {
     summary: String,
     /// The outcome for `clientId`. Without a matching subscription: SUBSCRIBED_LATER, NEAR_MISS,
     /// SUBSCRIBE_DENIED, UNSUBSCRIBED, CLEAN_START, SESSION_ENDED, NOT_SUBSCRIBED, NO_SESSION or
-    /// UNKNOWN. Without a message: PUBLISH_REFUSED, EXCLUDED or NO_MESSAGE.
+    /// UNKNOWN. Without a message: DELAYED, PUBLISH_REFUSED, EXCLUDED or NO_MESSAGE.
     outcome: Option<&'static str>,
     message: Option<ExplainedMessage>,
     /// The subscriptions that matched at that moment.
@@ -40,6 +43,8 @@ struct ExplainedMessage {
     time: u64,
     topic: String,
     publisher: String,
+    /// Like `publisher`, but an integration has its name instead of its ID.
+    publisher_name: String,
     qos: u8,
     retain: bool,
     will: bool,
@@ -53,6 +58,8 @@ struct ExplainedMessage {
 #[serde(rename_all = "camelCase")]
 struct ExplainedRecipient {
     client_id: String,
+    /// Like `clientId`, but an integration has its name instead of its ID.
+    name: String,
     topic_filter: String,
     qos: Option<u8>,
     /// ACKNOWLEDGED, SENT, WAITING, EXPIRED, DROPPED, DENIED, OTHER_MEMBER, UNACKNOWLEDGED, OFFLINE,
@@ -78,38 +85,43 @@ struct RefusedPublish {
 }
 
 impl ExplanationBody {
-    pub(super) fn new(found: &Found, kept_since: u64) -> Self {
+    pub(super) fn new(api: &Api, found: &Found, kept_since: u64) -> Self {
         let note = "More PUBLISH packets were refused in this period than Sluice can list.";
         Self {
-            refusals: found.refusals.iter().map(RefusedPublish::new).collect(),
+            refusals: found.refusals.iter().map(|it| RefusedPublish::new(api, it)).collect(),
             notes: Vec::from_iter(found.omits_refusals.then(|| note.to_owned())),
             kept_since,
             ..Self::default()
         }
     }
 
-    pub(super) fn without_message(
-        mut self,
-        wanted: &Wanted,
-        policy: &HistoryPolicy,
-        rewritten: Option<String>,
-    ) -> Self {
+    /// Adds a message that is not in the history yet.
+    pub(super) fn with_delayed(mut self, api: &Api, delayed: &DelayedMessage) -> Self {
+        let publisher = name(api, delayed.message.batch().publisher().client_id.as_str());
+        let summary = sentences::delayed(delayed, &publisher);
+        if self.message.is_none() {
+            return Self { outcome: Some("DELAYED"), summary, ..self };
+        }
+        self.notes.push(summary);
+        self
+    }
+
+    pub(super) fn without_message(mut self, api: &Api, wanted: &Wanted) -> Self {
+        let policy = api.explainer.history().policy();
         let topic = &wanted.topic;
         let (outcome, summary) = if let Some(refusal) = self.refusals.first() {
             ("PUBLISH_REFUSED", refusal.sentence.clone())
         } else if policy.excludes(topic) || topic.starts_with("$SYS/") {
             ("EXCLUDED", format!("Messages on {topic} are excluded from the history."))
         } else {
-            let from =
-                wanted.publisher.as_ref().map_or_else(String::new, |id| format!(" from {id}"));
+            let from = wanted
+                .publisher
+                .as_ref()
+                .map_or_else(String::new, |id| format!(" from {}", name(api, id)));
             ("NO_MESSAGE", format!("The history has no message on {topic}{from} in this period."))
         };
-        if let Some(new) = rewritten {
+        if let Ok(Some(new)) = api.sessions.rules().current().rewrites().topic(topic, None) {
             self.notes.push(format!("A rule now rewrites this topic. Ask about {new}."));
-        }
-        if topic.starts_with("$delayed/") {
-            let note = "A delayed message enters the history when it is due, without the prefix.";
-            self.notes.push(note.to_owned());
         }
         if *wanted.period.start() < self.kept_since {
             let age = sentences::duration(clock::wall_ms().saturating_sub(self.kept_since));
@@ -121,19 +133,31 @@ impl ExplanationBody {
 
     pub(super) fn with_message(
         mut self,
+        api: &Api,
         past: &PastMessage,
         shows_payload: bool,
         explanation: &Explanation,
         client: Option<&ClientId>,
     ) -> Self {
-        let message = ExplainedMessage::new(past, shows_payload);
-        let own = explanation.recipients.iter().filter(|it| Some(&it.client_id) == client);
-        let verdict = match client.zip(explanation.absence.as_ref()) {
-            Some((client, absence)) => Some(sentences::absence(client, absence, &past.message)),
-            None => own.min_by_key(|it| rank(&it.outcome)).map(sentences::recipient),
-        };
+        let message = ExplainedMessage::new(api, past, shows_payload);
+        self.recipients =
+            explanation.recipients.iter().map(|it| ExplainedRecipient::new(api, it)).collect();
+        let verdict = client.and_then(|client| {
+            let shown = name(api, client.as_str());
+            let own = explanation.recipients.iter().filter(|it| it.client_id == *client);
+            Some(match &explanation.absence {
+                Some(absence) => sentences::absence(&shown, absence, &past.message),
+                None => sentences::recipient(own.min_by_key(|it| rank(&it.outcome))?, &shown),
+            })
+        });
         self.outcome = verdict.as_ref().map(|(outcome, _)| *outcome);
-        self.summary = verdict.map_or_else(|| sentences::summary(explanation), |(_, text)| text);
+        self.summary = match (verdict, &self.recipients[..]) {
+            (Some((_, sentence)), _) => sentence,
+            (None, [only]) => only.sentence.clone(),
+            (None, all) => {
+                sentences::summary(explanation, all.iter().map(|it| it.outcome).collect())
+            }
+        };
         if explanation.is_truncated {
             let max = Rows::MAX;
             self.notes.push(format!("Only {max} subscriptions are listed. Ask about a client."));
@@ -146,7 +170,6 @@ impl ExplanationBody {
                         message. Sluice does not record that.";
             self.notes.push(note.to_owned());
         }
-        self.recipients = explanation.recipients.iter().map(ExplainedRecipient::new).collect();
         Self { message: Some(message), ..self }
     }
 }
@@ -163,7 +186,7 @@ fn rank(outcome: &Outcome) -> u8 {
 }
 
 impl ExplainedMessage {
-    fn new(past: &PastMessage, shows_payload: bool) -> Self {
+    fn new(api: &Api, past: &PastMessage, shows_payload: bool) -> Self {
         let (view, batch) = (past.message.view(), past.message.batch());
         let size = view.payload.len();
         let shown = &view.payload[..size.min(SHOWN_BYTES)];
@@ -172,6 +195,7 @@ impl ExplainedMessage {
             time: batch.received_at_ms(),
             topic: view.topic.to_owned(),
             publisher: batch.publisher().client_id.as_str().to_owned(),
+            publisher_name: name(api, batch.publisher().client_id.as_str()),
             qos: view.qos.bits(),
             retain: view.retain,
             will: view.kind == MessageKind::Will,
@@ -182,10 +206,12 @@ impl ExplainedMessage {
 }
 
 impl ExplainedRecipient {
-    fn new(recipient: &Recipient) -> Self {
-        let (outcome, sentence) = sentences::recipient(recipient);
+    fn new(api: &Api, recipient: &Recipient) -> Self {
+        let name = name(api, recipient.client_id.as_str());
+        let (outcome, sentence) = sentences::recipient(recipient, &name);
         let mut explained = Self {
             client_id: recipient.client_id.as_str().to_owned(),
+            name,
             topic_filter: recipient.filter.as_str().to_owned(),
             qos: recipient.qos.map(QoS::bits),
             outcome,
@@ -203,14 +229,14 @@ impl ExplainedRecipient {
 }
 
 impl RefusedPublish {
-    fn new(refusal: &Refusal) -> Self {
+    fn new(api: &Api, refusal: &Refusal) -> Self {
         Self {
             time: refusal.time_ms,
             publisher: refusal.client_id.to_string(),
             topic: refusal.topic.to_string(),
             reason: refusal.reason.text(),
             count: refusal.count,
-            sentence: sentences::refusal(refusal),
+            sentence: sentences::refusal(refusal, &name(api, &refusal.client_id)),
         }
     }
 }

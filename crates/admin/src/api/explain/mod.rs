@@ -1,6 +1,7 @@
 //! Explains where a past message went: `/api/messages/explain`.
 
 mod body;
+mod lookups;
 mod sentences;
 
 use std::sync::Arc;
@@ -50,7 +51,7 @@ struct ExplainParams {
     since: Option<u64>,
     /// The latest time.
     until: Option<u64>,
-    /// The client that should have received the message.
+    /// The client, or the name of the integration, that should have received the message.
     client_id: Option<String>,
 }
 
@@ -72,8 +73,8 @@ impl ExplainParams {
         if period.is_empty() {
             return Err(ApiError::invalid("since must not be later than until"));
         }
-        let publisher = self.publisher.filter(|id| !id.is_empty());
-        Ok(Question::Newest(Wanted { topic: filter.plain().to_owned(), publisher, period }))
+        let topic = filter.plain().to_owned();
+        Ok(Question::Newest(Wanted { topic, publisher: self.publisher, period }))
     }
 }
 
@@ -87,9 +88,11 @@ impl ExplainParams {
 async fn explain_message(
     State(api): State<Arc<Api>>,
     viewer: HistoryViewer,
-    QueryParams(params): QueryParams<ExplainParams>,
+    QueryParams(mut params): QueryParams<ExplainParams>,
 ) -> Result<Json<ExplanationBody>, ApiError> {
-    let client = params.client_id.as_deref().filter(|id| !id.is_empty()).map(ClientId::new);
+    params.publisher = lookups::client_id(&api, params.publisher.take()).await;
+    let client =
+        lookups::client_id(&api, params.client_id.take()).await.map(|id| ClientId::new(&id));
     let answer = answer(&api, &viewer, params.question()?, client.as_ref());
     let too_slow = |_| {
         let reason = "the search takes too long: shorten the period, or try again later";
@@ -113,20 +116,26 @@ async fn answer(
         Question::Id(id) => Found { message: history.message(*id).await?, ..Found::default() },
         Question::Newest(wanted) => explainer.find(wanted).await?,
     };
-    let body = ExplanationBody::new(&found, kept_since);
-    Ok(match (&found.message, &question) {
+    let body = ExplanationBody::new(api, &found, kept_since);
+    let mut body = match (&found.message, &question) {
         (Some(past), _) => {
-            let explanation = explain_when_recorded(explainer, past, client).await?;
+            let mut explanation = explain_when_recorded(explainer, past, client).await?;
             let topic = past.message.view().topic;
+            explanation.recipients.retain(|it| {
+                Some(&it.client_id) == client || !lookups::is_other_stream(api, it, topic)
+            });
             let shows_payload = viewer.try_read_payloads("message explained", topic);
-            Some(body.with_message(past, shows_payload, &explanation, client))
+            body.with_message(api, past, shows_payload, &explanation, client)
         }
-        (None, Question::Newest(wanted)) => {
-            let rewritten = api.sessions.rules().current().rewrites().topic(&wanted.topic, None);
-            Some(body.without_message(wanted, &history.policy(), rewritten.ok().flatten()))
-        }
-        (None, Question::Id(_)) => None,
-    })
+        (None, Question::Newest(wanted)) => body.without_message(api, wanted),
+        (None, Question::Id(_)) => return Ok(None),
+    };
+    if let Question::Newest(wanted) = &question
+        && let Some(delayed) = lookups::delayed(api, wanted).await
+    {
+        body = body.with_delayed(api, &delayed);
+    }
+    Ok(Some(body))
 }
 
 async fn explain_when_recorded(

@@ -3,33 +3,36 @@
 use sluice_history::explain::{
     Absence, Cause, Change, Doubt, Ending, Explanation, NearMiss, Outcome, Recipient,
 };
-use sluice_mqtt::ClientId;
+use sluice_routing::DelayedMessage;
 use sluice_storage::facts::{Gap, Refusal};
 use sluice_storage::{MessageRef, is_integration};
-use sluice_telemetry::DropReason;
+use sluice_telemetry::{DropReason, clock};
 
 /// The name of an outcome in the REST API, and its sentence.
 type Verdict = (&'static str, String);
 
-pub(super) fn summary(explanation: &Explanation) -> String {
-    let all = &explanation.recipients;
-    let count = |outcome| all.iter().filter(|it| it.outcome == outcome).count();
-    match &all[..] {
-        [] if explanation.gap.is_some() => "No matching subscription is on record.".to_owned(),
-        [] => "No subscription matched at that moment.".to_owned(),
-        [only] => recipient(only).1,
-        _ => format!(
-            "{}{} subscriptions matched at that moment: {} acknowledged, {} sent at QoS 0.",
-            if explanation.is_truncated { "At least " } else { "" },
-            all.len(),
-            count(Outcome::Acknowledged),
-            count(Outcome::Sent),
-        ),
+/// For any number of subscriptions but one. `outcomes` has the name of each subscription's outcome.
+pub(super) fn summary(explanation: &Explanation, mut outcomes: Vec<&str>) -> String {
+    outcomes.sort_unstable();
+    let counts = outcomes
+        .chunk_by(|a, b| a == b)
+        .map(|same| format!("{} {}", same.len(), same[0].to_lowercase().replace('_', " ")));
+    let counts = Vec::from_iter(counts).join(", ");
+    let at_least = if explanation.is_truncated { "At least " } else { "" };
+    match outcomes.len() {
+        0 if explanation.gap.is_some() => "No matching subscription is on record.".to_owned(),
+        0 => "No subscription matched at that moment.".to_owned(),
+        all => format!("{at_least}{all} subscriptions matched at that moment: {counts}."),
     }
 }
 
-pub(super) fn recipient(recipient: &Recipient) -> Verdict {
-    let client = recipient.client_id.as_str();
+pub(super) fn delayed(delayed: &DelayedMessage, publisher: &str) -> String {
+    let topic = delayed.message.view().topic;
+    let left = duration(delayed.due_ms.saturating_sub(clock::wall_ms()));
+    format!("A delayed message of {publisher} to {topic} is due in {left}.")
+}
+
+pub(super) fn recipient(recipient: &Recipient, client: &str) -> Verdict {
     let missed = |why: &str| format!("{client} did not get it: {why}.");
     match &recipient.outcome {
         Outcome::Acknowledged if is_integration(client) => {
@@ -54,7 +57,12 @@ pub(super) fn recipient(recipient: &Recipient) -> Verdict {
         Outcome::Dropped(reason) => {
             let ended = recipient.ending.map(|how| ending(how, recipient.filter.as_str()).1);
             let why = ended.as_deref().unwrap_or(dropped(*reason));
-            ("DROPPED", format!("It was dropped for {client}: {why}."))
+            // A queue does not know whether it had sent the copy when its session ended.
+            let when = match *reason == DropReason::SessionEnded {
+                true => format!("before {client} acknowledged it"),
+                false => format!("for {client}"),
+            };
+            ("DROPPED", format!("It was dropped {when}: {why}."))
         }
         Outcome::Unacknowledged => (
             "UNACKNOWLEDGED",
@@ -64,15 +72,20 @@ pub(super) fn recipient(recipient: &Recipient) -> Verdict {
             ("OTHER_MEMBER", format!("It was given to {member}, another member of the group."))
         }
         Outcome::Offline => ("OFFLINE", missed("it was offline, and QoS 0 is not queued")),
+        Outcome::NoLocal if is_integration(client) => {
+            ("FILTERED", format!("{client} published it, and skips it to prevent a loop."))
+        }
         Outcome::NoLocal => {
             ("NO_LOCAL", missed("it published the message, and its subscription has No Local"))
         }
-        Outcome::Filtered => ("FILTERED", format!("The condition of {client} left it out.")),
+        Outcome::Filtered => {
+            ("FILTERED", format!("{client} left it out, by its condition or to end a loop."))
+        }
         Outcome::Unknown(reason) => unknown(client, &doubt(*reason)),
     }
 }
 
-pub(super) fn absence(client: &ClientId, absence: &Absence, message: &MessageRef) -> Verdict {
+pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> Verdict {
     let when = |change: &Change, direction: &str| {
         let apart =
             change.time_ms.map(|ms| duration(ms.abs_diff(message.batch().received_at_ms())));
@@ -83,10 +96,10 @@ pub(super) fn absence(client: &ClientId, absence: &Absence, message: &MessageRef
     });
     let and_later = later.as_ref().map(|later| format!(", and {later}")).unwrap_or_default();
     let (outcome, why) = match (&absence.cause, later) {
-        (Cause::Unknown(reason), _) => return unknown(client.as_str(), gap(*reason)),
+        (Cause::Unknown(reason), _) => return unknown(client, gap(*reason)),
         (Cause::Replay(filter), _) => {
             let why = format!("the deliveries of its replay {} are not recorded", filter.as_str());
-            return unknown(client.as_str(), &why);
+            return unknown(client, &why);
         }
         (Cause::Ended(change, how), _) => {
             let (outcome, what) = ending(*how, change.filter.as_str());
@@ -111,14 +124,14 @@ pub(super) fn absence(client: &ClientId, absence: &Absence, message: &MessageRef
     (outcome, format!("{client} did not get it{then}: {why}."))
 }
 
-pub(super) fn refusal(refusal: &Refusal) -> String {
-    let Refusal { client_id, topic, reason, .. } = refusal;
+pub(super) fn refusal(refusal: &Refusal, publisher: &str) -> String {
+    let Refusal { topic, reason, .. } = refusal;
     let why = if *reason == DropReason::DeliveryFailed {
         "the topic is reserved or invalid"
     } else {
         dropped(*reason)
     };
-    format!("The PUBLISH of {client_id} to {topic} was refused: {why}.")
+    format!("The PUBLISH of {publisher} to {topic} was refused: {why}.")
 }
 
 fn unknown(client: &str, why: &str) -> Verdict {
@@ -129,6 +142,10 @@ fn ending(ending: Ending, filter: &str) -> Verdict {
     let ended = |how: &str| ("SESSION_ENDED", how.to_owned());
     match ending {
         Ending::Unsubscribed => ("UNSUBSCRIBED", format!("it had unsubscribed from {filter}")),
+        Ending::RemovedByAdministrator => {
+            ("UNSUBSCRIBED", format!("an administrator had unsubscribed it from {filter}"))
+        }
+        Ending::Removed => ("UNSUBSCRIBED", format!("its subscription to {filter} was removed")),
         Ending::CleanStart => ("CLEAN_START", "a clean start ended its session".to_owned()),
         Ending::Disconnected => ended("its clean session ended with its connection"),
         Ending::SessionExpired => ended("its session expired"),
@@ -162,7 +179,7 @@ fn dropped(reason: DropReason) -> &'static str {
         DropReason::ChannelNotWritable => "the client read too slowly",
         DropReason::QueueLimitExceeded => "the queue was full",
         DropReason::MessageExpired => "it expired",
-        DropReason::SessionEnded => "the session ended before it was acknowledged",
+        DropReason::SessionEnded => "the session ended",
         DropReason::DeliveryFailed => "its destination rejected it",
         DropReason::InvalidBridgeTopic => "the bridge had no valid topic for it",
         DropReason::InternalError => "an internal error occurred",
@@ -178,6 +195,7 @@ fn doubt(doubt: Doubt) -> String {
         Doubt::Twins => {
             "identical copies of the same millisecond had different outcomes".to_owned()
         }
+        Doubt::Replay => "the deliveries of a replay are not recorded".to_owned(),
         Doubt::Race => "its connection began or ended while the message was routed".to_owned(),
         Doubt::ManyDropped(reason) => {
             format!("too many of its messages were dropped to list each ({})", dropped(reason))

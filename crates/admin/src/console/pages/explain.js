@@ -11,8 +11,8 @@ import { badge, clientLink, empty, facts, field, icon, input, link, moment, noti
 
 /**
  * @typedef {{ id: string, time: number, topic: string, publisher: string, qos: number, retain: boolean,
- *   will: boolean, payloadSize: number, payload?: string, encoding?: string }} Message
- * @typedef {{ clientId: string, topicFilter: string, qos: number | null, outcome: string,
+ *   publisherName: string, will: boolean, payloadSize: number, payload?: string, encoding?: string }} Message
+ * @typedef {{ clientId: string, name: string, topicFilter: string, qos: number | null, outcome: string,
  *   reason: keyof typeof DROP_REASONS | null, sentence: string }} Recipient
  * @typedef {{ time: number, count: number, sentence: string }} Refusal
  * @typedef {{ summary: string, outcome: string | null, message: Message | null, recipients: Recipient[],
@@ -38,13 +38,16 @@ const OUTCOMES = {
   UNKNOWN: ['muted', 'Unknown'],
 };
 
-/** @param {string} id */
-const who = (id) =>
-  (id.startsWith(INTEGRATION) ? link(['integrations', id.slice(INTEGRATION.length)], {}, h('span.id', id)) : clientLink(id));
+/**
+ * @param {string} id
+ * @param {string} name
+ */
+const who = (id, name) =>
+  (id.startsWith(INTEGRATION) ? link(['integrations', id.slice(INTEGRATION.length)], {}, h('span.id', name)) : clientLink(id));
 
 /** @type {{ title: string, class?: string, cell: (recipient: Recipient) => unknown }[]} */
 const RECIPIENTS = [
-  { title: 'Client', cell: ({ clientId }) => who(clientId) },
+  { title: 'Client', cell: ({ clientId, name }) => who(clientId, name) },
   { title: 'Filter', class: 'wide', cell: ({ topicFilter }) => h('span.id', topicFilter) },
   { title: 'QoS', class: 'wide', cell: ({ qos }) => qos ?? '–' },
   { title: 'Outcome', class: 'wide', cell: ({ outcome }) => badge(...OUTCOMES[outcome] ?? ['muted', outcome]) },
@@ -115,12 +118,12 @@ function view({ summary, outcome, message, recipients, refusals, notes }, client
 }
 
 /** @param {Message} message */
-function describe({ time, topic, publisher, qos, retain, will, payloadSize, payload, encoding }) {
+function describe({ time, topic, publisher, publisherName, qos, retain, will, payloadSize, payload, encoding }) {
   const isCut = new TextEncoder().encode(payload).length < payloadSize;
   return h('div.explained.payload',
     facts(
       ['Topic', topicLink(topic)],
-      [will ? 'Will of' : 'Published by', who(publisher)],
+      [will ? 'Will of' : 'Published by', who(publisher, publisherName)],
       ['Time', moment(time)],
       ['QoS', `${qos}${retain ? ', retained' : ''}`],
       ['Size', `${bytes(payloadSize)}${encoding === 'BASE64' ? ', binary' : ''}`],
