@@ -111,8 +111,12 @@ fn show_client(client: &mut Client, client_id: &str, output: &Output) -> Result<
         output.line("")?;
         output.line("subscriptions")?;
         let since = |subscription: &Value| output.time(&subscription["subscribedAt"]);
+        let filter = |subscription: &Value| {
+            let forms = [&subscription["topicFilter"], &subscription["requestedFilter"]];
+            Vec::from_iter(forms.into_iter().filter_map(Value::as_str)).join(", rewritten from ")
+        };
         let columns: [TableColumn<'_>; 3] =
-            [("FILTER", &field("topicFilter")), ("QOS", &field("qos")), ("SINCE", &since)];
+            [("FILTER", &filter), ("QOS", &field("qos")), ("SINCE", &since)];
         output.rows(&session["subscriptions"], &columns)?;
         output.line("")?;
         output.line("latest events")?;

@@ -49,7 +49,7 @@ function sentence(event) {
     case 'SUBSCRIBED': return ['to ', filter, ` with QoS ${subscription.qos}`, subscription.noLocal && ' and No Local',
       reason && [', but ', h('strong', reason)]];
     case 'SUBSCRIBE_DENIED': return [filter && [filter, ': '], reason];
-    case 'UNSUBSCRIBED': return ['from ', filter];
+    case 'UNSUBSCRIBED': return ['from ', filter, reason && [': ', reason]];
     case 'EVENTS_OMITTED': return 'for up to a minute, because the client changes so many subscriptions';
     case 'MESSAGES_DROPPED': return [count(messages, 'message'), topic && [' on ', h('bdi', topic)], ': ', reason];
     default: return reason;
