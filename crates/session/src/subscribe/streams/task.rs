@@ -32,6 +32,9 @@ use crate::subscribe::denial::Denial;
 
 /// At the end of the history, new messages accumulate for this long, so that one read gets many.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(5);
+/// While it catches up, a replay rests for as long as each step took, which leaves CPU time to live
+/// messages. A longer step than this has mostly waited for the client or for storage.
+const MAX_REST: Duration = Duration::from_millis(5);
 /// How often a waiting replay checks whether it may, or must not, continue.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the position of a persistent session is stored while it acknowledges messages.
@@ -173,13 +176,17 @@ impl Replay<'_> {
         loop {
             // A step may come from a cache, without any wait.
             tokio::task::yield_now().await;
+            let started = Instant::now();
             let selector = self.selector(&topics, self.check(&topics)?);
             let from = self.progress.lock().sent().clone();
             let read = history.read(&from, None, &selector).await;
             let mut step = read.map_err(|error| self.read_failed(error))?;
             while !step.messages.is_empty() {
                 let count = next_burst(limits, &self.conn.client_id, &step.messages).await;
-                let burst: Vec<_> = step.messages.drain(..count).map(with_origin).collect();
+                let next = step.messages.drain(..count);
+                let has_properties = self.conn.version.is_v5();
+                let burst: Vec<_> =
+                    if has_properties { next.map(with_origin).collect() } else { next.collect() };
                 self.send(&burst, &topics, &mut next_id).await?;
                 tokio::task::yield_now().await;
             }
@@ -190,6 +197,8 @@ impl Replay<'_> {
                 while timeout(CHECK_INTERVAL, &mut has_more).await.is_err() {
                     self.check(&topics)?;
                 }
+            } else {
+                sleep(started.elapsed().min(MAX_REST)).await;
             }
         }
     }
