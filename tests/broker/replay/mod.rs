@@ -28,7 +28,8 @@ fn a_replay_never_skips_deleted_messages_silently() {
             publisher.publish("filler", vec![0; 900_000], 1);
         }
         nodes[0].eventually("the message is deleted", |_| {
-            admin.get("/api/messages?topicFilter=p/lost&oldestFirst=true").ok()["data"] == json!([])
+            // A search fails if the deletion overtakes it.
+            admin.get("/api/messages?topicFilter=p/lost&oldestFirst=true").body["data"] == json!([])
         });
     });
 }
