@@ -221,6 +221,8 @@ fn payloads_need_a_grant_and_are_audited(back: &Broker, admin: &Operator) {
     ctl(admin, "accounts set-role eve --role viewer");
     eve.get(REFUSED[2]).refused(401);
     Operator::login_as(back, "eve", PASSWORD).get(REFUSED[2]).refused(403);
+    ctl(admin, "accounts set-role eve --role viewer --read-history");
+    Operator::login_as(back, "eve", PASSWORD).get(REFUSED[2]).ok();
 
     let reads = |user: &str| -> Vec<Value> {
         let log = admin.get("/api/audit-log?type=READ").ok();

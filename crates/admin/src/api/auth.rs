@@ -80,7 +80,7 @@ struct AccountBody {
 }
 
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RoleBody {
     #[schema(value_type = RoleName)]
     role: Role,

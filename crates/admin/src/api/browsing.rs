@@ -27,8 +27,10 @@ enum PastEncoding {
 
 #[derive(Serialize, ToSchema)]
 pub(super) struct PastPayload {
-    /// As text if it is valid UTF-8, and otherwise in base64.
+    /// As text if it is valid UTF-8, and otherwise in base64. Absent if the caller may not read it.
+    #[schema(required = false)]
     payload: String,
+    #[schema(required = false)]
     encoding: PastEncoding,
 }
 

@@ -113,6 +113,7 @@ struct FoundMessage {
     retain: bool,
     payload_size: usize,
     #[serde(flatten)]
+    #[schema(value_type = PastPayload)]
     payload: Option<PastPayload>,
     /// The MQTT 5 properties, named as in `/api/mqtt/publish`.
     #[serde(skip_serializing_if = "Option::is_none")]

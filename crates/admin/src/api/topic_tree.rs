@@ -85,6 +85,7 @@ struct TreeValue {
     time: u64,
     payload_size: usize,
     #[serde(flatten)]
+    #[schema(value_type = PastPayload)]
     payload: Option<PastPayload>,
 }
 
