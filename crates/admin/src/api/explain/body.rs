@@ -51,6 +51,7 @@ struct ExplainedMessage {
     payload_size: usize,
     /// The first 1024 bytes.
     #[serde(flatten)]
+    #[schema(value_type = PastPayload)]
     payload: Option<PastPayload>,
 }
 
