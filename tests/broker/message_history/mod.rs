@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::backup::{back_up, restore, succeeds};
+use crate::migration::run_import;
 use crate::operator::{self, Operator, Response};
 use crate::stored_data::release_files;
 use crate::support::wire::{DUP, QOS_2};
@@ -101,4 +102,18 @@ fn an_upgraded_installation_is_offered_history() {
     // The subscription is older than the history, and was never in the database.
     let path = "/api/messages/explain?topic=after&clientId=early";
     broker.eventually("the outcome", |_| admin.get(path).ok()["outcome"] == "ACKNOWLEDGED");
+}
+
+/// The import first runs a node to route the rest of the log, and then opens the folder again. That
+/// fails if a part of the stopped node keeps the engine alive.
+#[test]
+fn an_import_after_a_crash_keeps_the_history() {
+    let mut broker = setup().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000).start();
+    Client::connect(&broker, &Connect::v5("p")).publish("kept", "m", 1);
+    broker.kill();
+    let config = broker.folder().join("mosquitto.conf");
+    std::fs::write(&config, "allow_anonymous true\n").unwrap();
+    succeeds(&run_import(&broker, "mosquitto", config, &[]));
+    broker.start_again();
+    assert_eq!(topics(&Operator::login(&broker)), ["kept"]);
 }
