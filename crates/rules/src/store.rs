@@ -1,7 +1,7 @@
 //! Stores each list of rules in one row of the settings table.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -31,7 +31,8 @@ pub enum SaveError {
 
 /// The rules that are in force on this node.
 pub struct RuleStore {
-    tables: Arc<dyn TableStore>,
+    /// The engine owns its observers. A cycle would keep its folder locked after it has stopped.
+    tables: Weak<dyn TableStore>,
     current: RwLock<Arc<Rules>>,
     publish_version: AtomicU32,
     /// Serializes the changes on this node, so that each sees the previous one's result.
@@ -43,7 +44,7 @@ impl RuleStore {
     /// The store must observe the settings table. It passes all other rows to `others`.
     pub fn new(tables: Arc<dyn TableStore>, others: Arc<dyn TableObserver>) -> Arc<Self> {
         let (current, publish_version, writes) = Default::default();
-        Arc::new(Self { tables, current, publish_version, writes, others })
+        Arc::new(Self { tables: Arc::downgrade(&tables), current, publish_version, writes, others })
     }
 
     pub fn current(&self) -> Arc<Rules> {
@@ -87,7 +88,8 @@ impl RuleStore {
         let checked = tokio::task::spawn_blocking(move || checked_row(kind, list)).await;
         let row = checked.map_err(|_| SaveError::NotConfirmed)??;
         let (callback, mut pending) = pending_append();
-        self.tables.put(vec![row], Durability::Durable, callback, 0);
+        let tables = self.tables.upgrade().ok_or(SaveError::NotConfirmed)?;
+        tables.put(vec![row], Durability::Durable, callback, 0);
         let outcome = tokio::time::timeout(WRITE_TIMEOUT, pending.outcome()).await;
         let is_stored = matches!(outcome, Ok(AppendOutcome::Stored(_)));
         is_stored.then_some(()).ok_or(SaveError::NotConfirmed)
