@@ -20,7 +20,7 @@ fn await_secret(node: &Broker, valid: &str, invalid: &str) {
 #[test]
 fn a_stored_provider_applies_to_all_nodes_and_survives_a_crash() {
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD)];
-    let Some(mut nodes) = nodes_with(2, &settings, &[]) else { return };
+    let Some(mut nodes) = nodes_with(2, &settings, &["missed its heartbeats"]) else { return };
     let first = Operator::login(&nodes[0]);
     first.post(PROVIDER, &jwt_provider(SECRET)).ok();
     await_secret(&nodes[1], SECRET, NEXT_SECRET);
