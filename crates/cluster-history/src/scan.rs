@@ -5,11 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use sluice_cluster_control::Control;
 use sluice_cluster_services::{LogId, LogReader, Logs, Read, Record, RecordNumber};
 use sluice_storage::{HistoryError, StorageError};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use crate::meter::KEPT_TOPICS;
 
@@ -30,6 +29,9 @@ pub(crate) async fn in_time<T>(
 pub(crate) struct Scans {
     logs: Arc<dyn Logs>,
     permits: BTreeMap<LogId, Semaphore>,
+    /// Kafka answers a node's queries in order. Behind a burst of them, the query by which the node
+    /// checks its connection would time out, and the node would give up its clients.
+    querying: Mutex<()>,
 }
 
 impl Scans {
@@ -38,17 +40,25 @@ impl Scans {
         Self {
             logs: Arc::clone(&control.services().logs),
             permits: kept.map(|log| (log, Semaphore::new(SCANS_PER_LOG))).collect(),
+            querying: Mutex::new(()),
         }
     }
 
     pub(crate) async fn bounds(&self, log: LogId) -> Result<Range<RecordNumber>, StorageError> {
-        let bounds = in_time(log, self.logs.bounds(log)).await?;
+        let query = async {
+            let _turn = self.querying.lock().await;
+            self.logs.bounds(log).await
+        };
+        let bounds = in_time(log, query).await?;
         Ok(bounds.first..bounds.end)
     }
 
     pub(crate) async fn ends(&self, logs: Vec<LogId>) -> Result<Vec<RecordNumber>, StorageError> {
-        let all = try_join_all(logs.into_iter().map(|log| self.bounds(log))).await?;
-        Ok(all.into_iter().map(|bounds| bounds.end).collect())
+        let mut ends = Vec::new();
+        for log in logs {
+            ends.push(self.bounds(log).await?.end);
+        }
+        Ok(ends)
     }
 
     /// Drop one scan before opening the next, or two callers could wait for each other.
