@@ -84,7 +84,7 @@ fn nodes_wait_for_kafka_and_redis() {
 
 /// The generated password is logged once, and the REST API is available through the load balancer.
 fn administrator_can_log_in() {
-    let output = run(&documented("On first startup, Sluice generates"));
+    let output = run(&documented("The log has the password"));
     let passwords: Vec<&str> = output.lines().filter(|line| line.contains("  password ")).collect();
     assert_eq!(passwords.len(), 1, "{output}");
     let token = log_in(passwords[0].rsplit(' ').next().unwrap());
@@ -113,7 +113,7 @@ fn each_node_can_be_reached(token: &str) {
     assert_eq!(nodes.lines().count(), 3, "{nodes}");
     for (name, address) in nodes.lines().map(|line| line.split_once(' ').unwrap()) {
         run(&format!("curl --fail --silent --show-error http://{address}:8083/"));
-        let show_client = documented("In this case, run `sluice ctl`").replace("NAME", name);
+        let show_client = documented("inside the container instead").replace("NAME", name);
         // In the output, the client ID appears only in the client's history, which reaches the
         // other nodes after a moment.
         run_until_it_succeeds(&format!("TOKEN={token}; {show_client} | grep sensor-17"), TIMEOUT);
