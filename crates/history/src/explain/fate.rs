@@ -53,6 +53,15 @@ impl Evidence<'_> {
 
     /// For a copy that goes straight to the connection, if there is one.
     pub(super) fn unqueued(&self, copy: Subject<'_>, qos: QoS, session: Incarnation) -> Outcome {
+        let is_persistent = copy.session.value().is_some_and(|row| row.has_queue);
+        match self.at_connection(copy, qos, session) {
+            // A node notes this whenever the connection is gone, but this session outlives it.
+            Outcome::Dropped(DropReason::SessionEnded) if is_persistent => Outcome::Offline,
+            outcome => outcome,
+        }
+    }
+
+    fn at_connection(&self, copy: Subject<'_>, qos: QoS, session: Incarnation) -> Outcome {
         // On a single node, a clean session may have no row.
         let row = copy.session.value();
         let is_connected = row.map_or(!self.is_cluster, |row| row.is_connected);
