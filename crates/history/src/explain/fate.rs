@@ -44,11 +44,33 @@ impl Evidence<'_> {
             QueueFate::Waiting => Outcome::Waiting,
             QueueFate::Dropped { reason, .. } => Outcome::Dropped(*reason),
             QueueFate::Unknown(gap) => exception.unwrap_or((*gap).into()),
+            QueueFate::Consumed { during } if self.may_be_undone(copy, during.as_ref()) => {
+                Gap::Lost.into()
+            }
             QueueFate::Consumed { during } => {
                 let hole = || Some(self.hole(copy.session, during.as_ref()?)?.into());
                 exception.or_else(hole).unwrap_or(Outcome::Acknowledged)
             }
         }
+    }
+
+    /// A connection notes a drop before it removes the copy. If a crash or a take-over comes in
+    /// between, the next connection may deliver the copy, under other rules or limits.
+    fn may_be_undone(&self, copy: Subject<'_>, removal: Option<&RangeInclusive<u64>>) -> bool {
+        let drops = self.records.about(copy.recipient).iter().filter(|noted| {
+            matches!(noted.event, CopyEvent::Dropped(_)) && noted.count(copy.retain) > 0
+        });
+        let Some(last) = drops.max_by_key(|noted| noted.page_ms) else { return false };
+        if let Some(removal) = removal {
+            return *removal.start() > last.page_ms;
+        }
+        let stretch = &self.records.stretches()[last.stretch];
+        let has_crashed = stretch.is_superseded && !stretch.is_closed;
+        let has_returned = copy.session.after.iter().any(|version| {
+            version.time_ms.is_none_or(|time_ms| time_ms > last.page_ms)
+                && version.value.as_ref().is_some_and(|row| row.is_connected)
+        });
+        has_crashed && stretch.last_page == last.page && has_returned
     }
 
     /// For a copy that goes straight to the connection, if there is one.

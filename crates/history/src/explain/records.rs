@@ -39,6 +39,7 @@ pub(super) struct Noted {
     /// Where they last name it.
     pub(super) stretch: usize,
     pub(super) page: u64,
+    pub(super) page_ms: u64,
 }
 
 impl Noted {
@@ -118,7 +119,7 @@ impl Records {
         }
         self.has_overflowed |= page.omitted.is_some_and(|it| it.may_include(self.received_ms()));
         for (recipient, notes) in &page.notes {
-            self.add_notes(recipient, notes, index, page.number);
+            self.add_notes(recipient, notes, index, page);
         }
     }
 
@@ -141,7 +142,14 @@ impl Records {
         Some(self.stretches.len() - 1)
     }
 
-    fn add_notes(&mut self, recipient: &str, notes: &[CopyNote], stretch: usize, page: u64) {
+    fn add_notes(
+        &mut self,
+        recipient: &str,
+        notes: &[CopyNote],
+        stretch: usize,
+        page: &JournalPage,
+    ) {
+        let (page, page_ms) = (page.number, page.time_ms);
         let (keys, received_ms) = (self.keys, self.received_ms());
         let counts =
             |note: &CopyNote| keys.map(|key| note.copies.iter().filter(|it| **it == key).count());
@@ -154,13 +162,13 @@ impl Records {
             let may_be_omitted = note.omitted.is_some_and(|it| it.may_include(received_ms));
             let (event, counts) = (note.event, counts(note));
             let Some(noted) = all.iter_mut().find(|noted| noted.event == event) else {
-                all.push(Noted { event, counts, may_be_omitted, stretch, page });
+                all.push(Noted { event, counts, may_be_omitted, stretch, page, page_ms });
                 continue;
             };
             noted.may_be_omitted |= may_be_omitted;
             if counts != [0, 0] {
                 noted.counts = [noted.counts[0] + counts[0], noted.counts[1] + counts[1]];
-                (noted.stretch, noted.page) = (stretch, page);
+                (noted.stretch, noted.page, noted.page_ms) = (stretch, page, page_ms);
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Incomplete journals, which real clients cannot provoke reliably.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, QoS};
@@ -14,7 +15,7 @@ use sluice_telemetry::DropReason;
 use super::answer::{Doubt, Outcome};
 use super::fate::{Evidence, Subject};
 use super::records::Records;
-use super::tables::Session;
+use super::tables::{Session, Version};
 
 const SESSION: Incarnation = Incarnation::new(1);
 const POSITION: Position = Position { partition: 0, offset: LogOffset::new(10) };
@@ -58,6 +59,15 @@ fn pages(note: impl FnOnce(&Journal)) -> Vec<JournalPage> {
 
 /// The outcomes for the client `c`: without a queue, and if it left a queue during the second page.
 fn outcomes(received_ms: u64, pages: &[JournalPage]) -> [Outcome; 2] {
+    outcomes_with(received_ms, pages, Some(0..=1500), None)
+}
+
+fn outcomes_with(
+    received_ms: u64,
+    pages: &[JournalPage],
+    during: Option<RangeInclusive<u64>>,
+    reconnected_ms: Option<u64>,
+) -> [Outcome; 2] {
     let mut records = Records::new(&message(received_ms), POSITION);
     records.track("c", Some(SESSION));
     pages.iter().for_each(|page| records.add(page));
@@ -70,10 +80,13 @@ fn outcomes(received_ms: u64, pages: &[JournalPage]) -> [Outcome; 2] {
         is_application: false,
         due_wills: Vec::new(),
     };
-    let session = Session { before: Vec::new(), then: Ok(Some(route)), after: Vec::new() };
+    let again =
+        |time_ms| Version { position: NEXT, time_ms: Some(time_ms), value: Some(route.clone()) };
+    let after = Vec::from_iter(reconnected_ms.map(again));
+    let session = Session { before: Vec::new(), then: Ok(Some(route)), after };
     let copy = Subject { recipient: "c", session: &session, retain: Some(false), copies: 1 };
     let evidence = Evidence { records: &records, twins: 1, is_cluster: false, now_ms: 60_000 };
-    let consumed = QueueFate::Consumed { during: Some(1500..=1500) };
+    let consumed = QueueFate::Consumed { during };
     [evidence.unqueued(copy, QoS::AtLeastOnce, SESSION), evidence.queued(copy, &consumed)]
 }
 
@@ -94,6 +107,16 @@ fn a_missing_page_is_no_acknowledgement() {
 fn only_a_copy_without_a_queue_can_be_abandoned() {
     let pages = pages(|journal| journal.note("c", CopyEvent::Abandoned, key(5)));
     assert_eq!(outcomes(5, &pages), [Outcome::Unacknowledged, Outcome::Acknowledged]);
+}
+
+#[test]
+fn a_drop_is_in_doubt_if_a_later_connection_may_have_taken_the_copy() {
+    let mut pages = pages(|journal| journal.note("c", CopyEvent::Dropped(SLOW), key(5)));
+    assert_eq!(outcomes_with(5, &pages, Some(1200..=1500), Some(1200))[1], Gap::Lost.into());
+    assert_eq!(outcomes_with(5, &pages, None, Some(2200))[1], Outcome::Dropped(SLOW));
+    pages.remove(1);
+    assert_eq!(outcomes_with(5, &pages, None, None)[1], Outcome::Dropped(SLOW));
+    assert_eq!(outcomes_with(5, &pages, None, Some(2200))[1], Gap::Lost.into());
 }
 
 #[test]
