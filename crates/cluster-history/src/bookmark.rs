@@ -89,6 +89,11 @@ impl Bookmarks {
         Self(self.0[first.unwrap_or(0)..].to_vec())
     }
 
+    /// The bookmarks whose records must not be deleted yet.
+    pub(crate) fn stored(&self, policy: &HistoryPolicy, now_ms: u64) -> Self {
+        self.kept(&policy.with_margin(), now_ms)
+    }
+
     /// The first record that any of these bookmarks needs of each log.
     pub(crate) fn needs(&self, layout: Layout) -> BTreeMap<LogId, RecordNumber> {
         let mut needs = BTreeMap::new();
@@ -105,13 +110,29 @@ impl Bookmarks {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_stricter_limit_decides_and_the_newest_bookmark_always_stays() {
+    fn bookmarks(count: u64) -> Bookmarks {
         let mut all = Bookmarks::default();
-        for n in 1..=5 {
+        for n in 1..=count {
             let bookmark = Bookmark { at_ms: n * 10, bytes: 100, ..Bookmark::default() };
             all.push(RecordNumber::new(n), bookmark);
         }
+        all
+    }
+
+    #[test]
+    fn a_reader_at_the_oldest_bookmark_has_a_head_start() {
+        for (max_age_ms, max_bytes) in [(160, u64::MAX), (u64::MAX, 1600)] {
+            let (enabled, excluded) = (true, Vec::new());
+            let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, excluded };
+            let start_ms = bookmarks(30).kept(&policy, 300).oldest().unwrap().at_ms;
+            assert_eq!(bookmarks(32).stored(&policy, 320).oldest().unwrap().at_ms, start_ms);
+            assert!(bookmarks(33).stored(&policy, 330).oldest().unwrap().at_ms > start_ms);
+        }
+    }
+
+    #[test]
+    fn the_stricter_limit_decides_and_the_newest_bookmark_always_stays() {
+        let all = bookmarks(5);
         let oldest_ms = |enabled, max_age_ms, max_bytes| {
             let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, excluded: Vec::new() };
             all.kept(&policy, 55).oldest().unwrap().at_ms

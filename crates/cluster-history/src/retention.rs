@@ -110,10 +110,10 @@ impl Retention {
     /// The first record to keep of each log.
     pub(crate) async fn first_kept(&self) -> BTreeMap<LogId, RecordNumber> {
         if self.policy.lock().is_some() {
-            match self.kept().await {
-                Ok(kept) => {
+            match self.index.bookmarks().await {
+                Ok(all) => {
                     self.failures.store(0, Ordering::Relaxed);
-                    return kept.needs(self.layout);
+                    return all.stored(&self.policy(), clock::wall_ms()).needs(self.layout);
                 }
                 Err(error) if self.failures.fetch_add(1, Ordering::Relaxed) >= MAX_FAILURES => {
                     tracing::warn!(%error, "deleting the message history: its index is unreadable");

@@ -18,7 +18,7 @@ pub(crate) enum HistoryCommand {
     Show,
     /// Keep past messages, or change the limits. Options that you omit keep their values.
     On(HistoryLimits),
-    /// Stop keeping past messages, and delete those that are kept.
+    /// Stop keeping past messages, and make those that are kept unreadable.
     Off,
 }
 

@@ -5,8 +5,6 @@ mod million;
 
 use std::time::Duration;
 
-use serde_json::json;
-
 use crate::support::{Connect, Start};
 
 fn setup() -> Start {
@@ -24,13 +22,14 @@ fn a_replay_never_skips_deleted_messages_silently() {
     let start = setup().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).allow_log(cases::OVERTAKEN);
     let nodes = [start.start()];
     cases::an_overtaken_client_is_told(&nodes, |publisher, admin| {
+        publisher.publish("filler", "", 1);
+        let search = "/api/messages?oldestFirst=true&limit=1";
+        let page = admin.get(search).ok();
+        let rest = format!("{search}&cursor={}", page["nextCursor"].as_str().unwrap());
         for _ in 0..4 {
             publisher.publish("filler", vec![0; 900_000], 1);
         }
-        nodes[0].eventually("the message is deleted", |_| {
-            // A search fails if the deletion overtakes it.
-            admin.get("/api/messages?topicFilter=p/lost&oldestFirst=true").body["data"] == json!([])
-        });
+        nodes[0].eventually("the message is deleted", |_| admin.get(&rest).status == 410);
     });
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
-use sluice_storage::{LogOffset, StorageError, decode_row, encode_row};
+use sluice_storage::{HistoryPolicy, LogOffset, StorageError, decode_row, encode_row};
 use sluice_storage_io::Database;
 
 use super::notes::{self, Block, Header, Kind, SPACE};
@@ -23,12 +23,21 @@ pub(super) struct Index {
     saved_header: Option<Header>,
     blocks: VecDeque<Block>,
     bytes: u64,
+    /// The blocks beyond this size are the margin.
+    max_visible_bytes: Option<u64>,
     duplicates: BTreeSet<Place>,
     /// The number of the first block that has changed since it was saved.
     changed_from: Option<u64>,
     /// By block number and kind.
     unsaved: Vec<(u64, Kind, Vec<u8>)>,
     unsaved_bytes: u64,
+}
+
+/// The newest blocks that are within the size limit. Reads begin only in these.
+pub(super) struct Visible {
+    pub(super) start: LogOffset,
+    pub(super) since_ms: u64,
+    pub(super) bytes: u64,
 }
 
 impl Index {
@@ -60,6 +69,18 @@ impl Index {
 
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(super) fn visible(&self) -> Visible {
+        let (mut since_ms, mut bytes) = (self.header.since_ms, self.bytes);
+        for block in &self.blocks {
+            if self.max_visible_bytes.is_none_or(|max| bytes <= max) {
+                return Visible { start: block.offset, since_ms, bytes };
+            }
+            since_ms = since_ms.max(block.newest_ms.saturating_add(1));
+            bytes -= block.bytes;
+        }
+        Visible { start: self.header.end, since_ms, bytes }
     }
 
     pub(super) fn unsaved_bytes(&self) -> u64 {
@@ -142,6 +163,12 @@ impl Index {
 
     pub(super) fn set_rows_from(&mut self, offset: LogOffset) {
         self.header.rows_from = Some(offset);
+    }
+
+    pub(super) fn apply_limits(&mut self, policy: &HistoryPolicy, now_ms: u64) {
+        self.max_visible_bytes = Some(policy.max_bytes);
+        let stored = policy.with_margin();
+        self.trim(LogOffset::ZERO, stored.oldest_ms(now_ms), stored.max_bytes);
     }
 
     /// Removes the oldest blocks until the others are within these limits.

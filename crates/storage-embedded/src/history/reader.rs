@@ -150,7 +150,8 @@ impl EmbeddedHistory {
     fn first_since(&self, time_ms: u64) -> Result<Cursor, HistoryError> {
         loop {
             let part = self.engine.recorder.read(|index| {
-                let mut blocks = index.blocks_from(LogOffset::ZERO);
+                let start = index.visible().start;
+                let mut blocks = index.blocks_from(start).filter(|(_, at, _)| at.start >= start);
                 let found = blocks.find(|(.., block)| block.newest_ms >= time_ms);
                 found.map_or(index.header().end..index.header().end, |(_, offsets, _)| offsets)
             })?;
@@ -208,10 +209,12 @@ impl History for EmbeddedHistory {
 
     fn kept(&self) -> HistoryFuture<'_, KeptRange> {
         let oldest_ms = self.oldest_ms();
-        Box::pin(std::future::ready(self.engine.recorder.read(|index| KeptRange {
-            since_ms: index.header().since_ms.max(oldest_ms),
-            bytes: Some(index.bytes()),
-        })))
+        Box::pin(std::future::ready(
+            self.engine.recorder.read(Index::visible).map(|it| KeptRange {
+                since_ms: it.since_ms.max(oldest_ms),
+                bytes: Some(it.bytes),
+            }),
+        ))
     }
 
     fn seek(&self, to: Seek) -> HistoryFuture<'_, Cursor> {
@@ -254,7 +257,7 @@ impl History for EmbeddedHistory {
         select: &'a Selector,
     ) -> HistoryFuture<'a, Step> {
         Box::pin(async move {
-            let start = (self.engine.recorder.read(Index::start)?, 0);
+            let start = (self.engine.recorder.read(Index::visible)?.start, 0);
             let end = until.map_or(Ok(start), |until| self.place(until))?.max(start);
             let (from, select) =
                 (self.readable_up_to(self.place(from)?).await?, Arc::clone(select));
@@ -285,8 +288,8 @@ impl History for EmbeddedHistory {
 
     fn message(&self, id: SourceId) -> HistoryFuture<'_, Option<PastMessage>> {
         Box::pin(async move {
-            self.engine.recorder.read(|_| ())?;
-            if !self.is_own(id.incarnation) {
+            let visible = self.engine.recorder.read(Index::visible)?;
+            if !self.is_own(id.incarnation) || id.position.offset < visible.start {
                 return Err(HistoryError::Gone);
             }
             let end = (id.position.offset, id.index.saturating_add(1));

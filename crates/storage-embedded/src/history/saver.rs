@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use sluice_storage::facts::Journal;
-use sluice_storage::{LogOffset, Position, StorageError, encode_row};
+use sluice_storage::{HistoryPolicy, LogOffset, Position, StorageError, encode_row};
 use sluice_storage_io::{Database, WriteBatch};
 use sluice_telemetry::Throttle;
 use sluice_telemetry::clock::{expiry_ms, wall_ms};
@@ -66,17 +66,19 @@ impl Saver {
         if !self.recorder.is_on() {
             return;
         }
-        let policy = self.recorder.policy();
-        let (oldest_ms, max_bytes) = policy
-            .map_or((0, u64::MAX), |policy| (policy.oldest_ms(expiry_ms()), policy.max_bytes));
+        let policy = self.recorder.policy().unwrap_or_else(|| {
+            let (max_age_ms, max_bytes) = (u64::MAX, u64::MAX);
+            Arc::new(HistoryPolicy { max_age_ms, max_bytes, ..HistoryPolicy::default() })
+        });
         // Removing a segment leaves this sum unchanged, so it is right while removals are pending.
         let log_bytes: u64 = wal.segments().iter().map(|segment| segment.end - segment.base).sum();
         let room = wal.reserve().free_bytes().saturating_add(log_bytes);
         let room = if wal.reserve().is_reached() { 0 } else { room.saturating_sub(min_free_bytes) };
-        if room < self.recorder.needed().1.min(max_bytes) && DISK_SHORT.ready().is_some() {
+        if room < self.recorder.needed().1.min(policy.max_bytes) && DISK_SHORT.ready().is_some() {
             tracing::info!(bytes = room, "shortening the message history to keep disk space free");
         }
-        self.recorder.update(|index| index.trim(LogOffset::ZERO, oldest_ms, max_bytes.min(room)));
+        let policy = policy.fitted_to(room);
+        self.recorder.update(|index| index.apply_limits(&policy, expiry_ms()));
     }
 
     /// Call this before the queue's chunks are deleted.

@@ -105,6 +105,20 @@ async fn the_size_limit_overtakes_a_cursor_and_frees_the_disk() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reader_at_the_start_of_a_full_history_has_a_head_start() {
+    let mut engine = with_history(settings(), 8 * MIB);
+    fill(&mut engine, 0..100).await;
+    let oldest = read_all(&engine).await.swap_remove(0);
+    let cursor = engine.stores.history.seek(Seek::Oldest).await.unwrap();
+    fill(&mut engine, 100..108).await;
+    assert!(matches!(engine.stores.history.message(oldest.id).await, Err(HistoryError::Gone)));
+    let first = numbers(&[oldest])[0];
+    assert!(numbers(&read_all(&engine).await)[0] > first);
+    assert_eq!(numbers(&read_from(&engine, cursor).await.unwrap()), Vec::from_iter(first..324));
+    assert!(engine.stores.history.kept().await.unwrap().bytes.unwrap() <= 8 * MIB);
+}
+
+#[tokio::test(start_paused = true)]
 async fn history_gives_way_before_the_disk_is_full() {
     let mut settings = settings();
     settings.fit_disk(6 * MIB);

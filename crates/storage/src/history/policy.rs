@@ -7,6 +7,9 @@ use sluice_mqtt::{TopicFilter, is_integration_topic, matches};
 
 const MAX_EXCLUDED: usize = 100;
 const MAX_FILTER_BYTES: usize = 1024;
+/// The margin adds this fraction to each limit.
+const MARGIN_DIVISOR: u64 = 8;
+const MAX_MARGIN_MS: u64 = 600_000;
 
 /// The default keeps nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,5 +54,24 @@ impl HistoryPolicy {
     /// Messages that were received before this time are too old.
     pub fn oldest_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.max_age_ms)
+    }
+
+    /// The limits for deletion. No read begins in the margin, so one that begins at the oldest
+    /// message has a head start. Without it, the next deletion could overtake the fastest reader.
+    #[must_use]
+    pub fn with_margin(&self) -> Self {
+        let margin_ms = (self.max_age_ms / MARGIN_DIVISOR).min(MAX_MARGIN_MS);
+        Self {
+            max_age_ms: self.max_age_ms.saturating_add(margin_ms),
+            max_bytes: self.max_bytes.saturating_add(self.max_bytes / MARGIN_DIVISOR),
+            ..self.clone()
+        }
+    }
+
+    /// Lowers the size limit until it fits into `bytes` with its margin.
+    #[must_use]
+    pub fn fitted_to(&self, bytes: u64) -> Self {
+        let room = bytes / (MARGIN_DIVISOR + 1) * MARGIN_DIVISOR;
+        Self { max_bytes: self.max_bytes.min(room), ..self.clone() }
     }
 }

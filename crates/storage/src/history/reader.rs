@@ -23,7 +23,8 @@ pub type Selector = Arc<dyn Fn(&Batch, &MessageView<'_>) -> bool + Send + Sync>;
 ///   partition, in order. Those of different publishers are only roughly ordered by time.
 /// * Each call does a bounded amount of work, off the network threads. A step reads about a
 ///   megabyte, so it may find nothing although more follows. The caller limits how many run at once.
-/// * All futures are cancel safe. Readers never keep the engine from deleting old messages.
+/// * All futures are cancel safe. Readers never keep the engine from deleting old messages, but
+///   they have [a head start](HistoryPolicy::with_margin).
 pub trait History: Send + Sync {
     fn policy(&self) -> Arc<HistoryPolicy>;
 
