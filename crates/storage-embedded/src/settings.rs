@@ -95,7 +95,8 @@ impl Default for EmbeddedSettings {
             consumer_buffer_bytes: 32 << 20,
             consumer_buffer_items: 65_536,
             batch_bytes: 1 << 20,
-            batch_messages: 4096,
+            // With larger batches, routing is slower at full load, and falls behind the log.
+            batch_messages: 1024,
             queue_limit: 10_000,
             burst_bytes: Some(0),
             queue_ttl: Duration::from_secs(SECONDS_PER_WEEK),
