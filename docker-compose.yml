@@ -35,6 +35,9 @@ x-kafka: &kafka
 x-kafka-environment: &kafka-environment
   CLUSTER_ID: c2x1aWNlLWNvbXBvc2UtMQ
   KAFKA_HEAP_OPTS: -Xms512m -Xmx512m
+  # On a small machine, the optimizing compilers of three JVMs take CPU time that Kafka needs. Remove
+  # this line if each broker has cores of its own.
+  KAFKA_JVM_PERFORMANCE_OPTS: -XX:TieredStopAtLevel=1
   KAFKA_PROCESS_ROLES: broker,controller
   KAFKA_CONTROLLER_QUORUM_VOTERS: 1@kafka-1:9093,2@kafka-2:9093,3@kafka-3:9093
   KAFKA_CONTROLLER_LISTENER_NAMES: CONTROLLER
@@ -78,6 +81,8 @@ services:
       # By default, a node looks for a new partition leader only once a second.
       TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG: &refresh topic.metadata.refresh.interval.ms:250;metadata.max.age.ms:180000
       TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: *refresh
+      TB_KAFKA_PUBLISH_PARTITIONS: "${TB_KAFKA_PUBLISH_PARTITIONS:-auto}"
+      TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-auto}"
       REDIS_HOST: redis
       # The balancer sends the address of each client in a PROXY header.
       MQTT_PROXY_PROTOCOL_ENABLED: "true"

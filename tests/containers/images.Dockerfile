@@ -19,8 +19,9 @@ while IFS='=' read -r -d '' name value; do
 done < <(env -0) >"$config"
 export CLASSPATH='/opt/kafka/libs/*'
 java -Xshare:auto -XX:TieredStopAtLevel=1 kafka.tools.StorageTool format --cluster-id="$CLUSTER_ID" --ignore-formatted -c "$config"
-exec java ${KAFKA_HEAP_OPTS:--Xmx1G -Xms1G} -server -XX:+UseG1GC -XX:MaxGCPauseMillis=20 \
-    -XX:InitiatingHeapOccupancyPercent=35 -XX:+ExplicitGCInvokesConcurrent \
+defaults="-server -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+exec java ${KAFKA_HEAP_OPTS:--Xmx1G -Xms1G} \
+    ${KAFKA_JVM_PERFORMANCE_OPTS:-$defaults -XX:+ExplicitGCInvokesConcurrent} \
     -Dlog4j2.configurationFile=/opt/kafka/config/log4j2.yaml kafka.Kafka "$config"
 SH
 COPY --chmod=644 <<'YAML' /opt/kafka/config/log4j2.yaml
