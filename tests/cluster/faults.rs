@@ -372,16 +372,22 @@ fn acknowledged_messages_survive_kafka_and_redis_failures() {
     run.run_with_faults(&ALL_FAULTS, env_number("SLUICE_CLUSTER_FAULTS").unwrap_or(3) as usize);
 }
 
-/// No acknowledged message is lost when masters of a three-master Redis Cluster fail (STO-3,
-/// docs/decisions/013).
-#[test]
-fn acknowledged_messages_survive_redis_cluster_failures() {
-    if services().is_none() {
-        return;
+mod long {
+    use super::*;
+
+    /// No acknowledged message is lost when masters of a three-master Redis Cluster fail (STO-3,
+    /// docs/decisions/013).
+    #[test]
+    fn acknowledged_messages_survive_redis_cluster_failures() {
+        if services().is_none() {
+            return;
+        }
+        let Some(run) = Run::start(seed(), Some(FaultyServices::with_redis_cluster())) else {
+            return;
+        };
+        run.run_with_faults(
+            &REDIS_CLUSTER_FAULTS,
+            env_number("SLUICE_CLUSTER_FAULTS").unwrap_or(2) as usize,
+        );
     }
-    let Some(run) = Run::start(seed(), Some(FaultyServices::with_redis_cluster())) else { return };
-    run.run_with_faults(
-        &REDIS_CLUSTER_FAULTS,
-        env_number("SLUICE_CLUSTER_FAULTS").unwrap_or(2) as usize,
-    );
 }

@@ -36,20 +36,24 @@ fn bytes_per_message(nodes: &[Broker], kafka: &TcpProxy) -> f64 {
     (kafka.bytes_from_server() - before) as f64 / (PAIRS * ROUNDS * MESSAGES_PER_ROUND) as f64
 }
 
-#[test]
-fn four_times_the_nodes_read_at_most_30_percent_more_per_message() {
-    if services().is_none() {
-        return;
+mod long {
+    use super::*;
+
+    #[test]
+    fn four_times_the_nodes_read_at_most_30_percent_more_per_message() {
+        if services().is_none() {
+            return;
+        }
+        let port = free_port();
+        let services = Services::start(&["--kafka-proxy-port", &port.to_string()]).unwrap();
+        let kafka = TcpProxy::start(port, services.port("KAFKA_BEHIND_PROXY"));
+        let cluster = cluster(&services, 16).env("TB_KAFKA_SERVERS", format!("127.0.0.1:{port}"));
+        let mut nodes = Vec::new();
+        let bytes = [2, 4, 8, 16].map(|count| {
+            nodes.extend(start_nodes(&cluster, nodes.len()..count));
+            bytes_per_message(&nodes, &kafka)
+        });
+        let [two, four, eight, sixteen] = bytes;
+        assert!(two > 256.0 && eight <= 1.3 * two && sixteen <= 1.3 * four, "{bytes:?}");
     }
-    let port = free_port();
-    let services = Services::start(&["--kafka-proxy-port", &port.to_string()]).unwrap();
-    let kafka = TcpProxy::start(port, services.port("KAFKA_BEHIND_PROXY"));
-    let cluster = cluster(&services, 16).env("TB_KAFKA_SERVERS", format!("127.0.0.1:{port}"));
-    let mut nodes = Vec::new();
-    let bytes = [2, 4, 8, 16].map(|count| {
-        nodes.extend(start_nodes(&cluster, nodes.len()..count));
-        bytes_per_message(&nodes, &kafka)
-    });
-    let [two, four, eight, sixteen] = bytes;
-    assert!(two > 256.0 && eight <= 1.3 * two && sixteen <= 1.3 * four, "{bytes:?}");
 }
