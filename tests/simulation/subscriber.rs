@@ -172,7 +172,11 @@ impl Subscriber {
             let (mut connection, present, _) =
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(present);
-            match self.serve(&mut connection).await {
+            let mode = self.serve(&mut connection).await;
+            if !self.persistent && !matches!(mode, DisconnectMode::End) {
+                sim.history.lock().end_session(self.session);
+            }
+            match mode {
                 DisconnectMode::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
                 DisconnectMode::Drop => drop(connection),
                 DisconnectMode::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 5000)),
@@ -197,9 +201,6 @@ impl Subscriber {
                 }
             }
             sim.trace.note(&self.name, "disconnected");
-            if !self.persistent {
-                sim.history.lock().end_session(self.session);
-            }
             let max_offline_ms = if sim.phase() == Phase::Run {
                 sim.scenario.max_client_pause_ms * 3 / 2
             } else {
