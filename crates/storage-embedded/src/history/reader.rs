@@ -64,12 +64,12 @@ impl EmbeddedHistory {
         visit: VisitFrame<'_>,
     ) -> Result<(), HistoryError> {
         let Checkpointer { wal, recorder, .. } = &*self.engine;
-        let scanned = wal.scan(part.start, part.end, visit);
+        let scanned = wal.scan_past(part.clone(), visit);
         // A scan skips a segment that has been removed, and fails in one whose file was reused.
         let (_, block) = self.block_at(part.start)?;
         let Err(StorageError::Damaged(_)) = scanned else { return Ok(scanned.map(drop)?) };
         // Only a scan from the block's start can tell damage from a cursor inside a frame.
-        let checked = wal.scan(block.start, block.end, &mut |_, _, _, _| Ok(true));
+        let checked = wal.scan_past(block.clone(), &mut |_, _, _, _| Ok(true));
         if let Err(StorageError::Damaged(problem)) = checked {
             tracing::warn!(problem, "discarding the message history up to a damaged part");
             recorder.update(|index| index.trim(block.end, 0, u64::MAX));

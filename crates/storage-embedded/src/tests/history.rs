@@ -8,7 +8,7 @@ use sluice_storage::{
     pending_append,
 };
 use sluice_storage_io::{Database, Space};
-use sluice_storage_testing::contract::{FIRST, text};
+use sluice_storage_testing::contract::{FIRST, batch_of, text};
 use sluice_telemetry::DropReason;
 
 use super::harness::{Harness, settings};
@@ -141,6 +141,30 @@ async fn damage_shortens_the_history_but_a_wrong_cursor_does_not() {
     engine.disk.damage(&format!("{:016x}.wal", offset.get()), 9000);
     assert!(matches!(read_from(&engine, oldest).await, Err(HistoryError::Gone)));
     assert_eq!(numbers(&read_all(&engine).await), Vec::from_iter(18..36));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_torn_frame_is_skipped_unless_it_was_durable() {
+    for (durability, expected) in
+        [(Durability::Unsynced, Some(vec![0, 2, 3])), (Durability::Durable, None)]
+    {
+        let mut engine = with_history(settings(), 8 * MIB);
+        let base = engine.publish(&["0"]).await.offset;
+        for text in [&format!("1{}", " ".repeat(8000)), "2", "3"] {
+            let (callback, mut pending) = pending_append();
+            engine.stores.log.append(batch_of("p", &[text], None), durability, callback, 0);
+            pending.outcome().await;
+        }
+        engine.route().await;
+        engine.checkpoint();
+        let Harness { disk, database, embedded, .. } = engine;
+        drop(embedded);
+        disk.damage(&format!("{:016x}.wal", base.get()), 6000);
+        let engine = Harness::with_storage(disk, database, settings());
+        keep(&engine, 8 * MIB);
+        let oldest = engine.stores.history.seek(Seek::Oldest).await.unwrap();
+        assert_eq!(read_from(&engine, oldest).await.ok().map(|all| numbers(&all)), expected);
+    }
 }
 
 async fn put(engine: &Harness, key: &'static str, value: &'static str, durability: Durability) {

@@ -46,6 +46,7 @@ use sluice_storage_io::{Disk, DiskFile};
 use self::group_commit::GroupCommit;
 use self::reserve::Reserve;
 use self::segments::Segments;
+use self::sequential_read::Holes;
 use self::writer::{AppendReply, Submission, Writer};
 use self::writer_loop::{SharedWriterLoop, SubmissionQueue, WriterLoop};
 use super::driver::{Driver, LoopHandle};
@@ -224,7 +225,17 @@ impl Wal {
         to: LogOffset,
         visit: VisitFrame<'_>,
     ) -> Result<LogOffset, StorageError> {
-        self.inner.segments.scan(from, to, visit)
+        self.inner.segments.scan(from, to, Holes::Fail, visit)
+    }
+
+    /// Like [`Self::scan`], for offsets below the checkpoint. Skips the unsynced frames that an
+    /// earlier power failure has torn.
+    pub(crate) fn scan_past(
+        &self,
+        offsets: Range<LogOffset>,
+        visit: VisitFrame<'_>,
+    ) -> Result<LogOffset, StorageError> {
+        self.inner.segments.scan(offsets.start, offsets.end, Holes::Skip, visit)
     }
 
     /// The end of the log. It never decreases while the log is open. After a crash, it can be lower

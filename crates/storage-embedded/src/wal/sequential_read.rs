@@ -4,10 +4,20 @@ use sluice_storage::{LogOffset, StorageError};
 
 use super::VisitFrame;
 use super::frame_reader::FrameReader;
+use super::recover::follows_seal;
+use super::segment_reader::SegmentReader;
 use super::segments::Segments;
 
 /// The size of one read from disk.
 const READ_BYTES: u64 = 1 << 20;
+
+/// What a scan does at frames that a power failure has torn before they were durable. Recovery
+/// leaves such holes below the checkpoint, if later frames have survived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holes {
+    Fail,
+    Skip,
+}
 
 impl Segments {
     /// Reads the frames in `from..to` until `visit` returns `false`. Returns the offset at which to
@@ -16,6 +26,7 @@ impl Segments {
         &self,
         from: LogOffset,
         to: LogOffset,
+        holes: Holes,
         visit: VisitFrame<'_>,
     ) -> Result<LogOffset, StorageError> {
         let mut at = from;
@@ -31,9 +42,13 @@ impl Segments {
             if at >= to {
                 return Ok(to);
             }
-            match self.frame(&mut current, at)? {
-                None => at = current.end,
-                Some((kind, metadata, body, end)) => {
+            match self.frame(&mut current, at) {
+                Err(error @ StorageError::Damaged(_)) if holes == Holes::Skip => {
+                    at = self.end_of_hole(&current, at)?.ok_or(error)?;
+                }
+                Err(error) => return Err(error),
+                Ok(None) => at = current.end,
+                Ok(Some((kind, metadata, body, end))) => {
                     if !visit(at, kind, &metadata, body)? {
                         return Ok(at);
                     }
@@ -43,6 +58,27 @@ impl Segments {
             reader = Some(current);
         }
         Ok(to.max(at))
+    }
+
+    /// Returns `None` if the unreadable frame at `at` is damage: no restart has ended its segment,
+    /// or a later frame shows that it was durable.
+    fn end_of_hole(
+        &self,
+        reader: &FrameReader,
+        at: LogOffset,
+    ) -> Result<Option<LogOffset>, StorageError> {
+        let next = self.infos().into_iter().find(|info| info.base > reader.base);
+        let Some(next) = next else { return Ok(None) };
+        let open = |base| SegmentReader::open(self.disk(), base).ok();
+        let (Some((segment, None)), Some((next, None))) = (open(reader.base), open(next.base))
+        else {
+            return Ok(None);
+        };
+        if follows_seal(&next.header) || segment.max_synced_from(at)? > Some(at) {
+            return Ok(None);
+        }
+        let following = segment.frame_after(segment.check_range(at..at.next())?, reader.end)?;
+        Ok(Some(following.unwrap_or(reader.end)))
     }
 
     /// A reader for the segment that contains `offset`, or for the next one.
