@@ -27,8 +27,9 @@ use crate::kafka::health::{KafkaHealth, unavailable};
 use crate::kafka::settings::KafkaSettings;
 use crate::kafka::threads::spawn_thread;
 
-/// How long a round waits for its next answer. A log without a leader delays the others once.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a round waits for its next answer. A log without a leader delays the others once. A
+/// busy Kafka must answer within this time, or rounds overlap.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Short, because a flush also waits for the overdue requests of earlier rounds.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(5);
 /// librdkafka's `linger.ms`. It is longer than it takes to enqueue a round, so that no request is
@@ -163,7 +164,7 @@ impl Producer {
         let (mut unanswered, mut last_answer) = (round.len(), Instant::now());
         while unanswered > 0 && last_answer.elapsed() < ANSWER_TIMEOUT {
             client.flush(FLUSH_TIMEOUT);
-            let logs = &self.state.lock().logs;
+            let State { logs, is_stopped: false, .. } = &*self.state.lock() else { return };
             let is_in_flight = |log: &&LogId| logs.get(log).is_some_and(Appends::is_in_flight);
             let left = round.iter().filter(is_in_flight).count();
             if left < unanswered {

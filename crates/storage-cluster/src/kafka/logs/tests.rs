@@ -1,8 +1,10 @@
 //! Faults that only librdkafka's mock cluster can inject. `tests/cluster` uses a real Kafka.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr as Code};
@@ -19,6 +21,7 @@ use crate::kafka::damaged_batch::{store_damaged_batch, store_wrong_version};
 use crate::{KafkaConfig, KafkaSettings};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+const PARTITIONS: u32 = 12;
 const LOG: LogId = Topic::Publish.partition(0);
 const TOPIC: &str = "tbmq.msg.all.publish";
 
@@ -35,7 +38,7 @@ impl Fixture {
         let config = KafkaConfig { servers: mock.bootstrap_servers(), ..KafkaConfig::default() };
         let settings = KafkaSettings { append_timeout, ..KafkaSettings::new(config) };
         for topic in Topic::ALL {
-            mock.create_topic(&settings.log_topic(topic), 2, 1).unwrap();
+            mock.create_topic(&settings.log_topic(topic), PARTITIONS as i32, 1).unwrap();
         }
         mock.partition_leader(TOPIC, 0, leader).unwrap();
         Self { logs: KafkaLogs::start(Arc::new(settings), Arc::default()).unwrap(), mock }
@@ -109,6 +112,27 @@ async fn a_log_without_a_leader_holds_up_no_other() {
     assert_eq!(kafka.read(other, last).await.unwrap(), "xyz");
     kafka.mock.partition_leader(TOPIC, 0, Some(1)).unwrap();
     assert_eq!(kafka.read(LOG, stalled.await).await.unwrap(), "ab");
+}
+
+#[tokio::test]
+async fn the_logs_take_turns_while_kafka_is_slow() {
+    let kafka = Fixture::new(Some(1), TIMEOUT);
+    let logs =
+        (0..PARTITIONS).flat_map(|at| [Topic::Publish, Topic::Queue].map(|it| it.partition(at)));
+    let writers: Vec<_> = logs.map(|log| kafka.logs.writer(log)).collect();
+    join_all(writers.iter().map(|writer| append(&**writer, "a"))).await;
+    kafka.mock.broker_round_trip_time(1, Duration::from_millis(150)).unwrap();
+    let stored = &vec![Cell::new(0); writers.len()];
+    let turns = writers.iter().zip(stored).map(|(writer, own)| async move {
+        while stored.iter().any(|count| count.get() < 2) {
+            let before = stored.clone();
+            append(&**writer, "b").await.unwrap();
+            own.set(own.get() + 1);
+            let overtaken = stored.iter().zip(before).map(|(now, then)| now.get() - then.get());
+            assert!(overtaken.max() <= Some(4), "{stored:?}");
+        }
+    });
+    join_all(turns).await;
 }
 
 #[tokio::test]
