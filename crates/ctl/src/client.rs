@@ -259,7 +259,7 @@ fn read_json(mut response: Response<Body>) -> Result<Value, CtlError> {
     if text.is_empty() {
         return Ok(Value::Null);
     }
-    serde_json::from_str(&text).map_err(|_| {
+    text.parse().map_err(|_| {
         CtlError::Other("the response is not JSON: is this the HTTP port of a broker?".into())
     })
 }
