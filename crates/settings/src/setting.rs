@@ -14,7 +14,8 @@ pub fn redact<'a>(key: &str, value: &'a str) -> &'a str {
 }
 
 pub(super) fn is_secret(key: &str, value: &str) -> bool {
-    SECRET_SUFFIXES.iter().any(|suffix| key.ends_with(suffix))
+    let is_switch = key.ends_with(".require-password");
+    (!is_switch && SECRET_SUFFIXES.iter().any(|suffix| key.ends_with(suffix)))
         // Properties of Kafka clients, such as `sasl.password`.
         || (key.starts_with("queue.kafka.") && key.ends_with("config"))
         // `user:password@host`, with or without a scheme, given where an address is expected.
@@ -84,6 +85,7 @@ mod tests {
         ] {
             assert_eq!(redact(key, "value"), "(secret)", "{key}");
         }
+        assert_eq!(redact("security.mqtt.basic.require-password", "true"), "true");
         assert_eq!(redact("redis.cluster.nodes", "redis://user:password@host:6379"), "(secret)");
         assert_eq!(redact("redis.cluster.nodes", "host:6379"), "host:6379");
         assert_eq!(redact("mqtt.rate-limits.total.config", "10:1"), "10:1");
