@@ -73,6 +73,13 @@ fn invariants_hold_in_a_cluster() {
     run_seeds(Kind::Cluster, CLUSTER_SEEDS);
 }
 
+/// With this seed, a node that is behind bookmarks a deleted checkpoint.
+#[test]
+fn explain_does_not_need_every_checkpoint() {
+    let _guard = ONE_AT_A_TIME.lock();
+    run::run(Kind::Cluster, 5876, false).unwrap();
+}
+
 fn run_seeds(kind: Kind, default: u64) {
     if let Some(seed) = env_number("SLUICE_SIMULATION_SEED") {
         // Another test may have done this already.

@@ -89,13 +89,14 @@ impl Fates {
         names: Names,
         is_for_groups: bool,
     ) -> Result<Tracer, HistoryError> {
-        let first = &origin.bookmark.checkpoints[&log];
-        let state = self.load(log, first).await?;
+        let checkpoints = self.checkpoints(log).await?;
+        let before = origin.bookmark.checkpoints[&log].position();
+        let earlier = checkpoints.partition_point(|it| it.position() <= before);
+        let (earlier, mut later) = checkpoints.split_at(earlier);
+        let (mut next, state) = self.load_last(log, earlier).await?;
         let mut tracer = Tracer::new(&self.queues, &state, origin.source, names, is_for_groups)?;
         drop(state);
-        let checkpoints = self.checkpoints_after(log, first).await?;
         let end = self.scans.bounds(log).await?.end;
-        let (mut next, mut later) = (after(first), checkpoints.as_slice());
         loop {
             let mut scan = self.scans.open(log, next..later.first().map_or(end, after)).await;
             while !tracer.is_finished()
@@ -123,9 +124,9 @@ impl Fates {
         let (mut reached, mut too_late) = (0, checkpoints.len());
         let mut probe = too_late - 1;
         while probe > reached && tracer.has_all() {
-            match tracer.skip_to(&self.load(log, &checkpoints[probe]).await?)? {
-                true => reached = probe,
-                false => too_late = probe,
+            match self.load(log, &checkpoints[probe]).await? {
+                Some(state) if tracer.skip_to(&state)? => reached = probe,
+                Some(_) | None => too_late = probe,
             }
             probe = usize::midpoint(reached, too_late);
         }
@@ -133,21 +134,35 @@ impl Fates {
     }
 
     /// In ascending order.
-    async fn checkpoints_after(
-        &self,
-        log: LogId,
-        first: &StoredCheckpoint,
-    ) -> Result<Vec<StoredCheckpoint>, HistoryError> {
+    async fn checkpoints(&self, log: LogId) -> Result<Vec<StoredCheckpoint>, HistoryError> {
         let bookmarks = self.index.bookmarks().await?;
         let mut all: Vec<_> = bookmarks.iter().map(|it| it.checkpoints[&log].clone()).collect();
-        all.retain(|it| it.position() > first.position());
         all.sort_by_key(StoredCheckpoint::position);
         all.dedup_by_key(|it| it.position());
         Ok(all)
     }
 
-    async fn load(&self, log: LogId, checkpoint: &StoredCheckpoint) -> Result<Bytes, HistoryError> {
-        in_time(log, self.control.load_old_state(log, checkpoint)).await?.ok_or(HistoryError::Gone)
+    /// The state of the last checkpoint that still exists, and the record that follows it.
+    async fn load_last(
+        &self,
+        log: LogId,
+        checkpoints: &[StoredCheckpoint],
+    ) -> Result<(RecordNumber, Bytes), HistoryError> {
+        for checkpoint in checkpoints.iter().rev() {
+            if let Some(state) = self.load(log, checkpoint).await? {
+                return Ok((after(checkpoint), state));
+            }
+        }
+        Err(HistoryError::Gone)
+    }
+
+    /// A node that is behind the control log can bookmark a checkpoint that is already deleted.
+    async fn load(
+        &self,
+        log: LogId,
+        checkpoint: &StoredCheckpoint,
+    ) -> Result<Option<Bytes>, HistoryError> {
+        Ok(in_time(log, self.control.load_old_state(log, checkpoint)).await?)
     }
 }
 
