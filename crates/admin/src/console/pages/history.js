@@ -114,7 +114,7 @@ const edit = ({ enabled, maxAgeSeconds, maxBytes, excludedTopics }, onDone) => a
 /** @param {() => void} onDone */
 const turnOff = (onDone) => ask({
   title: 'Turn message history off?',
-  content: h('p', 'Past messages become unreadable for good, and replays pause. Queued and retained messages stay.'),
+  content: h('p', 'Past messages become unreadable, and replays pause. Queued and retained messages stay.'),
   submit: 'Turn off',
   danger: true,
   async run() {
