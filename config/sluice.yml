@@ -127,6 +127,10 @@ queue:
     # to be routed and stored in its queues. In a cluster, publishers then take turns instead, the
     # least active first.
     max-seconds: "${QUEUE_DISPATCH_LAG_MAX_SECONDS:5}"
+    # [s, 1 to 3600, default 1] In a cluster, heavy publishers are slowed down once routing needs
+    # about this long to catch up. With a higher value, Kafka absorbs bursts, but the messages of
+    # other clients wait behind them. `max-bytes` still applies; `max-seconds` need not be raised.
+    allowed-seconds: "${QUEUE_DISPATCH_LAG_ALLOWED_SECONDS:1}"
   # Kafka, for `storage.type: cluster`.
   kafka:
     bootstrap:

@@ -107,6 +107,7 @@ fn session(
         dispatch_lag_max_bytes: auto::read(r, "queue.dispatch-lag.max-bytes", "bytes", 1..=PIB)
             .unwrap_or_else(|| auto::share(log_volume_bytes, 4, 1 << 30) as u64),
         dispatch_lag_max_age: r.seconds("queue.dispatch-lag.max-seconds", 1..=86_400),
+        dispatch_lag_allowed: r.seconds("queue.dispatch-lag.allowed-seconds", 1..=3600),
         receive_maximum: r.number("mqtt.max-in-flight-msgs", "messages", 1..=u16::MAX),
         max_keep_alive_secs: r.limit("mqtt.keep-alive.max-keep-alive", "s", u16::MAX),
         max_topic_segments: r.limit("mqtt.topic.max-segments-count", "levels", u16::MAX),

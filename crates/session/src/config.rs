@@ -40,6 +40,8 @@ pub struct Config {
     /// Publishers are paused while the oldest record that waits to be routed is older than this
     /// (IN-8).
     pub dispatch_lag_max_age: Duration,
+    /// In a cluster, heavy publishers may get about this far ahead of routing (IN-8).
+    pub dispatch_lag_allowed: Duration,
     /// The broker's Receive Maximum (RM-1). A v5 client that exceeds it is disconnected with 0x93.
     pub receive_maximum: u16,
     /// Server Keep Alive for v5 clients that request a longer keep alive, or none. `None` means no

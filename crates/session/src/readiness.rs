@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::dependencies::Dependencies;
 use crate::publish::flow::FlowControl;
 
-/// The node is not ready while the delivery delay exceeds this.
+/// The node is not ready while the delivery delay exceeds this, unless more lag is allowed.
 const MAX_DELIVERY_DELAY: Duration = Duration::from_secs(10);
 /// The node is not ready after it has rejected this many clients in a row.
 const MAX_REJECTED_CLIENTS: u32 = 3;
@@ -86,9 +86,11 @@ impl Readiness {
         let (_, lag_ms) = self.log.lag();
         // The age of the oldest message that waits to be routed.
         let delivery_delay = Duration::from_millis(lag_ms);
+        // This node's messages may all be behind another node's burst, whose lag is an estimate.
+        let max_delay = MAX_DELIVERY_DELAY + 2 * self.flow.burst_lag();
         // A late partition affects all nodes, which must stay ready for the clients of the others.
-        let others_work = self.flow.since_last_report().is_some_and(|ago| ago < MAX_DELIVERY_DELAY);
-        if delivery_delay > MAX_DELIVERY_DELAY && !others_work {
+        let others_work = self.flow.since_last_report().is_some_and(|ago| ago < max_delay);
+        if delivery_delay > max_delay && !others_work {
             return Some(format!("deliveries are {} s late", delivery_delay.as_secs()));
         }
         self.rejections.problem()

@@ -37,6 +37,7 @@ pub(crate) fn config(inbound_budget_bytes: usize) -> Config {
         inbound_budget_bytes,
         integration_buffer_bytes: 32 << 20,
         append_timeout: Duration::from_secs(5),
+        dispatch_lag_allowed: Duration::from_secs(1),
         dispatch_lag_max_bytes: 1 << 30,
         dispatch_lag_max_age: Duration::from_secs(60),
         receive_maximum: 100,

@@ -11,7 +11,8 @@ use std::time::Duration;
 use sluice_storage::BatchBuilder;
 use tokio::sync::Notify;
 
-use super::gate::{Gate, Permit, RecentCost};
+use super::gate::{Gate, Permit};
+use super::speed::RecentCost;
 use crate::config::Config;
 
 /// A client is light while its cost in about this time does not exceed [`LIGHT_COST`].
@@ -77,7 +78,7 @@ impl Ticket {
         let earlier = self.feedback.fan_out.load(Ordering::Relaxed);
         self.feedback.fan_out.store(fan_out.max(earlier / 2), Ordering::Relaxed);
         if let Some(permit) = self.permit.take() {
-            permit.routed(self.size.cost(fan_out));
+            self.gate.routed(permit, self.size.cost(fan_out));
         }
     }
 }
@@ -132,10 +133,12 @@ impl Admission {
         if is_light && !is_late {
             return Some(self.ticket(size, None));
         }
-        if self.feedback.has_used_its_share(&self.gate) {
-            return None;
-        }
-        let permit = self.gate.lane(is_light).try_acquire(self.cost(size))?;
+        let cost = self.cost(size);
+        let permit = match self.feedback.has_used_its_share(&self.gate) {
+            true => None,
+            false => self.gate.lane(is_light).try_acquire(cost),
+        };
+        let permit = permit.or_else(|| self.gate.try_acquire_burst(cost, is_light))?;
         Some(self.ticket(size, Some(permit)))
     }
 
@@ -151,6 +154,7 @@ impl Admission {
             let lane = self.gate.lane(self.is_light_with(size));
             lane.acquire(self.cost(size), self.activity_with(size)).await
         };
+        let in_burst = self.wait_for_burst_lane(size);
         let out_of_turn = async {
             takeover.await;
             self.gate.try_acquire_reserve(self.cost(size))
@@ -159,6 +163,7 @@ impl Admission {
         let permit = tokio::select! {
             biased;
             permit = in_turn => permit,
+            Some(permit) = in_burst => permit,
             Some(permit) = out_of_turn, if messages > 0 && bytes > 0 => {
                 self.takeover_allowance = BatchSize {
                     messages: messages.saturating_sub(size.messages),
@@ -170,14 +175,41 @@ impl Admission {
         self.ticket(size, Some(permit))
     }
 
-    /// Admits a batch that cannot wait. Its publisher calls [`Self::wait_for_share`] beforehand.
+    /// Admits a batch that cannot wait. Its publisher calls [`Self::wait_for_room`] beforehand.
     pub(super) fn admit_now(&mut self, size: BatchSize) -> Ticket {
-        let permit = self.gate.try_acquire_reserve(self.cost(size));
+        let burst = self.gate.burst_lane().filter(|_| self.feedback.has_used_its_share(&self.gate));
+        let permit = match burst {
+            Some(lane) => Some(lane.acquire_now(self.cost(size))),
+            None => self.gate.try_acquire_reserve(self.cost(size)),
+        };
         self.ticket(size, permit)
     }
 
+    /// Waits until this publisher's share or the burst lane has room. Cancel safe: yes.
+    pub(super) fn wait_for_room(&self) -> impl Future<Output = ()> + use<> {
+        let has_share = self.wait_for_share();
+        let in_burst = self.wait_for_burst_lane(BatchSize::default());
+        async move {
+            tokio::select! {
+                biased;
+                () = has_share => {}
+                Some(_) = in_burst => {}
+            }
+        }
+    }
+
+    /// Returns `None` at once if there is no such lane. Cancel safe: yes.
+    fn wait_for_burst_lane(&self, size: BatchSize) -> impl Future<Output = Option<Permit>> + use<> {
+        // The box keeps the task of every connection small.
+        let waiting = self.gate.burst_lane().cloned().map(|lane| {
+            let (cost, activity) = (self.cost(size), self.activity_with(size));
+            Box::pin(async move { lane.acquire(cost, activity).await })
+        });
+        async move { Some(waiting?.await) }
+    }
+
     /// Waits while too many of this publisher's own batches are unrouted. Cancel safe: yes.
-    pub(super) fn wait_for_share(&self) -> impl Future<Output = ()> + use<> {
+    fn wait_for_share(&self) -> impl Future<Output = ()> + use<> {
         let (feedback, gate) = (Arc::clone(&self.feedback), Arc::clone(&self.gate));
         async move {
             loop {
@@ -219,6 +251,7 @@ impl Admission {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
     use std::future::{pending, ready};
     use std::iter::from_fn;
 
@@ -247,7 +280,7 @@ mod tests {
     /// IN-8
     #[tokio::test(start_paused = true)]
     async fn a_client_passes_a_closed_gate_while_it_causes_few_copies() {
-        let gate = Gate::new();
+        let gate = Gates::default().of(0);
         let (_tickets, mut sensor) = (fill(&gate), client(&gate));
         for copies in [1, 1, 1, 1, 1, 1, 1, 1, 1, 100] {
             sensor.try_admit(batch(1), false).expect("the client is light").routed(copies);
@@ -264,7 +297,7 @@ mod tests {
     /// IN-8: the heavy client has waited for so long that it is less active than any light one.
     #[tokio::test(start_paused = true)]
     async fn while_routing_is_late_light_clients_wait_only_for_each_other() {
-        let gate = Gate::new();
+        let gate = Gates::default().of(0);
         let (_tickets, mut heavy, mut sensor) = (fill(&gate), client(&gate), client(&gate));
         let mut heavy = Box::pin(heavy.admit(batch(100), pending()));
         assert!(timeout(10 * ACTIVITY_PERIOD, &mut heavy).await.is_err());
@@ -279,7 +312,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_client_cannot_close_the_gate() {
-        let gate = Gate::new();
+        let gate = Gates::default().of(0);
         let mut heavy = client(&gate);
         heavy.try_admit(batch(1), false).expect("the client is light").routed(100);
         let tickets: Vec<Ticket> = from_fn(|| heavy.try_admit(batch(1), false)).collect();
@@ -290,7 +323,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_least_active_client_is_first_unless_another_has_waited_long() {
         for (waited, is_heavy_first) in [(Duration::ZERO, false), (3 * ACTIVITY_PERIOD, true)] {
-            let gate = Gate::new();
+            let gate = Gates::default().of(0);
             let (mut tickets, mut heavy, mut modest) = (fill(&gate), client(&gate), client(&gate));
             let mut heavy = Box::pin(heavy.admit(batch(1000), pending()));
             assert!(timeout(waited + MOMENT, &mut heavy).await.is_err());
@@ -304,7 +337,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_limit_follows_the_speed_of_routing() {
-        let gate = Gate::new();
+        let gate = Gates::default().of(0);
         let at_first = fill(&gate).len();
         for (lag_ms, has_grown) in [(50, true), (2000, false)] {
             for _ in 0..5 {
@@ -315,6 +348,71 @@ mod tests {
             }
             assert_eq!(fill(&gate).len() > at_first, has_grown);
         }
+    }
+
+    fn gates_allowing(seconds: u64, budget_bytes: usize) -> Gates {
+        let dispatch_lag_allowed = Duration::from_secs(seconds);
+        Gates::new(&Config {
+            dispatch_lag_allowed,
+            inbound_budget_bytes: budget_bytes,
+            ..config(0)
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_gate_that_has_seen_no_routing_admits_a_burst_only_if_more_lag_is_allowed() {
+        for (seconds, admitted) in [(1, 1), (60, 3000)] {
+            let mut heavy = client(&gates_allowing(seconds, 1 << 20).of(0));
+            for _ in 0..2 {
+                advance(Duration::from_secs(3600)).await;
+                let tickets: Vec<_> =
+                    from_fn(|| heavy.try_admit(batch(1000), true)).take(3000).collect();
+                assert_eq!(tickets.len(), admitted);
+            }
+        }
+    }
+
+    /// IN-8: the publisher is ten times as fast as routing, and never stops.
+    #[tokio::test(start_paused = true)]
+    async fn the_backlog_settles_at_the_allowed_lag() {
+        for per_second in [10, 300] {
+            let mut heavy = client(&gates_allowing(60, 64 << 20).of(0));
+            let mut backlog = VecDeque::new();
+            for _ in 0..300 {
+                backlog
+                    .extend(from_fn(|| heavy.try_admit(batch(1000), true)).take(10 * per_second));
+                assert!(backlog.len() < 120 * per_second);
+                advance(Duration::from_secs(1)).await;
+                backlog.drain(..per_second).for_each(|ticket| ticket.routed(1000));
+            }
+            assert!((55..=65).contains(&(backlog.len() / per_second)), "{}", backlog.len());
+        }
+    }
+
+    /// IN-4, IN-8
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_that_has_used_its_memory_stops_neither_light_clients_nor_other_partitions() {
+        let gates = gates_allowing(60, 1 << 20);
+        let gate = gates.of(0);
+        let (mut tickets, mut heavy) = (fill(&gate), client(&gate));
+        assert_eq!(tickets.len(), 8 + 4096);
+        let mut heavy = Box::pin(heavy.admit(batch(100), pending()));
+        assert!(timeout(MOMENT, &mut heavy).await.is_err());
+        let light: Vec<_> = from_fn(|| client(&gate).try_admit(batch(1), true)).collect();
+        assert_eq!(light.len(), 512 + 1024);
+        assert_eq!(fill(&gates.of(1)).len(), 8);
+        drop((light, tickets.pop()));
+        assert!(timeout(MOMENT, heavy).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_bridge_continues_until_the_burst_lane_is_full() {
+        let mut bridge = client(&gates_allowing(60, 1 << 20).separate());
+        let mut tickets = Vec::new();
+        while tickets.len() < 5000 && timeout(MOMENT, bridge.wait_for_room()).await.is_ok() {
+            tickets.push(bridge.admit_now(batch(1)));
+        }
+        assert_eq!(tickets.len(), 256 + 4096);
     }
 
     /// IN-8: otherwise, a client could avoid the gate by reconnecting.

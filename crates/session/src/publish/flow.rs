@@ -43,7 +43,7 @@ impl FlowControl {
             lagging: AtomicBool::new(false),
             late: AtomicBool::new(false),
             router: dependencies.router.clone(),
-            gates: Gates::default(),
+            gates: Gates::new(&dependencies.config),
             may_resume: Notify::new(),
         })
     }
@@ -58,6 +58,16 @@ impl FlowControl {
     pub(super) fn gate_for(&self, client_id: &ClientId) -> Option<Arc<Gate>> {
         let Router::Cluster(cluster) = &self.router else { return None };
         Some(self.gates.of(cluster.publish_partition(client_id)))
+    }
+
+    /// A new gate for the publishers inside this node. Returns `None` on a single node.
+    pub(super) fn separate_gate(&self) -> Option<Arc<Gate>> {
+        self.router.local().is_none().then(|| self.gates.separate())
+    }
+
+    /// How much lag the operator allows beyond the default. A single node allows none.
+    pub(crate) fn burst_lag(&self) -> Duration {
+        if self.router.local().is_none() { self.gates.burst_lag() } else { Duration::ZERO }
     }
 
     /// In a cluster: how long ago a dispatcher last reported a batch of this node as routed.

@@ -10,6 +10,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::speed::{BurstSpeed, RecentCost};
+use crate::config::Config;
+
 /// The limit is about as much as was routed in this time, so this is the lag that it causes.
 const TARGET_LAG: Duration = Duration::from_secs(1);
 const MIN_LIMIT: u64 = 512;
@@ -17,45 +20,41 @@ const MAX_LIMIT: u64 = 128 << 10;
 /// How far the last messages of connections that are being taken over may exceed the limits, in all
 /// partitions together.
 const TAKEOVER_RESERVE: u64 = 128 << 10;
-
-/// A sum whose terms fade exponentially. At a steady rate, it is the total of one `period`.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RecentCost {
-    period: Duration,
-    cost: f64,
-    updated: Instant,
-}
-
-impl RecentCost {
-    pub(super) fn new(period: Duration) -> Self {
-        Self { period, cost: 0.0, updated: Instant::now() }
-    }
-
-    pub(super) fn get(self) -> f64 {
-        self.cost * (-self.updated.elapsed().div_duration_f64(self.period)).exp()
-    }
-
-    #[must_use]
-    pub(super) fn plus(self, cost: u64) -> Self {
-        Self { cost: self.get() + cost as f64, updated: Instant::now(), ..self }
-    }
-
-    /// When the sum will have faded to 1. Sums with the same period are in this order at any time.
-    pub(super) fn fades_at(self) -> Instant {
-        self.updated + self.period.mul_f64(self.cost.max(1.0).ln())
-    }
-}
+/// About the memory that a node needs for a batch that is stored, but not routed yet.
+const BYTES_PER_PERMIT: usize = 256;
+/// Light clients may exceed the limits of the burst lane by this fraction.
+const LIGHT_HEADROOM: f64 = 0.25;
 
 /// The gates of a node: one for each publish partition, so that a slow one delays only its clients.
 #[derive(Default)]
 pub(super) struct Gates {
     by_partition: Mutex<BTreeMap<u32, Arc<Gate>>>,
     used_reserve: Arc<AtomicU64>,
+    burst: Option<Arc<Lane>>,
+    burst_lag: Duration,
 }
 
 impl Gates {
+    pub(super) fn new(config: &Config) -> Self {
+        let burst_lag = config.dispatch_lag_allowed.saturating_sub(TARGET_LAG);
+        let max_permits = config.inbound_budget_bytes / BYTES_PER_PERMIT;
+        let burst = (!burst_lag.is_zero())
+            .then(|| Lane::new(Limit::Burst { speed: BurstSpeed::new(burst_lag), max_permits }));
+        Self { burst, burst_lag, ..Self::default() }
+    }
+
+    /// The lag that the burst lane adds.
+    pub(super) fn burst_lag(&self) -> Duration {
+        self.burst_lag
+    }
+
+    /// A new gate that belongs to no partition, and has a reserve of its own.
+    pub(super) fn separate(&self) -> Arc<Gate> {
+        Gate::new(Arc::default(), self.burst.clone())
+    }
+
     pub(super) fn of(&self, partition: u32) -> Arc<Gate> {
-        let new = || Gate::sharing(Arc::clone(&self.used_reserve));
+        let new = || Gate::new(Arc::clone(&self.used_reserve), self.burst.clone());
         Arc::clone(self.by_partition.lock().entry(partition).or_insert_with(new))
     }
 
@@ -69,19 +68,42 @@ impl Gates {
 pub(super) struct Gate {
     light: Arc<Lane>,
     heavy: Arc<Lane>,
+    burst: Option<Arc<Lane>>,
     used_reserve: Arc<AtomicU64>,
     last_report: Mutex<Instant>,
 }
 
 impl Gate {
-    /// A gate with a reserve of its own.
-    pub(super) fn new() -> Arc<Self> {
-        Self::sharing(Arc::default())
+    fn new(used_reserve: Arc<AtomicU64>, burst: Option<Arc<Lane>>) -> Arc<Self> {
+        let lane = || Lane::new(Limit::Steady(RecentCost::new(TARGET_LAG)));
+        let last_report = Mutex::new(Instant::now());
+        Arc::new(Self { light: lane(), heavy: lane(), burst, used_reserve, last_report })
     }
 
-    fn sharing(used_reserve: Arc<AtomicU64>) -> Arc<Self> {
-        let last_report = Mutex::new(Instant::now());
-        Arc::new(Self { light: Lane::new(), heavy: Lane::new(), used_reserve, last_report })
+    /// The lane for batches that would otherwise wait, if the operator allows more lag. All gates
+    /// of a node share it.
+    pub(super) fn burst_lane(&self) -> Option<&Arc<Lane>> {
+        self.burst.as_ref()
+    }
+
+    pub(super) fn try_acquire_burst(&self, cost: u64, is_light: bool) -> Option<Permit> {
+        let lane = self.burst.as_ref()?;
+        if !is_light {
+            return lane.try_acquire(cost);
+        }
+        let mut state = lane.0.lock();
+        state.has_room(LIGHT_HEADROOM).then(|| lane.issue(&mut state, cost))
+    }
+
+    /// Returns a permit, and lets the limit grow by the work that was really done.
+    pub(super) fn routed(&self, permit: Permit, cost: u64) {
+        let cost = cost.min(permit.cost);
+        permit.lane.0.lock().limit.add(cost);
+        // Otherwise, a steady publisher would never fit into the heavy lane again.
+        if self.burst.as_ref().is_some_and(|burst| Arc::ptr_eq(burst, &permit.lane)) {
+            self.heavy.0.lock().limit.add(cost);
+        }
+        drop(permit);
     }
 
     pub(super) fn lane(&self, is_light: bool) -> &Arc<Lane> {
@@ -90,7 +112,7 @@ impl Gate {
 
     /// The limit for heavy clients.
     pub(super) fn limit(&self) -> u64 {
-        self.heavy.0.lock().limit()
+        self.heavy.0.lock().limit.cost()
     }
 
     /// Records that a batch was routed, with or without a permit.
@@ -104,7 +126,7 @@ impl Gate {
             return None;
         }
         self.used_reserve.fetch_add(cost, Ordering::Relaxed);
-        let mut permit = self.heavy.issue(&mut self.heavy.0.lock(), cost);
+        let mut permit = self.heavy.acquire_now(cost);
         permit.used_reserve = Some(Arc::clone(&self.used_reserve));
         Some(permit)
     }
@@ -116,7 +138,8 @@ pub(super) struct Lane(Mutex<LaneState>);
 struct LaneState {
     /// The cost of all permits.
     unrouted: u64,
-    routed: RecentCost,
+    permits: usize,
+    limit: Limit,
     /// At most one for each connection. The number makes the key unique.
     waiting: BTreeMap<(Instant, u64), Waiter>,
     last_number: u64,
@@ -127,9 +150,40 @@ struct Waiter {
     sender: oneshot::Sender<Permit>,
 }
 
+enum Limit {
+    Steady(RecentCost),
+    /// A burst lasts while its lane has permits.
+    Burst {
+        speed: BurstSpeed,
+        max_permits: usize,
+    },
+}
+
+impl Limit {
+    fn cost(&self) -> u64 {
+        match self {
+            Self::Steady(routed) => (routed.get() as u64).clamp(MIN_LIMIT, MAX_LIMIT),
+            Self::Burst { speed, .. } => speed.cost_per_period().max(MIN_LIMIT),
+        }
+    }
+
+    fn add(&mut self, cost: u64) {
+        match self {
+            Self::Steady(routed) => *routed = routed.plus(cost),
+            Self::Burst { speed, .. } => speed.add(cost),
+        }
+    }
+}
+
 impl LaneState {
-    fn limit(&self) -> u64 {
-        (self.routed.get() as u64).clamp(MIN_LIMIT, MAX_LIMIT)
+    /// `headroom` is the fraction by which the limits may be exceeded.
+    fn has_room(&self, headroom: f64) -> bool {
+        let is_below = |used: u64, limit: u64| (used as f64) < limit as f64 * (1.0 + headroom);
+        let has_memory = match self.limit {
+            Limit::Steady(_) => true,
+            Limit::Burst { max_permits, .. } => is_below(self.permits as u64, max_permits as u64),
+        };
+        has_memory && is_below(self.unrouted, self.limit.cost())
     }
 }
 
@@ -141,20 +195,15 @@ pub(super) struct Permit {
     used_reserve: Option<Arc<AtomicU64>>,
 }
 
-impl Permit {
-    /// Returns the permit, and lets the limit grow by the work that was really done.
-    pub(super) fn routed(self, cost: u64) {
-        let mut state = self.lane.0.lock();
-        state.routed = state.routed.plus(cost.min(self.cost));
-    }
-}
-
 impl Drop for Permit {
     fn drop(&mut self) {
         if let Some(used) = &self.used_reserve {
             used.fetch_sub(self.cost, Ordering::Relaxed);
         }
-        self.lane.0.lock().unrouted -= self.cost;
+        let mut state = self.lane.0.lock();
+        state.unrouted -= self.cost;
+        state.permits -= 1;
+        drop(state);
         self.lane.admit_waiters();
     }
 }
@@ -172,10 +221,11 @@ impl Drop for WaitGuard<'_> {
 }
 
 impl Lane {
-    fn new() -> Arc<Self> {
+    fn new(limit: Limit) -> Arc<Self> {
         Arc::new(Self(Mutex::new(LaneState {
             unrouted: 0,
-            routed: RecentCost::new(TARGET_LAG),
+            permits: 0,
+            limit,
             waiting: BTreeMap::new(),
             last_number: 0,
         })))
@@ -183,8 +233,13 @@ impl Lane {
 
     pub(super) fn try_acquire(self: &Arc<Self>, cost: u64) -> Option<Permit> {
         let mut state = self.0.lock();
-        let is_open = state.waiting.is_empty() && state.unrouted < state.limit();
+        let is_open = state.waiting.is_empty() && state.has_room(0.0);
         is_open.then(|| self.issue(&mut state, cost))
+    }
+
+    /// Ignores the limit and the waiters.
+    pub(super) fn acquire_now(self: &Arc<Self>, cost: u64) -> Permit {
+        self.issue(&mut self.0.lock(), cost)
     }
 
     /// Waits for a permit. The connection with the least `activity` is first, and activity fades
@@ -203,6 +258,10 @@ impl Lane {
     }
 
     fn issue(self: &Arc<Self>, state: &mut LaneState, cost: u64) -> Permit {
+        if let (0, Limit::Burst { speed, .. }) = (state.permits, &mut state.limit) {
+            speed.restart();
+        }
+        state.permits += 1;
         state.unrouted += cost;
         Permit { lane: Arc::clone(self), cost, used_reserve: None }
     }
@@ -210,7 +269,7 @@ impl Lane {
     fn admit_waiters(self: &Arc<Self>) {
         loop {
             let mut state = self.0.lock();
-            if state.unrouted >= state.limit() {
+            if !state.has_room(0.0) {
                 return;
             }
             let Some((_, waiter)) = state.waiting.pop_first() else { return };

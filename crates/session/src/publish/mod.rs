@@ -1,7 +1,7 @@
 //! Appends messages to the log, and decides when publishers have to wait.
 //!
 //! * `budget`: the memory for messages that are not in the log yet
-//! * `gate`, `admission`: limit the messages that a cluster has not routed yet
+//! * `speed`, `gate`, `admission`: limit the messages that a cluster has not routed yet
 //! * `flow`: pauses and resumes publishers
 //! * `limiter`: the rate limits and the quota, for one connection
 //! * `ack_window`, `cluster_append`: acknowledge messages once they are stored
@@ -26,3 +26,4 @@ mod refusal;
 pub(crate) mod rules;
 pub(crate) mod server;
 mod sparkplug;
+mod speed;

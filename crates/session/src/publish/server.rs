@@ -21,7 +21,6 @@ use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
 use super::delayed::DelayedRows;
 use super::flow::FlowControl;
-use super::gate::Gate;
 use super::rules::Destination;
 use super::sparkplug::admit_certificate;
 use crate::config::Config;
@@ -99,11 +98,9 @@ impl ServerPublisher {
         Arc::new(Self {
             config: dependencies.config.clone(),
             flow: Arc::clone(flow),
-            admission: dependencies
-                .router
-                .local()
-                .is_none()
-                .then(|| Mutex::new(Admission::new(&Gate::new(), &dependencies.config))),
+            admission: flow
+                .separate_gate()
+                .map(|gate| Mutex::new(Admission::new(&gate, &dependencies.config))),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),
@@ -249,8 +246,8 @@ impl ServerPublisher {
     pub async fn wait_for_routing(&self) {
         self.flow.wait_for_routing().await;
         if let Some(admission) = &self.admission {
-            let has_share = admission.lock().wait_for_share();
-            has_share.await;
+            let has_room = admission.lock().wait_for_room();
+            has_room.await;
         }
     }
 
