@@ -1,5 +1,7 @@
 //! Reads a log for its dispatcher, and decides when to write markers and checkpoints.
 
+use std::collections::VecDeque;
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -25,6 +27,9 @@ const TICK: Duration = Duration::from_secs(1);
 const BUSY_COST: usize = 1024;
 /// Other dispatchers save this often. An idle one marks its log first, so that the floor can rise.
 const QUIET_INTERVAL: Duration = Duration::from_secs(5);
+/// One read from a backlog can take minutes to route. After this time, the rest of it waits for a
+/// checkpoint that is due, or is left to the next dispatcher.
+const MAX_TURN: Duration = Duration::from_millis(250);
 
 /// Routes a log from its newest checkpoint, until the assignment ends or an append fails.
 pub(crate) async fn work(node: &Context, assignment: &Assignment) -> Result<(), StorageError> {
@@ -46,6 +51,7 @@ pub(crate) async fn work(node: &Context, assignment: &Assignment) -> Result<(), 
             bounds.end,
             Output::new(node, log, sent),
         )?,
+        unrouted: VecDeque::new(),
         marked: LogOffset::ZERO,
         saved_at: Instant::now(),
         unsaved_bytes: 0,
@@ -69,6 +75,8 @@ struct ReadingTask<'a> {
     assignment: &'a Assignment,
     reader: Box<dyn LogReader>,
     dispatcher: Dispatcher<'a>,
+    /// The rest of the last read.
+    unrouted: VecDeque<Record>,
     /// The control position in this dispatcher's last marker.
     marked: LogOffset,
     saved_at: Instant,
@@ -90,8 +98,12 @@ impl ReadingTask<'_> {
                 due = self.node.tables.will_after(log, control), if self.marked <= control => {
                     self.mark(due).await;
                 }
+                () = ready(()), if !self.unrouted.is_empty() => self.route().await?,
                 read = self.reader.next() => match read? {
-                    Read::Records(records) => self.route(records).await?,
+                    Read::Records(records) => {
+                        self.unrouted.extend(records);
+                        self.route().await?;
+                    }
                     // Another dispatcher has saved a later checkpoint.
                     Read::Trimmed | Read::TailLost => return Err(StorageError::Fenced),
                 },
@@ -99,12 +111,13 @@ impl ReadingTask<'_> {
         }
     }
 
-    async fn route(&mut self, records: Vec<Record>) -> Result<(), StorageError> {
+    async fn route(&mut self) -> Result<(), StorageError> {
         let started = Instant::now();
-        let count = records.len().max(1) as u64;
-        let bytes: u64 = records.iter().map(|record| record.value.len() as u64).sum();
+        let (mut count, mut bytes) = (0_u64, 0_u64);
         let mut received_at_ms = None;
-        for record in records {
+        while let Some(record) = self.unrouted.pop_front_if(|_| started.elapsed() < MAX_TURN) {
+            count += 1;
+            bytes += record.value.len() as u64;
             let entry = Entry::decode(&record.value)?;
             if let Content::Publish { messages, .. } | Content::Forward { messages, .. } =
                 &entry.content
@@ -118,11 +131,12 @@ impl ReadingTask<'_> {
         fail_point::hit("batch.dispatched");
         metrics::CONSUMED_BATCH_TIME.observe(started.elapsed());
 
-        let lag_records = self.reader.known_end().get() - self.reader.next_number().get();
+        let unread = self.reader.known_end().get() - self.reader.next_number().get();
+        let lag_records = unread + self.unrouted.len() as u64;
         let waiting_since_ms = received_at_ms.filter(|_| lag_records > 0);
         self.assignment.report(Progress {
             lag_records,
-            lag_bytes: lag_records * (bytes / count),
+            lag_bytes: lag_records * (bytes / count.max(1)),
             lag_ms: waiting_since_ms
                 .map_or(0, |since_ms| clock::wall_ms().saturating_sub(since_ms)),
             ..Progress::default()
