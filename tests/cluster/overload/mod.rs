@@ -1,5 +1,7 @@
 //! Publishers send faster than the cluster can route (docs/decisions/034).
 
+mod bursts;
+
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
