@@ -1,6 +1,6 @@
 //! The data that a long-running broker has accumulated, for the recordings of `stored_data`: a long
-//! and partly delivered queue, messages that were moved out of the log, shared groups, a Will and
-//! an integration.
+//! and partly delivered queue, messages that were moved out of the log, shared groups, a Will, an
+//! integration and a message history.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,9 +31,16 @@ fn service() -> Connect {
     session("service").user("service").password(PASSWORD)
 }
 
+fn set_history(operator: &Operator, is_enabled: bool) {
+    let body = json!({ "enabled": is_enabled }).to_string();
+    operator.request("PUT", "/api/history", Some(&body)).ok();
+}
+
 /// Stores the data, and stops the broker.
 pub(crate) fn fill(broker: &mut Broker, data: &Path) {
     let operator = Operator::login(broker);
+    // The history would need the segments that are removed below.
+    set_history(&operator, false);
     let rules = json!({ "pubAuthRulePatterns": ["allowed"], "subAuthRulePatterns": [".*"] });
     let value = json!({ "userName": "service", "password": PASSWORD, "authRules": rules });
     let body = json!({ "name": "service", "clientType": "APPLICATION", "credentialsValue": value });
@@ -97,6 +104,9 @@ fn overflow_log(publisher: &mut Client, data: &Path) -> Vec<PathBuf> {
 /// Adds messages to the long queue, and to a paused integration if the release has integrations.
 pub(crate) fn extend(broker: &Broker) {
     let operator = Operator::login(broker);
+    set_history(&operator, true);
+    // Tells `check_history` what to expect.
+    Client::connect(broker, &Connect::v5("source")).retain("history", "on");
     if operator.get("/api/integrations").status == 200 {
         let files =
             json!({ "topicFilters": ["numbers"], "clientConfiguration": { "folder": "n" } });
@@ -109,6 +119,17 @@ pub(crate) fn extend(broker: &Broker) {
         Client::connect(broker, &Connect::v5("source")).retain("integration", path);
     }
     publish_numbers(broker, CHECKPOINTED..ALL);
+}
+
+fn check_history(broker: &Broker) {
+    let mut client = Client::connect(broker, &Connect::v5("historian"));
+    client.subscribe("history", 0);
+    client.subscribe("state", 0);
+    if client.expect_publish().topic() == "history" {
+        let page = Operator::login(broker).get("/api/messages?oldestFirst=true").ok();
+        let topics = [0, 1, 2].map(|index| &page["data"][index]["topic"]);
+        assert_eq!(topics, ["history", "integration", "numbers"]);
+    }
 }
 
 fn check_integration(broker: &Broker) {
@@ -130,6 +151,7 @@ pub(crate) fn check(broker: &Broker) {
     let viewer = Operator::login_as(broker, "viewer", PASSWORD);
     viewer.get("/api/admin").refused(403);
     assert_eq!(viewer.get("/api/app/shared/subs").ok()["data"][0]["partitions"], 3);
+    check_history(broker);
     check_integration(broker);
 
     publish_numbers(broker, ALL..ALL + 1);

@@ -5,11 +5,10 @@
 //! log. It also contains a backup, if the release can make one. The files outside these folders
 //! contain only the data of [`fill`].
 //!
-//! To record the current build, set `SLUICE_TESTS_WRITE_DATA=1`. To record another one, also set
-//! `SLUICE_TESTS_RELEASE` to its name, and `SLUICE_TESTS_PROGRAM` to its binary.
+//! `support/releases.rs` explains how to record a release.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -19,6 +18,7 @@ use tempfile::TempDir;
 use crate::backup::{back_up, restore, succeeds};
 use crate::operator::{self, Operator, PASSWORD};
 use crate::stored_backlogs;
+use crate::support::releases::{Recording, folder, release_files};
 use crate::support::wire::{DUP, QOS_2};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
@@ -29,35 +29,6 @@ const MESSAGES: usize = 3;
 /// 2026-12-26, as a Unix time. The fixtures contain MQTT 3 sessions that expire after a week, so
 /// the broker always writes and reads them on this date.
 const FIXTURE_DATE_S: i64 = 1_798_243_200;
-
-fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stored")
-}
-
-/// The file with this name of every release that has one.
-pub(crate) fn release_files(name: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path().join(name));
-    let files: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
-    assert!(!files.is_empty(), "no release has {name}");
-    files
-}
-
-/// A build to record, and the folder for its files.
-pub(crate) struct Recording {
-    pub(crate) program: PathBuf,
-    pub(crate) folder: PathBuf,
-}
-
-impl Recording {
-    pub(crate) fn requested() -> Option<Self> {
-        std::env::var_os("SLUICE_TESTS_WRITE_DATA")?;
-        let variable = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.into());
-        let program = variable("SLUICE_TESTS_PROGRAM", env!("CARGO_BIN_EXE_sluice")).into();
-        let folder = folder().join(variable("SLUICE_TESTS_RELEASE", env!("CARGO_PKG_VERSION")));
-        fs::create_dir_all(&folder).unwrap();
-        Some(Self { program, folder })
-    }
-}
 
 fn fixture_clock() -> WallClock {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;

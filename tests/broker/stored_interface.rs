@@ -1,6 +1,6 @@
 //! The settings, commands, flags, routes, fields and metrics of earlier releases still exist
 //! (docs/upgrades.md). `interface.txt` in the folder of a release lists them, as reported by its
-//! binary. `stored_data` explains how to record a release.
+//! binary. `support/releases.rs` explains how to record a release.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::operator::{self, Operator};
-use crate::stored_data::{Recording, release_files};
+use crate::support::releases::{Recording, release_files};
 use crate::support::{Broker, Client, Connect};
 use crate::third_party_clients::text;
 

@@ -15,13 +15,15 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
+use crate::conversion::past_clock;
 use crate::integrations::{Received, serve};
 use crate::operator::{Operator, PASSWORD};
 use crate::redis_server::RedisServer;
 use crate::services::services;
 use crate::startup::append_damaged_copy;
+use crate::support::releases::{Recording, release_files};
 use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 
 fn sluice(arguments: &[&str], settings: &[(String, String)]) -> Output {
     command(arguments, settings).output().unwrap()
@@ -144,7 +146,10 @@ impl Cluster {
 
     /// Starts node `a`, and creates the users `dev` and `app`.
     fn first_node(&self) -> Broker {
-        let node = self.node("a");
+        Self::with_users(self.node("a"))
+    }
+
+    fn with_users(node: Broker) -> Broker {
         let operator = Operator::login(&node);
         operator.credential("dev", &json!({ "userName": "dev" }));
         let value = json!({ "userName": "app" });
@@ -417,17 +422,68 @@ fn a_restore_fails_if_the_log_is_damaged() {
     check(&output, false, "stored data is damaged: cannot decode");
 }
 
-/// STO-14: each client had received two of five messages, without acknowledging them, when it
-/// disconnected. Five more messages followed.
+const STORED_SESSIONS: [(&str, &str); 4] =
+    [("dev", "t"), ("app", "t"), ("dev-member", "$share/dev/t"), ("app-member", "$share/app/t")];
+
+/// A cluster in which nothing expires.
+fn lasting_cluster() -> Cluster {
+    let mut cluster = Cluster::new().unwrap();
+    let settings = [
+        ("MQTT_CLIENT_SESSION_EXPIRY_TTL", "0"),
+        ("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", "0"),
+        ("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL", "4294967294"),
+        ("TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES", "retention.ms:-1"),
+        ("TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES", "retention.ms:-1"),
+    ];
+    cluster.0.extend(settings.map(|(name, value)| (name.into(), value.into())));
+    cluster
+}
+
+/// Each client receives two of five messages, without acknowledging them, and disconnects. Five
+/// more messages follow.
+fn record_backup(Recording { program, folder }: &Recording) {
+    let clock = past_clock();
+    let start = clock.add_to(lasting_cluster().node_settings("a")).program(program);
+    let node = Cluster::with_users(start.start());
+    let clients = STORED_SESSIONS.map(|(id, filter)| {
+        let connect = Connect::v5(id).user(&id[..3]).resume().expiry(u32::MAX);
+        let mut client = Client::connect(&node, &connect.with(prop::receive_maximum(2)));
+        client.subscribe(filter, 1);
+        client
+    });
+    let mut publisher = publisher(&node);
+    (0..5).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
+    for mut client in clients {
+        assert_eq!([client.expect_publish().id, client.expect_publish().id], [1, 2]);
+        client.disconnect();
+    }
+    (5..10).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
+    let current = backup_command(&node, folder.join("cluster.backup").to_str().unwrap());
+    let output = Command::new(program).env_clear().args(current.get_args()).output();
+    check(&output.unwrap(), true, "4 sessions with 40 waiting");
+}
+
+/// STO-14.
 #[test]
-fn the_backup_of_an_earlier_release_is_restored() {
-    let Some(cluster) = Cluster::new() else { return };
-    let backup = include_bytes!("../data/stored/79f6490a/cluster.backup");
+fn the_stored_backup_of_every_release_is_restored() {
+    if services().is_none() {
+        return;
+    }
+    if let Some(recording) = Recording::requested() {
+        record_backup(&recording);
+    }
+    for file in release_files("cluster.backup") {
+        eprintln!("reading {}", file.display());
+        check_stored_backup(&std::fs::read(file).unwrap());
+    }
+}
+
+fn check_stored_backup(backup: &[u8]) {
+    let cluster = lasting_cluster();
     check(&cluster.restore(backup, &[]), true, "4 sessions with 40 waiting");
-    let start = cluster.node_settings("a").env("MQTT_CLIENT_SESSION_EXPIRY_TTL", 0);
-    let node = start.env("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", 0).start();
+    let node = cluster.node("a");
     publisher(&node).publish("t", "end", 1);
-    for id in ["dev", "app", "dev-member", "app-member"] {
+    for (id, _) in STORED_SESSIONS {
         let mut client = session(&node, id);
         for number in 0..2 {
             let resent = client.recv_and_ack();

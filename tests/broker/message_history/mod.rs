@@ -6,9 +6,8 @@ use tempfile::TempDir;
 use crate::backup::{back_up, restore, succeeds};
 use crate::migration::run_import;
 use crate::operator::{self, Operator, Response};
-use crate::stored_data::release_files;
 use crate::support::wire::{DUP, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, releases, wire};
 
 fn setup() -> Start {
     operator::setup().env("STORAGE_TYPE", "embedded")
@@ -84,7 +83,8 @@ fn administrators_change_the_limits_unless_the_configuration_fixes_them() {
 fn an_upgraded_installation_is_offered_history() {
     let data = TempDir::new().unwrap();
     let mut tar = std::process::Command::new("tar");
-    tar.arg("-xf").arg(&release_files("stopped.tar.xz")[0]).arg("-C").arg(data.path());
+    let before_history = releases::folder().join("79f6490a/stopped.tar.xz");
+    tar.arg("-xf").arg(before_history).arg("-C").arg(data.path());
     succeeds(&tar.output().unwrap());
     let setup = setup().env("STORAGE_EMBEDDED_PATH", data.path().display()).allow_log("WARN");
     let broker = setup.env("SECURITY_ALLOW_ANONYMOUS", true).start();

@@ -10,6 +10,7 @@ mod parse;
 mod ports;
 mod properties;
 mod random;
+pub(crate) mod releases;
 mod set_on_drop;
 mod transport;
 mod wall_clock;

@@ -1,7 +1,8 @@
 //! Fills a cluster with every kind of data. `check.rs` expects exactly this data.
 //!
-//! Messages are published in three rounds. In a cluster that is killed, the first round precedes
-//! the oldest commit, the second follows it but is partly in Redis, and the third is only in Kafka.
+//! Messages are published in three rounds. In a cluster that is killed, the third round is only in
+//! Kafka, and one node has not seen it. In the recordings of data format 1, that node has not seen
+//! the second round either, which follows the oldest commit but is partly in Redis.
 
 use std::ops::Range;
 use std::path::Path;
@@ -13,7 +14,7 @@ use serde_json::json;
 use super::recording::{Recording, Site};
 use crate::operator::{self, Operator, PASSWORD};
 use crate::support::wire::{DUP, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, prop, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Start, WallClock, Will, prop, wire};
 
 /// Nothing in a recording may expire.
 const FOREVER: u32 = u32::MAX - 1;
@@ -31,6 +32,22 @@ pub(super) enum End {
     Killed,
 }
 
+impl End {
+    pub(super) fn file_name(self) -> &'static str {
+        match self {
+            Self::Stopped => "cluster-stopped.json.xz",
+            Self::Killed => "cluster-killed.json.xz",
+        }
+    }
+}
+
+/// Makes a recording two years old, so that data that can expire fails the tests at once.
+pub(crate) fn past_clock() -> WallClock {
+    let clock = WallClock::new();
+    clock.set(-2 * 365 * 24 * 60 * 60);
+    clock
+}
+
 pub(super) fn node(site: &Site, name: &str) -> Start {
     operator::setup_basic()
         .env("TB_SERVICE_ID", name)
@@ -45,6 +62,10 @@ pub(super) fn node(site: &Site, name: &str) -> Start {
         .allow_log("anonymous access")
         // The topics of e96d0f33 were made for smaller packets.
         .allow_log("max.message.bytes")
+        // See `Record::filler`.
+        .allow_log("a record that Sluice did not write")
+        // The nodes of a killed cluster.
+        .allow_log("missed its heartbeats")
 }
 
 /// A persistent session. An ID that starts with `app` is that of an APPLICATION client.
@@ -73,11 +94,10 @@ fn subscribed(node: &Broker, id: &str, filter: &str) -> Client {
 }
 
 pub(super) fn record(site: &Site, program: &Path, end: End) -> Recording {
-    // Commits lag by this time, so a stopped cluster has a long tail that is already in Redis.
-    let lag_ms = if end == End::Killed { 200 } else { 10_000 };
+    let clock = past_clock();
     // The node with the lowest name writes the table topics. It is the one that will be paused.
     let mut nodes = ["old2", "old1"].map(|name| {
-        let start = node(site, name).program(program).env("REDIS_REPLICA_LAG_MS", lag_ms);
+        let start = clock.add_to(node(site, name)).program(program);
         start.allow_log("WARN").start()
     });
     let [a, b] = &nodes;
@@ -94,17 +114,21 @@ pub(super) fn record(site: &Site, program: &Path, end: End) -> Recording {
     }
     sleep(SETTLE);
 
+    publish_round(&mut source, 1);
+    leave_exchange_open(a, 1);
+    sleep(Duration::from_millis(300));
+    let older_keys = site.keys();
+    connected.extend(change_tables(a, &mut source));
+    leave_exchange_open(a, 2);
     // The rest must take less time than `a` needs to declare `b` failed.
     if end == End::Killed {
         b.pause();
     }
-    publish_round(a, &mut source, 1);
-    sleep(Duration::from_millis(300));
-    let older_keys = site.keys();
-    connected.extend(last_round(a, &mut source));
+    publish_round(&mut source, 2);
     sleep(Duration::from_millis(500));
     if end == End::Killed {
         nodes.iter_mut().for_each(Broker::kill);
+        assert!(!nodes[0].log().contains("missed its heartbeats"), "the last round was too slow");
         return site.record(older_keys);
     }
     nodes.iter_mut().for_each(Broker::stop);
@@ -127,7 +151,7 @@ fn create_integration(node: &Broker, source: &mut Client) -> Option<String> {
     let path = (operator.get("/api/integrations").status == 200).then(|| {
         let files = json!({ "topicFilters": ["work"], "clientConfiguration": { "folder": "n" } });
         let mut body = json!({ "name": "files", "type": "FILE", "configuration": files });
-        body["retention"] = json!({ "maxAgeMs": u64::from(FOREVER) * 1000 });
+        body["configuration"]["retention"] = json!({ "maxAgeMs": u64::from(FOREVER) * 1000 });
         let created = operator.post("/api/integration", &body).ok();
         format!("/api/integration/{}", created["id"].as_str().unwrap())
     });
@@ -135,13 +159,16 @@ fn create_integration(node: &Broker, source: &mut Client) -> Option<String> {
     path
 }
 
-fn publish_round(node: &Broker, source: &mut Client, round: usize) {
+fn publish_round(source: &mut Client, round: usize) {
     let properties = [prop::message_expiry(FOREVER), prop::user("a", "b")].concat();
     for number in ROUNDS[round].clone() {
         source.publish_with("plant/rpm", number.to_string(), QOS_2, &properties);
         source.publish("work", number.to_string(), 1 + number as u8 % 2);
     }
     source.publish("scattered", format!("round {round}"), 1);
+}
+
+fn leave_exchange_open(node: &Broker, round: usize) {
     let mut open = Client::connect(node, &session(&open_publishers()[round]));
     for flags in [QOS_2, QOS_2 | DUP] {
         open.send(&wire::publish(Level::V5, flags, "once", OPEN_ID, &[], round.to_string()));
@@ -174,7 +201,8 @@ fn first_round(nodes: &[Broker; 2], source: &mut Client) -> Vec<Client> {
     let mut quitter = subscribed(a, "quitter", "$share/pool/job");
     source.publish("job", "job", 1);
     quitter.expect_publish();
-    publish_round(a, source, 0);
+    publish_round(source, 0);
+    leave_exchange_open(a, 0);
     clients.into_iter().for_each(receive_partly);
 
     let will = |id: &str| Will::new(format!("will/{id}"), id).qos(2);
@@ -196,7 +224,7 @@ fn receive_partly(mut client: Client) {
 }
 
 /// Changes every table, and moves the messages of groups. Returns the clients that stay connected.
-fn last_round(node: &Broker, source: &mut Client) -> Vec<Client> {
+fn change_tables(node: &Broker, source: &mut Client) -> Vec<Client> {
     let block = json!({ "type": "CLIENT_ID", "value": "blocked", "description": "test" });
     Operator::login(node).post("/api/blockedClient", &block).ok();
     source.retain("state/replaced", "new");
@@ -212,6 +240,5 @@ fn last_round(node: &Broker, source: &mut Client) -> Vec<Client> {
     let mut connected = vec![left, joined];
     connected.extend(MEMBERS.map(|id| Client::connect(node, &session(id))));
     sleep(Duration::from_millis(500));
-    publish_round(node, source, 2);
     connected
 }

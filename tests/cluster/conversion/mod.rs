@@ -1,7 +1,7 @@
 //! STO-14: a cluster converts the data that earlier releases have stored in Kafka and Redis.
 //!
 //! `tests/data/stored` has recordings of a stopped and of a killed cluster. To record another
-//! release, run this module with the variables that `tests/broker/stored_data.rs` describes.
+//! release, run `stored_clusters` with the variables of `tests/broker/support/releases.rs`.
 //!
 //! CI leaves out the module `long`, which `tests/run cluster-long` runs. `tests/run upgrade`
 //! converts a cluster that is running.
@@ -10,11 +10,11 @@ mod check;
 mod fill;
 mod long;
 mod recording;
+mod stored_clusters;
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
@@ -25,10 +25,11 @@ use sluice_storage::Table;
 use tempfile::NamedTempFile;
 
 use self::check::check;
+pub(crate) use self::fill::past_clock;
 use self::fill::{End, node};
 use self::recording::{LOG_TOPIC, Record, Recording, Site};
 use crate::services::services;
-use crate::support::{Broker, Client, Connect, Start, TIMEOUT, free_port};
+use crate::support::{Broker, Client, Connect, Start, TIMEOUT, free_port, releases};
 
 const CONVERTED: &str = "converted the data of the previous release";
 /// Kinds of records in data format 1.
@@ -38,9 +39,7 @@ const MEMBERSHIP: u8 = 7;
 const RETAINED: u8 = 8;
 
 fn file(release: &str, end: End) -> PathBuf {
-    let end = if end == End::Killed { "killed" } else { "stopped" };
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(format!("tests/data/stored/{release}/cluster-{end}.json.xz"))
+    releases::folder().join(release).join(end.file_name())
 }
 
 fn load(release: &str, end: End) -> Option<(Site, Recording)> {
@@ -96,22 +95,9 @@ fn three_nodes_convert(release: &str, end: End) {
     assert_eq!(nodes.iter().filter(|node| node.log().contains(CONVERTED)).count(), 1);
 }
 
-/// Records a release, if that is requested, and returns its name.
-fn record_on_request() -> Option<String> {
-    std::env::var_os("SLUICE_TESTS_WRITE_DATA")?;
-    let variable = |name| std::env::var(name).ok();
-    let (release, program) = (variable("SLUICE_TESTS_RELEASE")?, variable("SLUICE_TESTS_PROGRAM")?);
-    for end in [End::Stopped, End::Killed] {
-        let path = file(&release, end);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fill::record(&Site::new(services()?), program.as_ref(), end).write(&path);
-    }
-    Some(release)
-}
-
 #[test]
 fn three_nodes_that_start_at_once_convert_a_killed_cluster() {
-    three_nodes_convert(record_on_request().as_deref().unwrap_or("e96d0f33"), End::Killed);
+    three_nodes_convert("e96d0f33", End::Killed);
 }
 
 /// Each attempt finds what all earlier ones have left behind.

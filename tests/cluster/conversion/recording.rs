@@ -1,4 +1,7 @@
 //! All Kafka records and Redis keys of a cluster, as a file.
+//!
+//! Stored data refers to offsets and leader epochs. A loaded record gets its original offset, and
+//! the epoch is always 0, because the topics are new and the tests' Kafka has one broker.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -92,6 +95,11 @@ impl Record {
         }
     }
 
+    /// Takes the offset of a transaction marker or an aborted record, which consumers do not see.
+    fn filler(partition: i32) -> Self {
+        Self { partition, headers: Vec::new(), key: Some(b"filler".into()), value: None }
+    }
+
     /// Replaces a text in the value with another one of the same length.
     pub(super) fn replacing(&self, old: &str, new: &str) -> Self {
         let mut record = self.clone();
@@ -169,11 +177,20 @@ impl Site {
         }
         consumer.assign(&assignment).unwrap();
         let (mut records, mut ended) = (Vec::new(), 0);
+        let mut next = vec![0; partitions as usize];
         while ended < partitions {
-            match consumer.poll(TIMEOUT).expect("Kafka responds") {
-                Err(KafkaError::PartitionEOF(_)) => ended += 1,
-                message => records.push(Record::of(&message.unwrap())),
-            }
+            let polled = consumer.poll(TIMEOUT).expect("Kafka responds");
+            let (partition, offset, record) = match polled {
+                Ok(message) => (message.partition(), message.offset(), Some(Record::of(&message))),
+                Err(KafkaError::PartitionEOF(partition)) => {
+                    ended += 1;
+                    let (_, end) = consumer.fetch_watermarks(&topic, partition, TIMEOUT).unwrap();
+                    (partition, end, None)
+                }
+                Err(error) => panic!("cannot read {topic}: {error}"),
+            };
+            let gap = std::mem::replace(&mut next[partition as usize], offset + 1)..offset;
+            records.extend(gap.map(|_| Record::filler(partition)).chain(record));
         }
         records
     }

@@ -1,0 +1,60 @@
+//! The recordings in the current data format, which nodes open without a conversion.
+
+use std::path::PathBuf;
+
+use super::check::check;
+use super::fill::{self, End, node};
+use super::recording::{Recording, Site};
+use super::{CONVERTED, file, start_together};
+use crate::services::services;
+use crate::support::releases::{self, release_files};
+
+const RELEASES_IN_FORMAT_1: [&str; 2] = ["e96d0f33", "79f6490a"];
+
+fn recordings(end: End) -> Vec<PathBuf> {
+    let mut files = release_files(end.file_name());
+    files.retain(|path| !RELEASES_IN_FORMAT_1.map(|release| file(release, end)).contains(path));
+    assert!(!files.is_empty());
+    files
+}
+
+fn three_nodes_open(end: End) {
+    let Some(services) = services() else { return };
+    if let Some(releases::Recording { program, folder }) = releases::Recording::requested() {
+        fill::record(&Site::new(services), &program, end).write(&folder.join(end.file_name()));
+    }
+    for path in recordings(end) {
+        let site = Site::new(services);
+        site.load(&Recording::read(&path));
+        let nodes = start_together(&site);
+        check(&nodes);
+        assert!(!nodes.iter().any(|node| node.log().contains(CONVERTED)));
+    }
+}
+
+#[test]
+fn three_nodes_open_a_stopped_cluster() {
+    three_nodes_open(End::Stopped);
+}
+
+#[test]
+fn three_nodes_open_a_killed_cluster() {
+    three_nodes_open(End::Killed);
+}
+
+mod long {
+    use redis::Commands;
+
+    use super::*;
+
+    #[test]
+    fn a_node_finds_all_data_in_kafka_alone() {
+        let Some(services) = services() else { return };
+        for path in [End::Stopped, End::Killed].into_iter().flat_map(recordings) {
+            let site = Site::new(services);
+            site.load(&Recording::read(&path));
+            site.key_names("*").iter().for_each(|key| site.redis().del(key).unwrap());
+            check(&[node(&site, "old1").start()]);
+        }
+    }
+}
