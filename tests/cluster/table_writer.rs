@@ -155,3 +155,60 @@ fn a_second_process_with_the_same_node_name_replaces_the_first() {
     publisher.publish("t", "new", 1);
     assert_eq!(client.recv_and_ack().payload(), "new");
 }
+
+mod long {
+    use super::*;
+    use crate::kafka_admin::KafkaAdmin;
+    use crate::support::Start;
+
+    /// Kafka compacts a deletion away while a node, which has read the row, loads another table.
+    #[test]
+    fn a_slow_start_does_not_bring_back_a_deleted_row() {
+        // Each fetch returns one subscription, after 10 ms.
+        const SLOW: &str = "max.partition.fetch.bytes:1;fetch.min.bytes:1000000";
+        const SUBSCRIPTIONS: usize = 2000;
+        let Some(services) = services() else { return };
+        let prefix = services.prefix();
+        let start = Start::new().env("TB_KAFKA_PREFIX", &prefix).env("CACHE_PREFIX", &prefix);
+        let node = |name| start.clone().env("TB_SERVICE_ID", name);
+        let first = node("a")
+            .env("TB_KAFKA_STATE_ADDITIONAL_PRODUCER_CONFIG", "batch.num.messages:1")
+            .start();
+        let mut client = Client::connect(&first, &Connect::v5("client").persistent());
+        let filters: Vec<_> = (0..SUBSCRIPTIONS).map(|number| number.to_string()).collect();
+        for (number, filters) in filters.chunks(50).enumerate() {
+            let filters: Vec<_> = filters.iter().map(|filter| (filter.as_bytes(), 1)).collect();
+            let connect = Connect::v5(format!("s{number}")).persistent();
+            Client::connect(&first, &connect).subscribe_with(&filters, &[]);
+        }
+        client.retain("kept", "old");
+        client.retain("deleted", "old");
+        let topic = format!("{prefix}tbmq.msg.retained");
+        wait_until("the row is saved", || last_value_contains(&topic, "deleted", "old"));
+        let kafka = KafkaAdmin::new(services.kafka());
+        let saved = || kafka.end(&format!("{prefix}tbmq.client.subscriptions"));
+        wait_until("the subscriptions are saved", || saved() > SUBSCRIPTIONS as i64);
+        kafka.set(&topic, "delete.retention.ms", "100");
+        kafka.set(&topic, "segment.ms", "100");
+        kafka.set(&topic, "min.cleanable.dirty.ratio", "0.0");
+
+        let slow = node("b").env("TB_KAFKA_CLIENT_SUBSCRIPTIONS_ADDITIONAL_CONSUMER_CONFIG", SLOW);
+        let slow = std::thread::scope(|scope| {
+            let starting = scope.spawn(|| slow.allow_log("delete.retention.ms").start());
+            // A node does not tell when it has read one table.
+            std::thread::sleep(Duration::from_secs(4));
+            client.retain("deleted", "");
+            // Kafka closes a segment, and can compact it, only when another row arrives.
+            for number in (0..u32::MAX).take_while(|_| !starting.is_finished()) {
+                client.retain("kept", number.to_string());
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            starting.join().unwrap()
+        });
+        let mut subscriber = Client::connect(&slow, &Connect::v5("subscriber"));
+        subscriber.subscribe("deleted", 1);
+        subscriber.subscribe("kept", 1);
+        assert_eq!(subscriber.recv_and_ack().topic(), "kept");
+        assert!(slow.log().contains("may have missed deletions"), "{}", slow.log());
+    }
+}

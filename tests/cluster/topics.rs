@@ -6,9 +6,11 @@ use bytes::Bytes;
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use sluice_cluster_services::{Layout, SavedRow, SavedTables};
-use sluice_storage::{LogOffset, Row, Table};
+use sluice_storage::{LogOffset, Row, StorageError, Table};
+use sluice_storage_cluster::kafka::EarlierTopics;
 use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings};
 
+use crate::kafka_admin::{KafkaAdmin, Operation, Resource};
 use crate::kafka_logs::{TIMEOUT, settings};
 use crate::services::services;
 use crate::support::free_port;
@@ -110,6 +112,70 @@ async fn a_starting_node_finds_a_row_that_is_committed_but_not_visible() {
         other.abort_transaction(TIMEOUT).unwrap();
     });
     assert_eq!(loaded, (rows, Some("state".into())));
+}
+
+const DELETE_RETENTION: &str = "delete.retention.ms";
+
+/// Returns the text of the error, which must be one that a starting node retries.
+fn try_load(kafka: &Kafka) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    match runtime.block_on(async { kafka.tables().load().await }) {
+        Ok(_) => Ok(()),
+        Err(StorageError::Unavailable(text)) => Err(text),
+        Err(other) => panic!("{other}"),
+    }
+}
+
+#[test]
+fn a_read_that_may_have_missed_deletions_is_discarded_and_gets_more_time() {
+    let Some(settings) = services().map(settings) else { return };
+    let admin = KafkaAdmin::new(&settings.config.servers);
+    let topic = format!("{}tbmq.client.credentials", settings.config.prefix);
+    let kafka = Kafka::open(settings).unwrap();
+    admin.await_setting(&topic, DELETE_RETENTION, "86400000");
+    let convert: fn(&Kafka) -> Result<(), String> = |kafka| {
+        let topics = EarlierTopics::new(kafka.settings());
+        topics.scan_table(Table::Credentials, &mut |_, _, _| {}).map_err(|error| error.to_string())
+    };
+    for read in [convert, try_load] {
+        admin.set(&topic, DELETE_RETENTION, "0");
+        let error = read(&kafka).unwrap_err();
+        assert!(error.contains(&format!("{DELETE_RETENTION} of {topic}, and")), "{error}");
+        admin.await_setting(&topic, DELETE_RETENTION, "300000");
+        read(&kafka).unwrap();
+    }
+}
+
+#[test]
+fn a_slow_load_names_the_remedy_if_it_may_not_change_the_topic() {
+    let Some(services) = services() else { return };
+    let admin = KafkaAdmin::new(services.kafka());
+    let pair = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
+    let mut settings = settings(services);
+    let [configured, denied] =
+        ["session", "blocked"].map(|name| format!("{}tbmq.client.{name}", settings.config.prefix));
+    settings.config.topics.sessions.properties = vec![pair((DELETE_RETENTION, "0"))];
+    settings.config.servers = services.kafka_with_sasl().into();
+    let login = [
+        ("security.protocol", "SASL_PLAINTEXT"),
+        ("sasl.mechanism", "PLAIN"),
+        ("sasl.username", "sluice"),
+        ("sasl.password", "secret"),
+    ];
+    settings.config.common = login.map(pair).into();
+    let kafka = Kafka::open(settings).unwrap();
+    for operation in [Operation::Read, Operation::DescribeConfigs] {
+        admin.grant(Resource::Topic, &denied, operation);
+    }
+    admin.set(&denied, DELETE_RETENTION, "0");
+
+    let error = try_load(&kafka).unwrap_err();
+    for topic in [configured, denied] {
+        let remedy = format!("--entity-name {topic} --add-config {DELETE_RETENTION}=300000");
+        assert!(error.contains(&remedy), "{error}");
+        admin.set(&topic, DELETE_RETENTION, "300000");
+    }
+    try_load(&kafka).unwrap();
 }
 
 #[test]

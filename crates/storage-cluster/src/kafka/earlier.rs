@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::admin::TopicAdmin;
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
+use super::deletions::with_all_deletions;
 use super::format::{RecordHeader, RecordKind, decode_value, encode_value};
 use super::scan::{StoredRecord, scan_topic};
 use super::settings::KafkaSettings;
@@ -68,6 +69,8 @@ impl EarlierTopics {
             Ok(())
         };
         let timeout = settings.config.command_timeout;
-        scan_topic(&config, &health, &name, partitions, Offset::Beginning, timeout, &mut visit)
+        with_all_deletions(settings, &[topic], || {
+            scan_topic(&config, &health, &name, partitions, Offset::Beginning, timeout, &mut visit)
+        })
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `open` | [`Kafka`], which connects the other parts |
 //! | `logs` | the control log and the partitioned logs |
-//! | `tables`, `state`, `format` | the table topics and the state topic |
+//! | `tables`, `state`, `format`, `deletions` | the table topics and the state topic |
 //! | `application` | the topics of APPLICATION clients and integrations |
 //! | `earlier` | the records of data format 1, for the conversion |
 //! | `partitions`, `topic_spec` | which topics a cluster has, and their settings |
@@ -18,8 +18,8 @@
 //!
 //! | name | number | job |
 //! |---|---|---|
-//! | kafka sender | 2 threads | sends records |
-//! | kafka reports | 2 threads | completes appends |
+//! | kafka sender | 2 threads | sends records, and completes appends |
+//! | kafka reports | 2 threads, if librdkafka writes the logs | completes appends |
 //! | kafka reader | 2 threads, and more if a log has several readers | fetches records |
 
 mod admin;
@@ -28,6 +28,7 @@ mod blocking_writer;
 mod check;
 #[cfg(test)]
 mod damaged_batch;
+mod deletions;
 mod duties;
 mod earlier;
 mod flush;

@@ -1,6 +1,7 @@
 //! Which topics Sluice uses, and the settings with which it creates them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use sluice_cluster_services::{Layout, Topic};
 use sluice_storage::{StorageError, Table};
@@ -60,12 +61,19 @@ pub(super) fn required_topics(settings: &KafkaSettings, layout: Layout) -> Vec<R
 pub(super) const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
 pub(super) const MIN_IN_SYNC_KEY: &str = "min.insync.replicas";
 pub(super) const UNCLEAN_ELECTION_KEY: &str = "unclean.leader.election.enable";
+pub(super) const DELETE_RETENTION_KEY: &str = "delete.retention.ms";
+
+/// How long a compacted topic keeps deletions. A starting node must read them all, so this is short
+/// until a [slow start](super::deletions) needs more.
+pub(super) const SHORT_DELETE_RETENTION: Duration = Duration::from_secs(5 * 60);
+/// The same for the tables that control access, where deletions are rare.
+const LONG_DELETE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+const ACCESS_TABLES: [Table; 2] = [Table::Credentials, Table::Blocked];
 
 /// These make Kafka compact a topic within minutes, so that a starting node need not read the rows
 /// of many short-lived sessions.
-const COMPACTION_SETTINGS: [(&str, &str); 4] = [
+const COMPACTION_SETTINGS: [(&str, &str); 3] = [
     ("segment.bytes", SEGMENT_BYTES),
-    ("delete.retention.ms", "300000"), // 5 minutes
     ("segment.ms", "300000"),
     ("min.cleanable.dirty.ratio", "0.2"),
 ];
@@ -117,6 +125,7 @@ impl TopicSpec {
                 _ => spec.set_default(key, value),
             }
         }
+        let name_of = |table| settings.topic_name(settings.table_topic(table));
         match topic.kind {
             TopicKind::Log { partitions } => {
                 spec.partitions = partitions as i32;
@@ -125,9 +134,12 @@ impl TopicSpec {
             }
             TopicKind::Payloads { partitions } => {
                 spec.partitions = partitions as i32;
-                spec.compact_soon();
+                spec.compact_soon(SHORT_DELETE_RETENTION);
             }
-            TopicKind::Table | TopicKind::State => spec.compact_soon(),
+            TopicKind::Table if ACCESS_TABLES.map(name_of).contains(&topic.name) => {
+                spec.compact_soon(LONG_DELETE_RETENTION);
+            }
+            TopicKind::Table | TopicKind::State => spec.compact_soon(SHORT_DELETE_RETENTION),
             TopicKind::Application => {
                 spec.partitions = 1;
                 // Kafka deletes whole segments, so they must be small compared with the retention.
@@ -169,7 +181,8 @@ impl TopicSpec {
         self.settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
     }
 
-    fn compact_soon(&mut self) {
+    fn compact_soon(&mut self, delete_retention: Duration) {
+        self.set_optional(DELETE_RETENTION_KEY, &delete_retention.as_millis().to_string());
         for (key, value) in COMPACTION_SETTINGS {
             self.set_optional(key, value);
         }

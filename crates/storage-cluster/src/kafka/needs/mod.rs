@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use sluice_storage::{StorageError, Table};
 
+pub(super) use self::rules::alter_command;
 use self::survey::Survey;
 use super::admin::{TopicAdmin, await_broker};
 use super::duties::Duties;

@@ -109,12 +109,7 @@ impl TopicFacts {
         let pair = |(key, value)| format!("{key}={value}");
         let found = self.settings.iter().filter(|(key, _)| changes.contains_key(*key));
         let found = found.map(pair).collect::<Vec<_>>().join(" and ");
-        let remedy = format!(
-            "{} --alter --entity-type topics --entity-name {} --add-config {}",
-            tool(settings, "kafka-configs.sh"),
-            shell_quote(&self.name),
-            changes.iter().map(pair).collect::<Vec<_>>().join(","),
-        );
+        let remedy = alter_command(settings, &self.name, changes);
         Some(UnmetNeed::new(id, format!("topic {} has {found}, so {effect}", self.name), remedy))
     }
 
@@ -245,6 +240,20 @@ pub(super) fn failing(settings: &KafkaSettings, duty: Duty, error: &StorageError
     );
     let is_denied = matches!(error, StorageError::Rejected(_));
     UnmetNeed::new(id, problem, if is_denied { &permission } else { other_remedy })
+}
+
+/// The command with which an operator changes settings of a topic.
+pub(in crate::kafka) fn alter_command(
+    settings: &KafkaSettings,
+    topic: &str,
+    changes: &Properties,
+) -> String {
+    format!(
+        "{} --alter --entity-type topics --entity-name {} --add-config {}",
+        tool(settings, "kafka-configs.sh"),
+        shell_quote(topic),
+        changes.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(","),
+    )
 }
 
 fn tool(settings: &KafkaSettings, name: &str) -> String {

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_cluster_services::{SavedTables, TableTopics, TableWriter};
-use sluice_storage::{BoxFuture, StorageError};
+use sluice_storage::{BoxFuture, StorageError, Table};
 
 use self::writer::Writer;
+use super::deletions::with_all_deletions;
 use super::duties::Duties;
 use super::partitions::Partitions;
 use super::settings::KafkaSettings;
@@ -44,7 +45,9 @@ impl TableTopics for KafkaTables {
     fn load(&self) -> BoxFuture<'_, Result<SavedTables, StorageError>> {
         let Self { settings, partitions, torn, .. } = self.clone();
         Box::pin(blocking(move || {
-            let (tables, ends) = load::load(&settings, &partitions)?;
+            let topics = Table::ALL.map(|table| settings.table_topic(table));
+            let (tables, ends) =
+                with_all_deletions(&settings, &topics, || load::load(&settings, &partitions))?;
             if tables.is_torn {
                 *torn.lock() = Some(ends);
             }
