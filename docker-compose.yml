@@ -1,4 +1,5 @@
 # A cluster behind a load balancer: `docker compose up --build`. See docs/cluster.md.
+# On a small machine, use docker-compose.small.yml, which extends the services of this file.
 #
 #   MQTT 1883, MQTT over WebSocket 8084, web console and REST API 8083, Prometheus 9090,
 #   Grafana 3000 (admin / admin), load balancer statistics 8404

@@ -33,10 +33,16 @@ pub(crate) fn move_log_to(broker: u64) {
     let plan =
         json!({ "partitions": [{ "topic": LOG_TOPIC, "partition": 0, "replicas": replicas }] });
     run(&format!("{EXEC} tee /dev/shm/plan <<<'{plan}'"));
-    run_tool("reassign.ReassignPartitionsCommand --execute --reassignment-json-file /dev/shm/plan");
-    run_tool(&format!(
-        "LeaderElectionCommand --election-type preferred --topic {LOG_TOPIC} --partition 0"
-    ));
+    run_tool(
+        EXEC,
+        "reassign.ReassignPartitionsCommand --execute --reassignment-json-file /dev/shm/plan",
+    );
+    run_tool(
+        EXEC,
+        &format!(
+            "LeaderElectionCommand --election-type preferred --topic {LOG_TOPIC} --partition 0"
+        ),
+    );
     wait_for_log_partition(&format!("leader {broker},.*isrs: .,.,."));
 }
 
@@ -45,9 +51,10 @@ fn wait_for_log_partition(pattern: &str) {
     run_until_it_succeeds(&format!("{describe} | grep '{pattern}'"), TIMEOUT);
 }
 
-fn run_tool(command: &str) {
+/// `exec` is the command that runs a program in the container of a broker.
+pub(crate) fn run_tool(exec: &str, command: &str) {
     run(&format!(
-        "{EXEC} java -XX:TieredStopAtLevel=1 -cp '/opt/kafka/libs/*' \
+        "{exec} java -XX:TieredStopAtLevel=1 -cp '/opt/kafka/libs/*' \
          org.apache.kafka.tools.{command} --bootstrap-server localhost:9092"
     ));
 }

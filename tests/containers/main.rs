@@ -18,6 +18,7 @@ mod commands;
 #[path = "../load/connection.rs"]
 mod connection;
 mod kafka;
+mod kafka_tls;
 #[allow(dead_code, reason = "the load tests use the rest of it")]
 #[path = "../load/latency.rs"]
 mod latency;
@@ -35,15 +36,18 @@ mod random;
 #[path = "../load/shared.rs"]
 mod shared;
 mod single_node;
+mod small_cluster;
 
 use std::time::Instant;
 
 /// The steps, in order. `SLUICE_CONTAINERS` selects some of them by name, separated by commas.
-const STEPS: [(&str, fn()); 7] = [
+const STEPS: [(&str, fn()); 9] = [
     ("image", single_node::image),
     ("user", single_node::any_user_can_write_to_the_volume),
     ("readme", single_node::readme_commands),
     ("single", single_node::compose_file),
+    ("small", small_cluster::compose_file),
+    ("tls", kafka_tls::the_system_bundle_is_trusted),
     ("cluster", cluster::compose_file),
     ("faults", cluster::faults_under_load),
     ("kafka", cluster::kafka_brokers_die),

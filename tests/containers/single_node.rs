@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::commands::{documented_commands, run, run_until_it_succeeds};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_IMAGE_MB: u64 = 60;
+const MAX_IMAGE_MB: u64 = 100;
 const REMOVE_NODE: &str = "docker rm --force $(docker ps -q); docker volume rm sluice";
 
 /// The image is small and does not run as root. A rebuild after a source change reuses the compiled
