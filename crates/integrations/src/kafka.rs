@@ -248,6 +248,9 @@ impl KafkaTarget {
         let format = Format::read(settings);
         let acks_setting_is_all = has_acks_all(&config);
         set_other_properties(settings, &mut config);
+        if let Some((name, value)) = sluice_outbound::kafka_trust_default(|name| config.get(name)) {
+            config.set(name, value);
+        }
         let is_idempotent = configure_idempotence(&mut config, acks_setting_is_all, linger_ms);
         match config.create_native_config() {
             _ if !cfg!(feature = "kafka-tls") && needs_openssl(&config) => settings.error(

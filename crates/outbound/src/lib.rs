@@ -8,12 +8,14 @@
 
 mod connect;
 mod http;
+mod kafka_trust;
 mod tls;
 
 pub use connect::{ConnectError, Connection, Endpoint, IDLE_TIMEOUT};
 pub use http::{
     HttpClient, HttpClientConfig, HttpResponse, Redirects, RequestError, percent_encode, split_url,
 };
+pub use kafka_trust::kafka_trust_default;
 pub use sluice_tls::Pem;
 pub use tls::OutboundTlsConfig;
 
