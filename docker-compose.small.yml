@@ -14,7 +14,6 @@ services:
       TB_KAFKA_PUBLISH_PARTITIONS: "${TB_KAFKA_PUBLISH_PARTITIONS:-4}"
       TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-4}"
       # Partition leaders never change, so the nodes need not poll for new ones.
-      TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG: ""
       TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: ""
     volumes: ["small-login-key:/data"]
 

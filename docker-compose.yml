@@ -79,9 +79,8 @@ services:
     environment:
       STORAGE_TYPE: cluster
       TB_KAFKA_SERVERS: kafka-1:9092,kafka-2:9092,kafka-3:9092
-      # By default, a node looks for a new partition leader only once a second.
-      TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG: &refresh topic.metadata.refresh.interval.ms:250;metadata.max.age.ms:180000
-      TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: *refresh
+      # By default, a consumer looks for a new partition leader only once a second.
+      TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: topic.metadata.refresh.interval.ms:250;metadata.max.age.ms:180000
       TB_KAFKA_PUBLISH_PARTITIONS: "${TB_KAFKA_PUBLISH_PARTITIONS:-auto}"
       TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-auto}"
       REDIS_HOST: redis

@@ -64,6 +64,10 @@ impl Logs for MeteredLogs {
     fn problem(&self) -> Option<String> {
         self.logs.problem()
     }
+
+    fn throttled_until(&self) -> Option<tokio::time::Instant> {
+        self.logs.throttled_until()
+    }
 }
 
 struct MeteredWriter {

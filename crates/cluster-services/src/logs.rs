@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_storage::{BoxFuture, LogOffset, StorageError};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::layout::LogId;
 use crate::position::RecordNumber;
@@ -33,6 +34,9 @@ pub trait Logs: Send + Sync {
 
     /// Why records cannot be stored or read, or `None` if they can.
     fn problem(&self) -> Option<String>;
+
+    /// The end of the latest noticeable delay that Kafka has imposed because of a quota.
+    fn throttled_until(&self) -> Option<Instant>;
 }
 
 /// The log has the records `first..end`.

@@ -50,6 +50,10 @@ impl Logs for ConvertedLogs {
     fn problem(&self) -> Option<String> {
         self.0.problem()
     }
+
+    fn throttled_until(&self) -> Option<tokio::time::Instant> {
+        self.0.throttled_until()
+    }
 }
 
 struct ControlReader(Box<dyn LogReader>);

@@ -36,6 +36,7 @@ named_values! {
         ImportIncomplete = "import-incomplete",
         NodeDown = "node-down",
         RedisUnavailable = "redis-unavailable",
+        KafkaThrottling = "kafka-throttling",
         UnmetNeed = "unmet-need",
         ReloadFailed = "reload-failed",
         RestartNeeded = "restart-needed",

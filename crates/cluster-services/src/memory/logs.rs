@@ -70,6 +70,10 @@ impl Logs for LogClient {
         self.server.max_record_bytes()
     }
 
+    fn throttled_until(&self) -> Option<tokio::time::Instant> {
+        None
+    }
+
     fn problem(&self) -> Option<String> {
         None
     }

@@ -1,6 +1,7 @@
-//! Kafka's health as reported by librdkafka.
+//! Kafka's health as its clients see it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rdkafka::client::ClientContext;
@@ -8,7 +9,12 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use sluice_storage::StorageError;
-use sluice_telemetry::Throttle;
+use sluice_telemetry::{Throttle, metrics};
+use tokio::time::Instant;
+
+pub(super) const NO_BROKER: &str = "no Kafka broker is responding";
+/// A shorter delay only makes requests larger, which is the cure for a quota on request time.
+const NOTICEABLE_THROTTLE: Duration = Duration::from_millis(100);
 
 static CONNECTION_FAILURE_THROTTLE: Throttle = Throttle::per_minute();
 
@@ -19,6 +25,7 @@ pub(super) struct KafkaHealth {
     problem: Mutex<Option<String>>,
     /// Why Kafka last rejected this node's credentials or certificate.
     rejection: Mutex<Option<String>>,
+    throttled_until: Mutex<Option<Instant>>,
 }
 
 impl KafkaHealth {
@@ -39,17 +46,36 @@ impl KafkaHealth {
         self.rejection.lock().clone().map(StorageError::Rejected)
     }
 
+    pub(super) fn set_rejected(&self, reason: &str) {
+        let text = format!("Kafka rejected this node: {reason}");
+        *self.rejection.lock() = Some(text.clone());
+        self.set_problem(text);
+    }
+
+    /// Takes the throttle time of an answer, and returns it as a duration.
+    pub(super) fn note_throttle(&self, millis: i32) -> Duration {
+        let delay = Duration::from_millis(millis.try_into().unwrap_or(0));
+        if !delay.is_zero() {
+            metrics::KAFKA_THROTTLED.observe(delay);
+        }
+        if delay >= NOTICEABLE_THROTTLE {
+            let mut until = self.throttled_until.lock();
+            *until = until.max(Some(Instant::now() + delay));
+        }
+        delay
+    }
+
+    pub(super) fn throttled_until(&self) -> Option<Instant> {
+        *self.throttled_until.lock()
+    }
+
     /// Handles an error that a Kafka client reports through its error callback.
     pub(super) fn client_error(&self, error: &KafkaError, reason: &str) {
         tracing::debug!(%error, reason, "Kafka client error");
         match error.rdkafka_error_code() {
-            Some(RDKafkaErrorCode::AllBrokersDown) => {
-                self.set_problem("no Kafka broker is responding".to_owned());
-            }
+            Some(RDKafkaErrorCode::AllBrokersDown) => self.set_problem(NO_BROKER.to_owned()),
             Some(RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL) => {
-                let text = format!("Kafka rejected this node: {reason}");
-                *self.rejection.lock() = Some(text.clone());
-                self.set_problem(text);
+                self.set_rejected(reason);
             }
             Some(_) | None => {}
         }

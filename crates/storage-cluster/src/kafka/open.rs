@@ -37,7 +37,7 @@ impl Kafka {
         let admin = TopicAdmin::new(&settings, health)?;
         let partitions = Partitions::ensure(&admin, &settings)?;
         let duties = Arc::<Duties>::default();
-        // Start early, because librdkafka waits half a second before it asks for a producer ID.
+        // Start early, so that the producers have their IDs before the first append.
         let logs = Arc::new(KafkaLogs::start(Arc::clone(&settings), Arc::clone(&duties))?);
         let mut stored = StoredState::read(&settings)?;
         let control = settings.log_topic(Topic::Control);

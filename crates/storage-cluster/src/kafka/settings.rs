@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rdkafka::config::ClientConfig;
 use sluice_cluster_services::Topic;
+use sluice_outbound::kafka_trust_default;
 use sluice_storage::Table;
 
 use crate::{KafkaConfig, TopicConfig};
@@ -17,7 +18,7 @@ const DEFAULT_REPLICAS: usize = 3;
 /// The highest `message.max.bytes` that librdkafka allows.
 const PRODUCER_MAX_BYTES: usize = 1_000_000_000;
 
-/// The `linger.ms` of the logs' producers, which sets the pace of their requests.
+/// The `linger.ms` with which librdkafka writes the logs. It sets the pace of the requests.
 const LOG_LINGER_MS: &str = "3";
 /// The `linger.ms` of the other producers. The producer of application logs overrides this value,
 /// because that producer is [flushed](super::flush) explicitly.
@@ -174,10 +175,24 @@ impl KafkaSettings {
         base
     }
 
+    /// Applies the operator's settings for all clients, for one kind of client, and for one topic.
+    fn apply_all(
+        &self,
+        config: &mut ClientConfig,
+        of_kind: &[(String, String)],
+        of_topic: &[(String, String)],
+    ) {
+        for settings in [&self.config.common, of_kind, of_topic] {
+            apply(config, settings);
+        }
+        if let Some((name, value)) = kafka_trust_default(|name| config.get(name)) {
+            config.set(name, value);
+        }
+    }
+
     pub(super) fn admin(&self) -> ClientConfig {
         let mut admin = self.base();
-        apply(&mut admin, &self.config.common);
-        apply(&mut admin, &self.config.admin);
+        self.apply_all(&mut admin, &self.config.admin, &[]);
         // Looking up a topic must not create it with Kafka's default settings.
         admin.set("allow.auto.create.topics", "false");
         admin
@@ -185,6 +200,13 @@ impl KafkaSettings {
 
     pub(super) fn log_producer(&self) -> ClientConfig {
         self.producer_with_linger(LOG_LINGER_MS, &self.config.topics.log)
+    }
+
+    /// Only what the operator has set for [`Self::log_producer`].
+    pub(super) fn log_producer_properties(&self) -> ClientConfig {
+        let mut given = ClientConfig::new();
+        self.apply_all(&mut given, &self.config.producer, &self.config.topics.log.producer);
+        given
     }
 
     /// A consumer of the logs. It has no group, so it needs no group coordinator.
@@ -217,9 +239,7 @@ impl KafkaSettings {
             // Set so high that Sluice's own limits apply before librdkafka's queue is full.
             .set("queue.buffering.max.messages", "10000000")
             .set("queue.buffering.max.kbytes", "2097151");
-        apply(&mut producer, &self.config.common);
-        apply(&mut producer, &self.config.producer);
-        apply(&mut producer, &topic.producer);
+        self.apply_all(&mut producer, &self.config.producer, &topic.producer);
         producer
             .set("acks", "all")
             // An append must not recreate a deleted topic with Kafka's default settings.
@@ -285,9 +305,7 @@ impl KafkaSettings {
             .set("fetch.queue.backoff.ms", "10")
             .set("queued.min.messages", "50000")
             .set("queued.max.messages.kbytes", "16384");
-        apply(&mut consumer, &self.config.common);
-        apply(&mut consumer, &self.config.consumer);
-        apply(&mut consumer, &topic.consumer);
+        self.apply_all(&mut consumer, &self.config.consumer, &topic.consumer);
         consumer
             .set("group.id", format!("{}{}", self.config.prefix, self.consumer_name))
             .set("allow.auto.create.topics", "false")
@@ -373,6 +391,12 @@ impl KafkaSettings {
     pub(super) fn replicas(&self, brokers: usize) -> usize {
         brokers.min(self.config.replication_factor.unwrap_or(DEFAULT_REPLICAS))
     }
+}
+
+/// Kafka applies a quota to all connections with one client ID, so the control log has its own.
+pub(super) fn log_client_id(config: &ClientConfig, topics: &[Topic]) -> String {
+    let suffix = if topics == [Topic::Control] { "-control" } else { "" };
+    format!("{}{suffix}", config.get("client.id").unwrap_or_default())
 }
 
 /// Applies an operator's settings. Translates some property names of the Java client, and an alias

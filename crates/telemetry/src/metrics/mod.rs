@@ -274,6 +274,9 @@ catalogue! {
     "Time to write one batch to the publish log, including the sync to disk if the batch needs \
      one. With Kafka: until Kafka confirms the batch." =>
         Timer LOG_SYNC;
+    "kafkaThrottled_seconds",
+    "Delays that Kafka has imposed on the readers and writers of the logs, because of a quota." =>
+        Timer KAFKA_THROTTLED;
     "checkpoint_seconds",
     "Time to save the changes to tables and queues. Only with embedded storage." =>
         Timer CHECKPOINT;

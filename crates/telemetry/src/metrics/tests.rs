@@ -178,6 +178,7 @@ const SECTIONS: [(&str, &[&str]); 12] = [
             "publishLogAppendedBytes_total",
             "publishLogPolledReads_total",
             "publishLogSync_seconds",
+            "kafkaThrottled_seconds",
             "checkpoint_seconds",
             "publishLogLagBytes",
             "publishLogLagMs",

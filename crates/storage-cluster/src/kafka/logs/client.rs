@@ -1,17 +1,17 @@
 //! A librdkafka client for the logs, with the calls that the `rdkafka` crate lacks.
 //!
 //! The crate reveals neither a record's leader epoch nor the partition of an error. Its `poll`
-//! cannot be interrupted, and spins for the last fraction of a millisecond. It also cannot read
-//! partitions without a consumer group.
+//! cannot be interrupted. It also cannot read partitions without a consumer group, or report
+//! throttling.
 #![expect(unsafe_code, reason = "rdkafka has no safe way to make these calls")]
 
-use std::ffi::{CStr, CString, c_char, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::bindings::{self as sys, rd_kafka_vtype_t as Field, rd_kafka_vu_s__bindgen_ty_1 as V};
-use rdkafka::client::{Client, DefaultClientContext};
+use rdkafka::client::Client;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::types::RDKafkaType;
@@ -19,9 +19,9 @@ use sluice_cluster_services::{LogId, NewRecord, RecordNumber, Topic};
 use sluice_storage::StorageError;
 
 use crate::kafka::format::CONTROL_HEADER;
-use crate::kafka::health::{KafkaHealth, log_line, unavailable};
+use crate::kafka::health::{HealthCallbacks, KafkaHealth, log_line, unavailable};
 use crate::kafka::native_admin::{Owned, check_owned};
-use crate::kafka::settings::KafkaSettings;
+use crate::kafka::settings::{KafkaSettings, log_client_id};
 
 const HEADER_NAME: &CStr = c"sluice";
 /// The syslog level "info".
@@ -33,7 +33,7 @@ pub(super) struct LogClient {
     topics: Vec<TopicHandle>,
     health: Arc<KafkaHealth>,
     /// Must be dropped after the handles above.
-    client: Client,
+    client: Client<HealthCallbacks>,
 }
 
 // SAFETY: librdkafka's clients, queues and topics are thread-safe.
@@ -69,17 +69,19 @@ impl LogClient {
     /// Does not wait for Kafka, but starts to look up the leaders of `topics`.
     pub(super) fn new(
         kind: RDKafkaType,
-        config: &ClientConfig,
+        mut config: ClientConfig,
         settings: &KafkaSettings,
         topics: &[Topic],
         health: &Arc<KafkaHealth>,
     ) -> Result<Self, StorageError> {
+        config.set("client.id", log_client_id(&config, topics));
         // SAFETY: all handles are new, and are destroyed before their client.
         let create = || unsafe {
             let native = config.create_native_config()?;
             let events = sys::RD_KAFKA_EVENT_DR | sys::RD_KAFKA_EVENT_ERROR;
             sys::rd_kafka_conf_set_events(native.ptr(), events);
-            let client = Client::new(config, native, kind, DefaultClientContext)?;
+            sys::rd_kafka_conf_set_throttle_cb(native.ptr(), Some(on_throttle));
+            let client = Client::new(&config, native, kind, HealthCallbacks(Arc::clone(health)))?;
             let queue = sys::rd_kafka_queue_get_main(client.native_ptr());
             let queue = Owned::new(queue, sys::rd_kafka_queue_destroy)?;
             let handle = |&topic| {
@@ -229,6 +231,20 @@ impl LogClient {
         let handle = self.topics.iter().find(|handle| *handle.name == *name);
         handle.expect("a client knows only its own topics").topic.partition(partition as u32)
     }
+}
+
+/// # Safety
+///
+/// `context` must be that of a [`LogClient`], which `Client::new` passes to librdkafka.
+unsafe extern "C" fn on_throttle(
+    _client: *mut sys::rd_kafka_t,
+    _broker_name: *const c_char,
+    _broker_id: i32,
+    millis: c_int,
+    context: *mut c_void,
+) {
+    // SAFETY: guaranteed by the caller.
+    unsafe { &*context.cast::<HealthCallbacks>() }.0.note_throttle(millis);
 }
 
 pub(super) fn number_at(offset: u64) -> RecordNumber {

@@ -1,4 +1,4 @@
-//! Implements [`Logs`] on librdkafka.
+//! Implements [`Logs`] on Kafka.
 //!
 //! The control log has a producer and a consumer of its own, so that heartbeats and claims never
 //! wait behind messages. All other logs share a second pair. Scans of the history have further
@@ -9,18 +9,15 @@
 //! | module | contents |
 //! |---|---|
 //! | `client` | the calls to librdkafka |
-//! | `appends`, `pace` | which records form the next requests, and when these are sent |
-//! | `producer` | the threads that send requests and complete appends |
+//! | `producer` | the thread that sends requests and completes appends |
 //! | `consumer` | the thread that fetches logs into buffers |
 //! | `cursor`, `reader` | turn a buffer into records with positions, and detect a lost tail |
 //! | `extent` | the bounds of logs, and trimming |
 
-mod appends;
 mod client;
 mod consumer;
 mod cursor;
 mod extent;
-mod pace;
 mod producer;
 mod reader;
 #[cfg(test)]
@@ -36,6 +33,7 @@ use sluice_cluster_services::{
     Bounds, LogId, LogReader, LogWriter, Logs, ReadFrom, RecordNumber, Topic,
 };
 use sluice_storage::{BoxFuture, StorageError};
+use tokio::time::Instant;
 
 use self::client::LogClient;
 use self::consumer::{Consumer, Feed};
@@ -145,8 +143,7 @@ impl KafkaLogs {
     fn add_consumer(&self, consumers: &Consumers) -> Result<(), StorageError> {
         let Self { settings, health, .. } = self;
         let config = (consumers.config)(settings);
-        let client =
-            LogClient::new(RD_KAFKA_CONSUMER, &config, settings, consumers.topics, health)?;
+        let client = LogClient::new(RD_KAFKA_CONSUMER, config, settings, consumers.topics, health)?;
         let consumer = Arc::new(Consumer::new(client));
         let running = Arc::clone(&consumer);
         // The lock keeps `stop` from finding the thread without its consumer.
@@ -209,5 +206,9 @@ impl Logs for KafkaLogs {
 
     fn problem(&self) -> Option<String> {
         self.health.problem()
+    }
+
+    fn throttled_until(&self) -> Option<Instant> {
+        self.health.throttled_until()
     }
 }

@@ -34,8 +34,17 @@ impl Fixture {
     /// The leader of [`LOG`] is set before any client connects, because the mock crashes on a
     /// request for a partition without a leader.
     fn new(leader: Option<i32>, append_timeout: Duration) -> Self {
+        Self::with(leader, append_timeout, Vec::new())
+    }
+
+    fn with(
+        leader: Option<i32>,
+        append_timeout: Duration,
+        producer: Vec<(String, String)>,
+    ) -> Self {
         let mock = MockCluster::new(leader.unwrap_or(1)).unwrap();
-        let config = KafkaConfig { servers: mock.bootstrap_servers(), ..KafkaConfig::default() };
+        let config =
+            KafkaConfig { servers: mock.bootstrap_servers(), producer, ..KafkaConfig::default() };
         let settings = KafkaSettings { append_timeout, ..KafkaSettings::new(config) };
         for topic in Topic::ALL {
             mock.create_topic(&settings.log_topic(topic), PARTITIONS as i32, 1).unwrap();
@@ -91,8 +100,22 @@ async fn a_broken_connection_causes_no_duplicates() {
 
 /// docs/decisions/020.
 #[tokio::test]
-async fn a_failed_producer_is_replaced() {
+async fn a_refused_batch_fails_only_its_writers() {
+    refuse_a_batch(&Fixture::new(Some(1), TIMEOUT)).await;
+}
+
+#[tokio::test]
+async fn a_forgotten_producer_id_fails_no_append() {
     let kafka = Fixture::new(Some(1), TIMEOUT);
+    let writer = kafka.logs.writer(LOG);
+    append(&*writer, "a").await.unwrap();
+    kafka
+        .mock
+        .request_errors(RDKafkaApiKey::Produce, &[Code::RD_KAFKA_RESP_ERR_UNKNOWN_PRODUCER_ID]);
+    assert_eq!(kafka.read(LOG, append(&*writer, "bc").await).await.unwrap(), "abc");
+}
+
+async fn refuse_a_batch(kafka: &Fixture) {
     let (failing, idle) = (kafka.logs.writer(LOG), kafka.logs.writer(LOG));
     append(&*failing, "a").await.unwrap();
     kafka.mock.request_errors(RDKafkaApiKey::Produce, &[Code::RD_KAFKA_RESP_ERR_INVALID_RECORD]);
@@ -145,10 +168,18 @@ async fn appends_fail_after_their_time_limit() {
 }
 
 #[tokio::test]
-async fn a_request_of_many_records_waits_for_kafka_without_a_busy_loop() {
+async fn librdkafka_serves_other_security_settings_without_gaps_or_a_busy_loop() {
     // `assert_no_busy_loop` needs a broker ID that no other test uses.
     const LEADER: i32 = 7;
-    let kafka = Fixture::new(Some(LEADER), TIMEOUT);
+    let kafka = Fixture::with(
+        Some(LEADER),
+        TIMEOUT,
+        vec![("sasl.kerberos.principal".into(), "sluice".into())],
+    );
+    refuse_a_batch(&kafka).await;
+    let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+    let mut names = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("comm")));
+    assert!(names.any(|name| name == "kafka reports\n"), "librdkafka is not in use");
     let writer = kafka.logs.writer(LOG);
     append(&*writer, "a").await.unwrap();
     kafka.mock.broker_round_trip_time(LEADER, ROUND_TRIP).unwrap();
