@@ -223,6 +223,10 @@ impl ClusterRouting for Router {
         self.0.node.control.layout().publish_log(client.as_str()).partition
     }
 
+    fn throttled_until(&self) -> Option<tokio::time::Instant> {
+        self.0.node.control.services().logs.throttled_until()
+    }
+
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>> {
         Box::pin(async move {
             let Parts { node, replay_order, .. } = &*self.0;

@@ -15,6 +15,9 @@ pub trait ClusterRouting: Send + Sync {
     /// The partition of the publish log that gets this client's messages.
     fn publish_partition(&self, client: &ClientId) -> u32;
 
+    /// The end of the latest noticeable delay that Kafka has imposed because of a quota.
+    fn throttled_until(&self) -> Option<tokio::time::Instant>;
+
     /// Stores a marker in every publish partition and in the retained log. From then on, messages
     /// are matched against all table rows that this node had applied before the call. This waits
     /// for Kafka, but only briefly for a dispatcher.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use sluice_storage::BatchBuilder;
 use tokio::sync::Notify;
 
+use super::brake::Brake;
 use super::gate::{Gate, Permit};
 use super::speed::RecentCost;
 use crate::config::Config;
@@ -93,6 +94,7 @@ impl Drop for Ticket {
 /// One connection's access to the gate.
 pub(super) struct Admission {
     gate: Arc<Gate>,
+    brake: Arc<Brake>,
     feedback: Arc<Feedback>,
     activity: RecentCost,
     full_cost: u64,
@@ -101,8 +103,9 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    pub(super) fn new(gate: &Arc<Gate>, config: &Config) -> Self {
+    pub(super) fn new(gate: &Arc<Gate>, brake: &Arc<Brake>, config: &Config) -> Self {
         Self {
+            brake: Arc::clone(brake),
             gate: Arc::clone(gate),
             feedback: Arc::default(),
             activity: RecentCost::new(ACTIVITY_PERIOD),
@@ -133,6 +136,9 @@ impl Admission {
         if is_light && !is_late {
             return Some(self.ticket(size, None));
         }
+        if !is_light && self.brake.is_on() {
+            return None;
+        }
         let cost = self.cost(size);
         let permit = match self.feedback.has_used_its_share(&self.gate) {
             true => None,
@@ -149,12 +155,23 @@ impl Admission {
         size: BatchSize,
         takeover: impl Future<Output = ()>,
     ) -> Ticket {
-        let in_turn = async {
-            self.wait_for_share().await;
-            let lane = self.gate.lane(self.is_light_with(size));
-            lane.acquire(self.cost(size), self.activity_with(size)).await
+        let regular = async {
+            let in_turn = async {
+                self.wait_for_share().await;
+                let lane = self.gate.lane(self.is_light_with(size));
+                lane.acquire(self.cost(size), self.activity_with(size)).await
+            };
+            let is_light = self.is_light_with(size);
+            let permit = tokio::select! {
+                biased;
+                permit = in_turn => permit,
+                Some(permit) = self.wait_for_burst_lane(size) => permit,
+            };
+            if !is_light && self.brake.is_on() {
+                self.brake.wait(self.activity_with(size)).await;
+            }
+            permit
         };
-        let in_burst = self.wait_for_burst_lane(size);
         let out_of_turn = async {
             takeover.await;
             self.gate.try_acquire_reserve(self.cost(size))
@@ -162,8 +179,7 @@ impl Admission {
         let BatchSize { messages, bytes } = self.takeover_allowance;
         let permit = tokio::select! {
             biased;
-            permit = in_turn => permit,
-            Some(permit) = in_burst => permit,
+            permit = regular => permit,
             Some(permit) = out_of_turn, if messages > 0 && bytes > 0 => {
                 self.takeover_allowance = BatchSize {
                     messages: messages.saturating_sub(size.messages),
@@ -189,11 +205,15 @@ impl Admission {
     pub(super) fn wait_for_room(&self) -> impl Future<Output = ()> + use<> {
         let has_share = self.wait_for_share();
         let in_burst = self.wait_for_burst_lane(BatchSize::default());
+        let (brake, activity) = (Arc::clone(&self.brake), self.activity);
         async move {
             tokio::select! {
                 biased;
                 () = has_share => {}
                 Some(_) = in_burst => {}
+            }
+            if brake.is_on() {
+                brake.wait(activity).await;
             }
         }
     }
@@ -236,6 +256,9 @@ impl Admission {
 
     fn ticket(&mut self, size: BatchSize, permit: Option<Permit>) -> Ticket {
         self.full_cost = self.gate.limit() / BATCHES_PER_LIMIT;
+        if permit.is_some() {
+            self.brake.charge(size.bytes);
+        }
         self.activity = self.activity_with(size);
         let cost = self.cost(size);
         self.feedback.unrouted.fetch_add(cost, Ordering::Relaxed);
@@ -265,7 +288,7 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(1);
 
     fn client(gate: &Arc<Gate>) -> Admission {
-        Admission::new(gate, &config(1 << 20))
+        Admission::new(gate, &Brake::new(|| None), &config(1 << 20))
     }
 
     fn batch(messages: usize) -> BatchSize {

@@ -7,9 +7,11 @@ use std::time::Duration;
 use sluice_mqtt::ClientId;
 use sluice_routing::Router;
 use sluice_storage::PublishLog;
+use sluice_telemetry::problems::{self, ProblemKind};
 use sluice_telemetry::{Throttle, metrics};
 use tokio::sync::Notify;
 
+use super::brake::Brake;
 use super::budget::Budget;
 use super::gate::{Gate, Gates};
 use crate::dependencies::Dependencies;
@@ -33,12 +35,19 @@ pub(crate) struct FlowControl {
     router: Router,
     /// Only a cluster uses them.
     gates: Gates,
+    brake: Arc<Brake>,
     may_resume: Notify,
 }
 
 impl FlowControl {
     pub(crate) fn new(dependencies: &Dependencies) -> Arc<Self> {
+        let router = dependencies.router.clone();
+        let brake = Brake::new(move || {
+            let Router::Cluster(cluster) = &router else { return None };
+            cluster.throttled_until()
+        });
         Arc::new(Self {
+            brake,
             budget: Arc::new(Budget::new(dependencies.config.inbound_budget_bytes)),
             lagging: AtomicBool::new(false),
             late: AtomicBool::new(false),
@@ -52,6 +61,10 @@ impl FlowControl {
     #[inline]
     pub(crate) fn budget(&self) -> &Arc<Budget> {
         &self.budget
+    }
+
+    pub(super) fn brake(&self) -> &Arc<Brake> {
+        &self.brake
     }
 
     /// Returns `None` on a single node.
@@ -157,6 +170,7 @@ impl LogMonitor {
                 }
                 self.flow.set_lagging(is_lagging);
             }
+            problems::replace(ProblemKind::KafkaThrottling, self.flow.brake.finding());
             let problem = self.log.problem();
             if last_problem != problem {
                 match &problem {

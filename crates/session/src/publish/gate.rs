@@ -75,9 +75,9 @@ pub(super) struct Gate {
 
 impl Gate {
     fn new(used_reserve: Arc<AtomicU64>, burst: Option<Arc<Lane>>) -> Arc<Self> {
-        let lane = || Lane::new(Limit::Steady(RecentCost::new(TARGET_LAG)));
+        let (light, heavy) = (Lane::steady(), Lane::steady());
         let last_report = Mutex::new(Instant::now());
-        Arc::new(Self { light: lane(), heavy: lane(), burst, used_reserve, last_report })
+        Arc::new(Self { light, heavy, burst, used_reserve, last_report })
     }
 
     /// The lane for batches that would otherwise wait, if the operator allows more lag. All gates
@@ -221,6 +221,10 @@ impl Drop for WaitGuard<'_> {
 }
 
 impl Lane {
+    pub(super) fn steady() -> Arc<Self> {
+        Self::new(Limit::Steady(RecentCost::new(TARGET_LAG)))
+    }
+
     fn new(limit: Limit) -> Arc<Self> {
         Arc::new(Self(Mutex::new(LaneState {
             unrouted: 0,
@@ -255,6 +259,11 @@ impl Lane {
         };
         self.admit_waiters();
         permit.await.expect("the lane removes a waiter only to send its permit")
+    }
+
+    /// Waits for a permit that closes a steady lane while it is held. Cancel safe: yes.
+    pub(super) async fn acquire_all(self: &Arc<Self>, activity: RecentCost) -> Permit {
+        self.acquire(MAX_LIMIT, activity).await
     }
 
     fn issue(self: &Arc<Self>, state: &mut LaneState, cost: u64) -> Permit {

@@ -192,7 +192,8 @@ impl Inbound {
             window,
             rules: None,
             has_published: false,
-            admission: gate.map(|gate| Box::new(Admission::new(&gate, &shared.config))),
+            admission: gate
+                .map(|gate| Box::new(Admission::new(&gate, shared.flow.brake(), &shared.config))),
             repeated_ids: None,
         }
     }

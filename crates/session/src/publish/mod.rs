@@ -2,6 +2,7 @@
 //!
 //! * `budget`: the memory for messages that are not in the log yet
 //! * `speed`, `gate`, `admission`: limit the messages that a cluster has not routed yet
+//! * `brake`: keeps heavy publishers below Kafka's quota
 //! * `flow`: pauses and resumes publishers
 //! * `limiter`: the rate limits and the quota, for one connection
 //! * `ack_window`, `cluster_append`: acknowledge messages once they are stored
@@ -14,6 +15,7 @@
 
 mod ack_window;
 mod admission;
+mod brake;
 pub(crate) mod budget;
 mod cluster_append;
 mod current_read;

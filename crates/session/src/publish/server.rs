@@ -100,7 +100,7 @@ impl ServerPublisher {
             flow: Arc::clone(flow),
             admission: flow
                 .separate_gate()
-                .map(|gate| Mutex::new(Admission::new(&gate, &dependencies.config))),
+                .map(|gate| Mutex::new(Admission::new(&gate, flow.brake(), &dependencies.config))),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),
