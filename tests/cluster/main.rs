@@ -42,6 +42,7 @@ mod integrations;
 mod kafka_admin;
 mod kafka_faults;
 mod kafka_logs;
+mod kafka_producer;
 mod kafka_target;
 mod kafka_truncation;
 mod lost_tail;

@@ -118,6 +118,10 @@ impl Services {
         (1..).map_while(|number| port(format!("redis{number}"))).collect()
     }
 
+    pub(crate) fn setting(&self, name: &str) -> &str {
+        &self.settings[name]
+    }
+
     /// The port at the end of a setting.
     pub(crate) fn port(&self, setting: &str) -> u16 {
         self.settings[setting].rsplit(':').next().unwrap().parse().unwrap()

@@ -1,5 +1,5 @@
 //! A TCP proxy that can stop forwarding without closing its connections, as a network partition
-//! does.
+//! does, or lose the server's answers.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -13,6 +13,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 struct ProxyState {
     is_blocked: AtomicBool,
     is_stopped: AtomicBool,
+    discards_answers: AtomicBool,
+    /// A connection ends when this changes.
+    generation: AtomicU64,
     bytes_from_server: AtomicU64,
 }
 
@@ -43,6 +46,17 @@ impl TcpProxy {
     /// Resumes forwarding, starting with the buffered bytes.
     pub(crate) fn unblock(&self) {
         self.state.is_blocked.store(false, Ordering::Relaxed);
+    }
+
+    /// Forwards only towards the server, until [`Self::disconnect`].
+    pub(crate) fn discard_answers(&self) {
+        self.state.discards_answers.store(true, Ordering::SeqCst);
+    }
+
+    /// Closes all connections. New ones get their answers.
+    pub(crate) fn disconnect(&self) {
+        self.state.generation.fetch_add(1, Ordering::SeqCst);
+        self.state.discards_answers.store(false, Ordering::SeqCst);
     }
 }
 
@@ -89,9 +103,16 @@ fn accept(listener: &TcpListener, server: u16, state: &Arc<ProxyState>) {
 
 fn forward(mut from: &TcpStream, mut to: &TcpStream, is_from_server: bool, state: &ProxyState) {
     let mut buffer = vec![0; 64 * 1024];
+    let generation = state.generation.load(Ordering::SeqCst);
     while state.wait_until_open() {
-        match from.read(&mut buffer) {
+        let read = from.read(&mut buffer);
+        let discards = is_from_server && state.discards_answers.load(Ordering::SeqCst);
+        if state.generation.load(Ordering::SeqCst) != generation {
+            return;
+        }
+        match read {
             Ok(0) => return,
+            Ok(_) if discards => {}
             Ok(count) => {
                 if is_from_server {
                     state.bytes_from_server.fetch_add(count as u64, Ordering::Relaxed);

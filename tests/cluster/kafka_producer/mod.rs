@@ -1,0 +1,50 @@
+//! The producer of the logs, on real Kafka brokers.
+
+mod admin;
+mod compression;
+mod failures;
+mod load;
+mod long;
+mod security;
+
+use std::time::{Duration, Instant};
+
+use crate::kafka_logs::TIMEOUT;
+use crate::services::Services;
+use crate::support::Start;
+
+/// The user that `tests/services` creates.
+const PLAIN_LOGIN: &str = "sasl.mechanism:PLAIN;sasl.username:sluice;sasl.password:secret";
+
+/// The settings for the nodes of a new cluster. `SLUICE_BIN` selects another build.
+fn cluster(services: &Services, servers: &str, properties: &str) -> Start {
+    let start = match std::env::var_os("SLUICE_BIN") {
+        Some(program) => Start::new().program(std::fs::canonicalize(program).unwrap()),
+        None => Start::new(),
+    };
+    let (prefix, settings) = (services.prefix(), services.settings());
+    settings
+        .iter()
+        .fold(start, |start, (name, value)| start.env(name, value))
+        .env("TB_KAFKA_PREFIX", &prefix)
+        .env("CACHE_PREFIX", &prefix)
+        .env("TB_KAFKA_SERVERS", servers)
+        .env("TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG", properties)
+}
+
+#[track_caller]
+fn wait_for<T>(description: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[track_caller]
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(description, || condition().then_some(()));
+}
