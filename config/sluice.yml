@@ -224,7 +224,7 @@ queue:
       # topics.
       additional-consumer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG:}"
       # [name:value;name:value;…, default empty] Additional settings for the producers of these
-      # topics. `linger.ms` is the longest pause between two requests to a busy broker (20 by
+      # topics. `linger.ms` is the longest pause between two requests to a busy broker (10 by
       # default). A higher value saves Kafka's CPU time under load, and adds latency.
       # docs/cluster.md lists the other settings that have an effect.
       additional-producer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG:}"

@@ -46,7 +46,7 @@ const SERVED_DEFAULTS: &[(&str, &str)] = &[
 const SECURITY_WORDS: &[&str] = &["https", "plugin", "sasl", "security", "ssl"];
 const MECHANISMS: &[&str] = &["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
 const DEFAULT_PORT: u16 = 9092;
-const DEFAULT_LINGER: Duration = Duration::from_millis(20);
+const DEFAULT_LINGER: Duration = Duration::from_millis(10);
 
 /// Why only librdkafka can write to this Kafka. The text contains no secret.
 #[derive(Debug)]
