@@ -30,6 +30,8 @@ const INITIAL_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// After this time without a response from Kafka, no further request is sent, and the attempt to
 /// open the storage fails. The starting node logs the error, and tries again.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the errors and log lines of a failed request are handled.
+const CALLBACK_TIME: Duration = Duration::from_millis(100);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Limits the wait for a frozen broker, which accepts requests but does not answer them.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,8 +58,11 @@ pub(super) fn await_broker(
     let mut timeout = INITIAL_REQUEST_TIMEOUT;
     loop {
         let metadata = client.fetch_metadata(Some(&log_topic), timeout);
-        // Polling runs the error callback.
-        while client.poll(Duration::ZERO).is_some() {}
+        // Polling runs the error callback. A poll without a timeout would end at the first log line.
+        let polling = Instant::now();
+        while metadata.is_err() && polling.elapsed() < CALLBACK_TIME {
+            client.poll(CALLBACK_TIME);
+        }
         match (metadata, health.rejection()) {
             (Ok(_), _) => return Ok(()),
             (Err(_), Some(rejection)) => return Err(rejection),
