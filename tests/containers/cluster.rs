@@ -17,7 +17,7 @@ const COMPOSE: &str = "docker compose";
 const IDLE_CLIENTS: usize = 5000;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a killed container usually stays down.
-pub(crate) const DOWNTIME: Duration = Duration::from_secs(5);
+const DOWNTIME: Duration = Duration::from_secs(5);
 /// Deliveries must recover within this time when a Kafka broker is killed. The broker stays down
 /// for as long, so that only a failover can meet the limit.
 const LONGEST_RECOVERY: Duration = Duration::from_secs(15);

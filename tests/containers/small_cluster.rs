@@ -1,11 +1,15 @@
 //! The cluster of `docker-compose.small.yml`, which has a single Kafka broker.
 
-use crate::cluster::{self, DOWNTIME, TIMEOUT};
+use std::time::Duration;
+
+use crate::cluster::{self, TIMEOUT};
 use crate::commands::{documented_commands, run, run_until_it_succeeds};
 use crate::load::Load;
 
 pub(crate) const COMPOSE: &str = "docker compose -f docker-compose.small.yml";
 const IDLE_CLIENTS: usize = 500;
+/// With the start of Kafka, this is longer than the time limit of an append.
+const DOWNTIME: Duration = Duration::from_secs(30);
 
 pub(crate) fn compose_file() {
     let start = format!("{COMPOSE} up --build");

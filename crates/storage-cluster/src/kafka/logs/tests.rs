@@ -163,7 +163,7 @@ async fn appends_fail_after_their_time_limit() {
     let kafka = Fixture::new(Some(1), Duration::from_millis(100));
     kafka.mock.broker_down(1).unwrap();
     let writer = kafka.logs.writer(LOG);
-    assert!(timeout(TIMEOUT, append(&*writer, "ab")).await.unwrap().is_err());
+    assert_eq!(timeout(TIMEOUT, append(&*writer, "a")).await.unwrap(), Err(WriteError::InDoubt));
     assert!(writer.has_failed());
 }
 

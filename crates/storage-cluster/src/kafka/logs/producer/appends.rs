@@ -109,8 +109,11 @@ impl Appends {
     }
 
     /// Fails all appends. The producer keeps retrying its request, which later ones wait for.
+    ///
+    /// Even unsent appends are in doubt: an outage is no reason to reject a message
+    /// (docs/decisions/021).
     pub(super) fn give_up(&mut self, completed: &mut Completed) {
-        let unsent = self.waiting.drain(..).map(|(append, _)| (append, Err(WriteError::NotStored)));
+        let unsent = self.waiting.drain(..).map(|(append, _)| (append, Err(WriteError::InDoubt)));
         complete(self.sent.drain(..).chain(unsent), completed);
     }
 }
@@ -168,7 +171,7 @@ mod tests {
         assert!(!appends.can_send());
         appends.answer(0, STORED, &mut completed);
         let outcomes: Vec<_> = completed.iter().map(|(_, written)| *written).collect();
-        assert_eq!(outcomes, [Err(WriteError::InDoubt), Err(WriteError::NotStored)]);
+        assert_eq!(outcomes, [Err(WriteError::InDoubt); 2]);
         assert!(sent.has_failed() && unsent.has_failed() && !newer.has_failed());
         assert!(appends.can_send());
     }
