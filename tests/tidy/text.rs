@@ -6,7 +6,7 @@ const FORBIDDEN: [(&str, &str); 6] = [
     ("todo!", "finish the code or remove it"),
     ("unimplemented!", "finish the code or remove it"),
     ("dbg!", "use tracing"),
-    ("#[ignore]", "fix the test, or give the reason and the part of tests/run that runs it"),
+    ("#[ignore", "fix the test, or name the part of `tests/run` that runs it"),
     ("unbounded_channel", "every queue needs a limit and a behaviour when it is full"),
     ("#[should_panic", "check the returned value"),
 ];
@@ -15,7 +15,10 @@ pub(crate) fn forbidden(file: &Source) -> Vec<String> {
     let mut errors = Vec::new();
     for (word, advice) in FORBIDDEN {
         for (offset, _) in file.code.match_indices(word) {
-            if !file.code[..offset].chars().next_back().is_some_and(is_identifier_char) {
+            let before = &file.code[..offset];
+            let line = file.text.lines().nth(before.matches('\n').count()).unwrap_or_default();
+            let runs_elsewhere = word == "#[ignore" && line.contains("`tests/run ");
+            if !runs_elsewhere && !before.chars().next_back().is_some_and(is_identifier_char) {
                 errors.push(file.error(offset, &format!("`{word}`: {advice}")));
             }
         }
@@ -124,7 +127,7 @@ fn is_machine_specific_host(rest: &str) -> bool {
 
 #[test]
 fn forbidden_words_are_found_in_code_only() {
-    let bad = "fn f() { todo!() }\n#[ignore]\nuse a::unbounded_channel;\n";
+    let bad = "fn f() { todo!() }\n#[ignore = \"slow\"]\nuse a::unbounded_channel;\n";
     assert_eq!(forbidden(&Source::new("src/a.rs", bad)).len(), 3);
     let good = "// todo!(\nfn f() { g(\"dbg!\") }\n";
     assert!(forbidden(&Source::new("src/a.rs", good)).is_empty());
