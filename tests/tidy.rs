@@ -48,23 +48,23 @@ fn every_file_is_part_of_the_program() {
 fn modules_have_no_import_cycles() {
     let files = rust_files(&CODE);
     let crates = [
-        "admin",
-        "cluster",
-        "cluster-control",
-        "cluster-queues",
-        "cluster-history",
-        "cluster-routing",
-        "cluster-services",
-        "conversion",
-        "events",
-        "listener",
-        "routing",
-        "rules",
-        "history",
-        "server",
-        "session",
-        "storage",
-        "topic-index",
+        "cluster/cluster",
+        "cluster/cluster-control",
+        "cluster/cluster-history",
+        "cluster/cluster-queues",
+        "cluster/cluster-routing",
+        "cluster/cluster-services",
+        "cluster/conversion",
+        "core/events",
+        "core/listener",
+        "core/routing",
+        "core/rules",
+        "core/session",
+        "core/topic-index",
+        "services/admin",
+        "services/history",
+        "services/server",
+        "storage/storage",
     ];
     let roots = crates.iter().map(|name| format!("crates/{name}/src")).chain(["src".to_owned()]);
     assert_none(roots.flat_map(|root| imports::cycles(&files, &root)).collect());
@@ -74,14 +74,14 @@ fn modules_have_no_import_cycles() {
 #[test]
 fn pure_modules_use_neither_tokio_nor_a_clock() {
     let pure = [
-        "crates/delivery/src/credit.rs",
-        "crates/delivery/src/packet_ids.rs",
-        "crates/delivery/src/watermark.rs",
+        "crates/core/delivery/src/credit.rs",
+        "crates/core/delivery/src/packet_ids.rs",
+        "crates/core/delivery/src/watermark.rs",
     ];
     let mut files = rust_files(&CODE);
     files.retain(|file| pure.contains(&file.path.as_str()));
     assert_eq!(files.len(), pure.len());
-    files.extend(rust_files(&["crates/topic-index"]));
+    files.extend(rust_files(&["crates/core/topic-index"]));
     for word in ["tokio", "clock", "Instant", "SystemTime"] {
         let uses = |file: &Source| Some(file.error(file.code.find(word)?, word));
         assert_none(files.iter().filter_map(uses).collect());
@@ -110,13 +110,13 @@ fn no_file_contains_local_paths_or_registries() {
 
 #[test]
 fn the_steps_of_a_publish_name_real_functions() {
-    let text = source::read("crates/routing/src/lib.rs").unwrap();
+    let text = source::read("crates/core/routing/src/lib.rs").unwrap();
     assert_none(documents::packet_steps("publish", 12, &text, &rust_files(&CODE)));
 }
 
 #[test]
 fn the_steps_of_a_connect_name_real_functions() {
-    let text = source::read("crates/session/src/lib.rs").unwrap();
+    let text = source::read("crates/core/session/src/lib.rs").unwrap();
     assert_none(documents::packet_steps("connect", 10, &text, &rust_files(&CODE)));
 }
 

@@ -1,4 +1,4 @@
-//! The settings of `crates/security`, except for those of the authentication providers, which read
+//! The settings of `crates/core/security`, except for those of the authentication providers, which read
 //! their own.
 
 use std::path::PathBuf;

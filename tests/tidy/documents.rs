@@ -131,12 +131,13 @@ pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
             let name = path.strip_prefix("tests/broker/");
             name.is_some_and(|name| cluster.contains(&format!("\"../broker/{name}\"")))
         };
-        let runs_on_all_engines =
-            |path: &str| path.starts_with("crates/storage-testing/src/contract/") || shared(path);
+        let runs_on_all_engines = |path: &str| {
+            path.starts_with("crates/storage/storage-testing/src/contract/") || shared(path)
+        };
         let on_kafka = |path: &str| {
             runs_on_all_engines(path)
                 || path.starts_with("tests/cluster/")
-                || path.starts_with("crates/storage-cluster/src/kafka/")
+                || path.starts_with("crates/cluster/storage-cluster/src/kafka/")
         };
         let on_embedded = |path: &str| {
             runs_on_all_engines(path)
@@ -144,7 +145,7 @@ pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
                     "tests/broker/",
                     "tests/crash/",
                     "tests/simulation/",
-                    "crates/storage-embedded/src/",
+                    "crates/storage/storage-embedded/src/",
                 ]
                 .iter()
                 .any(|start| path.starts_with(start))
@@ -205,7 +206,7 @@ fn has_bare_number(line: &str) -> bool {
 /// that is listed in the contract suite.
 pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
     let suite = files.iter().find(|file| file.path == CONTRACT);
-    if file.path.starts_with("crates/storage-testing/src/contract/")
+    if file.path.starts_with("crates/storage/storage-testing/src/contract/")
         && suite.is_some_and(|suite| words(&suite.code, name).count() > 1)
     {
         return has_function(file, name);
@@ -225,7 +226,7 @@ pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
 
 /// The file that defines the storage contract suite. It names each case twice: in a `use`
 /// declaration and in the suite.
-const CONTRACT: &str = "crates/storage-testing/src/contract/mod.rs";
+const CONTRACT: &str = "crates/storage/storage-testing/src/contract/mod.rs";
 
 /// The IDs that must have a row in `docs/requirements.md`: the requirements listed here, the test
 /// vectors of the codec, and all invariants in ARCHITECTURE.md except INV-9.
@@ -321,7 +322,7 @@ mod tests {
         let files = [
             Source::new(CONTRACT, "pub use a_cases::{one, two};\nsuite! { one }\n"),
             Source::new(
-                "crates/storage-testing/src/contract/a_cases.rs",
+                "crates/storage/storage-testing/src/contract/a_cases.rs",
                 "pub fn one() {}\npub fn two() {}\n",
             ),
         ];
