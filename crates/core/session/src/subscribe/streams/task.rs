@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use sluice_delivery::{HandleId, Outgoing};
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
 use sluice_mqtt::{
-    Delivery, PacketId, QoS, ReasonCode, ReplayOffset, SubscriptionOptions, TopicFilter, matches,
+    PacketId, QoS, ReasonCode, ReplayOffset, SubscriptionOptions, TopicFilter, matches,
 };
 use sluice_routing::{RateLimits, SubscriptionRow, Subscriptions};
 use sluice_storage::{
@@ -220,7 +220,7 @@ impl Replay<'_> {
         Arc::new(move |batch, message| {
             batch.received_at_ms() >= first_ms
                 && matches(topics.as_str(), message.topic)
-                && !(options.no_local && batch.publisher().client_id == conn.client_id)
+                && !options.excludes(|| batch.publisher().client_id == conn.client_id)
                 && conn.outbox.may_receive(message.topic)
         })
     }
@@ -272,11 +272,10 @@ impl Replay<'_> {
         let oldest = progress.settle(|id| outbox.is_in_flight(id));
         let mut copies = messages.iter().take(progress.free_window()).map(|past| {
             let view = past.message.view();
-            let qos = view.qos.min(options.qos).min(QoS::AtLeastOnce);
             Outgoing {
                 batch: past.message.batch(),
                 index: past.message.index(),
-                delivery: Delivery { qos, retain: view.retain && options.retain_as_published },
+                delivery: options.delivery(view.qos.min(QoS::AtLeastOnce), view.retain),
                 subscription_ids: options.subscription_id.as_slice(),
                 quota_charged: true,
                 group: None,
