@@ -37,7 +37,7 @@ impl SubscriptionOptions {
     }
 
     /// Whether No Local withholds a message from this subscription (MQTT-3.8.3-3). `is_own` tells
-    /// whether the subscriber's client ID published it, on any connection (SUB-5). It is called only
+    /// whether the subscriber's client ID published it, on any connection (SUB-5). It runs only
     /// if No Local is set, which a shared subscription cannot do (MQTT-3.8.3-4).
     #[inline]
     pub fn excludes(self, is_own: impl FnOnce() -> bool) -> bool {

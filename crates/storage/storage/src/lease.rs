@@ -89,8 +89,10 @@ impl Membership {
 
     /// How the member receives a message that was published with these flags.
     pub fn delivery(self, published: Delivery) -> Delivery {
-        let qos = published.qos.min(QoS::from_bits(self.qos).unwrap_or(published.qos));
-        Delivery { qos, retain: published.retain && self.retain_as_published }
+        let mut options =
+            SubscriptionOptions::v3(QoS::from_bits(self.qos).unwrap_or(published.qos));
+        options.retain_as_published = self.retain_as_published;
+        options.delivery(published.qos, published.retain)
     }
 
     pub fn subscription_id(self) -> Option<u32> {

@@ -37,8 +37,7 @@ impl Match<'_> {
 
     /// Several subscriptions give one copy, with the highest QoS and all identifiers (CLI-1).
     fn merge(&mut self, other: &Self) {
-        self.delivery.qos = self.delivery.qos.max(other.delivery.qos);
-        self.delivery.retain |= other.delivery.retain;
+        self.delivery = self.delivery.merge(other.delivery);
         if self.subscription_ids.last() != other.subscription_ids.last() {
             self.subscription_ids.extend(&other.subscription_ids);
         }
@@ -73,20 +72,19 @@ impl<'a> Snapshot<'a> {
         let mut matches = Vec::new();
         self.subscriptions.plain().matches(message.topic, &mut |subscriber| {
             let Some((client, session, options)) = self.resolve(subscriber) else { return };
-            // MQTT-3.8.3-3. No Local applies to the client ID, not to the connection (SUB-5).
-            if options.no_local && client.id == *publisher {
+            if options.excludes(|| client.id == *publisher) {
                 return;
             }
-            let mut qos = message.qos.min(options.qos);
+            let mut delivery = options.delivery(message.qos, message.retain);
             // An integration reads all its messages from its queue.
-            if qos == QoS::AtMostOnce && is_integration(client.id.as_str()) {
-                qos = QoS::AtLeastOnce;
+            if delivery.qos == QoS::AtMostOnce && is_integration(client.id.as_str()) {
+                delivery.qos = QoS::AtLeastOnce;
             }
             matches.push(Match {
                 client: &client.id,
                 session,
                 queue_partition: client.queue_partition,
-                delivery: Delivery { qos, retain: message.retain && options.retain_as_published },
+                delivery,
                 subscription_ids: options.subscription_id.into_iter().collect(),
             });
         });

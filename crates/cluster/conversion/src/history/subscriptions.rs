@@ -109,7 +109,7 @@ impl Subscriptions {
         let mut matches = BTreeMap::new();
         self.plain.matches(view.topic, &mut |subscriber| {
             let Version { queue, incarnation, options, positions } = &subscriber.entry;
-            let is_own = options.no_local && queue.client() == Some(publisher);
+            let is_own = options.excludes(|| queue.client() == Some(publisher));
             if is_own || !positions.contains(&position) {
                 return;
             }
@@ -117,8 +117,7 @@ impl Subscriptions {
             let qos = if is_integration(queue.name()) { QoS::AtLeastOnce } else { QoS::AtMostOnce };
             let least = (*incarnation, Delivery { qos, retain: false }, BTreeSet::new());
             let (_, delivery, ids) = matches.entry(queue.clone()).or_insert(least);
-            delivery.qos = delivery.qos.max(view.qos.min(options.qos));
-            delivery.retain |= view.retain && options.retain_as_published;
+            *delivery = delivery.merge(options.delivery(view.qos, view.retain));
             ids.extend(options.subscription_id);
         });
         matches

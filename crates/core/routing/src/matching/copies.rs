@@ -84,12 +84,9 @@ impl MessageCopy {
         message: &MessageView<'_>,
         options: &SubscriptionOptions,
     ) -> Self {
-        let qos = message.qos.min(options.qos);
-        // RETAIN is cleared unless the subscription has Retain As Published (MQTT-3.3.1-12, -13).
-        let retain = message.retain && options.retain_as_published;
         let subscription_ids =
             options.subscription_id.map_or(SubscriptionIds::None, |id| SubscriptionIds::One([id]));
-        let delivery = Delivery { qos, retain };
+        let delivery = options.delivery(message.qos, message.retain);
         Self { item: item as u32, index: index as u32, delivery, group: None, subscription_ids }
     }
 
@@ -135,8 +132,7 @@ impl MessageCopy {
     /// A session with several matching subscriptions gets one copy, with the highest QoS and all
     /// Subscription Identifiers (CLI-1).
     fn merge(&mut self, other: &MessageCopy) {
-        self.delivery.qos = self.delivery.qos.max(other.delivery.qos);
-        self.delivery.retain |= other.delivery.retain;
+        self.delivery = self.delivery.merge(other.delivery);
         other.subscription_ids().iter().for_each(|id| self.subscription_ids.add(*id));
     }
 }

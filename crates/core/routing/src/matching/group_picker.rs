@@ -177,7 +177,7 @@ impl GroupPicker {
             return MemberState::EXCLUDED;
         }
         let session = self.members.session(member.key);
-        let qos = message.qos.min(member.entry.options.qos);
+        let qos = member.entry.options.delivery(message.qos, message.retain).qos;
         let can_queue = session.persistent && qos.is_acknowledged();
         let Some(outbox) = session.outbox else {
             return MemberState::Offline { can_queue };

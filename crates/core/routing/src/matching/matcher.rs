@@ -187,10 +187,8 @@ impl Matcher {
             },
         );
         for (handle_id, entry) in plain.drain(..) {
-            // MQTT-3.8.3-3. No Local applies to the client ID, not to the connection (SUB-5).
-            if entry.options.no_local
-                && self.belongs_to(handle_id, &entry, &batch.publisher().client_id)
-            {
+            let is_own = || self.belongs_to(handle_id, &entry, &batch.publisher().client_id);
+            if entry.options.excludes(is_own) {
                 continue;
             }
             let copy = MessageCopy::new(at, &view, &entry.options);

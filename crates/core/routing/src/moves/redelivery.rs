@@ -16,7 +16,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use sluice_delivery::{HandleId, ReturnedMessage, SessionHandles, SessionSnapshot};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
-use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
+use sluice_mqtt::{ClientId, QoS, TopicFilter};
 use sluice_storage::facts::Journal;
 use sluice_storage::{
     AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Incarnation, LocalLog, MessageRef,
@@ -566,10 +566,9 @@ impl Mover {
             Some(id) => Arc::from([id]),
             None => Arc::default(),
         };
-        let qos = view.qos.min(options.qos);
-        let retain = view.retain && options.retain_as_published;
+        let delivery = options.delivery(view.qos, view.retain);
         let origin = CopyOrigin::Moved(moved_from);
-        AddressedCopy { delivery: Delivery { qos, retain }, subscription_ids, origin }
+        AddressedCopy { delivery, subscription_ids, origin }
     }
 
     /// Whether members are connected, but none of them is allowed to receive the message.
@@ -732,6 +731,7 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 #[cfg(test)]
 mod tests {
     use sluice_delivery::{Outbox, OutboxSettings};
+    use sluice_mqtt::Delivery;
     use sluice_storage::{
         GroupId, LogIncarnation, LogOffset, Position, QueueAppend, QueueEntry, SourceId,
     };

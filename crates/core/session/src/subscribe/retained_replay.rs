@@ -190,13 +190,13 @@ impl ReplayTask {
         let is_own =
             |message: &MessageRef| message.batch().publisher().client_id == self.conn.client_id;
         let copy = |message: MessageRef| {
-            let qos = message.view().qos.min(options.qos);
+            let delivery = options.delivery(message.view().qos, true);
             // RETAIN is set regardless of Retain As Published (MQTT-3.3.1-8, RET-2).
-            (message, Delivery { qos, retain: true })
+            (message, Delivery { retain: true, ..delivery })
         };
         let mut copies: Vec<RetainedCopy> = page
             .into_iter()
-            .filter(|message| !(options.no_local && is_own(message)))
+            .filter(|message| !options.excludes(|| is_own(message)))
             .map(copy)
             .collect();
         let allowed = self.reserve_quota(copies.len()).await;

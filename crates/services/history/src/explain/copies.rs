@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sluice_mqtt::{ClientId, QoS};
+use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_routing::SubscriptionRow;
 use sluice_storage::facts::{Gap, GroupFate, QueueFate, RowHistory};
 use sluice_storage::{Incarnation, MessageRef, QueueKey, is_integration};
@@ -121,18 +121,19 @@ impl<'a> Copies<'a> {
         Recipient {
             client_id: client_id.clone(),
             filter: filter.clone(),
-            qos: row.value().map(|row| self.qos(row)),
+            qos: row.value().map(|row| self.delivery(row).qos),
             outcome: if is_local { Outcome::NoLocal } else { outcome },
             ending: None,
         }
     }
 
-    fn qos(&self, row: &SubscriptionRow) -> QoS {
-        row.options.qos.min(self.message.view().qos)
+    fn delivery(&self, row: &SubscriptionRow) -> Delivery {
+        let view = self.message.view();
+        row.options.delivery(view.qos, view.retain)
     }
 
     fn is_local(&self, client_id: &ClientId, row: &SubscriptionRow) -> bool {
-        row.options.no_local && *client_id == self.message.batch().publisher().client_id
+        row.options.excludes(|| *client_id == self.message.batch().publisher().client_id)
     }
 
     fn subscriptions(&self, client_id: &ClientId) -> &[&'a Subscription] {
@@ -144,14 +145,14 @@ impl<'a> Copies<'a> {
         for own in self.subscriptions(client_id).iter().filter(|it| !it.filter.is_shared()) {
             rows.extend(own.row.then.clone()?.filter(|row| !self.is_local(client_id, row)));
         }
-        let Some(qos) = rows.iter().map(|row| self.qos(row)).max() else { return Ok(None) };
-        let keeps_retain = rows.iter().any(|row| row.options.retain_as_published);
+        let merged = rows.iter().map(|row| self.delivery(row)).reduce(Delivery::merge);
+        let Some(Delivery { qos, retain }) = merged else { return Ok(None) };
         let is_queueable = qos.is_acknowledged() || is_integration(client_id.as_str());
         let session = self.sessions.of(client_id).then.clone()?;
         let session = session.filter(|session| session.has_queue && is_queueable);
         Ok(Some(OwnCopy {
             qos,
-            retain: keeps_retain && self.message.view().retain,
+            retain,
             session: rows[0].incarnation,
             queue: session.map(|session| QueueKey::of(client_id, session.is_application)),
         }))
@@ -223,7 +224,7 @@ impl<'a> Copies<'a> {
         let attempts = takers.into_iter().map(|(taker, noted)| {
             let member = self.subscriptions(&taker).iter().find(|it| it.filter.as_str() == group);
             // A later member's QoS is not known. The lowest one claims no acknowledgement.
-            let qos = member.and_then(|it| it.row.value()).map(|row| self.qos(row));
+            let qos = member.and_then(|it| it.row.value()).map(|row| self.delivery(row).qos);
             let qos = qos.unwrap_or(QoS::AtMostOnce);
             let outcome = evidence.taken(self.subject(&taker, None), qos, &noted);
             // Within a page, the members that gave the copy back came first.
