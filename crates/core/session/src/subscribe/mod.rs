@@ -1,7 +1,7 @@
 //! Changes the subscriptions of sessions.
 //!
 //! * `pipelined`: collects consecutive packets, so that one write stores them
-//! * `replay_queue`, `retained_replay`: send retained messages to new subscriptions
+//! * `replay_store`, `replay_queue`, `retained_replay`: send retained messages to new subscriptions
 //! * `streams`: replays past messages
 //! * `checks`: whether a client may have a subscription
 //! * `change`: checks, stores and starts subscriptions, whoever has asked for them
@@ -16,6 +16,7 @@ pub(crate) mod edit;
 pub(crate) mod handler;
 pub(crate) mod pipelined;
 mod replay_queue;
+mod replay_store;
 mod resolve;
 mod retained_replay;
 mod streams;
