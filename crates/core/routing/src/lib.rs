@@ -131,7 +131,7 @@ pub use groups::quota::{GroupQuota, GroupReservation};
 pub use live_messages::{LiveMessage, LiveMessages, LiveSubscription};
 pub use moves::redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
 pub use progress::Progress;
-pub use rate_limits::RateLimits;
+pub use rate_limits::{OnShortage, RateLimits};
 pub use retained::RetainedTable;
 pub use sluice_topic_index::RetainedCursor;
 pub use subscriptions::index::SubscriptionIndex;

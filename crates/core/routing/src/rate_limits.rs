@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sluice_limits::RateTable;
-use sluice_limits::quota::Quota;
+use sluice_limits::quota::{Charge, Quota, QuotaDecision};
 use sluice_storage::LogOffset;
 
 /// The configured rate limits. A quota is `None` if it is disabled.
@@ -23,7 +23,40 @@ pub struct RateLimits {
     pub log_end_at_startup: LogOffset,
 }
 
+/// What a published message does if this node has leased too few tokens for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnShortage {
+    /// Its connection pauses until the next draw.
+    Wait,
+    /// It has no connection to pause. See [`Quota::take_now`].
+    DecideNow,
+    /// It may already be in the log, so it must not be refused.
+    Admit,
+}
+
 impl RateLimits {
+    /// Charges a published message to the throughput quota, whether it comes from a client or the
+    /// server, or is a Will (QUO-2). `cost` is called only if there is a quota.
+    #[inline]
+    pub fn charge(&self, on_shortage: OnShortage, cost: impl FnOnce() -> u64) -> QuotaDecision {
+        let Some(quota) = &self.throughput else {
+            return QuotaDecision::Admitted(Charge::default());
+        };
+        let cost = cost();
+        match on_shortage {
+            OnShortage::Wait => quota.attempt(cost),
+            OnShortage::DecideNow => {
+                quota.take_now(cost).map_or(QuotaDecision::Refused, QuotaDecision::Admitted)
+            }
+            OnShortage::Admit => QuotaDecision::Admitted(quota.charge(cost)),
+        }
+    }
+
+    /// Whether [`Self::charge`] admits a message that cannot wait.
+    pub fn charge_now(&self, cost: impl FnOnce() -> u64) -> bool {
+        matches!(self.charge(OnShortage::DecideNow, cost), QuotaDecision::Admitted(_))
+    }
+
     /// Removes idle clients from the tables. Call it periodically.
     pub fn sweep(&self) {
         let tables = [&self.incoming, &self.outgoing];

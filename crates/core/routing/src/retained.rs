@@ -8,9 +8,10 @@ use parking_lot::{Mutex, RwLock};
 use sluice_limits::{Adjustable, DataLimit};
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    LogOffset, MessageRef, Position, Row, StorageError, Table, TableObserver, retained_message,
+    LogOffset, MessageRef, MessageView, Position, Row, StorageError, Table, TableObserver,
+    retained_message,
 };
-use sluice_telemetry::{clock, metrics};
+use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
 use sluice_topic_index::{Retained, RetainedCursor};
 use tokio::time::Instant;
 
@@ -186,9 +187,33 @@ impl RetainedTable {
         self.max_bytes.set(max_bytes);
     }
 
-    /// Whether the limits allow a message whose payload and properties have this size. If so, this
-    /// reserves space for it, and the caller must either store it or call [`Self::abandon`].
-    pub fn admit(&self, publisher: &ClientId, topic: &str, bytes: usize) -> bool {
+    /// Whether the limits allow a message. If so, this reserves any space that it needs, and the
+    /// caller must either store it or call [`Self::release`].
+    #[inline]
+    pub fn reserve(&self, publisher: &ClientId, message: &MessageView<'_>) -> bool {
+        let bytes = message.payload.len() + message.properties.len();
+        !needs_space(message) || self.admit(publisher, message.topic, bytes)
+    }
+
+    /// Like [`Self::reserve`], if no publisher can be told of a refusal: it counts as a drop.
+    pub fn reserve_or_count_drop(&self, publisher: &ClientId, message: &MessageView<'_>) -> bool {
+        let fits = self.reserve(publisher, message);
+        if !fits {
+            let reason = DropReason::QuotaExceeded;
+            record_dropped(reason, Direction::Inbound, publisher.as_str(), message.topic, 1);
+        }
+        fits
+    }
+
+    /// Undoes [`Self::reserve`] for a message that was not stored.
+    pub fn release(&self, message: &MessageView<'_>) {
+        if needs_space(message) {
+            self.abandon(message.topic);
+        }
+    }
+
+    /// `bytes` is the size of the payload and the properties.
+    fn admit(&self, publisher: &ClientId, topic: &str, bytes: usize) -> bool {
         let messages = self.messages.read();
         let mut pending = self.pending.lock();
         let stored_bytes = messages.bytes_of(topic);
@@ -214,8 +239,7 @@ impl RetainedTable {
         true
     }
 
-    /// Releases the reservation for an admitted message that was not stored.
-    pub fn abandon(&self, topic: &str) {
+    fn abandon(&self, topic: &str) {
         let messages = self.messages.read();
         self.pending.lock().remove(topic, messages.bytes_of(topic));
     }
@@ -393,6 +417,12 @@ impl TableObserver for RetainedTable {
         }
         !is_late
     }
+}
+
+/// A retained message without a payload is a deletion.
+#[inline]
+fn needs_space(message: &MessageView<'_>) -> bool {
+    message.retain && !message.payload.is_empty()
 }
 
 #[cfg(test)]

@@ -57,12 +57,9 @@ fn needs_token(node: &Context, recipient: &Recipient) -> bool {
 /// Charges a Will to the throughput quota, as a session does for a PUBLISH (QUO-2). A delayed
 /// message was charged when it arrived, and client events are free.
 pub(super) fn charge_will(node: &Context, will: &Subject) -> bool {
-    let Some(quota) = node.limits.throughput.as_ref().filter(|_| !will.may_repeat) else {
-        return true;
-    };
     let (view, publisher) = (will.message.view(), &will.message.batch().publisher().client_id);
-    view.kind != MessageKind::Will
-        || quota.take_now(1 + node.subscriptions.fan_out(view.topic, view.qos, publisher)).is_some()
+    let cost = || node.subscriptions.quota_cost(view.topic, view.qos, publisher);
+    will.may_repeat || view.kind != MessageKind::Will || node.limits.charge_now(cost)
 }
 
 /// Space in the retained table for Wills on their way there. The table releases it when it stores a
@@ -77,21 +74,16 @@ impl<'a> WillReservations<'a> {
         Self { table, wills: Vec::new() }
     }
 
-    /// Whether the limits of the table allow this Will. A deletion needs no space.
+    /// Whether the limits of the table allow this Will.
     pub(super) fn admit(&mut self, will: &MessageRef) -> bool {
-        let (view, publisher) = (will.view(), &will.batch().publisher().client_id);
-        if view.payload.is_empty() {
-            return true;
-        }
-        let fits =
-            self.table.admit(publisher, view.topic, view.payload.len() + view.properties.len());
+        let fits = self.table.reserve(&will.batch().publisher().client_id, &will.view());
         self.wills.extend(fits.then(|| will.clone()));
         fits
     }
 
     pub(super) fn release(&mut self) {
         for will in std::mem::take(&mut self.wills) {
-            self.table.abandon(will.view().topic);
+            self.table.release(&will.view());
         }
     }
 }

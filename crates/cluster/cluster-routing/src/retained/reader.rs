@@ -115,8 +115,8 @@ impl RetainedReader {
                 // Nobody gets a duplicate live, so it must count as preceding every subscription.
                 let position = if is_duplicate { LogOffset::ZERO } else { self.state.control };
                 self.set_at(position, retained_row(&message));
-            } else if !message.view().payload.is_empty() {
-                self.log.table().abandon(message.view().topic);
+            } else {
+                self.log.table().release(&message.view());
             }
         }
     }

@@ -8,7 +8,7 @@ use sluice_storage::{
     AppendOutcome, Durability, MessageRef, Peers, PendingAppend, PublishLog, StorageError, Stores,
     TableStore, WarnOnFailure, delayed, pending_append, retained_row,
 };
-use sluice_telemetry::{Direction, DropReason, clock, fail_point, record_dropped};
+use sluice_telemetry::{clock, fail_point};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -117,9 +117,8 @@ impl DelayedScheduler {
             fail_point::hit("delayed.published");
             if let Some(row) = row
                 && !is_stored(row).await
-                && !message.view().payload.is_empty()
             {
-                self.retained.abandon(message.view().topic);
+                self.retained.release(&message.view());
             }
         }
         are_stored
@@ -131,10 +130,7 @@ impl DelayedScheduler {
         if !view.retain || self.log.retaining().is_some() {
             return None;
         }
-        let bytes = view.payload.len() + view.properties.len();
-        if !view.payload.is_empty() && !self.retained.admit(client, view.topic, bytes) {
-            let reason = DropReason::QuotaExceeded;
-            record_dropped(reason, Direction::Inbound, client.as_str(), view.topic, 1);
+        if !self.retained.reserve_or_count_drop(client, &view) {
             return None;
         }
         let (callback, pending) = pending_append();

@@ -140,7 +140,7 @@ fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoing<'a> {
         delivery: copy.delivery,
         subscription_ids: copy.subscription_ids(),
         // A copy for a shared group was already charged to the throughput quota when the message
-        // was published (see `Subscriptions::fan_out`).
+        // was published (see `Subscriptions::quota_cost`).
         quota_charged: copy.group.is_some(),
         group: copy.group.map(|group| GroupCopy { source: source(group), from_backlog: false }),
     }

@@ -159,7 +159,7 @@ impl Subscriptions {
         self.state.read()
     }
 
-    /// A number that changes whenever the results of [`Self::fan_out`] may have changed. Callers
+    /// A number that changes whenever a result of [`Self::quota_cost`] may have changed. Callers
     /// use it to invalidate cached results.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
@@ -310,38 +310,38 @@ impl Subscriptions {
         plain + groups
     }
 
-    /// The number of queues in which the message will be stored, plus the number of matching shared
-    /// groups. The throughput quota charges the publisher for these (QUO-2). All other copies are
-    /// charged when they are sent (QUO-4).
-    pub fn fan_out(&self, topic: &str, qos: QoS, publisher: &ClientId) -> u64 {
+    /// The tokens that a publisher pays: one for the message, one for each queue in which it will
+    /// be stored, and one for each matching shared group (QUO-2). All other copies are charged when
+    /// they are sent (QUO-4).
+    pub fn quota_cost(&self, topic: &str, qos: QoS, publisher: &ClientId) -> u64 {
         let state = self.read();
         let mut groups = 0;
         let mut queues = Vec::new();
         let mut count_group = |_: &_| groups += 1;
         if !qos.is_acknowledged() {
             state.index.matches_groups(topic, &mut count_group);
-            return groups;
+            return 1 + groups;
         }
         state.index.matches(
             topic,
             &mut |subscriber| {
                 if subscriber.entry.options.qos.is_acknowledged() {
-                    queues.push((subscriber.key, subscriber.entry.options.no_local));
+                    queues.push((subscriber.key, subscriber.entry.options));
                 }
             },
             &mut count_group,
         );
         drop(state);
-        queues.retain(|(handle_id, no_local)| {
+        queues.retain(|(handle_id, options)| {
             let handle = self.session_handles.by_id(*handle_id);
             handle.is_some_and(|handle| {
-                handle.is_persistent() && !(*no_local && handle.client_id() == publisher)
+                handle.is_persistent() && !options.excludes(|| handle.client_id() == publisher)
             })
         });
         // A session with several matching subscriptions gets one copy.
         queues.sort_unstable_by_key(|(handle_id, _)| *handle_id);
         queues.dedup_by_key(|(handle_id, _)| *handle_id);
-        groups + queues.len() as u64
+        1 + groups + queues.len() as u64
     }
 
     /// Loads a stored row at startup. Returns `false` if its session has ended.

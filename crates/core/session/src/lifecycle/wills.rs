@@ -138,18 +138,19 @@ impl Wills {
         client_id: &ClientId,
         pending: &PendingWill,
     ) -> (Arc<WillInProgress>, impl Future<Output = bool> + Send + use<>) {
-        let PendingWill { epoch, ref will, .. } = *pending;
         let batch = pending.batch(client_id, clock::wall_ms());
         let mut appends = Vec::new();
         let mut is_retained = false;
         if self.publisher.try_charge_quota(&batch) {
-            is_retained = will.admit_retained(&self.retained, &batch);
+            // A Will that cannot be retained still goes to the current subscribers.
+            let will = batch.view(0);
+            is_retained = will.retain && self.retained.reserve_or_count_drop(client_id, &will);
             metrics::WILLS_PUBLISHED.inc();
             appends = self.publisher.append_batch(&batch, is_retained, identity);
         }
         let retry = Mutex::new(WillRetry::NotNeeded);
         let in_progress = Arc::new(WillInProgress {
-            epoch,
+            epoch: pending.epoch,
             batch,
             is_retained,
             retry,

@@ -14,7 +14,7 @@ use sluice_limits::quota::{Charge, Quota};
 use sluice_mqtt::ReasonCode;
 use sluice_mqtt::codec::AckKind;
 use sluice_routing::RetainedTable;
-use sluice_storage::{AppendCallback, AppendOutcome, MessageRef, MessageView};
+use sluice_storage::{AppendCallback, AppendOutcome, MessageRef};
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
@@ -326,7 +326,7 @@ impl AppendCallback for AckWindow {
         }
         if pending.failed.is_some() {
             for message in &append.retained {
-                release_retained(&self.retained, &message.view());
+                self.retained.release(&message.view());
             }
         }
         if pending.failed.is_some() && append.qos0_messages > 0 {
@@ -341,12 +341,5 @@ impl AppendCallback for AckWindow {
         } else {
             self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
         }
-    }
-}
-
-/// Releases the table's reservation for this retained message. Deletions have no reservation.
-pub(super) fn release_retained(table: &RetainedTable, message: &MessageView<'_>) {
-    if !message.payload.is_empty() {
-        table.abandon(message.topic);
     }
 }

@@ -22,7 +22,7 @@ use sluice_storage::{
 };
 use sluice_telemetry::{CountGuard, Direction, DropReason, clock, metrics};
 
-use super::ack_window::{AckWindow, Append, PendingTotals, release_retained};
+use super::ack_window::{AckWindow, Append, PendingTotals};
 use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
 use super::current_read::{CurrentRead, FinishedBatch};
@@ -423,14 +423,6 @@ impl Inbound {
         }
     }
 
-    /// Whether the message does not fit into the table of retained messages. If it fits, this
-    /// reserves space for it.
-    fn exceeds_retained_limit(&self, topic: &str, publish: &Publish<'_>) -> bool {
-        let is_retained = publish.retain && !publish.payload.is_empty();
-        let bytes = publish.payload.len() + publish.properties.len();
-        is_retained && !self.shared.retained.admit(&self.publisher.client_id, topic, bytes)
-    }
-
     /// LIM-2, QUO-5: rejects a message that exceeds a rate limit. QoS 1 and 2 messages of v5
     /// clients get a reason code. MQTT 3.x has none, so the connection ends, even at QoS 0.
     fn reject_over_limit(
@@ -516,7 +508,8 @@ impl Inbound {
         publish: &Publish<'_>,
         exchange: Option<ExchangeState>,
     ) -> Result<(), Refusal> {
-        if self.exceeds_retained_limit(topic, publish) {
+        let message = view_of(topic, publish);
+        if !self.shared.retained.reserve(&self.publisher.client_id, &message) {
             return Err(Refusal::RetainedLimit);
         }
         if let Some(admission) = &mut self.admission {
@@ -540,7 +533,6 @@ impl Inbound {
         if publish.retain {
             current.retained.push(batch.len());
         }
-        let message = view_of(topic, publish);
         batch.push(&message);
         if let Some(topic) = certificate_topic(topic) {
             let (table, client_id) = (&self.shared.retained, &self.publisher.client_id);
@@ -802,7 +794,7 @@ impl Inbound {
         }
         for batch in current.take_batches().into_iter().flatten() {
             for message in batch.retained_messages() {
-                release_retained(&self.shared.retained, &message.view());
+                self.shared.retained.release(&message.view());
             }
         }
     }

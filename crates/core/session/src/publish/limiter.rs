@@ -1,6 +1,5 @@
 //! Checks a PUBLISH against the rate limit of its client (LIM-1), then against the throughput
-//! quota. The quota charges one token for the message, and one for each durable queue and shared
-//! group that receives the message (QUO-2).
+//! quota (QUO-2).
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::OnceLock;
@@ -9,10 +8,10 @@ use sluice_limits::RateKey;
 use sluice_limits::quota::{Charge, QuotaDecision};
 use sluice_mqtt::codec::Publish;
 use sluice_mqtt::{ClientId, QoS};
-use sluice_routing::{RateLimits, Subscriptions};
+use sluice_routing::{OnShortage, RateLimits, Subscriptions};
 use sluice_telemetry::metrics;
 
-/// How many topics have their recipient count cached. Most publishers use few topics.
+/// How many topics have their cost cached. Most publishers use few topics.
 const CACHED_TOPICS: usize = 4;
 
 /// The result of a check.
@@ -32,14 +31,13 @@ struct WaitingPacket {
     answer: Option<Option<Charge>>,
 }
 
-/// The cached number of durable queues and shared groups that receive the messages on a topic. It
-/// is valid until a subscription changes.
+/// The cost of the messages on a topic. It is valid until a subscription changes.
 #[derive(Clone, Copy, Debug, Default)]
-struct CachedFanOut {
+struct CachedCost {
     topic_hash: u64,
     /// [`Subscriptions::version`] plus 1, or 0 in an unused entry.
     version: u64,
-    fan_out: u64,
+    cost: u64,
 }
 
 /// Applies the rate limits to the messages of one connection. It allocates no memory while the
@@ -49,7 +47,7 @@ pub struct PublishLimiter {
     /// Identifies the client in the table of rate limits.
     key: RateKey,
     waiting: Option<WaitingPacket>,
-    fan_outs: Option<Box<[CachedFanOut; CACHED_TOPICS]>>,
+    costs: Option<Box<[CachedCost; CACHED_TOPICS]>>,
     /// How many messages with DUP=1 are still exempt from the limits. A client that resumes a
     /// session begins by resending its unacknowledged messages, which the log may already contain
     /// (docs/decisions/015).
@@ -60,7 +58,7 @@ impl PublishLimiter {
     /// `resends` is how many unacknowledged messages the client may resend.
     pub fn new(limits: &RateLimits, client_id: &ClientId, resends: u16) -> Self {
         let key = limits.incoming.key(client_id.as_str());
-        Self { key, waiting: None, fan_outs: None, exempt_resends: resends }
+        Self { key, waiting: None, costs: None, exempt_resends: resends }
     }
 
     /// Checks the current packet. `is_repeated` means that its packet ID belongs to an open QoS 2
@@ -85,14 +83,13 @@ impl PublishLimiter {
             metrics::LIMITED_INCOMING.inc();
             return LimitDecision::Rejected;
         }
-        let Some(quota) = &limits.throughput else {
-            return LimitDecision::Allowed(Charge::default());
-        };
-        let cost = 1 + self.fan_out(subscriptions, topic, publish.qos, publisher);
-        if is_exempt {
-            return LimitDecision::Allowed(quota.charge(cost));
-        }
-        match quota.attempt(cost) {
+        let on_shortage = if is_exempt { OnShortage::Admit } else { OnShortage::Wait };
+        let mut cost = 0;
+        let decision = limits.charge(on_shortage, || {
+            cost = self.cost(subscriptions, topic, publish.qos, publisher);
+            cost
+        });
+        match decision {
             QuotaDecision::Admitted(charge) => LimitDecision::Allowed(charge),
             QuotaDecision::Refused => rejected_by_quota(),
             QuotaDecision::Wait => {
@@ -127,7 +124,7 @@ impl PublishLimiter {
         resend
     }
 
-    fn fan_out(
+    fn cost(
         &mut self,
         subscriptions: &Subscriptions,
         topic: &str,
@@ -138,13 +135,13 @@ impl PublishLimiter {
         // number is treated as outdated.
         let version = subscriptions.version() + 1;
         let hash = hasher().hash_one((topic, qos.is_acknowledged()));
-        let cache = self.fan_outs.get_or_insert_default();
+        let cache = self.costs.get_or_insert_default();
         let cached = &mut cache[hash as usize % CACHED_TOPICS];
         if (cached.topic_hash, cached.version) != (hash, version) {
-            let fan_out = subscriptions.fan_out(topic, qos, publisher);
-            *cached = CachedFanOut { topic_hash: hash, version, fan_out };
+            let cost = subscriptions.quota_cost(topic, qos, publisher);
+            *cached = CachedCost { topic_hash: hash, version, cost };
         }
-        cached.fan_out
+        cached.cost
     }
 }
 

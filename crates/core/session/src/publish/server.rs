@@ -63,7 +63,7 @@ pub enum PublishError {
 /// releases that space if the append fails or is in doubt, even if the caller has stopped waiting.
 struct ReleaseOnFailure {
     table: Arc<RetainedTable>,
-    topic: String,
+    batch: Arc<Batch>,
     callback: Arc<dyn AppendCallback>,
 }
 
@@ -71,7 +71,9 @@ impl AppendCallback for ReleaseOnFailure {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         match outcome {
             AppendOutcome::Stored(_) => {}
-            AppendOutcome::NotStored | AppendOutcome::InDoubt => self.table.abandon(&self.topic),
+            AppendOutcome::NotStored | AppendOutcome::InDoubt => {
+                self.table.release(&self.batch.view(0))
+            }
         }
         self.callback.on_complete(append_id, outcome);
     }
@@ -157,7 +159,7 @@ impl ServerPublisher {
             return Some(DropReason::PacketTooLarge);
         }
         let windows = self.config.total_rate.windows.as_ref()?.windows();
-        let cost = 1 + self.subscriptions.fan_out(topic, *qos, publisher);
+        let cost = self.subscriptions.quota_cost(topic, *qos, publisher);
         windows.iter().any(|window| cost > window.limit).then_some(DropReason::RateLimits)
     }
 
@@ -196,15 +198,12 @@ impl ServerPublisher {
     fn append_now(&self, batch: &Arc<Batch>) -> Result<Vec<PendingAppend>, PublishError> {
         let (publisher, message) = (batch.publisher(), batch.view(0));
         let (client_id, topic) = (&publisher.client_id, message.topic);
-        let bytes = message.payload.len() + message.properties.len();
-        if needs_retained_space(&message) && !self.retained.admit(client_id, topic, bytes) {
+        if !self.retained.reserve(client_id, &message) {
             return Err(PublishError::RetainedLimit);
         }
         // The message is charged to the quota and appended in the same way as a Will.
         if !self.try_charge_quota(batch) {
-            if needs_retained_space(&message) {
-                self.retained.abandon(topic);
-            }
+            self.retained.release(&message);
             return Err(PublishError::QuotaExceeded);
         }
         let certificate = certificate_topic(topic).map(|topic| {
@@ -216,13 +215,9 @@ impl ServerPublisher {
 
     /// Appends a message for which the table of retained messages has reserved any needed space.
     fn append_reserved(&self, batch: &Arc<Batch>) -> Vec<PendingAppend> {
-        let message = batch.view(0);
-        self.append_batch(batch, message.retain, |callback| {
-            if !needs_retained_space(&message) {
-                return callback;
-            }
+        self.append_batch(batch, batch.view(0).retain, |callback| {
             let table = Arc::clone(&self.retained);
-            Arc::new(ReleaseOnFailure { table, topic: message.topic.to_owned(), callback })
+            Arc::new(ReleaseOnFailure { table, batch: Arc::clone(batch), callback })
         })
     }
 
@@ -266,11 +261,10 @@ impl ServerPublisher {
     /// quota, like any other message (QUO-2). If the quota is exhausted, counts the message as
     /// dropped and returns `false`.
     pub(crate) fn try_charge_quota(&self, batch: &Batch) -> bool {
-        let Some(quota) = &self.limits.throughput else { return true };
         let view = batch.view(0);
         let publisher = &batch.publisher().client_id;
-        let cost = 1 + self.subscriptions.fan_out(view.topic, view.qos, publisher);
-        let charged = quota.take_now(cost).is_some();
+        let cost = || self.subscriptions.quota_cost(view.topic, view.qos, publisher);
+        let charged = self.limits.charge_now(cost);
         if !charged {
             metrics::LIMITED_BY_QUOTA.inc();
             let reason = DropReason::RateLimits;
@@ -319,11 +313,6 @@ fn batch_of(publisher: Arc<Publisher>, message: &MessageView<'_>) -> Arc<Batch> 
     let mut batch = BatchBuilder::new(publisher, clock::wall_ms());
     batch.push(message);
     batch.finish()
-}
-
-/// A retained message without a payload is a deletion.
-fn needs_retained_space(message: &MessageView<'_>) -> bool {
-    message.retain && !message.payload.is_empty()
 }
 
 /// Waits for all appends, even after one has failed, and returns whether all were stored.

@@ -6,7 +6,6 @@
 use sluice_mqtt::{ClientId, QoS};
 use sluice_routing::RetainedTable;
 use sluice_storage::MessageView;
-use sluice_telemetry::{Direction, DropReason, record_dropped};
 
 /// Returns the certificate, and reserves space for it in the table. If there is none, the result
 /// deletes the previous certificate, whose metric aliases may no longer be right.
@@ -16,13 +15,11 @@ pub(super) fn admit_certificate<'a>(
     topic: &'a str,
     birth: &MessageView<'a>,
 ) -> MessageView<'a> {
-    let mut payload = birth.payload;
-    if !payload.is_empty() && !table.admit(publisher, topic, payload.len() + birth.properties.len())
-    {
-        record_dropped(DropReason::QuotaExceeded, Direction::Inbound, publisher.as_str(), topic, 1);
-        payload = &[];
-    }
     // The packet ID belongs to the birth, and without one, nothing detects a repeated copy.
     let qos = birth.qos.min(QoS::AtLeastOnce);
-    MessageView { topic, payload, qos, retain: true, packet_id: None, ..*birth }
+    let mut certificate = MessageView { topic, qos, retain: true, packet_id: None, ..*birth };
+    if !table.reserve_or_count_drop(publisher, &certificate) {
+        certificate.payload = &[];
+    }
+    certificate
 }

@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, QoS};
-use sluice_routing::RetainedTable;
 use sluice_rules::sender;
 use sluice_storage::{
     Batch, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
 };
-use sluice_telemetry::{Direction, DropReason};
 
 /// A session with this many pending Wills cannot be taken over. Otherwise, every take-over would
 /// add one while storage is unavailable.
@@ -93,28 +91,6 @@ impl WillRow {
             payload: &self.payload,
         });
         builder.finish()
-    }
-
-    /// Whether the Will must update the table of retained messages. If so, this reserves the space
-    /// that it needs. If the limit of retained messages is reached, the Will still goes to current
-    /// subscribers, but is not retained. This counts as a dropped message.
-    pub(crate) fn admit_retained(&self, table: &RetainedTable, batch: &Batch) -> bool {
-        if !self.retain {
-            return false;
-        }
-        let bytes = self.payload.len() + self.properties.len();
-        let client_id = &batch.publisher().client_id;
-        if self.payload.is_empty() || table.admit(client_id, &self.topic, bytes) {
-            return true;
-        }
-        sluice_telemetry::record_dropped(
-            DropReason::QuotaExceeded,
-            Direction::Inbound,
-            client_id.as_str(),
-            &self.topic,
-            1,
-        );
-        false
     }
 }
 
