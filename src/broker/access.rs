@@ -3,7 +3,8 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use sluice_security::{Anonymous, FirstAdministrator};
+use sluice_accounts::FirstAdministrator;
+use sluice_security::Anonymous;
 use sluice_storage::{HistoryChoice, Peers};
 use sluice_telemetry::LogFormat;
 
@@ -24,13 +25,13 @@ pub(super) async fn prepare(
     // In a cluster, only one node creates the first account: the table writer, which copies the
     // tables to their Kafka topics. The others wait. If every node of a new cluster created the
     // account, each would print a password, and only the last one would be valid.
-    while !node.security().has_administrator()
+    while !node.accounts().has_administrator()
         && peers.is_some_and(|peers| !peers.is_table_writer())
     {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     // Only an installation that has never run has no administrator.
-    if !node.security().has_administrator() {
+    if !node.accounts().has_administrator() {
         let choice = HistoryChoice { is_on_by_default: true, ..HistoryChoice::default() };
         node.history_setting().change(choice).await?;
     }
@@ -39,7 +40,8 @@ pub(super) async fn prepare(
         LogFormat::Json => print_password_as_json,
     };
     login_key::load(node.security(), config);
-    node.security().prepare(show_password).await?;
+    node.accounts().prepare(show_password).await?;
+    node.security().prepare().await?;
     log_anonymous_access(config, node.security().is_authentication_enabled());
     Ok(())
 }

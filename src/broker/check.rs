@@ -8,7 +8,8 @@ use std::os::unix::net;
 use std::path::Path;
 
 use rustix::fs::{Access, access};
-use sluice_security::{check_account_name, check_credentials_file, check_password_length};
+use sluice_accounts::check_account_name;
+use sluice_security::{check_credentials_file, check_password_length};
 use sluice_telemetry::clock::wall_ms;
 
 use crate::config::{Config, ConfigErrors, EngineKind};
@@ -25,7 +26,7 @@ pub fn check(config: &Config) -> Result<Vec<String>, ConfigErrors> {
         Ok(found) => warnings.extend(found.iter().map(|warning| format!("{key}: {warning}"))),
         Err(error) => errors.push(format!("{key}: {error}")),
     };
-    let accounts = &config.security.accounts;
+    let accounts = &config.accounts;
     report("security.admin.username", without_warnings(check_account_name(&accounts.username)));
     if let Some(password) = &accounts.password {
         report("security.admin.password", without_warnings(check_password_length(password)));

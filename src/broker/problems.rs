@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use sluice_accounts::Accounts;
 use sluice_listener::{CertificateInfo, Certificates, Listeners};
-use sluice_security::Security;
 use sluice_server::problems::{Certificate, Checks, DataDisk, Probe, Sources};
 use sluice_storage::NearlyFull;
 use sluice_telemetry::clock;
@@ -27,7 +27,7 @@ pub(super) fn checks(
 ) -> Checks {
     let embedded = &config.storage.embedded;
     let disk = DataDisk { folder: embedded.path.clone(), min_free_bytes: embedded.min_free_bytes };
-    let (health, security) = (health.clone(), Arc::clone(node.security()));
+    let (health, accounts) = (health.clone(), Arc::clone(node.accounts()));
     let import = node.lacks_imported_data().then(incomplete_import);
     let sources = Sources {
         history: Arc::clone(node.sessions().history()),
@@ -38,7 +38,7 @@ pub(super) fn checks(
         connections: Box::new(listeners.connection_usage()),
         disk: (config.storage.engine == EngineKind::Embedded).then_some(disk),
         others: Box::new(move || {
-            let found = [import.clone(), weak_passwords(&security), expiring_keys(&security)];
+            let found = [import.clone(), weak_passwords(&accounts), expiring_keys(&accounts)];
             found.into_iter().flatten().collect()
         }),
     };
@@ -62,8 +62,8 @@ fn incomplete_import() -> Finding {
 }
 
 /// Names no account, because viewers can read problems.
-fn weak_passwords(security: &Security) -> Option<Finding> {
-    (security.weak_administrator_passwords() > 0).then(|| {
+fn weak_passwords(accounts: &Accounts) -> Option<Finding> {
+    (accounts.weak_administrator_passwords() > 0).then(|| {
         Finding::new(
             ProblemKind::WeakPassword,
             "an administrator's password is easy to guess",
@@ -74,8 +74,8 @@ fn weak_passwords(security: &Security) -> Option<Finding> {
 }
 
 /// Likewise names no key.
-fn expiring_keys(security: &Security) -> Option<Finding> {
-    let (keys, now_ms) = (security.api_keys(), clock::wall_ms());
+fn expiring_keys(accounts: &Accounts) -> Option<Finding> {
+    let (keys, now_ms) = (accounts.api_keys(), clock::wall_ms());
     let is_expiring = keys.iter().any(|key| {
         key.expires_ms().is_some_and(|expires_ms| {
             let notice_ms = KEY_NOTICE_MS.min(expires_ms.saturating_sub(key.created_ms()) / 4);

@@ -145,6 +145,7 @@ impl Broker {
         let (reloads, reload_requests) = mpsc::channel(1);
         let api = Api {
             certificates: certificates.clone(),
+            accounts: Arc::clone(node.accounts()),
             security: Arc::clone(node.security()),
             sessions: node.sessions(),
             integrations: Arc::clone(node.integrations()),

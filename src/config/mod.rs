@@ -38,6 +38,7 @@ pub struct Config {
     pub service: ServiceConfig,
     pub listener: sluice_listener::ListenerConfig,
     pub security: sluice_security::Config,
+    pub accounts: sluice_accounts::AccountsConfig,
     pub session: sluice_session::Config,
     pub routing: sluice_routing::Config,
     pub delivery: sluice_delivery::DeliveryConfig,

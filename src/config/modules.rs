@@ -36,6 +36,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
         service: service(r, memory_bytes),
         listener: listeners::read(r),
         security: security::read(r, memory_bytes),
+        accounts: security::accounts(r),
         session: session(r, memory_bytes, log_volume_bytes),
         routing: routing(r, memory_bytes, log_volume_bytes),
         delivery: delivery(r, memory_bytes),

@@ -1,5 +1,5 @@
-//! The settings of `crates/core/security`, except for those of the authentication providers, which read
-//! their own.
+//! The settings of `crates/core/security` and `crates/services/accounts`, except for those of the
+//! authentication providers, which read their own.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use sluice_accounts::{AccountsConfig, OidcConfig};
 use sluice_security::{
-    AccountsConfig, Anonymous, FastLogin, HashingConfig, ListenerAccess, LoginKey, OidcConfig,
-    read_providers,
+    Anonymous, FastLogin, HashingConfig, ListenerAccess, LoginKey, read_providers,
 };
 use sluice_settings::Reader;
 
@@ -41,7 +41,6 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_secu
         credentials_file: r.text("security.credentials-file").map(PathBuf::from),
         hashing: hashing(r, memory_bytes),
         fast_login: fast_login(r),
-        accounts: accounts(r),
         record_unauthorized: r.flag("security.unauth-clients.enabled"),
         expired_blocks_ttl: Duration::from_secs(ttl_minutes * 60),
     }
@@ -80,7 +79,7 @@ fn fast_login(r: &mut Reader<'_>) -> FastLogin {
     source.unwrap_or(FastLogin::DefaultKeyFile)
 }
 
-fn accounts(r: &mut Reader<'_>) -> AccountsConfig {
+pub(super) fn accounts(r: &mut Reader<'_>) -> AccountsConfig {
     let signing_key = signing_key(r);
     AccountsConfig {
         username: r.text("security.admin.username").unwrap_or("admin").into(),

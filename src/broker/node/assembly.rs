@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_accounts::Accounts;
 use sluice_delivery::SessionHandles;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::WILL_GRACE_MS;
@@ -65,6 +66,7 @@ pub struct Node {
     sessions: Sessions,
     integrations: Arc<Integrations>,
     security: Arc<Security>,
+    accounts: Arc<Accounts>,
     routing: Routing,
     silences: Arc<Silences>,
     history_setting: Arc<HistorySetting>,
@@ -100,6 +102,8 @@ impl Node {
             }
         };
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
+        let accounts =
+            Accounts::new(config.accounts.clone(), &security, Arc::clone(&stores.tables));
         // `security` loads the settings table. Each observer passes the rows on to the next.
         let history_setting =
             HistorySetting::new(config.message_history.clone(), &stores.history, &stores.tables);
@@ -111,7 +115,7 @@ impl Node {
         let silences = Silences::new(Arc::new(last_observers));
         let rules = RuleStore::new(Arc::clone(&stores.tables), Arc::clone(&silences) as _);
         let incomplete_marker = IncompleteMarker::new(Arc::clone(&rules) as _);
-        security.load(Arc::clone(&incomplete_marker) as _)?;
+        security.load(accounts.settings_reader(), Arc::clone(&incomplete_marker) as _)?;
         history_setting.activate();
         let sessions =
             Sessions::new(session_dependencies(config, stores, &routing, router, &security, rules));
@@ -123,6 +127,7 @@ impl Node {
             sessions,
             integrations,
             security,
+            accounts,
             delayed: DelayedScheduler::new(&routing.delayed, &routing.retained, stores),
             routing,
             silences,
@@ -141,7 +146,11 @@ impl Node {
         &self.integrations
     }
 
-    /// Authentication, authorization, and the admin accounts.
+    pub(crate) fn accounts(&self) -> &Arc<Accounts> {
+        &self.accounts
+    }
+
+    /// The authentication and authorization of clients.
     pub fn security(&self) -> &Arc<Security> {
         &self.security
     }
@@ -219,6 +228,7 @@ impl LoadedNode {
         node.history_setting.prepare().await;
         node.tasks.extend(node.sessions.start());
         node.tasks.extend(node.security.start());
+        node.tasks.extend(node.accounts.start());
         Ok(node)
     }
 }

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use sluice_accounts::Accounts;
 use sluice_migration::Import;
 use sluice_routing::SharedSubscriptions;
 use sluice_rules::{RuleStore, checked_row};
@@ -87,13 +88,15 @@ async fn store(
         import;
     let integrations = OfflineIntegrations::load(Arc::clone(&stores.tables))?;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
+    // Only loaded, so that an import refuses the same damaged rows as a start.
+    let accounts = Accounts::new(config.accounts.clone(), &security, Arc::clone(&stores.tables));
     // While `security` loads the settings table, `marker` looks for the row that an unfinished
     // import or restore leaves behind. The rows that no observer needs go to a
     // `SharedSubscriptions` that is never read.
     let old_rules =
         RuleStore::new(Arc::clone(&stores.tables), Arc::<SharedSubscriptions>::default());
     let marker = IncompleteMarker::new(Arc::clone(&old_rules) as _);
-    security.load(Arc::clone(&marker) as _)?;
+    security.load(accounts.settings_reader(), Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
         None => false,
         Some(IncompleteCommand::Import | IncompleteCommand::OlderImport) => true,

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use sluice_storage::{Position, Row, StorageError, Table, TableObserver};
 use tokio::sync::Notify;
 
-use super::credential::{ENTITY_BYTES, blocklist_regex, decode, encode};
+use super::credential::{ENTITY_BYTES, blocklist_regex};
+use super::json_row::{decode, encode};
 
 /// Blocked clients of type REGEX: each is checked at every CONNECT. Further ones are refused.
 const BLOCKED_EXPRESSIONS: usize = 1024;

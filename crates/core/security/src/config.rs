@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_telemetry::ListenerId;
 
-use super::accounts::OidcConfig;
+use super::hashing::HashingConfig;
 use super::listener_access::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
 use super::login_key::LoginKey;
 use super::providers::ConfiguredProvider;
@@ -33,7 +32,6 @@ pub struct Config {
     pub credentials_file: Option<PathBuf>,
     pub hashing: HashingConfig,
     pub fast_login: FastLogin,
-    pub accounts: AccountsConfig,
     /// Whether refused clients are recorded for the administrator.
     pub record_unauthorized: bool,
     /// How long an expired block remains in the list of blocked clients.
@@ -62,34 +60,6 @@ pub enum FastLogin {
     DefaultKeyFile,
 }
 
-/// The number of hashing threads, and the Argon2 cost of new password hashes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HashingConfig {
-    pub threads: usize,
-    pub memory_kib: u32,
-    pub iterations: u32,
-}
-
-#[derive(Clone, PartialEq, Eq)]
-pub struct AccountsConfig {
-    /// The user name of the first administrator.
-    pub username: Arc<str>,
-    /// The password of the first administrator. `None`: it is generated at the first start.
-    pub password: Option<Arc<str>>,
-    /// The key that signs tokens. `None`: one is generated at the first start.
-    pub signing_key: Option<Arc<[u8]>>,
-    pub token_ttl: Duration,
-    pub refresh_ttl: Duration,
-    /// `None`: there is no login by OpenID Connect.
-    pub oidc: Option<OidcConfig>,
-}
-
-impl std::fmt::Debug for AccountsConfig {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("AccountsConfig").field("username", &self.username).finish_non_exhaustive()
-    }
-}
-
 /// A configuration for tests, in which no provider is enabled.
 #[cfg(any(test, feature = "test-util"))]
 impl Default for Config {
@@ -105,14 +75,6 @@ impl Default for Config {
             credentials_file: None,
             hashing: HashingConfig { threads: 1, memory_kib: 64, iterations: 1 },
             fast_login: FastLogin::DefaultKeyFile,
-            accounts: AccountsConfig {
-                username: "admin".into(),
-                password: None,
-                signing_key: None,
-                token_ttl: Duration::from_secs(60),
-                refresh_ttl: Duration::from_secs(60),
-                oidc: None,
-            },
             record_unauthorized: true,
             expired_blocks_ttl: Duration::from_secs(60),
         }

@@ -8,13 +8,12 @@ use serde::{Deserialize, Serialize};
 use sluice_limits::KB;
 use sluice_storage::{Row, StorageError, Table};
 
-use super::expression::{EXPRESSION_NESTING, EXPRESSIONS_BYTES};
+use super::expression::{EXPRESSION_NESTING, EXPRESSIONS_BYTES, unsupported_expression};
+use super::json_row::{decode, encode};
 use super::rules::{AuthRules, RULE_BYTES, RULES_PER_LIST};
 
 /// Size of a stored credential or blocked client. Larger ones are refused.
 pub(crate) const ENTITY_BYTES: usize = 64 * KB;
-
-const VERSION: u8 = 1;
 
 /// Determines how messages for a client are stored: an application is a backend service whose queue
 /// can be much larger than that of a device. The client's credential sets the type.
@@ -308,14 +307,6 @@ impl Certificate {
     }
 }
 
-/// Returns a one-line error message for a regular expression that cannot be compiled.
-pub(super) fn unsupported_expression(text: &str, error: &regex::Error) -> String {
-    let error = error.to_string();
-    // The lines before the last one show the position in the text.
-    let reason = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-    format!("{text:?} is not a supported regular expression: {reason}")
-}
-
 /// Compiles a regular expression that has to match the whole text. Its size is limited.
 pub(super) fn anchored_regex(text: &str) -> Result<regex::Regex, String> {
     compile_anchored(text, false)
@@ -382,30 +373,8 @@ pub(super) fn new_id() -> Arc<str> {
 
 /// Returns random bytes from the operating system. Panics if they are unavailable, because there is
 /// no secure fallback.
-pub(super) fn random<const N: usize>() -> [u8; N] {
+pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the operating system provides random numbers");
     bytes
-}
-
-/// Encodes the value of a row: a version byte, then JSON.
-pub(super) fn encode(value: &impl Serialize) -> Bytes {
-    let mut bytes = vec![VERSION];
-    // Serializing these types to memory cannot fail.
-    bytes.extend(serde_json::to_vec(value).unwrap_or_default());
-    Bytes::from(bytes)
-}
-
-pub(super) fn decode<'a, T: Deserialize<'a>>(
-    value: &'a [u8],
-    row_kind: &str,
-) -> Result<T, StorageError> {
-    match value.split_first() {
-        Some((&VERSION, json)) => serde_json::from_slice(json)
-            .map_err(|error| StorageError::Damaged(format!("invalid {row_kind} row: {error}"))),
-        Some((version, _)) => {
-            Err(StorageError::Damaged(format!("{row_kind} row with unknown version {version}")))
-        }
-        None => Err(StorageError::Damaged(format!("empty {row_kind} row"))),
-    }
 }

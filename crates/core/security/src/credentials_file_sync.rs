@@ -17,9 +17,10 @@ use ring::digest;
 use sluice_storage::{Row, Table};
 use tokio::time::Instant;
 
-use super::credential::{Credential, CredentialValue, decode, encode};
+use super::credential::{Credential, CredentialValue};
 use super::durable_put::put_cache_rows;
 use super::hashing::{Busy, Lane};
+use super::json_row::{decode, encode};
 use super::keyed_hashes::{self, Lookup};
 use super::management::{CredentialDraft, ManageError};
 use super::{Security, SecurityError, credentials_file};

@@ -21,7 +21,7 @@ pub(super) async fn put_durably(tables: &dyn TableStore, rows: Vec<Row>) -> bool
 
 /// Stores small rows that only save password checks. Neither a login nor a start waits for them, or
 /// fails with them.
-pub(super) fn put_cache_rows(tables: &dyn TableStore, rows: &[Row]) {
+pub fn put_cache_rows(tables: &dyn TableStore, rows: &[Row]) {
     for rows in rows.chunks(CACHE_ROWS_PER_WRITE) {
         let callback = Arc::new(WarnOnFailure("the result of a password check"));
         tables.put(rows.to_vec(), Durability::Durable, callback, 0);

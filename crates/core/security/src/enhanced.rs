@@ -38,7 +38,7 @@ impl Security {
         let credential = self.credentials.find(&listener.realm, &key);
         // For an unknown user, the exchange derives a fake salt from this secret, so that the
         // challenge does not show which users exist.
-        let Some(secret) = self.accounts.generated_key() else {
+        let Some(secret) = self.installation_key() else {
             return Err(AuthError::new(ReasonCode::ServerUnavailable, "the broker is starting"));
         };
         Ok(ScramExchange::begin(hash, &first, credential, &secret))

@@ -250,6 +250,14 @@ impl FragmentCache {
     }
 }
 
+/// Returns a one-line error message for a regular expression that cannot be compiled.
+pub(super) fn unsupported_expression(text: &str, error: &regex::Error) -> String {
+    let error = error.to_string();
+    // The lines before the last one show the position in the text.
+    let reason = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
+    format!("{text:?} is not a supported regular expression: {reason}")
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;

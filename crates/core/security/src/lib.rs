@@ -1,10 +1,9 @@
-//! Authenticates clients and administrators, and decides which topics a client may use.
+//! Authenticates clients, and decides which topics a client may use.
 //!
 //! At CONNECT and AUTH, a session passes in what is known about the client and its connection. It
 //! receives a [`Grant`] (the client's identity and permissions), or an error with the reason code.
-//! The session checks the grant for each published message and each subscription. Credentials,
-//! *blocks* (bans on clients) and administrator accounts are stored in tables, which administrators
-//! change through this crate. Administrators log in here and receive tokens.
+//! The session checks the grant for each published message and each subscription. Credentials and
+//! *blocks* (bans on clients) are stored in tables, which the admin API changes through this crate.
 //!
 //! Passwords, tokens and keys never appear in log lines or metrics, and stored secrets are never
 //! sent in a response, except as part of a backup. Slow password hashes never run on a network thread
@@ -19,11 +18,9 @@
 //! |---|---|---|
 //! | security | 1 | applies changes to credentials and blocked clients, and removes expired entries |
 //! | the provider's name | 1 per provider | does background work, such as refreshing the keys for JSON Web Tokens |
-//! | OpenID Connect | 1 if configured | refreshes the keys of the identity provider |
 //! | hashing threads | one fewer than the processors, but at least 1 (`security.password-hashing.threads`) | check passwords and signatures |
 
 mod access_explanation;
-mod accounts;
 mod admission;
 mod blocked;
 mod client_passwords;
@@ -42,6 +39,8 @@ mod filter_expression;
 mod hashing;
 mod identity;
 mod imported_hashes;
+mod installation_key;
+pub mod json_row;
 mod keyed_hashes;
 mod listener_access;
 mod login_key;
@@ -49,6 +48,7 @@ mod management;
 #[cfg(test)]
 mod management_tests;
 mod open_access;
+mod open_access_defaults;
 mod provider_management;
 mod provider_selection;
 mod providers;
@@ -76,31 +76,29 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use accounts::Accounts;
 use blocked::BlockList;
 use credential_store::CredentialStore;
 use credentials_file_sync::Fingerprint;
-use hashing::HashingPool;
+use installation_key::InstallationKey;
 use keyed_hashes::KeyedHashes;
 use provider_selection::ProviderSelection;
 use unauthorized::UnauthorizedClients;
 
 pub use access_explanation::{AccessDecision, AccessQuery};
-pub use accounts::{
-    Account, AccountChange, ApiKey, Caller, FirstAdministrator, OidcConfig, OidcError, OidcLogin,
-    OidcRedirect, Privileges, Role, Tokens, check_account_name,
-};
 pub use blocked::{Block, BlockType, MatchTarget};
 pub use client_selector::{ClientMatcher, ClientSelector};
-pub use config::{AccountsConfig, Config, FastLogin, HashingConfig};
+pub use config::{Config, FastLogin};
 pub use credential::{
     Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
+    random,
 };
 pub use credential_import::{
     CheckedCredential, CredentialChange, ImportReport, ImportedCredential, ImportedPassword,
 };
 pub use credentials_file::check_credentials_file;
+pub use durable_put::put_cache_rows;
 pub use filter_expression::expressions_for;
+pub use hashing::{Busy, HashingConfig, HashingPool, Lane};
 pub use identity::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
     owner_of_user,
@@ -110,6 +108,9 @@ pub use login_key::LoginKey;
 pub use management::{CredentialDraft, ManageError, check_password_length};
 pub use open_access::OpenAccess;
 pub use provider_selection::{EnabledProviders, ProviderState};
+pub use providers::jwt::claims::find as find_claim;
+pub use providers::jwt::decode_header;
+pub use providers::jwt::key_set::{JwksKey, KeySet};
 pub use providers::stored::{Configurable, StoredProvider};
 pub use providers::{ConfiguredProvider, provider_settings, read_providers};
 pub use rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule, as_filter};
@@ -130,7 +131,7 @@ pub struct Security {
     /// The IDs of the credentials that this process has read from the credentials file.
     file_credentials: parking_lot::Mutex<HashSet<Arc<str>>>,
     blocked: Arc<BlockList>,
-    accounts: Arc<Accounts>,
+    installation_key: Arc<InstallationKey>,
     providers: Arc<ProviderSelection>,
     unauthorized: UnauthorizedClients,
     /// Serializes administrative changes on this node, so that each sees the previous one's result.
@@ -140,12 +141,18 @@ pub struct Security {
     permissions_changed: watch::Sender<()>,
 }
 
+/// Applies the key and the value of a row in the settings table. Unlike a [`TableObserver`], it can
+/// refuse a row, which makes [`Security::load`] fail.
+pub type SettingsReader =
+    Box<dyn Fn(&[u8], Option<&[u8]>) -> Result<(), StorageError> + Send + Sync>;
+
 /// Forwards rows of the settings table to the components that share it.
 struct SettingsObserver {
-    accounts: Arc<Accounts>,
+    installation_key: Arc<InstallationKey>,
     providers: Arc<ProviderSelection>,
     keyed_hashes: Arc<KeyedHashes>,
     fingerprint: Arc<Fingerprint>,
+    reader: SettingsReader,
     /// The observer for settings that belong to other crates.
     others: Arc<dyn TableObserver>,
 }
@@ -155,7 +162,9 @@ impl SettingsObserver {
     fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageError> {
         self.keyed_hashes.set(key, value);
         self.fingerprint.set(key, value);
-        self.accounts.set(key, value).and(self.providers.set(key, value))
+        self.installation_key.set(key, value)?;
+        (self.reader)(key, value)?;
+        self.providers.set(key, value)
     }
 }
 
@@ -189,7 +198,7 @@ impl Security {
             fingerprint: Arc::default(),
             file_credentials: parking_lot::Mutex::default(),
             blocked: Arc::default(),
-            accounts: Arc::new(Accounts::new(&config.accounts)),
+            installation_key: Arc::default(),
             providers: Arc::new(providers),
             unauthorized: UnauthorizedClients::default(),
             writes: Mutex::default(),
@@ -199,10 +208,14 @@ impl Security {
         })
     }
 
-    /// Loads the stored credentials, blocked clients, accounts and provider selection at startup.
-    /// Does blocking I/O. `others` is the observer for the settings of other crates, and receives
-    /// every row of the settings table.
-    pub fn load(&self, others: Arc<dyn TableObserver>) -> Result<(), StorageError> {
+    /// Loads the stored credentials, blocked clients and provider selection at startup. Does
+    /// blocking I/O. `reader` and `others` apply the settings of other crates, and receive the rows
+    /// of the settings table from now on.
+    pub fn load(
+        &self,
+        reader: SettingsReader,
+        others: Arc<dyn TableObserver>,
+    ) -> Result<(), StorageError> {
         let mut first_error = Ok(());
         let mut collect = |result: Result<(), StorageError>| {
             if first_error.is_ok() {
@@ -214,10 +227,11 @@ impl Security {
         })?;
         self.tables.load(Table::Blocked, &mut |_, _, value| collect(self.blocked.load(value)))?;
         let settings = SettingsObserver {
-            accounts: Arc::clone(&self.accounts),
+            installation_key: Arc::clone(&self.installation_key),
             providers: Arc::clone(&self.providers),
             keyed_hashes: Arc::clone(&self.keyed_hashes),
             fingerprint: Arc::clone(&self.fingerprint),
+            reader,
             others,
         };
         self.tables.load(Table::Settings, &mut |position, key, value| {
@@ -241,7 +255,6 @@ impl Security {
         for name in self.providers.possible_names() {
             tasks.push(task::spawn(name, Arc::clone(self).run_provider(name)));
         }
-        tasks.extend(self.accounts.start());
         tasks
     }
 
@@ -275,12 +288,11 @@ impl Security {
     fn purge(&self) {
         let now_ms = clock::wall_ms();
         self.unauthorized.purge(now_ms);
-        let mut rows = self
+        let rows = self
             .blocked
             .tombstones_for_expired(now_ms, self.config.expired_blocks_ttl.as_millis() as u64);
-        rows.extend(self.accounts.tombstones_for_expired(now_ms));
         if !rows.is_empty() {
-            let callback = Arc::new(WarnOnFailure("the deletion of expired blocks and logouts"));
+            let callback = Arc::new(WarnOnFailure("the deletion of expired blocks"));
             self.tables.put(rows, Durability::Durable, callback, 0);
         }
     }
@@ -292,6 +304,17 @@ impl Security {
     /// Returns a receiver that is notified when existing connections must be rechecked.
     pub fn permission_changes(&self) -> watch::Receiver<()> {
         self.permissions_changed.subscribe()
+    }
+
+    /// The threads for slow hashes. Other crates use them too, so that one limit applies to all.
+    pub fn hashing(&self) -> &HashingPool {
+        &self.pool
+    }
+
+    /// The random key that all nodes share, once it is stored. SCRAM derives the fake salts of
+    /// unknown users from it.
+    pub fn installation_key(&self) -> Option<Arc<[u8]>> {
+        self.installation_key.get()
     }
 
     pub fn config(&self) -> &Config {

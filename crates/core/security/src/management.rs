@@ -8,11 +8,11 @@ use std::sync::Arc;
 use sluice_storage::{Row, Table};
 use sluice_telemetry::clock;
 
-use super::accounts::FirstAdministrator;
 use super::blocked::{self, Block, BlockType, MatchTarget};
 use super::credential::{ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id};
 use super::durable_put::put_durably;
 use super::hashing::{Busy, Lane, PASSWORD_BYTES};
+use super::installation_key::InstallationKey;
 use super::keyed_hashes;
 use super::unauthorized::UnauthorizedClient;
 use super::{Security, SecurityError};
@@ -30,10 +30,6 @@ pub enum ManageError {
     Invalid(String),
     #[error("{0}")]
     Conflict(String),
-    #[error("wrong user name or password")]
-    WrongPassword,
-    #[error("too many failed logins; try again in a minute")]
-    TooManyLogins,
     #[error("storage is unavailable")]
     Storage,
     #[error("too many requests; try again later")]
@@ -43,6 +39,12 @@ pub enum ManageError {
 impl From<Busy> for ManageError {
     fn from(_: Busy) -> Self {
         ManageError::Busy
+    }
+}
+
+impl From<ManageError> for SecurityError {
+    fn from(error: ManageError) -> Self {
+        Self(error.to_string())
     }
 }
 
@@ -227,7 +229,8 @@ impl Security {
         Ok(Arc::new(new))
     }
 
-    pub(super) async fn store(&self, rows: Vec<Row>) -> Result<(), ManageError> {
+    /// Stores the rows durably, and waits until this node has applied them.
+    pub async fn store(&self, rows: Vec<Row>) -> Result<(), ManageError> {
         if put_durably(&*self.tables, rows).await { Ok(()) } else { Err(ManageError::Storage) }
     }
 
@@ -336,10 +339,17 @@ impl Security {
 // === startup ===
 
 impl Security {
-    /// Creates the initial administrator if there is none, and loads the credentials file. If the
-    /// administrator's password is generated rather than configured, passes it to `show`.
-    pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), SecurityError> {
-        self.prepare_accounts(show).await.map_err(|error| SecurityError(error.to_string()))?;
+    /// Creates the [installation key](Self::installation_key), if it is missing.
+    pub async fn prepare_installation_key(&self) -> Result<(), ManageError> {
+        if self.installation_key().is_none() {
+            self.store(vec![InstallationKey::generate()]).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the installation key if it is missing, and loads the credentials file.
+    pub async fn prepare(&self) -> Result<(), SecurityError> {
+        self.prepare_installation_key().await?;
         self.delete_unused_keyed_hashes();
         self.load_credentials_file().await?;
         self.log_open_access(self.credentials.all().iter().map(Arc::as_ref));

@@ -1,11 +1,10 @@
-//! Tests changes to the credentials, blocked clients and accounts of a running [`Security`].
+//! Tests changes to the credentials and blocked clients of a running [`Security`].
 
 use std::sync::Arc;
 
 use sluice_storage::{Position, Row, TableObserver};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 
-use super::accounts::Role;
 use super::blocked::{Block, BlockType};
 use super::credential::{Certificate, ClientType, CredentialValue, Scram, ScramHash};
 use super::management::CN_EXPRESSIONS;
@@ -18,9 +17,9 @@ impl TableObserver for NoObserver {
     fn apply(&self, _: Position, _: &Row) {}
 }
 
-pub(super) fn loaded(storage: &Memory) -> Arc<Security> {
+fn loaded(storage: &Memory) -> Arc<Security> {
     let security = Security::new(Config::default(), storage.stores().tables);
-    security.load(Arc::new(NoObserver)).expect("the tables are empty");
+    security.load(Box::new(|_, _| Ok(())), Arc::new(NoObserver)).expect("the tables are empty");
     security
 }
 
@@ -78,7 +77,7 @@ async fn editing_the_credentials_file_disconnects_clients_only_if_the_password_c
         let storage = Memory::new(MemoryConfig::default());
         let config = Config { credentials_file: Some(path.clone()), ..Config::default() };
         let security = Security::new(config, storage.stores().tables);
-        security.load(Arc::new(NoObserver)).expect("the tables are empty");
+        security.load(Box::new(|_, _| Ok(())), Arc::new(NoObserver)).expect("the tables are empty");
         let load = async |name: &str, topic: &str, password: &str| {
             let file = serde_json::json!({ "credentials": [{
                 "name": name, "credentialsType": kind, "userName": "u", "password": password,
@@ -115,19 +114,4 @@ async fn expired_blocks_are_removed_while_others_are_added() {
         security.block(block(value, None)).await.expect("the block is valid");
     }
     assert!(security.blocked.all().iter().all(|block| block.value != "expired"));
-}
-
-#[tokio::test]
-async fn a_password_change_does_not_restore_a_deleted_account() {
-    const PASSWORD: &str = "a long password";
-    let storage = Memory::new(MemoryConfig::default());
-    let security = loaded(&storage);
-    let create = crate::AccountChange::Create(PASSWORD);
-    security.put_account(None, "a", create, Role::Viewer).await.expect("the account is valid");
-    let change = security.change_own_password(None, "a", PASSWORD, "another long password");
-    // The lock makes the deletion come after the password check has begun, and before the write.
-    let writes = security.writes.lock().await;
-    let release = async { drop(writes) };
-    let (deleted, _, ()) = tokio::join!(biased; security.delete_account("a"), change, release);
-    assert!(deleted.is_ok() && security.accounts().is_empty());
 }

@@ -1,11 +1,9 @@
-//! Tells operators what a credential, a token or the HTTP service leaves unrestricted.
-
-use sluice_telemetry::Throttle;
+//! Tells operators what a credential leaves unrestricted.
 
 use super::Security;
 use super::credential::{Credential, CredentialValue};
 use super::providers::BASIC;
-use super::rules::{AuthRules, Operation};
+use super::rules::Operation;
 
 /// The number of credentials that a log line names.
 const EXAMPLES: usize = 3;
@@ -94,36 +92,6 @@ impl Security {
             } else {
                 tracing::info!("{summary}");
             }
-        }
-    }
-}
-
-/// Decides what happens if a token or the HTTP service has no rules for an operation.
-pub(super) struct MissingRules {
-    /// The provider's setting that denies such an operation.
-    pub(super) setting: &'static str,
-    pub(super) log: Throttle,
-}
-
-impl MissingRules {
-    pub(super) fn deny_or_log(&self, rules: &mut AuthRules, require_rules: bool, client: &str) {
-        if require_rules {
-            return rules.deny_by_default();
-        }
-        let operations = match (&rules.rules, &rules.publish, &rules.subscribe) {
-            (None, None, None) => "publish and subscribe",
-            (None, None, Some(_)) => "publish",
-            (None, Some(_), None) => "subscribe",
-            (None, Some(_), Some(_)) | (Some(_), _, _) => return,
-        };
-        if let Some(suppressed) = self.log.ready() {
-            tracing::info!(
-                client,
-                suppressed,
-                "open access: a client without rules can {operations} to all topics; to deny this, \
-                 set {} to true",
-                self.setting
-            );
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::Security;
 use super::config::Config;
-use super::credential::{decode, encode};
+use super::json_row::{decode, encode};
 use super::providers::stored::{Configurable, StoredProvider};
 use super::providers::{ConfiguredProvider, SCRAM};
 

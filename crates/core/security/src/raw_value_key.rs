@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 pub const KEY: &str = "$serde_json::private::RawValue";
 
 /// Whether the header or the claims of a JSON Web Token contain the key.
-pub(crate) fn is_in_token(token: &str) -> bool {
+pub fn is_in_token(token: &str) -> bool {
     let mut parts = token.split('.').take(2);
     parts.any(|part| URL_SAFE_NO_PAD.decode(part).is_ok_and(|json| is_in_json(&json)))
 }

@@ -15,14 +15,13 @@ use regex::RegexBuilder;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{TopicFilter, covers, is_client_event, sparkplug};
 
-use super::credential::unsupported_expression;
-use super::expression::{EXPRESSION_NESTING, ExpressionList};
+use super::expression::{EXPRESSION_NESTING, ExpressionList, unsupported_expression};
 use super::template::PlaceholderTemplate;
 
 /// Entries in one list of authorization rules. A credential with more is refused.
 pub(crate) const RULES_PER_LIST: usize = 128;
-/// Length of one rule, of a credential's pattern for a certificate's common name, and of an
-/// account's user name. Longer ones are refused.
+/// Length of one rule, and of a credential's pattern for a certificate's common name. Longer ones
+/// are refused.
 pub(crate) const RULE_BYTES: usize = 1024;
 
 /// The rules of a credential, as they are stored and as the REST API shows them. `publish` and

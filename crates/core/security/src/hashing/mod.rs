@@ -9,13 +9,12 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use argon2::{Algorithm, Argon2, Params, Version};
 use sluice_telemetry::metrics;
 
-use super::config::HashingConfig;
 use super::imported_hashes::ImportedHash;
 use queue::JobSource;
 use threads::Threads;
 
-pub(super) use queue::Lane;
-pub(super) use threads::Busy;
+pub use queue::Lane;
+pub use threads::Busy;
 
 /// Length of a password. A longer one is treated as wrong.
 pub(crate) const PASSWORD_BYTES: usize = 4096;
@@ -24,7 +23,15 @@ pub(crate) const PASSWORD_BYTES: usize = 4096;
 /// wait meanwhile. More expensive hashes are refused.
 const IMPORTED_HASH_KIB: u64 = 1_048_576;
 
-pub(super) struct HashingPool {
+/// The number of hashing threads, and the Argon2 cost of new password hashes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HashingConfig {
+    pub threads: usize,
+    pub memory_kib: u32,
+    pub iterations: u32,
+}
+
+pub struct HashingPool {
     threads: Threads,
     argon2: Argon2<'static>,
     #[cfg(test)]
@@ -78,7 +85,7 @@ impl HashingPool {
         self.threads.submit(lane, source, work).result().await
     }
 
-    pub(super) async fn hash(&self, source: JobSource, password: &[u8]) -> Result<String, Busy> {
+    pub async fn hash(&self, source: JobSource, password: &[u8]) -> Result<String, Busy> {
         let argon2 = self.argon2.clone();
         let password = password.to_vec();
         let hash = move || hash_blocking(&argon2, &password);
@@ -124,7 +131,7 @@ impl HashingPool {
     }
 
     /// Checks `password` against `hash`.
-    pub(super) async fn verify(
+    pub async fn verify(
         &self,
         lane: Lane,
         source: JobSource,
@@ -137,7 +144,7 @@ impl HashingPool {
 
     /// Takes as long as refusing a known user's password, so that the response time does not show
     /// which users exist. The caller must refuse the user.
-    pub(super) async fn verify_unknown_user(
+    pub async fn verify_unknown_user(
         &self,
         lane: Lane,
         source: JobSource,

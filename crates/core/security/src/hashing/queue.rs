@@ -15,7 +15,7 @@ const HASHING_QUEUE: usize = 4096;
 
 /// The purpose of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lane {
+pub enum Lane {
     /// The logins and requests of administrators.
     Administration,
     /// The signatures of clients' tokens.

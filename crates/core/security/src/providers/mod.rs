@@ -12,6 +12,7 @@ mod http;
 pub(crate) mod jwt;
 mod nested_fields;
 pub(crate) mod stored;
+mod stored_fields;
 #[cfg(test)]
 mod tests;
 mod x509;
@@ -26,6 +27,9 @@ use super::Security;
 use super::credential::Credential;
 use super::hashing::Busy;
 use super::identity::{ConnectAttempt, Identity};
+
+/// The result of a stored configuration. The error names the invalid field.
+type Built = Result<Arc<dyn Authenticator>, String>;
 
 /// The name of the provider in `basic.rs`.
 pub(super) const BASIC: &str = "MQTT_BASIC";

@@ -173,7 +173,7 @@ async fn background_work_runs_while_the_provider_is_enabled() {
     let config = Config { providers: vec![provider], ..Config::default() };
     let storage = Memory::new(MemoryConfig::default());
     let security = Security::new(config, storage.stores().tables);
-    security.load(Arc::new(NoObserver)).expect("nothing is stored");
+    security.load(Box::new(|_, _| Ok(())), Arc::new(NoObserver)).expect("nothing is stored");
     let _tasks = security.start();
     for enable in [true, false, true] {
         security.enable_provider("A", enable).await.expect("the change is stored");

@@ -12,8 +12,9 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::{Json, RequestPartsExt};
 use serde::de::DeserializeOwned;
+use sluice_accounts::{Caller, Role};
 use sluice_events::history::{AuditEntry, AuditKind, History};
-use sluice_security::{Caller, Role, raw_value_key};
+use sluice_security::raw_value_key;
 
 use super::state::Api;
 use crate::http::connection::ConnectionInfo;
@@ -40,7 +41,7 @@ pub(super) struct StreamViewer {
 
 impl StreamViewer {
     pub(super) fn may_continue(&self, api: &Api) -> bool {
-        api.security.caller(&self.token).is_some() && !api.stop.is_cancelled()
+        api.accounts.caller(&self.token).is_some() && !api.stop.is_cancelled()
     }
 
     /// Waits until the stream must end: the token has expired or was revoked, or the server stops.
@@ -143,7 +144,7 @@ fn token(parts: &Parts) -> &str {
 /// Returns the owner of the request's token. Also marks the connection as authenticated, so that
 /// it is closed last at the connection limit.
 fn authenticate(parts: &Parts, api: &Api) -> Result<Caller, ApiError> {
-    let caller = api.security.caller(token(parts)).ok_or_else(ApiError::unauthorized)?;
+    let caller = api.accounts.caller(token(parts)).ok_or_else(ApiError::unauthorized)?;
     if let Some(ConnectInfo(connection)) = parts.extensions.get::<ConnectInfo<ConnectionInfo>>() {
         connection.mark_authenticated(caller.role());
     }

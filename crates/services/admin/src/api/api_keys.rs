@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
-use sluice_security::{ApiKey, Privileges, Role};
+use sluice_accounts::{ApiKey, Privileges, Role};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -92,7 +92,7 @@ async fn list(
             ("expirationTime", |key| SortKey::Number(key.expires_ms().unwrap_or(u64::MAX))),
         ],
     )?;
-    for key in api.security.api_keys() {
+    for key in api.accounts.api_keys() {
         if pager.matches_search(&[key.name(), key.created_by()]) {
             pager.push(key.name().to_owned(), key);
         }
@@ -110,7 +110,7 @@ async fn create(
 ) -> Result<Json<ApiKeyView>, ApiError> {
     let privileges = Privileges::new(role, read_history);
     let created =
-        api.security.create_api_key(&name, privileges, expiration_time, administrator.username());
+        api.accounts.create_api_key(&name, privileges, expiration_time, administrator.username());
     let (key, secret) = created.await?;
     administrator.log_change("API key created", &format!("{} ({privileges})", key.name()));
     Ok(Json(ApiKeyView { key: Some(secret), ..ApiKeyView::from(&key) }))
@@ -124,7 +124,7 @@ async fn delete(
     administrator: Administrator,
     QueryParams(NameQuery { name }): QueryParams<NameQuery>,
 ) -> Result<StatusCode, ApiError> {
-    api.security.delete_api_key(&name).await?;
+    api.accounts.delete_api_key(&name).await?;
     administrator.log_change("API key deleted", &name);
     Ok(StatusCode::OK)
 }

@@ -7,8 +7,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use sluice_accounts::{Account, AccountChange, LoginError, Privileges, Role, Tokens};
 use sluice_events::history::{AuditEntry, AuditKind};
-use sluice_security::{Account, AccountChange, ManageError, Privileges, Role, Tokens};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -126,7 +126,7 @@ impl AccountView {
             read_history: account.privileges().may_read_history(),
             created_time: account.created_ms,
             has_password: true,
-            has_weak_password: api.security.has_weak_password(account),
+            has_weak_password: api.accounts.has_weak_password(account),
         }
     }
 }
@@ -143,13 +143,13 @@ async fn login(
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<LoginBody>,
 ) -> Result<Json<TokenBody>, ApiError> {
-    let result = api.security.login(address, &body.username, &body.password).await;
+    let result = api.accounts.login(address, &body.username, &body.password).await;
     let name =
-        if api.security.account(&body.username).is_some() { &body.username } else { UNKNOWN_USER };
+        if api.accounts.account(&body.username).is_some() { &body.username } else { UNKNOWN_USER };
     // Attempts beyond the limit are not recorded, because nothing limits their number.
     if result.is_ok() {
         log_login(&api, name, address, "logged in", "");
-    } else if result == Err(ManageError::WrongPassword) {
+    } else if result == Err(LoginError::WrongPassword) {
         log_login(&api, name, address, "login failed", "");
     }
     Ok(Json(result?.into()))
@@ -165,7 +165,7 @@ async fn logout(
     Viewer(caller): Viewer,
     ClientAddress(address): ClientAddress,
 ) -> Result<StatusCode, ApiError> {
-    api.security.logout(&caller).await?;
+    api.accounts.logout(&caller).await?;
     log_login(&api, caller.name(), address, "logged out", "");
     Ok(StatusCode::OK)
 }
@@ -178,7 +178,7 @@ async fn refresh(
     State(api): State<Arc<Api>>,
     JsonBody(body): JsonBody<RefreshBody>,
 ) -> Result<Json<TokenBody>, ApiError> {
-    let tokens = api.security.refresh(&body.refresh_token).ok_or_else(ApiError::unauthorized)?;
+    let tokens = api.accounts.refresh(&body.refresh_token).ok_or_else(ApiError::unauthorized)?;
     Ok(Json(tokens.into()))
 }
 
@@ -216,9 +216,9 @@ async fn change_password(
     let PasswordBody { current_password, new_password } = body;
     let account =
         caller.account().ok_or_else(|| ApiError::invalid("this login has no password"))?;
-    let security = &api.security;
+    let accounts = &api.accounts;
     let changed =
-        security.change_own_password(address, &account.username, &current_password, &new_password);
+        accounts.change_own_password(address, &account.username, &current_password, &new_password);
     let tokens = changed.await?;
     let name = &account.username;
     let entry = AuditEntry::new(name, address, "password changed", name);
@@ -242,7 +242,7 @@ async fn list_accounts(
             ("createdTime", |account| SortKey::Number(account.created_ms)),
         ],
     )?;
-    for account in api.security.accounts() {
+    for account in api.accounts.accounts() {
         if pager.matches_search(&[&account.username]) {
             pager.push(account.username.clone(), account);
         }
@@ -269,7 +269,7 @@ async fn save_account(
     } else {
         AccountChange::CreateOrReplace(&password)
     };
-    let account = api.security.put_account(address, &username, change, privileges).await?;
+    let account = api.accounts.put_account(address, &username, change, privileges).await?;
     administrator.log_change("account saved", &format!("{} ({privileges})", account.username));
     Ok(Json(AccountView::new(&api, &account)))
 }
@@ -287,7 +287,7 @@ async fn change_role(
 ) -> Result<Json<AccountView>, ApiError> {
     let privileges = Privileges::new(role, read_history);
     let account =
-        api.security.put_account(None, &username, AccountChange::RoleOnly, privileges).await?;
+        api.accounts.put_account(None, &username, AccountChange::RoleOnly, privileges).await?;
     administrator.log_change("role changed", &format!("{} ({privileges})", account.username));
     Ok(Json(AccountView::new(&api, &account)))
 }
@@ -301,7 +301,7 @@ async fn delete_account(
     administrator: Administrator,
     Path(username): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    api.security.delete_account(&username).await?;
+    api.accounts.delete_account(&username).await?;
     administrator.log_change("account deleted", &username);
     Ok(StatusCode::OK)
 }

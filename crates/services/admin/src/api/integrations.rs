@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sluice_security::Role;
+use sluice_accounts::Role;
 use sluice_server::integrations::{
     DeadLetter, Draft, Example, Integration, IntegrationError, IntegrationState, Integrations,
     StatusView, hide_private_settings, without_response_body,

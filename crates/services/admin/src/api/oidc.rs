@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
-use sluice_security::{OidcError, OidcLogin, OidcRedirect};
+use sluice_accounts::{OidcError, OidcLogin, OidcRedirect};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -75,7 +75,7 @@ impl From<OidcError> for ApiError {
 #[utoipa::path(get, path = "/api/auth/oidc", tag = "auth", security(()),
     responses((status = 200, body = OidcStatus)))]
 async fn oidc_status(State(api): State<Arc<Api>>) -> Json<OidcStatus> {
-    Json(OidcStatus { enabled: api.security.config().accounts.oidc.is_some() })
+    Json(OidcStatus { enabled: api.accounts.has_oidc() })
 }
 
 /// Begins a login by OpenID Connect. Any node can finish it.
@@ -87,7 +87,7 @@ async fn oidc_begin(
     State(api): State<Arc<Api>>,
     JsonBody(body): JsonBody<OidcBeginBody>,
 ) -> Result<Json<OidcBeginReply>, ApiError> {
-    let OidcRedirect { url, attempt } = api.security.begin_oidc_login(body.terminal).await?;
+    let OidcRedirect { url, attempt } = api.accounts.begin_oidc_login(body.terminal).await?;
     Ok(Json(OidcBeginReply { url, attempt }))
 }
 
@@ -103,7 +103,7 @@ async fn oidc_finish(
     ClientAddress(address): ClientAddress,
     JsonBody(OidcFinishBody { attempt, state, code }): JsonBody<OidcFinishBody>,
 ) -> Result<Json<OidcToken>, ApiError> {
-    let result = api.security.finish_oidc_login(address, &attempt, &state, &code).await;
+    let result = api.accounts.finish_oidc_login(address, &attempt, &state, &code).await;
     match &result {
         Ok(OidcLogin { username, subject, role, .. }) => {
             log_login(&api, username, address, "logged in", &format!("{subject} ({role:?})"));

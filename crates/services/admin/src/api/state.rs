@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sluice_accounts::Accounts;
 use sluice_history::explain::Explainer;
 use sluice_limits::quota::Quota;
 use sluice_listener::Certificates;
@@ -32,6 +33,7 @@ static BLOCKING_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_LIST_RE
 /// The components that the REST API uses. While the node starts, they do not exist yet, and only
 /// `/actuator` is available.
 pub struct Api {
+    pub accounts: Arc<Accounts>,
     pub security: Arc<Security>,
     pub sessions: Sessions,
     pub integrations: Arc<Integrations>,

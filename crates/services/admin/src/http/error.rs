@@ -4,6 +4,7 @@ use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
+use sluice_accounts::LoginError;
 use sluice_security::ManageError;
 use sluice_telemetry::clock;
 use tokio::task::JoinError;
@@ -81,12 +82,19 @@ impl From<ManageError> for ApiError {
             ManageError::NotFound => StatusCode::NOT_FOUND,
             ManageError::Invalid(_) => StatusCode::BAD_REQUEST,
             ManageError::Conflict(_) => StatusCode::CONFLICT,
-            ManageError::WrongPassword => StatusCode::UNAUTHORIZED,
-            ManageError::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
             ManageError::Storage | ManageError::Busy => StatusCode::SERVICE_UNAVAILABLE,
         };
-        let retry_after_s =
-            matches!(error, ManageError::TooManyLogins).then_some(LOGIN_RETRY_AFTER_S);
+        Self::new(status, error.to_string())
+    }
+}
+
+impl From<LoginError> for ApiError {
+    fn from(error: LoginError) -> Self {
+        let (status, retry_after_s) = match error {
+            LoginError::WrongPassword => (StatusCode::UNAUTHORIZED, None),
+            LoginError::TooManyLogins => (StatusCode::TOO_MANY_REQUESTS, Some(LOGIN_RETRY_AFTER_S)),
+            LoginError::Other(error) => return error.into(),
+        };
         Self { status, message: error.to_string(), retry_after_s }
     }
 }
@@ -128,7 +136,7 @@ mod tests {
 
     #[test]
     fn only_the_login_limit_sets_retry_after() {
-        let login = ApiError::from(ManageError::TooManyLogins).into_response();
+        let login = ApiError::from(LoginError::TooManyLogins).into_response();
         assert_eq!(login.status(), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(login.headers()[header::RETRY_AFTER], "60");
 

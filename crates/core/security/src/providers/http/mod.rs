@@ -35,7 +35,7 @@ use crate::hashing::Busy;
 use crate::identity::{
     ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_certificate, owner_of_user,
 };
-use crate::open_access::MissingRules;
+use crate::open_access_defaults::MissingRules;
 
 pub(super) use stored::from_json;
 

@@ -14,8 +14,8 @@ use super::response::Defaults;
 use super::{HttpAuthenticator, HttpConfig};
 use crate::credential::ClientType;
 use crate::definition::{Object, parse_json};
-use crate::providers::stored::Built;
-use crate::providers::stored::fields::{self, Credentials, DefaultRules, Headers, number};
+use crate::providers::Built;
+use crate::providers::stored_fields::{self as fields, Credentials, DefaultRules, Headers, number};
 use crate::template::PlaceholderTemplate;
 
 #[derive(Deserialize)]

@@ -8,7 +8,7 @@ type Claims = Map<String, Value>;
 
 /// Returns the claim at a path such as `realm_access.roles`. A name can itself contain dots, as in
 /// `https://example.com/roles`, so the whole path is tried as a name first.
-pub(crate) fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
+pub fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
     claims.get(path).or_else(|| {
         parents(claims, path).find_map(|(parent, rest)| find(parent.as_object()?, rest))
     })

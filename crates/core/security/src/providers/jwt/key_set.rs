@@ -29,10 +29,10 @@ const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(limits::JWKS_REFRESH_M
 static FAILURE_LOG: Throttle = Throttle::per_minute();
 
 /// A key of the set, and the algorithms that it supports.
-pub(crate) struct JwksKey {
+pub struct JwksKey {
     id: Option<String>,
     algorithms: Vec<Algorithm>,
-    pub(crate) key: DecodingKey,
+    pub key: DecodingKey,
 }
 
 impl std::fmt::Debug for JwksKey {
@@ -43,7 +43,7 @@ impl std::fmt::Debug for JwksKey {
 
 impl JwksKey {
     /// Whether a token with this header may have been signed with this key.
-    pub(crate) fn matches(&self, header: &Header) -> bool {
+    pub fn matches(&self, header: &Header) -> bool {
         let id_matches = header.kid.is_none() || header.kid == self.id;
         id_matches && self.algorithms.contains(&header.alg)
     }
@@ -74,7 +74,7 @@ impl JwksKey {
     }
 }
 
-pub(crate) struct KeySet {
+pub struct KeySet {
     client: HttpClient,
     path: String,
     refresh_interval: Duration,
@@ -87,10 +87,7 @@ pub(crate) struct KeySet {
 }
 
 impl KeySet {
-    pub(crate) fn new(
-        config: &HttpClientConfig,
-        refresh_interval: Duration,
-    ) -> Result<Self, String> {
+    pub fn new(config: &HttpClientConfig, refresh_interval: Duration) -> Result<Self, String> {
         Ok(Self {
             client: HttpClient::new(config).map_err(|error| error.to_string())?,
             path: split_url(&config.url).1,
@@ -104,7 +101,7 @@ impl KeySet {
 
     /// Returns the keys for a token. If the token refers to an unknown key, this waits until the
     /// set has been loaded again, unless a reload was attempted very recently.
-    pub(crate) async fn keys_for(&self, token: &str) -> Arc<Vec<JwksKey>> {
+    pub async fn keys_for(&self, token: &str) -> Arc<Vec<JwksKey>> {
         let keys = Arc::clone(&self.keys.read());
         let Ok(header) = decode_header(token) else { return keys };
         if keys.iter().any(|key| key.matches(&header)) {
@@ -116,7 +113,7 @@ impl KeySet {
     /// Reloads the set after `tried_keys` failed to verify a token that has no key ID. Such a token
     /// matches every key for its algorithm, so `keys_for` cannot tell that its key is new. Returns
     /// `None` for other tokens, or if the set was not reloaded.
-    pub(crate) async fn newer_keys_for(
+    pub async fn newer_keys_for(
         &self,
         token: &str,
         tried_keys: &Arc<Vec<JwksKey>>,
@@ -149,7 +146,7 @@ impl KeySet {
     }
 
     /// Loads the key set periodically and when a token needs a reload. Never returns.
-    pub(crate) async fn refresh_periodically(&self) {
+    pub async fn refresh_periodically(&self) {
         loop {
             let result = self.load().await;
             *self.last_attempt.write() = Some(Instant::now());

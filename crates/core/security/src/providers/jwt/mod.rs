@@ -27,7 +27,7 @@ use crate::Security;
 use crate::credential::ClientType;
 use crate::hashing::{Busy, Lane};
 use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
-use crate::open_access::MissingRules;
+use crate::open_access_defaults::MissingRules;
 use crate::raw_value_key;
 use crate::rules::AuthRules;
 
@@ -233,7 +233,7 @@ impl JwtAuthenticator {
 
 /// Like `jsonwebtoken::decode_header`, but first rejects a token whose header or claims are not
 /// safe to parse (see [`raw_value_key`]).
-pub(crate) fn decode_header(token: &str) -> jsonwebtoken::errors::Result<Header> {
+pub fn decode_header(token: &str) -> jsonwebtoken::errors::Result<Header> {
     if raw_value_key::is_in_token(token) {
         return Err(ErrorKind::InvalidToken.into());
     }

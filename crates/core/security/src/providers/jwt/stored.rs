@@ -13,8 +13,10 @@ use super::{
 };
 use crate::credential::ClientType;
 use crate::definition::{Object, no_value, parse_json};
-use crate::providers::stored::Built;
-use crate::providers::stored::fields::{self, Credentials, DefaultRules, Headers, required};
+use crate::providers::Built;
+use crate::providers::stored_fields::{
+    self as fields, Credentials, DefaultRules, Headers, required,
+};
 
 /// Every new installation of TBMQ has this secret, so anybody can sign tokens with it.
 const PUBLISHED_SECRET: &str = "please-change-this-32-char-jwt-secret";

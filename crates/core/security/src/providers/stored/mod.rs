@@ -1,7 +1,6 @@
 //! Providers that an administrator configures while the broker runs, in the JSON format of TBMQ.
 //! Such a configuration replaces the provider's settings as a whole, and can name no file.
 
-pub(super) mod fields;
 mod secrets;
 
 use std::sync::Arc;
@@ -13,13 +12,10 @@ use sluice_telemetry::clock;
 use sluice_telemetry::metrics::Authentications;
 use tokio::sync::OnceCell;
 
-use super::{AuthOutcome, Authenticator, ConfiguredProvider, http, jwt};
+use super::{AuthOutcome, Authenticator, Built, ConfiguredProvider, http, jwt};
 use crate::Security;
 use crate::hashing::Busy;
 use crate::identity::ConnectAttempt;
-
-/// The error names the invalid field.
-pub(crate) type Built = Result<Arc<dyn Authenticator>, String>;
 
 /// A provider whose configuration can be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

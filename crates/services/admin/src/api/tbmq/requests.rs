@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use sluice_security::Role;
+use sluice_accounts::Role;
 use sluice_security::definition::parse_json;
 use sluice_server::integrations::Draft;
 

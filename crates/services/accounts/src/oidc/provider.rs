@@ -20,13 +20,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sluice_limits::KB;
 use sluice_outbound::{HttpClient, HttpClientConfig, split_url};
+use sluice_security::{KeySet, raw_value_key};
 use sluice_storage::BoxFuture;
 
 use super::claims::Claims;
 use super::config::{OidcConfig, web_url};
 use super::error::OidcError;
-use crate::providers::jwt::key_set::KeySet;
-use crate::raw_value_key;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 256 * KB;

@@ -1,12 +1,10 @@
 //! Creates the signing key and the first administrator.
 
+use sluice_security::{Lane, ManageError, SecurityError, random};
+
 use super::account::Role;
 use super::management::AccountChange;
-use super::tokens::SigningKey;
-use crate::Security;
-use crate::credential::random;
-use crate::hashing::Lane;
-use crate::management::ManageError;
+use crate::Accounts;
 
 /// Characters of generated passwords, without those that look similar. `3` occurs twice, to pad the
 /// alphabet to 32 characters.
@@ -20,19 +18,15 @@ pub struct FirstAdministrator {
     pub password: String,
 }
 
-impl Security {
+impl Accounts {
     /// Creates the signing key and the initial administrator, if they are missing. If the password
     /// is generated rather than configured, passes it to `show`.
-    pub(crate) async fn prepare_accounts(
-        &self,
-        show: fn(&FirstAdministrator),
-    ) -> Result<(), ManageError> {
-        if self.accounts.generated_key().is_none() {
-            self.store(vec![SigningKey::generate()]).await?;
-        }
-        let config = &self.config.accounts;
+    pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), SecurityError> {
+        // The key comes first, because the other nodes wait only for the administrator.
+        self.security.prepare_installation_key().await?;
+        let config = &self.config;
         if let Some(password) = &config.password {
-            return self.apply_configured_password(&config.username, password).await;
+            return Ok(self.apply_configured_password(&config.username, password).await?);
         }
         if self.has_administrator() {
             return Ok(());
@@ -53,10 +47,11 @@ impl Security {
         username: &str,
         password: &str,
     ) -> Result<(), ManageError> {
-        if let Some(known) = self.accounts.by_name.get(username)
+        if let Some(known) = self.by_name.get(username)
             && known.role == Role::Administrator
             && self
-                .pool
+                .security
+                .hashing()
                 .verify(Lane::Administration, None, &known.password, password.as_bytes())
                 .await?
         {

@@ -1,10 +1,10 @@
 //! Accounts with a password.
 
 use serde::{Deserialize, Serialize};
+use sluice_security::{ManageError, random};
 
-use crate::credential::random;
-use crate::management::ManageError;
-use crate::rules::RULE_BYTES;
+/// Length of an account's user name. Longer ones are refused.
+pub(super) const USERNAME_BYTES: usize = 1024;
 
 /// The permissions of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ impl Account {
 /// Returns the user name as an account stores it.
 pub fn check_account_name(username: &str) -> Result<&str, ManageError> {
     let username = username.trim();
-    let is_too_long = username.len() > RULE_BYTES;
+    let is_too_long = username.len() > USERNAME_BYTES;
     if username.is_empty() || is_too_long || username.contains(char::is_control) {
         let text = "the user name is empty, too long, or contains control characters";
         return Err(ManageError::Invalid(text.into()));

@@ -14,14 +14,15 @@ use std::time::Duration;
 
 use oauth2::{CsrfToken, PkceCodeChallenge, PkceCodeVerifier};
 use serde::{Deserialize, Serialize};
+use sluice_security::ManageError;
 use sluice_telemetry::clock;
 use tokio::sync::{Notify, OnceCell, Semaphore, SemaphorePermit};
 
 use self::provider::Provider;
 use super::account::Role;
+use super::login_error::LoginError;
 use super::tokens::Content;
-use crate::Security;
-use crate::management::ManageError;
+use crate::Accounts;
 
 pub use self::config::OidcConfig;
 pub use self::error::OidcError;
@@ -94,9 +95,13 @@ impl Oidc {
     }
 }
 
-impl Security {
+impl Accounts {
+    pub fn has_oidc(&self) -> bool {
+        self.oidc.is_some()
+    }
+
     fn oidc(&self) -> Result<&Oidc, OidcError> {
-        self.accounts.oidc.as_deref().ok_or(OidcError::NotConfigured)
+        self.oidc.as_deref().ok_or(OidcError::NotConfigured)
     }
 
     /// `is_for_terminal`: the user will copy the code from the browser to `sluice ctl`.
@@ -107,8 +112,7 @@ impl Security {
         let nonce = CsrfToken::new_random().into_secret();
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
         let url = provider.login_url(&state, &nonce, challenge);
-        let attempt =
-            self.accounts.signing_key.sign(&Attempt { state, nonce, verifier }, ATTEMPT_TTL)?;
+        let attempt = self.signing_key.sign(&Attempt { state, nonce, verifier }, ATTEMPT_TTL)?;
         Ok(OidcRedirect { url, attempt })
     }
 
@@ -121,11 +125,11 @@ impl Security {
         code: &str,
     ) -> Result<OidcLogin, OidcError> {
         let oidc = self.oidc()?;
-        let limit = &self.accounts.login_limit;
+        let limit = &self.login_limit;
         if !limit.begin_login(LIMITED_AS, address, clock::steady_ms()) {
-            return Err(ManageError::TooManyLogins.into());
+            return Err(LoginError::TooManyLogins.into());
         }
-        let attempt = self.accounts.signing_key.verify::<Attempt>(attempt);
+        let attempt = self.signing_key.verify::<Attempt>(attempt);
         let Some(attempt) = attempt.filter(|attempt| attempt.state == state) else {
             return Err(OidcError::Refused(
                 "this login has expired or began elsewhere; try again".into(),

@@ -3,15 +3,15 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use sluice_security::{ManageError, check_password_length, put_cache_rows};
 use sluice_telemetry::clock;
 
 use super::account::{Account, Privileges, Role, check_account_name};
+use super::login_error::LoginError;
 use super::logouts::LoginId;
 use super::password_strength::is_weak;
 use super::tokens::Tokens;
-use crate::Security;
-use crate::durable_put::put_cache_rows;
-use crate::management::{ManageError, check_password_length};
+use crate::Accounts;
 
 /// Accounts of administrators and viewers. Further ones are refused.
 const ACCOUNTS: usize = 1000;
@@ -26,13 +26,13 @@ pub enum AccountChange<'a> {
     RoleOnly,
 }
 
-impl Security {
+impl Accounts {
     pub fn accounts(&self) -> Vec<Arc<Account>> {
-        self.accounts.by_name.all()
+        self.by_name.all()
     }
 
     pub fn account(&self, username: &str) -> Option<Arc<Account>> {
-        self.accounts.by_name.get(username)
+        self.by_name.get(username)
     }
 
     fn administrators(&self) -> Vec<Arc<Account>> {
@@ -45,7 +45,7 @@ impl Security {
 
     /// A password from an earlier release is rated when its owner next logs in.
     pub fn has_weak_password(&self, account: &Account) -> bool {
-        self.accounts.weak_revisions.get(&account.username).as_deref() == Some(&account.revision)
+        self.weak_revisions.get(&account.username).as_deref() == Some(&account.revision)
     }
 
     /// The number of administrators whose password is easy to guess.
@@ -56,7 +56,7 @@ impl Security {
     /// `password` has been verified.
     pub(super) fn note_password_strength(&self, account: &Account, password: &str) {
         if is_weak(&account.username, password) && !self.has_weak_password(account) {
-            let row = self.accounts.weak_revisions.row(&account.username, Some(&account.revision));
+            let row = self.weak_revisions.row(&account.username, Some(&account.revision));
             put_cache_rows(&*self.tables, &[row]);
         }
     }
@@ -67,16 +67,16 @@ impl Security {
         username: &str,
         current: &str,
         new: &str,
-    ) -> Result<Tokens, ManageError> {
+    ) -> Result<Tokens, LoginError> {
         let account = self.check_login(address, username, current).await?;
         let _guard = self.writes.lock().await;
         // An administrator may have deleted or changed the account during the slow password check.
         if self.account(username).is_none_or(|latest| latest.revision != account.revision) {
-            return Err(ManageError::WrongPassword);
+            return Err(LoginError::WrongPassword);
         }
         let change = AccountChange::CreateOrReplace(new);
         let account = self.store_account(address, username, change, account.privileges()).await?;
-        self.account_tokens(&account, LoginId::generate())
+        Ok(self.account_tokens(&account, LoginId::generate())?)
     }
 
     /// Saves an account, which ends its logins.
@@ -111,7 +111,10 @@ impl Security {
             }
             (AccountChange::Create(password) | AccountChange::CreateOrReplace(password), _) => {
                 check_password_length(password)?;
-                (self.pool.hash(address, password.as_bytes()).await?, is_weak(username, password))
+                (
+                    self.security.hashing().hash(address, password.as_bytes()).await?,
+                    is_weak(username, password),
+                )
             }
         };
         if old.is_none() && self.accounts().len() >= ACCOUNTS {
@@ -124,10 +127,10 @@ impl Security {
         let account = Account::new(username, hash, privileges, created_ms);
         let weak_revision = has_weak_password.then_some(&account.revision);
         let rows = vec![
-            self.accounts.by_name.row(username, Some(&account)),
-            self.accounts.weak_revisions.row(username, weak_revision),
+            self.by_name.row(username, Some(&account)),
+            self.weak_revisions.row(username, weak_revision),
         ];
-        self.store(rows).await?;
+        self.security.store(rows).await?;
         Ok(account)
     }
 
@@ -135,8 +138,8 @@ impl Security {
         let _guard = self.writes.lock().await;
         self.account(username).ok_or(ManageError::NotFound)?;
         self.check_not_last_administrator(username)?;
-        let account = self.accounts.by_name.row(username, None);
-        self.store(vec![account, self.accounts.weak_revisions.row(username, None)]).await
+        let account = self.by_name.row(username, None);
+        self.security.store(vec![account, self.weak_revisions.row(username, None)]).await
     }
 
     /// Fails if `username` is the only administrator.

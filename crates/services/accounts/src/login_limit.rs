@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use sluice_limits as limits;
 use sluice_telemetry::metrics;
 
-use crate::rules::RULE_BYTES;
+use super::account::USERNAME_BYTES;
 
 /// Failed logins to one account from one address in [`LOGIN_WINDOW_MS`]. After that many, logins
 /// get status 429 until the window ends.
@@ -53,9 +53,9 @@ enum LoginSource {
 
 impl LoginSource {
     fn for_attempt(username: &str, address: Option<IpAddr>) -> [LoginSource; 2] {
-        // Account names are limited to `RULE_BYTES`. Count all longer names as the empty name, so
+        // Account names are limited to `USERNAME_BYTES`. Count all longer names as the empty name, so
         // that an attacker cannot fill the memory with them.
-        let username = if username.len() > RULE_BYTES { "" } else { username };
+        let username = if username.len() > USERNAME_BYTES { "" } else { username };
         // All addresses of an IPv6 /64 network count as one.
         let source = address.map(limits::source_of);
         [LoginSource::AccountAndAddress(username.to_owned(), source), LoginSource::Address(source)]
@@ -166,7 +166,7 @@ mod tests {
         assert!(limit.begin_login(&"a".repeat(60_000), address(1), 1000));
         for source in limit.failed_logins.lock().keys() {
             if let LoginSource::AccountAndAddress(username, _) = source {
-                assert!(username.len() <= RULE_BYTES, "{} bytes", username.len());
+                assert!(username.len() <= USERNAME_BYTES, "{} bytes", username.len());
             }
         }
     }

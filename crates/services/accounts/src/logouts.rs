@@ -3,11 +3,11 @@
 use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
+use sluice_security::random;
 use sluice_storage::{Row, StorageError};
 use sluice_telemetry::clock;
 
 use super::stored_map::StoredMap;
-use crate::credential::random;
 
 /// Stored logouts of one user. Beyond this, one entry stands for all of that user's oldest logins,
 /// and also ends those among them that are still open.

@@ -4,19 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
-use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sluice_storage::{Row, StorageError, Table};
+use sluice_security::{ManageError, Security, raw_value_key};
 use sluice_telemetry::clock;
-
-use crate::credential::{decode, encode, random};
-use crate::management::ManageError;
-use crate::raw_value_key;
-
-const SIGNING_KEY_ROW: &str = "signing-key";
-/// HS512 requires a key that is at least as long as its hash.
-const SIGNING_KEY_BYTES: usize = 64;
 
 /// An access token, and a refresh token to get the next one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,38 +32,18 @@ struct Claims<T> {
 }
 
 pub(super) struct SigningKey {
-    /// Takes precedence over `generated`.
+    /// Takes precedence over the installation key.
     configured: Option<Arc<[u8]>>,
-    /// Generated at the first start, so every installation has a different one.
-    generated: RwLock<Option<Arc<[u8]>>>,
+    security: Arc<Security>,
 }
 
 impl SigningKey {
-    pub(super) fn new(configured: Option<Arc<[u8]>>) -> Self {
-        Self { configured, generated: RwLock::default() }
-    }
-
-    /// Returns the row that stores a new key.
-    pub(super) fn generate() -> Row {
-        let value = Some(encode(&random::<SIGNING_KEY_BYTES>().as_slice()));
-        Row { table: Table::Settings, key: SIGNING_KEY_ROW.into(), value }
-    }
-
-    /// Applies a stored row, if it is that of the key.
-    pub(super) fn set(&self, key: &str, value: Option<&[u8]>) -> Result<(), StorageError> {
-        if key == SIGNING_KEY_ROW {
-            let decoded = value.map(|value| decode::<Vec<u8>>(value, "signing key")).transpose()?;
-            *self.generated.write() = decoded.map(Arc::from);
-        }
-        Ok(())
-    }
-
-    pub(super) fn generated(&self) -> Option<Arc<[u8]>> {
-        self.generated.read().clone()
+    pub(super) fn new(configured: Option<Arc<[u8]>>, security: Arc<Security>) -> Self {
+        Self { configured, security }
     }
 
     fn secret(&self) -> Option<Arc<[u8]>> {
-        self.configured.clone().or_else(|| self.generated())
+        self.configured.clone().or_else(|| self.security.installation_key())
     }
 
     /// Fails if the key has not been stored yet.

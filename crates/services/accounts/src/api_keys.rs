@@ -6,12 +6,11 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use sluice_security::{ManageError, random};
 use sluice_telemetry::clock;
 
 use super::account::{Privileges, Role};
-use crate::Security;
-use crate::credential::random;
-use crate::management::ManageError;
+use crate::Accounts;
 
 /// Lets people and secret scanners recognize a key.
 const PREFIX: &str = "sluice_";
@@ -78,13 +77,13 @@ fn hash(secret: &str) -> String {
     URL_SAFE_NO_PAD.encode(digest(&SHA256, secret.as_bytes()))
 }
 
-impl Security {
+impl Accounts {
     pub fn api_keys(&self) -> Vec<Arc<ApiKey>> {
-        self.accounts.api_keys.all()
+        self.api_keys.all()
     }
 
     pub(super) fn valid_api_key(&self, secret: &str) -> Option<Arc<ApiKey>> {
-        self.accounts.api_keys.get(&hash(secret)).filter(|key| !key.is_expired())
+        self.api_keys.get(&hash(secret)).filter(|key| !key.is_expired())
     }
 
     /// Returns the description, and the key itself.
@@ -109,20 +108,20 @@ impl Security {
             return Err(ManageError::Conflict("the maximum number of API keys is reached".into()));
         }
         let secret = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()));
-        self.store(vec![self.accounts.api_keys.row(&hash(&secret), Some(&key))]).await?;
+        self.security.store(vec![self.api_keys.row(&hash(&secret), Some(&key))]).await?;
         Ok((key, secret))
     }
 
     /// Deletes all keys with this name. Two nodes may have created one each at the same moment.
     pub async fn delete_api_key(&self, name: &str) -> Result<(), ManageError> {
         let _guard = self.writes.lock().await;
-        let keys = &self.accounts.api_keys;
+        let keys = &self.api_keys;
         let rows: Vec<_> = keys
             .read()
             .iter()
             .filter(|(_, key)| key.name == name)
             .map(|(hash, _)| keys.row(hash, None))
             .collect();
-        if rows.is_empty() { Err(ManageError::NotFound) } else { self.store(rows).await }
+        if rows.is_empty() { Err(ManageError::NotFound) } else { self.security.store(rows).await }
     }
 }

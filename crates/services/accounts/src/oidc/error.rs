@@ -1,6 +1,8 @@
 //! Why a login by OpenID Connect fails.
 
-use crate::management::ManageError;
+use sluice_security::ManageError;
+
+use crate::login_error::LoginError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum OidcError {
@@ -15,5 +17,11 @@ pub enum OidcError {
     #[error("the user {username} has no role in Sluice: {reason}")]
     NoRole { username: String, reason: String },
     #[error(transparent)]
-    Other(#[from] ManageError),
+    Other(#[from] LoginError),
+}
+
+impl From<ManageError> for OidcError {
+    fn from(error: ManageError) -> Self {
+        Self::Other(error.into())
+    }
 }

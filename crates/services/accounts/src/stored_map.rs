@@ -6,9 +6,8 @@ use std::sync::Arc;
 use parking_lot::{RwLock, RwLockReadGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use sluice_security::json_row::{decode, encode};
 use sluice_storage::{Row, StorageError, Table};
-
-use crate::credential::{decode, encode};
 
 /// The rows with the keys `<kind>/<name>`, by name. To change an entry, store its row.
 pub(super) struct StoredMap<T> {

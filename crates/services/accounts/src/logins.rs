@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sluice_security::{Lane, ManageError};
 use sluice_telemetry::clock;
 
 use super::account::{Account, Privileges, Role};
+use super::login_error::LoginError;
 use super::logouts::LoginId;
 use super::tokens::{Content, Tokens};
-use crate::Security;
-use crate::hashing::Lane;
-use crate::management::ManageError;
+use crate::Accounts;
 
 /// A logout outlasts its tokens by this much, because the clocks of nodes can differ.
 const LOGOUT_MARGIN_MS: u64 = 3_600_000;
@@ -69,16 +69,16 @@ impl Caller {
     }
 }
 
-impl Security {
+impl Accounts {
     pub async fn login(
         &self,
         address: Option<IpAddr>,
         username: &str,
         password: &str,
-    ) -> Result<Tokens, ManageError> {
+    ) -> Result<Tokens, LoginError> {
         let account = self.check_login(address, username, password).await?;
         self.note_password_strength(&account, password);
-        self.account_tokens(&account, LoginId::generate())
+        Ok(self.account_tokens(&account, LoginId::generate())?)
     }
 
     pub(super) async fn check_login(
@@ -86,18 +86,18 @@ impl Security {
         address: Option<IpAddr>,
         username: &str,
         password: &str,
-    ) -> Result<Arc<Account>, ManageError> {
-        let limit = &self.accounts.login_limit;
+    ) -> Result<Arc<Account>, LoginError> {
+        let limit = &self.login_limit;
         if !limit.begin_login(username, address, clock::steady_ms()) {
-            return Err(ManageError::TooManyLogins);
+            return Err(LoginError::TooManyLogins);
         }
         let (lane, password) = (Lane::Administration, password.as_bytes());
         let Some(account) = self.account(username) else {
-            self.pool.verify_unknown_user(lane, address, password).await?;
-            return Err(ManageError::WrongPassword);
+            self.security.hashing().verify_unknown_user(lane, address, password).await?;
+            return Err(LoginError::WrongPassword);
         };
-        if !self.pool.verify(lane, address, &account.password, password).await? {
-            return Err(ManageError::WrongPassword);
+        if !self.security.hashing().verify(lane, address, &account.password, password).await? {
+            return Err(LoginError::WrongPassword);
         }
         limit.login_succeeded(username, address);
         Ok(account)
@@ -108,7 +108,7 @@ impl Security {
         account: &Account,
         sid: LoginId,
     ) -> Result<Tokens, ManageError> {
-        let (config, key) = (&self.config.accounts, &self.accounts.signing_key);
+        let (config, key) = (&self.config, &self.signing_key);
         let login = Login {
             sub: account.username.clone(),
             role: account.role,
@@ -133,18 +133,17 @@ impl Security {
     ) -> Result<String, ManageError> {
         let (sid, until_ms) = (LoginId::generate(), self.end_of_new_tokens_ms());
         let login = Login { sub, role, revision, refresh: false, sid, until_ms, oidc: true };
-        self.accounts.signing_key.sign(&login, self.config.accounts.token_ttl)
+        self.signing_key.sign(&login, self.config.token_ttl)
     }
 
     fn end_of_new_tokens_ms(&self) -> u64 {
-        let config = &self.config.accounts;
+        let config = &self.config;
         clock::wall_ms() + config.token_ttl.max(config.refresh_ttl).as_millis() as u64
     }
 
     /// Exchanges a valid refresh token for new tokens of the same login.
     pub fn refresh(&self, token: &str) -> Option<Tokens> {
-        let login =
-            self.accounts.signing_key.verify::<Login>(token).filter(|login| login.refresh)?;
+        let login = self.signing_key.verify::<Login>(token).filter(|login| login.refresh)?;
         let sid = login.sid.clone();
         self.account_tokens(self.caller_of_login(login)?.account()?, sid).ok()
     }
@@ -155,20 +154,19 @@ impl Security {
             let name = format!("api-key:{}", key.name());
             return Some(Caller { name, privileges: key.privileges(), account: None, login: None });
         }
-        let login = self.accounts.signing_key.verify::<Login>(token);
+        let login = self.signing_key.verify::<Login>(token);
         self.caller_of_login(login.filter(|login| !login.refresh)?)
     }
 
     /// `None`: the user has logged out, or the basis of the login has changed.
     fn caller_of_login(&self, login: Login) -> Option<Caller> {
         let (revision, account) = if login.oidc {
-            (self.config.accounts.oidc.as_ref()?.revision(), None)
+            (self.config.oidc.as_ref()?.revision(), None)
         } else {
             let account = self.account(&login.sub)?;
             (account.revision, Some(account))
         };
-        let is_open =
-            login.revision == revision && !self.accounts.logouts.contains(&login.sub, &login.sid);
+        let is_open = login.revision == revision && !self.logouts.contains(&login.sub, &login.sid);
         is_open.then(|| Caller {
             name: login.sub.clone(),
             privileges: account.as_deref().map_or(login.role.into(), Account::privileges),
@@ -186,6 +184,6 @@ impl Security {
         };
         let until_ms = login.until_ms.max(self.end_of_new_tokens_ms()) + LOGOUT_MARGIN_MS;
         let _guard = self.writes.lock().await;
-        self.store(self.accounts.logouts.rows(&login.sub, &login.sid, until_ms)).await
+        self.security.store(self.logouts.rows(&login.sub, &login.sid, until_ms)).await
     }
 }

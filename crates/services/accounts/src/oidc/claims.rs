@@ -3,13 +3,11 @@
 use jsonwebtoken::Validation;
 use jsonwebtoken::errors::ErrorKind;
 use serde_json::{Map, Value};
+use sluice_security::{JwksKey, KeySet, decode_header, find_claim};
 
 use super::config::OidcConfig;
 use super::error::OidcError;
-use crate::accounts::account::{Role, check_account_name};
-use crate::providers::jwt::claims::find;
-use crate::providers::jwt::decode_header;
-use crate::providers::jwt::key_set::{JwksKey, KeySet};
+use crate::account::{Role, check_account_name};
 
 /// What the identity provider states about a user.
 pub(super) struct Claims(Map<String, Value>);
@@ -68,7 +66,7 @@ impl Claims {
     }
 
     fn text(&self, path: &str) -> Option<&str> {
-        find(&self.0, path)?.as_str()
+        find_claim(&self.0, path)?.as_str()
     }
 
     /// The provider's permanent ID for the user.
@@ -79,7 +77,7 @@ impl Claims {
     pub(super) fn are_complete(&self, config: &OidcConfig) -> bool {
         [&config.roles_claim, &config.username_claim]
             .iter()
-            .all(|path| find(&self.0, path).is_some())
+            .all(|path| find_claim(&self.0, path).is_some())
     }
 
     /// The claims of the ID token take precedence.
@@ -110,7 +108,7 @@ impl Claims {
         if path == "email" && !self.0.get("email_verified").is_some_and(is_true) {
             return Err("the identity provider has not verified the email address".into());
         }
-        let claim = find(&self.0, path)
+        let claim = find_claim(&self.0, path)
             .ok_or_else(|| format!("the identity provider did not send the claim {path}"))?;
         let has = |role: &String| match claim {
             Value::Array(values) => values.iter().any(|value| value == role),
