@@ -1,1 +1,1 @@
-"""The modules of `benches/cluster`."""
+"""The modules of `benches/cluster` and `benches/operations.py`."""

@@ -114,7 +114,9 @@ class Services:
 
 
 class Node:
-    def __init__(self, options: Namespace, services: Services, prefix: str, name: str) -> None:
+    """A node of a cluster or, without services, a single node."""
+
+    def __init__(self, options: Namespace, services: Services | None, prefix: str, name: str) -> None:
         self.folder = tempfile.mkdtemp(prefix="cluster-", dir=options.dir)
         self.port, self.http = free_port(), free_port()
         variables = {
@@ -125,16 +127,17 @@ class Node:
             "HTTP_BIND_ADDRESS": "127.0.0.1",
             "HTTP_BIND_PORT": self.http,
             "RUST_LOG": "warn",
-            "STORAGE_TYPE": "cluster",
+            "STORAGE_TYPE": "cluster" if services else "embedded",
             "TB_SERVICE_ID": name,
             "TB_KAFKA_PREFIX": prefix,
             "CACHE_PREFIX": prefix,
             "SECURITY_ADMIN_PASSWORD": PASSWORD,
-            **services.settings,
+            **(services.settings if services else {}),
             **dict(one.split("=", 1) for one in options.set),
         }
+        self.environment = {key: str(value) for key, value in variables.items()}
         self.process = subprocess.Popen([options.broker], stdin=subprocess.DEVNULL, cwd=self.folder,
-                                        env={key: str(value) for key, value in variables.items()})
+                                        env=self.environment)
         deadline = time.monotonic() + 60
         while True:
             try:
