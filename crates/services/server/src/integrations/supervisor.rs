@@ -198,8 +198,32 @@ impl Supervisor {
         status: Arc<SharedStatus>,
         stop: CancellationToken,
     ) {
-        let attempt = || self.try_run(&stored, &status, &stop);
+        let attempt = || self.try_run_while_wanted(&stored, &status, &stop);
         restart_on_failure(&stored.integration.name, &status, &stop, attempt).await;
+    }
+
+    /// A deletion or another node can take the queue away before `stop` is cancelled, or during the
+    /// last requests. That is no failure, and another attempt must not take the queue back.
+    async fn try_run_while_wanted(
+        &self,
+        stored: &StoredIntegration,
+        status: &Arc<SharedStatus>,
+        stop: &CancellationToken,
+    ) -> Result<(), IntegrationError> {
+        let is_wanted =
+            || self.store.is_current(stored) && self.sessions.runs(&stored.integration.id);
+        loop {
+            if is_wanted() {
+                let outcome = self.try_run(stored, status, stop).await;
+                if is_wanted() {
+                    return outcome;
+                }
+            }
+            // This node may regain the integration before `start_and_stop` has noticed its loss.
+            if tokio::time::timeout(OWNERSHIP_INTERVAL, stop.cancelled()).await.is_ok() {
+                return Ok(());
+            }
+        }
     }
 
     async fn try_run(
@@ -217,6 +241,10 @@ impl Supervisor {
             // The integration may have been changed or deleted while its queue was being opened.
             // Its old filters would then replace the new ones, and the queue would miss messages.
             let _guard = self.store.change_lock().lock().await;
+            if self.store.get(id).is_none() {
+                // Opening the queue may have created the deleted session again.
+                self.sessions.remove(id).await;
+            }
             if !self.store.is_current(stored) {
                 return Ok(());
             }
@@ -473,6 +501,36 @@ mod tests {
         };
         tokio::join!(Arc::clone(supervisor).run(stop.clone()), delete_and_stop);
         assert_eq!(Arc::strong_count(&stored), 1, "no task runs the integration any more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_integration_that_is_deleted_before_it_is_stopped_does_not_fail() {
+        let node = Node::new(1 << 20);
+        let (integrations, stored) = paused_integration(&node).await;
+        let supervisor = Arc::clone(integrations.supervisor());
+        let (status, stop) = (Arc::new(SharedStatus::default()), CancellationToken::new());
+        let run = supervisor.run_one(Arc::clone(&stored), Arc::clone(&status), stop.clone());
+        let delete_and_stop = async {
+            tokio::time::sleep(OWNERSHIP_INTERVAL).await;
+            integrations.delete(&stored.integration.id).await.expect("it is deleted");
+            tokio::time::sleep(2 * RETENTION_INTERVAL).await;
+            stop.cancel();
+        };
+        tokio::join!(run, delete_and_stop);
+        let settings = IntegrationSettings::read("HTTP", &stored.integration.configuration);
+        let state = status.view(&settings.expect("valid settings")).expect("it has a state").state;
+        assert_eq!(state, IntegrationState::Paused);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_integration_that_is_deleted_while_it_starts_leaves_no_session() {
+        let node = Node::new(1 << 20);
+        let (integrations, stored) = paused_integration(&node).await;
+        let supervisor = integrations.supervisor();
+        integrations.delete(&stored.integration.id).await.expect("it is deleted");
+        let (status, stop) = (Arc::new(SharedStatus::default()), CancellationToken::new());
+        supervisor.try_run(&stored, &status, &stop).await.expect("it ends without an error");
+        assert_eq!(supervisor.sessions.ids(), Vec::<String>::new());
     }
 
     #[tokio::test(start_paused = true)]
