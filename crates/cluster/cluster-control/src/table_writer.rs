@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sluice_cluster_services::SavedRow;
 use sluice_storage::{LogOffset, StorageError};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::record::Body;
 use crate::run::Run;
@@ -28,11 +28,17 @@ pub(crate) async fn write_tables(run: Arc<Run>) {
             Err(error @ StorageError::Damaged(_)) => return run.fence(&error.to_string()),
             outcome => outcome.err().map(|error| error.to_string()),
         };
-        if error.is_some() && error != last_error && run.peers.is_table_writer() {
+        if error.is_some() && error != last_error && is_still_responsible(&run).await {
             tracing::warn!(error, "cannot write the table topics; will retry");
         }
         last_error = error;
     }
+}
+
+/// Kafka can refuse a replaced writer before that node has read of its replacement.
+async fn is_still_responsible(run: &Run) -> bool {
+    drop(timeout(INTERVAL, run.appender.read_back()).await);
+    run.peers.is_table_writer() && !run.peers.is_fenced()
 }
 
 async fn write_while_responsible(run: &Run) -> Result<(), StorageError> {

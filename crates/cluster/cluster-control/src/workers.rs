@@ -109,7 +109,9 @@ async fn work_until_stopped(assignment: &Assignment, work: &Work) {
             return;
         }
         metrics::CLUSTER_WORKER_RESTARTS.inc();
-        if let Err(error) = outcome {
+        if let Err(error) = outcome
+            && !assignment.run.peers.is_fenced()
+        {
             if last_warning.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
                 last_warning = Some(Instant::now());
                 tracing::warn!(%log, %error, "restarting a worker from its checkpoint");

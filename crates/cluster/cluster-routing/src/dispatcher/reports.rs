@@ -77,7 +77,10 @@ pub(super) async fn save(
             let position = checkpoint.position;
             report_routed(node, Source { log, position, index: u32::MAX, part: 0 });
         }
-        if let Err(error) = node.control.save_checkpoint(log, checkpoint).await {
+        // A fenced node does not retry. It logs the reason when it exits.
+        if let Err(error) = node.control.save_checkpoint(log, checkpoint).await
+            && !node.control.peers().is_fenced()
+        {
             tracing::warn!(%log, %error, "cannot save the checkpoint of a dispatcher; will retry");
         }
     }
