@@ -125,8 +125,8 @@ enum Interruption {
     /// The operator has changed the stream or the history, or the subscription is gone.
     Changed,
     Denied(Denial),
-    /// The history has deleted messages that the replay had not read.
-    Overtaken,
+    /// The history has deleted messages that the replay had not read. It now begins here.
+    Overtaken(Cursor),
 }
 
 impl From<Denial> for Interruption {
@@ -151,7 +151,7 @@ impl Replay<'_> {
             let Err(interruption) = self.follow(permit.take()).await;
             match interruption {
                 Interruption::Changed => reported = None,
-                Interruption::Overtaken => return self.end_as_overtaken().await,
+                Interruption::Overtaken(oldest) => return self.end_as_overtaken(oldest),
                 Interruption::Denied(denial) => {
                     if reported.replace(denial) != Some(denial) {
                         let text = format!("the replay is paused: {}", denial.text());
@@ -179,8 +179,10 @@ impl Replay<'_> {
             let started = Instant::now();
             let selector = self.selector(&topics, self.check(&topics)?);
             let from = self.progress.lock().sent().clone();
-            let read = history.read(&from, None, &selector).await;
-            let mut step = read.map_err(|error| self.read_failed(error))?;
+            let mut step = match history.read(&from, None, &selector).await {
+                Ok(step) => step,
+                Err(error) => return Err(self.read_failed(error).await),
+            };
             while !step.messages.is_empty() {
                 let count = next_burst(limits, &self.conn.client_id, &step.messages).await;
                 let next = step.messages.drain(..count);
@@ -225,9 +227,13 @@ impl Replay<'_> {
         })
     }
 
-    fn read_failed(&self, error: HistoryError) -> Interruption {
+    async fn read_failed(&self, error: HistoryError) -> Interruption {
         match error {
-            HistoryError::Gone => Interruption::Overtaken,
+            // Without a new position, the client would be disconnected again for the same messages.
+            HistoryError::Gone => match self.shared.catalog.seek(ReplayOffset::Earliest).await {
+                Ok(oldest) => Interruption::Overtaken(oldest),
+                Err(denial) => denial.into(),
+            },
             HistoryError::Off => Denial::NoHistory.into(),
             HistoryError::Storage(error) => {
                 if let Some(suppressed) = READ_ERROR_LOG.ready() {
@@ -289,10 +295,8 @@ impl Replay<'_> {
     }
 
     /// Closing the connection is the only way to tell any MQTT client that it has missed messages.
-    async fn end_as_overtaken(&self) {
-        if let Ok(oldest) = self.shared.catalog.seek(ReplayOffset::Earliest).await {
-            self.progress.lock().skip_deleted(oldest);
-        }
+    fn end_as_overtaken(&self, oldest: Cursor) {
+        self.progress.lock().skip_deleted(oldest);
         metrics::REPLAYS_OVERTAKEN.inc();
         let cause = "the history has deleted messages that its replay had not reached";
         if let Some(suppressed) = OVERTAKEN_LOG.ready() {
