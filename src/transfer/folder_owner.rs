@@ -146,7 +146,7 @@ fn list(folder: &File) -> io::Result<Vec<CString>> {
 }
 
 #[cfg(test)]
-mod tests {
+mod as_root {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, chown, symlink};
     use std::path::PathBuf;
@@ -158,18 +158,16 @@ mod tests {
     const OWNER: FolderOwner = FolderOwner { user: 65534, group: 65534 };
 
     /// Creates a data folder that belongs to [`OWNER`], and a folder that belongs to root and
-    /// contains the file `secret`. Returns `None` unless the test runs as root.
-    fn folders() -> Option<(TempDir, PathBuf, PathBuf)> {
-        if !geteuid().is_root() {
-            return None;
-        }
+    /// contains the file `secret`.
+    fn folders() -> (TempDir, PathBuf, PathBuf) {
+        assert!(geteuid().is_root(), "this test needs root");
         let parent = TempDir::new().unwrap();
         let (data, outside) = (parent.path().join("data"), parent.path().join("outside"));
         fs::create_dir(&data).unwrap();
         chown(&data, Some(OWNER.user), Some(OWNER.group)).unwrap();
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("secret"), "").unwrap();
-        Some((parent, data, outside))
+        (parent, data, outside)
     }
 
     fn user_of(path: &Path) -> u32 {
@@ -177,8 +175,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: use `tests/run`"]
     fn a_subfolder_that_was_replaced_with_a_symbolic_link_is_not_entered() {
-        let Some((_parent, data, outside)) = folders() else { return };
+        let (_parent, data, outside) = folders();
         symlink(&outside, data.join("log")).unwrap();
         // Continue a walk that has listed `log` while it was still a folder.
         OWNER.chown_entry(&File::open(&data).unwrap(), c"log").unwrap();
@@ -186,8 +185,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: use `tests/run`"]
     fn a_data_folder_that_was_replaced_with_a_symbolic_link_is_refused() {
-        let Some((_parent, data, outside)) = folders() else { return };
+        let (_parent, data, outside) = folders();
         fs::remove_dir(&data).unwrap();
         symlink(&outside, &data).unwrap();
         assert!(OWNER.chown_folder(&data).is_err());
@@ -197,8 +197,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: use `tests/run`"]
     fn a_file_with_another_hard_link_keeps_its_owner() {
-        let Some((_parent, data, outside)) = folders() else { return };
+        let (_parent, data, outside) = folders();
         fs::create_dir(data.join("log")).unwrap();
         fs::write(data.join("log/own"), "").unwrap();
         fs::hard_link(outside.join("secret"), data.join("log/link")).unwrap();
@@ -208,8 +209,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: use `tests/run`"]
     fn a_folder_that_its_owner_cannot_reach_is_not_written_as_root() {
-        let Some((parent, data, outside)) = folders() else { return };
+        let (parent, data, outside) = folders();
         fs::set_permissions(&parent, fs::Permissions::from_mode(0o700)).unwrap();
         symlink(outside.join("secret"), data.join("link")).unwrap();
         let write = |folder: &Path| {
@@ -226,8 +228,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: use `tests/run`"]
     fn a_lock_file_that_is_a_symbolic_link_is_refused() {
-        let Some((_parent, data, outside)) = folders() else { return };
+        let (_parent, data, outside) = folders();
         symlink(outside.join("new"), data.join("LOCK")).unwrap();
         assert!(FolderLock::take(&data).is_err());
         assert!(!outside.join("new").exists());

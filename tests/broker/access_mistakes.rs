@@ -7,11 +7,11 @@ use std::sync::Arc;
 use jsonwebtoken::{EncodingKey, Header};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Random, Start};
 
 use crate::check_config::check_file;
-use crate::http_service::HttpService;
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Packet, Random, Start};
 
 pub(crate) const CREDENTIALS: &str = "/api/mqtt/client/credentials";
 const JWT_SECRET: &str = "0123456789abcdef0123456789abcdef";

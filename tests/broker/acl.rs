@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-
-use crate::operator::{self, Operator};
-use crate::shared_backlog::{Received, publish};
-use crate::support::wire::{DUP, QOS_1, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, Will, wire};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::shared_groups::{Received, publish};
+use sluice_harness::support::wire::{DUP, QOS_1, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, Will, wire,
+};
 
 /// How long a test waits for messages that must not arrive.
 const QUIET: Duration = Duration::from_millis(300);

@@ -4,11 +4,10 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use serde_json::{Value, json};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::{Broker, Client, Connect, Level, Start, free_port};
 use socket2::{Domain, Socket, Type};
-
-use crate::certificate_authority::Authority;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 
 /// Every documented endpoint needs a valid token, except those for login and token refresh. The
 /// `/actuator` endpoints need none.

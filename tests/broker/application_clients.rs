@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use serde_json::json;
-
-use crate::operator::{self, Operator};
-use crate::support::wire::QOS_1;
-use crate::support::{
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, Will, prop, wire,
 };
 
@@ -244,38 +243,6 @@ fn a_client_that_does_not_read_delays_no_others() {
     assert_eq!(lag(&operator, "a"), 0);
 }
 
-/// APP-3: above the retention limit, the oldest messages are dropped and counted. The newest ones
-/// are delivered in order.
-#[test]
-fn retention_drops_and_counts_the_oldest_messages() {
-    if !crate::services().is_empty() {
-        // Kafka removes only whole segments, and does so lazily.
-        return;
-    }
-    let name = "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES";
-    let (broker, operator) =
-        start_broker(operator::setup_basic().env(name, "retention.bytes:65536"));
-    let mut client = Client::connect(&broker, &app("a"));
-    client.subscribe("t", 1);
-    client.disconnect();
-    let mut publisher = Client::connect(&broker, &Connect::v5("publisher").user("dev"));
-    let payload = |number: usize| format!("{number} {}", "x".repeat(900));
-    for number in 0..200 {
-        publisher.publish("t", payload(number), 1);
-    }
-    wait_until_routed(&broker, &mut publisher);
-    let queued = lag(&operator, "a") as usize;
-    assert!((60..=75).contains(&queued), "{queued} messages in 64 KiB");
-    broker.eventually("the dropped messages are counted", |broker| {
-        broker.dropped("Queue limit exceeded") == 200 - queued
-    });
-    let mut client = Client::connect(&broker, &app("a"));
-    for number in 200 - queued..200 {
-        assert_eq!(client.recv_and_ack().payload(), payload(number));
-    }
-    client.expect_silence(QUIET);
-}
-
 /// APP-1: a clean start or an administrator deletes the session with its queue. The queued messages
 /// count as dropped, and the next session starts empty.
 #[test]
@@ -386,5 +353,38 @@ fn a_refused_takeover_frees_no_session_memory() {
         let mut client = Client::open(&broker, Level::V5);
         client.send(&connect.bytes());
         client.expect_connect_refused(&[0x97]);
+    }
+}
+
+/// Not for a cluster: Kafka removes only whole segments, and does so lazily.
+mod embedded {
+    use super::*;
+
+    /// APP-3: above the retention limit, the oldest messages are dropped and counted. The newest ones
+    /// are delivered in order.
+    #[test]
+    fn retention_drops_and_counts_the_oldest_messages() {
+        let name = "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES";
+        let (broker, operator) =
+            start_broker(operator::setup_basic().env(name, "retention.bytes:65536"));
+        let mut client = Client::connect(&broker, &app("a"));
+        client.subscribe("t", 1);
+        client.disconnect();
+        let mut publisher = Client::connect(&broker, &Connect::v5("publisher").user("dev"));
+        let payload = |number: usize| format!("{number} {}", "x".repeat(900));
+        for number in 0..200 {
+            publisher.publish("t", payload(number), 1);
+        }
+        wait_until_routed(&broker, &mut publisher);
+        let queued = lag(&operator, "a") as usize;
+        assert!((60..=75).contains(&queued), "{queued} messages in 64 KiB");
+        broker.eventually("the dropped messages are counted", |broker| {
+            broker.dropped("Queue limit exceeded") == 200 - queued
+        });
+        let mut client = Client::connect(&broker, &app("a"));
+        for number in 200 - queued..200 {
+            assert_eq!(client.recv_and_ack().payload(), payload(number));
+        }
+        client.expect_silence(QUIET);
     }
 }

@@ -8,9 +8,8 @@ use hmac::{Hmac, KeyInit, Mac};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, prop, wire};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
 /// Expects the broker to answer CONNECT with `code` and close the connection.
 #[track_caller]

@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::operator::{self, Operator};
-use crate::support::wire::{QOS_0, QOS_1};
-use crate::support::{
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::{QOS_0, QOS_1};
+use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, SetOnDrop, Start, prop, wire,
 };
 

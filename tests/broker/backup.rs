@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::programs::text;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, SetOnDrop, wire};
 use tempfile::TempDir;
 
 use crate::migration::{NOBODY, assert_owned_by_nobody};
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, SetOnDrop, wire};
-use crate::third_party_clients::text;
 
 const SESSIONS: usize = 20;
 /// How many messages the publisher sends before it waits for their acknowledgements.
@@ -324,26 +324,6 @@ fn a_restore_does_not_replace_a_linked_folder() {
     broker.start_again();
 }
 
-/// The broker does not run as root, so it could not use files that belong to root.
-#[test]
-fn data_that_root_restores_belongs_to_the_owner_of_the_folder() {
-    if !rustix::process::geteuid().is_root() {
-        return;
-    }
-    let broker = operator::setup().start();
-    let (file, data) = (broker.folder().join("backup"), broker.folder().join("restored"));
-    succeeds(&back_up(&broker, &file));
-    fs::create_dir(&data).unwrap();
-    chown(&data, Some(NOBODY), Some(NOBODY)).unwrap();
-    succeeds(&restore(&file, &data, &[]));
-    assert_owned_by_nobody(&data);
-    // The restore also works if the owner may not enter the parent of the folder.
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    fs::set_permissions(broker.folder(), private).unwrap();
-    succeeds(&restore(&file, &data, &["--overwrite"]));
-    assert_owned_by_nobody(&data);
-}
-
 /// INV-4: a client that starts a backup and then stops reading it affects neither publishers nor
 /// the shutdown. There is only one backup at a time.
 #[test]
@@ -442,4 +422,26 @@ fn a_backup_shows_its_progress_in_a_terminal() {
     // Reading from a closed terminal ends with an error.
     drop(fs::File::from(master).read_to_string(&mut output));
     assert!(output.contains("MB of about"), "{output:?}");
+}
+
+mod as_root {
+    use super::*;
+
+    /// The broker does not run as root, so it could not use files that belong to root.
+    #[test]
+    #[ignore = "needs root: use `tests/run`"]
+    fn data_that_root_restores_belongs_to_the_owner_of_the_folder() {
+        let broker = operator::setup().start();
+        let (file, data) = (broker.folder().join("backup"), broker.folder().join("restored"));
+        succeeds(&back_up(&broker, &file));
+        fs::create_dir(&data).unwrap();
+        chown(&data, Some(NOBODY), Some(NOBODY)).unwrap();
+        succeeds(&restore(&file, &data, &[]));
+        assert_owned_by_nobody(&data);
+        // The restore also works if the owner may not enter the parent of the folder.
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        fs::set_permissions(broker.folder(), private).unwrap();
+        succeeds(&restore(&file, &data, &["--overwrite"]));
+        assert_owned_by_nobody(&data);
+    }
 }

@@ -3,10 +3,10 @@
 use std::process::Command;
 
 use serde_json::Value;
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::support::{Start, Transport, server_certificate};
 
-use crate::certificate_authority::Authority;
 use crate::listeners::{Listeners, TRANSPORTS};
-use crate::support::{Start, Transport, server_certificate};
 
 /// Runs `sluice bench`, which must succeed, and returns its report.
 fn run(listeners: &Listeners, transport: Transport, arguments: &str, extra: &[String]) -> Value {

@@ -1,16 +1,17 @@
 //! Bridges between Mosquitto and Sluice.
 
 use serde_json::{Value, json};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::mosquitto::Mosquitto;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::QOS_2;
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, free_port, prop, wire,
+};
 use tempfile::TempDir;
 
-use crate::certificate_authority::Authority;
-use crate::mosquitto::Mosquitto;
-use crate::operator::{self, Operator};
-use crate::support::wire::QOS_2;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, free_port, prop, wire};
-
 /// Starts Mosquitto with one bridge, `site.sluice`.
-fn start_bridge(broker: &Broker, settings: &str) -> Option<Mosquitto> {
+fn start_bridge(broker: &Broker, settings: &str) -> Mosquitto {
     let remote = broker.address();
     let bridge = format!(
         "allow_anonymous true\nconnection sluice\nremote_clientid site.sluice\naddress {remote}\n\
@@ -46,6 +47,7 @@ fn the_bridge_bit_means_no_local_and_retain_as_published() {
 
 /// CLI-10: a bridge forwards messages in both directions, and publishes its connection state.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_bridges_connect_with_default_settings() {
     for settings in ["", "bridge_protocol_version mqttv31", "bridge_protocol_version mqttv50"] {
         let broker = Broker::start();
@@ -54,9 +56,7 @@ fn mosquitto_bridges_connect_with_default_settings() {
         remote.subscribe("out/#", 1);
         // The message is retained, because the bridge may subscribe before or after this.
         remote.retain("in/valve", "open");
-        let Some(mosquitto) = start_bridge(&broker, settings) else {
-            return crate::third_party_clients::skipped("mosquitto");
-        };
+        let mosquitto = start_bridge(&broker, settings);
         let state = remote.recv_and_ack();
         let topic = "$SYS/broker/connection/site.sluice/state";
         assert_eq!((state.topic(), state.payload()), (topic.into(), "1".into()), "{settings}");
@@ -79,15 +79,14 @@ fn mosquitto_bridges_connect_with_default_settings() {
 
 /// CLI-10: the rules deny the bridge's Will and its state, as most rules do.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn a_default_mosquitto_bridge_with_topic_rules_delivers_each_message_once() {
     let (broker, _) = restricted_broker();
     let mut remote = Client::connect(&broker, &Connect::v5("remote").user("bridge").password("p"));
     remote.retain("ok/ready", "1");
     remote.subscribe("ok/up", 1);
     let settings = "remote_username bridge\nremote_password p\ntopic ok/# both 1";
-    let Some(mosquitto) = start_bridge(&broker, settings) else {
-        return crate::third_party_clients::skipped("mosquitto");
-    };
+    let mosquitto = start_bridge(&broker, settings);
     let mut local = mosquitto.connect(&Connect::v311("local"));
     local.subscribe("ok/#", 1);
     assert_eq!(local.recv_and_ack().topic(), "ok/ready");
@@ -104,6 +103,7 @@ fn a_default_mosquitto_bridge_with_topic_rules_delivers_each_message_once() {
 /// properties, over TLS. No message returns to the broker that it came from. While Sluice is down,
 /// the other broker keeps the messages.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn an_integration_sends_and_receives_without_loops() {
     let (authority, tls_port) = (Authority::new(), free_port());
     let file = |name: &str| authority.path(name).display().to_string();
@@ -114,9 +114,7 @@ fn an_integration_sends_and_receives_without_loops() {
         file("server.pem"),
         file("server_key.pem")
     );
-    let Some(mosquitto) = Mosquitto::start(TempDir::new().unwrap(), &settings) else {
-        return crate::third_party_clients::skipped("mosquitto");
-    };
+    let mosquitto = Mosquitto::start(TempDir::new().unwrap(), &settings);
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     remote.subscribe("+", 2);
     let mut broker = operator::setup().start();
@@ -194,6 +192,7 @@ fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
 /// While clients move from one broker to another, a Mosquitto with a bridge to each can forward all
 /// messages between them (docs/migration.md). Each message arrives once.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_connects_two_brokers() {
     let (old, new) = (Broker::start(), Broker::start());
     let connection = |name: &str, broker: &Broker| {
@@ -209,9 +208,7 @@ fn mosquitto_connects_two_brokers() {
     // The messages are retained, because the bridges may subscribe before or after this.
     clients[0].retain("from/old", "1");
     clients[1].retain("from/new", "1");
-    let Some(_mosquitto) = Mosquitto::start(TempDir::new().unwrap(), &settings) else {
-        return crate::third_party_clients::skipped("mosquitto");
-    };
+    let _mosquitto = Mosquitto::start(TempDir::new().unwrap(), &settings);
     clients[0].subscribe("from/new", 1);
     clients[1].subscribe("from/old", 1);
     clients.iter_mut().for_each(|client| assert_eq!(client.recv_and_ack().payload(), "1"));

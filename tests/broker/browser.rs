@@ -1,16 +1,15 @@
-//! MQTT.js in a web page, with Chromium, over WebSocket with and without TLS. The test is skipped
-//! if Chromium (Debian package `chromium`) or the npm package `mqtt` is not installed.
+//! MQTT.js in a web page, with Chromium, over WebSocket with and without TLS.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::programs::{chromium, packages_folder};
+use sluice_harness::support::{Start, Transport};
 
-use crate::http_service::HttpService;
 use crate::listeners::Listeners;
-use crate::programs::{chromium, packages_folder, skipped};
-use crate::support::{Start, Transport};
 
 /// Long, because a browser starts slowly on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -25,17 +24,16 @@ impl Drop for Browser {
 }
 
 /// The JavaScript source of MQTT.js.
-fn library() -> Option<String> {
-    std::fs::read_to_string(packages_folder().join("node_modules/mqtt/dist/mqtt.min.js")).ok()
+fn library() -> String {
+    std::fs::read_to_string(packages_folder().join("node_modules/mqtt/dist/mqtt.min.js"))
+        .expect("the npm package mqtt is missing: use `tests/run install`")
 }
 
 /// Covers all protocol versions and QoS levels, with small payloads and payloads of 50 KB.
 #[test]
+#[ignore = "needs Chromium: use `tests/run`"]
 fn mqttjs_works_in_a_browser() {
-    let (Some(program), Some(library)) = (chromium(), library()) else {
-        skipped("chromium, or the npm package mqtt,");
-        return;
-    };
+    let (program, library) = (chromium(), library());
     let listeners = Listeners::start(Start::new());
     let result: Arc<Mutex<Option<String>>> = Arc::default();
     let page_result = Arc::clone(&result);

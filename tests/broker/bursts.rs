@@ -4,10 +4,9 @@
 use std::ops::Range;
 
 use serde_json::json;
-
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 
 const LIMIT: &str = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
 const BUDGET: &str = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_BURST_BYTES";

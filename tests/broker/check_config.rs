@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use crate::support::{Start, free_port};
-use crate::third_party_clients::text;
+use sluice_harness::programs::text;
+use sluice_harness::support::{Start, free_port};
 
 /// Runs the command in a folder whose only file, `file`, has this content. Returns its output.
 fn check(content: &str, arguments: &[&str], settings: &[(&str, &str)]) -> Result<String, String> {

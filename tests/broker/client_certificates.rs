@@ -3,11 +3,11 @@
 use std::io::{Read, Write};
 
 use serde_json::{Value, json};
+use sluice_harness::certificate_authority::{Authority, Certificate};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Level, Start, free_port};
 
-use crate::certificate_authority::{Authority, Certificate};
 use crate::migration_from_tbmq::import_rows;
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 
 /// A broker that authenticates clients by certificate. `broker` must be dropped before `authority`,
 /// because it watches the authority's files.

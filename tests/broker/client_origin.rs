@@ -6,12 +6,12 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
 use serde_json::json;
-
-use crate::listeners::{Listeners, TRANSPORTS};
-use crate::operator::{self, Operator};
-use crate::support::{
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{
     Broker, Client, ClientStream, Connect, Level, Packet, Start, TIMEOUT, Transport,
 };
+
+use crate::listeners::{Listeners, TRANSPORTS};
 
 const REMOTE: &str = "192.0.2.77";
 /// Longer than the read timeout of the sockets. With the default, the broker would close a silent

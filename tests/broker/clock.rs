@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{Client, Connect, WallClock, prop, wire};
+use sluice_harness::support::{Client, Connect, WallClock, prop, wire};
 
 const DAY: u32 = 24 * 3600;
 

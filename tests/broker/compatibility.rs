@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::support::{Broker, Client, Connect, Random, Will, prop, wire};
+use sluice_harness::support::{Broker, Client, Connect, Random, Will, prop, wire};
 
 /// CLI-1, v3.1.1 MQTT-3.3.5-1, v5 MQTT-3.3.4-2: a client with overlapping filters receives one
 /// copy of each message, live, from the queue, and after a crash.

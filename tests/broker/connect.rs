@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, hex, prop, wire};
+use sluice_harness::support::{
+    Broker, Client, Connect, Level, Packet, Start, Will, hex, prop, wire,
+};
 
 const MALFORMED: [u8; 2] = [0x81, 0x82];
 

@@ -1,11 +1,11 @@
 //! The web console in Chromium. `tests/third_party/console.js` uses it like an administrator.
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::programs::Console;
+use sluice_harness::support::{Client, Connect, Will, prop};
 
 use crate::authentication::refused;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::programs::Console;
-use crate::support::{Client, Connect, Will, prop};
 
 const CLIENT: &str = "sensor-17 <img src=x onerror=alert(1)>";
 
@@ -14,8 +14,9 @@ const CLIENT: &str = "sensor-17 <img src=x onerror=alert(1)>";
 /// creates and imports credentials; enables an authentication provider; drains the node. HTML in a
 /// client ID is shown as text, and the browser reports no errors.
 #[test]
+#[ignore = "needs Chromium: use `tests/run`"]
 fn an_administrator_can_use_the_console() {
-    let Some(console) = Console::find() else { return };
+    let console = Console::find();
     let start = operator::setup_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
     let broker = start.allow_log("anonymous access").start();
     let connect = Connect::v5(CLIENT).persistent().with(prop::receive_maximum(1));
@@ -48,8 +49,9 @@ fn an_administrator_can_use_the_console() {
 /// in dark mode. All names contain HTML, which is shown as text. axe-core checks labels and
 /// contrast.
 #[test]
+#[ignore = "needs Chromium: use `tests/run`"]
 fn every_page_works_for_administrators_and_viewers() {
-    let Some(console) = Console::find() else { return };
+    let console = Console::find();
     let files = tempfile::tempdir().unwrap();
     let broker =
         operator::setup_basic().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
@@ -77,8 +79,9 @@ fn every_page_works_for_administrators_and_viewers() {
 /// On a new broker, an administrator empties a queue, connects a device with the command that the
 /// console shows, and is warned before each change that disconnects clients.
 #[test]
+#[ignore = "needs Chromium: use `tests/run`"]
 fn a_device_is_connected_and_changes_say_whom_they_disconnect() {
-    let Some(console) = Console::find() else { return };
+    let console = Console::find();
     let broker = operator::setup().allow_log("client rejected").start();
     let id = "pump\u{202e}3";
     let will = Will::new("pump/state", "gone").delay(600);

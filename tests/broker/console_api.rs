@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Client, Connect, Level, TIMEOUT, prop, wire};
 
 use crate::authentication::refused;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::wire::QOS_1;
-use crate::support::{Client, Connect, Level, TIMEOUT, prop, wire};
 
 /// Returns `field` of each entry in a list response.
 fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {

@@ -1,10 +1,11 @@
 //! `sluice ctl credentials import`, with files as spreadsheet programs save them.
 
+use sluice_harness::operator;
+use sluice_harness::programs::text;
+use sluice_harness::support::Broker;
+
 use crate::access_mistakes::{excess_access, try_connect};
 use crate::ctl_command::Ctl;
-use crate::operator;
-use crate::support::Broker;
-use crate::third_party_clients::text;
 
 fn start() -> (Broker, Ctl) {
     let broker = operator::setup_basic().start();

@@ -11,12 +11,11 @@ use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 use serde_json::{Value, json};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::programs::text;
+use sluice_harness::support::{Broker, Client, Connect, TIMEOUT};
 use tempfile::TempDir;
-
-use crate::http_service::HttpService;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Broker, Client, Connect, TIMEOUT};
-use crate::third_party_clients::text;
 
 /// Runs `sluice ctl` against one broker, with a temporary folder for the stored logins.
 pub(crate) struct Ctl {

@@ -5,10 +5,9 @@ use std::io::{self, Read};
 
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::Value;
-
-use crate::operator::{self, Operator};
-use crate::problems::{ctl, ctl_command};
-use crate::support::{Client, Connect};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::problem_watcher::{ctl, ctl_command};
+use sluice_harness::support::{Client, Connect};
 
 #[test]
 fn a_payload_is_exact_in_a_pipe_and_harmless_in_a_terminal() {

@@ -6,12 +6,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
+use sluice_harness::support::{Broker, Client, Connect, Start};
 use sluice_mqtt::ClientId;
 use sluice_storage::QueueKey;
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
 use sluice_storage_testing::contract::FIRST;
-
-use crate::support::{Broker, Client, Connect, Start};
 
 /// Expects startup to fail, and the log output to contain all of `words`.
 #[track_caller]

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use serde_yaml_ng::Value;
-
-use crate::support::Broker;
+use sluice_harness::support::Broker;
 
 fn repository() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -56,6 +55,7 @@ fn resolved(value: &Value) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "cluster"), ignore = "needs the feature cluster")]
 fn the_settings_of_the_compose_files_are_valid() {
     for path in ["docker-compose.yml", "config/compose/single-node.yml"] {
         let file: Value = serde_yaml_ng::from_str(&read(path)).unwrap();

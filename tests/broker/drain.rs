@@ -1,10 +1,10 @@
 //! Draining a node before maintenance.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect};
 
 use crate::authentication::refused;
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect};
 
 fn health(broker: &Broker) -> (u16, Value) {
     let (code, body) = broker.get("/actuator/health");

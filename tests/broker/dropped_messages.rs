@@ -1,9 +1,8 @@
 //! The list of dropped messages in the REST API, and their counter.
 
 use serde_json::Value;
-
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, prop};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, prop};
 
 fn dropped_messages(broker: &Broker, query: &str) -> Value {
     Operator::login(broker).get(&format!("/api/dropped-messages?{query}")).ok()
@@ -102,7 +101,7 @@ fn dropped_messages_are_counted_without_the_list() {
 
 #[test]
 fn a_retained_message_without_subscribers_is_not_counted_as_dropped() {
-    let broker = crate::support::Broker::start();
+    let broker = sluice_harness::support::Broker::start();
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     client.subscribe("last", 0);
     client.retain("stored", "m");

@@ -6,11 +6,11 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start};
 use tempfile::NamedTempFile;
 
 use crate::authentication::refused;
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Packet, Start};
 
 const WRONG_PASSWORD: u8 = 0x86;
 

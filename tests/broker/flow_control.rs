@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::support::wire::{QOS_1, QOS_2};
-use crate::support::{
+use sluice_harness::support::wire::{QOS_1, QOS_2};
+use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, TIMEOUT, prop, wire,
 };
 

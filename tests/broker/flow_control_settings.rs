@@ -1,6 +1,6 @@
 //! Flow control with the smallest, largest and invalid values of its settings.
 
-use crate::support::{Client, Connect, Start};
+use sluice_harness::support::{Client, Connect, Start};
 
 /// The settings for flow control and queues, with the smallest and largest values to test. The
 /// queue limit and the watermarks can be set higher, but higher watermarks cause a startup warning.

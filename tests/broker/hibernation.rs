@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
 
 /// Longer than the ten seconds of silence after which a connection hibernates.
 const SILENCE: Duration = Duration::from_secs(11);

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::http_service::{HttpRequest, HttpService};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Packet, Start};
 
 use crate::authentication::refused;
-use crate::certificate_authority::Authority;
-use crate::http_service::{HttpRequest, HttpService};
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Packet, Start};
 
 /// Settings for a broker that uses this service in addition to basic authentication.
 fn with_service(url: &str) -> Start {

@@ -2,11 +2,11 @@
 //! because each damaged file would need its own import and its own broker.
 
 use serde_json::{Value, json};
+use sluice_harness::support::Random;
 use sluice_migration::{Import, mosquitto, tbmq};
 use sluice_security::{AuthRules, Permissions, PlaceholderValues};
 
 use crate::access_mistakes::{COMBINATIONS, mistakes};
-use crate::support::Random;
 
 /// Returns the restrictions that the import lacks.
 fn excess_access(import: &Import) -> Vec<&'static str> {

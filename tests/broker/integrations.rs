@@ -8,15 +8,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::http_service::{HttpRequest, HttpService};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Client, Connect, Level, prop, wire};
 use tempfile::TempDir;
 
 use crate::authentication::refused;
 use crate::backup::{back_up, restore, succeeds};
-use crate::certificate_authority::Authority;
-use crate::http_service::{HttpRequest, HttpService};
-use crate::operator::{self, Operator};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Client, Connect, Level, prop, wire};
 
 /// The messages that an HTTP service has accepted.
 #[derive(Clone, Default)]

@@ -11,11 +11,11 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use parking_lot::Mutex;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
 use serde_json::{Value, json};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::support::{Broker, Client, Connect, Packet, Start};
 
 use crate::authentication::{now_ms, refused};
-use crate::certificate_authority::Authority;
-use crate::http_service::HttpService;
-use crate::support::{Broker, Client, Connect, Packet, Start};
 
 /// Issues tokens with its own key.
 struct Issuer {
@@ -88,7 +88,7 @@ fn seconds_from_now(seconds: u64) -> u64 {
 }
 
 fn is_accepted(broker: &Broker, token: String) -> bool {
-    let mut client = Client::open(broker, crate::support::Level::V5);
+    let mut client = Client::open(broker, sluice_harness::support::Level::V5);
     client.send(&connect_with(token).bytes());
     matches!(client.recv(), Packet::Connack { code: 0, .. })
 }

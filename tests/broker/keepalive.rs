@@ -6,8 +6,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::support::wire::QOS_0;
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, wire};
+use sluice_harness::support::wire::QOS_0;
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::support::wire::QOS_1;
-use crate::support::{Broker, Client, Connect, Level, Start, wire};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Broker, Client, Connect, Level, Start, wire};
 
 const MIB: usize = 1 << 20;
 

@@ -1,10 +1,10 @@
 //! Realms, and topic rules for anonymous clients.
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect, Level, Start, Will};
 
 use crate::access_mistakes::try_connect;
-use crate::operator::{self, Operator};
-use crate::support::{Client, Connect, Level, Start, Will};
 
 const CREDENTIALS: &str = "/api/mqtt/client/credentials";
 

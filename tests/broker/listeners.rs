@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
-
-use crate::support::{
+use sluice_harness::support::{
     Broker, Client, ClientStream, Connect, Level, Start, Transport, encrypt, free_port,
     server_certificate, tls_config,
 };
@@ -314,11 +313,11 @@ fn invalid_input_does_not_affect_other_clients() {
         for attacker in 0..4_u64 {
             let listeners = &listeners;
             scope.spawn(move || {
-                let mut random = crate::support::Random::seeded(attacker);
+                let mut random = sluice_harness::support::Random::seeded(attacker);
                 for round in 0..60 {
                     let mut socket = listeners.socket(*random.pick(&TRANSPORTS));
                     let length = 1 + random.below(3000);
-                    let bytes = (0..length).map(|_| random.next() as u8).collect::<Vec<u8>>();
+                    let bytes = (0..length).map(|_| random.next_u64() as u8).collect::<Vec<u8>>();
                     let _result = socket.write_all(prefixes[round % prefixes.len()]);
                     let _result = socket.write_all(&bytes);
                 }

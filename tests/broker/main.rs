@@ -7,8 +7,6 @@
 #![allow(clippy::print_stderr, reason = "the log of a failed broker goes to the test's output")]
 #![allow(clippy::disallowed_types, reason = "these tests run beside the broker, in real time")]
 
-mod support;
-
 mod access;
 mod access_mistakes;
 mod acl;
@@ -25,7 +23,6 @@ mod broker_subscriptions;
 mod browse;
 mod browser;
 mod bursts;
-mod certificate_authority;
 mod check_config;
 mod client_certificates;
 mod client_events;
@@ -50,7 +47,6 @@ mod flow_control;
 mod flow_control_settings;
 mod hibernation;
 mod http_authentication;
-mod http_service;
 mod import_mistakes;
 mod integrations;
 mod jwt;
@@ -69,15 +65,12 @@ mod migration_from_tbmq;
 mod migration_in_one_command;
 mod migration_rights;
 mod monitoring;
-mod mosquitto;
 mod named_listeners;
 mod open_access;
 mod openapi;
 mod operations;
-mod operator;
 mod ordering;
 mod problems;
-mod programs;
 mod properties;
 mod qos;
 mod quota;
@@ -119,11 +112,11 @@ mod user_files;
 mod websocket;
 mod will;
 
-/// Settings for Kafka and Redis from the file in `SLUICE_TESTS_SERVICES`, which `tests/services`
-/// writes. If the variable is not set, the brokers use embedded storage.
-pub(crate) fn services() -> Vec<(String, String)> {
-    let Some(file) = std::env::var_os("SLUICE_TESTS_SERVICES") else { return Vec::new() };
-    let lines = std::fs::read_to_string(file).expect("SLUICE_TESTS_SERVICES names a file");
-    let pair = |line: &str| line.split_once('=').map(|(k, v)| (k.to_owned(), v.to_owned()));
-    lines.lines().filter_map(pair).collect()
+/// Without the feature, Cargo leaves out `tests/cluster` and the unit tests of the code that uses
+/// Kafka, and would not mention them.
+#[cfg(not(feature = "cluster"))]
+#[test]
+#[ignore = "left out, because they need the feature cluster: use `tests/run`"]
+fn all_tests_with_kafka_and_redis() {
+    panic!("these tests need the feature cluster");
 }

@@ -1,7 +1,7 @@
 //! Malformed packets (requirements `PAR-*`) end their connection, and affect nothing else.
 
-use crate::support::wire::QOS_1;
-use crate::support::{
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{
     Broker, Client, Connect, Level, Packet, Start, TIMEOUT, Will, hex, prop, wire,
 };
 
@@ -157,7 +157,8 @@ fn publishing_to_reserved_topics_does_no_harm() {
     let broker = Broker::start();
     let mut catch_all = Client::connect(&broker, &Connect::v5("everything"));
     assert_eq!(catch_all.subscribe_with(&[(b"#", 1), (b"+/#", 1)], &[]), [1, 1]);
-    let topics = ["$", "$x", "$SYS", "$SYS/a", "$share", "$share/g/t", "$queue/t", "$delayed/1/t"];
+    // With a valid delay and topic, `$delayed/` would publish a message that `#` matches.
+    let topics = ["$", "$x", "$SYS", "$SYS/a", "$share", "$share/g/t", "$queue/t", "$delayed/x/t"];
     for level in [Level::V311, Level::V5] {
         for topic in topics {
             for flags in [0, 1, 2, 3, 4] {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
+use sluice_harness::services::on_cluster;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
 /// One MiB in KiB, the unit of `rss_kib`.
 const MIB: u64 = 1024;
@@ -88,7 +89,7 @@ fn queues_of_offline_clients_are_limited() {
     let growth = broker.rss_kib().saturating_sub(before);
     // 180 000 copies of 1 KB were queued and dropped. The publish log keeps 32 MiB in memory. In a
     // cluster, the Kafka client (16 MiB) and the Redis client have their own buffers.
-    let bound = if crate::services().is_empty() { 48 } else { 160 };
+    let bound = if on_cluster() { 160 } else { 48 };
     assert!(growth < bound * MIB, "{growth} KiB");
     let mut client = Client::connect(&broker, &Connect::v5("away7").persistent().resume());
     (0..50).for_each(|_| drop(client.recv_and_ack()));

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, prop, wire};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
 /// MET-1: gauges count the messages in flight and those that Receive Maximum holds back. Both
 /// fall to 0 when the connection ends.

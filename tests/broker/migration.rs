@@ -6,12 +6,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use sluice_harness::mosquitto::Mosquitto;
+use sluice_harness::programs::text;
+use sluice_harness::support::wire::QOS_2;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 use tempfile::TempDir;
-
-use crate::mosquitto::Mosquitto;
-use crate::support::wire::QOS_2;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
-use crate::third_party_clients::{skipped, text};
 
 /// The user and group ID of `nobody`.
 pub(crate) const NOBODY: u32 = 65_534;
@@ -25,21 +24,21 @@ topic read plant/#
 pattern readwrite own/%u/%c/#
 ";
 
-/// Creates the users `pump` and `office`. Returns `false` if Mosquitto is not installed.
-pub(crate) fn create_users(folder: &Path) -> bool {
+/// Creates the users `pump` and `office`.
+pub(crate) fn create_users(folder: &Path) {
     let file = folder.join("passwd");
     fs::write(&file, "").unwrap();
-    [("sha512", "pump", "s3cret"), ("sha512-pbkdf2", "office", "a b:c")].iter().all(
-        |(algorithm, user, password)| {
-            let mut command = Command::new("mosquitto_passwd");
-            command.args(["-H", algorithm, "-b"]).arg(&file).args([user, password]);
-            command.status().is_ok_and(|status| status.success())
-        },
-    )
+    for (algorithm, user, password) in
+        [("sha512", "pump", "s3cret"), ("sha512-pbkdf2", "office", "a b:c")]
+    {
+        let mut command = Command::new("mosquitto_passwd");
+        command.args(["-H", algorithm, "-b"]).arg(&file).args([user, password]);
+        assert!(command.status().expect("mosquitto_passwd is installed").success());
+    }
 }
 
 /// Starts a Mosquitto that stores its sessions and accepts all clients.
-fn start_persistent(settings: &str) -> Option<Mosquitto> {
+fn start_persistent(settings: &str) -> Mosquitto {
     let folder = TempDir::new().unwrap();
     let path = folder.path().display();
     let settings =
@@ -97,11 +96,10 @@ pub(crate) fn run_import(
 /// Every session receives its queued messages, and users keep their passwords and rules. A second
 /// import without `--overwrite` is refused.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn everything_is_imported_from_mosquitto() {
     let folder = TempDir::new().unwrap();
-    if !create_users(folder.path()) {
-        return skipped("mosquitto_passwd");
-    }
+    create_users(folder.path());
     fs::write(folder.path().join("acl"), ACL).unwrap();
     let path = folder.path().display();
     let settings = format!(
@@ -109,9 +107,7 @@ fn everything_is_imported_from_mosquitto() {
          persistence_location {path}/\nmax_queued_messages 5000\npersistent_client_expiration 2w\n\
          retain_available true"
     );
-    let Some(mut mosquitto) = Mosquitto::start(folder, &settings) else {
-        return skipped("mosquitto");
-    };
+    let mut mosquitto = Mosquitto::start(folder, &settings);
 
     // This client leaves a QoS 2 exchange unfinished, and a QoS 1 message unacknowledged.
     let screen = office(Connect::v311("screen").persistent());
@@ -264,10 +260,9 @@ fn a_dry_run_reports_users_that_the_import_would_refuse() {
 /// Mosquitto stores no expiry time for a connected client. Such a client's queue can hold more
 /// messages than `max_queued_messages`, because those in flight do not count.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn the_session_of_a_connected_client_is_imported() {
-    let Some(mut mosquitto) = start_persistent("max_queued_messages 10") else {
-        return skipped("mosquitto");
-    };
+    let mut mosquitto = start_persistent("max_queued_messages 10");
     let connect = Connect::v5("connected").resume().expiry(86_400);
     let mut client = mosquitto.connect(&connect);
     client.subscribe("t", 1);
@@ -300,8 +295,9 @@ fn the_session_of_a_connected_client_is_imported() {
 
 /// If the session were imported, its client could never connect to receive its messages.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn a_session_whose_client_id_is_above_the_limit_stops_the_import() {
-    let Some(mut mosquitto) = start_persistent("") else { return skipped("mosquitto") };
+    let mut mosquitto = start_persistent("");
     let mut client = mosquitto.connect(&Connect::v311("i".repeat(1025)).persistent());
     client.subscribe("t", 1);
     client.disconnect();
@@ -316,8 +312,9 @@ fn a_session_whose_client_id_is_above_the_limit_stops_the_import() {
 
 /// No client may find its session without its messages.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn an_interrupted_import_leaves_a_broker_that_starts() {
-    let Some(mut mosquitto) = start_persistent("") else { return skipped("mosquitto") };
+    let mut mosquitto = start_persistent("");
     let connect = Connect::v311("device").persistent();
     let mut client = mosquitto.connect(&connect);
     client.subscribe("t", 1);
@@ -375,27 +372,35 @@ pub(crate) fn assert_owned_by_nobody(path: &Path) {
     }
 }
 
-/// Operators who follow docs/migration.md run the import with `sudo`, and the broker without it.
-#[test]
-fn new_files_belong_to_the_user_who_ran_sudo() {
-    if !rustix::process::geteuid().is_root() {
-        return;
-    }
-    // With mode 0o700, the user who ran `sudo` cannot enter the parent of the data folder.
-    for mode in [0o755, 0o700] {
-        let folder = TempDir::new().unwrap();
-        fs::set_permissions(&folder, Permissions::from_mode(mode)).unwrap();
-        let data = folder.path().join("data");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
-        command.args(["import", "mosquitto"]).arg(write_config(folder.path(), &valid_user(), ""));
-        command.env_clear().envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, NOBODY.to_string())));
-        command
-            .current_dir(folder.path())
-            .env("STORAGE_EMBEDDED_PATH", &data)
-            .env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
-        let output = command.output().unwrap();
-        assert!(output.status.success(), "{}", text(&output));
-        assert_owned_by_nobody(&data);
-        assert_owned_by_nobody(&folder.path().join("sluice.yml"));
+mod as_root {
+    use super::*;
+
+    /// Operators who follow docs/migration.md run the import with `sudo`, and the broker without it.
+    #[test]
+    #[ignore = "needs root: use `tests/run`"]
+    fn new_files_belong_to_the_user_who_ran_sudo() {
+        // With mode 0o700, the user who ran `sudo` cannot enter the parent of the data folder.
+        for mode in [0o755, 0o700] {
+            let folder = TempDir::new().unwrap();
+            fs::set_permissions(&folder, Permissions::from_mode(mode)).unwrap();
+            let data = folder.path().join("data");
+            let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+            command.args(["import", "mosquitto"]).arg(write_config(
+                folder.path(),
+                &valid_user(),
+                "",
+            ));
+            command
+                .env_clear()
+                .envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, NOBODY.to_string())));
+            command
+                .current_dir(folder.path())
+                .env("STORAGE_EMBEDDED_PATH", &data)
+                .env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
+            let output = command.output().unwrap();
+            assert!(output.status.success(), "{}", text(&output));
+            assert_owned_by_nobody(&data);
+            assert_owned_by_nobody(&folder.path().join("sluice.yml"));
+        }
     }
 }

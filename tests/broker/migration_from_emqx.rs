@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::programs::text;
+use sluice_harness::support::{Broker, Client, Connect, Level, Start};
 use tempfile::TempDir;
 
-use crate::certificate_authority::Authority;
-use crate::http_service::HttpService;
 use crate::migration::{run_import, settings_and_notes};
-use crate::support::{Broker, Client, Connect, Level, Start};
-use crate::third_party_clients::text;
 
 /// A configuration file as written by the EMQX dashboard.
 const CONFIG: &str = r##"authentication = [

@@ -4,12 +4,12 @@ use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
+use sluice_harness::http_service::{HttpRequest, HttpService};
+use sluice_harness::programs::text;
+use sluice_harness::support::{Broker, Client, Connect, Level, Start};
 use tempfile::TempDir;
 
-use crate::http_service::{HttpRequest, HttpService};
 use crate::migration::settings_and_notes;
-use crate::support::{Broker, Client, Connect, Level, Start};
-use crate::third_party_clients::text;
 
 /// The bcrypt hash of the password `s3cret`, as TBMQ stores it.
 const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuLZYjhNQAOdpbzt4WxWlUHjv1wsyH5DG";
@@ -344,7 +344,7 @@ fn a_conflict_with_an_existing_certificate_is_refused_before_anything_is_stored(
 
 #[test]
 fn a_failed_import_is_a_problem_until_it_is_repeated() {
-    let watcher = crate::problems::Watcher::new();
+    let watcher = sluice_harness::problem_watcher::Watcher::new();
     let mut broker = watcher.setup().allow_log("an import is incomplete").start();
     broker.stop();
     let rows = ["first", "second"].map(certificate_row);
@@ -357,14 +357,14 @@ fn a_failed_import_is_a_problem_until_it_is_repeated() {
         broker.stop();
     }
     broker.start_again();
-    let operator = crate::operator::Operator::login(&broker);
-    crate::problems::ctl(&operator, &["credentials", "delete", "first"]);
+    let operator = sluice_harness::operator::Operator::login(&broker);
+    sluice_harness::problem_watcher::ctl(&operator, &["credentials", "delete", "first"]);
     broker.stop();
     let repeated = try_import_rows(&broker, &rows[..1], json!({}));
     assert!(repeated.status.success(), "{}", text(&repeated));
     broker.start_again();
     watcher.sees_clear(&broker, "import-incomplete");
-    let operator = crate::operator::Operator::login(&broker);
+    let operator = sluice_harness::operator::Operator::login(&broker);
     assert_eq!(operator.get("/actuator/health").ok()["status"], "UP");
 }
 

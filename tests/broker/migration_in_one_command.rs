@@ -8,14 +8,14 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
+use sluice_harness::certificate_authority::{Authority, Certificate};
+use sluice_harness::mosquitto::Mosquitto;
+use sluice_harness::programs::text;
+use sluice_harness::support::wire::{QOS_0, QOS_1, RETAIN};
+use sluice_harness::support::{Client, Connect, Level, free_port, wire};
 use tempfile::TempDir;
 
-use crate::certificate_authority::{Authority, Certificate};
 use crate::migration::{ACL, NOBODY, create_users, office, pump, valid_user, write_config};
-use crate::mosquitto::Mosquitto;
-use crate::support::wire::{QOS_0, QOS_1, RETAIN};
-use crate::support::{Client, Connect, Level, free_port, wire};
-use crate::third_party_clients::{skipped, text};
 
 /// Log segments of the default size would cause heavy disk I/O.
 const SMALL_SEGMENTS: (&str, &str) = ("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
@@ -119,11 +119,10 @@ impl TlsListener {
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn clients_continue_on_the_same_ports_after_one_command() {
     let (folder, tls) = (TempDir::new().unwrap(), TlsListener::new());
-    if !create_users(folder.path()) {
-        return skipped("mosquitto_passwd");
-    }
+    create_users(folder.path());
     let acl = format!("{ACL}pattern write all\nuser valve\ntopic valves/#\ntopic read plant/#\n");
     fs::write(folder.path().join("acl"), acl).unwrap();
     let path = folder.path().display();
@@ -132,9 +131,7 @@ fn clients_continue_on_the_same_ports_after_one_command() {
          persistence_location {path}/\n{}",
         tls.mosquitto_settings()
     );
-    let Some(mut mosquitto) = Mosquitto::start(folder, &settings) else {
-        return skipped("mosquitto");
-    };
+    let mut mosquitto = Mosquitto::start(folder, &settings);
     let mut publisher = mosquitto.connect(&pump(Connect::v5("publisher")));
     tls.check_rules();
     // `office` has a password, and also a certificate. `new` is not in the ACL file.
@@ -313,29 +310,31 @@ fn nothing_is_written_if_the_settings_are_invalid_or_cannot_be_saved() {
     }
 }
 
-#[test]
-fn a_key_that_the_broker_cannot_read_is_reported() {
-    if !rustix::process::geteuid().is_root() {
-        return;
-    }
-    let (folder, tls) = (TempDir::new().unwrap(), TlsListener::new());
-    let (data, key) = (folder.path().join("data"), tls.authority.path("server_key.pem"));
-    fs::create_dir(&data).unwrap();
-    chown(&data, Some(NOBODY), Some(NOBODY)).unwrap();
-    let conf = write_config_with(folder.path(), &tls.mosquitto_settings());
-    let key_folder = key.parent().unwrap();
-    for name in ["ca.pem", "server.pem"] {
-        fs::set_permissions(key_folder.join(name), Permissions::from_mode(0o644)).unwrap();
-    }
-    for (key_mode, folder_mode, expected) in [
-        (0o600, 0o755, Some(format!(":r {}\n", key.display()))),
-        (0o644, 0o700, Some(format!(":x {}\n", key_folder.display()))),
-        (0o644, 0o755, None),
-    ] {
-        fs::set_permissions(&key, Permissions::from_mode(key_mode)).unwrap();
-        fs::set_permissions(key_folder, Permissions::from_mode(folder_mode)).unwrap();
-        let report = text(&import(folder.path(), &conf, &["--dry-run"]));
-        assert_eq!(report.matches("sudo setfacl").count(), expected.iter().count(), "{report}");
-        assert!(report.contains(&expected.unwrap_or("Would import".into())), "{report}");
+mod as_root {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root: use `tests/run`"]
+    fn a_key_that_the_broker_cannot_read_is_reported() {
+        let (folder, tls) = (TempDir::new().unwrap(), TlsListener::new());
+        let (data, key) = (folder.path().join("data"), tls.authority.path("server_key.pem"));
+        fs::create_dir(&data).unwrap();
+        chown(&data, Some(NOBODY), Some(NOBODY)).unwrap();
+        let conf = write_config_with(folder.path(), &tls.mosquitto_settings());
+        let key_folder = key.parent().unwrap();
+        for name in ["ca.pem", "server.pem"] {
+            fs::set_permissions(key_folder.join(name), Permissions::from_mode(0o644)).unwrap();
+        }
+        for (key_mode, folder_mode, expected) in [
+            (0o600, 0o755, Some(format!(":r {}\n", key.display()))),
+            (0o644, 0o700, Some(format!(":x {}\n", key_folder.display()))),
+            (0o644, 0o755, None),
+        ] {
+            fs::set_permissions(&key, Permissions::from_mode(key_mode)).unwrap();
+            fs::set_permissions(key_folder, Permissions::from_mode(folder_mode)).unwrap();
+            let report = text(&import(folder.path(), &conf, &["--dry-run"]));
+            assert_eq!(report.matches("sudo setfacl").count(), expected.iter().count(), "{report}");
+            assert!(report.contains(&expected.unwrap_or("Would import".into())), "{report}");
+        }
     }
 }

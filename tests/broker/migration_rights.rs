@@ -9,15 +9,15 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use ring::pbkdf2::{PBKDF2_HMAC_SHA512, derive};
 use serde_json::{Value, json};
+use sluice_harness::mosquitto::Mosquitto;
+use sluice_harness::programs::text;
+use sluice_harness::support::{
+    Broker, Client, ClientStream, Connect, Level, Packet, Transport, Will, free_port,
+};
 use tempfile::TempDir;
 
 use crate::migration::run_import;
 use crate::migration_in_one_command::{Sluice, import};
-use crate::mosquitto::Mosquitto;
-use crate::support::{
-    Broker, Client, ClientStream, Connect, Level, Packet, Transport, Will, free_port,
-};
-use crate::third_party_clients::{skipped, text};
 
 const TOPICS: [&str; 7] = ["a/1", "a/secret", "b/1", "c/1", "id/device", "user/ann", "user/zoe"];
 const FILTERS: [&str; 7] = ["#", "+/1", "a/#", "a/+", "a/secret", "b/1", "c/#"];
@@ -88,9 +88,7 @@ fn compare(listeners: &[&str], files: &[(&str, &str)], logins: &[(&str, &str)], 
         settings += &format!("listener {port} 127.0.0.1\n{lines}\n");
     }
     let settings = settings.replace('@', folder.path().to_str().unwrap());
-    let Some(mut mosquitto) = Mosquitto::start(folder, &settings) else {
-        return skipped("mosquitto");
-    };
+    let mut mosquitto = Mosquitto::start(folder, &settings);
     let mut publisher = mosquitto.connect(&Connect::v5("publisher"));
     for topic in TOPICS {
         publisher.retain(topic, "retained");
@@ -126,6 +124,7 @@ const ACL: &str = "topic read a/#\ntopic deny a/secret\ntopic write b/#\n\
                    user ann\ntopic a/#\ntopic read $share/#\npattern id/%c\npattern user/%u\n";
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn each_listener_keeps_its_users_and_its_rules() {
     let (first, second) = (password_line("ann", "one"), password_line("ann", "two"));
     let listeners = [
@@ -185,10 +184,11 @@ fn dynamic_security(defaults: [bool; 3]) -> String {
 
 /// Mosquitto 2.0 can load the plugin only once, so each case needs its own broker.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn dynamic_security_keeps_its_roles_groups_and_defaults() {
     let folders = fs::read_dir("/usr/lib").unwrap().flatten().map(|entry| entry.path());
     let mut plugins = folders.map(|folder| folder.join("mosquitto_dynamic_security.so"));
-    let Some(plugin) = plugins.find(|path| path.exists()) else { return skipped("mosquitto") };
+    let plugin = plugins.find(|path| path.exists()).expect("mosquitto is installed");
     let logins = ["", "ann", "bob", "cat", "disabled", "elsewhere", "no-password", "zoe"];
     for (defaults, more, accepted) in [
         ([false, true, false], "allow_anonymous true", 4),
@@ -205,6 +205,7 @@ fn dynamic_security_keeps_its_roles_groups_and_defaults() {
 
 /// The other broker is away during the migration, so Mosquitto has a message queued for it.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn a_bridge_continues_with_its_queue() {
     let (folder, cloud_port) = (TempDir::new().unwrap(), free_port());
     let settings = format!(
@@ -213,7 +214,7 @@ fn a_bridge_continues_with_its_queue() {
          topic # out 1 plant/ site/\ntopic commands/# in 1\ntopic $SYS/# out",
         folder.path().display()
     );
-    let Some(mut edge) = Mosquitto::start(folder, &settings) else { return skipped("mosquitto") };
+    let mut edge = Mosquitto::start(folder, &settings);
     edge.connect(&Connect::v5("sensor")).publish("plant/t", "queued", 1);
     edge.stop();
 
@@ -227,7 +228,7 @@ fn a_bridge_continues_with_its_queue() {
     assert!(run(&edge.config_file()).contains("1 of the bridges already exist"));
 
     let settings = format!("allow_anonymous true\nlistener {cloud_port} 127.0.0.1");
-    let cloud = Mosquitto::start(TempDir::new().unwrap(), &settings).unwrap();
+    let cloud = Mosquitto::start(TempDir::new().unwrap(), &settings);
     let mut office = cloud.connect(&Connect::v5("office"));
     office.subscribe("site/#", 1);
     office.retain("commands/valve", "open");

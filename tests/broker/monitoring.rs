@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::wire::QOS_1;
-use crate::support::{Broker, Client, Connect, Will, wire};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Broker, Client, Connect, Will, wire};
 
 /// Names and labels of all metric series.
 fn series(broker: &Broker) -> BTreeSet<String> {

@@ -6,10 +6,9 @@ use std::os::unix::net::UnixStream;
 
 use serde_json::json;
 use sluice::config::{Env, load_text};
-
-use crate::certificate_authority::Authority;
-use crate::operator::{self, Operator};
-use crate::support::{Client, ClientStream, Connect, Level, Transport, free_port};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, ClientStream, Connect, Level, Transport, free_port};
 
 #[test]
 fn each_listener_has_its_own_address_tls_and_authentication() {

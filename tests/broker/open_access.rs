@@ -1,14 +1,14 @@
 //! The documented forms of open access work, are reported, and have strict alternatives.
 
 use serde_json::json;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::programs::text;
 
 use crate::access_mistakes::{
     CREDENTIALS, excess_access, token, try_connect, with_service, with_tokens,
 };
 use crate::ctl_command::Ctl;
-use crate::http_service::HttpService;
-use crate::operator::{self, Operator};
-use crate::third_party_clients::text;
 
 #[test]
 fn open_access_is_logged_and_can_be_turned_off() {

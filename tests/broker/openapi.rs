@@ -3,16 +3,15 @@
 use std::io::Write;
 use std::process::Command;
 
-use crate::operator::{self, Operator};
-use crate::third_party_clients::{packages_folder, skipped, succeeds, text};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::programs::{packages_folder, require, text};
 
 /// SEC-9: the document is valid OpenAPI.
 #[test]
+#[ignore = "needs Python packages: use `tests/run`"]
 fn the_openapi_document_is_valid() {
     let python = packages_folder().join("venv/bin/python");
-    if !succeeds(&python, &["-c", "import openapi_spec_validator"]) {
-        return skipped("openapi-spec-validator");
-    }
+    require(&python, &["-c", "import openapi_spec_validator"]);
     let broker = operator::setup().start();
     let document = Operator::anonymous(&broker).get("/v3/api-docs").ok();
     let mut file = tempfile::NamedTempFile::new().unwrap();
@@ -37,11 +36,10 @@ print(auth_user.sync(client=AuthenticatedClient(url, login.token)).username)
 
 /// SEC-9: a code generator accepts the whole document without a warning, and its client works.
 #[test]
+#[ignore = "needs Python packages: use `tests/run`"]
 fn a_client_generated_from_the_openapi_document_works() {
     let python = packages_folder().join("venv/bin/python");
-    if !succeeds(&python, &["-c", "import openapi_python_client"]) {
-        return skipped("openapi-python-client");
-    }
+    require(&python, &["-c", "import openapi_python_client"]);
     let broker = operator::setup().start();
     let document = Operator::anonymous(&broker).get("/v3/api-docs").ok();
     let folder = tempfile::TempDir::new().unwrap();

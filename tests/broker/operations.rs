@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 use serde_json::Value;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Start};
 use socket2::{Domain, Socket, Type};
-
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Start};
 
 /// Shells and services usually have a soft limit of 1024 open files, and a much higher hard limit.
 #[test]

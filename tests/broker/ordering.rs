@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Random, Start, prop, wire};
+use sluice_harness::services::on_cluster;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Publish, Random, Start, prop, wire,
+};
 
 /// Checks the order of each topic. The payloads are consecutive numbers, and repeated messages must
 /// have DUP.
@@ -38,7 +41,7 @@ impl Order {
 fn live_messages_follow_the_backlog() {
     const TOPICS: usize = 20;
     // In a cluster, each message and each reconnect takes several round trips to Kafka.
-    let (per_topic, patience_ms) = if crate::services().is_empty() { (60, 50) } else { (15, 500) };
+    let (per_topic, patience_ms) = if on_cluster() { (15, 500) } else { (60, 50) };
     let patience = Duration::from_millis(patience_ms);
     for qos in [1, 2] {
         let broker = Broker::start();
@@ -184,7 +187,9 @@ fn acknowledgements_and_deliveries_are_in_packet_order() {
     }
     for id in 1..=MESSAGES {
         match publisher.recv() {
-            crate::support::Packet::Ack { kind: AckKind::Puback, id: acked_id, .. } => {
+            sluice_harness::support::Packet::Ack {
+                kind: AckKind::Puback, id: acked_id, ..
+            } => {
                 assert_eq!(acked_id, id, "PUBACK in the order of PUBLISH");
             }
             other => panic!("unexpected {other:?}"),
@@ -266,7 +271,9 @@ fn many_publishers_get_their_acknowledgements_in_order() {
     for publisher in &mut publishers[1..] {
         for expected in 1..=ROUNDS {
             match publisher.recv() {
-                crate::support::Packet::Ack { kind: AckKind::Puback, id, code, .. } => {
+                sluice_harness::support::Packet::Ack {
+                    kind: AckKind::Puback, id, code, ..
+                } => {
                     assert_eq!((id, code & 0x80), (expected, 0));
                 }
                 other => panic!("unexpected {other:?}"),

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::wire::{QOS_0, QOS_1, QOS_2, RETAIN};
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, prop, wire};
+use sluice_harness::support::wire::{QOS_0, QOS_1, QOS_2, RETAIN};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, Will, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(150);
 

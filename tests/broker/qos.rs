@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::wire::{DUP, QOS_1, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, prop, wire};
+use sluice_harness::support::wire::{DUP, QOS_1, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, prop, wire,
+};
 
 const LEVELS: [Level; 2] = [Level::V311, Level::V5];
 

@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-
-use crate::operator::{self, Operator};
-use crate::support::wire::{DUP, QOS_0, QOS_1, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Start, Will, wire};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::{DUP, QOS_0, QOS_1, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Publish, Start, Will, wire,
+};
 
 /// Time to wait for messages that must not arrive.
 const QUIET: Duration = Duration::from_millis(150);

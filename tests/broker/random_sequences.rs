@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::{Broker, Client, Connect, Level, Random, hex, matches, wire};
+use sluice_harness::support::{Broker, Client, Connect, Level, Random, hex, matches, wire};
 
 const CLIENTS: usize = 12;
 const TOPICS: [&str; 5] = ["r", "r/a", "r/b", "r/a/x", "r/b/x"];

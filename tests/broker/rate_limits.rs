@@ -3,8 +3,10 @@
 
 use std::net::TcpStream;
 
-use crate::support::wire::{DUP, QOS_1, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, wire};
+use sluice_harness::support::wire::{DUP, QOS_1, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, wire,
+};
 
 const BURST: u16 = 100;
 

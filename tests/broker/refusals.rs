@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use crate::support::wire::QOS_1;
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, TIMEOUT, wire};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, TIMEOUT, wire};
 
 const REASON_STRING: u8 = 0x1F;
 /// More than the kernel's socket buffers hold.

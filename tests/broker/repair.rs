@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::programs::text;
+use sluice_harness::support::{Broker, Client, Connect, Level, Start};
 
 use crate::backup::{fails, succeeds};
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Start};
-use crate::third_party_clients::text;
 
 fn setup() -> Start {
     operator::setup().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).allow_log("stopped")

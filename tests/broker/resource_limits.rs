@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use crate::support::wire::{QOS_1, RETAIN};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, prop, wire};
+use sluice_harness::support::wire::{QOS_1, RETAIN};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Start, Will, prop, wire,
+};
 
 fn publisher(broker: &Broker) -> Client {
     Client::connect(broker, &Connect::v5("publisher"))

@@ -3,8 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::support::wire::{QOS_1, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
+use sluice_harness::support::wire::{QOS_1, QOS_2};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -349,8 +349,8 @@ fn a_clean_stop_under_load_loses_nothing() {
                 return (acked, publisher.expect_close().reason());
             }
             match publisher.recv_within(10 * SECOND) {
-                Some(crate::support::Packet::Ack { .. }) => acked += 1,
-                Some(crate::support::Packet::Disconnect { code, .. }) => {
+                Some(sluice_harness::support::Packet::Ack { .. }) => acked += 1,
+                Some(sluice_harness::support::Packet::Disconnect { code, .. }) => {
                     return (acked, Some(code));
                 }
                 other => panic!("{other:?}"),

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::support::wire::{QOS_1, QOS_2, RETAIN};
-use crate::support::{
+use sluice_harness::support::wire::{QOS_1, QOS_2, RETAIN};
+use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Random, Start, matches, prop, wire,
 };
 

@@ -6,11 +6,11 @@ use std::process::Command;
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::Operator;
+use sluice_harness::support::{Broker, Client, Connect, Start, free_port};
 
 use crate::authentication::{now_ms, refused};
-use crate::http_service::HttpService;
-use crate::operator::Operator;
-use crate::support::{Broker, Client, Connect, Start, free_port};
 
 const JWT_SECRET: &str = "jwt-secret-0123456789abcdef0123456789abcdef";
 /// In Base64. The broker requires at least 64 bytes.

@@ -1,8 +1,10 @@
 //! CON-14: packets from the broker have exactly the specified format. The strict parser checks
 //! every packet that any test receives. These tests check one of each type, and the parser itself.
 
-use crate::support::wire::{QOS_1, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, hex, parse, prop, wire};
+use sluice_harness::support::wire::{QOS_1, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, hex, parse, prop, wire,
+};
 
 /// CON-14, MQTT-2.1.3-1, MQTT-3.2.2-1: one of each packet type, in every protocol version.
 #[test]

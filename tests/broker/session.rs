@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::support::{Broker, Client, Connect, Level, Start, Will, prop, wire};
+use sluice_harness::support::{Broker, Client, Connect, Level, Start, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -211,7 +211,7 @@ fn a_refused_connect_has_session_present_0() {
     let mut client = Client::open(&broker, Level::V5);
     client.send(&method.bytes());
     match client.expect_close().packets.as_slice() {
-        [crate::support::Packet::Connack { session_present: false, code: 0x8C, .. }] => {}
+        [sluice_harness::support::Packet::Connack { session_present: false, code: 0x8C, .. }] => {}
         other => panic!("{other:?}"),
     }
     assert!(is_present(&broker, "x"), "the refused CONNECT changed nothing");

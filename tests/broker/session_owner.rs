@@ -2,9 +2,10 @@
 
 use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Value, json};
-
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Packet, wire};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{
+    Broker, Client, Connect, Level, Packet, expect_not_authorized, wire,
+};
 
 fn start(anonymous: bool) -> (Broker, Operator) {
     let start = operator::setup_basic().env("SECURITY_ALLOW_ANONYMOUS", anonymous);
@@ -20,19 +21,6 @@ fn connect(level: Level, user: &str) -> Connect {
     Connect::new(level, "c").user(user).password("p")
 }
 
-/// Expects CONNECT to be answered with Not authorized.
-#[track_caller]
-pub(crate) fn refused(broker: &Broker, connect: &Connect) {
-    let mut client = Client::open(broker, connect.level);
-    client.send(&connect.bytes());
-    let expected = if connect.level.is_v5() { 0x87 } else { 5 };
-    match client.recv() {
-        Packet::Connack { code, .. } => assert_eq!(code, expected),
-        other => panic!("CONNECT was answered with {other:?}"),
-    }
-    client.expect_close();
-}
-
 /// SEC-10: a client with the client ID of another user is refused. The owner keeps its connection
 /// and its queue, and still owns the session after a crash. The REST API lists the refused client,
 /// and can remove the session.
@@ -44,14 +32,14 @@ fn another_user_cannot_take_over_a_session() {
         let other_users = [connect(level, "other"), connect(level, "other").persistent()];
         let mut client = Client::connect(&broker, &owner);
         client.subscribe("t", 1);
-        other_users.iter().for_each(|connect| refused(&broker, connect));
+        other_users.iter().for_each(|connect| expect_not_authorized(&broker, connect));
         client.publish("t", "live", 1);
         assert_eq!(client.recv_and_ack().payload(), "live");
         client.ping();
         client.disconnect();
         let mut publisher = Client::connect(&broker, &Connect::v5("p").user("other").password("p"));
         publisher.publish("t", "queued", 1);
-        other_users.iter().for_each(|connect| refused(&broker, connect));
+        other_users.iter().for_each(|connect| expect_not_authorized(&broker, connect));
         let mut client = Client::connect(&broker, &owner);
         assert_eq!(client.recv_and_ack().payload(), "queued");
         client.ping();
@@ -64,7 +52,7 @@ fn another_user_cannot_take_over_a_session() {
     let session = operator.get("/api/client-session?clientId=c").ok();
     assert_eq!(session["owner"], "user:owner", "{session}");
     broker.kill_and_restart();
-    refused(&broker, &connect(Level::V5, "other"));
+    expect_not_authorized(&broker, &connect(Level::V5, "other"));
     let operator = Operator::login(&broker);
     operator.delete("/api/client-session/remove?clientId=c").ok();
     Client::connect(&broker, &connect(Level::V5, "other")).disconnect();
@@ -101,7 +89,7 @@ fn a_client_id_is_free_when_its_session_has_ended() {
     for round in 0..50 {
         let user = ["owner", "other"][round % 2];
         let mut client = Client::connect(&broker, &connect(Level::V5, user));
-        refused(&broker, &connect(Level::V5, ["other", "owner"][round % 2]));
+        expect_not_authorized(&broker, &connect(Level::V5, ["other", "owner"][round % 2]));
         client.ping();
         client.disconnect();
     }
@@ -117,8 +105,8 @@ fn the_first_user_becomes_the_owner_of_an_anonymous_session() {
     let client = Client::connect(&broker, &connect(Level::V5, "owner").persistent());
     assert!(client.session_present);
     client.disconnect();
-    refused(&broker, &anonymous);
-    refused(&broker, &connect(Level::V5, "other"));
+    expect_not_authorized(&broker, &anonymous);
+    expect_not_authorized(&broker, &connect(Level::V5, "other"));
 }
 
 /// SEC-10: a new token with the same subject resumes the session. A token with another subject is
@@ -136,8 +124,8 @@ fn a_renewed_token_keeps_its_session() {
         Connect::v5("c").user("any").password(token).persistent()
     };
     Client::connect(&broker, &connect_with_token(&json!({ "sub": "a", "jti": "1" }))).disconnect();
-    refused(&broker, &connect_with_token(&json!({ "sub": "b" })));
-    refused(&broker, &connect_with_token(&json!({})));
+    expect_not_authorized(&broker, &connect_with_token(&json!({ "sub": "b" })));
+    expect_not_authorized(&broker, &connect_with_token(&json!({})));
     assert!(
         Client::connect(&broker, &connect_with_token(&json!({ "sub": "a", "jti": "2" })))
             .session_present

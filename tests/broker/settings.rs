@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::support::wire::{QOS_0, QOS_1};
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, wire};
+use sluice_harness::support::wire::{QOS_0, QOS_1};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, wire};
 
 /// Returns the environment variable and the last part of the YAML key for each numeric setting in
 /// `config/sluice.yml`.

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use crate::shared_backlog::{Received, publish};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
+use sluice_harness::shared_groups::{Received, publish};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(150);
 

@@ -6,10 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-
-use crate::operator::{self, Operator};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
 const ENTITIES: &str = "/api/app/shared/subs";
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::shared_backlog::publish;
-use crate::support::{Broker, Client, Connect, Level, Random, Start, TIMEOUT, matches, prop, wire};
+use sluice_harness::shared_groups::publish;
+use sluice_harness::support::{
+    Broker, Client, Connect, Level, Random, Start, TIMEOUT, matches, prop, wire,
+};
 
 const QUIET: Duration = Duration::from_millis(150);
 

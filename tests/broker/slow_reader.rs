@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::support::wire::QOS_0;
-use crate::support::{Broker, Client, Connect, Level, wire};
+use sluice_harness::support::wire::QOS_0;
+use sluice_harness::support::{Broker, Client, Connect, Level, wire};
 
 /// Each message has 1 KiB, so together they overflow the outbox and the socket buffers.
 const MESSAGES: usize = 12_000;

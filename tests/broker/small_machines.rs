@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::support::{Client, Connect, Start};
+use sluice_harness::support::{Client, Connect, Start};
 
 fn folder_bytes(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).unwrap().map(Result::unwrap);

@@ -7,10 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-
-use crate::operator::{self, Operator};
-use crate::support::wire::{QOS_0, QOS_1};
-use crate::support::{
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::{QOS_0, QOS_1};
+use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Publish, Random, SetOnDrop, TIMEOUT, prop, wire,
 };
 

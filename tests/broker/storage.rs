@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, prop, wire};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Publish, prop, wire};
 
 /// STO-9, section 4.1, MQTT-3.8.4-8: for an offline client, neither QoS 0 messages nor messages
 /// for QoS 0 subscriptions are queued.

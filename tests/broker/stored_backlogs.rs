@@ -6,11 +6,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Broker, Client, Connect, Will, prop, wire};
 
 use crate::bursts::publish_numbers;
-use crate::operator::{Operator, PASSWORD};
-use crate::support::wire::QOS_1;
-use crate::support::{Broker, Client, Connect, Will, prop, wire};
 
 /// The messages of the long queue whose log segment is removed.
 const RELOCATED: usize = 20;

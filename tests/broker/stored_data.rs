@@ -13,16 +13,16 @@ use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::releases::{Recording, folder, release_files};
+use sluice_harness::support::wire::{DUP, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
+};
 use tempfile::TempDir;
 
 use crate::backup::{back_up, restore, succeeds};
-use crate::operator::{self, Operator, PASSWORD};
 use crate::stored_backlogs;
-use crate::support::releases::{Recording, folder, release_files};
-use crate::support::wire::{DUP, QOS_2};
-use crate::support::{
-    AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
-};
 
 const FOREVER: u32 = u32::MAX;
 const MESSAGES: usize = 3;
@@ -205,6 +205,7 @@ fn record(Recording { program, folder }: &Recording) {
 /// STO-14: the fixtures contain sessions, messages at every stage of delivery, retained messages,
 /// credentials and blocked clients.
 #[test]
+#[ignore = "needs xz: use `tests/run`"]
 fn the_data_of_every_release_can_be_read() {
     if let Some(recording) = Recording::requested() {
         record(&recording);
@@ -224,6 +225,7 @@ fn the_data_of_every_release_can_be_read() {
 
 /// STO-14: the data is still whole at the second start, even if it exceeds a newer limit.
 #[test]
+#[ignore = "needs xz: use `tests/run`"]
 fn a_crash_after_an_upgrade_loses_nothing() {
     let clock = fixture_clock();
     for archive in release_files("killed.tar.xz") {
@@ -237,6 +239,7 @@ fn a_crash_after_an_upgrade_loses_nothing() {
 
 /// STO-14: the backups contain the same data as the data folders.
 #[test]
+#[ignore = "needs xz: use `tests/run`"]
 fn the_backup_of_every_release_can_be_restored() {
     let clock = fixture_clock();
     let restored = |backup: &Path| {

@@ -8,11 +8,10 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-
-use crate::operator::{self, Operator};
-use crate::support::releases::{Recording, release_files};
-use crate::support::{Broker, Client, Connect};
-use crate::third_party_clients::text;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::programs::text;
+use sluice_harness::support::releases::{Recording, release_files};
+use sluice_harness::support::{Broker, Client, Connect};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_sluice");
 /// Routes that the OpenAPI document omits, or whose responses it does not describe.
@@ -149,6 +148,7 @@ impl Interface {
 }
 
 #[test]
+#[cfg_attr(not(feature = "cluster"), ignore = "needs the feature cluster")]
 fn the_names_of_every_release_still_exist() {
     if let Some(Recording { program, folder }) = Recording::requested() {
         let lines: String = Interface::of(&program).0.into_iter().map(|line| line + "\n").collect();

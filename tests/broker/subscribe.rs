@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::support::wire::{QOS_1, QOS_2};
-use crate::support::{
+use sluice_harness::support::wire::{QOS_1, QOS_2};
+use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Random, hex, matches, prop, wire,
 };
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Publish, Start};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Level, Publish, Start};
 
 const QUIET: Duration = Duration::from_millis(1500);
 

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::wire::{QOS_0, QOS_1};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire};
+use sluice_harness::support::wire::{QOS_0, QOS_1};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 

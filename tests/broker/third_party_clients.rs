@@ -1,15 +1,16 @@
 //! Tests with other clients: mosquitto_pub and mosquitto_sub (Debian), paho-mqtt (PyPI) and mqtt
-//! (npm). `tests/run` installs them and sets `SLUICE_TESTS_REQUIRE_ALL=1`. Without this variable,
-//! the tests of a missing client are skipped.
+//! (npm). `tests/run` installs them.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use crate::certificate_authority::Authority;
-pub(crate) use crate::programs::{packages_folder, script, skipped, succeeds, text};
-use crate::support::{Broker, Client, Connect, Start, Transport, free_port, server_certificate};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::programs::{packages_folder, require, script, text};
+use sluice_harness::support::{
+    Broker, Client, Connect, Start, Transport, free_port, server_certificate,
+};
 
 /// Starts a broker, and runs one scenario of a script with it.
 fn run_scenario(program: PathBuf, file: &str, name: &str, transport: Transport) {
@@ -38,11 +39,8 @@ fn paho(name: &str) {
 
 fn paho_over(name: &str, transport: Transport) {
     let python = packages_folder().join("venv/bin/python");
-    if succeeds(&python, &["-c", "import paho.mqtt"]) {
-        run_scenario(python, "paho_client.py", name, transport);
-    } else {
-        skipped("paho-mqtt");
-    }
+    require(&python, &["-c", "import paho.mqtt"]);
+    run_scenario(python, "paho_client.py", name, transport);
 }
 
 fn mqttjs(name: &str) {
@@ -51,17 +49,19 @@ fn mqttjs(name: &str) {
 
 fn mqttjs_over(name: &str, transport: Transport) {
     let node = PathBuf::from("node");
-    if succeeds(&node, &["-e", "require('mqtt')"]) {
-        run_scenario(node, "mqttjs_client.js", name, transport);
-    } else {
-        skipped("the npm package mqtt");
-    }
+    require(&node, &["-e", "require('mqtt')"]);
+    run_scenario(node, "mqttjs_client.js", name, transport);
 }
 
 macro_rules! scenarios {
     ($client:ident: $($(#[$doc:meta])* $name:ident,)*) => {
         mod $client {
-            $($(#[$doc])* #[test] fn $name() { super::$client(stringify!($name)); })*
+            $(
+                $(#[$doc])*
+                #[test]
+                #[ignore = "needs this client library: use `tests/run`"]
+                fn $name() { super::$client(stringify!($name)); }
+            )*
         }
     };
 }
@@ -94,6 +94,7 @@ scenarios! { mqttjs:
 
 /// WSS-2, KAL-3: publishing, Wills and resumed sessions over TLS, WebSocket and both.
 #[test]
+#[ignore = "needs Python packages: use `tests/run`"]
 fn paho_works_over_tls_and_websocket() {
     for transport in [Transport::Tls, Transport::Ws, Transport::Wss] {
         for name in ["publish_and_subscribe", "wills", "resume"] {
@@ -104,6 +105,7 @@ fn paho_works_over_tls_and_websocket() {
 
 /// WSS-2: publishing, Wills and resumed sessions over TLS, WebSocket and both.
 #[test]
+#[ignore = "needs Node.js: use `tests/run`"]
 fn mqttjs_works_over_tls_and_websocket() {
     for transport in [Transport::Tls, Transport::Ws, Transport::Wss] {
         for name in ["publish_and_subscribe", "wills", "resume"] {
@@ -119,18 +121,15 @@ struct MosquittoClients {
     broker: Broker,
 }
 
-fn is_installed(program: &str) -> bool {
-    Command::new(program).arg("--help").output().is_ok()
+fn require_mosquitto_clients() {
+    let output = Command::new("mosquitto_pub").arg("--help").output();
+    output.expect("mosquitto-clients is missing: use `tests/run install`");
 }
 
 impl MosquittoClients {
-    /// Returns `None` if the clients are not installed.
-    fn new() -> Option<MosquittoClients> {
-        if is_installed("mosquitto_pub") && is_installed("mosquitto_sub") {
-            return Some(MosquittoClients { broker: Broker::start() });
-        }
-        skipped("mosquitto-clients");
-        None
+    fn new() -> MosquittoClients {
+        require_mosquitto_clients();
+        MosquittoClients { broker: Broker::start() }
     }
 
     fn command(&self, program: &str, version: &str, arguments: &[&str]) -> Command {
@@ -192,8 +191,9 @@ impl Drop for MosquittoSub {
 
 /// QoS 0, 1 and 2 with mosquitto_pub and mosquitto_sub.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_clients_publish_and_subscribe() {
-    let Some(mosquitto) = MosquittoClients::new() else { return };
+    let mosquitto = MosquittoClients::new();
     for version in VERSIONS {
         for qos in ["0", "1", "2"] {
             let arguments = ["-t", "m/#", "-q", qos, "-C", "4", "-F", "%t %q %p"];
@@ -209,8 +209,9 @@ fn mosquitto_clients_publish_and_subscribe() {
 
 /// Retained messages are received and can be deleted.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_clients_receive_retained_messages() {
-    let Some(mosquitto) = MosquittoClients::new() else { return };
+    let mosquitto = MosquittoClients::new();
     for version in VERSIONS {
         mosquitto.publish(version, &["-t", "r", "-q", "1", "-r", "-m", "kept"]);
         let arguments = ["-W", "15", "-t", "r", "-C", "1", "-F", "%r %p"];
@@ -225,8 +226,9 @@ fn mosquitto_clients_receive_retained_messages() {
 
 /// SYS-1: mosquitto_sub can read the `$SYS` topics.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_sub_receives_the_state_of_the_broker() {
-    let Some(mosquitto) = MosquittoClients::new() else { return };
+    let mosquitto = MosquittoClients::new();
     for version in VERSIONS {
         let arguments = ["-W", "15", "-t", "$SYS/broker/version", "-C", "1"];
         let lines = mosquitto.spawn(version, &arguments).lines();
@@ -236,8 +238,9 @@ fn mosquitto_sub_receives_the_state_of_the_broker() {
 
 /// WIL-1: Wills in every protocol version.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn the_will_of_a_killed_mosquitto_sub_is_published() {
-    let Some(mosquitto) = MosquittoClients::new() else { return };
+    let mosquitto = MosquittoClients::new();
     let mut subscriber = Client::connect(&mosquitto.broker, &Connect::v311("subscriber"));
     subscriber.subscribe("will", 1);
     for version in VERSIONS {
@@ -250,8 +253,9 @@ fn the_will_of_a_killed_mosquitto_sub_is_published() {
 /// SES-6: a persistent mosquitto_sub receives the messages that it missed, even after a crash of
 /// the broker.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_sub_resumes_its_session() {
-    let Some(mut mosquitto) = MosquittoClients::new() else { return };
+    let mut mosquitto = MosquittoClients::new();
     for version in VERSIONS {
         let v5: &[&str] = if version == "mqttv5" { &["-x", "300"] } else { &[] };
         let session = [&["-c", "-i", version, "-q", "2", "-t", "s"], v5].concat();
@@ -270,8 +274,9 @@ fn mosquitto_sub_resumes_its_session() {
 
 /// Content type, response topic, correlation data and user properties.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_clients_exchange_properties() {
-    let Some(mosquitto) = MosquittoClients::new() else { return };
+    let mosquitto = MosquittoClients::new();
     let publish = [
         "-t",
         "p",
@@ -314,10 +319,9 @@ fn mosquitto_clients_exchange_properties() {
 /// The broker accepts a certificate from its trusted authority. It rejects clients without a
 /// certificate, with one from another authority, and with a revoked one.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn mosquitto_clients_authenticate_with_certificates() {
-    if !is_installed("mosquitto_pub") {
-        return skipped("mosquitto-clients");
-    }
+    require_mosquitto_clients();
     let authority = Authority::new();
     let valid = authority.device("valid", 1);
     let revoked = authority.device("revoked", 2);

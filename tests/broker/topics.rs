@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use crate::support::wire::{QOS_1, RETAIN};
-use crate::support::{Broker, Client, Connect, Level, Start, Will, hex, matches, prop, wire};
+use sluice_harness::support::wire::{QOS_1, RETAIN};
+use sluice_harness::support::{
+    Broker, Client, Connect, Level, Start, Will, hex, matches, prop, wire,
+};
 
 const MALFORMED: [u8; 3] = [0x81, 0x82, 0x90];
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Broker, Client, Connect, Start};
+use sluice_harness::support::{Broker, Client, Connect, Start};
 
 /// The log lines of the steps, with their numbers.
 fn steps(log: &str) -> Vec<(u32, &str)> {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::third_party_clients::text;
+use sluice_harness::programs::text;
 
 fn check_config(files: &[(&str, &[u8])], variables: &[(&str, &str)]) -> String {
     let folder = tempfile::tempdir().unwrap();

@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::support::wire::QOS_0;
-use crate::support::{Broker, Connect, Level, Packet, Start, free_port, parse, wire};
+use sluice_harness::support::wire::QOS_0;
+use sluice_harness::support::{Broker, Connect, Level, Packet, Start, free_port, parse, wire};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -3,8 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::support::wire::QOS_0;
-use crate::support::{Broker, Client, Connect, Level, Start, Will, prop, wire};
+use sluice_harness::support::wire::QOS_0;
+use sluice_harness::support::{Broker, Client, Connect, Level, Start, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// A delay or expiry in seconds that never ends during a test.

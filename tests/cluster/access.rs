@@ -1,13 +1,13 @@
 //! Logins, logouts and API keys apply to all nodes.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{Operator, PASSWORD};
 
 use crate::nodes::nodes_with;
-use crate::operator::{Operator, PASSWORD};
 
 #[test]
 fn a_logout_and_a_deleted_api_key_end_access_on_all_nodes() {
-    let Some(nodes) = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
+    let nodes = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]);
     let at = |node: usize, token: &Value| Operator {
         token: token.as_str().map(str::to_owned),
         ..Operator::anonymous(&nodes[node])

@@ -5,10 +5,9 @@ use std::process::Command;
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions};
 use rdkafka::client::DefaultClientContext;
-
-use crate::services::{Services, services};
-use crate::support::wire::{DUP, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
+use sluice_harness::services::{Services, services};
+use sluice_harness::support::wire::{DUP, QOS_2};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
 const PUBLISH: &str = "TB_KAFKA_PUBLISH_PARTITIONS";
 const PUBLISHERS: usize = 10;
@@ -45,7 +44,7 @@ fn publish(node: &Broker, number: usize, flags: u8) -> Client {
 
 #[test]
 fn messages_stay_in_order_and_arrive_once_with_more_partitions() {
-    let Some(services) = services() else { return };
+    let services = services();
     let mut node = Start::new().start();
     extend_topics(services, &add_partitions(&node, 5).unwrap_err());
     node.eventually("only the running node is in the way", |node| {
@@ -77,7 +76,6 @@ fn messages_stay_in_order_and_arrive_once_with_more_partitions() {
 
 #[test]
 fn a_node_refuses_another_number_of_partitions() {
-    let Some(_) = services() else { return };
     let mut node = Start::new().start();
     node.stop();
     assert!(add_partitions(&node, 1).unwrap_err().contains("restore"));

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::programs::Console;
+use sluice_harness::support::{
+    Broker, Client, Connect, Level, Packet, Will, expect_not_authorized,
+};
 
 use crate::nodes::{nodes_with, payloads};
-use crate::operator::{Operator, PASSWORD};
-use crate::programs::Console;
-use crate::session_owner::refused;
-use crate::support::{Broker, Client, Connect, Level, Packet, Will};
 
 const ADMIN: [(&str, &str); 1] = [("SECURITY_ADMIN_PASSWORD", PASSWORD)];
 
@@ -34,7 +35,7 @@ fn operators(nodes: &[Broker]) -> Vec<Operator> {
 /// connect, disconnect and move.
 #[test]
 fn every_node_lists_all_sessions() {
-    let Some(nodes) = nodes_with(3, &ADMIN, &[]) else { return };
+    let nodes = nodes_with(3, &ADMIN, &[]);
     let operators = operators(&nodes);
     let mut clients = BTreeMap::new();
     for round in 0..3 {
@@ -81,7 +82,7 @@ fn every_node_lists_all_sessions() {
 /// failed. The client gets 0x98, and its Will is published.
 #[test]
 fn any_node_can_end_a_session() {
-    let Some(mut nodes) = nodes_with(2, &ADMIN, &["missed its heartbeats"]) else { return };
+    let mut nodes = nodes_with(2, &ADMIN, &["missed its heartbeats"]);
     let operators = operators(&nodes);
     let mut watcher = Client::connect(&nodes[0], &Connect::v5("watcher"));
     watcher.subscribe("w", 1);
@@ -127,7 +128,7 @@ fn any_node_can_end_a_session() {
 #[test]
 fn a_session_belongs_to_its_user_on_every_node() {
     let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true")];
-    let Some(nodes) = nodes_with(2, &env, &[]) else { return };
+    let nodes = nodes_with(2, &env, &[]);
     let operators = operators(&nodes);
     for name in ["owner", "other"] {
         operators[0].credential(name, &json!({ "userName": name }));
@@ -138,20 +139,20 @@ fn a_session_belongs_to_its_user_on_every_node() {
     let connect = |user: &str| Connect::v5("c").user(user).persistent();
     let mut client = Client::connect(&nodes[0], &connect("owner"));
     client.subscribe("t", 1);
-    nodes.iter().for_each(|node| refused(node, &connect("other")));
+    nodes.iter().for_each(|node| expect_not_authorized(node, &connect("other")));
     client.publish("t", "live", 1);
     assert_eq!(payloads(&mut client, 1), ["live"]);
     client.ping();
     client.disconnect();
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("other"));
     publisher.publish("t", "queued", 1);
-    nodes.iter().for_each(|node| refused(node, &connect("other")));
+    nodes.iter().for_each(|node| expect_not_authorized(node, &connect("other")));
     let mut client = Client::connect(&nodes[1], &connect("owner"));
     assert_eq!(payloads(&mut client, 1), ["queued"]);
     client.disconnect();
     assert_eq!(operators[0].delete("/api/client-session/remove?clientId=c").status, 200);
     assert!(!Client::connect(&nodes[0], &connect("other")).session_present);
-    refused(&nodes[1], &connect("owner"));
+    expect_not_authorized(&nodes[1], &connect("owner"));
 }
 
 /// Authorization rules apply to a Will that is published because its client connects to another
@@ -159,7 +160,7 @@ fn a_session_belongs_to_its_user_on_every_node() {
 #[test]
 fn rules_apply_to_the_will_of_a_client_that_changes_nodes() {
     let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true")];
-    let Some(nodes) = nodes_with(2, &env, &[]) else { return };
+    let nodes = nodes_with(2, &env, &[]);
     let operators = operators(&nodes);
     operators[0].credential("all", &json!({ "userName": "all" }));
     let id = operators[0].credential("u", &json!({ "userName": "u" }));
@@ -185,7 +186,7 @@ fn rules_apply_to_the_will_of_a_client_that_changes_nodes() {
 fn shared_subscription_entities_are_the_same_on_every_node() {
     let without_entity = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
     let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true"), (without_entity, "false")];
-    let Some(nodes) = nodes_with(2, &env, &[]) else { return };
+    let nodes = nodes_with(2, &env, &[]);
     let operators = operators(&nodes);
     let value = json!({ "userName": "app" });
     let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
@@ -230,7 +231,7 @@ fn shared_subscription_entities_are_the_same_on_every_node() {
 /// TBMQ-195: blocking a client disconnects it, whichever node it is connected to.
 #[test]
 fn a_block_disconnects_clients_of_every_node() {
-    let Some(nodes) = nodes_with(2, &ADMIN, &[]) else { return };
+    let nodes = nodes_with(2, &ADMIN, &[]);
     let mut clients: Vec<_> = nodes
         .iter()
         .zip(["a", "b"])
@@ -245,7 +246,7 @@ fn a_block_disconnects_clients_of_every_node() {
 /// to another node.
 #[test]
 fn every_node_knows_the_waiting_messages_of_a_client() {
-    let Some(nodes) = nodes_with(2, &ADMIN, &[]) else { return };
+    let nodes = nodes_with(2, &ADMIN, &[]);
     let operators = operators(&nodes);
     let mut client = Client::connect(&nodes[1], &Connect::v5("client").persistent());
     client.subscribe("t", 1);
@@ -272,7 +273,7 @@ fn every_node_knows_the_waiting_messages_of_a_client() {
 /// node of a client has failed. The failure is recorded once for each client of the failed node.
 #[test]
 fn the_history_and_the_overview_are_the_same_on_every_node() {
-    let Some(mut nodes) = nodes_with(3, &ADMIN, &["missed its heartbeats"]) else { return };
+    let mut nodes = nodes_with(3, &ADMIN, &["missed its heartbeats"]);
     let operators = operators(&nodes);
     let _connected = Client::connect(&nodes[0], &Connect::v5("stays"));
     Client::connect(&nodes[2], &Connect::v5("client")).disconnect();
@@ -322,7 +323,7 @@ fn the_history_and_the_overview_are_the_same_on_every_node() {
 fn system_topics_show_the_clients_of_all_nodes() {
     let interval = ("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "1");
     let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true"), interval];
-    let Some(nodes) = nodes_with(2, &env, &[]) else { return };
+    let nodes = nodes_with(2, &env, &[]);
     let operator = Operator::login(&nodes[0]);
     let rules = json!({ "rules": [{ "action": "allow", "filter": "$SYS/#" }] });
     operator.credential("u", &json!({ "userName": "u", "authRules": rules }));
@@ -353,8 +354,8 @@ fn system_topics_show_the_clients_of_all_nodes() {
 /// ADM-10, ADM-11: the console of one node shows the cluster, and drains another node.
 #[test]
 fn the_console_drains_a_node() {
-    let Some(console) = Console::find() else { return };
-    let Some(nodes) = nodes_with(2, &ADMIN, &[]) else { return };
+    let console = Console::find();
+    let nodes = nodes_with(2, &ADMIN, &[]);
     let connect = Connect::v5("sensor-17").persistent();
     let mut client = Client::connect(&nodes[1], &connect);
     client.subscribe("t", 1);

@@ -8,15 +8,14 @@ use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::{Offset, TopicPartitionList};
 use serde_json::json;
-
-use crate::operator::{Operator, PASSWORD};
-use crate::services::services;
-use crate::support::{AckKind, Broker, Client, Connect, Publish, Start, prop, wire};
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::services;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Publish, Start, prop, wire};
 
 /// Starts two nodes, with credentials for a DEVICE and an APPLICATION client. Also returns the
 /// prefix of their topics.
-fn nodes() -> Option<(Vec<Broker>, String)> {
-    let prefix = services()?.prefix();
+fn nodes() -> (Vec<Broker>, String) {
+    let prefix = services().prefix();
     let start = |node: &str| {
         Start::new()
             .env("TB_SERVICE_ID", node)
@@ -39,7 +38,7 @@ fn nodes() -> Option<(Vec<Broker>, String)> {
         let list = other.get("/api/mqtt/client/credentials?pageSize=10").ok();
         list["totalElements"] == 2
     });
-    Some((nodes, prefix))
+    (nodes, prefix)
 }
 
 fn app() -> Connect {
@@ -56,7 +55,7 @@ fn publish(publisher: &mut Client, numbers: std::ops::Range<usize>, qos: u8) {
 /// continue, and later messages follow in order, from either node.
 #[test]
 fn an_application_client_continues_on_another_node() {
-    let Some((nodes, _)) = nodes() else { return };
+    let (nodes, _) = nodes();
     let mut old = Client::connect(&nodes[0], &app());
     old.subscribe("t", 2);
     let mut publishers: Vec<Client> = (0..2)
@@ -101,7 +100,7 @@ fn an_application_client_continues_on_another_node() {
 /// another node, once and in order.
 #[test]
 fn a_backlog_survives_the_node_that_appended_it() {
-    let Some((mut nodes, _)) = nodes() else { return };
+    let (mut nodes, _) = nodes();
     let mut client = Client::connect(&nodes[0], &app());
     client.subscribe("t", 1);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
@@ -131,7 +130,7 @@ fn a_backlog_survives_the_node_that_appended_it() {
 /// also receive the group's backlog, which is a separate queue.
 #[test]
 fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
-    let Some((nodes, _)) = nodes() else { return };
+    let (nodes, _) = nodes();
     let mut publisher = Client::connect(&nodes[0], &Connect::v5("p").user("dev"));
     // Either node may own the group.
     for (from, to) in [(0, 1), (1, 0)] {
@@ -154,8 +153,8 @@ fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
 /// behind it. The topic is deleted with the group.
 #[test]
 fn the_overflow_of_a_group_survives_a_crash_and_keeps_its_order() {
-    let Some(services) = services() else { return };
-    let Some((mut nodes, prefix)) = nodes() else { return };
+    let services = services();
+    let (mut nodes, prefix) = nodes();
     let mut member = Client::connect(&nodes[1], &app());
     member.subscribe("$share/g/t", 1);
     member.disconnect();
@@ -210,8 +209,8 @@ pub(crate) fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Opti
 /// deleted with its session.
 #[test]
 fn the_position_of_an_application_client_is_committed_to_kafka() {
-    let Some((nodes, prefix)) = nodes() else { return };
-    let kafka = services().expect("the services are running").kafka();
+    let (nodes, prefix) = nodes();
+    let kafka = services().kafka();
     let mut client = Client::connect(&nodes[0], &app());
     client.subscribe("t", 1);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
@@ -238,8 +237,8 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
 /// deleted. Topics of existing sessions and of other programs are kept.
 #[test]
 fn topics_of_ended_sessions_are_deleted() {
-    let Some((nodes, prefix)) = nodes() else { return };
-    let kafka = services().expect("the services are running").kafka();
+    let (nodes, prefix) = nodes();
+    let kafka = services().kafka();
     let mut offline = Client::connect(&nodes[0], &app());
     offline.subscribe("t", 1);
     offline.disconnect();

@@ -1,22 +1,21 @@
 //! The page of a client works on any node, whichever node has the client.
 
-#[path = "../broker/client_page/scenarios.rs"]
-mod scenarios;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::scenarios::client_page as scenarios;
+use sluice_harness::support::Broker;
 
 use crate::nodes::nodes_with;
-use crate::operator::{Operator, PASSWORD};
-use crate::support::Broker;
 
-fn start(count: usize) -> Option<Vec<Broker>> {
+fn start(count: usize) -> Vec<Broker> {
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD), ("SECURITY_MQTT_BASIC_ENABLED", "true")];
-    let nodes = nodes_with(count, &settings, &["open access"])?;
+    let nodes = nodes_with(count, &settings, &["open access"]);
     scenarios::create_users(&nodes[0]);
-    Some(nodes)
+    nodes
 }
 
 #[test]
 fn another_node_shows_and_changes_everything_about_a_client() {
-    let Some(nodes) = start(2) else { return };
+    let nodes = start(2);
     let operator = Operator::login(&nodes[1]);
     scenarios::timeline_and_details(&nodes[0], &operator);
     for user in ["dev", "app"] {
@@ -30,6 +29,6 @@ fn another_node_shows_and_changes_everything_about_a_client() {
 
 #[test]
 fn drops_and_charts_survive_a_restart_of_the_cluster() {
-    let Some(mut nodes) = start(1) else { return };
+    let mut nodes = start(1);
     scenarios::drops_and_charts_after_a_restart(&mut nodes[0]);
 }

@@ -12,18 +12,18 @@ use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use serde_json::json;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::services;
+use sluice_harness::support::releases::{Recording, release_files};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
 use crate::conversion::past_clock;
 use crate::integrations::{Received, serve};
-use crate::operator::{Operator, PASSWORD};
 use crate::redis_server::RedisServer;
-use crate::services::services;
 use crate::startup::append_damaged_copy;
-use crate::support::releases::{Recording, release_files};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 
 fn sluice(arguments: &[&str], settings: &[(String, String)]) -> Output {
     command(arguments, settings).output().unwrap()
@@ -58,9 +58,6 @@ fn backup_command(node: &Broker, file: &str) -> Command {
 /// restoring it leaves the existing ones untouched.
 #[test]
 fn the_tables_of_a_cluster_can_be_restored() {
-    if services().is_none() {
-        return;
-    }
     let start = Start::new()
         .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
         .env("SECURITY_MQTT_BASIC_ENABLED", true);
@@ -114,12 +111,12 @@ fn the_tables_of_a_cluster_can_be_restored() {
 struct Cluster(Vec<(String, String)>);
 
 impl Cluster {
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         Self::with_partitions("2")
     }
 
-    fn with_partitions(count: &str) -> Option<Self> {
-        let (prefix, mut settings) = (services()?.prefix(), services()?.settings());
+    fn with_partitions(count: &str) -> Self {
+        let (prefix, mut settings) = (services().prefix(), services().settings());
         let overrides = [
             ("STORAGE_TYPE", "cluster"),
             ("TB_KAFKA_PUBLISH_PARTITIONS", count),
@@ -130,7 +127,7 @@ impl Cluster {
             ("SECURITY_MQTT_BASIC_ENABLED", "true"),
         ];
         settings.extend(overrides.map(|(name, value)| (name.into(), value.into())));
-        Some(Self(settings))
+        Self(settings)
     }
 
     fn node(&self, name: &str) -> Broker {
@@ -237,7 +234,7 @@ fn wait_for_long_retention(cluster: &Cluster) {
     const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
     let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "TB_KAFKA_PREFIX").unwrap();
     let admin: AdminClient<DefaultClientContext> =
-        ClientConfig::new().set("bootstrap.servers", services().unwrap().kafka()).create().unwrap();
+        ClientConfig::new().set("bootstrap.servers", services().kafka()).create().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let retention_ms = || {
         let metadata = admin.inner().fetch_metadata(None, Duration::from_secs(30)).ok()?;
@@ -259,7 +256,7 @@ fn wait_for_long_retention(cluster: &Cluster) {
 
 /// A restore fails halfway if Kafka refuses the topics of APPLICATION clients.
 fn no_node_starts_after_a_failed_restore(backup: &[u8]) {
-    let mut cluster = Cluster::new().unwrap();
+    let mut cluster = Cluster::new();
     cluster.0.push((
         "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES".into(),
         "compression.type:unknown".into(),
@@ -277,7 +274,7 @@ fn no_node_starts_after_a_failed_restore(backup: &[u8]) {
 fn a_restored_cluster_delivers_all_queued_messages() {
     let devices = std::env::var("SLUICE_TESTS_BACKUP_DEVICES");
     let (devices, backlog_len) = (devices.map_or(3, |text| text.parse::<usize>().unwrap()), 1000);
-    let (Some(old), Some(new)) = (Cluster::new(), Cluster::with_partitions("3")) else { return };
+    let (old, new) = (Cluster::new(), Cluster::with_partitions("3"));
     let (a, mut b) = (old.first_node(), old.node("b"));
     let mut offline: Vec<_> = (0..devices).map(|number| (format!("dev{number}"), "t")).collect();
     let others = [("app", "t"), ("dev-member", "$share/d/t"), ("app-member", "$share/a/t")];
@@ -347,7 +344,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
 /// backup. With `--overwrite`, the backup replaces all sessions.
 #[test]
 fn messages_that_move_during_a_backup_are_restored() {
-    let Some(cluster) = Cluster::new() else { return };
+    let cluster = Cluster::new();
     let mut node = cluster.first_node();
     subscribe_offline(&node, "dev-stays", "$share/g/t");
     let mut leaving = session(&node, "dev-leaves");
@@ -382,7 +379,7 @@ fn messages_that_move_during_a_backup_are_restored() {
 /// STO-13: Redis is only a cache, so a backup is complete although Redis has lost everything.
 #[test]
 fn a_backup_is_complete_after_redis_has_restarted_empty() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let mut cluster = Cluster::new();
     let mut redis = RedisServer::with(&["--appendonly", "no"]);
     cluster.0.push(("REDIS_PORT".into(), redis.port().to_string()));
     let mut node = cluster.first_node();
@@ -399,7 +396,7 @@ fn a_backup_is_complete_after_redis_has_restarted_empty() {
 /// past a damaged record, so it must fail instead of waiting forever.
 #[test]
 fn a_restore_fails_if_the_log_is_damaged() {
-    let Some((services, cluster)) = services().zip(Cluster::new()) else { return };
+    let (services, cluster) = (services(), Cluster::new());
     let mut node = cluster.first_node();
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("backup");
@@ -427,7 +424,7 @@ const STORED_SESSIONS: [(&str, &str); 4] =
 
 /// A cluster in which nothing expires.
 fn lasting_cluster() -> Cluster {
-    let mut cluster = Cluster::new().unwrap();
+    let mut cluster = Cluster::new();
     let settings = [
         ("MQTT_CLIENT_SESSION_EXPIRY_TTL", "0"),
         ("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", "0"),
@@ -466,9 +463,6 @@ fn record_backup(Recording { program, folder }: &Recording) {
 /// STO-14.
 #[test]
 fn the_stored_backup_of_every_release_is_restored() {
-    if services().is_none() {
-        return;
-    }
     if let Some(recording) = Recording::requested() {
         record_backup(&recording);
     }

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, wire};
+
 use crate::nodes::{nodes_with, nodes_with_own_settings, payloads};
-use crate::operator::{self, Operator};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 
 /// Water marks so low that a few messages exceed them.
 const SMALL_WRITE_BUFFERS: [(&str, &str); 3] = [
@@ -26,7 +27,7 @@ fn a_congested_session_recovers_on_another_node() {
     const MESSAGES: usize = 60;
     // Two publishers have a common order only in one partition.
     let settings = [&SMALL_WRITE_BUFFERS[..], &[("TB_KAFKA_PUBLISH_PARTITIONS", "1")]].concat();
-    let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
+    let nodes = nodes_with(2, &settings, &[]);
     let connect = Connect::v5("slow").persistent();
     let mut slow = connect_with_small_buffer(&nodes[0], &connect);
     slow.subscribe("t", 1);
@@ -81,8 +82,8 @@ fn a_congested_session_recovers_on_another_node() {
 /// towards it, QoS 0 messages do not.
 #[test]
 fn receive_maximum_is_reset_on_another_node() {
-    use crate::support::prop;
-    let Some(nodes) = nodes_with(2, &[], &[]) else { return };
+    use sluice_harness::support::prop;
+    let nodes = nodes_with(2, &[], &[]);
     let connect = |credit: u16| Connect::v5("c").persistent().with(prop::receive_maximum(credit));
     let mut client = Client::connect(&nodes[0], &connect(2));
     client.subscribe("t", 1);
@@ -108,8 +109,10 @@ fn receive_maximum_is_reset_on_another_node() {
     );
     publisher.publish("zero", "z", 0);
     assert_eq!(client.recv_and_ack().payload(), "z", "Receive Maximum is reached");
-    let acks: Vec<u8> =
-        received.iter().flat_map(|publish| crate::support::wire::ack(4, publish.id)).collect();
+    let acks: Vec<u8> = received
+        .iter()
+        .flat_map(|publish| sluice_harness::support::wire::ack(4, publish.id))
+        .collect();
     client.send(&acks);
     assert_eq!(payloads(&mut client, 5), ["5", "6", "7", "8", "9"]);
 }
@@ -124,7 +127,7 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
         ("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED", "true"),
         ("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_CONFIG", windows.as_str()),
     ];
-    let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
+    let nodes = nodes_with(2, &settings, &[]);
     let connects = ["a", "b"].map(|id| Connect::v5(id).persistent());
     let mut clients: Vec<Client> = Vec::new();
     for (node, connect) in nodes.iter().zip(&connects) {
@@ -157,7 +160,7 @@ fn the_rate_limit_for_queued_copies_covers_a_group_of_devices() {
         ("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED", "true"),
         ("MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_CONFIG", "3:86400"),
     ];
-    let Some(nodes) = nodes_with(1, &settings, &[]) else { return };
+    let nodes = nodes_with(1, &settings, &[]);
     let mut member = Client::connect(&nodes[0], &Connect::v5("m").persistent());
     member.subscribe("$share/g/t", 1);
     let mut publisher = Client::connect(&nodes[0], &Connect::v5("p"));
@@ -182,7 +185,7 @@ fn a_copy_is_delivered_if_its_dispatcher_moves_before_the_rejection_is_stored() 
             setting("SLUICE_FAIL_POINT", &format!("copies.refused:1:{}", trigger.display())),
         ]
     });
-    let Some(nodes) = nodes_with_own_settings(&settings, &["WARN"]) else { return };
+    let nodes = nodes_with_own_settings(&settings, &["WARN"]);
     let connect = Connect::v5("a").persistent();
     let mut client = Client::connect(&nodes[0], &connect);
     client.subscribe("t", 1);
@@ -220,7 +223,7 @@ fn a_copy_is_delivered_if_its_dispatcher_moves_before_the_rejection_is_stored() 
 #[test]
 fn every_node_lists_the_dropped_messages_of_all_nodes() {
     let settings = [("SECURITY_ADMIN_PASSWORD", operator::PASSWORD)];
-    let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
+    let nodes = nodes_with(2, &settings, &[]);
     let publish_undelivered = |node: &Broker, id: &str, times: usize| {
         let mut client = Client::connect(node, &Connect::v5(id));
         (0..times).for_each(|_| _ = client.publish("nobody", "m", 1));
@@ -264,7 +267,7 @@ fn nodes_share_the_throughput_quota() {
     let settings =
         [("MQTT_TOTAL_RATE_LIMITS_ENABLED", "true"), ("MQTT_TOTAL_RATE_LIMITS_CONFIG", &windows)];
     let allowed = ["throughput quota exceeded", "missed its heartbeats"];
-    let Some(mut nodes) = nodes_with(3, &settings, &allowed) else { return };
+    let mut nodes = nodes_with(3, &settings, &allowed);
     let started = Instant::now();
     let (end, third) = (Duration::from_secs(seconds), Duration::from_secs(seconds) / 3);
     let (two, other) = nodes.split_at_mut(2);

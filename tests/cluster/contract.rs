@@ -10,14 +10,15 @@ use sluice_cluster_control::{Control, Settings, accept_all};
 use sluice_cluster_queues::Queues;
 use sluice_cluster_queues::application::MemoryTopics;
 use sluice_cluster_services::{Services, Topic};
+use sluice_harness::services::services;
 use sluice_storage::{
     BoxFuture, Durability, Row, RunId, StorageError, Stores, Table, pending_append,
 };
-use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings, Redis, RedisSettings};
+use sluice_storage_cluster::{
+    Kafka, KafkaConfig, KafkaSettings, Redis, RedisAddress, RedisKind, RedisSettings,
+};
 use sluice_storage_testing::contract::{Backend, Factory, Options, suite};
 use sluice_storage_testing::{Memory, MemoryConfig};
-
-use crate::services::services;
 
 struct KafkaAndRedis {
     /// The clients that have a session. The queues of others are removed.
@@ -100,10 +101,13 @@ impl Backend for ClusterBackend {
 impl Factory for KafkaAndRedis {
     fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>> {
         Box::pin(async move {
-            let services = services().expect("the services are running");
+            let services = services();
             let prefix = services.prefix();
             let redis = Redis::connect(RedisSettings {
-                kind: services.redis(),
+                kind: RedisKind::Standalone(RedisAddress {
+                    host: services.setting("REDIS_HOST").into(),
+                    port: services.port("REDIS_PORT"),
+                }),
                 prefix: prefix.as_str().into(),
                 ..RedisSettings::default()
             });
@@ -127,10 +131,6 @@ impl Factory for KafkaAndRedis {
             let messages = Some(Memory::new(MemoryConfig::default()));
             Box::new(ClusterBackend { node, messages, options, kafka, redis }) as Box<dyn Backend>
         })
-    }
-
-    fn is_ready(&self) -> bool {
-        services().is_some()
     }
 }
 

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::clients::{Clients, subscribe_all};
+use sluice_harness::crash::clients::{Clients, subscribe_all};
+use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::support::{Broker, Level, Random};
+
 use crate::nodes::nodes_with_own_settings;
-use crate::shared_state::{Phase, SharedState};
-use crate::support::{Broker, Level, Random};
 
 const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level::V5, 1)];
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -38,10 +39,7 @@ fn crash_at(points: &[(&str, u32)]) {
     let triggers: Vec<PathBuf> = points.iter().map(|(name, _)| folder.path().join(name)).collect();
     let node_settings: Vec<_> =
         points.iter().zip(&triggers).map(|(point, trigger)| settings(*point, trigger)).collect();
-    let Some(mut nodes) = nodes_with_own_settings(&node_settings, &["WARN", "excluded this node"])
-    else {
-        return;
-    };
+    let mut nodes = nodes_with_own_settings(&node_settings, &["WARN", "excluded this node"]);
     let state = Arc::new(SharedState::default());
     let addresses = |nodes: &[Broker]| nodes.iter().map(Broker::address).collect();
     state.set_addresses(addresses(&nodes));

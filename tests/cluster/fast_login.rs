@@ -1,10 +1,10 @@
 //! A password that one node has seen needs no slow hash on the others (LOGIN-2).
 
 use serde_json::json;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::support::{Broker, Client, Connect};
 
 use crate::nodes::nodes_with_own_settings;
-use crate::operator::{Operator, PASSWORD};
-use crate::support::{Broker, Client, Connect};
 
 fn hashes_for_login(node: &Broker) -> f64 {
     let hashes = || node.metric("passwordHashes_total").unwrap();
@@ -24,7 +24,7 @@ fn a_login_is_fast_on_every_node_that_has_the_key() {
         ];
         settings.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
     });
-    let Some(mut nodes) = nodes_with_own_settings(&settings, &["has no login key"]) else { return };
+    let mut nodes = nodes_with_own_settings(&settings, &["has no login key"]);
     let value = json!({ "userName": "pump", "password": "s3cret" });
     Operator::login(&nodes[0]).credential("pump", &value);
     nodes.iter().for_each(|node| node.await_metric("mqttClientCredentials", 1.0));

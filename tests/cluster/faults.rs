@@ -12,14 +12,14 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::metadata::{Metadata, MetadataTopic};
 use rustix::process::Signal;
 use serde_json::json;
+use sluice_harness::crash::clients::{Clients, subscribe_all};
+use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::Services;
+use sluice_harness::support::{Broker, Level, Random, Start};
 
-use crate::clients::{Clients, subscribe_all};
-use crate::nodes::nodes_with;
-use crate::operator::{Operator, PASSWORD};
+use crate::nodes::nodes_from;
 use crate::redis_server::send_command;
-use crate::services::{Services, services};
-use crate::shared_state::{Phase, SharedState};
-use crate::support::{Broker, Level, Random};
 
 const NODES: usize = 3;
 const PUBLISHERS: usize = 3;
@@ -204,24 +204,27 @@ struct Run {
 }
 
 impl Run {
-    fn start(seed: u64, faulty_services: Option<FaultyServices>) -> Option<Run> {
+    fn start(seed: u64, faulty_services: Option<FaultyServices>) -> Run {
+        Run::start_from(Start::new(), seed, faulty_services)
+    }
+
+    fn start_from(base: Start, seed: u64, faulty_services: Option<FaultyServices>) -> Run {
         // Failing nodes cause warnings. The only expected error comes from a suspended node, when
         // it finds that the cluster has excluded it.
         let allowed = ["WARN", "excluded this node"];
         // More messages than the default queue limit can arrive while a subscriber waits for a
         // suspended node.
-        let limit = ("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000");
+        let base = base
+            .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 1_000_000)
+            .env("SECURITY_ADMIN_PASSWORD", PASSWORD);
         let services = faulty_services.as_ref().map(|faulty| faulty.services.settings());
-        let services = services.iter().flatten().map(|(name, value)| (&**name, &**value));
-        let password = ("SECURITY_ADMIN_PASSWORD", PASSWORD);
-        let settings: Vec<(&str, &str)> = services.chain([limit, password]).collect();
-        let nodes = nodes_with(NODES, &settings, &allowed)?;
+        let nodes = nodes_from(&base, &vec![services.unwrap_or_default(); NODES], &allowed);
         let state = Arc::new(SharedState::default());
         state.set_addresses(nodes.iter().map(Broker::address).collect());
         let mut random = Random::seeded(seed);
         let subscribers = subscribe_all(&state, &SUBSCRIBERS, &mut random);
         let clients = Clients::start(&state, subscribers, PUBLISHERS, &mut random);
-        Some(Run { state, nodes, random, clients, faulty_services })
+        Run { state, nodes, random, clients, faulty_services }
     }
 
     fn set_addresses_without(&self, failed: Option<usize>) {
@@ -349,14 +352,21 @@ impl Run {
 /// even though publishers and subscribers move between nodes.
 #[test]
 fn acknowledged_messages_survive_node_failures() {
-    let Some(run) = Run::start(seed(), None) else { return };
+    let run = Run::start(seed(), None);
     run.run_with_faults(&NODE_FAULTS, env_number("SLUICE_CLUSTER_FAULTS").unwrap_or(5) as usize);
+}
+
+/// CLU-1, INV-1, INV-3, with the partitions and timeouts that a cluster has by default.
+#[test]
+fn a_cluster_with_default_settings_loses_no_message_when_a_node_is_killed() {
+    let defaults = Start::new().default_partitions().default_timeouts();
+    Run::start_from(defaults, seed(), None).run_with_faults(&[Fault::KillNode], 1);
 }
 
 /// ADM-11: the clients of a drained node move to the others, and lose no acknowledged message.
 #[test]
 fn acknowledged_messages_survive_draining_a_node() {
-    let Some(run) = Run::start(seed(), None) else { return };
+    let run = Run::start(seed(), None);
     run.run_with_faults(&[Fault::DrainNode], 1);
 }
 
@@ -365,10 +375,7 @@ fn acknowledged_messages_survive_draining_a_node() {
 /// it.
 #[test]
 fn acknowledged_messages_survive_kafka_and_redis_failures() {
-    if services().is_none() {
-        return;
-    }
-    let Some(run) = Run::start(seed(), Some(FaultyServices::with_sentinels())) else { return };
+    let run = Run::start(seed(), Some(FaultyServices::with_sentinels()));
     run.run_with_faults(&ALL_FAULTS, env_number("SLUICE_CLUSTER_FAULTS").unwrap_or(3) as usize);
 }
 
@@ -378,13 +385,9 @@ mod long {
     /// No acknowledged message is lost when masters of a three-master Redis Cluster fail (STO-3,
     /// docs/decisions/013).
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn acknowledged_messages_survive_redis_cluster_failures() {
-        if services().is_none() {
-            return;
-        }
-        let Some(run) = Run::start(seed(), Some(FaultyServices::with_redis_cluster())) else {
-            return;
-        };
+        let run = Run::start(seed(), Some(FaultyServices::with_redis_cluster()));
         run.run_with_faults(
             &REDIS_CLUSTER_FAULTS,
             env_number("SLUICE_CLUSTER_FAULTS").unwrap_or(2) as usize,

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use sluice_harness::services::Services;
+use sluice_harness::support::{Broker, Client, Connect, Start};
+
 use crate::nodes::payloads;
-use crate::services::{Services, services};
-use crate::support::{Broker, Client, Connect, Start};
 
 fn start_node(services: &Services) -> Broker {
     let settings = services.settings().into_iter();
@@ -30,9 +31,6 @@ fn publish(node: &Broker, payloads: std::ops::Range<usize>) {
 #[test]
 fn file_backups_of_kafka_and_redis_can_be_restored() {
     // This test replaces the data of Kafka and Redis, so it needs its own instances.
-    if services().is_none() {
-        return;
-    }
     let services =
         Services::start(&["--kafka-property", "broker.session.timeout.ms=6000"]).unwrap();
     let connect = Connect::v5("device").persistent();

@@ -1,15 +1,12 @@
 //! The health check reports the state of Redis.
 
+use sluice_harness::support::{Broker, Client, Connect, Start};
+
 use crate::redis_server::RedisServer;
-use crate::services::services;
-use crate::support::{Broker, Client, Connect, Start};
 
 /// STO-7: a node is ready but degraded while Redis is unavailable, and can even start without it.
 #[test]
 fn the_health_check_reports_an_unavailable_redis() {
-    if services().is_none() {
-        return;
-    }
     let mut redis = RedisServer::start();
     let start = Start::new()
         .default_timeouts()

@@ -2,26 +2,18 @@
 
 use std::process::Command;
 
+use sluice_harness::mosquitto::Mosquitto;
+use sluice_harness::support::wire::{DUP, QOS_2};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, wire};
 use tempfile::TempDir;
-
-use crate::mosquitto::Mosquitto;
-use crate::programs::skipped;
-use crate::services::services;
-use crate::support::wire::{DUP, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 
 /// The imported session replaces an existing one, and unfinished exchanges continue.
 #[test]
 fn sessions_and_retained_messages_are_imported_from_mosquitto() {
-    if services().is_none() {
-        return;
-    }
     let folder = TempDir::new().unwrap();
     let path = folder.path().display();
     let settings = format!("allow_anonymous true\npersistence true\npersistence_location {path}/");
-    let Some(mut mosquitto) = Mosquitto::start(folder, &settings) else {
-        return skipped("mosquitto");
-    };
+    let mut mosquitto = Mosquitto::start(folder, &settings);
     let [receiver, sender] = ["receiver", "sender"].map(|id| Connect::v5(id).persistent());
     let (mut client, mut publisher) = (mosquitto.connect(&receiver), mosquitto.connect(&sender));
     client.subscribe("t", 2);

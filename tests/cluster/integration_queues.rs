@@ -11,6 +11,7 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use sluice_cluster_queues::application::{DeliveryStates, ReaderId, TopicReaders, TopicState};
+use sluice_harness::services::services;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
     AppendOutcome, BatchBuilder, BoxFuture, Epoch, Incarnation, IntegrationProgress,
@@ -22,7 +23,6 @@ use sluice_storage_testing::contract::{FIRST, batch_of, text};
 use tokio::time::Instant;
 
 use crate::application_nodes::{application_topics, committed_offset};
-use crate::services::services;
 
 const KEEP_EVERYTHING: RetentionLimits =
     RetentionLimits { max_bytes: 1 << 40, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
@@ -85,13 +85,13 @@ struct Node {
 }
 
 impl Cluster {
-    async fn start() -> Option<Self> {
-        let services = services()?;
+    async fn start() -> Self {
+        let services = services();
         let (servers, prefix) = (services.kafka().to_owned(), services.prefix());
         let settings = KafkaSettings::new(KafkaConfig { servers, prefix, ..Default::default() });
         let for_kafka = settings.clone();
         let kafka = tokio::task::spawn_blocking(move || Kafka::open(for_kafka));
-        Some(Self { settings, state: Arc::default(), _kafka: kafka.await.unwrap().unwrap() })
+        Self { settings, state: Arc::default(), _kafka: kafka.await.unwrap().unwrap() }
     }
 
     fn node(&self) -> Node {
@@ -189,7 +189,7 @@ impl Node {
 /// INT-1: the new owner appends some messages again, and packs them differently.
 #[tokio::test]
 async fn another_node_resumes_inside_a_pack_with_the_same_sequence_numbers() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let old = cluster.owner(1).await;
     old.append(0..3000).await;
     let before = old.all().await;
@@ -212,7 +212,7 @@ async fn another_node_resumes_inside_a_pack_with_the_same_sequence_numbers() {
 /// INT-4: the nodes take turns, so each writes its pack without knowing of the previous pack.
 #[tokio::test]
 async fn lag_and_drops_are_exact_if_several_nodes_append() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let nodes = [cluster.owner(1).await, cluster.node(), cluster.node()];
     for (pack, node) in (0..12).zip(nodes.iter().cycle()) {
         node.append(10 * pack..10 * pack + 10).await;
@@ -236,7 +236,7 @@ async fn lag_and_drops_are_exact_if_several_nodes_append() {
 /// INT-4: the integration has read only small messages, but its backlog consists of large ones.
 #[tokio::test]
 async fn the_size_of_a_backlog_includes_messages_that_were_never_read() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let nodes = [cluster.owner(1).await, cluster.node()];
     nodes[0].append(0..10).await;
     nodes[0].move_to(nodes[0].all().await[9].0 + 1).await;
@@ -261,7 +261,7 @@ async fn the_size_of_a_backlog_includes_messages_that_were_never_read() {
 /// INT-1: a restart can reuse the Kafka consumer that has prefetched later records.
 #[tokio::test]
 async fn a_restarted_integration_reads_from_its_position() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let node = cluster.owner(1).await;
     node.append(0..20_000).await;
     for _ in 0..20 {
@@ -274,7 +274,7 @@ async fn a_restarted_integration_reads_from_its_position() {
 /// INT-4: the log is far larger than what the reader has prefetched.
 #[tokio::test]
 async fn packs_that_are_removed_ahead_of_the_reader_are_counted_in_messages() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let node = cluster.owner(1).await;
     node.append(0..100_000).await;
     cluster.delete_below(35).await;
@@ -286,7 +286,7 @@ async fn packs_that_are_removed_ahead_of_the_reader_are_counted_in_messages() {
 /// INT-4: a paused integration regularly reads its oldest message, to show the age of the backlog.
 #[tokio::test]
 async fn the_drops_of_a_paused_integration_are_counted_once() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let node = cluster.owner(1).await;
     for pack in 0..9 {
         node.append(10 * pack..10 * pack + 10).await;
@@ -303,7 +303,7 @@ async fn the_drops_of_a_paused_integration_are_counted_once() {
 /// STO-14.
 #[tokio::test]
 async fn single_messages_of_earlier_builds_keep_their_sequence_numbers() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let old = cluster.owner(1).await;
     cluster.append_singles(0..5);
     old.move_to(2).await;
@@ -322,7 +322,7 @@ async fn single_messages_of_earlier_builds_keep_their_sequence_numbers() {
 
 #[tokio::test]
 async fn an_integration_whose_position_redis_has_lost_is_converted_at_its_first_unfinished_pack() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let old = cluster.owner(1).await;
     for pack in 0..3 {
         old.append(10 * pack..10 * pack + 10).await;
@@ -350,7 +350,7 @@ async fn an_integration_whose_position_redis_has_lost_is_converted_at_its_first_
 /// rewind begins at the first copy.
 #[tokio::test]
 async fn a_rewind_finds_messages_by_receive_time() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let node = cluster.owner(1).await;
     let start_ms = sluice_telemetry::clock::wall_ms() - 60_000;
     let example = batch_of("publisher", &["text"], None);
@@ -374,7 +374,7 @@ async fn a_rewind_finds_messages_by_receive_time() {
 /// final send position (`sent_below`) that the previous connection saved must no longer apply.
 #[tokio::test]
 async fn the_final_send_position_of_an_application_log_is_used_only_once() {
-    let Some(cluster) = Cluster::start().await else { return };
+    let cluster = Cluster::start().await;
     let queue = QueueKey::Application(ClientId::new("a"));
     let sent_below = async |node: &Node, epoch| {
         node.queues.open_with_epoch(&queue, FIRST, Epoch::new(epoch)).await.unwrap().sent_below

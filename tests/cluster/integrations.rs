@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use serde_json::{Value, json};
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::services;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Client, Connect, Level, wire};
 
 use crate::application_nodes::application_topics;
 use crate::nodes::nodes_with;
-use crate::operator::{Operator, PASSWORD};
-use crate::services::services;
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Client, Connect, Level, wire};
 
 const MESSAGES: usize = 1000;
 
@@ -66,9 +66,7 @@ fn answer(mut stream: BufReader<TcpStream>, received: &Received) -> Option<()> {
 #[test]
 fn an_integration_survives_the_failure_of_its_node() {
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD)];
-    let Some(mut nodes) = nodes_with(2, &settings, &["missed its heartbeats"]) else {
-        return;
-    };
+    let mut nodes = nodes_with(2, &settings, &["missed its heartbeats"]);
     let received = Received::default();
     let url = format!("http://127.0.0.1:{}/", service(&received));
     let client_configuration = json!({ "restEndpointUrl": url, "requestFormat": "JSON_LINES" });
@@ -135,7 +133,7 @@ fn first_status(operator: &Operator, field: &str) -> Option<u64> {
 #[test]
 fn every_node_says_when_an_integration_will_lose_messages() {
     const DAY_MS: u64 = 86_400_000;
-    let Some(nodes) = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
+    let nodes = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]);
     create_paused(&Operator::login(&nodes[0]), 100 << 20);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("publisher"));
     for node in &nodes {
@@ -152,7 +150,7 @@ fn every_node_says_when_an_integration_will_lose_messages() {
 /// topics and payloads alone would use 0.02 % of the limit.
 #[test]
 fn client_ids_count_towards_the_size_of_a_backlog() {
-    let Some(nodes) = nodes_with(1, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
+    let nodes = nodes_with(1, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]);
     let operator = Operator::login(&nodes[0]);
     create_paused(&operator, 1 << 20);
     let mut publisher = Client::connect(&nodes[0], &Connect::v5("c".repeat(200)));
@@ -169,11 +167,11 @@ fn client_ids_count_towards_the_size_of_a_backlog() {
 /// refuse it every time.
 #[test]
 fn a_message_that_is_too_large_for_the_log_does_not_block_a_bridge() {
-    let Some(other) = nodes_with(1, &[], &[]) else { return };
+    let other = nodes_with(1, &[], &[]);
     let mut remote = Client::connect(&other[0], &Connect::v5("remote"));
     remote.retain("large", "x".repeat(500_000));
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD), ("TCP_NETTY_MAX_PAYLOAD_SIZE", "65536")];
-    let Some(nodes) = nodes_with(1, &settings, &[]) else { return };
+    let nodes = nodes_with(1, &settings, &[]);
     let mut local = Client::connect(&nodes[0], &Connect::v5("local"));
     local.subscribe("#", 1);
     let client = json!({
@@ -192,7 +190,7 @@ fn a_message_that_is_too_large_for_the_log_does_not_block_a_bridge() {
 #[test]
 fn an_integration_sends_the_messages_before_a_damaged_record() {
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD), ("TB_KAFKA_PREFIX", "damaged.")];
-    let Some(nodes) = nodes_with(1, &settings, &["integration failed"]) else { return };
+    let nodes = nodes_with(1, &settings, &["integration failed"]);
     let received = Received::default();
     let url = format!("http://127.0.0.1:{}/", service(&received));
     let configuration = json!({
@@ -209,7 +207,7 @@ fn an_integration_sends_the_messages_before_a_damaged_record() {
     Client::connect(&nodes[0], &Connect::v5("publisher")).publish("t", "1", 1);
     nodes[0].eventually("the message is queued", |_| status()["lagMessages"] == 1);
 
-    let kafka = services().expect("the services are running").kafka();
+    let kafka = services().kafka();
     let topic = application_topics(kafka, "damaged.").remove(0);
     let producer: BaseProducer =
         ClientConfig::new().set("bootstrap.servers", kafka).create().unwrap();

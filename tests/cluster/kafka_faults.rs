@@ -8,15 +8,15 @@ use rdkafka::config::ClientConfig;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use rustix::process::Signal;
 use serde_json::json;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::{Services, services};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
 
 use crate::application_nodes::application_topics;
 use crate::kafka_admin::KafkaAdmin;
 use crate::nodes::nodes_with;
-use crate::operator::{Operator, PASSWORD};
 use crate::redis_server::eventually;
-use crate::services::{Services, services};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
 
 /// Starts a Sluice broker that uses `services`. Other tests must not share these services, because
 /// the caller suspends Kafka.
@@ -62,9 +62,6 @@ fn expect_close_without_ack(client: &mut Client) {
 /// delivered once and in order.
 #[test]
 fn no_message_is_acknowledged_while_kafka_hangs() {
-    if services().is_none() {
-        return;
-    }
     let services = Services::start(&[]).unwrap();
     let broker = start(&services, Duration::from_secs(2));
     let mut subscriber = Client::connect(&broker, &Connect::v5("s"));
@@ -112,9 +109,6 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
 fn a_hanging_kafka_causes_no_busy_loop() {
     const CLIENTS: u16 = 12;
     const TICKS_PER_SECOND: u64 = 100;
-    if services().is_none() {
-        return;
-    }
     let services = Services::start(&[]).unwrap();
     let broker = start(&services, Duration::from_secs(600));
     let mut clients: Vec<_> = (0..CLIENTS)
@@ -141,9 +135,6 @@ fn a_hanging_kafka_causes_no_busy_loop() {
 /// IN-7: publishers that wait for Kafka do not delay a shutdown.
 #[test]
 fn a_shutdown_does_not_wait_for_kafka() {
-    if services().is_none() {
-        return;
-    }
     let services = Services::start(&[]).unwrap();
     let mut broker = start(&services, Duration::from_secs(600));
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
@@ -162,9 +153,6 @@ fn a_shutdown_does_not_wait_for_kafka() {
 /// step that did not finish.
 #[test]
 fn a_shutdown_ends_at_its_deadline_while_kafka_hangs() {
-    if services().is_none() {
-        return;
-    }
     let services = Services::start(&[]).unwrap();
     let mut broker = options(&services, Duration::from_secs(600))
         .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 2000)
@@ -191,9 +179,6 @@ fn a_shutdown_ends_at_its_deadline_while_kafka_hangs() {
 /// deadline.
 #[test]
 fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
-    if services().is_none() {
-        return;
-    }
     let services = Services::start(&[]).unwrap();
     let mut broker = options(&services, Duration::from_secs(600))
         // Moves the deadline well beyond the Kafka timeouts.
@@ -214,12 +199,10 @@ fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
 /// including the record that marks the node as failed. The node exits when it resumes.
 #[test]
 fn a_node_exits_if_its_unread_log_records_were_deleted() {
-    let Some(services) = services() else { return };
+    let services = services();
     let prefix = services.prefix();
     let settings = [("TB_KAFKA_PREFIX", prefix.as_str()), ("CACHE_PREFIX", prefix.as_str())];
-    let Some(mut nodes) = nodes_with(2, &settings, &["WARN", "this node must stop"]) else {
-        return;
-    };
+    let mut nodes = nodes_with(2, &settings, &["WARN", "this node must stop"]);
     nodes[0].pause();
     nodes[1].eventually("the node is fenced", |node| node.log().contains("was declared failed"));
 
@@ -247,7 +230,7 @@ fn a_node_exits_if_its_unread_log_records_were_deleted() {
 /// that client after a few attempts, and counted. No other message or client is affected.
 #[test]
 fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
-    let Some(services) = services() else { return };
+    let services = services();
     let prefix = &services.prefix();
     let broker = Start::new()
         .env("TB_KAFKA_PREFIX", prefix)
@@ -297,7 +280,7 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
 /// trying to write to it for 30 seconds or more. Other clients must not wait that long.
 #[test]
 fn a_deleted_topic_does_not_stall_other_application_clients() {
-    let Some(services) = services() else { return };
+    let services = services();
     let prefix = &services.prefix();
     let broker = Start::new()
         .env("TB_KAFKA_PREFIX", prefix)
@@ -345,9 +328,6 @@ fn a_deleted_topic_does_not_stall_other_application_clients() {
 fn a_new_topic_gets_all_replicas_while_a_kafka_broker_is_down() {
     const PREFIX: &str = "replicas.";
     const MAX_BYTES: &str = "123456789";
-    if services().is_none() {
-        return;
-    }
     let services = Services::start(&["--kafka", "3"]).unwrap();
     let settings = services.settings().into_iter();
     let broker = settings

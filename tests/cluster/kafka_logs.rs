@@ -9,10 +9,9 @@ use sluice_cluster_services::{
     Bounds, LogId, LogReader, Logs, NewRecord, Read, ReadFrom, Record, RecordNumber, Topic,
     WriteError, write,
 };
+use sluice_harness::services::{Services, services};
 use sluice_storage::LogOffset;
 use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings};
-
-use crate::services::{Services, services};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 pub(crate) const START: ReadFrom = ReadFrom::After(LogOffset::ZERO);
@@ -29,8 +28,8 @@ pub(crate) fn settings(services: &Services) -> KafkaSettings {
     })
 }
 
-fn open() -> Option<Kafka> {
-    Some(Kafka::open(settings(services()?)).unwrap())
+fn open() -> Kafka {
+    Kafka::open(settings(services())).unwrap()
 }
 
 /// Appends each character as a record. Returns the number of the last one.
@@ -62,7 +61,7 @@ pub(crate) fn text(records: &[Record]) -> String {
 
 #[tokio::test]
 async fn every_log_returns_its_records_in_order_from_any_place() {
-    let Some(kafka) = open() else { return };
+    let kafka = open();
     let logs = kafka.logs();
     for log in Topic::ALL.map(|topic| kafka.layout().logs(topic).last().unwrap()) {
         let first = RecordNumber::FIRST;
@@ -85,7 +84,7 @@ async fn every_log_returns_its_records_in_order_from_any_place() {
 
 #[tokio::test]
 async fn a_reader_notices_that_its_next_record_was_trimmed() {
-    let Some(kafka) = open() else { return };
+    let kafka = open();
     let logs = kafka.logs();
     let last = append(&*logs, LOG, "abcd").await;
     let records = read_through(&mut *logs.reader(LOG, START), last).await;
@@ -103,7 +102,7 @@ async fn a_reader_notices_that_its_next_record_was_trimmed() {
 /// IN-2.
 #[tokio::test]
 async fn only_the_record_that_is_too_large_and_its_successors_are_rejected() {
-    let Some(kafka) = open() else { return };
+    let kafka = open();
     let logs = kafka.logs();
     let max = logs.max_record_bytes();
     for log in [LogId::CONTROL, LOG] {
@@ -122,7 +121,7 @@ async fn only_the_record_that_is_too_large_and_its_successors_are_rejected() {
 /// INV-5: the log is several times as large as a reader's buffer.
 #[tokio::test]
 async fn a_slow_reader_holds_up_no_other_and_misses_nothing() {
-    let Some(kafka) = open() else { return };
+    let kafka = open();
     let (logs, other) = (kafka.logs(), Topic::Publish.partition(0));
     let (mut slow, mut fast) = (logs.reader(LOG, START), logs.reader(other, START));
     let writer = logs.writer(LOG);
@@ -147,7 +146,7 @@ async fn a_slow_reader_holds_up_no_other_and_misses_nothing() {
 
 #[tokio::test]
 async fn a_reader_passes_the_records_that_compaction_has_removed() {
-    let Some(services) = services() else { return };
+    let services = services();
     let mut settings = settings(services);
     settings.config.topics.log.properties = vec![("segment.ms".into(), "1".into())];
     let kafka = Kafka::open(settings).unwrap();
@@ -178,7 +177,7 @@ async fn a_reader_passes_the_records_that_compaction_has_removed() {
 /// TBMQ uses a topic with the name of the control log.
 #[tokio::test]
 async fn records_of_other_programs_in_the_control_log_are_skipped() {
-    let Some(kafka) = open() else { return };
+    let kafka = open();
     let (logs, topic) = (kafka.logs(), kafka.settings().log_topic(Topic::Control));
     let servers = &kafka.settings().config.servers;
     let other: BaseProducer =

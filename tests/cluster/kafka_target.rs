@@ -11,10 +11,9 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::Headers;
 use rdkafka::mocking::MockCluster;
 use serde_json::{Value, json};
+use sluice_harness::services::services;
 use sluice_integrations::{Message, Outcome, Target, TargetRestrictions, open};
 use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
-
-use crate::services::services;
 
 /// How many times a test polls for a record or retries a delivery, for up to a second each time.
 const ATTEMPTS: usize = 60;
@@ -63,7 +62,7 @@ fn receive(servers: &str, topic: &str, count: usize) -> Vec<(String, String, Str
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_have_keys_and_headers_and_stay_in_order() {
-    let Some(services) = services() else { return };
+    let services = services();
     let client = json!({
         "bootstrapServers": services.kafka(), "key": "${levels[1]}", "sendOnlyMsgPayload": true,
         "kafkaHeaders": {"site": "${topic}"}, "compression": "zstd",
@@ -87,7 +86,7 @@ async fn records_have_keys_and_headers_and_stay_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_topic_is_reported_and_rejects_no_message() {
-    let Some(services) = services() else { return };
+    let services = services();
     let target = target(json!({"bootstrapServers": services.kafka(), "topic": "unknown"}));
     assert_eq!(target.check().await.unwrap_err()[0].field, "clientConfiguration.topic");
     let error = target.deliver(&[message("a", "1".into())]).await.unwrap_err();
@@ -96,7 +95,7 @@ async fn an_unknown_topic_is_reported_and_rejects_no_message() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_selects_an_unknown_topic_is_rejected() {
-    let Some(services) = services() else { return };
+    let services = services();
     create_topic(services.kafka(), "target-known").await;
     let messages = ["unknown", "known"].map(|topic| message(topic, "1".into()));
     let outcomes = target(json!({"bootstrapServers": services.kafka()})).deliver(&messages).await;
@@ -120,7 +119,7 @@ async fn an_unreachable_cluster_is_reported() {
 /// INT-5: the connection check names the credentials as the invalid field.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_password_is_reported() {
-    let Some(services) = services() else { return };
+    let services = services();
     let target_with = |password: &str| {
         let credentials = json!({"type": "basic", "username": "sluice", "password": password});
         target(json!({"bootstrapServers": services.kafka_with_sasl(), "credentials": credentials}))
@@ -146,7 +145,7 @@ async fn the_default_key_is_the_client_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_size_limit_rejects_only_the_messages_that_exceed_it() {
     const TOO_LARGE: usize = 50;
-    let Some(services) = services() else { return };
+    let services = services();
     create_topic_with(services.kafka(), "target-small", &[("max.message.bytes", "20000")]).await;
     let target = target(json!({"bootstrapServers": services.kafka(), "key": "k", "linger": 100}));
     let mut messages = vec![message("small", "x".repeat(1000)); 100];

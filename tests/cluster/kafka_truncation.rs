@@ -30,7 +30,7 @@ async fn when_available<T>(
 
 #[tokio::test]
 async fn readers_and_loads_report_a_lost_tail() {
-    let Some(services) = own_services() else { return };
+    let services = own_services();
     // The first cluster loses rows of its last save, and the second one the state.
     let clusters = [(); 2].map(|()| Kafka::open(settings(&services)).unwrap());
     let save = async |position| {

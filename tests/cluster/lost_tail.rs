@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use sluice_harness::services::Services;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
+
 use crate::power_cut::{Synced, own_services};
-use crate::services::Services;
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
 /// What happens to the node at the power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +50,7 @@ mod long {
     use super::{Fate, cut_power};
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn any_topic_can_lose_its_tail() {
         cut_power(&[
             ("tbmq.msg.all.queue", Fate::Stopped),
@@ -64,7 +66,7 @@ mod long {
 
 /// Each case is a cluster of its own. Its text begins the names of the partitions that lose data.
 fn cut_power(cases: &[(&str, Fate)]) {
-    let Some(services) = own_services() else { return };
+    let services = own_services();
     let mut nodes: Vec<Broker> = (0..cases.len()).map(|case| start(&services, case)).collect();
     for node in &mut nodes {
         let mut device = subscriber(node);

@@ -5,9 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use sluice_harness::support::wire::{DUP, QOS_0, QOS_1, QOS_2, RETAIN};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire,
+};
+
 use crate::nodes::{nodes, nodes_with, payloads};
-use crate::support::wire::{DUP, QOS_0, QOS_1, QOS_2, RETAIN};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -29,7 +32,7 @@ fn disconnect_with_expiry(mut client: Client, expiry: u32) {
 /// behind.
 #[test]
 fn clients_with_the_same_id_do_not_affect_other_clients() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut healthy = client(&nodes[0], "healthy");
     healthy.subscribe("healthy", 1);
     let mut remote = client(&nodes[1], "far");
@@ -95,7 +98,7 @@ fn connect_briefly(node: &Broker, random: &mut Random) {
 /// Present has the same value as it would on a single node.
 #[test]
 fn every_node_resumes_the_same_session() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let v311 = Connect::v311("v311");
     let connects = [(true, false), (true, true), (false, false), (true, false)];
     for (round, (resumes, present)) in connects.into_iter().enumerate() {
@@ -138,7 +141,7 @@ fn every_node_resumes_the_same_session() {
 /// node.
 #[test]
 fn wills_are_published_when_clients_move() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w", 1);
     let absent = Connect::v5("absent").persistent();
@@ -191,7 +194,7 @@ fn a_disconnect_takes_effect_before_a_connect_to_another_node() {
     // On a busy machine, a node can need more than the default of 500 ms to store a DISCONNECT.
     let settings =
         [("MQTT_CONNECT_DISCONNECT_WAIT_MS", "5000"), ("MQTT_CONNECT_CLAIM_TIMEOUT_MS", "10000")];
-    let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
+    let nodes = nodes_with(2, &settings, &[]);
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w/#", 1);
     let connect = Connect::v5("x").persistent().will(Will::new("w/will", "will"));
@@ -213,7 +216,7 @@ fn a_disconnect_takes_effect_before_a_connect_to_another_node() {
 /// expired on all nodes.
 #[test]
 fn retained_messages_are_the_same_on_every_node() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut publisher = client(&nodes[0], "publisher");
     let mut live = client(&nodes[1], "live");
     live.subscribe("t", 1);
@@ -247,7 +250,7 @@ fn retained_messages_are_the_same_on_every_node() {
 /// with their packet IDs and in order.
 #[test]
 fn qos2_exchanges_continue_on_another_node() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let connect = Connect::v5("s").persistent();
     let mut subscriber = Client::connect(&nodes[0], &connect);
     subscriber.subscribe("t", 2);

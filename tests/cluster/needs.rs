@@ -3,14 +3,14 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::{Services, services};
+use sluice_harness::support::{Broker, Client, Connect, Start};
 
 use crate::application_nodes::application_topics;
 use crate::kafka_admin::{KafkaAdmin, Operation, Resource};
-use crate::operator::{Operator, PASSWORD};
 use crate::redis_server::{RedisServer, eventually};
-use crate::services::{Services, services};
 use crate::startup::expect_rejection;
-use crate::support::{Broker, Client, Connect, Start};
 
 const WARNING: &str = "does not meet a need";
 const REFUSAL: &str = "a new cluster does not start";
@@ -25,17 +25,17 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         Self::with_prefix("")
     }
 
     /// Kafka applies `ManagedPolicy.java` to this cluster.
-    fn managed() -> Option<Self> {
+    fn managed() -> Self {
         Self::with_prefix("managed.")
     }
 
-    fn with_prefix(prefix: &str) -> Option<Self> {
-        let services = services()?;
+    fn with_prefix(prefix: &str) -> Self {
+        let services = services();
         let prefix = format!("{prefix}{}", services.prefix());
         let (settings, kafka) = (services.settings(), KafkaAdmin::new(services.kafka()));
         let mut cluster = Self { services, prefix: prefix.clone(), settings, kafka };
@@ -48,7 +48,7 @@ impl Cluster {
         cluster.set("SECURITY_ADMIN_PASSWORD", PASSWORD);
         cluster.set("REDIS_USE_DEFAULT_CLIENT_CONFIG", false);
         cluster.set("REDIS_CLIENT_READ_TIMEOUT", 25_000);
-        Some(cluster)
+        cluster
     }
 
     fn set(&mut self, name: &str, value: impl ToString) {
@@ -130,7 +130,7 @@ fn packet_limit(node: &Broker) -> usize {
 
 #[test]
 fn a_setting_that_destroys_data_stops_only_a_new_cluster() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let mut cluster = Cluster::new();
     cluster.restrict();
     let log = cluster.topic("msg.all");
     cluster.kafka.grant(Resource::Topic, &log, Operation::Delete);
@@ -155,7 +155,7 @@ fn a_setting_that_destroys_data_stops_only_a_new_cluster() {
 
 #[test]
 fn a_redis_that_evicts_keys_is_reported() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let mut cluster = Cluster::new();
     let redis = RedisServer::with(&["--maxmemory", "1gb", "--appendonly", "yes"]);
     redis.apply("CONFIG SET maxmemory-policy allkeys-lru");
     cluster.set("REDIS_PORT", redis.port());
@@ -169,7 +169,7 @@ fn a_redis_that_evicts_keys_is_reported() {
 
 #[test]
 fn a_start_corrects_its_topics_and_check_config_changes_nothing() {
-    let Some(cluster) = Cluster::new() else { return };
+    let cluster = Cluster::new();
     let (kafka, sessions) = (&cluster.kafka, cluster.topic("client.session"));
     kafka.create(&sessions);
     kafka.set(&sessions, UNCLEAN_ELECTION, "true");
@@ -190,7 +190,7 @@ fn a_start_corrects_its_topics_and_check_config_changes_nothing() {
 
 #[test]
 fn the_retention_and_compaction_of_the_partitioned_logs_are_checked_and_corrected() {
-    let Some(cluster) = Cluster::new() else { return };
+    let cluster = Cluster::new();
     let mut node = cluster.node().allow_log(WARNING).allow_log("corrected a topic").start();
     for (log, key, wrong, right) in [
         ("queue", "retention.ms", "86400000", "-1"),
@@ -209,7 +209,7 @@ fn the_retention_and_compaction_of_the_partitioned_logs_are_checked_and_correcte
 #[test]
 fn missing_permissions_are_reported_until_they_are_granted() {
     const RETENTION: &str = "cannot change the retention";
-    let Some(mut cluster) = Cluster::new() else { return };
+    let mut cluster = Cluster::new();
     cluster.kafka.grant(Resource::TransactionalId, &cluster.prefix, Operation::Describe);
     cluster.restrict();
     let start = cluster.node().allow_log(WARNING).allow_log("cannot write the table topics");
@@ -231,7 +231,7 @@ fn missing_permissions_are_reported_until_they_are_granted() {
 
 #[test]
 fn two_addresses_of_one_broker_give_one_replica() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let mut cluster = Cluster::new();
     let address = cluster.services.kafka();
     let alias = address.replace("127.0.0.1", "localhost");
     cluster.set("TB_KAFKA_SERVERS", format!("{address},{alias},"));
@@ -245,7 +245,7 @@ fn two_addresses_of_one_broker_give_one_replica() {
 #[test]
 fn the_defaults_fit_a_managed_kafka() {
     const LOWERED: &str = "lowers the maximum packet size to 7863296 bytes";
-    let Some(cluster) = Cluster::managed() else { return };
+    let cluster = Cluster::managed();
     cluster.check_config(0, &[LOWERED]);
     let mut node = cluster.node().allow_log(LOWERED).start();
     let payload = "x".repeat(packet_limit(&node) - 20);
@@ -265,7 +265,7 @@ fn the_defaults_fit_a_managed_kafka() {
 
 #[test]
 fn a_refused_topic_property_is_named() {
-    let Some(mut cluster) = Cluster::managed() else { return };
+    let mut cluster = Cluster::managed();
     cluster.set("TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES", "segment.bytes:26214400");
     expect_rejection(cluster.node(), &["segment.bytes cannot be 26214400"]);
     cluster.check_config(1, &["segment.bytes cannot be 26214400"]);
@@ -273,7 +273,7 @@ fn a_refused_topic_property_is_named() {
 
 #[test]
 fn an_existing_cluster_keeps_its_packet_limit_until_the_operator_lowers_it() {
-    let Some(cluster) = Cluster::new() else { return };
+    let cluster = Cluster::new();
     let mut node = cluster.node().allow_log(WARNING).allow_log("lowers the maximum").start();
     for topic in ["msg.all", "sys.state"] {
         cluster.kafka.set(&cluster.topic(topic), "max.message.bytes", "8388608");
@@ -291,7 +291,7 @@ fn an_existing_cluster_keeps_its_packet_limit_until_the_operator_lowers_it() {
 /// The publish log would accept a larger retained message, but no node could ever save it.
 #[test]
 fn a_small_table_topic_lowers_the_packet_limit() {
-    let Some(cluster) = Cluster::new() else { return };
+    let cluster = Cluster::new();
     let retained = cluster.topic("msg.retained");
     cluster.kafka.create(&retained);
     cluster.kafka.set(&retained, "cleanup.policy", "compact");
@@ -306,7 +306,7 @@ fn a_small_table_topic_lowers_the_packet_limit() {
 
 #[test]
 fn a_restart_keeps_the_operators_settings_on_the_topic_of_an_integration() {
-    let Some(cluster) = Cluster::new() else { return };
+    let cluster = Cluster::new();
     let mut node = cluster.node().start();
     let (kafka, topic) = (&cluster.kafka, cluster.add_integration(&node));
     kafka.await_setting(&topic, "retention.bytes", "123456789");
@@ -322,7 +322,7 @@ fn a_restart_keeps_the_operators_settings_on_the_topic_of_an_integration() {
 
 #[test]
 fn oauth_is_refused_with_the_alternatives() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let mut cluster = Cluster::new();
     let login = "security.protocol:SASL_SSL;sasl.mechanism:OAUTHBEARER";
     cluster.set("TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG", login);
     cluster.check_config(2, &["OAUTHBEARER is not supported", "SCRAM"]);

@@ -4,23 +4,18 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::services::services;
-use crate::support::wire::{QOS_1, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
+use sluice_harness::services::services;
+use sluice_harness::support::wire::{QOS_1, QOS_2};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
-/// Starts nodes `a`, `b`, … on one Kafka and one Redis. Returns `None` if these services are
-/// unavailable. A warning or error in the log of a node fails the test, unless it contains one of
-/// the texts in `allowed`.
-pub(crate) fn nodes(count: usize, allowed: &[&str]) -> Option<Vec<Broker>> {
+/// Starts nodes `a`, `b`, … on one Kafka and one Redis. A warning or error in the log of a node
+/// fails the test, unless it contains one of the texts in `allowed`.
+pub(crate) fn nodes(count: usize, allowed: &[&str]) -> Vec<Broker> {
     nodes_with(count, &[], allowed)
 }
 
 /// Like `nodes`, with settings for all nodes.
-pub(crate) fn nodes_with(
-    count: usize,
-    settings: &[(&str, &str)],
-    allowed: &[&str],
-) -> Option<Vec<Broker>> {
+pub(crate) fn nodes_with(count: usize, settings: &[(&str, &str)], allowed: &[&str]) -> Vec<Broker> {
     let to_owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
     let settings: Vec<(String, String)> = settings.iter().map(to_owned).collect();
     nodes_with_own_settings(&vec![settings; count], allowed)
@@ -30,14 +25,23 @@ pub(crate) fn nodes_with(
 pub(crate) fn nodes_with_own_settings(
     settings: &[Vec<(String, String)>],
     allowed: &[&str],
-) -> Option<Vec<Broker>> {
-    let prefix = services()?.prefix();
+) -> Vec<Broker> {
+    nodes_from(&Start::new(), settings, allowed)
+}
+
+/// Like `nodes_with_own_settings`, with the options of `base`.
+pub(crate) fn nodes_from(
+    base: &Start,
+    settings: &[Vec<(String, String)>],
+    allowed: &[&str],
+) -> Vec<Broker> {
+    let prefix = services().prefix();
     let start = |(node, node_settings): (&str, &Vec<(String, String)>)| {
         // Tests that allow all warnings inject faults, so they need the broker's default timeouts
         // instead of the longer ones that other tests use.
         let start = match allowed.contains(&"WARN") {
-            true => Start::new().default_timeouts(),
-            false => Start::new(),
+            true => base.clone().default_timeouts(),
+            false => base.clone(),
         };
         let start = start
             .env("TB_SERVICE_ID", node)
@@ -46,7 +50,7 @@ pub(crate) fn nodes_with_own_settings(
         let start = node_settings.iter().fold(start, |start, (name, value)| start.env(name, value));
         allowed.iter().fold(start, |start, text| start.allow_log(text)).start()
     };
-    Some(["a", "b", "c"].into_iter().zip(settings).map(start).collect())
+    ["a", "b", "c"].into_iter().zip(settings).map(start).collect()
 }
 
 fn client(broker: &Broker, id: &str) -> Client {
@@ -65,7 +69,7 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
 /// a SUBACK, they get every message that any node accepts.
 #[test]
 fn messages_reach_subscribers_on_every_node() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut publisher = client(&nodes[0], "publisher");
     publisher.retain("kept/1", "retained on a");
     for (round, qos) in [0, 1, 2].into_iter().enumerate() {
@@ -93,7 +97,7 @@ fn messages_reach_subscribers_on_every_node() {
 #[test]
 fn a_new_subscriber_gets_each_value_once() {
     const ROUNDS: usize = 40;
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut publisher = client(&nodes[0], "publisher");
     publisher.retain("k", "0");
     let is_done = AtomicU32::new(0);
@@ -130,7 +134,7 @@ impl<F: FnMut()> Drop for Defer<F> {
 /// 0x8E, queued messages arrive once and in order, and the Will is published.
 #[test]
 fn a_session_moves_with_its_client() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut watcher = client(&nodes[0], "watcher");
     watcher.subscribe("w", 1);
     let mover = Connect::v5("mover").persistent();
@@ -167,7 +171,7 @@ fn a_session_moves_with_its_client() {
 /// QOS-1: a publisher repeats its QoS 2 messages on another node.
 #[test]
 fn a_repeated_qos2_publish_is_delivered_once() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut subscriber = client(&nodes[1], "subscriber");
     subscriber.subscribe("t", 2);
     let connect = Connect::v5("publisher").persistent();
@@ -197,7 +201,7 @@ fn a_repeated_qos2_publish_is_delivered_once() {
 /// persistent sessions.
 #[test]
 fn a_shared_subscription_has_members_on_every_node() {
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     let mut members = vec![
         client(&nodes[0], "m0"),
         client(&nodes[1], "m1"),
@@ -229,7 +233,7 @@ fn a_shared_subscription_has_members_on_every_node() {
 #[test]
 fn no_message_is_lost_when_a_node_is_killed() {
     let allowed = ["missed its heartbeats"];
-    let Some(mut nodes) = nodes(3, &allowed) else { return };
+    let mut nodes = nodes(3, &allowed);
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w", 1);
     let offline = Connect::v5("away").persistent();
@@ -280,7 +284,7 @@ fn no_message_is_lost_when_a_node_is_killed() {
 #[test]
 fn a_suspended_node_stops_when_it_was_declared_dead() {
     let allowed = ["missed its heartbeats", "excluded this node"];
-    let Some(mut nodes) = nodes(2, &allowed) else { return };
+    let mut nodes = nodes(2, &allowed);
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w", 1);
     let connect = Connect::v5("x").persistent();
@@ -307,7 +311,7 @@ fn a_suspended_node_stops_when_it_was_declared_dead() {
 #[test]
 fn many_clients_can_subscribe_to_wildcards_at_once() {
     const CLIENTS: usize = 150;
-    let Some(nodes) = nodes(3, &[]) else { return };
+    let nodes = nodes(3, &[]);
     let connect = |number: usize| client(&nodes[number % 3], &format!("c{number}"));
     let mut clients: Vec<Client> = (0..CLIENTS).map(connect).collect();
     for (number, client) in clients.iter_mut().enumerate() {
@@ -338,7 +342,7 @@ fn many_clients_can_subscribe_to_wildcards_at_once() {
 /// SES-6: after a clean shutdown of its node, a session continues on another one.
 #[test]
 fn sessions_move_when_a_node_shuts_down() {
-    let Some(mut nodes) = nodes(2, &[]) else { return };
+    let mut nodes = nodes(2, &[]);
     let connect = Connect::v5("x").persistent();
     let mut old = Client::connect(&nodes[0], &connect);
     old.subscribe("q", 1);

@@ -3,11 +3,14 @@
 
 use std::time::{Duration, Instant};
 
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::Services;
+use sluice_harness::support::wire::{DUP, QOS_1, RETAIN};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Start, free_port, wire,
+};
+
 use crate::nodes::payloads;
-use crate::operator::{Operator, PASSWORD};
-use crate::services::{Services, services};
-use crate::support::wire::{DUP, QOS_1, RETAIN};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, free_port, wire};
 use crate::tcp_proxy::TcpProxy;
 
 /// Node `a` is connected to Kafka and Redis directly, node `b` through proxies that can block
@@ -21,8 +24,7 @@ struct Partition {
 }
 
 impl Partition {
-    fn start() -> Option<Partition> {
-        services()?;
+    fn start() -> Partition {
         let (kafka_port, redis_port) = (free_port(), free_port());
         let services = Services::start(&["--kafka-proxy-port", &kafka_port.to_string()]).unwrap();
         let settings = services.settings();
@@ -50,7 +52,7 @@ impl Partition {
             .allow_log("excluded this node")
             .allow_log("heartbeats do not return")
             .start();
-        Some(Partition { a, b, kafka, redis, _services: services })
+        Partition { a, b, kafka, redis, _services: services }
     }
 }
 
@@ -74,7 +76,7 @@ fn node_of(broker: &Broker, client: &str) -> String {
 /// nothing meanwhile. Within 15 s, it is not ready and has released its clients. It stops when it
 /// can reach Kafka again, and works normally after a restart.
 fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partition)) {
-    let Some(mut partition) = Partition::start() else { return };
+    let mut partition = Partition::start();
     let mover = Connect::v5("mover").persistent();
     let mut old = Client::connect(&partition.b, &mover);
     old.subscribe("t", 1);
@@ -160,7 +162,7 @@ fn a_node_without_kafka_loses_its_sessions() {
 /// STO-7: while a node cannot reach Redis, its clients connect, and receive each message once.
 #[test]
 fn a_node_without_redis_keeps_its_sessions() {
-    let Some(partition) = Partition::start() else { return };
+    let partition = Partition::start();
     let connect = Connect::v5("client").persistent();
     let mut client = Client::connect(&partition.b, &connect);
     client.subscribe("t", 1);
@@ -189,7 +191,7 @@ fn a_node_without_redis_keeps_its_sessions() {
 /// message does not replace a newer one, even after a restart. All packet IDs can be used again.
 #[test]
 fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
-    let Some(mut partition) = Partition::start() else { return };
+    let mut partition = Partition::start();
     let mut watcher = Client::connect(&partition.a, &Connect::v5("watcher"));
     watcher.subscribe("t", 2);
     let publish = |flags, id, payload| wire::publish(Level::V5, flags, "t", id, &[], payload);

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use crate::services::{Services, services};
+use sluice_harness::services::Services;
 
 /// Starts a Kafka that is back soon after a kill.
-pub(crate) fn own_services() -> Option<Services> {
-    services()?;
-    Some(Services::start(&["--kafka-property", "broker.session.timeout.ms=6000"]).unwrap())
+pub(crate) fn own_services() -> Services {
+    Services::start(&["--kafka-property", "broker.session.timeout.ms=6000"]).unwrap()
 }
 
 /// The sizes of the segment files of all topics at one moment.

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use sluice_harness::support::{Broker, Client, Connect, Start};
+
 use crate::redis_server::{RedisServer, Sentinel};
-use crate::services::services;
-use crate::support::{Broker, Client, Connect, Start};
 
 /// How long the broker admits messages while Redis is unavailable.
 const GRACE: Duration = Duration::from_secs(30);
@@ -60,9 +60,6 @@ fn publish_until(description: &str, client: &mut Client, expected: bool) -> Inst
 /// quota works without a restart.
 #[test]
 fn the_quota_admits_everything_for_30_seconds_without_redis() {
-    if services().is_none() {
-        return;
-    }
     let outage = |hangs: bool| {
         let mut redis = RedisServer::start();
         let broker = start_with_redis(redis.port());
@@ -115,9 +112,6 @@ fn the_quota_admits_everything_for_30_seconds_without_redis() {
 /// again.
 #[test]
 fn the_quota_waits_for_redis_for_up_to_a_second() {
-    if services().is_none() {
-        return;
-    }
     let redis = RedisServer::start();
     let proxy = SlowProxy::start(redis.port());
     let broker = start_with_redis(proxy.port);
@@ -144,9 +138,6 @@ fn the_quota_waits_for_redis_for_up_to_a_second() {
 #[test]
 fn the_quota_survives_a_redis_failover() {
     const BUDGET: usize = 40;
-    if services().is_none() {
-        return;
-    }
     let mut master = RedisServer::start();
     let replica = RedisServer::replica_of(&master);
     let sentinel = Sentinel::of(&master);

@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use sluice_harness::support::free_port;
 use sluice_storage_cluster::{RedisAddress, RedisKind, RedisSettings};
-
-use crate::support::free_port;
 
 /// How long a server may take to start on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, TIMEOUT};
 
 use crate::nodes::nodes_with;
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Packet, TIMEOUT};
 
 /// A client that is connecting or connected.
 struct Session {
@@ -72,7 +72,7 @@ fn fill_free_slots(nodes: &[Broker], name: &str, free: usize) -> Vec<Session> {
 #[test]
 fn the_session_limit_applies_to_the_whole_cluster() {
     let limit = [("MQTT_SESSIONS_LIMIT", "12")];
-    let Some(mut nodes) = nodes_with(3, &limit, &["missed its heartbeats"]) else { return };
+    let mut nodes = nodes_with(3, &limit, &["missed its heartbeats"]);
     let mut sessions = connect_many(&nodes, "first", 60);
     assert_eq!(sessions.len(), 12);
     fill_free_slots(&nodes, "none", 0);
@@ -106,7 +106,7 @@ fn the_application_client_limit_applies_to_the_whole_cluster() {
         ("SECURITY_ADMIN_PASSWORD", operator::PASSWORD),
         ("SECURITY_MQTT_BASIC_ENABLED", "true"),
     ];
-    let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
+    let nodes = nodes_with(2, &settings, &[]);
     let value = json!({ "userName": "app" });
     let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
     Operator::login(&nodes[0]).post("/api/mqtt/client/credentials", &body).ok();

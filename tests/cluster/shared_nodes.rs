@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde_json::json;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::shared_groups::{Received, publish};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, prop, wire};
 
 use crate::nodes::{nodes, nodes_with};
-use crate::operator::{Operator, PASSWORD};
-use crate::shared_backlog::{Received, publish};
-use crate::support::{AckKind, Broker, Client, Connect, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(300);
 /// A queue limit that is high enough for all messages of a test.
@@ -28,7 +28,7 @@ fn subscribe_offline(broker: &Broker, id: &str, qos: u8) {
 #[test]
 fn a_backlog_is_distributed_to_members_on_every_node() {
     const BACKLOG: usize = 1500;
-    let Some(nodes) = nodes_with(3, &[LIMIT], &[]) else { return };
+    let nodes = nodes_with(3, &[LIMIT], &[]);
     for (id, node) in ["a", "b", "c"].iter().zip(&nodes) {
         subscribe_offline(node, id, 1);
     }
@@ -61,7 +61,7 @@ fn a_backlog_is_distributed_to_members_on_every_node() {
 #[test]
 fn unacknowledged_messages_go_to_members_on_other_nodes() {
     for clean_start in [false, true] {
-        let Some(nodes) = nodes(2, &[]) else { return };
+        let nodes = nodes(2, &[]);
         let mut a = Client::connect(&nodes[0], &member("a").with(prop::receive_maximum(6)));
         a.subscribe("$share/g/+/x", 2);
         let mut publisher = Client::connect(&nodes[1], &Connect::v5("p"));
@@ -102,7 +102,7 @@ fn unacknowledged_messages_go_to_members_on_other_nodes() {
 #[test]
 fn an_unsubscribed_member_returns_its_messages_after_it_has_moved() {
     for clean_start in [false, true] {
-        let Some(nodes) = nodes(3, &[]) else { return };
+        let nodes = nodes(3, &[]);
         subscribe_offline(&nodes[0], "b", 1);
         let limited = member("a").with(prop::receive_maximum(5));
         let mut a = Client::connect(&nodes[0], &limited);
@@ -132,7 +132,7 @@ fn an_unsubscribed_member_returns_its_messages_after_it_has_moved() {
 #[test]
 fn no_message_is_lost_when_the_coordinator_of_a_group_fails() {
     const BACKLOG: usize = 300;
-    let Some(mut nodes) = nodes_with(3, &[LIMIT], &["missed its heartbeats"]) else { return };
+    let mut nodes = nodes_with(3, &[LIMIT], &["missed its heartbeats"]);
     for id in ["a", "b"] {
         subscribe_offline(&nodes[1], id, 2);
     }
@@ -168,7 +168,7 @@ fn no_message_is_lost_when_the_coordinator_of_a_group_fails() {
 #[test]
 fn members_that_move_between_nodes_lose_no_messages() {
     const BACKLOG: usize = 600;
-    let Some(nodes) = nodes(2, &[]) else { return };
+    let nodes = nodes(2, &[]);
     subscribe_offline(&nodes[0], "a", 1);
     subscribe_offline(&nodes[1], "b", 2);
     let mut publisher = Client::connect(&nodes[0], &Connect::v5("p"));
@@ -200,7 +200,7 @@ fn members_without_permission_are_skipped_on_every_node() {
     const MESSAGES: usize = 30;
     let basic =
         [("SECURITY_ADMIN_PASSWORD", PASSWORD), ("SECURITY_MQTT_BASIC_ENABLED", "true"), LIMIT];
-    let Some(nodes) = nodes_with(2, &basic, &[]) else { return };
+    let nodes = nodes_with(2, &basic, &[]);
     let operator = Operator::login(&nodes[0]);
     let rules = json!({ "rules": [
         { "action": "deny", "operation": "subscribe", "filter": "s/secret" },

@@ -1,18 +1,14 @@
 //! A node shuts down while Kafka and Redis are healthy.
 
 use rustix::process::Signal;
+use sluice_harness::support::{Client, Connect, Start};
 
 use crate::nodes::nodes_with;
-use crate::services::services;
-use crate::support::{Client, Connect, Start};
 
 /// A node waits for its pending writes at shutdown, even if it gives its connections no time to
 /// end.
 #[test]
 fn a_node_that_does_not_wait_for_connections_stops_cleanly() {
-    if services().is_none() {
-        return;
-    }
     let mut node = Start::new()
         .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 0)
         // The harness opens a connection to find out whether the node is listening. That connection
@@ -26,7 +22,7 @@ fn a_node_that_does_not_wait_for_connections_stops_cleanly() {
 #[test]
 fn a_node_that_is_fenced_during_its_shutdown_exits_with_an_error() {
     let settings = [("ACTORS_SYSTEM_DISCONNECTS_PER_SECOND", "1")];
-    let Some(mut nodes) = nodes_with(2, &settings, &["WARN", "excluded this node"]) else { return };
+    let mut nodes = nodes_with(2, &settings, &["WARN", "excluded this node"]);
     // Disconnecting these clients takes ten seconds.
     let connect = |number: usize| Client::connect(&nodes[0], &Connect::v5(format!("c{number}")));
     let _clients: Vec<Client> = (0..10).map(connect).collect();

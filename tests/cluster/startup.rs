@@ -9,10 +9,10 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use sluice_harness::services::{Services, services};
+use sluice_harness::support::{Client, Connect, Start, free_port};
 
 use crate::redis_server::RedisServer;
-use crate::services::{Services, services};
-use crate::support::{Client, Connect, Start, free_port};
 
 /// The response of `/actuator/health`.
 fn health(port: u16) -> Option<String> {
@@ -28,9 +28,6 @@ fn health(port: u16) -> Option<String> {
 /// Kafka and Redis are available.
 #[test]
 fn a_node_waits_for_redis_and_kafka() {
-    if services().is_none() {
-        return;
-    }
     // After a kill, Kafka's controller accepts the Kafka broker again only after its old session
     // has timed out, so shorten that timeout.
     let session = ["--kafka-property", "broker.session.timeout.ms=2000"];
@@ -73,9 +70,6 @@ fn a_node_waits_for_redis_and_kafka() {
 /// CLU-1: retrying cannot fix a wrong password, so the node stops at once and logs the reason.
 #[test]
 fn a_wrong_redis_password_aborts_startup() {
-    if services().is_none() {
-        return;
-    }
     let redis = RedisServer::start();
     redis.command(&["CONFIG", "SET", "requirepass", "right"]);
     for password in ["", "wrong"] {
@@ -123,7 +117,7 @@ pub(crate) fn append_damaged_copy(servers: &str, topic: &str, text: &str) {
 /// A node cannot read past a damaged record. It exits, whether it is running or starting.
 #[test]
 fn a_damaged_log_record_stops_a_node_and_aborts_its_startup() {
-    let Some(services) = services() else { return };
+    let services = services();
     let prefix = services.prefix();
     let start = || {
         Start::new()
@@ -143,7 +137,7 @@ fn a_damaged_log_record_stops_a_node_and_aborts_its_startup() {
 /// CLU-1: the node does not wait for a Kafka that has rejected its password.
 #[test]
 fn a_wrong_kafka_password_aborts_startup() {
-    let Some(services) = services() else { return };
+    let services = services();
     let config = "security.protocol:SASL_PLAINTEXT;sasl.mechanism:PLAIN;\
                   sasl.username:sluice;sasl.password:wrong";
     let start = Start::new()
@@ -155,9 +149,6 @@ fn a_wrong_kafka_password_aborts_startup() {
 /// CLU-1: the node does not retry creating a topic with properties that Kafka rejects.
 #[test]
 fn an_invalid_topic_property_aborts_startup() {
-    if services().is_none() {
-        return;
-    }
     let start = Start::new().env("TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES", "no.such.property:1");
     expect_rejection(start, &["cannot create topic", "Kafka rejected its topic-properties"]);
 }

@@ -9,26 +9,26 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::KafkaError;
 use rdkafka::message::Message;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use sluice_harness::services::services;
+use sluice_harness::support::{Client, Connect};
 
 use crate::nodes::nodes_with_own_settings;
-use crate::services::services;
-use crate::support::{Client, Connect};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn kafka_consumer() -> Option<BaseConsumer> {
+fn kafka_consumer() -> BaseConsumer {
     let consumer = BaseConsumer::from_config(
         ClientConfig::new()
-            .set("bootstrap.servers", services()?.kafka())
+            .set("bootstrap.servers", services().kafka())
             .set("group.id", "test")
             .set("enable.partition.eof", "true"),
     );
-    Some(consumer.unwrap())
+    consumer.unwrap()
 }
 
 /// All values of one key in a table's topic, as text and in order.
 fn stored_values(topic: &str, key: &str) -> Vec<String> {
-    let Some(consumer) = kafka_consumer() else { return Vec::new() };
+    let consumer = kafka_consumer();
     let mut partitions = TopicPartitionList::new();
     partitions.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
     consumer.assign(&partitions).unwrap();
@@ -71,11 +71,11 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
         // The producer buffers the rows for this long before sending them.
         setting("TB_KAFKA_STATE_ADDITIONAL_PRODUCER_CONFIG", "linger.ms:900".into()),
     ];
-    let Some(prefix) = services().map(|services| services.prefix()) else { return };
+    let prefix = services().prefix();
     let common = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| setting(name, prefix.clone()));
     let settings = [[suspended, common.to_vec()].concat(), common.to_vec()];
     let allowed = ["WARN", "excluded this node"];
-    let Some(mut nodes) = nodes_with_own_settings(&settings, &allowed) else { return };
+    let mut nodes = nodes_with_own_settings(&settings, &allowed);
     let mut client = Client::connect(&nodes[1], &Connect::v5("client"));
     client.retain("k", "first");
     let topic = format!("{prefix}tbmq.msg.retained");
@@ -101,9 +101,9 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
 /// must still save them, although nobody publishes, or no node could delete log records.
 #[test]
 fn the_table_writer_saves_while_clients_keep_connecting() {
-    let Some(prefix) = services().map(|services| services.prefix()) else { return };
+    let prefix = services().prefix();
     let settings = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.into(), prefix.clone()));
-    let Some(nodes) = nodes_with_own_settings(&[settings.to_vec()], &[]) else { return };
+    let nodes = nodes_with_own_settings(&[settings.to_vec()], &[]);
     let topic = format!("{prefix}tbmq.client.session");
     let (node, is_done) = (&nodes[0], &AtomicBool::new(false));
     let deadline = Instant::now() + 3 * TIMEOUT;
@@ -128,22 +128,19 @@ fn the_table_writer_saves_while_clients_keep_connecting() {
 /// stops and logs the reason.
 #[test]
 fn a_second_process_with_the_same_node_name_replaces_the_first() {
-    let Some(prefix) = services().map(|services| services.prefix()) else { return };
+    let prefix = services().prefix();
     let prefix_settings =
         ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.to_owned(), prefix.clone()));
     let allowed = ["WARN", "excluded this node"];
-    let start = || {
-        nodes_with_own_settings(&[prefix_settings.to_vec()], &allowed)
-            .and_then(|mut nodes| nodes.pop())
-    };
-    let Some(mut first) = start() else { return };
+    let start = || nodes_with_own_settings(&[prefix_settings.to_vec()], &allowed).remove(0);
+    let mut first = start();
     let persistent = Connect::v5("c").persistent();
     let mut client = Client::connect(&first, &persistent);
     client.subscribe("t", 1);
     let mut publisher = Client::connect(&first, &Connect::v5("p"));
     client.disconnect();
     publisher.publish("t", "kept", 1);
-    let Some(later) = start() else { return };
+    let later = start();
     let status = first.await_exit();
     assert_eq!(status.code(), Some(1), "{}", first.log());
     let log = first.log();
@@ -157,17 +154,19 @@ fn a_second_process_with_the_same_node_name_replaces_the_first() {
 }
 
 mod long {
+    use sluice_harness::support::Start;
+
     use super::*;
     use crate::kafka_admin::KafkaAdmin;
-    use crate::support::Start;
 
     /// Kafka compacts a deletion away while a node, which has read the row, loads another table.
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_slow_start_does_not_bring_back_a_deleted_row() {
         // Each fetch returns one subscription, after 10 ms.
         const SLOW: &str = "max.partition.fetch.bytes:1;fetch.min.bytes:1000000";
         const SUBSCRIPTIONS: usize = 2000;
-        let Some(services) = services() else { return };
+        let services = services();
         let prefix = services.prefix();
         let start = Start::new().env("TB_KAFKA_PREFIX", &prefix).env("CACHE_PREFIX", &prefix);
         let node = |name| start.clone().env("TB_SERVICE_ID", name);

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use sluice_cluster_services::{Layout, SavedRow, SavedTables};
+use sluice_harness::services::services;
+use sluice_harness::support::free_port;
 use sluice_storage::{LogOffset, Row, StorageError, Table};
 use sluice_storage_cluster::kafka::EarlierTopics;
 use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings};
 
 use crate::kafka_admin::{KafkaAdmin, Operation, Resource};
 use crate::kafka_logs::{TIMEOUT, settings};
-use crate::services::services;
-use crate::support::free_port;
 
 /// A position of 0 makes a deletion.
 pub(crate) fn row(table: Table, key: u8, position: u64) -> SavedRow {
@@ -33,7 +33,7 @@ async fn load(kafka: &Kafka) -> (Vec<SavedRow>, Option<Bytes>) {
 /// STO-5, STO-6: deleted rows are not loaded from any partition.
 #[tokio::test]
 async fn a_table_is_loaded_from_all_partitions() {
-    let Some(mut settings) = services().map(settings) else { return };
+    let mut settings = settings(services());
     settings.config.topics.sessions.properties = vec![("partitions".into(), "3".into())];
     let kafka = Kafka::open(settings.clone()).unwrap();
     assert_eq!(load(&kafka).await, (vec![], None));
@@ -50,7 +50,7 @@ async fn a_table_is_loaded_from_all_partitions() {
 /// docs/decisions/019.
 #[tokio::test]
 async fn a_new_table_writer_fences_the_earlier_one() {
-    let Some(settings) = services().map(settings) else { return };
+    let settings = settings(services());
     let kafka = Kafka::open(settings).unwrap();
     let (mut earlier, _) = kafka.tables().take_over().await.unwrap();
     earlier.save(vec![row(Table::Blocked, 1, 1)], "earlier".into()).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_new_table_writer_fences_the_earlier_one() {
 
 #[tokio::test]
 async fn a_load_sees_only_whole_saves() {
-    let Some(settings) = services().map(settings) else { return };
+    let settings = settings(services());
     let kafka = Kafka::open(settings).unwrap();
     let (mut writer, _) = kafka.tables().take_over().await.unwrap();
     let rows = |position| Table::ALL.map(|table| row(table, 1, position)).to_vec();
@@ -90,7 +90,7 @@ async fn a_load_sees_only_whole_saves() {
 /// is still open hides the row in the same way.
 #[tokio::test]
 async fn a_starting_node_finds_a_row_that_is_committed_but_not_visible() {
-    let Some(settings) = services().map(settings) else { return };
+    let settings = settings(services());
     let kafka = Kafka::open(settings.clone()).unwrap();
     let (mut writer, _) = kafka.tables().take_over().await.unwrap();
     let topic = format!("{}{}", settings.config.prefix, settings.config.topics.sessions.name);
@@ -128,7 +128,7 @@ fn try_load(kafka: &Kafka) -> Result<(), String> {
 
 #[test]
 fn a_read_that_may_have_missed_deletions_is_discarded_and_gets_more_time() {
-    let Some(settings) = services().map(settings) else { return };
+    let settings = settings(services());
     let admin = KafkaAdmin::new(&settings.config.servers);
     let topic = format!("{}tbmq.client.credentials", settings.config.prefix);
     let kafka = Kafka::open(settings).unwrap();
@@ -148,7 +148,7 @@ fn a_read_that_may_have_missed_deletions_is_discarded_and_gets_more_time() {
 
 #[test]
 fn a_slow_load_names_the_remedy_if_it_may_not_change_the_topic() {
-    let Some(services) = services() else { return };
+    let services = services();
     let admin = KafkaAdmin::new(services.kafka());
     let pair = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
     let mut settings = settings(services);
@@ -180,7 +180,7 @@ fn a_slow_load_names_the_remedy_if_it_may_not_change_the_topic() {
 
 #[test]
 fn partitions_come_from_the_setting_or_the_existing_topics_or_the_default() {
-    let Some(mut settings) = services().map(settings) else { return };
+    let mut settings = settings(services());
     let mut open = |publish, queue| {
         (settings.config.publish_partitions, settings.config.queue_partitions) = (publish, queue);
         Kafka::open(settings.clone()).map(|kafka| (kafka.layout(), kafka.incarnation()))

@@ -8,15 +8,15 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rustix::process::Signal;
+use sluice_harness::services::services;
+use sluice_harness::support::{Client, Connect, Start, TIMEOUT};
 
 use crate::nodes::nodes_with;
-use crate::services::services;
-use crate::support::{Client, Connect, Start, TIMEOUT};
 
 #[test]
 fn a_stopping_node_disconnects_its_clients_in_steps() {
     let settings = [("ACTORS_SYSTEM_DISCONNECTS_PER_SECOND", "10")];
-    let Some(nodes) = nodes_with(1, &settings, &[]) else { return };
+    let nodes = nodes_with(1, &settings, &[]);
     let connect = |number| Client::connect(&nodes[0], &Connect::v5(format!("device-{number}")));
     let mut clients: Vec<Client> = (0..21).map(connect).collect();
     let signalled = Instant::now();
@@ -27,7 +27,7 @@ fn a_stopping_node_disconnects_its_clients_in_steps() {
 
 #[test]
 fn a_node_refuses_the_data_of_a_newer_release() {
-    let Some(services) = services() else { return };
+    let services = services();
     let prefix = services.prefix();
     let mut node = Start::new().env("TB_KAFKA_PREFIX", &prefix).start();
     node.stop();

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::Value;
+use sluice_harness::support::Connect;
 use tungstenite::{ClientRequestBuilder, Message};
 
 use crate::commands::{documented_commands, run, run_until_it_succeeds};
 use crate::kafka;
 use crate::load::Load;
-use crate::packets::Connect;
 
 const COMPOSE: &str = "docker compose";
 /// The number of idle clients that are connected in addition to the publishers and subscribers.

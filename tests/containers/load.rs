@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use sluice_harness::load::clients::{Publisher, Subscriber};
+use sluice_harness::load::connection::Connection;
+use sluice_harness::load::latency::{Latency, seconds};
+use sluice_harness::load::shared::{NODES, PAIRS, Shared};
+use sluice_harness::support::{Connect, Random};
 use tokio::runtime::Runtime;
-
-use crate::clients::{Publisher, Subscriber};
-use crate::connection::Connection;
-use crate::latency::{Latency, seconds};
-use crate::packets::Connect;
-use crate::random::Random;
-use crate::shared::{NODES, PAIRS, Shared};
 
 /// Messages per second.
 const RATE: u32 = 500;

@@ -10,31 +10,11 @@
 #![allow(clippy::print_stderr, reason = "the progress of a long test")]
 #![allow(clippy::disallowed_types, reason = "this test runs in real time")]
 
-#[allow(dead_code, reason = "the load tests use the rest of it")]
-#[path = "../load/clients.rs"]
-mod clients;
 mod cluster;
 mod commands;
-#[path = "../load/connection.rs"]
-mod connection;
 mod kafka;
 mod kafka_tls;
-#[allow(dead_code, reason = "the load tests use the rest of it")]
-#[path = "../load/latency.rs"]
-mod latency;
 mod load;
-#[allow(dead_code, reason = "the load tests use the rest of it")]
-#[path = "../load/oracle.rs"]
-mod oracle;
-#[allow(dead_code, reason = "the black-box tests use the rest of it")]
-#[path = "../broker/support/packets.rs"]
-mod packets;
-#[allow(dead_code, reason = "the black-box tests use the rest of it")]
-#[path = "../broker/support/random.rs"]
-mod random;
-#[allow(dead_code, reason = "the load tests use the rest of it")]
-#[path = "../load/shared.rs"]
-mod shared;
 mod single_node;
 mod small_cluster;
 
@@ -54,11 +34,13 @@ const STEPS: [(&str, fn()); 9] = [
 ];
 
 #[test]
+#[ignore = "needs Docker: use `tests/run containers`"]
 fn the_image_and_compose_files_work_as_documented() {
-    if std::env::var_os("SLUICE_TESTS_MACHINE").is_none() {
-        eprintln!("SKIPPED: `tests/run containers` starts a Docker Engine for this test");
-        return;
-    }
+    let is_isolated = std::env::var_os("SLUICE_TESTS_MACHINE").is_some();
+    assert!(
+        is_isolated,
+        "this test deletes all containers and volumes: use `tests/run containers`"
+    );
     let selected = std::env::var("SLUICE_CONTAINERS").unwrap_or_default();
     // A run that has failed leaves its containers, so that their logs can be read.
     commands::run("docker ps -aq | xargs -r docker rm --force; docker volume prune --all --force");

@@ -5,15 +5,18 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use sluice_harness::support::wire::{QOS_0, QOS_1};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Random, Start, wire,
+};
+
 use crate::lost_writes::{Disk, EIO, ENOSPC, Loss, Scope, on_lossy_disk};
-use crate::support::wire::{QOS_0, QOS_1};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Start, wire};
 
 /// The maximum time for a response and for the recovery.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a broker and allows the log messages that are expected during a fault.
-fn start() -> Option<Broker> {
+fn start() -> Broker {
     let start = Start::new()
         .env("QUEUE_APPEND_TIMEOUT_MS", 1000)
         .allow_log("rejecting new messages")
@@ -25,7 +28,7 @@ fn start() -> Option<Broker> {
         // The database also logs the failure if a checkpoint writes during the fault.
         .allow_log("fjall::journal")
         .allow_log("fjall::batch");
-    on_lossy_disk(start).map(Start::start)
+    on_lossy_disk(start).start()
 }
 
 /// The result of publishing a message.
@@ -161,7 +164,7 @@ fn publish_variants(
 /// memory. The health is DOWN. When there is space again, the broker recovers without a restart.
 #[test]
 fn a_full_disk_rejects_messages_and_recovers() {
-    let Some(mut broker) = start() else { return };
+    let mut broker = start();
     let disk = Disk::of(&broker);
     let sub = subscribe(&broker);
     assert_eq!(publish(&broker, Level::V311, 1, "before"), PublishResult::Acknowledged);
@@ -203,7 +206,7 @@ fn a_full_disk_rejects_messages_and_recovers() {
 /// Acknowledged messages are still stored.
 #[test]
 fn a_disk_that_fills_up_keeps_acknowledged_messages() {
-    let Some(mut broker) = start() else { return };
+    let mut broker = start();
     let disk = Disk::of(&broker);
     let sub = subscribe(&broker);
     let (mut acked, mut refused) = (Vec::new(), Vec::new());
@@ -235,7 +238,7 @@ fn a_disk_that_fills_up_keeps_acknowledged_messages() {
 /// messages are still there.
 #[test]
 fn a_failed_sync_acknowledges_nothing() {
-    let Some(mut broker) = start() else { return };
+    let mut broker = start();
     let disk = Disk::of(&broker);
     let sub = subscribe(&broker);
     let (mut acked, mut refused) = (Vec::new(), Vec::new());
@@ -273,7 +276,7 @@ fn a_failed_sync_acknowledges_nothing() {
 /// after `queue.append-timeout-ms`. The broker recovers when the disk does.
 #[test]
 fn nothing_is_acknowledged_while_a_sync_hangs() {
-    let Some(mut broker) = start() else { return };
+    let mut broker = start();
     let disk = Disk::of(&broker);
     let sub = subscribe(&broker);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
@@ -300,7 +303,7 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
 /// as dropped.
 #[test]
 fn qos_0_messages_of_a_failed_mixed_batch_are_counted() {
-    let Some(broker) = start() else { return };
+    let broker = start();
     let disk = Disk::of(&broker);
     subscribe(&broker);
     let mut publisher = Client::connect(&broker, &Connect::v5("mixed"));

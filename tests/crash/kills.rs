@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::clients::{Clients, subscribe_all};
+use sluice_harness::crash::clients::{Clients, subscribe_all};
+use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::support::{Broker, Client, Connect, Level, Random, Start};
+
 use crate::lost_writes::{Disk, Loss, on_lossy_disk};
-use crate::shared_state::{Phase, SharedState};
 use crate::state_checker::StateChecker;
-use crate::support::{Broker, Client, Connect, Level, Random, Start};
 
 const PUBLISHERS: usize = 4;
 const SUBSCRIBERS: [(Level, u8); 4] =
@@ -45,12 +46,12 @@ impl Run {
     /// Starts a broker, creates the subscribers' sessions and restarts it once: after a clean
     /// shutdown if `after_clean_stop` is set, and otherwise after a kill that loses all unsynced
     /// data.
-    fn start(start: Start, seed: u64, after_clean_stop: bool) -> Option<Run> {
+    fn start(start: Start, seed: u64, after_clean_stop: bool) -> Run {
         let start = start
             .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 65_535)
             .env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 100)
             .env("LOST_WRITES_SYNC_WAIT_US", 1000);
-        let mut broker = on_lossy_disk(start)?.start();
+        let mut broker = on_lossy_disk(start).start();
         let state = Arc::new(SharedState::default());
         state.set_address(Some(broker.address()));
         let mut random = Random::seeded(seed);
@@ -66,10 +67,10 @@ impl Run {
         state.set_address(Some(broker.address()));
 
         let clients = Clients::start(&state, subscribers, PUBLISHERS, &mut random);
-        let checker = StateChecker::new(Arc::clone(&state), random.next());
+        let checker = StateChecker::new(Arc::clone(&state), random.next_u64());
         let checker = std::thread::spawn(move || checker.run());
         let disk = Disk::of(&broker);
-        Some(Run { state, broker, disk, random, clients, checker, lost: 0 })
+        Run { state, broker, disk, random, clients, checker, lost: 0 }
     }
 
     fn kill(&mut self, loss: Loss) {
@@ -114,7 +115,7 @@ impl Run {
 #[test]
 fn acknowledged_messages_survive_kills_and_lost_writes() {
     let kills = env_number("SLUICE_CRASH_KILLS").unwrap_or(5);
-    let Some(mut run) = Run::start(Start::new(), seed(), false) else { return };
+    let mut run = Run::start(Start::new(), seed(), false);
     assert!(run.disk.syncs() > 0, "the shim sees no syncs");
     for _ in 0..kills {
         run.round(None);
@@ -133,7 +134,7 @@ fn acknowledged_messages_survive_kills_and_lost_writes() {
 #[test]
 fn without_syncs_the_test_finds_lost_messages() {
     let start = Start::new().env("STORAGE_EMBEDDED_SYNC", "never").allow_log("sync");
-    let Some(mut run) = Run::start(start, seed(), true) else { return };
+    let mut run = Run::start(start, seed(), true);
     for _ in 0..20 {
         if run.state.phase() == Phase::End {
             break;
@@ -152,9 +153,9 @@ fn without_syncs_the_test_finds_lost_messages() {
 
 /// Publishes a hundred messages to a persistent session, kills the broker with the loss of all
 /// unsynced data, and returns how many of the acknowledged messages are missing.
-fn count_lost_messages(sync: &str) -> Option<usize> {
+fn count_lost_messages(sync: &str) -> usize {
     let start = Start::new().env("STORAGE_EMBEDDED_SYNC", sync).allow_log("sync=never");
-    let mut broker = on_lossy_disk(start)?.start();
+    let mut broker = on_lossy_disk(start).start();
     let connect = Connect::v5("away").persistent();
     Client::connect(&broker, &connect).subscribe("t", 1);
     broker.stop();
@@ -167,13 +168,13 @@ fn count_lost_messages(sync: &str) -> Option<usize> {
     disk.lose_unsynced(Loss::Everything, &mut random);
     broker.start_again();
     let mut offline = Client::connect(&broker, &connect);
-    Some(100 - offline.drain(Duration::from_millis(300)).len())
+    100 - offline.drain(Duration::from_millis(300)).len()
 }
 
 /// INV-2: a simulated power failure loses acknowledged messages without syncs, but not with syncs.
 #[test]
 fn acknowledged_messages_survive_only_because_of_syncs() {
-    let Some(lost) = count_lost_messages("never") else { return };
+    let lost = count_lost_messages("never");
     assert_eq!(lost, 100, "without syncs");
-    assert_eq!(count_lost_messages("always"), Some(0), "with syncs");
+    assert_eq!(count_lost_messages("always"), 0, "with syncs");
 }

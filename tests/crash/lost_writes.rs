@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use sluice_harness::support::{Broker, Random, Start};
+
 use crate::journal::{Change, JournalEntry, read_journal};
-use crate::support::{Broker, Random, Start};
 
 /// A sector is written completely or not at all.
 const SECTOR: u64 = 512;
@@ -43,42 +44,33 @@ pub(crate) struct Disk {
     control: File,
 }
 
-/// The path of the built shim. If there is no C compiler, returns `None`, or panics if
-/// `SLUICE_TESTS_REQUIRE_ALL` is set.
-fn library() -> Option<&'static Path> {
-    static LIBRARY: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let built = LIBRARY.get_or_init(|| {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let library = folder.join(format!("lost_writes.{}.so", std::process::id()));
+/// The path of the built shim.
+fn library() -> &'static Path {
+    static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
+    LIBRARY.get_or_init(|| {
+        let library = Path::new(env!("CARGO_TARGET_TMPDIR")).join("lost_writes.so");
+        // The brokers of other test processes must never load an incomplete file.
+        let unfinished = library.with_extension(std::process::id().to_string());
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/crash/lost_writes.c");
-        let compiler = Command::new("cc")
+        let output = Command::new("cc")
             .args(["-shared", "-fPIC", "-O1", "-o"])
-            .args([&library, &source])
+            .args([&unfinished, &source])
             .arg("-lpthread")
-            .output();
-        match compiler {
-            Ok(output) => {
-                let errors = String::from_utf8_lossy(&output.stderr);
-                assert!(output.status.success(), "cannot build the shim:\n{errors}");
-                Some(library)
-            }
-            Err(error) => {
-                let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
-                assert!(!required, "no C compiler, and SLUICE_TESTS_REQUIRE_ALL is set: {error}");
-                eprintln!("SKIPPED: there is no C compiler ({error})");
-                None
-            }
-        }
-    });
-    built.as_deref()
+            .output()
+            .expect("a C compiler is installed");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "cannot build the shim:\n{errors}");
+        std::fs::rename(unfinished, &library).unwrap();
+        library
+    })
 }
 
-/// Configures the broker to use the lossy disk. Returns `None` if this machine does not support it.
-pub(crate) fn on_lossy_disk(start: Start) -> Option<Start> {
-    let library = library()?;
+/// Configures the broker to use the lossy disk.
+pub(crate) fn on_lossy_disk(start: Start) -> Start {
+    let library = library();
     let start = start.env("LD_PRELOAD", library.display()).env("LOST_WRITES_DIR", "shim");
     // With small segments, the test covers segment rollover.
-    Some(start.env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20))
+    start.env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20)
 }
 
 impl Disk {

@@ -9,26 +9,11 @@
 #![allow(clippy::print_stderr, reason = "seeds, and the log of a failed broker")]
 #![allow(clippy::disallowed_types, reason = "these tests run beside the broker, in real time")]
 
-#[allow(dead_code, unused_imports, reason = "the black-box tests use the rest of it")]
-#[path = "../broker/support/mod.rs"]
-mod support;
-
-mod clients;
-mod connection;
 mod disk_faults;
 mod journal;
 mod kills;
 mod lost_writes;
 mod order_of_syncs;
 mod polling;
-mod publisher;
-mod shared_state;
 mod shared_syncs;
 mod state_checker;
-mod subscriber;
-
-/// The `support` module calls this for the settings of Kafka and Redis, which these tests do not
-/// need.
-pub(crate) fn services() -> Vec<(String, String)> {
-    Vec::new()
-}

@@ -3,10 +3,11 @@
 
 use std::path::Path;
 
+use sluice_harness::support::wire::{QOS_1, QOS_2};
+use sluice_harness::support::{AckKind, Client, Connect, Start, Will, wire};
+
 use crate::journal::{Change, JournalEntry};
 use crate::lost_writes::{Disk, on_lossy_disk};
-use crate::support::wire::{QOS_1, QOS_2};
-use crate::support::{AckKind, Client, Connect, Start, Will, wire};
 
 fn has_bytes(bytes: &[u8], text: &[u8]) -> bool {
     bytes.windows(text.len()).any(|window| window == text)
@@ -44,9 +45,7 @@ fn assert_synced_before(journal: &[JournalEntry], text: &[u8], ack: &[u8]) {
 /// applies to the record of a PUBREL before PUBCOMP.
 #[test]
 fn the_log_is_synced_before_the_acknowledgement_is_sent() {
-    let Some(start) = on_lossy_disk(Start::new().env("LOST_WRITES_SYNC_WAIT_US", 3000)) else {
-        return;
-    };
+    let start = on_lossy_disk(Start::new().env("LOST_WRITES_SYNC_WAIT_US", 3000));
     let broker = start.start();
     let disk = Disk::of(&broker);
     let mut publisher = Client::connect(&broker, &Connect::v311("traced"));
@@ -76,7 +75,7 @@ fn the_log_is_synced_before_the_acknowledgement_is_sent() {
 /// Wills.
 #[test]
 fn messages_are_logged_before_delivery() {
-    let Some(start) = on_lossy_disk(Start::new()) else { return };
+    let start = on_lossy_disk(Start::new());
     let broker = start.start();
     let disk = Disk::of(&broker);
     let mut sub = Client::connect(&broker, &Connect::v311("sub"));
@@ -107,7 +106,7 @@ fn messages_are_logged_before_delivery() {
 /// syncs. The crash tests can simulate the loss of a change only if the shim has seen it.
 #[test]
 fn the_shim_sees_all_file_changes() {
-    let Some(start) = on_lossy_disk(Start::new()) else { return };
+    let start = on_lossy_disk(Start::new());
     let mut broker = start.start();
     let disk = Disk::of(&broker);
     let mut client = Client::connect(&broker, &Connect::v5("seen").persistent());

@@ -6,17 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use sluice_harness::support::wire::{QOS_0, QOS_1};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
+
 use crate::lost_writes::{Disk, on_lossy_disk};
-use crate::support::wire::{QOS_0, QOS_1};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 /// After ten seconds of silence, a connection is woken anyway, which would hide a missed event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The log thread polls the sockets only if syncs take less time than the group commit interval. A
 /// long interval ensures this even on a busy machine.
-fn start(start: Start) -> Option<Broker> {
-    on_lossy_disk(start.env("STORAGE_EMBEDDED_GROUP_COMMIT_MS", 20)).map(Start::start)
+fn start(start: Start) -> Broker {
+    on_lossy_disk(start.env("STORAGE_EMBEDDED_GROUP_COMMIT_MS", 20)).start()
 }
 
 fn polled_reads(broker: &Broker) -> f64 {
@@ -62,7 +63,7 @@ impl Drop for SteadyLoad {
 /// The log thread leaves each of these cases to a session task.
 #[test]
 fn polled_connections_handle_every_kind_of_input() {
-    let Some(mut broker) = start(Start::new()) else { return };
+    let mut broker = start(Start::new());
     let _load = SteadyLoad::start(&broker);
     let connect =
         |id: &str| Client::connect(&broker, &Connect::v5(id).will(Will::new("t", "will")));
@@ -109,7 +110,7 @@ fn polled_connections_handle_every_kind_of_input() {
 
 #[test]
 fn polling_ends_with_the_load() {
-    let Some(broker) = start(Start::new()) else { return };
+    let broker = start(Start::new());
     let mut client = Client::connect(&broker, &Connect::v5("waits"));
     for _ in 0..2 {
         drop(SteadyLoad::start(&broker));
@@ -123,7 +124,7 @@ fn polling_ends_with_the_load() {
 
 #[test]
 fn pings_are_answered_while_a_polling_log_waits_for_the_disk() {
-    let Some(broker) = start(Start::new()) else { return };
+    let broker = start(Start::new());
     let mut client = Client::connect(&broker, &Connect::v5("pings"));
     let _load = SteadyLoad::start(&broker);
     let disk = Disk::of(&broker);
@@ -142,7 +143,7 @@ fn a_panic_in_a_polled_connection_does_not_stop_the_log() {
     let (prepared, trigger) = (folder.path().join("prepared"), folder.path().join("trigger"));
     let point = format!("socket.polled:1:{}", trigger.display());
     let settings = Start::new().env("SLUICE_FAIL_POINT", point).allow_log("panic");
-    let Some(broker) = start(settings) else { return };
+    let broker = start(settings);
     let _load = SteadyLoad::start(&broker);
     // An empty trigger file would abort the process.
     std::fs::write(&prepared, "panic").unwrap();

@@ -1,8 +1,9 @@
 //! Retained QoS 0 messages and pipelined subscription changes do not take one sync each, and what
 //! was acknowledged still survives a power failure.
 
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Random, Start, wire};
+
 use crate::lost_writes::{Disk, Loss, on_lossy_disk};
-use crate::support::{Broker, Client, Connect, Level, Packet, Random, Start, wire};
 
 const COUNT: u16 = 200;
 const RETAIN: u8 = 1;
@@ -21,7 +22,7 @@ fn retained_payload(broker: &Broker) -> String {
 
 #[test]
 fn retained_qos_0_messages_share_their_syncs() {
-    let Some(mut broker) = on_lossy_disk(Start::new()).map(Start::start) else { return };
+    let mut broker = on_lossy_disk(Start::new()).start();
     let disk = Disk::of(&broker);
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     client.subscribe("t", 0);
@@ -39,7 +40,7 @@ fn retained_qos_0_messages_share_their_syncs() {
 
 #[test]
 fn an_acknowledged_retained_message_survives_a_power_failure() {
-    let Some(mut broker) = on_lossy_disk(Start::new()).map(Start::start) else { return };
+    let mut broker = on_lossy_disk(Start::new()).start();
     let disk = Disk::of(&broker);
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     client.send(&wire::publish(Level::V5, RETAIN, "t", 0, &[], "QoS 0"));
@@ -50,7 +51,7 @@ fn an_acknowledged_retained_message_survives_a_power_failure() {
 
 #[test]
 fn pipelined_subscription_changes_share_their_syncs() {
-    let Some(mut broker) = on_lossy_disk(Start::new()).map(Start::start) else { return };
+    let mut broker = on_lossy_disk(Start::new()).start();
     let disk = Disk::of(&broker);
     let connect = Connect::v5("c").persistent();
     let mut client = Client::connect(&broker, &connect);

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::connection::{Connection, ConnectionEnd};
-use crate::shared_state::{Phase, SharedState};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Connect, Level, Packet, Publish, Random, wire};
+use sluice_harness::crash::connection::{Connection, ConnectionEnd};
+use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Connect, Level, Packet, Publish, Random, wire};
 
 const TOPICS: usize = 6;
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,11 +9,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::process::{Pid, Signal, kill_process};
+use sluice_harness::load::shared::NODES;
+use sluice_harness::services::Services;
+use sluice_harness::support::free_port;
 use tempfile::TempDir;
-
-use crate::ports::free_port;
-use crate::services::Services;
-use crate::shared::NODES;
 
 /// How long the first start of a node may take.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

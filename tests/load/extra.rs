@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_harness::load::clients::{Failover, subscribe};
+use sluice_harness::load::connection::{Connection, PUBACK, PUBLISH, parse_publish};
+use sluice_harness::load::oracle::Ticks;
+use sluice_harness::load::shared::{NODES, PAIRS, Shared};
+use sluice_harness::support::{Connect, Level, wire as packets};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-
-use crate::clients::{Failover, subscribe};
-use crate::connection::{Connection, PUBACK, PUBLISH, parse_publish};
-use crate::oracle::Ticks;
-use crate::packets::{Connect, Level, wire as packets};
-use crate::shared::{NODES, PAIRS, Shared};
 
 /// Interval in seconds at which each additional client connects.
 const INTERVAL: u32 = 2;

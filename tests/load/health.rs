@@ -6,11 +6,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_harness::load::connection::Failure;
+use sluice_harness::load::oracle::{TICKS_PER_SECOND, Ticks};
+use sluice_harness::load::shared::{NODES, Shared};
 
 use crate::cluster::health;
-use crate::connection::Failure;
-use crate::oracle::{TICKS_PER_SECOND, Ticks};
-use crate::shared::{NODES, Shared};
 
 /// A node whose subscribers wait longer than this for messages is not healthy.
 const MAX_HEALTHY_LAG: Ticks = 3 * TICKS_PER_SECOND;

@@ -6,9 +6,7 @@
 //! variables:
 //!
 //! * `SLUICE_LOAD`: `short`, `all`, or names of cases, separated by commas.
-//!   Without this variable the test is skipped, because `cargo test` only builds the debug binary,
-//!   which is too slow.
-//! * `SLUICE_BIN`: another binary instead of `target/release/sluice`.
+//! * `SLUICE_BIN`: an optimized binary. The debug binary is too slow.
 //! * `SLUICE_OTHER_BIN`: the binary of another release, for the upgrades.
 //! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate. The case
 //!   `shared_groups` runs at a third of either rate.
@@ -19,26 +17,10 @@
 #![allow(clippy::disallowed_types, reason = "these tests run in real time")]
 
 mod cases;
-mod clients;
 mod cluster;
-mod connection;
 mod extra;
 mod health;
-mod latency;
-mod oracle;
-#[allow(dead_code, reason = "the black-box tests use the rest of it")]
-#[path = "../broker/support/packets.rs"]
-mod packets;
-#[path = "../broker/support/ports.rs"]
-mod ports;
-#[allow(dead_code, reason = "the black-box tests use the rest of it")]
-#[path = "../broker/support/random.rs"]
-mod random;
 mod report;
-#[allow(dead_code, reason = "the tests of the cluster use the rest of it")]
-#[path = "../cluster/services.rs"]
-mod services;
-mod shared;
 mod test_bed;
 
 use std::path::PathBuf;
@@ -62,24 +44,17 @@ fn selected(names: &str) -> Vec<&'static Case> {
 }
 
 fn program() -> PathBuf {
-    let program = std::env::var_os("SLUICE_BIN").map(PathBuf::from).unwrap_or_else(|| {
-        let target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(target).join("release/sluice")
-    });
-    program
-        .canonicalize()
-        .expect("the binary is missing; run `cargo build --release --features cluster`")
+    let program = std::env::var_os("SLUICE_BIN").expect("SLUICE_BIN names an optimized binary");
+    std::fs::canonicalize(program).expect("the file in SLUICE_BIN exists")
 }
 
 /// CLU-1, INV-1, INV-3: at full load, and whatever fails, no acknowledged message is lost or
 /// reordered, latency returns to normal, no client is refused after that, and the health checks
 /// reflect the true state of the nodes.
 #[test]
+#[ignore = "needs an optimized build, Kafka and Redis: use `tests/run load`"]
 fn the_cluster_survives_failures_at_full_load() {
-    let Some(names) = std::env::var("SLUICE_LOAD").ok().filter(|names| !names.is_empty()) else {
-        eprintln!("SKIPPED: `tests/run load` builds the release binary and runs these cases");
-        return;
-    };
+    let names = std::env::var("SLUICE_LOAD").expect("SLUICE_LOAD names the cases");
     let (cases, program) = (selected(&names), program());
     let mut rate = std::env::var("SLUICE_LOAD_RATE").ok().map(|text| text.parse().unwrap());
     let (mut running, mut table, mut failures) = (None, Vec::new(), Vec::new());

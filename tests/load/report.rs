@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use sluice_harness::load::connection::Failure;
+use sluice_harness::load::latency::{Latency, seconds};
+use sluice_harness::load::oracle::{Counts, TICKS_PER_SECOND, Ticks};
+use sluice_harness::load::shared::{NODES, Refusal};
+
 use crate::cases::{SHARED_GROUPS, UPGRADES};
-use crate::connection::Failure;
 use crate::health::NodeHealth;
-use crate::latency::{Latency, seconds};
-use crate::oracle::{Counts, TICKS_PER_SECOND, Ticks};
-use crate::shared::{NODES, Refusal};
 
 /// A case fails if a node reports UP for longer than this while it does not serve its clients.
 const MAX_FALSE_UP: Ticks = 15 * TICKS_PER_SECOND;

@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use sluice_harness::load::clients::{Publisher, Subscriber, probe};
+use sluice_harness::load::latency::{Latency, normal_since, seconds};
+use sluice_harness::load::oracle::{TICKS_PER_SECOND, Ticks};
+use sluice_harness::load::shared::{NODES, PAIRS, Shared};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cases::{Case, SHARED_GROUPS, Step};
-use crate::clients::{Publisher, Subscriber, probe};
 use crate::cluster::{Action, Cluster, Target};
 use crate::extra::{ExtraClients, WildcardSubscriber};
 use crate::health::HealthWatch;
-use crate::latency::{Latency, normal_since, seconds};
-use crate::oracle::{TICKS_PER_SECOND, Ticks};
 use crate::report::Report;
-use crate::shared::{NODES, PAIRS, Shared};
 
 /// How long the recovery from a fault may take. The limit is generous enough for a busy machine.
 /// The actual time is usually much shorter, and appears in the table of results.

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_harness::support::{Connect, Level, Packet, parse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::time::timeout;
 
 use crate::power::Power;
 use crate::rng::Rng;
 use crate::run::Simulation;
-use crate::wire::{Connect, Level, Packet, parse};
 
 /// A node that does not respond within this simulated time is considered stuck.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,7 +91,7 @@ impl Connection {
     /// Sends DISCONNECT and waits until the connection is closed. Returns `true` if the node has
     /// certainly read the packet.
     pub(crate) async fn disconnect(mut self, sim: &Simulation, name: &str) -> bool {
-        self.send(&crate::wire::wire::DISCONNECT);
+        self.send(&sluice_harness::support::wire::DISCONNECT);
         let end = async {
             loop {
                 if let Err(end) = self.recv(sim, name).await {

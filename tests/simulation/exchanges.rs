@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sluice_harness::support::Publish;
+
 use crate::history::{Key, SHARED_TOPICS, matches};
-use crate::wire::Publish;
 
 /// The message that uses a packet ID.
 #[derive(Clone, Debug, PartialEq, Eq)]

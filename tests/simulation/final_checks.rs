@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use sluice_cluster_control::describe_record;
 use sluice_cluster_services::memory::Servers;
 use sluice_cluster_services::{Layout, LogId, Topic};
+use sluice_harness::support::{Connect, Level, Packet, wire};
 use sluice_storage::Table;
 use tokio::time::{sleep, timeout};
 
@@ -20,7 +21,6 @@ use crate::rng::Rng;
 use crate::run::Simulation;
 use crate::subscriber::{SHARED, key_of};
 use crate::will_client::ExpectedWill;
-use crate::wire::{Connect, Level, Packet, wire};
 
 const NAME: &str = "end";
 /// If the node crashes this soon after a Will becomes due, the Will may be lost.

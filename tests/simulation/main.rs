@@ -39,7 +39,6 @@ mod shared_writer;
 mod subscriber;
 mod trace;
 mod will_client;
-mod wire;
 
 use parking_lot::Mutex;
 use sluice_telemetry::LogFormat;

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use sluice_harness::support::{Connect, Level};
 use tokio::time::sleep;
 
 use crate::connection::try_open;
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
-use crate::wire::{Connect, Level};
 
 pub(crate) async fn run(sim: Arc<Simulation>, mut rng: Rng) {
     sim.subscribed().await;

@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use sluice_harness::support::{AckKind, Connect, Level, Packet, wire};
 use tokio::time::{Duration, Instant, sleep_until};
 
 use crate::connection::{Connection, ConnectionEnd, open};
 use crate::history::Outcome;
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
-use crate::wire::{AckKind, Connect, Level, Packet, wire};
 
 /// A message that is not completely acknowledged.
 struct PendingPublish {

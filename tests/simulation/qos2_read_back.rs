@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
+use sluice_harness::support::wire::{DUP, QOS_1, QOS_2, RETAIN};
+use sluice_harness::support::{AckKind, Connect, Level, Packet, parse, wire};
 use sluice_telemetry::clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
@@ -13,8 +15,6 @@ use crate::ONE_AT_A_TIME;
 use crate::host::{Host, NodeStorage, StoppedStorage};
 use crate::rng::Rng;
 use crate::scenario::Scenario;
-use crate::wire::wire::{DUP, QOS_1, QOS_2, RETAIN};
-use crate::wire::{AckKind, Connect, Level, Packet, parse, wire};
 
 struct Client {
     stream: DuplexStream,

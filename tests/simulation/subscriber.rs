@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use sluice_harness::support::{AckKind, Connect, Level, Packet, Publish, prop, wire};
 use tokio::time::{Duration, Instant, sleep, sleep_until, timeout_at};
 
 use crate::connection::{Connection, ConnectionEnd, open};
@@ -10,7 +11,6 @@ use crate::exchanges::{Arrival, Exchanges};
 use crate::history::{Key, Receipt, SessionNo};
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
-use crate::wire::{AckKind, Connect, Level, Packet, Publish, prop, wire};
 
 /// The filter that all members of the shared group subscribe to.
 pub(crate) const SHARED: &str = "$share/g/s/+";

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use sluice_harness::support::{Connect, Level, Will};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::{ConnectionEnd, open, try_open};
 use crate::history::FIRST_WILL_PUBLISHER;
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
-use crate::wire::{Connect, Level, Will};
 
 /// What must happen to a Will.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -116,9 +116,8 @@ const BOTH_ENGINES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", "
 const WITHOUT_STORAGE: [&str; 2] = ["IN-3", "MEM-5"];
 
 /// Checks that each row for an ID in `BOTH_ENGINES` names tests with both kinds of storage.
-/// `cluster` is the text of `tests/cluster/main.rs`. The files of `tests/broker` that it includes
-/// as modules run on both kinds.
-pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
+/// `on_cluster` is the text of `tests/broker/on_cluster.txt`, whose modules run on both kinds.
+pub(crate) fn both_engines(text: &str, on_cluster: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for (index, row) in text.lines().enumerate().filter(|(_, line)| is_row(line)) {
         let ids = row.split('|').nth(1).unwrap_or("").trim();
@@ -129,7 +128,9 @@ pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
         let paths = || in_backticks(row).filter(|name| name.ends_with(".rs"));
         let shared = |path: &str| {
             let name = path.strip_prefix("tests/broker/");
-            name.is_some_and(|name| cluster.contains(&format!("\"../broker/{name}\"")))
+            let module = name.map(|name| name.replace(".rs", "::").replace('/', "::"));
+            let mut prefixes = on_cluster.lines().filter(|line| !line.is_empty());
+            module.is_some_and(|module| prefixes.any(|prefix| module.starts_with(prefix)))
         };
         let runs_on_all_engines = |path: &str| {
             path.starts_with("crates/storage/storage-testing/src/contract/") || shared(path)

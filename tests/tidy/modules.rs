@@ -35,7 +35,7 @@ pub(crate) fn unreachable(files: &[Source]) -> Vec<String> {
 fn is_root(path: &str) -> bool {
     let inner = path.strip_prefix("tests/").or_else(|| path.strip_prefix("benches/"));
     match (inner, path) {
-        (_, "src/lib.rs" | "src/main.rs") => true,
+        (_, "src/lib.rs" | "src/main.rs" | "tests/harness/src/lib.rs") => true,
         (None, _) if path.starts_with("crates/") => {
             path.ends_with("/src/lib.rs") || path.contains("/examples/")
         }
@@ -58,32 +58,20 @@ fn children(file: &Source, by_path: &BTreeMap<&str, &Source>) -> Vec<String> {
         if module.is_empty() || !rest[module.len()..].trim_start().starts_with(';') {
             continue;
         }
-        let mut paths = vec![
-            format!("{module_folder}/{module}.rs"),
-            format!("{module_folder}/{module}/mod.rs"),
-        ];
-        if let Some(attribute_path) = path_attribute(&file.text[..offset]) {
-            paths = vec![format!("{folder}/{attribute_path}")];
-        }
+        let paths =
+            [format!("{module_folder}/{module}.rs"), format!("{module_folder}/{module}/mod.rs")];
         found.extend(paths.into_iter().filter(|path| by_path.contains_key(path.as_str())));
     }
     found
-}
-
-/// The file in a `#[path = "..."]` on the previous line.
-fn path_attribute(before: &str) -> Option<&str> {
-    let line = before.trim_end_matches(|c| c != '\n').trim_end().lines().next_back()?;
-    line.trim().strip_prefix("#[path = \"")?.strip_suffix("\"]")
 }
 
 #[test]
 fn an_unreachable_file_is_found() {
     let files = [
         Source::new("src/lib.rs", "//! Map.\nmod a;\n// mod b;\n"),
-        Source::new("src/a/mod.rs", "//! A.\npub(crate) mod inner;\n#[path = \"t.rs\"]\nmod x;\n"),
+        Source::new("src/a/mod.rs", "//! A.\npub(crate) mod inner;\n"),
         Source::new("src/a/inner.rs", "mod deep;\nmod here { fn f() {} }\n"),
         Source::new("src/a/inner/deep.rs", ""),
-        Source::new("src/a/t.rs", ""),
         Source::new("src/b.rs", ""),
         Source::new("tests/broker/main.rs", "mod c;"),
         Source::new("tests/broker/c.rs", ""),

@@ -2,11 +2,12 @@
 
 use crate::source::{Source, is_identifier_char};
 
-const FORBIDDEN: [(&str, &str); 6] = [
+const FORBIDDEN: [(&str, &str); 7] = [
     ("todo!", "finish the code or remove it"),
     ("unimplemented!", "finish the code or remove it"),
     ("dbg!", "use tracing"),
     ("#[ignore", "fix the test, or name the part of `tests/run` that runs it"),
+    ("#[path", "move shared code into a crate, such as `tests/harness`"),
     ("unbounded_channel", "every queue needs a limit and a behaviour when it is full"),
     ("#[should_panic", "check the returned value"),
 ];
@@ -17,7 +18,7 @@ pub(crate) fn forbidden(file: &Source) -> Vec<String> {
         for (offset, _) in file.code.match_indices(word) {
             let before = &file.code[..offset];
             let line = file.text.lines().nth(before.matches('\n').count()).unwrap_or_default();
-            let runs_elsewhere = word == "#[ignore" && line.contains("`tests/run ");
+            let runs_elsewhere = word == "#[ignore" && line.contains("use `tests/run");
             if !runs_elsewhere && !before.chars().next_back().is_some_and(is_identifier_char) {
                 errors.push(file.error(offset, &format!("`{word}`: {advice}")));
             }
@@ -129,6 +130,9 @@ fn is_machine_specific_host(rest: &str) -> bool {
 fn forbidden_words_are_found_in_code_only() {
     let bad = "fn f() { todo!() }\n#[ignore = \"slow\"]\nuse a::unbounded_channel;\n";
     assert_eq!(forbidden(&Source::new("src/a.rs", bad)).len(), 3);
+    assert_eq!(forbidden(&Source::new("src/a.rs", "#[path = \"b.rs\"]\nmod a;\n")).len(), 1);
+    let explained = "#[ignore = \"needs root: use `tests/run`\"]\n";
+    assert!(forbidden(&Source::new("src/a.rs", explained)).is_empty());
     let good = "// todo!(\nfn f() { g(\"dbg!\") }\n";
     assert!(forbidden(&Source::new("src/a.rs", good)).is_empty());
 }

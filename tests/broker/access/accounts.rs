@@ -1,11 +1,11 @@
 //! Accounts, logouts and API keys.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::programs::text;
 
 use super::{await_problem, failure, logged_in_ctl, with_token};
 use crate::authentication::now_ms;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::programs::text;
 
 #[test]
 fn a_logout_revokes_all_tokens_of_one_login_even_after_a_crash() {

@@ -1,9 +1,9 @@
 //! Logins and messages in the audit log.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator};
 
 use super::{logged_in_ctl, with_token};
-use crate::operator::{self, Operator};
 
 /// Reads all pages, and sorts the entries, because several can have the same time.
 fn entries(operator: &Operator) -> Vec<String> {

@@ -9,10 +9,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use rcgen::{KeyPair, PKCS_ED25519};
 use serde_json::{Map, Value, json};
-
-use crate::http_service::HttpService;
-use crate::operator;
-use crate::support::Start;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator;
+use sluice_harness::support::Start;
 
 /// The options for a broker that uses the provider on this port.
 pub(super) fn setup(port: u16) -> Start {

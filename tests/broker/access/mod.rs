@@ -7,10 +7,11 @@ mod openapi_replies;
 mod reload;
 mod single_sign_on;
 
+use sluice_harness::operator::Operator;
+use sluice_harness::programs::text;
+use sluice_harness::support::Broker;
+
 use crate::ctl_command::Ctl;
-use crate::operator::Operator;
-use crate::programs::text;
-use crate::support::Broker;
 
 fn with_token(broker: &Broker, token: Option<&str>) -> Operator {
     Operator { token: Some(token.expect("a token").to_owned()), ..Operator::anonymous(broker) }

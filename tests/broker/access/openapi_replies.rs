@@ -3,23 +3,22 @@
 use std::process::Command;
 
 use serde_json::json;
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::programs::{packages_folder, require, script, text};
+use sluice_harness::support::{Client, Connect, Will};
 
 use super::identity_provider;
 use crate::authentication::refused;
-use crate::certificate_authority::Authority;
-use crate::http_service::HttpService;
-use crate::operator::{Operator, PASSWORD};
-use crate::programs::{packages_folder, script, skipped, succeeds, text};
-use crate::support::{Client, Connect, Will};
 
 /// SEC-9: every operation has only the statuses, content types and fields that the document lists.
 /// This function creates the data that only MQTT clients can, so that no list is empty.
 #[test]
+#[ignore = "needs Python packages: use `tests/run`"]
 fn every_reply_matches_the_openapi_document() {
     let python = packages_folder().join("venv/bin/python");
-    if !succeeds(&python, &["-c", "import jsonschema"]) {
-        return skipped("jsonschema");
-    }
+    require(&python, &["-c", "import jsonschema"]);
     let provider = identity_provider::start(0);
     let target = HttpService::start(|request| {
         (if request.body.contains("rejected/") { 400 } else { 200 }, String::new())

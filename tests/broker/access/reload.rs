@@ -4,13 +4,14 @@ use std::net::TcpStream;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::services::on_cluster;
+use sluice_harness::support::{Broker, Client, Connect, Level, Start, free_port};
 use tempfile::NamedTempFile;
 
 use super::{await_problem, failure, logged_in_ctl};
 use crate::authentication::refused;
-use crate::certificate_authority::Authority;
-use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 
 const QUOTA_EXCEEDED: u8 = 0x97;
 
@@ -116,7 +117,7 @@ fn new_limits_apply_to_new_connections_and_sessions() {
     });
     node.apply("mqtt.sessions-max-bytes: 1");
     refused(&node.broker, &Connect::v5("new"), QUOTA_EXCEEDED);
-    if crate::services().is_empty() {
+    if !on_cluster() {
         node.apply("mqtt.sessions-limit: 1");
         refused(&node.broker, &Connect::v5("new"), QUOTA_EXCEEDED);
     }

@@ -5,12 +5,12 @@ use std::process::Command;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, PASSWORD, Response};
+use sluice_harness::programs::{chromium, packages_folder, require, script, text};
+use sluice_harness::support::{Broker, free_port};
 
 use super::identity_provider::{self, parameter, setup};
 use super::with_token;
-use crate::operator::{self, Operator, PASSWORD, Response};
-use crate::programs::{chromium, packages_folder, script, skipped, succeeds, text};
-use crate::support::{Broker, free_port};
 
 const BEGIN: &str = "/api/auth/oidc/begin";
 const FINISH: &str = "/api/auth/oidc/finish";
@@ -31,11 +31,11 @@ fn log_in(broker: &Broker, claims: Value) -> Response {
 /// The provider is npm's `oidc-provider`. The script also uses the pages for API keys, accounts and
 /// reloads, and lets the console renew a login.
 #[test]
+#[ignore = "needs Chromium: use `tests/run`"]
 fn the_console_and_ctl_log_in_at_a_real_provider() {
     let packages = "require.resolve('playwright-core'), require.resolve('oidc-provider')";
-    let Some(chromium) = chromium().filter(|_| succeeds(&"node".into(), &["-e", packages])) else {
-        return skipped("chromium, or the npm package playwright-core or oidc-provider,");
-    };
+    require("node", &["-e", packages]);
+    let chromium = chromium();
     let (port, folder) = (free_port(), tempfile::tempdir().unwrap());
     let file = folder.path().join("sluice.yml");
     std::fs::write(&file, "").unwrap();

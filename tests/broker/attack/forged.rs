@@ -8,8 +8,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use rustls::ClientConfig;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
-
-use crate::support::{Random, tls_config_builder};
+use sluice_harness::support::{Random, tls_config_builder};
 
 /// A token without a valid signature.
 pub(super) fn token(random: &mut Random) -> String {
@@ -30,7 +29,7 @@ pub(super) fn token(random: &mut Random) -> String {
         4 => format!("{}.{}.x", head("HS256"), encode(&"[".repeat(20_000))),
         5 => format!("{}.{body}.{}", encode(&"{\"alg\":".repeat(2000)), encode("x")),
         6 => "..".to_owned(),
-        _ => format!("{}.{body}.", head(&format!("HS{}", random.next()))),
+        _ => format!("{}.{body}.", head(&format!("HS{}", random.next_u64()))),
     }
 }
 

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect, Random, SetOnDrop, Transport, server_certificate};
 
 use crate::listeners::Listeners;
-use crate::operator::{self, Operator};
-use crate::support::{Client, Connect, Random, SetOnDrop, Transport, server_certificate};
 
 /// The topic of the regular client. Nobody else may use it.
 const PRIVATE_TOPIC: &str = "regular/private";

@@ -9,15 +9,15 @@ use std::time::Duration;
 use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
 use serde_json::json;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{
+    ClientStream, Connect, Level, Packet, Random, Transport, parse, prop, server_certificate,
+    tls_config, wire,
+};
 
 use super::forged;
 use super::{PRIVATE_TOPIC, Target};
 use crate::listeners::TRANSPORTS;
-use crate::support::wire::QOS_1;
-use crate::support::{
-    ClientStream, Connect, Level, Packet, Random, Transport, parse, prop, server_certificate,
-    tls_config, wire,
-};
 
 /// The access that an attack gained.
 type Breach = Option<String>;
@@ -62,7 +62,7 @@ fn mutated(random: &mut Random, bytes: &[u8]) -> Vec<u8> {
         let index = random.below(bytes.len().max(1));
         match random.below(6) {
             0 => bytes.truncate(index.max(1)),
-            1 => bytes.insert(index, random.next() as u8),
+            1 => bytes.insert(index, random.next_u64() as u8),
             2 if index < bytes.len() => bytes[index] = 0xFF,
             3 if index < bytes.len() => drop(bytes.remove(index)),
             4 => bytes.extend_from_within(index..),
@@ -75,7 +75,7 @@ fn mutated(random: &mut Random, bytes: &[u8]) -> Vec<u8> {
 }
 
 fn random_bytes(random: &mut Random, max: usize) -> Vec<u8> {
-    (0..random.below(max)).map(|_| random.next() as u8).collect()
+    (0..random.below(max)).map(|_| random.next_u64() as u8).collect()
 }
 
 /// Reports a breach if the response starts with a successful CONNACK.
@@ -118,7 +118,7 @@ fn tls(target: &Target, random: &mut Random) -> Breach {
         let config = forged::client(server_certificate().cert.as_str());
         let stream = target.listeners.socket(Transport::Tls);
         set_short_timeouts(&stream);
-        if let Ok(mut encrypted) = crate::support::encrypt(stream, config) {
+        if let Ok(mut encrypted) = sluice_harness::support::encrypt(stream, config) {
             let _result = encrypted.write_all(&Connect::v5("localhost").bytes());
             return check_rejected(&read_response(encrypted), "a forged certificate");
         }
@@ -206,7 +206,7 @@ fn auth(target: &Target, random: &mut Random) -> Breach {
         let properties = [prop::text(0x15, method), prop::text(0x16, data)].concat();
         wire::frame(0xF0, &[&[code][..], &wire::block(Level::V5, &properties)].concat())
     };
-    let proof = format!("c=biws,r=abc{},p=AAAA", random.next());
+    let proof = format!("c=biws,r=abc{},p=AAAA", random.next_u64());
     let last = match random.below(4) {
         0 => step(0x18, proof.as_bytes()),
         1 => step(0x19, b""),

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::thread;
 
 use parking_lot::{Mutex, MutexGuard};
+use sluice_harness::support::{Level, prop, wire};
 use sluice_mqtt::codec::{self, Connect, MAX_PACKET_SIZE, Packet, Peer, Publish, Subscribe};
 use sluice_mqtt::{ProtocolVersion, QoS};
 use tokio::time::Instant;
-
-use crate::support::{Level, prop, wire};
 
 const MESSAGES_PER_SECOND: f64 = 100.0;
 

@@ -7,10 +7,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use sluice_harness::support::wire::RETAIN;
+use sluice_harness::support::{Client, Connect, Level, Packet, free_port, parse};
 
 use super::setup::{Site, mosquitto, mosquitto_with};
-use crate::support::wire::RETAIN;
-use crate::support::{Client, Connect, Level, Packet, free_port, parse};
 
 /// Waits until the retained messages below `t/` are these, written as `name=payload`.
 fn await_retained(site: &Site, client: &mut Client, expected: &str) {
@@ -25,7 +25,7 @@ fn await_retained(site: &Site, client: &mut Client, expected: &str) {
 
 fn changes_during_a_pause_reach_both_brokers(version: u8) {
     let port = free_port();
-    let Some(mosquitto) = mosquitto(port) else { return };
+    let mosquitto = mosquitto(port);
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     let mut site = Site::start();
     let mut local = site.client("local");
@@ -54,19 +54,22 @@ fn changes_during_a_pause_reach_both_brokers(version: u8) {
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn changes_during_a_pause_reach_both_brokers_with_mqtt_5() {
     changes_during_a_pause_reach_both_brokers(5);
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn changes_during_a_pause_reach_both_brokers_with_mqtt_3_1_1() {
     changes_during_a_pause_reach_both_brokers(4);
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn a_broker_that_has_lost_its_state_gets_the_retained_messages_again() {
     let port = free_port();
-    let Some(first) = mosquitto(port) else { return };
+    let first = mosquitto(port);
     let mut remote = first.connect(&Connect::v5("remote"));
     remote.retain("t/both", "1");
     remote.retain("t/in", "1");
@@ -80,16 +83,17 @@ fn a_broker_that_has_lost_its_state_gets_the_retained_messages_again() {
         await_retained(&site, client, "both=1 in=1 out=1");
     }
     drop(first);
-    let second = mosquitto(port).unwrap();
+    let second = mosquitto(port);
     await_retained(&site, &mut second.connect(&Connect::v5("remote")), "both=1 out=1");
     await_retained(&site, &mut local, "both=1 in=1 out=1");
 }
 
 /// Mosquitto drops the retained messages that do not fit into the bridge's queue.
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn an_incomplete_replay_deletes_only_what_the_other_broker_has_deleted() {
     let port = free_port();
-    let Some(mosquitto) = mosquitto_with(port, "max_queued_messages 5") else { return };
+    let mosquitto = mosquitto_with(port, "max_queued_messages 5");
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     let mut site = Site::start();
     let mut local = site.client("local");
@@ -111,9 +115,10 @@ fn an_incomplete_replay_deletes_only_what_the_other_broker_has_deleted() {
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn a_bridge_with_receive_topic_filters_infers_no_deletions_by_default() {
     let port = free_port();
-    let Some(mosquitto) = mosquitto(port) else { return };
+    let mosquitto = mosquitto(port);
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     remote.retain("t/remote", "1");
     let mut site = Site::start();
@@ -181,9 +186,10 @@ fn pause_messages(mut from: TcpStream, mut to: TcpStream) -> Option<()> {
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn a_retained_message_that_is_only_late_is_not_deleted() {
     let port = free_port();
-    let Some(mosquitto) = mosquitto(port) else { return };
+    let mosquitto = mosquitto(port);
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     let mut site = Site::start();
     let mut local = site.client("local");

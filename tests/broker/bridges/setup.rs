@@ -1,25 +1,20 @@
 //! The two ends of a bridge.
 
 use serde_json::{Value, json};
+use sluice_harness::mosquitto::Mosquitto;
+use sluice_harness::operator::{self, Operator, Response};
+use sluice_harness::support::{Broker, Client, Connect};
 use tempfile::TempDir;
 
-use crate::mosquitto::Mosquitto;
-use crate::operator::{self, Operator, Response};
-use crate::support::{Broker, Client, Connect};
-
-/// Starts a Mosquitto that also listens on `port`. Reports the test as skipped if there is none.
-pub(super) fn mosquitto(port: u16) -> Option<Mosquitto> {
+/// Starts a Mosquitto that also listens on `port`.
+pub(super) fn mosquitto(port: u16) -> Mosquitto {
     mosquitto_with(port, "")
 }
 
-pub(super) fn mosquitto_with(port: u16, more: &str) -> Option<Mosquitto> {
+pub(super) fn mosquitto_with(port: u16, more: &str) -> Mosquitto {
     let settings =
         format!("allow_anonymous true\nset_tcp_nodelay true\nlistener {port} 127.0.0.1\n{more}");
-    let mosquitto = Mosquitto::start(TempDir::new().unwrap(), &settings);
-    if mosquitto.is_none() {
-        crate::third_party_clients::skipped("mosquitto");
-    }
-    mosquitto
+    Mosquitto::start(TempDir::new().unwrap(), &settings)
 }
 
 /// A Sluice with at most one bridge.

@@ -1,10 +1,10 @@
 //! INT-6: a bridge that sends and receives on one connection, as those of Mosquitto do.
 
 use serde_json::json;
+use sluice_harness::support::wire::QOS_2;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, free_port, wire};
 
 use super::setup::{Site, mosquitto, mosquitto_with};
-use crate::support::wire::QOS_2;
-use crate::support::{AckKind, Broker, Client, Connect, Level, free_port, wire};
 
 fn next(client: &mut Client) -> String {
     let message = client.recv_and_ack();
@@ -12,10 +12,11 @@ fn next(client: &mut Client) -> String {
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn messages_cross_once_in_each_direction_with_mqtt_3() {
     for version in [3, 4] {
         let port = free_port();
-        let Some(mosquitto) = mosquitto(port) else { return };
+        let mosquitto = mosquitto(port);
         let mut remote = mosquitto.connect(&Connect::v5("remote"));
         remote.retain("there/ready", "1");
         remote.subscribe("there/t", 2);
@@ -39,10 +40,11 @@ fn messages_cross_once_in_each_direction_with_mqtt_3() {
 }
 
 #[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 fn a_bridge_that_only_receives_shows_its_state_and_keeps_its_session() {
     const STATE: &str = "$SYS/broker/connection/site/state";
     let port = free_port();
-    let Some(mosquitto) = mosquitto_with(port, "use_username_as_clientid true") else { return };
+    let mosquitto = mosquitto_with(port, "use_username_as_clientid true");
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     remote.retain("up/ready", "1");
     remote.subscribe(STATE, 1);

@@ -1,8 +1,7 @@
 //! Subscriptions that the broker makes for a client, and the prefixes of EMQX, on a single node.
 
-mod cases;
-
-use crate::support::Start;
+use sluice_harness::scenarios::broker_subscriptions as cases;
+use sluice_harness::support::Start;
 
 #[test]
 fn the_broker_subscribes_clients() {

@@ -1,13 +1,11 @@
 //! The topic tree, and searching, charting and exporting past messages.
 
-mod cases;
-
 use serde_json::json;
-
-use self::cases::{column, ctl, flood, try_ctl};
-use crate::operator::{self, Operator};
-use crate::programs::Console;
-use crate::support::{Client, Connect};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::programs::Console;
+use sluice_harness::scenarios::browse as cases;
+use sluice_harness::scenarios::browse::{column, ctl, flood, try_ctl};
+use sluice_harness::support::{Client, Connect};
 
 #[test]
 fn past_messages_can_be_browsed() {
@@ -58,8 +56,9 @@ fn answers_mention_rewrites_replays_and_integrations() {
 
 /// The steps are in `tests/third_party/browse_console.js`.
 #[test]
+#[ignore = "needs Chromium: use `tests/run`"]
 fn the_console_browses_past_messages() {
-    let Some(console) = Console::find() else { return };
+    let console = Console::find();
     let broker = operator::setup().start();
     let mut oven = Client::connect(&broker, &Connect::v5("oven"));
     let reading = |n| format!(r#"{{"celsius":-{n}.5,"rpm":900,"note":"<img src=x>"}}"#);
@@ -77,6 +76,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "slow: use `tests/run broker-long`"]
     fn a_level_with_a_million_siblings_takes_little_memory() {
         let broker = operator::setup().start();
         let mut client = Client::connect(&broker, &Connect::v5("fleet"));

@@ -1,15 +1,13 @@
 //! Integrations receive client events.
 
-mod sink;
-
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use sluice_harness::event_sink::Sink;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect, Will, prop};
 
-use self::sink::Sink;
 use crate::authentication::refused;
-use crate::operator::{self, Operator};
-use crate::support::{Client, Connect, Will, prop};
 
 const FAILURES: &str = "AUTHENTICATION_FAILED AUTHORIZATION_FAILED CONNECTION_FAILED";
 

@@ -1,17 +1,16 @@
 //! Everything that the page of a client shows and does: its timeline, counters, Will and queue.
 
-mod scenarios;
-
 use std::io::{Read, Write};
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::scenarios::client_page as scenarios;
+use sluice_harness::scenarios::client_page::{column, events};
+use sluice_harness::support::{Broker, Client, Connect, Transport, Will};
 
-use self::scenarios::{column, events};
 use crate::authentication::refused;
 use crate::ctl_command::Ctl;
 use crate::listeners::Listeners;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Broker, Client, Connect, Transport, Will};
 
 fn start() -> (Broker, Operator) {
     let broker = operator::setup_basic().allow_log("the Will topic is not allowed").start();

@@ -1,14 +1,13 @@
 //! `$delayed/<seconds>/<topic>`.
 
-mod cases;
-
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::scenarios::delayed as cases;
+use sluice_harness::support::{Client, Connect, Start};
 use tempfile::NamedTempFile;
 
 use crate::backup::{back_up, restore, succeeds};
 use crate::ctl_command::Ctl;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Client, Connect, Start};
 
 #[test]
 fn messages_wait_within_limits_and_can_be_cancelled() {

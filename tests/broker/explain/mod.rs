@@ -1,15 +1,13 @@
 //! Sluice explains where a past message went.
 
-mod scenarios;
-mod stage;
-
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::scenarios::explain::outcomes as scenarios;
+use sluice_harness::scenarios::explain::stage::{SETTINGS, explain};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Client, Connect, Level, Start, Will, wire};
 
-use self::stage::{SETTINGS, explain};
 use crate::ctl_command::Ctl;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Client, Connect, Level, Start, Will, wire};
 
 #[test]
 fn every_outcome_is_explained_before_and_after_a_crash() {

@@ -1,13 +1,15 @@
 //! Which past messages a single node keeps.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, Response};
+use sluice_harness::support::wire::{DUP, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Start, Will, releases, wire,
+};
 use tempfile::TempDir;
 
 use crate::backup::{back_up, restore, succeeds};
 use crate::migration::run_import;
-use crate::operator::{self, Operator, Response};
-use crate::support::wire::{DUP, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, releases, wire};
 
 fn setup() -> Start {
     operator::setup().env("STORAGE_TYPE", "embedded")
@@ -80,6 +82,7 @@ fn administrators_change_the_limits_unless_the_configuration_fixes_them() {
 }
 
 #[test]
+#[ignore = "needs xz: use `tests/run`"]
 fn an_upgraded_installation_is_offered_history() {
     let data = TempDir::new().unwrap();
     let mut tar = std::process::Command::new("tar");

@@ -3,11 +3,11 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::programs::{chromium, packages_folder, require, script, text};
+use sluice_harness::scenarios::message_rules::rewrite;
 
-use super::scenarios::rewrite;
 use crate::ctl_command::Ctl;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::programs::{chromium, packages_folder, script, skipped, succeeds, text};
 
 #[test]
 fn an_invalid_rule_is_refused_with_its_field_and_changes_nothing() {
@@ -88,11 +88,11 @@ fn ctl_changes_and_tries_rules() {
 }
 
 #[test]
+#[ignore = "needs Chromium: use `tests/run`"]
 fn the_console_changes_and_tries_rules() {
     let packages = "require.resolve('playwright-core')";
-    let Some(chromium) = chromium().filter(|_| succeeds(&"node".into(), &["-e", packages])) else {
-        return skipped("chromium, or the npm package playwright-core,");
-    };
+    require("node", &["-e", packages]);
+    let chromium = chromium();
     let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     operator.post("/api/rules/rewrite", &rewrite("#", ".", "<b>first")).ok();

@@ -1,19 +1,18 @@
 //! Rewrite rules, sender properties and Sparkplug B.
 
 mod management;
-mod scenarios;
 
 use std::process::Command;
 
 use serde_json::json;
-
-use self::scenarios::{
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::programs::{packages_folder, require, script, text};
+use sluice_harness::scenarios::message_rules as scenarios;
+use sluice_harness::scenarios::message_rules::{
     assert_sender, certificate, expect, forged, prepared, rewrite, set, subscriber,
 };
-use crate::operator::{self, Operator};
-use crate::programs::{packages_folder, script, skipped, succeeds, text};
-use crate::support::wire::{QOS_1, RETAIN};
-use crate::support::{Broker, Client, Connect, Start, Will};
+use sluice_harness::support::wire::{QOS_1, RETAIN};
+use sluice_harness::support::{Broker, Client, Connect, Start, Will};
 
 #[test]
 fn a_device_sees_only_its_old_topics() {
@@ -154,10 +153,9 @@ fn a_birth_above_the_retained_limit_is_delivered_and_removes_its_old_certificate
 
 /// Eclipse Tahu publishes its births at QoS 0, as the specification requires.
 #[test]
+#[ignore = "needs Node.js: use `tests/run`"]
 fn the_births_of_a_sparkplug_client_survive_a_crash() {
-    if !succeeds(&"node".into(), &["-e", "require.resolve('sparkplug-client')"]) {
-        return skipped("the npm package sparkplug-client");
-    }
+    require("node", &["-e", "require.resolve('sparkplug-client')"]);
     let run = |broker: &Broker, role: &str| {
         let output = Command::new("node")
             .arg(script("sparkplug_client.js"))

@@ -1,10 +1,9 @@
 //! Clients that cannot connect, or cannot stay connected.
 
 use serde_json::json;
-
-use super::watcher::{Watcher, ctl};
-use crate::operator::Operator;
-use crate::support::{Client, Connect, Level};
+use sluice_harness::operator::Operator;
+use sluice_harness::problem_watcher::{Watcher, ctl};
+use sluice_harness::support::{Client, Connect, Level};
 
 #[test]
 fn a_fleet_that_a_new_password_locks_out() {

@@ -7,11 +7,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use serde_json::json;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::problem_watcher::Watcher;
+use sluice_harness::support::{Connect, WallClock, free_port};
 use tempfile::TempDir;
-
-use super::watcher::Watcher;
-use crate::operator::{Operator, PASSWORD};
-use crate::support::{Connect, WallClock, free_port};
 
 const DAY_S: u64 = 24 * 3600;
 

@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-
-use super::watcher::Watcher;
-use crate::operator::Operator;
-use crate::support::{Client, Connect};
+use sluice_harness::operator::Operator;
+use sluice_harness::problem_watcher::Watcher;
+use sluice_harness::support::{Client, Connect};
 
 const DEVICES: usize = 101;
 
 #[test]
+#[ignore = "slow: use `tests/run broker-long`"]
 fn ten_minutes_of_a_healthy_fleet_report_no_problem() {
     let watcher = Watcher::new();
     let start = watcher.setup().env("PROBLEMS_WINDOW_S", 300);

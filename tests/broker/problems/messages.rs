@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use serde_json::json;
-
-use super::watcher::Watcher;
-use crate::http_service::HttpService;
-use crate::operator::Operator;
-use crate::support::{Client, Connect};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::Operator;
+use sluice_harness::problem_watcher::Watcher;
+use sluice_harness::support::{Client, Connect};
 
 #[test]
 fn a_queue_that_fills_and_overflows_among_topics_without_subscribers() {

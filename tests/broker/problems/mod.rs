@@ -6,6 +6,3 @@ mod long;
 mod messages;
 mod notifications;
 mod resources;
-mod watcher;
-
-pub(crate) use watcher::{Watcher, ctl, ctl_command};

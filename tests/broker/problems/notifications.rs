@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use serde_json::json;
-
-use super::watcher::{Watcher, ctl, listed};
-use crate::http_service::HttpService;
-use crate::operator::{Operator, PASSWORD};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::problem_watcher::{Watcher, ctl, listed};
 
 const SILENCES: &str = "/api/problems/silences";
 const MEMORY: &str = "memory:node";
@@ -43,7 +42,7 @@ fn a_silence_survives_a_restart_and_holds_until_it_expires() {
 
 #[test]
 fn invalid_silences_and_those_of_viewers_are_refused() {
-    let broker = crate::operator::setup().start();
+    let broker = sluice_harness::operator::setup().start();
     let operator = Operator::login(&broker);
     for invalid in [
         json!({ "id": "memroy" }),

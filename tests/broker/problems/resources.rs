@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use super::watcher::Watcher;
-use crate::support::wire::QOS_1;
-use crate::support::{Client, Connect, Level, wire};
+use sluice_harness::problem_watcher::Watcher;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Client, Connect, Level, wire};
 
 #[test]
 fn disk_and_memory_are_short_and_only_a_critical_disk_ends_readiness() {

@@ -1,11 +1,10 @@
 //! Replays of past messages on a single node.
 
-mod cases;
-mod million;
-
 use std::time::Duration;
 
-use crate::support::{Connect, Start};
+use sluice_harness::scenarios::replay::cases;
+use sluice_harness::scenarios::replay::million;
+use sluice_harness::support::{Connect, Start};
 
 fn setup() -> Start {
     let start = Start::new().allow_log("open access");
@@ -49,6 +48,7 @@ fn a_replay_waits_at_the_outgoing_rate_limit() {
 
 mod long {
     #[test]
+    #[ignore = "slow: use `tests/run broker-long`"]
     fn a_million_messages_are_replayed_beside_live_traffic() {
         super::million::run(&[super::setup().start()]);
     }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, Response};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Client, Connect, prop};
 use tempfile::TempDir;
 
 use crate::backup::{back_up, restore, succeeds};
 use crate::ctl_command::Ctl;
-use crate::operator::{self, Operator, Response};
-use crate::support::wire::QOS_1;
-use crate::support::{Client, Connect, prop};
 
 const QUIET: Duration = Duration::from_millis(200);
 

@@ -1,10 +1,10 @@
 //! Integrations deliver data unchanged.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect};
 
 use super::{accepting, create, draft, posts, url_of};
-use crate::operator::{self, Operator};
-use crate::support::{Client, Connect};
 
 /// The request bodies for these payloads.
 fn bodies(configuration: Value, payloads: &[&[u8]]) -> Vec<String> {

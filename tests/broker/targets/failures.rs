@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use serde_json::json;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect};
 
 use super::{create, draft, status, url_of};
 use crate::authentication::refused;
-use crate::http_service::HttpService;
-use crate::operator::{self, Operator};
-use crate::support::{Client, Connect};
 
 /// A service that answers everything with the returned status.
 fn answering(status: u16) -> (HttpService, Arc<AtomicU16>) {

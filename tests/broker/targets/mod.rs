@@ -6,9 +6,8 @@ mod failures;
 mod routes;
 
 use serde_json::{Value, json};
-
-use crate::http_service::{HttpRequest, HttpService};
-use crate::operator::Operator;
+use sluice_harness::http_service::{HttpRequest, HttpService};
+use sluice_harness::operator::Operator;
 
 fn accepting() -> HttpService {
     HttpService::start(|_| (200, String::new()))

@@ -5,12 +5,12 @@ use std::net::{TcpListener, TcpStream};
 use std::thread;
 
 use serde_json::json;
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect, TIMEOUT};
 
 use super::{accepting, create, draft, posts, status, url_of};
-use crate::certificate_authority::Authority;
-use crate::http_service::HttpService;
-use crate::operator::{self, Operator};
-use crate::support::{Client, Connect, TIMEOUT};
 
 /// Unlike `localhost`, this name of the test's own machine is not exempt from proxies.
 const PROXIED_HOST: &str = "localhost.";

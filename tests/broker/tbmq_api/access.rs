@@ -1,11 +1,11 @@
 //! Credentials, accounts and blocked clients in TBMQ's format.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::{Client, Connect};
+use sluice_harness::tokens::answer;
 
-use super::tokens::answer;
 use super::{assert_fields, assert_invalid, column, start_as_tbmq};
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Client, Connect};
 
 const CREDENTIALS: &str = "/api/mqtt/client/credentials";
 const BLOCKS: &str = "/api/blockedClient";

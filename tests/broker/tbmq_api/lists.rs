@@ -1,9 +1,9 @@
 //! The fields and the filters of sessions and subscriptions.
 
 use serde_json::json;
+use sluice_harness::support::{Client, Connect, prop};
 
 use super::{assert_fields, assert_invalid, column, start};
-use crate::support::{Client, Connect, prop};
 
 #[test]
 fn sessions_and_subscriptions_have_the_fields_and_filters_of_tbmq() {

@@ -5,12 +5,10 @@ mod lists;
 mod monitoring;
 mod providers;
 mod publishing;
-mod tokens;
 
 use serde_json::Value;
-
-use crate::operator::{self, Operator, Response};
-use crate::support::{Broker, Start};
+use sluice_harness::operator::{self, Operator, Response};
+use sluice_harness::support::{Broker, Start};
 
 fn start_as_tbmq(start: Start) -> (Broker, Operator) {
     let broker = start.env("REST_API_DIALECT", "tbmq").start();

@@ -1,13 +1,13 @@
 //! Nodes, time series and the history of an integration.
 
 use serde_json::{Value, json};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect};
+use sluice_harness::tokens::answer;
 
-use super::tokens::answer;
 use super::{assert_fields, assert_invalid, column, start, start_as_tbmq};
 use crate::authentication::now_ms;
-use crate::http_service::HttpService;
-use crate::operator::{self, Operator};
-use crate::support::{Client, Connect};
 
 #[test]
 fn a_node_describes_itself_and_is_drained() {

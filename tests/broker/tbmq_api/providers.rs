@@ -4,14 +4,16 @@ use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use rcgen::KeyPair;
 use serde_json::{Value, json};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::{Client, Connect};
+use sluice_harness::tokens::{
+    NEXT_SECRET, PROVIDER, SECRET, answer, device, jwt_provider, with_claims,
+};
 
-use super::tokens::{NEXT_SECRET, PROVIDER, SECRET, answer, device, jwt_provider, with_claims};
 use super::{assert_invalid, column, start, start_as_tbmq};
 use crate::backup::{back_up, restore, succeeds};
 use crate::ctl_command::Ctl;
-use crate::http_service::HttpService;
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Client, Connect};
 
 const JWT: &str = "/api/mqtt/auth/provider/JWT";
 const CHECK: &str = "/api/mqtt/auth/provider/http/check";

@@ -1,11 +1,11 @@
 //! The requests in TBMQ's guide to publishing, and retained messages.
 
 use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, Response};
+use sluice_harness::support::{Client, Connect};
 
 use super::{assert_fields, assert_invalid, column, start};
 use crate::ctl_command::Ctl;
-use crate::operator::{self, Operator, Response};
-use crate::support::{Client, Connect};
 
 fn publish(operator: &Operator, mut body: Value) -> Response {
     body["topic"] = "valve/4".into();

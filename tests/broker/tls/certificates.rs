@@ -1,15 +1,16 @@
 //! Certificates for listeners, clients and outgoing connections, and their renewal.
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::programs::text;
+use sluice_harness::support::{Client, Connect};
 
 use super::openssl::{Site, presenting};
-use crate::operator::{self, Operator, PASSWORD};
-use crate::programs::text;
-use crate::support::{Client, Connect};
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn devices_log_in_with_the_certificates_of_tutorials() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.write("ca.ext", "basicConstraints=CA:TRUE");
     site.sign("plain", "device", "ca", "");
     site.sign("marked", "device", "ca", "-extfile ca.ext");
@@ -33,8 +34,9 @@ fn devices_log_in_with_the_certificates_of_tutorials() {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn a_folder_of_cas_verifies_clients_and_completes_the_chain() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     std::fs::create_dir(site.path("cas")).unwrap();
     site.write("ca.ext", "basicConstraints=CA:TRUE");
     site.sign("cas/middle", "middle", "ca", "-extfile ca.ext");
@@ -52,8 +54,9 @@ fn a_folder_of_cas_verifies_clients_and_completes_the_chain() {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn bridges_connect_with_the_certificates_of_tutorials() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.self_sign("own", "127.0.0.1");
     site.sign("bridge", "bridge", "ca", "");
     let by_name = ["server.crt", "server.key"].map(|name| site.path(name).display().to_string());
@@ -88,8 +91,9 @@ fn bridges_connect_with_the_certificates_of_tutorials() {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn ctl_trusts_a_self_signed_certificate_if_it_is_named() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.self_sign("own", "127.0.0.1");
     let broker = operator::setup()
         .env("SSL_ENABLED", true)
@@ -108,8 +112,9 @@ fn ctl_trusts_a_self_signed_certificate_if_it_is_named() {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn a_certificate_that_clients_would_refuse_does_not_replace_a_good_one() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let start = site.broker("server").env("LISTENER_CERTIFICATES_RELOAD_PERIOD_MS", 86_400_000);
     let broker = start.allow_log("certificate").start();
     let operator = Operator::login(&broker);
@@ -132,8 +137,9 @@ fn a_certificate_that_clients_would_refuse_does_not_replace_a_good_one() {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn an_expired_certificate_does_not_prevent_a_start_or_a_reload() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.sign_for_year("server", 2020);
     let broker = site.broker("server").allow_log("certificate").start();
     let warning = "server.crt: the certificate has expired";

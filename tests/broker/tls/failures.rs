@@ -3,8 +3,9 @@
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpStream};
 
+use sluice_harness::support::{Broker, Connect};
+
 use super::openssl::{Site, presenting};
-use crate::support::{Broker, Connect};
 
 #[track_caller]
 fn await_cause(broker: &Broker, cause: &str) {
@@ -12,8 +13,9 @@ fn await_cause(broker: &Broker, cause: &str) {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn the_log_names_what_a_client_lacks() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.self_sign("other", "other");
     let broker = site.broker("server").start();
     for (options, cause) in [
@@ -40,8 +42,9 @@ fn the_log_names_what_a_client_lacks() {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn the_log_names_what_is_wrong_with_a_client_certificate() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.openssl("genrsa -out short.key 1024");
     site.write("short_ca.key", site.read("short.key"));
     site.self_sign("short_ca", "old");

@@ -4,11 +4,10 @@ use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use sluice_harness::operator;
+use sluice_harness::programs::{require, text};
+use sluice_harness::support::{Connect, Start, free_port};
 use tempfile::TempDir;
-
-use crate::operator;
-use crate::programs::{skipped, succeeds, text};
-use crate::support::{Connect, Start, free_port};
 
 /// A folder with a CA (`ca`), a certificate for localhost (`server`), and the port of a listener.
 /// Each certificate `NAME.crt` has the key `NAME.key`.
@@ -18,19 +17,15 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Returns `None`, and reports the test as skipped, if OpenSSL is missing.
-    pub(super) fn new() -> Option<Self> {
-        if !succeeds(&"openssl".into(), &["version"]) {
-            skipped("openssl");
-            return None;
-        }
+    pub(super) fn new() -> Self {
+        require("openssl", &["version"]);
         let site = Self { folder: TempDir::new().unwrap(), port: free_port() };
         // Generating an RSA key would take longer than the tests.
         let rsa = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/tls/rsa_pkcs1.key");
         std::fs::copy(rsa, site.path("server.key")).unwrap();
         site.self_sign("ca", "authority");
         site.sign("server", "localhost", "ca", "");
-        Some(site)
+        site
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -2,16 +2,17 @@
 
 use std::process::Command;
 
+use sluice_harness::programs::{script, text};
+use sluice_harness::support::{Client, Connect, Level, wire};
+
 use super::openssl::Site;
-use crate::programs::{script, skipped, text};
-use crate::support::{Client, Connect, Level, wire};
 
 #[test]
+#[ignore = "needs openssl and BearSSL: use `tests/run`"]
 fn bearssl_receives_more_than_its_buffer_holds() {
-    let Some(site) = Site::new() else { return };
-    if !site.run("cc", "-E -", b"#include <bearssl.h>").status.success() {
-        return skipped("libbearssl-dev");
-    }
+    let site = Site::new();
+    let header = site.run("cc", "-E -", b"#include <bearssl.h>");
+    assert!(header.status.success(), "libbearssl-dev is missing: use `tests/run install`");
     let device = site.path("device");
     let mut compile = Command::new("cc");
     compile.arg(script("bearssl_client.c")).args(["-lbearssl", "-o"]).arg(&device);
@@ -40,8 +41,9 @@ fn bearssl_receives_more_than_its_buffer_holds() {
 }
 
 #[test]
+#[ignore = "needs openssl: use `tests/run`"]
 fn only_clients_that_ask_get_small_records() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let _broker = site.broker("server").start();
     let largest_record = |options: &str| {
         assert!(site.connects(&format!("-msg -msgfile trace {options}")), "{options}");

@@ -7,12 +7,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-
-use super::postgresql::Postgresql;
-use crate::operator::Operator;
-use crate::support::{
+use sluice_harness::operator::Operator;
+use sluice_harness::support::{
     Broker, Client, ClientStream, Connect, Packet, Random, TIMEOUT, Transport, wire,
 };
+
+use super::postgresql::Postgresql;
 
 const THREADS: usize = 50;
 

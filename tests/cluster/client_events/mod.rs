@@ -2,20 +2,18 @@
 
 mod fleet;
 mod postgresql;
-#[path = "../../broker/client_events/sink.rs"]
-mod sink;
 
 use serde_json::json;
+use sluice_harness::event_sink::Sink;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::support::{Broker, Client, Connect};
 
 use self::postgresql::Postgresql;
-use self::sink::Sink;
 use crate::nodes::nodes_with;
-use crate::operator::{Operator, PASSWORD};
-use crate::support::{Broker, Client, Connect};
 
-fn start(count: usize) -> Option<(Vec<Broker>, Postgresql)> {
-    let nodes = nodes_with(count, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &["WARN"])?;
-    Some((nodes, Postgresql::start()?))
+fn start(count: usize) -> (Vec<Broker>, Postgresql) {
+    let nodes = nodes_with(count, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &["WARN"]);
+    (nodes, Postgresql::start())
 }
 
 /// A node that accepts a client has read all earlier changes.
@@ -24,8 +22,9 @@ fn catch_up(nodes: &[Broker]) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "postgresql"), ignore = "needs the feature postgresql")]
 fn events_stay_complete_and_in_order_when_clients_move_and_a_node_dies() {
-    let Some((mut nodes, database)) = start(2) else { return };
+    let (mut nodes, database) = start(2);
     let _older = Client::connect(&nodes[0], &Connect::v311("older"));
     let sink = Sink::new(&nodes[0], "CONNECTED DISCONNECTED SUBSCRIBED UNSUBSCRIBED");
     let configuration = json!({
@@ -56,8 +55,9 @@ fn events_stay_complete_and_in_order_when_clients_move_and_a_node_dies() {
 mod long {
     /// Needs a limit of at least 8192 open files.
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_table_of_events_has_the_final_state_of_10_000_devices() {
-        let Some((mut nodes, database)) = super::start(3) else { return };
+        let (mut nodes, database) = super::start(3);
         super::fleet::run(&mut nodes, &database, 10_000);
     }
 }

@@ -4,10 +4,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
+use sluice_harness::programs::{require, text};
+use sluice_harness::support::free_port;
 use tempfile::TempDir;
-
-use crate::programs::{skipped, succeeds, text};
-use crate::support::free_port;
 
 pub(super) struct Postgresql {
     folder: TempDir,
@@ -22,17 +21,14 @@ fn program(name: &str) -> PathBuf {
 
 impl Postgresql {
     /// The user `sluice` needs no password.
-    pub(super) fn start() -> Option<Self> {
-        if !cfg!(feature = "postgresql") || !succeeds(&program("pg_ctl"), &["--version"]) {
-            skipped("PostgreSQL, or the Cargo feature postgresql,");
-            return None;
-        }
+    pub(super) fn start() -> Self {
+        require(program("pg_ctl"), &["--version"]);
         let server = Self { folder: TempDir::new().unwrap(), port: free_port() };
         std::fs::set_permissions(&server.folder, PermissionsExt::from_mode(0o777)).unwrap();
         server.expect("initdb", &["-D", "data", "-U", "sluice", "-A", "trust", "--no-sync"]);
         let options = format!("-F -h 127.0.0.1 -k '' -p {}", server.port);
         server.expect("pg_ctl", &["start", "-D", "data", "-l", "log", "-o", &options]);
-        Some(server)
+        server
     }
 
     pub(super) fn port(&self) -> u16 {

@@ -3,11 +3,11 @@
 use std::fs;
 
 use serde_json::{Value, json};
+use sluice_harness::operator::Operator;
+use sluice_harness::support::wire::{DUP, QOS_2};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Publish, wire};
 
 use super::fill::{MEMBERS, OPEN_ID, ROUNDS, open_publishers, session, subscribers};
-use crate::operator::Operator;
-use crate::support::wire::{DUP, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, wire};
 
 const ALL: usize = ROUNDS[2].end;
 const MESSAGE_EXPIRY: u8 = 0x02;

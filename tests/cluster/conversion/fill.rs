@@ -10,11 +10,13 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::json;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::wire::{DUP, QOS_2};
+use sluice_harness::support::{
+    AckKind, Broker, Client, Connect, Level, Start, WallClock, Will, prop, wire,
+};
 
 use super::recording::{Recording, Site};
-use crate::operator::{self, Operator, PASSWORD};
-use crate::support::wire::{DUP, QOS_2};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Start, WallClock, Will, prop, wire};
 
 /// Nothing in a recording may expire.
 const FOREVER: u32 = u32::MAX - 1;

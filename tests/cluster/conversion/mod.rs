@@ -1,7 +1,7 @@
 //! STO-14: a cluster converts the data that earlier releases have stored in Kafka and Redis.
 //!
 //! `tests/data/stored` has recordings of a stopped and of a killed cluster. To record another
-//! release, run `stored_clusters` with the variables of `tests/broker/support/releases.rs`.
+//! release, run `stored_clusters` with the variables of `sluice_harness::support::releases`.
 //!
 //! CI leaves out the module `long`, which `tests/run cluster-long` runs. `tests/run upgrade`
 //! converts a cluster that is running.
@@ -26,10 +26,11 @@ use tempfile::NamedTempFile;
 
 use self::check::check;
 pub(crate) use self::fill::past_clock;
+use sluice_harness::services::services;
+use sluice_harness::support::{Broker, Client, Connect, Start, TIMEOUT, free_port, releases};
+
 use self::fill::{End, node};
 use self::recording::{LOG_TOPIC, Record, Recording, Site};
-use crate::services::services;
-use crate::support::{Broker, Client, Connect, Start, TIMEOUT, free_port, releases};
 
 const CONVERTED: &str = "converted the data of the previous release";
 /// Kinds of records in data format 1.
@@ -42,10 +43,10 @@ fn file(release: &str, end: End) -> PathBuf {
     releases::folder().join(release).join(end.file_name())
 }
 
-fn load(release: &str, end: End) -> Option<(Site, Recording)> {
-    let (site, recording) = (Site::new(services()?), Recording::read(&file(release, end)));
+fn load(release: &str, end: End) -> (Site, Recording) {
+    let (site, recording) = (Site::new(services()), Recording::read(&file(release, end)));
     site.load(&recording);
-    Some((site, recording))
+    (site, recording)
 }
 
 /// The keys of old queues: a hash tag of 22 characters, and a letter.
@@ -87,7 +88,7 @@ fn abort_at(start: Start, point: &str) {
 }
 
 fn three_nodes_convert(release: &str, end: End) {
-    let Some((site, _)) = load(release, end) else { return };
+    let (site, _) = load(release, end);
     assert!(!old_keys(&site, "p").is_empty(), "the recording has no spilled entries");
     let nodes = start_together(&site);
     assert_eq!(old_keys(&site, "mlpi"), [""; 0]);
@@ -102,7 +103,7 @@ fn three_nodes_that_start_at_once_convert_a_killed_cluster() {
 
 /// Each attempt finds what all earlier ones have left behind.
 fn abort_at_each_step(release: &str) {
-    let Some((site, _)) = load(release, End::Killed) else { return };
+    let (site, _) = load(release, End::Killed);
     let before_the_switch = [
         "recorded:1",
         "sealed:1",
@@ -128,7 +129,7 @@ fn the_converter_can_be_killed_at_each_step() {
 
 #[test]
 fn converted_queues_survive_a_crash_and_the_loss_of_redis() {
-    let Some((site, _)) = load("79f6490a", End::Stopped) else { return };
+    let (site, _) = load("79f6490a", End::Stopped);
     let mut node = node(&site, "a").start();
     node.kill();
     site.key_names("*").iter().for_each(|key| site.redis().del(key).unwrap());
@@ -139,7 +140,7 @@ fn converted_queues_survive_a_crash_and_the_loss_of_redis() {
 #[test]
 fn data_that_is_damaged_or_too_large_is_left_unchanged() {
     const LIMIT: &str = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT_BYTES";
-    let Some((site, _)) = load("e96d0f33", End::Stopped) else { return };
+    let (site, _) = load("e96d0f33", End::Stopped);
     let refused = node(&site, "a").env(LIMIT, 50).try_start();
     assert!(refused.is_err_and(|(_, log)| log.contains(&format!("raise {LIMIT}"))));
     let (intact, list) = (site.keys(), old_keys(&site, "l").remove(0));
@@ -157,7 +158,7 @@ fn data_that_is_damaged_or_too_large_is_left_unchanged() {
 #[test]
 fn a_log_that_ends_before_the_commits_is_reported_and_converted() {
     const LOST: &str = "Kafka has lost the newest log records";
-    let Some(site) = services().map(Site::new) else { return };
+    let site = Site::new(services());
     let mut recording = Recording::read(&file("e96d0f33", End::Stopped));
     recording.remove_last_log_records(7);
     site.load(&recording);
@@ -175,7 +176,7 @@ fn a_log_that_ends_before_the_commits_is_reported_and_converted() {
 fn the_group_messages_of_a_session_that_has_just_ended_go_to_another_member() {
     const HEIRS: [(&str, &str, &str); 2] =
         [("m0", "heir", "will/+"), ("app0", "worker", "pool/plant")];
-    let Some((site, recording)) = load("79f6490a", End::Killed) else { return };
+    let (site, recording) = load("79f6490a", End::Killed);
     for (member, heir, old_filter) in HEIRS {
         let mut record = old_record(&recording, ROWS, old_filter);
         // The number of rows, and for each: its table, its key's length, the key, and the value.
@@ -216,7 +217,7 @@ fn health(port: u16) -> String {
 #[test]
 fn a_node_waits_while_an_old_node_sends_heartbeats() {
     const WAITING: &str = "waiting for nodes of the previous release to stop (nodes=old1,old2)";
-    let Some((site, recording)) = load("79f6490a", End::Killed) else { return };
+    let (site, recording) = load("79f6490a", End::Killed);
     let heartbeat = [(LOG_TOPIC, old_record(&recording, MEMBERSHIP, "old2"))];
     let port = free_port();
     let node = scope(|scope| {
@@ -236,7 +237,7 @@ fn a_node_waits_while_an_old_node_sends_heartbeats() {
 /// The old node may have acknowledged its QoS 1 message, but not its QoS 2 message.
 #[test]
 fn messages_of_a_suspended_old_node_are_routed_after_the_seal() {
-    let Some((site, recording)) = load("79f6490a", End::Stopped) else { return };
+    let (site, recording) = load("79f6490a", End::Stopped);
     let late = |payload| {
         let message = old_record(&recording, PUBLISHES, "round 2").replacing("round 2", payload);
         let mut records = recording.log().to_vec();

@@ -17,10 +17,9 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use redis::Commands;
 use serde::{Deserialize, Serialize};
+use sluice_harness::services::Services;
+use sluice_harness::support::TIMEOUT;
 use tempfile::NamedTempFile;
-
-use crate::services::Services;
-use crate::support::TIMEOUT;
 
 pub(super) const LOG_TOPIC: &str = "tbmq.msg.all";
 const STATE_TOPIC: &str = "tbmq.sys.state";

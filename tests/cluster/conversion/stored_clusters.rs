@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
+use sluice_harness::services::services;
+use sluice_harness::support::releases::{self, release_files};
+
 use super::check::check;
 use super::fill::{self, End, node};
 use super::recording::{Recording, Site};
 use super::{CONVERTED, file, start_together};
-use crate::services::services;
-use crate::support::releases::{self, release_files};
 
 const RELEASES_IN_FORMAT_1: [&str; 2] = ["e96d0f33", "79f6490a"];
 
@@ -19,7 +20,7 @@ fn recordings(end: End) -> Vec<PathBuf> {
 }
 
 fn three_nodes_open(end: End) {
-    let Some(services) = services() else { return };
+    let services = services();
     if let Some(releases::Recording { program, folder }) = releases::Recording::requested() {
         fill::record(&Site::new(services), &program, end).write(&folder.join(end.file_name()));
     }
@@ -48,8 +49,9 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_node_finds_all_data_in_kafka_alone() {
-        let Some(services) = services() else { return };
+        let services = services();
         for path in [End::Stopped, End::Killed].into_iter().flat_map(recordings) {
             let site = Site::new(services);
             site.load(&Recording::read(&path));

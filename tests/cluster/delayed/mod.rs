@@ -1,8 +1,6 @@
 //! `$delayed/<seconds>/<topic>` in a cluster.
 
-#[path = "../../broker/delayed/cases.rs"]
-mod cases;
-
+use sluice_harness::scenarios::delayed as cases;
 use tempfile::NamedTempFile;
 
 use crate::nodes::nodes_with_own_settings;
@@ -14,7 +12,7 @@ fn another_node_publishes_the_rest_when_one_dies() {
     // The first node publishes the messages.
     let mut first = common.clone();
     first.push(("SLUICE_FAIL_POINT".into(), cases::fail_point(trigger.path())));
-    let Some(mut nodes) = nodes_with_own_settings(&[first, common], &["WARN"]) else { return };
+    let mut nodes = nodes_with_own_settings(&[first, common], &["WARN"]);
     cases::messages_arrive_when_due(&nodes[1], &nodes[0]);
     cases::limits_apply_until_messages_are_cancelled(&nodes[0], &nodes[1]);
     cases::publish_many(&nodes[0]);

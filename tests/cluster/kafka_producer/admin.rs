@@ -5,10 +5,10 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use sha2::{Sha256, Sha512};
+use sluice_harness::support::wire::{concat, text};
 
 use super::wait_until;
 use crate::kafka_logs::TIMEOUT;
-use crate::support::wire::{concat, text};
 
 /// The length of an array with one element.
 const ONE: &[u8] = &[0, 0, 0, 1];

@@ -1,17 +1,17 @@
 //! Kafka accepts the batches of each codec, and librdkafka reads them.
 
 use sluice_cluster_services::{NewRecord, Topic, write};
+use sluice_harness::services::services;
 use sluice_storage_cluster::Kafka;
 
 use crate::kafka_logs::{START, read_through, settings};
-use crate::services::services;
 
 /// The lowest three bits of this byte of a batch are the number of its codec.
 const ATTRIBUTES: usize = 22;
 
 #[tokio::test]
 async fn every_codec_is_stored_and_read_back() {
-    let Some(services) = services() else { return };
+    let services = services();
     let mut settings = settings(services);
     settings.config.publish_partitions = Some(5);
     // The first value fills several blocks of each codec.

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use sluice_cluster_services::{LogId, Topic, WriteError};
+use sluice_harness::services::Services;
+use sluice_harness::support::free_port;
 use sluice_storage_cluster::{Kafka, KafkaSettings};
 use sluice_telemetry::metrics;
 
 use super::load::{Load, Oracle, RECORD_BYTES};
 use super::{PLAIN_LOGIN, admin, wait_for, wait_until};
 use crate::kafka_logs::settings;
-use crate::services::{Services, services};
-use crate::support::free_port;
 use crate::tcp_proxy::TcpProxy;
 
 const CLIENT_ID: &str = "writers";
@@ -33,9 +33,6 @@ struct Setup {
 /// The cases share one test, because three brokers start slowly.
 #[test]
 fn appends_are_stored_once_and_in_order_while_kafka_fails() {
-    if services().is_none() {
-        return;
-    }
     let setup = Setup::start();
     let cases: [(&str, fn(&Setup)); 8] = [
         ("forgotten producer ID", forgotten_producer_id),

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use sluice_harness::services::Services;
+use sluice_harness::support::wire::{self, QOS_1};
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, SetOnDrop};
+
 use super::{PLAIN_LOGIN, admin, cluster};
-use crate::services::{Services, services};
-use crate::support::wire::{self, QOS_1};
-use crate::support::{Broker, Client, Connect, Level, Packet, SetOnDrop};
 
 const PUBLISHERS: usize = 10;
 /// The messages per second of each publisher.
@@ -20,20 +21,19 @@ const PAYLOAD_BYTES: usize = 1000;
 const QUOTA_WINDOW: Duration = Duration::from_secs(11);
 
 #[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
 fn a_quota_per_client_id_loses_no_message_and_refuses_no_client() {
     exceed_quota(("client-id", "sluice-dispatcher"));
 }
 
 /// This quota also applies to the control log.
 #[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
 fn a_quota_per_user_loses_no_message_and_refuses_no_client() {
     exceed_quota(("user", "sluice"));
 }
 
 fn exceed_quota(entity: (&str, &str)) {
-    if services().is_none() {
-        return;
-    }
     let services = Services::start(&["--kafka-sasl=SASL_PLAINTEXT"]).unwrap();
     let login = format!("security.protocol:SASL_PLAINTEXT;{PLAIN_LOGIN}");
     let start = cluster(&services, services.kafka_with_sasl(), &login)

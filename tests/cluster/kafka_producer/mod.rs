@@ -9,9 +9,10 @@ mod security;
 
 use std::time::{Duration, Instant};
 
+use sluice_harness::services::Services;
+use sluice_harness::support::Start;
+
 use crate::kafka_logs::TIMEOUT;
-use crate::services::Services;
-use crate::support::Start;
 
 /// The user that `tests/services` creates.
 const PLAIN_LOGIN: &str = "sasl.mechanism:PLAIN;sasl.username:sluice;sasl.password:secret";

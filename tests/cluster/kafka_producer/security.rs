@@ -4,10 +4,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use sluice_harness::certificate_authority::Authority;
+use sluice_harness::services::Services;
+use sluice_harness::support::{Client, Connect};
+
 use super::{PLAIN_LOGIN, admin, cluster};
-use crate::certificate_authority::Authority;
-use crate::services::Services;
-use crate::support::{Client, Connect};
 
 const FALLBACK: &str = "writing the logs with librdkafka";
 const SESSION: Duration = Duration::from_secs(3);

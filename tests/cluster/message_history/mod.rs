@@ -5,13 +5,13 @@ mod node;
 use std::time::{Duration, Instant};
 
 use sluice_cluster_services::{LogId, RecordNumber, Topic};
+use sluice_harness::services::services;
 use sluice_storage::{HistoryError, HistoryPolicy, Seek};
 use sluice_storage_cluster::Kafka;
 use sluice_telemetry::clock::wall_ms;
 
 use self::node::{Node, PAYLOAD_BYTES};
 use crate::kafka_logs::{TIMEOUT, settings};
-use crate::services::services;
 
 /// More than one page of each partition.
 const BURST: u32 = 1600;
@@ -52,7 +52,7 @@ async fn outlast_routing(kafka: &Kafka, node: &Node, published: &mut u32) {
 
 #[tokio::test]
 async fn kafka_keeps_routed_messages_through_a_crash_until_a_limit_is_reached() {
-    let Some(services) = services() else { return };
+    let services = services();
     let kafka = Kafka::open(settings(services)).unwrap();
     let node = Node::start(&kafka, 10, policy()).await;
     let start = node.stores.history.seek(Seek::End).await.unwrap();
@@ -92,4 +92,21 @@ async fn kafka_keeps_routed_messages_through_a_crash_until_a_limit_is_reached() 
 
     history.set_policy(HistoryPolicy::default());
     assert!(matches!(history.seek(Seek::Oldest).await, Err(HistoryError::Off)));
+}
+
+#[tokio::test]
+async fn a_seek_notices_a_deletion_at_once() {
+    let services = services();
+    let kafka = Kafka::open(settings(services)).unwrap();
+    let node = Node::start(&kafka, 10, policy()).await;
+    node.publish(0..20).await;
+    // The next bookmark may have been taken before these messages.
+    let kept = end(&kafka, LogId::BOOKMARKS).await.next();
+    until("a bookmark follows", async || end(&kafka, LogId::BOOKMARKS).await > kept).await;
+    let history = &node.stores.history;
+    let deleted = history.seek(Seek::Oldest).await.unwrap();
+    kafka.logs().trim(LogId::BOOKMARKS, kept).await.unwrap();
+    let oldest = history.seek(Seek::Oldest).await.unwrap();
+    assert_ne!(oldest, deleted);
+    assert_eq!(node.read(&oldest, false).await.unwrap(), Vec::<u32>::new());
 }

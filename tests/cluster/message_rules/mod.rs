@@ -1,13 +1,12 @@
 //! Rewrite rules, sender properties and Sparkplug B across nodes.
 
-#[path = "../../broker/message_rules/scenarios.rs"]
-mod scenarios;
+use sluice_harness::scenarios::message_rules as scenarios;
 
 use crate::nodes::nodes_with;
 
 #[test]
 fn rules_apply_on_all_nodes() {
-    let Some(nodes) = nodes_with(2, &scenarios::SETTINGS, &scenarios::WARNINGS) else { return };
+    let nodes = nodes_with(2, &scenarios::SETTINGS, &scenarios::WARNINGS);
     let (a, b) = (&nodes[0], &nodes[1]);
     scenarios::prepare(a, b);
     scenarios::rewrites_in_both_directions(a, b);
@@ -22,9 +21,8 @@ mod long {
     use super::scenarios;
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn rules_subscriptions_and_births_survive_a_crash_and_a_restore() {
-        if crate::services::services().is_some() {
-            scenarios::survives_a_crash_and_a_restore();
-        }
+        scenarios::survives_a_crash_and_a_restore();
     }
 }

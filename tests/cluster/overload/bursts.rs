@@ -5,24 +5,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::services::services;
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Level, SetOnDrop, Start, wire};
+use sluice_harness::services::services;
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, SetOnDrop, Start, wire};
 
 /// A publisher has two such chunks of messages in flight, which is the Receive Maximum.
 const CHUNK: usize = 500;
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 const MAX_NODE_MIB: u64 = 1024;
 
-fn start_nodes(start: Start, count: usize) -> Option<Vec<Broker>> {
-    let prefix = services()?.prefix();
+fn start_nodes(start: Start, count: usize) -> Vec<Broker> {
+    let prefix = services().prefix();
     let start = start
         .env("TB_KAFKA_PREFIX", &prefix)
         .env("CACHE_PREFIX", &prefix)
         .env("QUEUE_DISPATCH_LAG_ALLOWED_SECONDS", 60)
         .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 1_000_000);
     let node = |number| start.clone().env("TB_SERVICE_ID", format!("node{number}")).start();
-    Some((0..count).map(node).collect())
+    (0..count).map(node).collect()
 }
 
 /// Calls `work` with each number below `count`, in a thread of its own.
@@ -173,7 +173,7 @@ fn probe_until(nodes: &[Broker], stop: &AtomicBool) -> Worst {
 /// The burst fits into one read-ahead, but its copies need many round trips to the queues.
 #[test]
 fn a_burst_is_acknowledged_before_it_is_routed() {
-    let Some(nodes) = start_nodes(Start::new(), 2) else { return };
+    let nodes = start_nodes(Start::new(), 2);
     Burst { publishers: 1, messages_each: 900, subscribers: 100 }.assert_is_absorbed(&nodes, || ());
 }
 
@@ -182,7 +182,7 @@ mod long {
     use super::*;
 
     /// The full size needs a release build in `SLUICE_BIN`. A debug build gets a tenth.
-    fn large_burst(publishers: usize) -> Option<(Vec<Broker>, Burst)> {
+    fn large_burst(publishers: usize) -> (Vec<Broker>, Burst) {
         let (start, messages) = match std::env::var_os("SLUICE_BIN") {
             Some(program) => (Start::new().program(program), 500_000),
             None => (Start::new(), 50_000),
@@ -192,11 +192,11 @@ mod long {
             .env("TB_KAFKA_PUBLISH_PARTITIONS", 12)
             .env("TB_KAFKA_QUEUE_PARTITIONS", 12);
         let burst = Burst { publishers, messages_each: messages / publishers, subscribers: 10 };
-        Some((start_nodes(start, 3)?, burst))
+        (start_nodes(start, 3), burst)
     }
 
     fn compare_with_no_subscribers(publishers: usize) {
-        let Some((nodes, burst)) = large_burst(publishers) else { return };
+        let (nodes, burst) = large_burst(publishers);
         let (started, messages) = (Instant::now(), publishers * burst.messages_each);
         burst.publish(&nodes, "nobody");
         println!("without subscribers: acknowledged after {:.1?}", started.elapsed());
@@ -205,19 +205,22 @@ mod long {
     }
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_large_burst_of_one_publisher_is_absorbed() {
         compare_with_no_subscribers(1);
     }
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_large_burst_of_ten_publishers_is_absorbed() {
         compare_with_no_subscribers(10);
     }
 
     /// Its dispatchers stop in the middle of a read.
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_node_that_stops_leaves_its_backlog_to_the_others() {
-        let Some((mut nodes, burst)) = large_burst(10) else { return };
+        let (mut nodes, burst) = large_burst(10);
         let mut leaving = nodes.pop().unwrap();
         burst.assert_is_absorbed(&nodes, || {
             let started = Instant::now();

@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use sluice_harness::support::wire::{QOS_0, QOS_1};
+use sluice_harness::support::{Broker, Client, Connect, Level, SetOnDrop, Will, wire};
+
 use crate::nodes::{nodes, payloads};
-use crate::support::wire::{QOS_0, QOS_1};
-use crate::support::{Broker, Client, Connect, Level, SetOnDrop, Will, wire};
 
 /// How often a thread of the flood checks whether the test has ended.
 const POLL: Duration = Duration::from_millis(200);
@@ -109,7 +110,7 @@ impl Flood {
 fn assert_light_clients_are_served(flood: Flood) {
     /// Far above the usual times, because tests share their machine.
     const MAX_DELAY: Duration = Duration::from_secs(10);
-    let Some(nodes) = nodes(2, &["WARN"]) else { return };
+    let nodes = nodes(2, &["WARN"]);
     let mut subscriber = Client::connect(&nodes[1], &Connect::v5("display").persistent());
     subscriber.subscribe("sensor", 1);
     flood.during(&nodes, || {
@@ -145,7 +146,7 @@ fn a_fast_publisher_with_many_subscribers_does_not_hold_up_light_clients() {
 fn a_client_that_disconnects_and_moves_under_overload_loses_nothing_and_has_no_will() {
     const MOVES: usize = 12;
     const MESSAGES: usize = 400;
-    let Some(nodes) = nodes(2, &["WARN"]) else { return };
+    let nodes = nodes(2, &["WARN"]);
     let mut observer = Client::connect(&nodes[0], &Connect::v5("observer"));
     observer.subscribe("mover", 0);
     Flood { publishers: 20, ..FAN_OUT }.during(&nodes, || {
@@ -171,6 +172,7 @@ mod long {
 
     /// IN-8
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn many_publishers_of_small_batches_do_not_hold_up_light_clients() {
         assert_light_clients_are_served(Flood {
             publishers: 5000,
@@ -182,6 +184,7 @@ mod long {
 
     /// IN-8
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn long_bursts_do_not_hold_up_light_clients() {
         assert_light_clients_are_served(Flood {
             publishers: 300,
@@ -193,6 +196,7 @@ mod long {
 
     /// IN-8
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn many_publishers_of_large_messages_do_not_hold_up_light_clients() {
         assert_light_clients_are_served(Flood {
             publishers: 1000,
@@ -205,6 +209,7 @@ mod long {
 
     /// IN-8: the messages of a connection that is taken over skip the gate.
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn publishers_that_time_out_and_reconnect_do_not_hold_up_light_clients() {
         assert_light_clients_are_served(Flood {
             publishers: 300,

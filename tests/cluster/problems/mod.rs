@@ -1,21 +1,18 @@
 //! All nodes show the same problems, and one of them notifies.
 
 mod long;
-#[allow(dead_code, reason = "the black-box tests use the rest of it")]
-#[path = "../../broker/problems/watcher.rs"]
-mod watcher;
 
 use serde_json::json;
+use sluice_harness::operator::Operator;
+use sluice_harness::problem_watcher::{Watcher, ctl, listed};
+use sluice_harness::support::{Broker, Client, Connect};
 
-use self::watcher::{Watcher, ctl, listed};
 use crate::nodes::nodes_with_own_settings;
-use crate::operator::Operator;
 use crate::redis_server::RedisServer;
-use crate::support::{Broker, Client, Connect};
 
 const NEED: &str = "unmet-need:redis-eviction";
 
-fn cluster(count: usize, watcher: &Watcher, redis: &RedisServer) -> Option<Vec<Broker>> {
+fn cluster(count: usize, watcher: &Watcher, redis: &RedisServer) -> Vec<Broker> {
     let mut settings = watcher.settings(3);
     let more = [
         ("REDIS_PORT", redis.port()),
@@ -29,7 +26,7 @@ fn cluster(count: usize, watcher: &Watcher, redis: &RedisServer) -> Option<Vec<B
 #[test]
 fn each_problem_is_on_every_node_and_is_sent_once() {
     let (watcher, redis) = (Watcher::new(), RedisServer::start());
-    let Some(nodes) = cluster(2, &watcher, &redis) else { return };
+    let nodes = cluster(2, &watcher, &redis);
     redis.apply("CONFIG SET maxmemory-policy allkeys-lru");
     let connect = Connect::v5("sleeper").persistent();
     let mut sleeper = Client::connect(&nodes[0], &connect);

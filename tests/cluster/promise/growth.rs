@@ -1,10 +1,11 @@
 //! More nodes do not read a message more often.
 
+use sluice_harness::services::Services;
+use sluice_harness::support::{Broker, free_port};
+
 use super::setup::{
     await_spread, cluster, expect_payloads, numbered, persistent, publish_all, start_nodes,
 };
-use crate::services::{Services, services};
-use crate::support::{Broker, free_port};
 use crate::tcp_proxy::TcpProxy;
 
 const PAIRS: usize = 16;
@@ -40,10 +41,8 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn four_times_the_nodes_read_at_most_30_percent_more_per_message() {
-        if services().is_none() {
-            return;
-        }
         let port = free_port();
         let services = Services::start(&["--kafka-proxy-port", &port.to_string()]).unwrap();
         let kafka = TcpProxy::start(port, services.port("KAFKA_BEHIND_PROXY"));

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use sluice_harness::operator::Operator;
+use sluice_harness::services::services;
+use sluice_harness::support::{Client, Connect, Will};
+
 use super::setup::{
     await_spread, cluster, expect_payloads, name, numbered, partitions, persistent, publish_all,
     start_nodes,
 };
-use crate::operator::Operator;
-use crate::services::services;
-use crate::support::{Client, Connect, Will};
 
 /// Partitions move before sessions do, so all groups are served again before the dead node's Wills
 /// are due. There are enough groups and publishers to use every partition.
 #[test]
 fn groups_go_on_before_a_dead_node_is_declared_failed() {
-    let Some(services) = services() else { return };
+    let services = services();
     let mut nodes = start_nodes(&cluster(services, 3), 0..3);
     await_spread(&nodes);
     let mut watcher = Client::connect(&nodes[0], &Connect::v5("watcher"));

@@ -3,11 +3,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use sluice_harness::support::{Broker, Client, Connect};
+
 use super::setup::{
     await_spread, expect_payloads, nodes_on, numbered, persistent, redis_info, subscribe_and_leave,
 };
 use crate::redis_server::{RedisServer, eventually};
-use crate::support::{Broker, Client, Connect};
 
 const PAYLOAD_BYTES: usize = 20_000;
 const CLIENTS: [&str; 6] = ["a", "b", "c", "d", "e", "member"];
@@ -54,7 +55,7 @@ fn expect_everywhere(node: &Broker, numbers: Range<usize>) {
 #[test]
 fn nothing_is_lost_if_redis_restarts_empty_while_a_node_dies() {
     let mut redis = RedisServer::with(&[]);
-    let Some(mut nodes) = nodes_on(&redis, 3) else { return };
+    let mut nodes = nodes_on(&redis, 3);
     create_sessions(&nodes[2]);
     publish_into(&redis, &nodes[0], 0..30);
     nodes.iter_mut().for_each(Broker::stop);
@@ -73,7 +74,7 @@ fn nothing_is_lost_if_redis_restarts_empty_while_a_node_dies() {
 #[test]
 fn nothing_is_lost_or_repeated_if_redis_restarts_older_while_a_node_dies() {
     let mut redis = RedisServer::with(&[]);
-    let Some(mut nodes) = nodes_on(&redis, 3) else { return };
+    let mut nodes = nodes_on(&redis, 3);
     create_sessions(&nodes[2]);
     publish_into(&redis, &nodes[0], 0..20);
     redis.apply("SAVE");
@@ -92,7 +93,7 @@ fn nothing_is_lost_or_repeated_if_redis_restarts_older_while_a_node_dies() {
 #[test]
 fn clients_connect_publish_and_receive_while_redis_is_away() {
     let mut redis = RedisServer::start();
-    let Some(nodes) = nodes_on(&redis, 3) else { return };
+    let nodes = nodes_on(&redis, 3);
     create_sessions(&nodes[2]);
     publish_into(&redis, &nodes[0], 0..20);
 

@@ -1,11 +1,12 @@
 //! Queues share the memory of Redis (INV-4, INV-5, INV-7).
 
+use sluice_harness::operator::Operator;
+use sluice_harness::support::{Broker, Client, Connect};
+
 use super::setup::{
     expect_payloads, nodes_on, numbered, persistent, publish_all, redis_info, subscribe_and_leave,
 };
-use crate::operator::Operator;
 use crate::redis_server::{RedisServer, eventually};
-use crate::support::{Broker, Client, Connect};
 
 const MIB: usize = 1 << 20;
 
@@ -14,9 +15,9 @@ fn dropped(nodes: &[Broker]) -> usize {
 }
 
 /// Sends more to one offline client than Redis can hold. Returns how many messages its queue keeps.
-fn flood_one_queue(redis_mib: usize, messages: usize, bytes: usize) -> Option<usize> {
+fn flood_one_queue(redis_mib: usize, messages: usize, bytes: usize) -> usize {
     let redis = RedisServer::with(&["--maxmemory", &(redis_mib * MIB).to_string()]);
-    let nodes = nodes_on(&redis, 3)?;
+    let nodes = nodes_on(&redis, 3);
     let modest = ["a", "b", "c", "d", "e", "f"];
     modest.iter().for_each(|id| subscribe_and_leave(&nodes[1], id, "small"));
     subscribe_and_leave(&nodes[0], "greedy", "large");
@@ -48,19 +49,19 @@ fn flood_one_queue(redis_mib: usize, messages: usize, bytes: usize) -> Option<us
     eventually("each drop counted once", || {
         (dropped(&nodes) + received.len() == messages).then_some(())
     });
-    Some(received.len())
+    received.len()
 }
 
 #[test]
 fn the_largest_queue_gives_way_in_a_small_redis() {
-    let Some(kept) = flood_one_queue(16, 200, MIB / 8) else { return };
+    let kept = flood_one_queue(16, 200, MIB / 8);
     assert!(kept >= 16, "the queue kept only {kept} messages");
 }
 
 #[test]
 fn a_session_can_be_removed_while_redis_is_full() {
     let redis = RedisServer::with(&[]);
-    let Some(nodes) = nodes_on(&redis, 3) else { return };
+    let nodes = nodes_on(&redis, 3);
     subscribe_and_leave(&nodes[0], "greedy", "large");
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("publisher"));
     publish_all(&mut publisher, "large", &numbered(0..12, MIB));
@@ -78,7 +79,7 @@ fn a_session_can_be_removed_while_redis_is_full() {
 fn a_broadcast_does_not_store_its_payload_for_each_client() {
     const CLIENTS: usize = 240;
     let redis = RedisServer::with(&[]);
-    let Some(mut nodes) = nodes_on(&redis, 3) else { return };
+    let mut nodes = nodes_on(&redis, 3);
     let ids: Vec<_> = (0..CLIENTS).map(|number| format!("device{number}")).collect();
     std::thread::scope(|scope| {
         for (node, ids) in nodes.iter().cycle().zip(ids.chunks(10)) {
@@ -100,8 +101,9 @@ mod long {
     use super::{MIB, flood_one_queue};
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn only_the_queue_that_outgrows_redis_drops_messages() {
-        let Some(kept) = flood_one_queue(256, 614, MIB) else { return };
+        let kept = flood_one_queue(256, 614, MIB);
         assert!(kept >= 32, "the queue kept only {kept} MiB");
     }
 }

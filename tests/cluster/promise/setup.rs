@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use serde_json::Value;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::services::{Services, services};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Start, wire};
 
-use crate::operator::{Operator, PASSWORD};
 use crate::redis_server::RedisServer;
-use crate::services::{Services, services};
-use crate::support::wire::QOS_1;
-use crate::support::{AckKind, Broker, Client, Connect, Start, wire};
 
 /// The settings for all nodes of a new cluster.
 pub(super) fn cluster(services: &Services, partitions: usize) -> Start {
@@ -34,9 +34,9 @@ pub(super) fn name(node: usize) -> String {
 }
 
 /// Three nodes with a Redis of their own.
-pub(super) fn nodes_on(redis: &RedisServer, partitions: usize) -> Option<Vec<Broker>> {
-    let cluster = cluster(services()?, partitions).default_timeouts();
-    Some(start_nodes(&cluster.env("REDIS_PORT", redis.port()), 0..3))
+pub(super) fn nodes_on(redis: &RedisServer, partitions: usize) -> Vec<Broker> {
+    let cluster = cluster(services(), partitions).default_timeouts();
+    start_nodes(&cluster.env("REDIS_PORT", redis.port()), 0..3)
 }
 
 pub(super) fn persistent(node: &Broker, id: &str) -> Client {

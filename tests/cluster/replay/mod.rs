@@ -1,15 +1,13 @@
 //! Replays of past messages in a cluster.
 
-#[path = "../../broker/replay/cases.rs"]
-mod cases;
-#[path = "../../broker/replay/million.rs"]
-mod million;
+use sluice_harness::scenarios::replay::cases;
+use sluice_harness::scenarios::replay::million;
 
 use crate::nodes::nodes_with;
 
 #[test]
 fn clients_replay_the_messages_of_another_node() {
-    let Some(mut nodes) = nodes_with(2, &cases::SETTINGS, &["WARN"]) else { return };
+    let mut nodes = nodes_with(2, &cases::SETTINGS, &["WARN"]);
     cases::run_all(&mut nodes);
 }
 
@@ -18,21 +16,22 @@ mod long {
 
     use rdkafka::config::ClientConfig;
     use rdkafka::consumer::{BaseConsumer, Consumer};
+    use sluice_harness::services::services;
+    use sluice_harness::support::TIMEOUT;
 
     use super::{cases, million, nodes_with};
-    use crate::services::services;
-    use crate::support::TIMEOUT;
 
     /// A cluster deletes records about once a minute, and needs several rounds.
     const DELETION_TIMEOUT: Duration = Duration::from_secs(400);
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_replay_never_skips_deleted_messages_silently() {
-        let Some(services) = services() else { return };
+        let services = services();
         let prefix = services.prefix();
         let own = [("TB_KAFKA_PREFIX", prefix.as_str()), ("TB_KAFKA_PUBLISH_PARTITIONS", "1")];
         let settings = [&cases::SETTINGS[..], &own].concat();
-        let nodes = nodes_with(1, &settings, &["open access", cases::OVERTAKEN]).unwrap();
+        let nodes = nodes_with(1, &settings, &["open access", cases::OVERTAKEN]);
         let kafka: BaseConsumer =
             ClientConfig::new().set("bootstrap.servers", services.kafka()).create().unwrap();
         let topic = format!("{prefix}tbmq.msg.all.publish");
@@ -48,8 +47,9 @@ mod long {
     }
 
     #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_million_messages_are_replayed_beside_live_traffic() {
-        let Some(nodes) = nodes_with(2, &cases::SETTINGS, &["WARN"]) else { return };
+        let nodes = nodes_with(2, &cases::SETTINGS, &["WARN"]);
         million::run(&nodes);
     }
 }

@@ -1,14 +1,11 @@
 //! A provider that is configured on one node applies to all of them.
 
-#[path = "../../broker/tbmq_api/tokens.rs"]
-mod tokens;
-
 use serde_json::json;
+use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::support::{Broker, Client};
+use sluice_harness::tokens::{NEXT_SECRET, PROVIDER, SECRET, answer, device, jwt_provider};
 
-use self::tokens::{NEXT_SECRET, PROVIDER, SECRET, answer, device, jwt_provider};
 use crate::nodes::nodes_with;
-use crate::operator::{Operator, PASSWORD};
-use crate::support::{Broker, Client};
 
 fn await_secret(node: &Broker, valid: &str, invalid: &str) {
     node.eventually("the other secret is refused", |node| {
@@ -20,7 +17,7 @@ fn await_secret(node: &Broker, valid: &str, invalid: &str) {
 #[test]
 fn a_stored_provider_applies_to_all_nodes_and_survives_a_crash() {
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD)];
-    let Some(mut nodes) = nodes_with(2, &settings, &["missed its heartbeats"]) else { return };
+    let mut nodes = nodes_with(2, &settings, &["missed its heartbeats"]);
     let first = Operator::login(&nodes[0]);
     first.post(PROVIDER, &jwt_provider(SECRET)).ok();
     await_secret(&nodes[1], SECRET, NEXT_SECRET);

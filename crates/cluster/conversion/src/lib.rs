@@ -30,6 +30,8 @@
 //!
 //! This crate starts no tasks.
 
+#![cfg(feature = "engine")]
+
 mod capacity;
 mod checkpoints;
 mod format_1;

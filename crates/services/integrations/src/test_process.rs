@@ -25,8 +25,8 @@ impl Drop for Server {
 impl Server {
     /// Runs `command`, and waits until `port` accepts connections.
     pub(crate) async fn start(command: &mut Command, port: u16, folder: TempDir) -> Self {
-        let child =
-            command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("the server starts");
+        let child = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn();
+        let child = child.unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
         let server = Self { port, child, _folder: folder };
         while TcpStream::connect(("127.0.0.1", port)).await.is_err() {
             sleep(Duration::from_millis(20)).await;
@@ -38,19 +38,4 @@ impl Server {
 pub(crate) fn free_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     listener.local_addr().expect("an address").port()
-}
-
-/// Whether a program is installed. If it is not, the test passes without testing anything, unless
-/// `SLUICE_TESTS_REQUIRE_ALL` is set.
-#[allow(clippy::print_stderr, reason = "a skipped test says why")]
-pub(crate) fn is_installed(program: &str) -> bool {
-    let mut command = Command::new(program);
-    command.arg("--help").stdout(Stdio::null()).stderr(Stdio::null());
-    let is_installed = command.status().is_ok();
-    if !is_installed {
-        let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
-        assert!(!required, "{program} is missing, and SLUICE_TESTS_REQUIRE_ALL is set");
-        eprintln!("SKIPPED: {program} is not installed");
-    }
-    is_installed
 }

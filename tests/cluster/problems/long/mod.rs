@@ -1,24 +1,17 @@
 //! Failures of nodes, Kafka and Redis, and the problems that a single node has too.
 
-#[path = "../../../broker/problems/clients.rs"]
-mod clients;
-#[path = "../../../broker/problems/configuration.rs"]
-mod configuration;
-#[path = "../../../broker/problems/messages.rs"]
-mod messages;
-#[path = "../../../broker/problems/notifications.rs"]
-mod notifications;
-
 use std::process::Command;
 
+use sluice_harness::http_service::HttpService;
+use sluice_harness::support::{Level, WallClock};
+
 use super::*;
-use crate::http_service::HttpService;
 use crate::power_cut::{Synced, own_services};
-use crate::support::{Level, WallClock};
 
 #[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
 fn a_kafka_that_hangs() {
-    let Some(services) = own_services() else { return };
+    let services = own_services();
     let watcher = Watcher::new();
     let start = watcher.setup().default_timeouts().allow_log("WARN").allow_log("ERROR");
     let node =
@@ -37,9 +30,10 @@ fn a_kafka_that_hangs() {
 }
 
 #[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
 fn the_next_notifier_reports_the_failed_one_and_repeats_nothing() {
     let (watcher, redis) = (Watcher::new(), RedisServer::start());
-    let Some(mut nodes) = cluster(3, &watcher, &redis) else { return };
+    let mut nodes = cluster(3, &watcher, &redis);
     redis.apply("CONFIG SET maxmemory-policy allkeys-lru");
     watcher.finds(&nodes[2], NEED, "warning");
     let fleet = |node: &Broker| -> Vec<Client> {
@@ -67,9 +61,10 @@ fn the_next_notifier_reports_the_failed_one_and_repeats_nothing() {
 }
 
 #[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
 fn a_redis_that_is_nearly_full_and_then_unavailable() {
     let (watcher, mut redis) = (Watcher::new(), RedisServer::with(&["--maxmemory", "100mb"]));
-    let Some(nodes) = cluster(2, &watcher, &redis) else { return };
+    let nodes = cluster(2, &watcher, &redis);
     redis.command(&["SETRANGE", "other data", "80000000", "x"]);
     watcher.finds(&nodes[1], "memory:redis", "warning");
     redis.command(&["DEL", "other data"]);
@@ -87,8 +82,9 @@ fn a_redis_that_is_nearly_full_and_then_unavailable() {
 }
 
 #[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
 fn records_that_kafka_has_lost_within_the_last_hour() {
-    let Some(services) = own_services() else { return };
+    let services = own_services();
     let (watcher, clock) = (Watcher::new(), WallClock::new());
     // Kafka refuses records from more than an hour in the future.
     clock.set(-1900);
@@ -109,10 +105,8 @@ fn records_that_kafka_has_lost_within_the_last_hour() {
 }
 
 #[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
 fn an_import_that_fails_at_its_second_user() {
-    if crate::services().is_empty() {
-        return;
-    }
     let watcher = Watcher::new();
     let setup = |id| watcher.setup().env("TB_SERVICE_ID", id).allow_log("import is incomplete");
     let first = setup("a").start();

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use crate::test_process::{Server, free_port, is_installed};
+use crate::test_process::{Server, free_port};
 use crate::{
     BoxFuture, Inbox, Message, Outcome, ReceivedMessage, RetainedMessage, StoreFuture, Target,
     TargetRestrictions, TopicPages, open,
@@ -71,10 +71,8 @@ impl Subscriber {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
-    if !is_installed("mosquitto") {
-        return;
-    }
     let server = mosquitto("allow_anonymous true").await;
     let subscriber = Subscriber::new(&server, "2");
     let target = target(&server, json!({"topicName": "plant-1/${topic}"}));
@@ -103,10 +101,8 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
 
 /// Mosquitto forwards a QoS 2 message only after its PUBREL.
 #[tokio::test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 async fn a_lower_qos_does_not_overtake_qos_2() {
-    if !is_installed("mosquitto") {
-        return;
-    }
     let server = mosquitto("allow_anonymous true\nqueue_qos0_messages true").await;
     let subscriber = Subscriber::new(&server, "1");
     let sent = [("a", 2), ("b", 2), ("c", 1), ("d", 2), ("e", 0), ("f", 1)];
@@ -121,10 +117,8 @@ async fn a_lower_qos_does_not_overtake_qos_2() {
 /// Without loop detection, bridges that send to each other, or to their own broker, would forward a
 /// message forever.
 #[tokio::test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 async fn a_message_that_loops_back_is_not_sent_again() {
-    if !is_installed("mosquitto") {
-        return;
-    }
     let server = mosquitto("allow_anonymous true").await;
     let subscriber = Subscriber::new(&server, "1");
     let [first, second] = [(); 2].map(|()| target(&server, json!({})));
@@ -144,10 +138,8 @@ async fn a_message_that_loops_back_is_not_sent_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 async fn many_messages_arrive_in_order_and_delivery_resumes_after_a_broker_restart() {
-    if !is_installed("mosquitto") {
-        return;
-    }
     let settings = "allow_anonymous true\nmax_queued_messages 10000";
     let mut server = mosquitto(settings).await;
     for qos in [1, 2] {
@@ -179,10 +171,8 @@ async fn many_messages_arrive_in_order_and_delivery_resumes_after_a_broker_resta
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 async fn the_connection_test_finds_wrong_credentials() {
-    if !is_installed("mosquitto") {
-        return;
-    }
     let server = mosquitto("allow_anonymous false").await;
     let credentials = json!({"type": "basic", "username": "u", "password": "p"});
     let errors = target(&server, json!({"credentials": credentials})).check().await;
@@ -192,10 +182,8 @@ async fn the_connection_test_finds_wrong_credentials() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 async fn a_retained_message_is_rejected_if_the_broker_does_not_support_retain() {
-    if !is_installed("mosquitto") {
-        return;
-    }
     let server = mosquitto("allow_anonymous true\nretain_available false").await;
     let messages = [Message { retain: true, ..message("a", b"1", 1) }, message("a", b"2", 1)];
     let outcomes = target(&server, json!({})).deliver(&messages).await;
@@ -463,10 +451,8 @@ async fn a_message_that_causes_a_disconnect_is_rejected() {
 /// Depending on the message and the MQTT version, Mosquitto closes the connection with the reason
 /// 0x81, with 0x82, or without a reason.
 #[tokio::test]
+#[ignore = "needs mosquitto: use `tests/run`"]
 async fn a_message_that_the_broker_treats_as_malformed_is_rejected() {
-    if !is_installed("mosquitto") {
-        return;
-    }
     let server = mosquitto("allow_anonymous true").await;
     let user_properties = vec![("note".into(), "two\nlines".into())];
     for (version, malformed) in [

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_postgres::NoTls;
 
-use crate::test_process::{Server, free_port, is_installed};
+use crate::test_process::{Server, free_port};
 use crate::{Message, MessageId, Outcome, Target, TargetRestrictions, open};
 
 /// Debian does not install the server binaries on the PATH.
@@ -31,16 +31,12 @@ fn command(name: &str, folder: &Path) -> Command {
     command
 }
 
-async fn postgresql() -> Option<Server> {
+async fn postgresql() -> Server {
     postgresql_with(&[]).await
 }
 
-/// Starts a server, after writing `files` (name and content) to its data folder. Returns `None` if
-/// PostgreSQL is not installed.
-async fn postgresql_with(files: &[(&str, &str)]) -> Option<Server> {
-    if !is_installed(&program("postgres").to_string_lossy()) {
-        return None;
-    }
+/// Starts a server, after writing `files` (name and content) to its data folder.
+async fn postgresql_with(files: &[(&str, &str)]) -> Server {
     let folder = TempDir::new().expect("a temporary folder");
     let data = folder.path().join("data");
     let permissions = PermissionsExt::from_mode(0o777);
@@ -55,7 +51,7 @@ async fn postgresql_with(files: &[(&str, &str)]) -> Option<Server> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status();
-    assert!(created.expect("initdb runs").success());
+    assert!(created.expect("PostgreSQL is installed").success());
     let owner = data.metadata().expect("initdb has created the folder").uid();
     for (name, content) in files {
         let path = data.join(name);
@@ -67,7 +63,7 @@ async fn postgresql_with(files: &[(&str, &str)]) -> Option<Server> {
     let mut server = command("postgres", folder.path());
     // An empty `-k` disables the UNIX socket.
     server.arg("-D").arg(&data).args(["-h", "127.0.0.1", "-k", "", "-p", &port.to_string()]);
-    Some(Server::start(&mut server, port, folder).await)
+    Server::start(&mut server, port, folder).await
 }
 
 /// Connects as the superuser. Retries while the server is still starting up.
@@ -108,8 +104,9 @@ fn message(seq: u64, payload: &str) -> Message {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn values_are_converted_to_column_types_and_rows_are_not_duplicated() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let client = connect(&server).await;
     let table = "CREATE TABLE samples (id text PRIMARY KEY, time timestamptz, \"Device\" smallint, \
                  t double precision, data jsonb)";
@@ -145,8 +142,9 @@ async fn values_are_converted_to_column_types_and_rows_are_not_duplicated() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn the_check_reports_which_setting_is_wrong() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let client = connect(&server).await;
     client.batch_execute("CREATE TABLE t (a text)").await.expect("the table is created");
     for (password, table, column, field) in [
@@ -163,8 +161,9 @@ async fn the_check_reports_which_setting_is_wrong() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn the_check_finds_tables_that_would_refuse_every_row() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let setup = "CREATE TABLE required (a int, b int NOT NULL); \
                  CREATE TABLE generated (a int GENERATED ALWAYS AS IDENTITY); \
                  CREATE DOMAIN present AS int NOT NULL; \
@@ -200,6 +199,7 @@ async fn the_check_finds_tables_that_would_refuse_every_row() {
 
 /// `openssl req -x509` creates such a certificate by default.
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn a_server_can_use_a_self_signed_ca_certificate() {
     let key = rcgen::KeyPair::generate().expect("a key");
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a valid name");
@@ -210,7 +210,7 @@ async fn a_server_can_use_a_self_signed_ca_certificate() {
         ("server.crt", &certificate),
         ("server.key", &key.serialize_pem()),
     ];
-    let Some(server) = postgresql_with(&files).await else { return };
+    let server = postgresql_with(&files).await;
     connect(&server).await.batch_execute("CREATE TABLE t (a text)").await.expect("a new table");
     let configuration = json!({"fields": {"a": "payload"}, "clientConfiguration": {
         "host": "127.0.0.1", "port": server.port, "database": "postgres", "table": "t",
@@ -225,6 +225,7 @@ async fn a_server_can_use_a_self_signed_ca_certificate() {
 
 /// INT-7: the server accepts the user `secured` only with TLS, a client certificate and a password.
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn rows_are_sent_over_tls() {
     let [server_identity, client_identity] = ["127.0.0.1", "client"]
         .map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate"));
@@ -237,7 +238,7 @@ async fn rows_are_sent_over_tls() {
         ("server.key", &server_identity.signing_key.serialize_pem()),
         ("client.crt", &client_identity.cert.pem()),
     ];
-    let Some(server) = postgresql_with(&files).await else { return };
+    let server = postgresql_with(&files).await;
     let client = connect(&server).await;
     let setup = "CREATE TABLE t (a text); CREATE USER secured PASSWORD 'secret'";
     client.batch_execute(setup).await.expect("table and user are created");
@@ -272,8 +273,9 @@ async fn rows_are_sent_over_tls() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn rows_that_an_index_or_a_trigger_refuses_are_rejected() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let setup = "CREATE TABLE t (a text PRIMARY KEY); \
                  CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql \
                  AS 'BEGIN RAISE ''refused''; END'; \
@@ -290,8 +292,9 @@ async fn rows_that_an_index_or_a_trigger_refuses_are_rejected() {
 
 /// The trigger simulates a server that refuses all writes to prevent transaction ID wraparound.
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn messages_wait_while_the_server_refuses_all_writes() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let setup = "CREATE TABLE t (a text); \
                  CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql \
                  AS 'BEGIN RAISE program_limit_exceeded; END'; \
@@ -303,8 +306,9 @@ async fn messages_wait_while_the_server_refuses_all_writes() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn messages_wait_for_a_missing_partition() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let client = connect(&server).await;
     let table = "CREATE TABLE t (a text CHECK (a <> 'bad')) PARTITION BY LIST (a)";
     client.batch_execute(table).await.expect("the table is created");
@@ -330,8 +334,9 @@ async fn eventually(client: &tokio_postgres::Client, query: &str) {
 /// Sluice abandons an insert while it is blocked by a table lock. The column `timeouts` also shows
 /// that inserts run with server-side timeouts.
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn an_abandoned_insert_is_not_committed() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let client = connect(&server).await;
     let table = "CREATE TABLE t (a text, timeouts text DEFAULT \
                  current_setting('lock_timeout') || ' ' || current_setting('statement_timeout'))";
@@ -355,8 +360,9 @@ async fn an_abandoned_insert_is_not_committed() {
 /// PostgreSQL reports the first message as a syntax error and the second as an exceeded limit, not
 /// as invalid data.
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn a_value_that_cannot_be_converted_is_rejected_whatever_the_error_class() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let table = "CREATE TABLE t (words tsvector, numbers integer[])";
     connect(&server).await.batch_execute(table).await.expect("the table is created");
     let fields = json!({"words": "payload.words", "numbers": "payload.numbers"});
@@ -374,8 +380,9 @@ async fn a_value_that_cannot_be_converted_is_rejected_whatever_the_error_class()
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn a_row_that_does_not_fit_in_a_page_is_rejected() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let setup = "CREATE TABLE t (a text); ALTER TABLE t ALTER a SET STORAGE PLAIN";
     connect(&server).await.batch_execute(setup).await.expect("the table is created");
     let messages = [message(1, &"x".repeat(10_000)), message(2, "good")];
@@ -385,8 +392,9 @@ async fn a_row_that_does_not_fit_in_a_page_is_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
 async fn bytes_numbers_and_times_are_stored_unchanged() {
-    let Some(server) = postgresql().await else { return };
+    let server = postgresql().await;
     let client = connect(&server).await;
     client.batch_execute("CREATE DOMAIN frame AS bytea; SET timezone = UTC").await.unwrap();
     for (column, payload, expected) in [

@@ -88,12 +88,6 @@ pub trait Factory: Send + Sync {
     /// Creates a new, empty engine.
     fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>>;
 
-    /// Returns `false` if a required service is not available. The cases are then skipped silently,
-    /// so the factory must print the reason.
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     /// The number of seeds for the random test case. Use fewer if opening the engine is slow.
     fn seeds(&self) -> u64 {
         8
@@ -159,9 +153,7 @@ macro_rules! storage_contract {
         #[tokio::test]
         async fn $case() {
             let factory = $factory;
-            if $crate::contract::Factory::is_ready(&factory) {
-                $crate::contract::$case(&factory).await;
-            }
+            $crate::contract::$case(&factory).await;
         }
     )*};
 }

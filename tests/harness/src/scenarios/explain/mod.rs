@@ -1,0 +1,4 @@
+//! Explanations of where a past message went.
+
+pub mod outcomes;
+pub mod stage;

@@ -1,0 +1,4 @@
+//! Replays of past messages.
+
+pub mod cases;
+pub mod million;
