@@ -66,6 +66,10 @@ impl Messages {
     }
 
     pub(crate) async fn seek(&self, to: Seek) -> Result<Cursor, HistoryError> {
+        if to != Seek::End {
+            // A limit that was just raised can cover cached bookmarks whose records are deleted.
+            self.index.expire().await;
+        }
         let kept = self.retention.kept().await?;
         let oldest = kept.oldest()?;
         let ends = self.scans.ends(self.layout.logs(Topic::Publish).collect()).await?;
