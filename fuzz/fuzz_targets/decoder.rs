@@ -1,17 +1,15 @@
 //! Decodes random bytes as packets of all versions, from clients and servers. The codec must not
 //! panic, and must reject incomplete packets. Each decoded packet must survive a round trip through
 //! the encoder and the decoder, unless it has an invalid topic filter, which cannot be encoded.
-//!
-//! `cargo +nightly fuzz run decoder`
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sluice_mqtt::codec::{
-    EncodeError, MAX_PACKET_SIZE, Packet, Peer, PublishHeader, peek_protocol_level, decode, encode,
-    forwarded_properties, frame_length,
-};
 use sluice_mqtt::ProtocolVersion;
+use sluice_mqtt::codec::{
+    EncodeError, MAX_PACKET_SIZE, Packet, Peer, PublishHeader, decode, encode,
+    forwarded_properties, frame_length, peek_protocol_level,
+};
 
 fuzz_target!(|data: &[u8]| {
     let Some((&choice, frame)) = data.split_first() else { return };

@@ -1,7 +1,5 @@
 //! Reads random bytes as each kind of data that a cluster of data format 1 has in Kafka and Redis.
 //! The decoders must not panic or run out of memory.
-//!
-//! `cargo +nightly fuzz run --features conversion format_1`
 
 #![no_main]
 

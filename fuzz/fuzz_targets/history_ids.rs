@@ -1,7 +1,5 @@
 //! Parses the cursors and message IDs of the history, which arrive in URLs. What is accepted must
 //! survive a round trip.
-//!
-//! `cargo +nightly fuzz run history_ids`
 
 #![no_main]
 

@@ -1,7 +1,5 @@
 //! Reads random bytes as the record of a queue and as a queue entry, in record version 1. The
 //! readers must not panic or run out of memory, and the conversion must keep what they have read.
-//!
-//! `cargo +nightly fuzz run queue_records`
 
 #![no_main]
 

@@ -1,8 +1,6 @@
 //! Reads four lines as a rewrite rule and a filter. The topics that a rewritten subscription
 //! delivers must match the filter that the client has requested. The same lines also serve as a rule
 //! of EMQX's rule engine, whose translation must not panic.
-//!
-//! `cargo +nightly fuzz run rewrite`
 
 #![no_main]
 

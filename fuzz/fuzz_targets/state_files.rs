@@ -1,7 +1,5 @@
 //! Reads random bytes as the journal, a table file and a manifest of the state database. The
 //! readers must skip damage without a panic or an error. Use `data/state` as the corpus.
-//!
-//! `cargo +nightly fuzz run state_files`
 
 #![no_main]
 

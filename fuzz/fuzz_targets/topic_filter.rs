@@ -1,8 +1,6 @@
 //! Parses and matches a random topic filter and topic name, separated by NUL. There must be no
 //! panic, a shared filter must split into `$share/<share name>/<filter>` without loss, and each
 //! topic name must match itself when it is used as a filter.
-//!
-//! `cargo +nightly fuzz run topic_filter`
 
 #![no_main]
 
