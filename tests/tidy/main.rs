@@ -52,6 +52,7 @@ fn modules_have_no_import_cycles() {
         "core/listener",
         "core/routing",
         "core/rules",
+        "core/security",
         "core/session",
         "core/topic-index",
         "services/accounts",

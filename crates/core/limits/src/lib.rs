@@ -24,7 +24,7 @@
 //!
 //! TLS adds up to 64 KiB of outbound and 34 KiB of inbound records.
 //!
-//! An idle connection releases its buffers; over plain TCP, it needs about 1.9 KB. All connections
+//! An idle connection releases its buffers (docs/performance.md has its size). All connections
 //! together hold at most `listener.inbound_budget_bytes` of inbound messages, plus the same amount
 //! for incomplete packets that are larger than one read.
 //!

@@ -77,7 +77,10 @@ pub fn server_certificate() -> &'static ServerCertificate {
     CERTIFICATE.get_or_init(|| {
         let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let generated = rcgen::generate_simple_self_signed(names).unwrap();
-        let (folder, cert) = (TempDir::new().unwrap(), generated.cert.pem());
+        // A static value is never dropped, so the folder stays until `cargo clean`.
+        let parent = crate::programs::sluice().with_file_name("test-certificates");
+        std::fs::create_dir_all(&parent).unwrap();
+        let (folder, cert) = (TempDir::new_in(parent).unwrap(), generated.cert.pem());
         let certificate = ServerCertificate { folder, cert };
         std::fs::write(certificate.path("server.pem"), &certificate.cert).unwrap();
         let key = generated.signing_key.serialize_pem();
