@@ -108,7 +108,10 @@ async fn a_subscription_that_follows_a_clean_start_is_kept() {
 async fn a_client_that_is_blocked_during_its_handshake_is_disconnected() {
     let node = Node::new(1 << 20);
     let components = node.components();
-    node.dependencies.security.load(Arc::new(RecordedRows::default())).expect("the tables load");
+    node.dependencies
+        .security
+        .load(Box::new(|_, _| Ok(())), Arc::new(RecordedRows::default()))
+        .expect("the tables load");
     let tasks = node.sessions.start();
     // The handshake waits for this lock after it has authenticated the client.
     let locked = components.registry.lock(&ClientId::new("s")).await;
@@ -137,7 +140,9 @@ async fn a_client_that_is_blocked_during_its_handshake_is_disconnected() {
 async fn blocking_a_user_name_disconnects_an_anonymous_client_that_sent_it() {
     let node = Node::new(1 << 20);
     let security = &node.dependencies.security;
-    security.load(Arc::new(RecordedRows::default())).expect("the tables load");
+    security
+        .load(Box::new(|_, _| Ok(())), Arc::new(RecordedRows::default()))
+        .expect("the tables load");
     let tasks = node.sessions.start();
     // Clean Start for the client `s`, with the user name `u`.
     let body = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x82, 0, 0, 0, 0, 1, b's', 0, 1, b'u'];
