@@ -31,6 +31,8 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
 const PANIC_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Far more than a node needs between creating an integration's session and storing its settings.
+const CREATION_TIME: Duration = Duration::from_secs(120);
 
 /// Owns the tasks and the statuses of the integrations on this node.
 pub struct Supervisor {
@@ -118,8 +120,13 @@ impl Supervisor {
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let weak = Arc::downgrade(&self);
         observe_integrations(move || weak.upgrade().map_or_else(Vec::new, |this| this.metrics()));
+        self.delete_orphaned_dead_letters().await;
+        let cleanup = stop.run_until_cancelled(self.remove_abandoned_sessions());
+        tokio::join!(cleanup, self.follow_changes(&stop));
+    }
+
+    async fn follow_changes(self: &Arc<Self>, stop: &CancellationToken) {
         let mut changed = self.store.changed.subscribe();
-        self.remove_deleted().await;
         let mut running = HashMap::new();
         while !stop.is_cancelled() {
             changed.mark_unchanged();
@@ -139,11 +146,12 @@ impl Supervisor {
         }
     }
 
-    /// Removes the dead letters and sessions that deleted integrations have left behind, for
-    /// example because the node stopped during the deletion.
-    async fn remove_deleted(&self) {
-        self.delete_orphaned_dead_letters().await;
-        for id in self.sessions.ids() {
+    /// Removes the sessions that interrupted creations and deletions have left behind. They look
+    /// like the session of an integration that some node is creating, so this waits first.
+    async fn remove_abandoned_sessions(&self) {
+        let ids = self.sessions.ids();
+        tokio::time::sleep(CREATION_TIME).await;
+        for id in ids {
             if self.store.get(&id).is_none() && self.sessions.runs(&id) {
                 self.sessions.remove(&id).await;
             }
@@ -531,6 +539,27 @@ mod tests {
         let (status, stop) = (Arc::new(SharedStatus::default()), CancellationToken::new());
         supervisor.try_run(&stored, &status, &stop).await.expect("it ends without an error");
         assert_eq!(supervisor.sessions.ids(), Vec::<String>::new());
+    }
+
+    /// Another node can be between the two steps of a save while this one starts.
+    #[tokio::test(start_paused = true)]
+    async fn a_start_removes_abandoned_sessions_but_not_that_of_a_new_integration() {
+        let node = Node::new(1 << 20);
+        let (integrations, stored) = paused_integration(&node).await;
+        let supervisor = integrations.supervisor();
+        supervisor.sessions.open("abandoned").await.expect("it opens");
+        let created = supervisor.sessions.open("new").await.expect("it opens").incarnation;
+        let stop = CancellationToken::new();
+        let save_and_stop = async {
+            tokio::time::sleep(OWNERSHIP_INTERVAL).await;
+            let new = Integration { id: "new".into(), ..stored.integration.clone() };
+            supervisor.store.save(&new).await.expect("it is stored");
+            tokio::time::sleep(2 * CREATION_TIME).await;
+            stop.cancel();
+        };
+        tokio::join!(Arc::clone(supervisor).run(stop.clone()), save_and_stop);
+        assert_eq!(supervisor.sessions.incarnation("new"), created);
+        assert!(!supervisor.sessions.ids().contains(&"abandoned".into()));
     }
 
     #[tokio::test(start_paused = true)]

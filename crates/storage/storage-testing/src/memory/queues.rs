@@ -204,11 +204,12 @@ impl SessionQueues for MemoryQueues {
 impl IntegrationQueues for MemoryQueues {
     fn apply_retention(
         &self,
-        _queue: &QueueKey,
-        _incarnation: Incarnation,
+        queue: &QueueKey,
+        incarnation: Incarnation,
         _limits: RetentionLimits,
     ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
-        Box::pin(async { Err(no_integrations()) })
+        let exists = self.engine.state.lock().queue(queue, incarnation).is_some();
+        Box::pin(async move { exists.then(Default::default).ok_or(StorageError::Fenced) })
     }
 
     fn count_from(
