@@ -82,6 +82,8 @@ fn crafted_input_does_not_inflate_memory() {
     let broker = Start::new()
         .env("TCP_NETTY_MAX_PAYLOAD_SIZE", 1_048_576)
         .env("MQTT_MAX_CLIENT_ID_BYTES", 65_535)
+        // A debug build needs seconds of CPU time to store and remove these IDs.
+        .env("MQTT_CONNECT_CLAIM_TIMEOUT_MS", 25_000)
         .start();
     let mut healthy = Client::connect(&broker, &Connect::v5("healthy"));
     healthy.subscribe("healthy", 1);
