@@ -12,7 +12,7 @@ export default [
   },
   {
     // Everything but the web console runs in Node.js.
-    ignores: ['crates/*/*/src/**'],
+    ignores: ['crates/**/src/**'],
     languageOptions: { globals: globals.node },
   },
 ];
