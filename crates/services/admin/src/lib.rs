@@ -8,9 +8,6 @@
 //! first and stops the server last, so that health is also available while the node starts and
 //! stops.
 //!
-//! Release builds do not optimize this crate. Code that runs for each message, or for each entry of
-//! a long list, belongs in another one (see [`sluice_server::listing`]).
-//!
 //! A module uses only those listed before it:
 //!
 //! * `config` defines the settings, and `health` the status of a component

@@ -6,8 +6,6 @@ use time::format_description::well_known::Rfc3339;
 /// Returns a Unix time in milliseconds as, for example, `2026-12-20T20:55:58.123Z`. A time after
 /// the year 9999, which RFC 3339 cannot express, becomes the last second of that year.
 pub(crate) fn rfc3339(unix_ms: u64) -> String {
-    // This can run for every message, and release builds do not optimize the crate `time`. Unlike
-    // its formatter, these functions are inlined, and so are optimized with this crate.
     let unix_s = (unix_ms / 1000).cast_signed();
     let time = UtcDateTime::from_unix_timestamp(unix_s).unwrap_or(UtcDateTime::MAX);
     let (year, month, day) = time.to_calendar_date();

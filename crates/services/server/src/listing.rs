@@ -1,8 +1,4 @@
 //! Searches and sorts long lists for the REST API.
-//!
-//! This code runs once for each entry of a list. It lives in this crate because release builds do
-//! not optimize the crate that contains the REST API. For the same reason, it avoids generics,
-//! which are compiled in the calling crate.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
