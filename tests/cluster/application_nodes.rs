@@ -12,6 +12,8 @@ use sluice_harness::operator::{Operator, PASSWORD};
 use sluice_harness::services::services;
 use sluice_harness::support::{AckKind, Broker, Client, Connect, Publish, Start, prop, wire};
 
+use crate::redis_server::eventually;
+
 /// Starts two nodes, with credentials for a DEVICE and an APPLICATION client. Also returns the
 /// prefix of their topics.
 fn nodes() -> (Vec<Broker>, String) {
@@ -196,6 +198,14 @@ pub(crate) fn application_topics(servers: &str, prefix: &str) -> Vec<String> {
     names.filter(|name| name.starts_with(&start)).collect()
 }
 
+/// Waits until there are exactly `count` topics. A busy Kafka lists a topic seconds after it has
+/// confirmed its creation.
+pub(crate) fn await_application_topics(servers: &str, prefix: &str, count: usize) -> Vec<String> {
+    eventually(&format!("{count} application topics"), || {
+        Some(application_topics(servers, prefix)).filter(|topics| topics.len() == count)
+    })
+}
+
 /// The offset that the consumer group has committed, or `None` if the request fails. Requests fail
 /// until Kafka has chosen a coordinator for the group.
 pub(crate) fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Option<Offset> {
@@ -251,8 +261,7 @@ fn topics_of_ended_sessions_are_deleted() {
     let digest = "0123456789abcdef".repeat(2);
     let orphans = [app("plain.1"), app("absent.5"), app(&format!("shared.g-t-{digest}.7"))];
     let others = [app("absent"), app("shared.5"), app("shared.a.b")];
-    let session_topics = application_topics(kafka, &prefix);
-    assert_eq!(session_topics.len(), 2);
+    let session_topics = await_application_topics(kafka, &prefix, 2);
     let admin: AdminClient<DefaultClientContext> =
         ClientConfig::new().set("bootstrap.servers", kafka).create().unwrap();
     let new_topic = |name| NewTopic::new(name, 1, TopicReplication::Fixed(1));

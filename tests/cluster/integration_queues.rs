@@ -22,7 +22,7 @@ use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaConfig, KafkaSettings}
 use sluice_storage_testing::contract::{FIRST, batch_of, text};
 use tokio::time::Instant;
 
-use crate::application_nodes::{application_topics, committed_offset};
+use crate::application_nodes::{await_application_topics, committed_offset};
 
 const KEEP_EVERYTHING: RetentionLimits =
     RetentionLimits { max_bytes: 1 << 40, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
@@ -109,7 +109,8 @@ impl Cluster {
     }
 
     fn topic(&self) -> String {
-        application_topics(&self.settings.config.servers, &self.settings.config.prefix).remove(0)
+        let KafkaConfig { servers, prefix, .. } = &self.settings.config;
+        await_application_topics(servers, prefix, 1).remove(0)
     }
 
     fn client(&self) -> ClientConfig {

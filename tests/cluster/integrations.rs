@@ -15,7 +15,7 @@ use sluice_harness::services::services;
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{AckKind, Client, Connect, Level, wire};
 
-use crate::application_nodes::application_topics;
+use crate::application_nodes::await_application_topics;
 use crate::nodes::nodes_with;
 
 const MESSAGES: usize = 1000;
@@ -208,7 +208,7 @@ fn an_integration_sends_the_messages_before_a_damaged_record() {
     nodes[0].eventually("the message is queued", |_| status()["lagMessages"] == 1);
 
     let kafka = services().kafka();
-    let topic = application_topics(kafka, "damaged.").remove(0);
+    let topic = await_application_topics(kafka, "damaged.", 1).remove(0);
     let producer: BaseProducer =
         ClientConfig::new().set("bootstrap.servers", kafka).create().unwrap();
     assert!(producer.send(BaseRecord::<(), str>::to(&topic).payload("damaged")).is_ok());

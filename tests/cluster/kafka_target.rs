@@ -15,6 +15,8 @@ use sluice_harness::services::services;
 use sluice_integrations::{Message, Outcome, Target, TargetRestrictions, open};
 use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
 
+use crate::redis_server::eventually;
+
 /// How many times a test polls for a record or retries a delivery, for up to a second each time.
 const ATTEMPTS: usize = 60;
 
@@ -40,6 +42,9 @@ async fn create_topic_with(servers: &str, name: &str, settings: &[(&str, &str)])
     topic.config.extend_from_slice(settings);
     let created = admin.create_topics(&[topic], &AdminOptions::new()).await.unwrap();
     assert_eq!(created, [Ok(name.to_owned())]);
+    eventually("Kafka to serve the topic", || {
+        admin.inner().fetch_watermarks(name, 0, Duration::from_secs(1)).ok()
+    });
 }
 
 /// Returns the key, the header `site` and the payload of each record.
