@@ -138,6 +138,13 @@ fn pause() {
     std::thread::sleep(std::time::Duration::from_millis(150));
 }
 
+/// Waits until the node has looked for problems this many more times.
+pub fn await_checks(node: &Broker, count: f64) {
+    let rounds = |node: &Broker| node.metric("problemChecks_seconds_count").unwrap_or(0.0);
+    let before = rounds(node);
+    node.eventually("the checks have run", |node| rounds(node) >= before + count);
+}
+
 pub fn listed(operator: &Operator, id: &str) -> Option<Value> {
     entry(operator, "/api/problems", id)
 }

@@ -1,8 +1,11 @@
 //! Failures of nodes, Kafka and Redis, and the problems that a single node has too.
 
+mod restarts;
+
 use std::process::Command;
 
 use sluice_harness::http_service::HttpService;
+use sluice_harness::problem_watcher::await_checks;
 use sluice_harness::support::{Level, WallClock};
 
 use super::*;
@@ -42,9 +45,8 @@ fn the_next_notifier_reports_the_failed_one_and_repeats_nothing() {
             .collect()
     };
     let _lost = fleet(&nodes[0]);
-    let rounds = |node: &Broker| node.metric("problemChecks_seconds_count").unwrap();
-    let before = rounds(&nodes[1]);
-    nodes[1].eventually("the fleet counts as normal", |node| rounds(node) >= before + 28.0);
+    // The fleet must count as normal.
+    await_checks(&nodes[1], 28.0);
     nodes[0].kill();
     let failures = ["node-down:a", "mass-disconnect"];
     failures.iter().for_each(|id| drop(watcher.finds(&nodes[2], id, "critical")));

@@ -53,7 +53,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[serde(rename_all = "camelCase")]
 struct OverviewBody {
     /// The worst status of all nodes: `UP`, `DEGRADED` or `DOWN`. It is also `DEGRADED` if there
-    /// is any problem.
+    /// is any problem. A node that has shut down cleanly does not count.
     status: &'static str,
     /// The problems that are not silenced, once for each node that reports them.
     problems: Vec<ProblemBody>,
@@ -130,7 +130,7 @@ fn build_overview(api: &Api) -> OverviewBody {
     problems.retain(|problem| api.problems.silences().of(&problem.id).is_none());
     let worst_node_status = ["DOWN", "DEGRADED"]
         .into_iter()
-        .find(|status| nodes.iter().any(|node| node.status == *status));
+        .find(|status| nodes.iter().any(|node| node.status == *status && !node.has_stopped()));
     let load = nodes.iter().fold(Load::default(), |sum, node| sum.plus(&node.load));
     let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
     OverviewBody {

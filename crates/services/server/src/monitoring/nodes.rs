@@ -178,6 +178,15 @@ impl Monitoring {
         }
     }
 
+    /// Marks the last report of this node. Call this after [`Self::run`] was aborted.
+    pub(crate) async fn report_stop(&self) {
+        let last = self.reports.read().first().cloned();
+        if let (Some(store), Some(mut last)) = (&self.store, last) {
+            last.stopping = true;
+            self.exchange(&**store, &last).await;
+        }
+    }
+
     /// Stores the report of this node, and returns those of the other nodes. If the store is not
     /// available, returns their previous reports.
     async fn exchange(&self, store: &dyn NodeReports, own_report: &NodeReport) -> Vec<NodeReport> {

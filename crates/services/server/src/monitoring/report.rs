@@ -49,6 +49,9 @@ pub struct NodeReport {
     /// What the node contributes to the list of problems.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Value>,
+    /// This is the last report before a clean shutdown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) stopping: bool,
     #[serde(skip)]
     departure: Option<Departure>,
     #[serde(skip)]
@@ -106,6 +109,11 @@ impl NodeReport {
         self.departure
     }
 
+    /// Whether the node has shut down cleanly, and has not reported since.
+    pub fn has_stopped(&self) -> bool {
+        self.departure == Some(Departure::Stopped)
+    }
+
     pub(crate) fn has_left(&self) -> bool {
         self.departure.is_some()
     }
@@ -120,11 +128,12 @@ impl NodeReport {
         let is_same =
             |old: &&Self| old.node_id == self.node_id && old.updated_at == self.updated_at;
         let known = previous.iter().find(is_same).and_then(Self::departure);
-        self.departure = known.or(match members.get(&self.node_id) {
-            Some(member) if member.left_at.is_none() => None,
+        self.departure = match members.get(&self.node_id) {
             Some(member) if member.failed => Some(Departure::Failed),
-            Some(_) | None => Some(Departure::Stopped),
-        });
+            // A node is a member without reports while it stops, and while it starts again.
+            Some(member) if member.left_at.is_none() && !self.stopping => known,
+            Some(_) | None => known.or(Some(Departure::Stopped)),
+        };
     }
 
     /// Replaces the contents of a report that is too old. Reports pass through Redis, so a node
@@ -241,6 +250,7 @@ impl Reporter {
             },
             integrations: BTreeMap::new(),
             findings: Vec::new(),
+            stopping: false,
             departure: None,
             is_stale: false,
         }

@@ -127,6 +127,11 @@ impl Problems {
         }
     }
 
+    /// Tells the other nodes that the reports of this node end on purpose.
+    pub async fn announce_stop(&self) {
+        timeout(STORAGE_TIMEOUT, self.monitoring.report_stop()).await.ok();
+    }
+
     async fn exchange_records(&self) -> Result<(), StorageError> {
         let records = self.history.lock().unstored();
         if !records.is_empty() {

@@ -9,7 +9,7 @@ use sluice_events::history::{ClientEvent, ClientEventKind};
 use sluice_mqtt::ReasonCode;
 use sluice_telemetry::problems::{Finding, ProblemKind};
 
-use super::timing::Lasting;
+use super::timing::{Lasting, PLANNED_ABSENCE_MS};
 use super::words::{Examples, count, peak_note};
 
 const MIN_CLIENTS: u64 = 10;
@@ -28,8 +28,9 @@ struct Sample {
     connected: u64,
     /// The lowest recent value of `connected`.
     steady: u64,
-    /// The value of [`Disconnects::lost`].
+    /// The values of [`Disconnects::lost`] and [`Disconnects::shut_down`].
     lost: u64,
+    shut_down: u64,
 }
 
 #[derive(Default)]
@@ -37,6 +38,9 @@ pub(super) struct Disconnects {
     window_ms: u64,
     /// Counts the connections that have ended against their clients' will.
     lost: u64,
+    /// Counts those of them that a clean shutdown has ended. They are excused for a while.
+    shut_down: u64,
+    excused_until_ms: u64,
     names: BTreeMap<Box<str>, u64>,
     last_reason: Box<str>,
     samples: VecDeque<Sample>,
@@ -61,6 +65,10 @@ impl Disconnects {
             && event.reason_code != Some(ReasonCode::SessionTakenOver.byte())
         {
             self.lost += 1;
+            if event.reason_code == Some(ReasonCode::ServerShuttingDown.byte()) {
+                self.shut_down += 1;
+                self.excused_until_ms = at_ms + PLANNED_ABSENCE_MS.min(self.window_ms);
+            }
             if self.names.len() < MAX_NAMES {
                 self.names.insert(event.client_id.clone(), at_ms);
             }
@@ -116,9 +124,12 @@ impl Disconnects {
         self.names.retain(|_, at_ms| *at_ms > from_ms);
         let recent = self.samples.iter().rev().take_while(|s| s.at_ms + grace_ms / 2 > now_ms);
         let steady = recent.map(|sample| sample.connected).fold(connected, u64::min);
-        self.samples.push_back(Sample { at_ms: now_ms, connected, steady, lost: self.lost });
+        let Self { lost, shut_down, excused_until_ms, .. } = *self;
+        self.samples.push_back(Sample { at_ms: now_ms, connected, steady, lost, shut_down });
         let has_lost_many = |then: &&Sample| {
-            then.steady.saturating_sub(connected).min(self.lost - then.lost) >= many_of(then.steady)
+            let excused = if now_ms < excused_until_ms { shut_down - then.shut_down } else { 0 };
+            let missing = then.steady.saturating_sub(connected).min(lost - then.lost - excused);
+            missing >= many_of(then.steady)
         };
         let awaited = self.awaited.take_if(|(_, due_ms)| *due_ms <= now_ms).map(|(n, _)| n);
         let awaited = awaited.filter(|n| n.saturating_sub(connected) >= many_of(*n));

@@ -90,7 +90,7 @@ impl Checks {
             queues: Queues::new(window_ms),
             integrations: IntegrationCheck::new(window_ms),
             resources: Resources::new(config),
-            nodes: Nodes::default(),
+            nodes: Nodes::new(window_ms),
         }
     }
 

@@ -1,8 +1,9 @@
 //! Unhealthy components of this node, and other nodes that cannot report their own problems.
 
+use sluice_telemetry::clock;
 use sluice_telemetry::problems::{Finding, MAX_PER_KIND, ProblemKind};
 
-use super::timing::Lasting;
+use super::timing::{Lasting, PLANNED_ABSENCE_MS};
 use crate::monitoring::{Departure, NodeReport, Problem as UnhealthyComponent};
 
 /// After an outage of Redis, reports need this long to arrive again.
@@ -21,8 +22,8 @@ pub(super) fn of_component(component: &UnhealthyComponent) -> Option<Finding> {
         "storage" => (
             ProblemKind::DataDamaged,
             "the subscribers of messages that cannot be read",
-            "The node's log names the data. Check the disk and see docs/repair.md, or check Kafka \
-             in a cluster.",
+            "The node's log names the data. Check the disk, or Kafka in a cluster. If damage \
+             stops a node or a partition, run `sluice repair` (docs/repair.md).",
         ),
         "sessions" => (
             ProblemKind::SessionsFailing,
@@ -40,12 +41,19 @@ pub(super) fn of_component(component: &UnhealthyComponent) -> Option<Finding> {
     Some(finding.critical_if(kind != ProblemKind::RedisUnavailable))
 }
 
-#[derive(Default)]
 pub(super) struct Nodes {
+    planned_absence_ms: u64,
     has_redis: Lasting,
 }
 
 impl Nodes {
+    pub(super) fn new(window_ms: u64) -> Self {
+        Self {
+            planned_absence_ms: PLANNED_ABSENCE_MS.min(window_ms),
+            has_redis: Lasting::default(),
+        }
+    }
+
     pub(super) fn check<'a>(
         &mut self,
         others: impl Iterator<Item = &'a NodeReport>,
@@ -56,13 +64,14 @@ impl Nodes {
         let gets_reports = self.has_redis.update(has_redis, now_ms, REPORT_GRACE_MS);
         let finding = |other: &NodeReport| {
             let is_missed = other.is_stale() && gets_reports;
+            let is_overdue = other.updated_at + self.planned_absence_ms < clock::wall_ms();
             let (state, advice, is_critical) = match other.departure() {
                 Some(Departure::Failed) => {
                     ("has failed", "Its log may say why. Restart it, or add another node.", true)
                 }
-                Some(Departure::Stopped) if is_missed => (
+                Some(Departure::Stopped) if is_missed && is_overdue => (
                     "has stopped",
-                    "Start it again. If it was removed on purpose, this clears in ten minutes.",
+                    "Start it again. If it was removed on purpose, this clears in a few minutes.",
                     false,
                 ),
                 None if is_missed => (

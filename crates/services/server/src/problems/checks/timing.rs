@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 /// How long a client event normally takes to pass through storage. This does not count as its age.
 pub(super) const EVENT_DELAY_MS: u64 = 5000;
+/// A node that has shut down cleanly, and its clients, have this long to return. A shorter window
+/// shortens it.
+pub(super) const PLANNED_ABSENCE_MS: u64 = 240_000;
 
 /// Watches a counter that starts at 0.
 #[derive(Default)]
