@@ -7,9 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use sluice_harness::support::wire::{QOS_0, QOS_1};
-use sluice_harness::support::{Broker, Client, Connect, Level, SetOnDrop, Will, wire};
+use sluice_harness::support::{Broker, Client, Connect, Level, SetOnDrop, Start, Will, wire};
 
-use crate::nodes::{nodes, payloads};
+use crate::nodes::{nodes, nodes_from, payloads};
 
 /// How often a thread of the flood checks whether the test has ended.
 const POLL: Duration = Duration::from_millis(200);
@@ -104,16 +104,19 @@ impl Flood {
     }
 }
 
+fn assert_light_clients_are_served(flood: Flood) {
+    assert_light_clients_are_served_by(&nodes(2, &["WARN"]), flood);
+}
+
 /// Sensors connect and publish during the flood. Each has a new client ID, so that some share a
 /// partition with the flood.
 #[expect(clippy::print_stdout, reason = "the times are shown with --nocapture")]
-fn assert_light_clients_are_served(flood: Flood) {
+fn assert_light_clients_are_served_by(nodes: &[Broker], flood: Flood) {
     /// Far above the usual times, because tests share their machine.
     const MAX_DELAY: Duration = Duration::from_secs(10);
-    let nodes = nodes(2, &["WARN"]);
     let mut subscriber = Client::connect(&nodes[1], &Connect::v5("display").persistent());
     subscriber.subscribe("sensor", 1);
-    flood.during(&nodes, || {
+    flood.during(nodes, || {
         for number in 0..16 {
             let started = Instant::now();
             let connect = Connect::v5(format!("sensor{number}")).persistent();
@@ -127,7 +130,7 @@ fn assert_light_clients_are_served(flood: Flood) {
             assert!(started.elapsed() < MAX_DELAY);
             thread::sleep(POLL);
         }
-        for node in &nodes {
+        for node in nodes {
             let (status, body) = node.get("/actuator/health");
             assert_eq!(status, 200, "{body}");
         }
@@ -207,7 +210,7 @@ mod long {
         });
     }
 
-    /// IN-8: the messages of a connection that is taken over skip the gate.
+    /// IN-8: the messages of a connection that is taken over must not skip the gate.
     #[test]
     #[ignore = "slow: use `tests/run cluster-long`"]
     fn publishers_that_time_out_and_reconnect_do_not_hold_up_light_clients() {
@@ -218,5 +221,15 @@ mod long {
             patience: Duration::from_secs(2),
             ..FAN_OUT
         });
+    }
+
+    /// IN-8
+    #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
+    fn reconnects_do_not_hold_up_light_clients_with_default_partitions() {
+        let nodes = nodes_from(&Start::new().default_partitions(), &[vec![], vec![]], &["WARN"]);
+        let patience = Duration::from_secs(2);
+        let flood = Flood { publishers: 300, in_flight: 1000, subscribers: 1, patience, ..FAN_OUT };
+        assert_light_clients_are_served_by(&nodes, flood);
     }
 }

@@ -50,7 +50,7 @@ impl Assignment {
     }
 
     /// Sets what the health check says about this worker.
-    pub fn set_problem(&self, problem: Option<String>) {
+    fn set_problem(&self, problem: Option<String>) {
         let mut problems = self.run.worker_problems.lock();
         match problem {
             Some(problem) => problems.insert(self.log, problem),

@@ -33,6 +33,7 @@
 //! | `resume` | where a reader continues after a saved position |
 //! | `milestones` | how far other nodes have processed this node's output |
 //! | `tables` | versioned sessions and subscriptions, and matching |
+//! | `shortage` | slows down the publishers of queues that wait for memory |
 //! | `publish` | appends, checks, markers and tickets |
 //! | `retained` | the retained table, as a function of the retained log |
 //! | `dispatcher` | the worker of one log |
@@ -52,6 +53,7 @@
 //! | ownership checks | completes checked appends |
 //! | outbound quota | charges the copies from the downlink to the throughput quota |
 //! | overdue receipts | stops waiting for records that Kafka has lost |
+//! | queue memory | notices which queue partitions wait for memory |
 //! | live messages | reads all publish partitions while an administrator watches |
 
 mod codec;
@@ -68,6 +70,7 @@ mod replay_order;
 mod resume;
 mod retained;
 mod router;
+mod shortage;
 mod sources;
 mod split;
 mod tables;
@@ -76,5 +79,5 @@ mod tests;
 
 pub use dispatcher::DispatcherState;
 pub use past::{DueWill, Outline, Ruling};
-pub use record::describe_record;
+pub use record::{check_record, describe_record};
 pub use router::Router;

@@ -12,8 +12,8 @@ use sluice_mqtt::ClientId;
 use sluice_routing::{ClusterRouting, DecodeSession, LiveMessages, RetainedReplay, Routing};
 use sluice_storage::facts::Journal;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, BoxFuture, LogOffset, Position, PublishLog, Row, StorageError,
-    Table, retained_row,
+    AppendCallback, AppendOutcome, BoxFuture, LogOffset, MessageView, Position, PublishLog, Row,
+    StorageError, Table, retained_row,
 };
 use sluice_telemetry::clock;
 
@@ -25,6 +25,7 @@ use crate::receiver::Receiver;
 use crate::record::Content;
 use crate::replay_order::ReplayOrder;
 use crate::retained::{RetainedLog, RetainedReader};
+use crate::shortage::Shortage;
 use crate::split::split;
 use crate::tables::Tables;
 
@@ -74,6 +75,7 @@ impl Router {
             )),
             retained: Arc::new(RetainedLog::new(control, &routing.retained)),
             milestones: Arc::default(),
+            shortage: Shortage::new(control.layout()),
             requests: Requests::new(control, &tickets),
             limits: Arc::clone(&routing.limits),
             subscriptions: Arc::clone(&routing.subscriptions),
@@ -122,6 +124,9 @@ impl Router {
             });
             self.spawn("live messages", |parts| async move {
                 live_feed::run(&parts.node.control, &parts.live_messages).await;
+            });
+            self.spawn("queue memory", |parts| async move {
+                parts.node.shortage.watch(&parts.node.control, &parts.node.queues).await;
             });
             self.spawn("outbound quota", |parts| async move { parts.outboxes.run().await });
             self.spawn("overdue receipts", |parts| Self(parts).give_up_lost_records());
@@ -225,6 +230,14 @@ impl ClusterRouting for Router {
 
     fn throttled_until(&self) -> Option<tokio::time::Instant> {
         self.0.node.control.services().logs.throttled_until()
+    }
+
+    fn shortage_cost(&self, publisher: &ClientId, message: &MessageView<'_>) -> u64 {
+        self.0.node.shortage.cost(&self.0.node.tables, publisher, message)
+    }
+
+    fn admit_in_shortage(&self, cost: u64) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.node.shortage.admit(cost))
     }
 
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>> {

@@ -28,6 +28,7 @@ named_values! {
         CertificateExpiry = "certificate-expiry",
         DiskSpace = "disk-space",
         Memory = "memory",
+        QueueMemory = "queue-memory",
         ConnectionLimit = "connection-limit",
         SessionLimit = "session-limit",
         StorageFailing = "storage-failing",

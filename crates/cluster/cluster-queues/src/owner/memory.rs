@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use sluice_cluster_control::Assignment;
+use sluice_cluster_control::{Assignment, Progress};
 use sluice_storage::StorageError;
 use sluice_telemetry::Throttle;
 use tokio::time::sleep;
 
 use super::shared::{MemoryUse, Owner, Owners, TICK};
 use crate::index_sizes::{ClusterIndex, IndexSize};
+use crate::payloads::INDEX_BYTES_PER_COPY;
 
 /// Partitions that have moved away free their memory within this time.
 const HANDOVER_TICKS: u32 = 6;
@@ -18,6 +19,13 @@ const NO_ROOM: &str = "queues are waiting for memory: start the cluster's other 
                        the nodes more memory";
 
 static WAIT_LOG: Throttle = Throttle::per_minute();
+
+impl Owners {
+    /// How many more copies a node can index after it has loaded all the partitions that fit.
+    pub(crate) fn spare_copies(&self) -> u64 {
+        (self.settings.max_index_bytes() - self.settings.max_loaded_bytes()) / INDEX_BYTES_PER_COPY
+    }
+}
 
 /// A partition's part of the node's memory.
 pub(super) struct Reservation {
@@ -34,16 +42,12 @@ impl Reservation {
         assignment: &Assignment,
     ) -> Result<Self, StorageError> {
         let (partition, mut ticks_with_all_nodes) = (assignment.log().partition, 0);
-        let mut has_waited = false;
         loop {
             let index = node.cluster_index()?;
             let size = index.of(partition);
             let is_forced = node.settings.is_command || ticks_with_all_nodes >= HANDOVER_TICKS;
             let limit = if is_forced { u64::MAX } else { node.settings.max_loaded_bytes() };
             if node.try_reserve(partition, size.peak_bytes, limit) {
-                if has_waited {
-                    assignment.set_problem(None);
-                }
                 return Ok(Self { node: Arc::clone(node), partition, bytes: size.peak_bytes });
             }
             if !size.is_waiting {
@@ -52,8 +56,8 @@ impl Reservation {
             if WAIT_LOG.ready().is_some() {
                 tracing::warn!(partition, bytes = size.peak_bytes, "{NO_ROOM}");
             }
-            assignment.set_problem(Some(NO_ROOM.to_owned()));
-            has_waited = true;
+            // The lag of the previous owner could otherwise keep all publishers paused.
+            assignment.report(Progress::default());
             ticks_with_all_nodes =
                 if index.are_nodes_away() { 0 } else { ticks_with_all_nodes + 1 };
             sleep(TICK).await;

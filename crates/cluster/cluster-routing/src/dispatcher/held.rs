@@ -77,10 +77,13 @@ impl<'a> HeldReceipts<'a> {
 
     /// Returns the receipts that need not wait beyond `due_by`, each with its number of copies.
     pub(super) fn release(&mut self, due_by: Instant) -> Vec<(Ticket, u64)> {
-        let Context { milestones, queues, .. } = self.node;
+        let Context { milestones, queues, shortage, .. } = self.node;
         let released = self.receipts.extract_if(.., |held| {
             held.milestones.retain(|(node, milestone)| milestones.is_behind(*node, *milestone));
-            held.records.retain(|(partition, number)| queues.applied(*partition) < *number);
+            // A receipt that waited for memory would close the gate for other publishers too.
+            held.records.retain(|(partition, number)| {
+                queues.applied(*partition) < *number && !shortage.affects(*partition)
+            });
             held.until <= due_by || (held.milestones.is_empty() && held.records.is_empty())
         });
         released.map(|held| (held.ticket, held.copies)).collect()

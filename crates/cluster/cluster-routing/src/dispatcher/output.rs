@@ -111,7 +111,10 @@ impl<'a> Output<'a> {
     /// Waits for room, and returns the callback for an append of this round.
     async fn track(&mut self, bytes: usize, queue_write: Option<QueueWrite>) -> OnWritten {
         let mut step = None;
-        if let Some(QueueWrite { partition, cost }) = queue_write {
+        if let Some(QueueWrite { partition, cost }) = queue_write
+            && !self.node.control.is_repair()
+            && !self.node.shortage.affects(partition)
+        {
             step = self.windows[partition as usize].admit(&self.node.queues, cost).await;
         }
         let memory = self.reserve(bytes).await;

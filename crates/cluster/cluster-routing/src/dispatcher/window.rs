@@ -56,11 +56,5 @@ impl Window {
             let waited = timeout(PATIENCE, queues.wait_applied(self.partition, number)).await;
             self.stuck_at = applied.filter(|_| waited.is_err());
         }
-        // A partition must not grow while it waits for memory, or it might never fit again.
-        while queues.applied(self.partition) < number
-            && queues.is_waiting_for_memory(self.partition)
-        {
-            timeout(PATIENCE, queues.wait_applied(self.partition, number)).await.ok();
-        }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_cluster_queues::Source;
 use sluice_cluster_services::memory::{LinkFaults, Servers};
 use sluice_cluster_services::{LogId, write};
-use sluice_mqtt::QoS;
+use sluice_mqtt::{ClientId, QoS};
 use sluice_routing::ClusterRouting;
 use sluice_storage::{
     AppendCallback, AppendOutcome, Durability, LogOffset, MessageKind, MessageView,
@@ -263,18 +263,44 @@ async fn a_receipt_waits_for_a_queue_owner_that_is_behind() {
     }
 }
 
+/// INV-4
 #[tokio::test(start_paused = true)]
-async fn a_partition_that_waits_for_memory_stops_growing() {
-    let (node, _observer) = start(&Servers::new(1)).await;
+async fn a_partition_that_waits_for_memory_delays_no_routing_and_no_receipt() {
+    let node = TestNode::start(&Servers::new(1), 1).await;
     node.subscribe("queued").await;
     node.dispatch().await;
-    let large = "x".repeat(256 << 10);
-    (0..20).for_each(|_| drop(node.append("p", 1, message(&large))));
-    for is_waiting in [true, false] {
-        node.set_waiting_for_memory(is_waiting).await;
-        sleep(Duration::from_secs(20)).await;
-        let (unrouted_bytes, _) = node.router.log().lag();
-        assert_eq!(unrouted_bytes > 0, is_waiting);
+    node.set_waiting_for_memory(true).await;
+    sleep(Duration::from_secs(1)).await;
+    let (log, large) = (node.router.log(), batch("p", 1, 0, &message(&"x".repeat(256 << 10))));
+    for _ in 0..20 {
+        log.append(Arc::clone(&large), Durability::Durable, Arc::<HeavyPublisher>::default(), 0);
+    }
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(log.lag(), (0, 0));
+}
+
+/// INV-5
+#[tokio::test(start_paused = true)]
+async fn only_limited_copies_collect_for_a_partition_that_waits_for_memory() {
+    let node = TestNode::start(&Servers::new(1), 1).await;
+    node.subscribe("queued").await;
+    let cost = |message| node.router.shortage_cost(&ClientId::new("p"), &message);
+    let admit = |cost| node.router.admit_in_shortage(cost);
+    let (second, most) = (Duration::from_secs(1), node.queues.spare_copies() * 2 / 3);
+    for _ in 0..2 {
+        assert_eq!(cost(message("")), 0);
+        node.set_waiting_for_memory(true).await;
+        sleep(second).await;
+        assert_eq!(cost(message("")), 3);
+        assert_eq!(cost(MessageView { topic: "other", ..message("") }), 0);
+        assert_eq!(cost(MessageView { qos: QoS::AtMostOnce, ..message("") }), 0);
+        assert!(timeout(30 * second, admit(most)).await.is_err());
+        assert!(timeout(60 * second, admit(most)).await.is_ok());
+        let mut too_much = admit(most);
+        assert!(timeout(200 * second, &mut too_much).await.is_err());
+        assert!(timeout(second, admit(3)).await.is_ok());
+        node.set_waiting_for_memory(false).await;
+        assert!(timeout(second, too_much).await.is_ok());
     }
 }
 

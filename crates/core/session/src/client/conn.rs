@@ -111,6 +111,8 @@ struct Ending {
     reason: Option<EndReason>,
     /// Details for administrators, which apply if the connection ends for this reason.
     cause: Option<(EndReason, Cow<'static, str>)>,
+    /// The client's DISCONNECT. Earlier packets may still be waiting.
+    disconnect: Option<EndReason>,
 }
 
 /// A connection that has claimed its session. It is shared by its session task, the registry and
@@ -297,12 +299,12 @@ impl Conn {
     ) -> EndReason {
         let mut ending = self.ending.lock();
         ending.get_or_insert_with(|| {
-            Box::new(Ending { reason: None, cause: Some((end, cause.into())) })
+            Box::new(Ending { cause: Some((end, cause.into())), ..Ending::default() })
         });
         end
     }
 
-    /// Notes the reason that the client has given.
+    /// Notes a DISCONNECT, and the reason that the client has given.
     pub(crate) fn disconnect_received(&self, packet: &Disconnect) -> EndReason {
         let (end, code) = (EndReason::of_disconnect(packet), packet.reason);
         let mut parts = Vec::new();
@@ -312,7 +314,23 @@ impl Conn {
         if let Some(text) = &packet.reason_string {
             parts.push(format!("{:?}", &text[..text.floor_char_boundary(REASON_STRING_BYTES)]));
         }
-        if parts.is_empty() { end } else { self.explained(end, parts.join(", ")) }
+        if !parts.is_empty() {
+            self.explained(end, parts.join(", "));
+        }
+        self.ending.lock().get_or_insert_default().disconnect = Some(end);
+        self.changed.notify_waiters();
+        end
+    }
+
+    /// A DISCONNECT that was received, but has not ended the connection yet.
+    pub(crate) fn pending_disconnect(&self) -> Option<EndReason> {
+        self.ending.lock().as_ref().filter(|ending| ending.reason.is_none())?.disconnect
+    }
+
+    /// Waits until the client has sent DISCONNECT, and is connecting again. Cancel safe: yes.
+    pub(crate) async fn leaving(&self) {
+        self.takeover_requested().await;
+        self.wait_for(|| self.pending_disconnect()).await;
     }
 
     /// The text for the log and the history.

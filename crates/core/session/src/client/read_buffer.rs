@@ -46,7 +46,7 @@ pub fn return_to_pool(buffer: Vec<u8>) {
 
 /// The undecoded bytes are `bytes[start..end]`. The buffer grows beyond [`READ_CHUNK_BYTES`] only
 /// up to the size of the current packet, which the caller has already checked against the maximum
-/// packet size.
+/// packet size, or up to the read-ahead in a take-over.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBuffer {
     bytes: Vec<u8>,

@@ -34,6 +34,7 @@ use super::handshake_stream::{HandshakeStream, LAST_PACKET_TIMEOUT, linger};
 use super::large_packets::{
     LargePackets, PacketMemory, log_too_large, must_reserve_memory, reason_string,
 };
+use super::look_ahead::{count_discarded, find_disconnect};
 use crate::client::conn::{Conn, EndReason, start_writing};
 use crate::client::incoming::IncomingConnection;
 use crate::client::read_buffer::ReadBuffer;
@@ -174,6 +175,7 @@ pub(crate) struct Connections {
     large_packets: Arc<LargePackets>,
     /// Reading pauses while more bytes than this are unsent.
     outbox_limit: usize,
+    read_ahead_bytes: usize,
     append_timeout: Duration,
 }
 
@@ -197,6 +199,7 @@ impl Connections {
             security: Arc::clone(&dependencies.security),
             large_packets: LargePackets::new(dependencies.config.inbound_budget_bytes),
             outbox_limit: dependencies.delivery.write_buffer_high_bytes + CONTROL_PACKET_BYTES,
+            read_ahead_bytes: dependencies.config.read_ahead_bytes,
             append_timeout: dependencies.config.append_timeout,
         })
     }
@@ -307,7 +310,7 @@ impl SessionTask {
                 && let Some(stop) =
                     self.deferred_stop.take().or_else(|| self.handle_buffered(usize::MAX))
             {
-                Box::pin(self.handle_decode_stop(*stop)).await?;
+                Box::pin(self.handle_decode_stop(*stop, read)).await?;
                 continue;
             }
             // All earlier packets have been appended to the log, so their memory can be released.
@@ -397,20 +400,38 @@ impl SessionTask {
         }
     }
 
+    /// Appends the batch, and waits first if necessary.
+    async fn flush(
+        &mut self,
+        stop: &DecodeStop,
+        read: &mut (impl AsyncRead + Unpin),
+    ) -> Result<(), EndReason> {
+        let Self { inbound: Some(inbound), conn, buffer, shared, .. } = self else { return Ok(()) };
+        let decoded_end = if let DecodeStop::End(end) = stop { Some(*end) } else { None };
+        let (buffered, max_bytes) = (buffer.unread().len(), shared.read_ahead_bytes);
+        let flushed = tokio::select! {
+            biased;
+            flushed = inbound.flush() => flushed,
+            // A DISCONNECT cancels the Will even if the messages before it are discarded.
+            end = conn.ended() => Err(decoded_end.unwrap_or(end)),
+            never = find_disconnect(conn, buffer, read, max_bytes), if decoded_end.is_none() => {
+                match never {}
+            }
+        };
+        // Later packets must not keep the memory of a large one that is appended now.
+        self.packet_memory.take_if(|_| buffer.unread().len() > buffered);
+        flushed.inspect_err(|_| count_discarded(conn, buffer))
+    }
+
     /// Appends the batch to the log, then does the work for which decoding has stopped. This may
     /// wait until the quota has tokens, until a table row is stored, or until reading may continue.
-    async fn handle_decode_stop(&mut self, stop: DecodeStop) -> Result<(), EndReason> {
+    async fn handle_decode_stop(
+        &mut self,
+        stop: DecodeStop,
+        read: &mut (impl AsyncRead + Unpin),
+    ) -> Result<(), EndReason> {
         self.buffer.shrink();
-        if let Some(inbound) = &mut self.inbound {
-            tokio::select! {
-                biased;
-                flushed = inbound.flush() => flushed?,
-                // A DISCONNECT cancels the Will even if the messages before it are discarded.
-                end = self.conn.ended() => {
-                    return Err(if let DecodeStop::End(decoded) = stop { decoded } else { end });
-                }
-            }
-        }
+        self.flush(&stop, read).await?;
         match stop {
             DecodeStop::ReadMore | DecodeStop::Flush if self.must_pause() => {
                 // A client that does not read can prolong the pause forever, so release the memory

@@ -14,7 +14,6 @@ use tokio::sync::Notify;
 use super::brake::Brake;
 use super::gate::{Gate, Permit};
 use super::speed::RecentCost;
-use crate::config::Config;
 
 /// A client is light while its cost in about this time does not exceed [`LIGHT_COST`].
 const ACTIVITY_PERIOD: Duration = Duration::from_secs(2);
@@ -98,22 +97,16 @@ pub(super) struct Admission {
     feedback: Arc<Feedback>,
     activity: RecentCost,
     full_cost: u64,
-    /// How much more may skip the wait when a newer connection takes over.
-    takeover_allowance: BatchSize,
 }
 
 impl Admission {
-    pub(super) fn new(gate: &Arc<Gate>, brake: &Arc<Brake>, config: &Config) -> Self {
+    pub(super) fn new(gate: &Arc<Gate>, brake: &Arc<Brake>) -> Self {
         Self {
             brake: Arc::clone(brake),
             gate: Arc::clone(gate),
             feedback: Arc::default(),
             activity: RecentCost::new(ACTIVITY_PERIOD),
             full_cost: gate.limit() / BATCHES_PER_LIMIT,
-            takeover_allowance: BatchSize {
-                messages: config.read_ahead_messages,
-                bytes: config.read_ahead_bytes,
-            },
         }
     }
 
@@ -148,12 +141,12 @@ impl Admission {
         Some(self.ticket(size, Some(permit)))
     }
 
-    /// Waits until the batch is admitted. Once `takeover` has completed, one read-ahead of messages
-    /// skips the wait, so that the connection gets to a DISCONNECT behind them. Cancel safe: yes.
+    /// Waits until the batch is admitted. Once `leaving` has completed, it can also pass the other
+    /// waiters, because the connection is about to end. Cancel safe: yes.
     pub(super) async fn admit(
         &mut self,
         size: BatchSize,
-        takeover: impl Future<Output = ()>,
+        leaving: impl Future<Output = ()>,
     ) -> Ticket {
         let regular = async {
             let in_turn = async {
@@ -173,20 +166,13 @@ impl Admission {
             permit
         };
         let out_of_turn = async {
-            takeover.await;
-            self.gate.try_acquire_reserve(self.cost(size))
+            leaving.await;
+            self.gate.leaving_lane().acquire(self.cost(size), self.activity_with(size)).await
         };
-        let BatchSize { messages, bytes } = self.takeover_allowance;
         let permit = tokio::select! {
             biased;
             permit = regular => permit,
-            Some(permit) = out_of_turn, if messages > 0 && bytes > 0 => {
-                self.takeover_allowance = BatchSize {
-                    messages: messages.saturating_sub(size.messages),
-                    bytes: bytes.saturating_sub(size.bytes),
-                };
-                permit
-            }
+            permit = out_of_turn => permit,
         };
         self.ticket(size, Some(permit))
     }
@@ -194,11 +180,8 @@ impl Admission {
     /// Admits a batch that cannot wait. Its publisher calls [`Self::wait_for_room`] beforehand.
     pub(super) fn admit_now(&mut self, size: BatchSize) -> Ticket {
         let burst = self.gate.burst_lane().filter(|_| self.feedback.has_used_its_share(&self.gate));
-        let permit = match burst {
-            Some(lane) => Some(lane.acquire_now(self.cost(size))),
-            None => self.gate.try_acquire_reserve(self.cost(size)),
-        };
-        self.ticket(size, permit)
+        let permit = burst.unwrap_or(self.gate.lane(false)).acquire_now(self.cost(size));
+        self.ticket(size, Some(permit))
     }
 
     /// Waits until this publisher's share or the burst lane has room. Cancel safe: yes.
@@ -281,6 +264,7 @@ mod tests {
     use tokio::time::{advance, timeout};
 
     use super::*;
+    use crate::config::Config;
     use crate::publish::gate::Gates;
     use crate::testing::config;
 
@@ -288,7 +272,11 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(1);
 
     fn client(gate: &Arc<Gate>) -> Admission {
-        Admission::new(gate, &Brake::new(|| None), &config(1 << 20))
+        Admission::new(gate, &Brake::new(|| None))
+    }
+
+    fn gates() -> Gates {
+        gates_allowing(1, 1 << 20)
     }
 
     fn batch(messages: usize) -> BatchSize {
@@ -303,7 +291,7 @@ mod tests {
     /// IN-8
     #[tokio::test(start_paused = true)]
     async fn a_client_passes_a_closed_gate_while_it_causes_few_copies() {
-        let gate = Gates::default().of(0);
+        let gate = gates().of(0);
         let (_tickets, mut sensor) = (fill(&gate), client(&gate));
         for copies in [1, 1, 1, 1, 1, 1, 1, 1, 1, 100] {
             sensor.try_admit(batch(1), false).expect("the client is light").routed(copies);
@@ -320,7 +308,7 @@ mod tests {
     /// IN-8: the heavy client has waited for so long that it is less active than any light one.
     #[tokio::test(start_paused = true)]
     async fn while_routing_is_late_light_clients_wait_only_for_each_other() {
-        let gate = Gates::default().of(0);
+        let gate = gates().of(0);
         let (_tickets, mut heavy, mut sensor) = (fill(&gate), client(&gate), client(&gate));
         let mut heavy = Box::pin(heavy.admit(batch(100), pending()));
         assert!(timeout(10 * ACTIVITY_PERIOD, &mut heavy).await.is_err());
@@ -335,7 +323,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_client_cannot_close_the_gate() {
-        let gate = Gates::default().of(0);
+        let gate = gates().of(0);
         let mut heavy = client(&gate);
         heavy.try_admit(batch(1), false).expect("the client is light").routed(100);
         let tickets: Vec<Ticket> = from_fn(|| heavy.try_admit(batch(1), false)).collect();
@@ -346,7 +334,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_least_active_client_is_first_unless_another_has_waited_long() {
         for (waited, is_heavy_first) in [(Duration::ZERO, false), (3 * ACTIVITY_PERIOD, true)] {
-            let gate = Gates::default().of(0);
+            let gate = gates().of(0);
             let (mut tickets, mut heavy, mut modest) = (fill(&gate), client(&gate), client(&gate));
             let mut heavy = Box::pin(heavy.admit(batch(1000), pending()));
             assert!(timeout(waited + MOMENT, &mut heavy).await.is_err());
@@ -360,7 +348,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_limit_follows_the_speed_of_routing() {
-        let gate = Gates::default().of(0);
+        let gate = gates().of(0);
         let at_first = fill(&gate).len();
         for (lag_ms, has_grown) in [(50, true), (2000, false)] {
             for _ in 0..5 {
@@ -441,21 +429,16 @@ mod tests {
     /// IN-8: otherwise, a client could avoid the gate by reconnecting.
     #[tokio::test(start_paused = true)]
     async fn takeovers_skip_the_wait_only_within_their_limits() {
-        let gates = Gates::default();
+        let gates = gates();
         let (gate, other) = (gates.of(0), gates.of(1));
-        let read_ahead = batch(config(0).read_ahead_messages);
-        let skip =
-            async |old: &mut Admission| timeout(MOMENT, old.admit(read_ahead, ready(()))).await;
-        let (mut tickets, mut old) = (fill(&gate), client(&gate));
-        tickets.push(skip(&mut old).await.expect("the first read-ahead passes"));
-        assert!(skip(&mut old).await.is_err());
-        while let Ok(ticket) = skip(&mut client(&gate)).await {
-            tickets.push(ticket);
-            assert!(tickets.len() < 2000);
+        let _closed = (fill(&gate), fill(&other));
+        let skip = async |gate| timeout(MOMENT, client(gate).admit(batch(1024), ready(()))).await;
+        let mut tickets = Vec::new();
+        for _ in 0..8 {
+            tickets.push(skip(&gate).await.expect("the lane has room"));
         }
-        let _closed = fill(&other);
-        assert!(skip(&mut client(&other)).await.is_err(), "all partitions share the reserve");
-        tickets.clear();
-        assert!(skip(&mut client(&other)).await.is_ok());
+        assert!(skip(&other).await.is_err(), "all partitions share the lane");
+        tickets.pop();
+        assert!(skip(&other).await.is_ok());
     }
 }

@@ -39,6 +39,8 @@ pub(super) struct CurrentRead {
     pub(super) exchanges: usize,
     /// The amount charged to the quota for the batch.
     pub(super) charge: Charge,
+    /// The cost of the messages for queues that wait for memory, until they are admitted.
+    pub(super) shortage_cost: u64,
     pub(super) ticket: Option<Ticket>,
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_routing::Router;
-use sluice_storage::PublishLog;
+use sluice_storage::{MessageView, PublishLog};
 use sluice_telemetry::problems::{self, ProblemKind};
 use sluice_telemetry::{Throttle, metrics};
 use tokio::sync::Notify;
@@ -76,6 +76,20 @@ impl FlowControl {
     /// A new gate for the publishers inside this node. Returns `None` on a single node.
     pub(super) fn separate_gate(&self) -> Option<Arc<Gate>> {
         self.router.local().is_none().then(|| self.gates.separate())
+    }
+
+    /// Returns 0, unless a message is for a queue of a cluster that waits for memory.
+    #[inline]
+    pub(super) fn shortage_cost(&self, publisher: &ClientId, message: &MessageView<'_>) -> u64 {
+        let Router::Cluster(cluster) = &self.router else { return 0 };
+        cluster.shortage_cost(publisher, message)
+    }
+
+    /// Slows down the publisher of such messages. Cancel safe: yes.
+    pub(super) async fn admit_in_shortage(&self, cost: u64) {
+        if let (Router::Cluster(cluster), 1..) = (&self.router, cost) {
+            cluster.admit_in_shortage(cost).await;
+        }
     }
 
     /// How much lag the operator allows beyond the default. A single node allows none.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,19 +16,18 @@ use crate::config::Config;
 const TARGET_LAG: Duration = Duration::from_secs(1);
 const MIN_LIMIT: u64 = 512;
 const MAX_LIMIT: u64 = 128 << 10;
-/// How far the last messages of connections that are being taken over may exceed the limits, in all
-/// partitions together.
-const TAKEOVER_RESERVE: u64 = 128 << 10;
+/// The least limit of the [leaving lane](Gate::leaving_lane). It is higher, because the batches of
+/// that lane cannot wait for the limit to grow.
+const MIN_LEAVING_LIMIT: u64 = 8 << 10;
 /// About the memory that a node needs for a batch that is stored, but not routed yet.
 const BYTES_PER_PERMIT: usize = 256;
 /// Light clients may exceed the limits of the burst lane by this fraction.
 const LIGHT_HEADROOM: f64 = 0.25;
 
 /// The gates of a node: one for each publish partition, so that a slow one delays only its clients.
-#[derive(Default)]
 pub(super) struct Gates {
     by_partition: Mutex<BTreeMap<u32, Arc<Gate>>>,
-    used_reserve: Arc<AtomicU64>,
+    leaving: Arc<Lane>,
     burst: Option<Arc<Lane>>,
     burst_lag: Duration,
 }
@@ -40,7 +38,8 @@ impl Gates {
         let max_permits = config.inbound_budget_bytes / BYTES_PER_PERMIT;
         let burst = (!burst_lag.is_zero())
             .then(|| Lane::new(Limit::Burst { speed: BurstSpeed::new(burst_lag), max_permits }));
-        Self { burst, burst_lag, ..Self::default() }
+        let leaving = Lane::at_least(MIN_LEAVING_LIMIT);
+        Self { by_partition: Mutex::default(), leaving, burst, burst_lag }
     }
 
     /// The lag that the burst lane adds.
@@ -48,14 +47,13 @@ impl Gates {
         self.burst_lag
     }
 
-    /// A new gate that belongs to no partition, and has a reserve of its own.
+    /// A new gate that belongs to no partition.
     pub(super) fn separate(&self) -> Arc<Gate> {
-        Gate::new(Arc::default(), self.burst.clone())
+        Gate::new(Arc::clone(&self.leaving), self.burst.clone())
     }
 
     pub(super) fn of(&self, partition: u32) -> Arc<Gate> {
-        let new = || Gate::new(Arc::clone(&self.used_reserve), self.burst.clone());
-        Arc::clone(self.by_partition.lock().entry(partition).or_insert_with(new))
+        Arc::clone(self.by_partition.lock().entry(partition).or_insert_with(|| self.separate()))
     }
 
     pub(super) fn since_last_report(&self) -> Option<Duration> {
@@ -69,15 +67,15 @@ pub(super) struct Gate {
     light: Arc<Lane>,
     heavy: Arc<Lane>,
     burst: Option<Arc<Lane>>,
-    used_reserve: Arc<AtomicU64>,
+    leaving: Arc<Lane>,
     last_report: Mutex<Instant>,
 }
 
 impl Gate {
-    fn new(used_reserve: Arc<AtomicU64>, burst: Option<Arc<Lane>>) -> Arc<Self> {
+    fn new(leaving: Arc<Lane>, burst: Option<Arc<Lane>>) -> Arc<Self> {
         let (light, heavy) = (Lane::steady(), Lane::steady());
         let last_report = Mutex::new(Instant::now());
-        Arc::new(Self { light, heavy, burst, used_reserve, last_report })
+        Arc::new(Self { light, heavy, burst, leaving, last_report })
     }
 
     /// The lane for batches that would otherwise wait, if the operator allows more lag. All gates
@@ -120,15 +118,10 @@ impl Gate {
         *self.last_report.lock() = Instant::now();
     }
 
-    /// Passes all waiters, as long as the [`TAKEOVER_RESERVE`] lasts.
-    pub(super) fn try_acquire_reserve(&self, cost: u64) -> Option<Permit> {
-        if self.used_reserve.load(Ordering::Relaxed) >= TAKEOVER_RESERVE {
-            return None;
-        }
-        self.used_reserve.fetch_add(cost, Ordering::Relaxed);
-        let mut permit = self.heavy.acquire_now(cost);
-        permit.used_reserve = Some(Arc::clone(&self.used_reserve));
-        Some(permit)
+    /// The lane for the batches before a DISCONNECT, if their client is connecting again. All gates
+    /// of a node share it.
+    pub(super) fn leaving_lane(&self) -> &Arc<Lane> {
+        &self.leaving
     }
 }
 
@@ -151,7 +144,10 @@ struct Waiter {
 }
 
 enum Limit {
-    Steady(RecentCost),
+    Steady {
+        routed: RecentCost,
+        min: u64,
+    },
     /// A burst lasts while its lane has permits.
     Burst {
         speed: BurstSpeed,
@@ -162,14 +158,14 @@ enum Limit {
 impl Limit {
     fn cost(&self) -> u64 {
         match self {
-            Self::Steady(routed) => (routed.get() as u64).clamp(MIN_LIMIT, MAX_LIMIT),
+            Self::Steady { routed, min } => (routed.get() as u64).clamp(*min, MAX_LIMIT),
             Self::Burst { speed, .. } => speed.cost_per_period().max(MIN_LIMIT),
         }
     }
 
     fn add(&mut self, cost: u64) {
         match self {
-            Self::Steady(routed) => *routed = routed.plus(cost),
+            Self::Steady { routed, .. } => *routed = routed.plus(cost),
             Self::Burst { speed, .. } => speed.add(cost),
         }
     }
@@ -180,7 +176,7 @@ impl LaneState {
     fn has_room(&self, headroom: f64) -> bool {
         let is_below = |used: u64, limit: u64| (used as f64) < limit as f64 * (1.0 + headroom);
         let has_memory = match self.limit {
-            Limit::Steady(_) => true,
+            Limit::Steady { .. } => true,
             Limit::Burst { max_permits, .. } => is_below(self.permits as u64, max_permits as u64),
         };
         has_memory && is_below(self.unrouted, self.limit.cost())
@@ -191,15 +187,10 @@ impl LaneState {
 pub(super) struct Permit {
     lane: Arc<Lane>,
     cost: u64,
-    /// Set if the permit counts towards the reserve.
-    used_reserve: Option<Arc<AtomicU64>>,
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        if let Some(used) = &self.used_reserve {
-            used.fetch_sub(self.cost, Ordering::Relaxed);
-        }
         let mut state = self.lane.0.lock();
         state.unrouted -= self.cost;
         state.permits -= 1;
@@ -222,7 +213,11 @@ impl Drop for WaitGuard<'_> {
 
 impl Lane {
     pub(super) fn steady() -> Arc<Self> {
-        Self::new(Limit::Steady(RecentCost::new(TARGET_LAG)))
+        Self::at_least(MIN_LIMIT)
+    }
+
+    fn at_least(min: u64) -> Arc<Self> {
+        Self::new(Limit::Steady { routed: RecentCost::new(TARGET_LAG), min })
     }
 
     fn new(limit: Limit) -> Arc<Self> {
@@ -272,7 +267,7 @@ impl Lane {
         }
         state.permits += 1;
         state.unrouted += cost;
-        Permit { lane: Arc::clone(self), cost, used_reserve: None }
+        Permit { lane: Arc::clone(self), cost }
     }
 
     fn admit_waiters(self: &Arc<Self>) {

@@ -192,8 +192,7 @@ impl Inbound {
             window,
             rules: None,
             has_published: false,
-            admission: gate
-                .map(|gate| Box::new(Admission::new(&gate, shared.flow.brake(), &shared.config))),
+            admission: gate.map(|gate| Box::new(Admission::new(&gate, shared.flow.brake()))),
             repeated_ids: None,
         }
     }
@@ -567,6 +566,7 @@ impl Inbound {
         let current = self.current.get_or_insert_default();
         current.publishes += 1;
         let client = &self.publisher.client_id;
+        current.shortage_cost += self.shared.flow.shortage_cost(client, &view_of(topic, publish));
         tracing::trace!(step = 4, %client, topic, qos = publish.qos.bits(), "admitted");
         let Some(id) = publish.packet_id else {
             current.qos0_messages += 1;
@@ -622,9 +622,12 @@ impl Inbound {
     }
 
     /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it must
-    /// wait for a ticket, or does not fit into the node's memory budget for messages
+    /// wait to be admitted, or does not fit into the node's memory budget for messages
     /// awaiting storage. Fails if a newer connection owns the session.
     pub(crate) fn try_flush(&mut self) -> Result<bool, EndReason> {
+        if self.current.as_ref().is_some_and(|current| current.shortage_cost > 0) {
+            return Ok(false);
+        }
         if let Some(size) = self.size_to_admit()
             && let Some(admission) = &mut self.admission
         {
@@ -648,10 +651,15 @@ impl Inbound {
         let conn = Arc::clone(&self.conn);
         let _pause = conn.mark_paused();
         let _counted = CountGuard::new(&metrics::PAUSED_READERS);
+        // This comes first, because a ticket that is held meanwhile would delay other clients.
+        if let Some(current) = &mut self.current {
+            self.shared.flow.admit_in_shortage(current.shortage_cost).await;
+            current.shortage_cost = 0;
+        }
         if let Some(size) = self.size_to_admit()
             && let Some(admission) = &mut self.admission
         {
-            let ticket = admission.admit(size, conn.takeover_requested()).await;
+            let ticket = admission.admit(size, conn.leaving()).await;
             self.current().ticket = Some(ticket);
         }
         let bytes = self.size().bytes;

@@ -102,7 +102,7 @@ impl ServerPublisher {
             flow: Arc::clone(flow),
             admission: flow
                 .separate_gate()
-                .map(|gate| Mutex::new(Admission::new(&gate, flow.brake(), &dependencies.config))),
+                .map(|gate| Mutex::new(Admission::new(&gate, flow.brake()))),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),
@@ -120,7 +120,8 @@ impl ServerPublisher {
         let client_id = ClientId::new(ADMINISTRATION_CLIENT_ID);
         let (destination, _) = self.apply_rules(&client_id, &message)?;
         let publisher = Publisher { client_id, incarnation: Incarnation::NONE, epoch: Epoch::NONE };
-        self.append(Arc::new(publisher), &message)?.await?;
+        let (stored, _) = self.submit(Arc::new(publisher), &message)?;
+        stored.await?;
         let (_, subscription_count) = self.subscriptions.matching(destination.topic(), 0);
         Ok(subscription_count > 0)
     }
@@ -164,12 +165,28 @@ impl ServerPublisher {
     }
 
     /// Appends a message to the log at once, as if a client had published it. The returned future
-    /// waits until it is stored.
+    /// waits until it is stored, and longer if it is for a queue that waits for memory.
     pub fn append(
         &self,
         publisher: Arc<Publisher>,
         message: &ServerMessage,
     ) -> Result<impl Future<Output = Result<(), PublishError>> + Send + use<>, PublishError> {
+        let (stored, shortage_cost) = self.submit(publisher, message)?;
+        let flow = Arc::clone(&self.flow);
+        Ok(async move {
+            stored.await?;
+            flow.admit_in_shortage(shortage_cost).await;
+            Ok(())
+        })
+    }
+
+    /// Returns a future that waits until the message is stored, and its cost in a shortage.
+    fn submit(
+        &self,
+        publisher: Arc<Publisher>,
+        message: &ServerMessage,
+    ) -> Result<(impl Future<Output = Result<(), PublishError>> + Send + use<>, u64), PublishError>
+    {
         let (destination, properties) = self.apply_rules(&publisher.client_id, message)?;
         let message = MessageView {
             kind: MessageKind::Publish,
@@ -181,18 +198,20 @@ impl ServerPublisher {
             properties: &properties,
             payload: &message.payload,
         };
+        let shortage_cost = self.flow.shortage_cost(&publisher.client_id, &message);
         let batch = batch_of(publisher, &message);
         let mut appends = match destination.due_ms() {
             Some(due_ms) => vec![self.store_delayed(&batch, due_ms)?],
             None => self.append_now(&batch)?,
         };
         let timeout = self.config.append_timeout;
-        Ok(async move {
+        let stored = async move {
             match tokio::time::timeout(timeout, all_stored(&mut appends)).await {
                 Ok(true) => Ok(()),
                 Ok(false) | Err(_) => Err(PublishError::NotConfirmed),
             }
-        })
+        };
+        Ok((stored, shortage_cost))
     }
 
     fn append_now(&self, batch: &Arc<Batch>) -> Result<Vec<PendingAppend>, PublishError> {

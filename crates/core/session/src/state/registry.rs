@@ -128,6 +128,11 @@ impl Registry {
         // The connection itself needs the lock to handle a SUBSCRIBE, and to end.
         drop(locked);
         drop(timeout_at(deadline, conn.wait_for_read(request)).await);
+        // The messages before a DISCONNECT have had their time. It takes effect without them.
+        if let Some(end) = conn.pending_disconnect() {
+            conn.end(end);
+            drop(timeout_at(deadlines.hand_over, conn.wait_for_read(request)).await);
+        }
         self.lock(client_id).await
     }
 

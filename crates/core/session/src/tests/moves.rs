@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sluice_cluster_services::memory::Traffic;
 use sluice_mqtt::{QoS, ReasonCode};
+use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster_support::{Cluster, ClusterNode, QUIET_PERIOD};
@@ -77,6 +78,35 @@ async fn a_move_lets_a_waiting_publisher_reach_its_disconnect() {
         let _moved = node.connect_with(4, WITH_WILL).await;
         nodes.worker.1.block(&[]);
         nodes.expect_only(0..350).await;
+    }
+}
+
+/// IN-8, MQTT-3.14.4-3: nothing is routed. Without a DISCONNECT, only the connection's share of the
+/// gate passes. With one, the messages are too many even for the leaving lane.
+#[tokio::test(start_paused = true)]
+async fn a_move_gives_a_waiting_publisher_no_new_allowance() {
+    for (is_same_node, disconnects) in [(false, false), (false, true), (true, false), (true, true)]
+    {
+        let mut nodes = Nodes::start().await;
+        let mut client = nodes.old.connect_with(4, WITH_WILL).await;
+        nodes.worker.1.block(&[Traffic::LogReads]);
+        let mut packets = [PUBLISH_QOS0, 3, 0, 1, b't'].repeat(10_000);
+        if disconnects {
+            packets.extend([DISCONNECT, 0]);
+        }
+        client.stream.write_all(&packets).await.expect("the connection is open");
+        client.expect_silence().await;
+        let node = if is_same_node { &nodes.old } else { &nodes.new };
+        let _moved = node.connect_with(4, WITH_WILL).await;
+        nodes.worker.1.block(&[]);
+        let mut received = Vec::new();
+        while let Ok(Some((_, body))) = timeout(QUIET_PERIOD, nodes.subscriber.recv()).await {
+            received.push(body);
+        }
+        assert_eq!(received.pop_if(|last| last.ends_with(b"will")).is_none(), disconnects);
+        // A batch has 100 messages, and the last one may exceed a limit.
+        let expected = if disconnects { 8448..8648 } else { 256..356 };
+        assert!(expected.contains(&received.len()), "{}", received.len());
     }
 }
 

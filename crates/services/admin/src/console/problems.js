@@ -23,6 +23,7 @@ const PAGES = {
   'integration-failing': ['integrations'],
   'certificate-expiry': ['settings', 'certificates'],
   'disk-space': ['cluster'],
+  'queue-memory': ['cluster'],
   'node-down': ['cluster'],
 };
 
