@@ -1,8 +1,9 @@
-//! `sluice repair`: repairs the data folder of a single node, and prints what was lost.
+//! `sluice repair`: repairs the data folder of a single node, or saves a cluster's readable data in
+//! a backup, and prints what was lost.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use sluice_storage_embedded::Repair;
@@ -16,13 +17,28 @@ pub struct RepairArgs {
     /// Only report the damage and what a repair would lose.
     #[arg(long)]
     dry_run: bool,
+    /// For a cluster: the backup to write, or - for standard output. Kafka stays unchanged.
+    #[arg(long, value_name = "FILE", conflicts_with = "dry_run")]
+    output: Option<PathBuf>,
 }
 
 pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<(), BoxError> {
-    let folder = match config.storage.engine {
-        EngineKind::Embedded => &config.storage.embedded.path,
-        EngineKind::Cluster => return Err("only a single node has a data folder to repair".into()),
-    };
+    match (config.storage.engine, args.output.as_deref()) {
+        (EngineKind::Embedded, None) => repair_folder(args, &config.storage.embedded.path, out),
+        (EngineKind::Embedded, Some(_)) => {
+            Err("--output is for a cluster; a single node is repaired in its data folder".into())
+        }
+        #[cfg(feature = "cluster")]
+        (EngineKind::Cluster, file) if file.is_some() || args.dry_run => {
+            crate::transfer::repair::run(config, file, out)
+        }
+        (EngineKind::Cluster, _) => {
+            Err("the repair of a cluster writes a backup: add --output FILE, or --dry-run".into())
+        }
+    }
+}
+
+fn repair_folder(args: &RepairArgs, folder: &Path, out: &mut dyn Write) -> Result<(), BoxError> {
     // `as_folder_owner` would create the folder.
     if !folder.is_dir() {
         return Err(format!("no folder {}; check storage.embedded.path", folder.display()).into());

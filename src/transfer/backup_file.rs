@@ -1,13 +1,13 @@
-//! Opens the file of `sluice backup` or `sluice restore`, and shows the progress and the result.
+//! Opens or writes the file of a backup, and shows the progress and the result.
 
 use std::fmt::Display;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufReader, IsTerminal, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use sluice_ctl::CtlError;
+use sluice_ctl::{CtlError, private_file};
 use sluice_storage_embedded::Contents;
 use tokio::time::Instant;
 
@@ -57,6 +57,24 @@ pub(super) fn open(file: &Path) -> Result<Box<dyn Read>> {
     }
     let opened = File::open(file).map_err(file_error(file))?;
     Ok(Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, opened)))
+}
+
+/// Lets `write` fill a temporary file, which becomes `file` only if that succeeds.
+pub(super) fn write_whole<T>(file: &Path, write: impl FnOnce(&File) -> Result<T>) -> Result<T> {
+    let mut part = file.as_os_str().to_owned();
+    part.push(".part");
+    let part = PathBuf::from(part);
+    // A backup contains the password hashes of clients and administrators.
+    let copy = private_file::create(&part).map_err(file_error(&part))?;
+    let outcome = write(&copy).and_then(|outcome| {
+        private_file::rename(&copy, &part, file).map_err(file_error(file))?;
+        Ok(outcome)
+    });
+    if outcome.is_err() {
+        // Report the backup error rather than a failed cleanup.
+        let _removed = fs::remove_file(&part);
+    }
+    outcome
 }
 
 /// Shows the progress if standard error is a terminal.

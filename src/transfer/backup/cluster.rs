@@ -5,16 +5,13 @@ use std::time::Duration;
 
 use sluice_admin::{BackupSource, WriteBackup};
 use sluice_cluster::Cluster;
-use sluice_cluster_queues::ExportedSessions;
-use sluice_mqtt::ClientId;
-use sluice_routing::SubscriptionRow;
-use sluice_session::OfflineSession;
-use sluice_storage::{QueueKey, StorageError, Table, TableStore};
+use sluice_storage::{StorageError, TableStore};
 use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use crate::transfer::cluster_format::{NON_SESSION_TABLES, encode_message, encode_queue};
+use crate::transfer::cluster_format::{encode_message, encode_queue};
+use crate::transfer::cluster_tables::write_tables;
 
 /// How long a backup waits for the dispatchers.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,15 +52,7 @@ impl ClusterBackups {
     #[allow(clippy::disallowed_methods, reason = "a backup does not run on a worker thread")]
     fn write(&self, out: &mut ClusterBackupWriter<'_>) -> Result<(), BackupError> {
         self.runtime.block_on(self.catch_up())?;
-        let sessions = self.write_sessions(out)?;
-        self.write_table(out, Table::Subscriptions, |key, value| {
-            let (client_id, _) = SubscriptionRow::parse_key(key)?;
-            let Some((_, incarnation)) = sessions.get(&client_id) else { return Ok(false) };
-            Ok(SubscriptionRow::decode(value)?.incarnation == *incarnation)
-        })?;
-        for table in NON_SESSION_TABLES {
-            self.write_table(out, table, |_, _| Ok(true))?;
-        }
+        let sessions = write_tables(&*self.tables, out)?;
         // A delayed message that has just left its table must first reach the queues.
         self.runtime.block_on(self.catch_up())?;
         self.runtime.block_on(self.cluster.queues().export(
@@ -86,44 +75,5 @@ impl ClusterBackups {
         let text = "the cluster is still routing earlier messages; try again later";
         let timed_out = |_| StorageError::Unavailable(text.into());
         tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.map_err(timed_out)?
-    }
-
-    fn write_table(
-        &self,
-        out: &mut ClusterBackupWriter<'_>,
-        table: Table,
-        mut include: impl FnMut(&[u8], &[u8]) -> Result<bool, StorageError>,
-    ) -> Result<(), BackupError> {
-        out.table(table)?;
-        let mut write = |key: &[u8], value: &[u8]| match include(key, value)? {
-            true => out.row(key, value),
-            false => Ok(()),
-        };
-        let mut written = Ok(());
-        self.tables.load(table, &mut |_, key, value| {
-            if written.is_ok() {
-                written = write(key, value);
-            }
-        })?;
-        written
-    }
-
-    /// Writes the persistent sessions.
-    fn write_sessions(
-        &self,
-        out: &mut ClusterBackupWriter<'_>,
-    ) -> Result<ExportedSessions, BackupError> {
-        let mut sessions = ExportedSessions::new();
-        self.write_table(out, Table::Sessions, |key, value| {
-            let session = OfflineSession::from_row(value)?;
-            let is_persistent = session.expiry_s != Some(0);
-            if is_persistent {
-                let client_id = ClientId::new(&String::from_utf8_lossy(key));
-                let queue = QueueKey::of(&client_id, session.application);
-                sessions.insert(client_id, (queue, session.incarnation));
-            }
-            Ok(is_persistent)
-        })?;
-        Ok(sessions)
     }
 }

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use sluice_ctl::{ConnectionArgs, CtlError, download, local_time, private_file};
+use sluice_ctl::{ConnectionArgs, CtlError, download, local_time};
 use sluice_storage_embedded::{BackupInfo, BackupReader, Contents};
 
 use crate::transfer::backup_file::{
-    ProgressIndicator, Result, STDIO, describe, file_error, open, other_error, report,
+    ProgressIndicator, Result, STDIO, describe, open, other_error, report, write_whole,
 };
 
 #[derive(Debug, Args)]
@@ -48,20 +48,7 @@ fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Conte
     if file == Path::new(STDIO) {
         return copy_and_check(source, io::stdout());
     }
-    let mut part = file.as_os_str().to_owned();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    // A backup contains the password hashes of clients and administrators.
-    let copy = private_file::create(&part).map_err(file_error(&part))?;
-    let outcome = copy_and_check(source, &copy).and_then(|outcome| {
-        private_file::rename(&copy, &part, file).map_err(file_error(file))?;
-        Ok(outcome)
-    });
-    if outcome.is_err() {
-        // Report the backup error rather than a failed cleanup.
-        let _removed = fs::remove_file(&part);
-    }
-    outcome
+    write_whole(file, |copy| copy_and_check(source, copy))
 }
 
 fn copy_and_check(source: impl Read, mut copy: impl Write) -> Result<(BackupInfo, Contents)> {

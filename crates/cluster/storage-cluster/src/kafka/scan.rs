@@ -7,8 +7,9 @@ use rdkafka::client::Client;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{BorrowedMessage, Message};
+use rdkafka::message::Message;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use sluice_cluster_services::REPAIR_ADVICE;
 use sluice_storage::StorageError;
 use tokio::time::Instant;
 
@@ -35,7 +36,7 @@ pub(super) fn unreadable(topic: &str, error: &KafkaError) -> StorageError {
 /// Reads the header of a record. Returns `None` for records of other programs, which are ignored.
 pub(super) fn parse<'a>(
     topic: &str,
-    message: &'a BorrowedMessage<'_>,
+    message: &'a impl Message,
 ) -> Result<Option<StoredRecord<'a>>, StorageError> {
     let offset = u64::try_from(message.offset()).unwrap_or(0);
     let partition = message.partition();
@@ -213,7 +214,8 @@ pub(super) fn is_unsupported(error: &KafkaError) -> bool {
 /// The error for [`may_have_skipped`]. It is not `Damaged`, because another attempt may succeed.
 pub(super) fn incomplete_read(topic: &str) -> StorageError {
     StorageError::Unavailable(format!(
-        "cannot read topic {topic}: a record has a wrong checksum, or a response is malformed"
+        "cannot read topic {topic}: a record has a wrong checksum, or a response is malformed; if \
+         this persists, {REPAIR_ADVICE}"
     ))
 }
 

@@ -15,6 +15,7 @@ use rdkafka::consumer::base_consumer::PartitionQueue;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use sluice_cluster_services::damaged;
 use sluice_storage::StorageError;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -396,11 +397,10 @@ impl LogStream {
                 }
                 // librdkafka has skipped the batch. Connection errors with the same code do not
                 // reach a partition queue.
-                Some(RDKafkaErrorCode::BadMessage) => Err(StorageError::Damaged(format!(
-                    "a record of topic {} has a wrong checksum",
-                    self.topic
-                ))),
-                Some(_) if is_unsupported(&error) => Err(StorageError::Damaged(format!(
+                Some(RDKafkaErrorCode::BadMessage) => {
+                    Err(damaged(format!("a record of topic {} has a wrong checksum", self.topic)))
+                }
+                Some(_) if is_unsupported(&error) => Err(damaged(format!(
                     "a record of topic {} has an unsupported format or compression",
                     self.topic
                 ))),

@@ -180,7 +180,7 @@ impl Cursor {
 }
 
 fn damaged(text: &str) -> Step {
-    Step::Fail(StorageError::Damaged(text.to_owned()))
+    Step::Fail(sluice_cluster_services::damaged(text))
 }
 
 #[cfg(test)]
