@@ -1,27 +1,27 @@
-//! Queues share the memory of Redis (INV-4, INV-5, INV-7).
+//! Queues share the memory of Redis (INV-2, INV-4, INV-5).
+
+use std::time::Duration;
 
 use sluice_harness::operator::Operator;
 use sluice_harness::support::{Broker, Client, Connect};
 
 use super::setup::{
-    expect_payloads, nodes_on, numbered, persistent, publish_all, redis_info, subscribe_and_leave,
+    default_cluster, expect_payloads, nodes_on, numbered, persistent, publish_all, redis_info,
+    start_nodes, subscribe_and_leave,
 };
 use crate::redis_server::{RedisServer, eventually};
 
 const MIB: usize = 1 << 20;
 
-fn dropped(nodes: &[Broker]) -> usize {
-    nodes.iter().map(|node| node.dropped("Queue limit exceeded")).sum()
-}
-
-/// Sends more to one offline client than Redis can hold. Returns how many messages its queue keeps.
-fn flood_one_queue(redis_mib: usize, messages: usize, bytes: usize) -> usize {
+/// Sends more to one offline client than Redis can hold.
+fn flood_one_queue(redis_mib: usize, messages: usize, bytes: usize) {
     let redis = RedisServer::with(&["--maxmemory", &(redis_mib * MIB).to_string()]);
-    let nodes = nodes_on(&redis, 3);
+    let cluster = default_cluster().env("REDIS_PORT", redis.port());
+    let mut nodes = start_nodes(&cluster, 0..2);
     let modest = ["a", "b", "c", "d", "e", "f"];
     modest.iter().for_each(|id| subscribe_and_leave(&nodes[1], id, "small"));
     subscribe_and_leave(&nodes[0], "greedy", "large");
-    let mut online = persistent(&nodes[2], "online");
+    let mut online = persistent(&nodes[0], "online");
     online.subscribe("small", 1);
 
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("publisher"));
@@ -33,29 +33,29 @@ fn flood_one_queue(redis_mib: usize, messages: usize, bytes: usize) -> usize {
             assert_eq!(online.recv_and_ack().payload(), small[number / 10]);
         }
     }
-    let excess = messages - redis_mib * MIB / bytes;
-    eventually("the queue to give way", || (dropped(&nodes) >= excess).then_some(()));
-    for (node, id) in nodes.iter().cycle().zip(modest) {
+    let percent = || redis_info(&redis, "used_memory") * 100 / (redis_mib * MIB);
+    eventually("Redis to fill up", || (80..95).contains(&percent()).then_some(()));
+    // This is longer than the owners take to answer a shortage of memory.
+    online.expect_silence(Duration::from_secs(4));
+    for node in &nodes {
+        assert_eq!(node.dropped("Queue limit exceeded"), 0);
         assert_eq!(node.get("/actuator/health").0, 200);
-        expect_payloads(&mut persistent(node, id), &small);
     }
 
-    let mut greedy = persistent(&nodes[2], "greedy");
-    let mut received: Vec<usize> = Vec::new();
-    while received.last() != Some(&(messages - 1)) {
-        received.push(greedy.recv_and_ack().payload()[..8].parse().unwrap());
+    // After this, only Kafka has the messages that Redis lacks.
+    nodes.iter_mut().for_each(Broker::stop);
+    nodes[0].start_again();
+    modest.iter().for_each(|id| expect_payloads(&mut persistent(&nodes[0], id), &small));
+    let mut greedy = persistent(&nodes[0], "greedy");
+    for number in 0..messages {
+        let expected = numbered(number..number + 1, bytes);
+        assert!(greedy.recv_and_ack().payload() == expected[0], "message {number} is missing");
     }
-    assert!(received.is_sorted_by(|a, b| a < b), "{received:?}");
-    eventually("each drop counted once", || {
-        (dropped(&nodes) + received.len() == messages).then_some(())
-    });
-    received.len()
 }
 
 #[test]
-fn the_largest_queue_gives_way_in_a_small_redis() {
-    let kept = flood_one_queue(16, 200, MIB / 8);
-    assert!(kept >= 16, "the queue kept only {kept} messages");
+fn a_full_redis_costs_no_message() {
+    flood_one_queue(16, 200, MIB / 8);
 }
 
 #[test]
@@ -102,8 +102,7 @@ mod long {
 
     #[test]
     #[ignore = "slow: use `tests/run cluster-long`"]
-    fn only_the_queue_that_outgrows_redis_drops_messages() {
-        let kept = flood_one_queue(256, 614, MIB);
-        assert!(kept >= 32, "the queue kept only {kept} MiB");
+    fn a_queue_can_be_far_larger_than_redis() {
+        flood_one_queue(256, 614, MIB);
     }
 }

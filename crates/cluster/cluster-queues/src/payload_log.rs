@@ -1,5 +1,6 @@
 //! Reads a partition of the payload log.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +10,26 @@ use sluice_storage::StorageError;
 use crate::payloads::PayloadId;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// At this number, every second landmark is forgotten.
+const MAX_LANDMARKS: usize = 8192;
+
+/// Where to look in the log for a payload and those after it. The log is almost in the order of the
+/// IDs, so this is a good hint.
+#[derive(Default)]
+pub(crate) struct Landmarks(BTreeMap<PayloadId, RecordNumber>);
+
+impl Landmarks {
+    pub(crate) fn add(&mut self, id: PayloadId, number: RecordNumber) {
+        if self.0.len() >= MAX_LANDMARKS {
+            self.0 = std::mem::take(&mut self.0).into_iter().step_by(2).collect();
+        }
+        self.0.insert(id, number);
+    }
+
+    pub(crate) fn before(&self, id: PayloadId) -> Option<RecordNumber> {
+        self.0.range(..=id).next_back().map(|(_, number)| *number)
+    }
+}
 
 pub(crate) struct PayloadScan<'a> {
     logs: &'a dyn Logs,
@@ -31,8 +52,16 @@ impl<'a> PayloadScan<'a> {
         (self.reader, self.next) = (None, self.next.max(number));
     }
 
-    pub(crate) fn next_number(&self) -> RecordNumber {
-        self.next
+    /// Like [`Self::next`], and passes a landmark for the records to `mark`.
+    pub(crate) async fn next_marked(
+        &mut self,
+        mark: impl FnOnce(PayloadId, RecordNumber),
+    ) -> Result<Option<Vec<(PayloadId, Bytes)>>, StorageError> {
+        let (number, records) = (self.next, self.next().await?);
+        if let Some((id, _)) = records.iter().flatten().find(|(_, value)| !value.is_empty()) {
+            mark(*id, number);
+        }
+        Ok(records)
     }
 
     /// Returns `None` at the end. An empty value is a deletion. Damaged records are left out, so

@@ -7,6 +7,8 @@ use crate::record::Limits;
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub limits: Limits,
+    /// By how much the DEVICE queues of one partition may together exceed their limit in messages.
+    pub burst_bytes: u64,
     /// The memory for the states of all partitions that this node owns while no node is away.
     /// The longest queues drop messages, so that no node can need more.
     pub index_bytes: u64,
@@ -47,6 +49,7 @@ impl Default for Settings {
                 bytes: 1 << 30,
                 ttl_ms: 7 * 24 * 60 * 60 * 1000,
             },
+            burst_bytes: 0,
             index_bytes: 1 << 30,
             is_command: false,
             payload_bytes: 256 << 20,

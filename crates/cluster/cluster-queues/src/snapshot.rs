@@ -17,7 +17,7 @@ use crate::effects::Output;
 use crate::group::Groups;
 use crate::owner::shelf_name;
 use crate::partition::Partition;
-use crate::payload_log::PayloadScan;
+use crate::payload_log::{Landmarks, PayloadScan};
 use crate::payloads::{PayloadId, Payloads};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,6 +34,7 @@ pub(crate) struct Snapshot {
     recent: BTreeMap<PayloadId, MessageRef>,
     /// Tells whether a payload that the cache lacks has been freed since.
     follower: Mutex<Follower>,
+    landmarks: Mutex<Landmarks>,
 }
 
 impl Snapshot {
@@ -52,7 +53,8 @@ impl Snapshot {
         follower.catch_up(&services, log, keep).await?;
         let state = Partition::decode(&follower.state.encode())?;
         let shelf = shelf_name(control.incarnation(), log.partition);
-        Ok(Self { services, log, shelf, state, recent, follower: Mutex::new(follower) })
+        let (follower, landmarks) = (Mutex::new(follower), Mutex::default());
+        Ok(Self { services, log, shelf, state, recent, follower, landmarks })
     }
 
     pub(crate) fn devices(
@@ -83,11 +85,14 @@ impl Snapshot {
         let mut found = self.read_cache(&absent).await;
         absent.retain(|id| !found.contains_key(id));
         self.forget_freed(&mut absent).await?;
-        if !absent.is_empty() {
+        let mut landmarks = self.landmarks.lock().await;
+        while let Some(oldest) = absent.first() {
+            let start = landmarks.before(*oldest);
             let log = Topic::Payload.partition(self.log.partition);
             let mut scan = PayloadScan::open(&*self.services.logs, log).await?;
+            scan.skip_to(start.unwrap_or_default());
             while !absent.is_empty()
-                && let Some(records) = scan.next().await?
+                && let Some(records) = scan.next_marked(|id, at| landmarks.add(id, at)).await?
             {
                 for (id, value) in records {
                     if !value.is_empty() && absent.remove(&id) {
@@ -96,9 +101,14 @@ impl Snapshot {
                 }
             }
             self.forget_freed(&mut absent).await?;
-            if !absent.is_empty() {
+            if absent.is_empty() {
+                break;
+            }
+            // Only a scan of the whole log proves a loss.
+            if start.is_none() {
                 return Err(StorageError::Damaged(format!("the log {log} lacks queued messages")));
             }
+            *landmarks = Landmarks::default();
         }
         Ok(ids.iter().map(|id| self.recent.get(id).or(found.get(id)).cloned()).collect())
     }

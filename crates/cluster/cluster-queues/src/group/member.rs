@@ -188,6 +188,11 @@ impl Member {
         self.leases.iter()
     }
 
+    /// Leaves out messages that were published at QoS 0, which need no credit.
+    pub(super) fn newest_credited_lease(&self) -> Option<u64> {
+        self.leases.iter().rfind(|(_, leased)| leased.entry.may_wait()).map(|(number, _)| *number)
+    }
+
     pub(super) fn leased_bytes(&self) -> u64 {
         self.leased.bytes + self.leased_qos0.bytes
     }

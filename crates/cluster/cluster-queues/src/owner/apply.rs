@@ -52,6 +52,7 @@ pub(super) async fn follow(
 fn end_replay(core: &mut Core, end: RecordNumber) {
     core.is_replaying = false;
     core.store.end_replay();
+    core.overflows.take_over(&core.state);
     if core.applied.records == 0 {
         // Not the checkpoint's position, which is beyond the end if Kafka has lost records.
         core.links.set_applied(RecordNumber::new(end.get() - 1));
@@ -69,6 +70,7 @@ fn apply_batch(
     records: &mut &[Record],
 ) -> Result<(), StorageError> {
     let (mut output, mut bytes) = (Output::default(), 0);
+    output.long_above = core.overflows.limit().filter(|_| !core.is_replaying);
     while bytes < BATCH_BYTES
         && let Some(record) = records.split_off_first()
     {
@@ -82,7 +84,9 @@ fn apply_batch(
         }
     }
     core.applied.bytes += bytes as u64;
+    core.applied.cut_at = core.applied.cut_at.max(output.cut_at);
     core.state.end_batch(&mut output);
+    output.long.into_iter().for_each(|queue| core.overflows.watch(queue, &core.state));
 
     // A notice can have payloads that the same batch has added and freed.
     core.store.add(output.added);

@@ -6,6 +6,7 @@
 //! | `store` | where the bytes of each payload are |
 //! | `links` | the output to each node |
 //! | `waiting` | notices that cannot be sent yet |
+//! | `overflows` | the queues that exceed their limit |
 //! | `shared` | the data of all loops |
 //! | `notices` | loads the payloads of notices |
 //! | `apply` | applies the queue log |
@@ -15,13 +16,14 @@
 //! | `checkpoints` | saves the state |
 //! | `memory` | waits until the partition fits, and reports its size |
 //! | `pressure` | trims the largest queues |
-//! | `upkeep` | reports, sweeps, and counts drops |
+//! | `upkeep` | reports, sweeps, limits bursts, and counts drops |
 
 mod apply;
 mod checkpoints;
 mod links;
 mod memory;
 mod notices;
+mod overflows;
 mod pressure;
 mod saver;
 mod scanner;
@@ -41,6 +43,7 @@ use sluice_storage::{BoxFuture, MessageRef, StorageError};
 
 use self::links::Links;
 use self::memory::Reservation;
+use self::overflows::Overflows;
 use self::shared::{Applied, CacheState, Core, Owner};
 use self::store::Store;
 use self::waiting::Waiting;
@@ -67,7 +70,7 @@ pub(crate) async fn work(node: Arc<Owners>, assignment: Assignment) -> Result<()
     let forwarder = Forwarder::new(node.requests.clone(), Arc::clone(&node.topics), log.partition);
     let owner = &new_owner(node, log, checkpoint, &memory)?;
     let stopped = join(
-        checkpoints::save_until_stopped(owner, &assignment, size),
+        checkpoints::save_until(owner, upkeep::cut_until_stopped(owner, &assignment), size),
         upkeep::count_drops_until_stopped(owner, &assignment),
     );
     tokio::select! {
@@ -97,6 +100,7 @@ fn new_owner(
         cache: CacheState::default(),
         links: Links::new(control.clone(), log.partition, Arc::clone(&node.next_bundle)),
         waiting: Waiting::default(),
+        overflows: Overflows::new(&node.settings),
     };
     let shelf = shelf_name(control.incarnation(), log.partition);
     Ok(Owner { node, log, shelf, core: Watched::new(core) })

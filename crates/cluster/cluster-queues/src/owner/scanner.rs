@@ -46,7 +46,14 @@ pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
         }
         let started = Instant::now();
         let is_cleaning = cleaning_at <= started;
-        match scan(owner, is_cleaning).await {
+        let is_refill = !is_cleaning && owner.core.borrow().cache.accepts_payloads();
+        let scanned = tokio::select! {
+            biased;
+            // A search finds the wanted payloads sooner.
+            () = owner.until(|core| core.cache.is_full), if is_refill => continue,
+            scanned = scan(owner, is_cleaning) => scanned,
+        };
+        match scanned {
             Ok(()) if is_cleaning => cleaning_at = started + CLEANING_INTERVAL,
             Ok(()) => {}
             Err(error) => {
@@ -65,8 +72,9 @@ pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
 async fn search(owner: &Owner, wanted: PayloadId, from: RecordNumber) -> Result<(), StorageError> {
     let mut scan = PayloadScan::open(owner.logs(), owner.payload_log()).await?;
     scan.skip_to(from);
+    let mark = |id, number| owner.core.borrow().store.add_landmark(id, number);
     while owner.core.borrow().store.is_wanted(wanted) {
-        let Some(records) = scan.next().await? else { break };
+        let Some(records) = scan.next_marked(mark).await? else { break };
         for (id, value) in records.iter().filter(|(_, value)| !value.is_empty()) {
             offer(owner, *id, value)?;
         }
@@ -95,10 +103,8 @@ async fn scan(owner: &Owner, is_cleaning: bool) -> Result<(), StorageError> {
     let mut scan = PayloadScan::open(owner.logs(), owner.payload_log()).await?;
     let start = owner.core.borrow().store.refill_start().filter(|_| !is_cleaning);
     scan.skip_to(start.unwrap_or_default());
-    while let (number, Some(records)) = (scan.next_number(), scan.next().await?) {
-        if let Some((id, _)) = records.iter().find(|(_, value)| !value.is_empty()) {
-            owner.core.borrow().store.add_landmark(*id, number);
-        }
+    let mark = |id, number| owner.core.borrow().store.add_landmark(id, number);
+    while let Some(records) = scan.next_marked(mark).await? {
         for (id, value) in records {
             if value.is_empty() {
                 garbage.remove(&id);

@@ -1,4 +1,4 @@
-//! Keeps the partition's shelf in the cache equal to its saved payloads.
+//! Keeps the partition's shelf in the cache equal to its saved payloads, as far as they fit.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -16,7 +16,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For a partition without payloads, whose shelf can only have garbage.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Payloads leave the rest of the cache's memory to its other users.
-const FULL_PERCENT: u64 = 90;
+const FULL_PERCENT: u64 = 85;
+/// The owners write at the same time, each before it sees the others' writes. Together, these may
+/// take this much.
+const WRITES_PERCENT: u64 = 5;
+/// From here on, each check removes a fraction of the shelf, because other data needs the memory.
+const EVICT_PERCENT: u64 = 95;
+const EVICT_FRACTION: u64 = 16;
 
 pub(crate) fn shelf_name(incarnation: LogIncarnation, partition: u32) -> String {
     format!("payloads:{:x}:{partition}", incarnation.get())
@@ -59,7 +65,9 @@ async fn remove_stale(owner: &Owner) -> Result<(), StorageError> {
 }
 
 async fn put_next(owner: &Owner) {
-    let batch = owner.core.borrow().store.next_to_cache();
+    let partitions = u64::from(owner.control().layout().queue);
+    let max_bytes = owner.core.borrow().cache.part(WRITES_PERCENT) / partitions;
+    let batch = owner.core.borrow().store.next_to_cache(max_bytes as usize);
     if batch.is_empty() || owner.core.borrow().cache.is_full {
         return;
     }
@@ -84,7 +92,7 @@ async fn measure(owner: &Owner) {
     let memory = owner.cache().memory(&owner.shelf).await.ok();
     owner.core.change(|core| {
         core.cache.memory = memory;
-        core.cache.is_full = core.cache.limit_if_above(FULL_PERCENT).is_some();
+        core.cache.is_full = core.cache.is_above(FULL_PERCENT);
     });
 }
 
@@ -102,7 +110,28 @@ async fn check(owner: &Owner) -> Result<(), StorageError> {
         }
         std::mem::take(&mut core.cache.is_suspect)
     });
-    if is_suspect || !expected.contains(&(count as usize)) { compare(owner).await } else { Ok(()) }
+    if is_suspect || !expected.contains(&(count as usize)) {
+        compare(owner).await?;
+    }
+    if owner.core.borrow().cache.is_above(EVICT_PERCENT) {
+        evict(owner, count.div_ceil(EVICT_FRACTION) as usize).await?;
+    }
+    Ok(())
+}
+
+/// Removes the newest payloads, which readers need last. The payload log has them all.
+async fn evict(owner: &Owner, count: usize) -> Result<(), StorageError> {
+    let newest: Vec<_> = {
+        let Core { state, store, .. } = &*owner.core.borrow();
+        state.payloads().ids().rev().filter(|id| store.is_cached(*id)).take(count).collect()
+    };
+    for ids in newest.chunks(BATCH_KEYS) {
+        owner.cache().remove(&owner.shelf, ids.iter().map(|id| id.key()).collect()).await?;
+        let Core { state, store, .. } = &mut *owner.core.borrow();
+        let used = ids.iter().filter(|id| state.payloads().contains(**id));
+        used.for_each(|id| store.mark_missing(*id));
+    }
+    Ok(())
 }
 
 /// Finds missing payloads and garbage.

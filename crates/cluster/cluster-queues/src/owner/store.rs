@@ -3,7 +3,7 @@
 //! ```text
 //! unsaved ──saver──▶ uncached ──shelf──▶ in the cache
 //!                     │    ▲                  │
-//!            no memory│    │scanner           │Redis forgets
+//!            no memory│    │scanner           │Redis forgets, or needs the memory
 //!                     ▼    │                  │
 //!                     missing ◀───────────────┘
 //! ```
@@ -20,6 +20,7 @@ use sluice_storage::{LogOffset, MessageRef};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::payload_log::Landmarks;
 use crate::payloads::PayloadId;
 
 /// A payload that is still in use after this time is saved.
@@ -29,8 +30,6 @@ const BATCH_BYTES: usize = 2 << 20;
 pub(super) const BATCH_KEYS: usize = 4096;
 /// While the cache is away, further keys are left to the next comparison.
 const MAX_STALE_KEYS: usize = 65_536;
-/// At this number, every second landmark is forgotten.
-const MAX_LANDMARKS: usize = 8192;
 
 pub(super) type Messages = Vec<(PayloadId, MessageRef)>;
 
@@ -55,10 +54,10 @@ impl Pool {
         Some(message)
     }
 
-    fn oldest(&self, is_due: impl Fn(Instant) -> bool) -> Messages {
+    fn oldest(&self, max_bytes: usize, is_due: impl Fn(Instant) -> bool) -> Messages {
         let mut bytes = 0;
         let batch = self.messages.iter().take(BATCH_KEYS).take_while(|(_, (message, added))| {
-            let has_room = bytes < BATCH_BYTES;
+            let has_room = bytes <= max_bytes;
             bytes += message.batch().memory();
             has_room && is_due(*added)
         });
@@ -82,9 +81,7 @@ pub(super) struct Store {
     wanted: BTreeMap<PayloadId, Vec<oneshot::Sender<MessageRef>>>,
     /// The freed payloads that are not deleted from the payload log yet.
     undeleted: usize,
-    /// Where to look in the payload log for a payload and those after it. The log is almost in the
-    /// order of the IDs, so this is a good hint.
-    landmarks: BTreeMap<PayloadId, RecordNumber>,
+    landmarks: Landmarks,
     is_closing: bool,
 }
 
@@ -151,7 +148,8 @@ impl Store {
     }
 
     pub(super) fn next_to_save(&mut self, now: Instant) -> Messages {
-        let due = self.unsaved.oldest(|added| self.must_hurry() || added + SAVE_AFTER <= now);
+        let is_due = |added| self.must_hurry() || added + SAVE_AFTER <= now;
+        let due = self.unsaved.oldest(BATCH_BYTES, is_due);
         self.maybe_saved = self.maybe_saved.max(due.last().map(|(id, _)| *id));
         due
     }
@@ -195,8 +193,13 @@ impl Store {
         !self.uncached.messages.is_empty()
     }
 
-    pub(super) fn next_to_cache(&self) -> Messages {
-        self.uncached.oldest(|_| true)
+    pub(super) fn next_to_cache(&self, max_bytes: usize) -> Messages {
+        self.uncached.oldest(max_bytes.min(BATCH_BYTES), |_| true)
+    }
+
+    /// For a payload that is in use.
+    pub(super) fn is_cached(&self, id: PayloadId) -> bool {
+        !self.missing.contains(&id) && self.in_memory(id).is_none()
     }
 
     pub(super) fn cached(&mut self, id: PayloadId) {
@@ -247,28 +250,25 @@ impl Store {
     }
 
     pub(super) fn add_landmark(&mut self, id: PayloadId, number: RecordNumber) {
-        if self.landmarks.len() >= MAX_LANDMARKS {
-            self.landmarks = std::mem::take(&mut self.landmarks).into_iter().step_by(2).collect();
-        }
-        self.landmarks.insert(id, number);
+        self.landmarks.add(id, number);
     }
 
     /// The first wanted payload after `last`, or else the first of all, and where to look for it.
     pub(super) fn next_search(&self, last: Option<PayloadId>) -> Option<(PayloadId, RecordNumber)> {
         let mut ids = self.wanted.keys().filter(|id| Some(**id) > last).chain(self.wanted.keys());
         let id = *ids.next()?;
-        Some((id, *self.landmarks.range(..=id).next_back()?.1))
+        Some((id, self.landmarks.before(id)?))
     }
 
     /// Where to look for the oldest payload that is wanted or missing.
     pub(super) fn refill_start(&self) -> Option<RecordNumber> {
         let oldest = self.wanted.keys().next().into_iter().chain(self.missing.first()).min()?;
-        self.landmarks.range(..=oldest).next_back().map(|(_, number)| *number)
+        self.landmarks.before(*oldest)
     }
 
     /// Makes the next scan read the whole log.
     pub(super) fn forget_landmarks(&mut self) {
-        self.landmarks.clear();
+        self.landmarks = Landmarks::default();
     }
 
     pub(super) fn is_wanted(&self, id: PayloadId) -> bool {

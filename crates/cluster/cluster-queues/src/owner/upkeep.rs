@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use sluice_cluster_control::{Assignment, Progress};
 use sluice_storage::{NearlyFull, StorageError};
-use sluice_telemetry::clock;
+use sluice_telemetry::{FullQueue, clock};
 use tokio::time::{sleep, timeout};
 
 use super::memory::SizeReporter;
 use super::notices;
 use super::pressure::Pressure;
-use super::shared::{Applied, MemoryUse, Owner, TICK};
+use super::shared::{Applied, Core, MemoryUse, Owner, TICK};
 use crate::application::Forwarder;
+use crate::burst::all_nodes_know_bursts;
 use crate::effects::Size;
 use crate::group::Sweep;
 use crate::partition::{Partition, Upkeep};
@@ -114,6 +115,26 @@ fn sweep_once(owner: &Owner, cursor: &mut String, groups: &mut Sweep) -> bool {
     groups.iter().for_each(|change| node.requests.send(partition, change));
     applications.iter().for_each(|change| node.requests.send(partition, change));
     devices.len() + groups.len() + applications.len() > 0
+}
+
+/// Shortens the queues that exceed their limit by more than a burst allows. Returns when the owner
+/// must stop, and has applied all its cuts.
+pub(super) async fn cut_until_stopped(owner: &Owner, assignment: &Assignment) {
+    while timeout(TICK, assignment.stopped()).await.is_err() {
+        let due = {
+            let Core { overflows, state, .. } = &mut *owner.core.borrow();
+            overflows.check(state, TICK)
+        };
+        let Some(cuts) = due.filter(|_| all_nodes_know_bursts(owner.control())) else { continue };
+        for cut in cuts {
+            if cut.idle_since.is_none() {
+                FullQueue::DeviceBurst.warn(cut.queue.name());
+            }
+            owner.decide(&Upkeep::Cut(cut));
+        }
+        // This also stops the readers' time while acknowledgements cannot pass through Kafka.
+        owner.barrier().await;
+    }
 }
 
 /// Claims the drops for this node's metrics. Returns when the owner must stop, but not while a

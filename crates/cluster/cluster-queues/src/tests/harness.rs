@@ -146,6 +146,8 @@ pub(super) struct Cluster {
     pub settings: Settings,
     pub partitions: u32,
     pub topics: MemoryTopics,
+    /// Makes the ID of the next run.
+    pub run_id: fn(u64) -> RunId,
     runs: u64,
     messages: u64,
     assignment: Arc<Mutex<Option<Assignment>>>,
@@ -160,6 +162,7 @@ impl Cluster {
             settings,
             partitions: 1,
             topics: MemoryTopics::default(),
+            run_id: RunId::from_random,
             runs: 0,
             messages: 0,
             assignment: Arc::default(),
@@ -169,7 +172,7 @@ impl Cluster {
     /// Starts a node that owns no partition, and creates these sessions.
     pub(super) async fn node(&mut self, sessions: &[&str]) -> Node {
         self.runs += 1;
-        let (connection, run) = (self.servers.connect(), RunId::new(self.runs));
+        let (connection, run) = (self.servers.connect(), (self.run_id)(self.runs));
         let layout = Layout { publish: 1, queue: self.partitions };
         let settings =
             sluice_cluster_control::Settings::new(&format!("n{run}"), run, layout, accept_all);
@@ -222,7 +225,8 @@ impl Cluster {
         self.messages += 1;
         let (mut record, control) = (AppendRecord::default(), &node.control);
         record.push(&copies(self.messages, text, to));
-        let record = record.finish(control.address(), control.position(), self.settings.limits);
+        let limits = Limits { ttl_ms: self.settings.limits.ttl_ms, ..node.queues.limits() };
+        let record = record.finish(control.address(), control.position(), limits);
         while write(&*control.services().logs.writer(log), record.clone()).await.is_err() {}
     }
 

@@ -1,6 +1,7 @@
 //! Tests of queues and their owners, on Kafka and Redis in memory.
 
 mod application;
+mod bursts;
 mod capacity;
 mod contract;
 mod delivery;

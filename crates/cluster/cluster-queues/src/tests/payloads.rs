@@ -7,6 +7,9 @@ use sluice_storage_testing::contract::{FIRST, device_queue};
 
 use super::harness::{Cluster, Node, PAYLOAD_LOG, QUEUE_LOG, device, pass};
 use crate::Recipient;
+use crate::effects::Size;
+use crate::partition::Upkeep;
+use crate::snapshot::Snapshot;
 
 /// A client with three messages that are no longer in the owner's memory.
 async fn backlog() -> (Cluster, Node) {
@@ -79,6 +82,7 @@ async fn a_payload_that_both_servers_have_lost_is_dropped_and_reported() {
     assert!(node.control.damage().is_some());
 }
 
+/// Release bfd615f7 writes such a limit when Redis is full.
 #[tokio::test(start_paused = true)]
 async fn a_qos_2_exchange_outlasts_its_payload() {
     let mut cluster = Cluster::new(1);
@@ -87,10 +91,13 @@ async fn a_qos_2_exchange_outlasts_its_payload() {
     copy.delivery.qos = QoS::ExactlyOnce;
     cluster.append(&node, QUEUE_LOG, &"x".repeat(9000), vec![Recipient::Device(copy)]).await;
     node.handles.session.mark_sent(&device_queue("c"), FIRST, 2);
-    cluster.servers.limit_cache(Some(10_000));
+    node.queues.requests().send(0, &Upkeep::Trim(Size { messages: u64::MAX, bytes: 5000 }));
     pass(10).await;
     assert!(cluster.servers.cache_bytes() < 1000);
     assert!(node.page("c", 0, 1).await.messages[0].has_pubrec);
+    cluster.publish(&node, &["c"], &"x".repeat(9000)).await;
+    pass(10).await;
+    assert_eq!(node.depth("c").await, Some(2), "the limit applies only once");
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,19 +136,36 @@ async fn flood(cluster: &mut Cluster, sent: u64) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_largest_queue_gives_way_in_a_full_cache() {
-    let mut cluster = Cluster::new(1);
-    cluster.servers.limit_cache(Some(200_000));
-    let kept = flood(&mut cluster, 0).await;
-    assert!((30..60).contains(&kept), "{kept}");
+async fn a_full_cache_costs_no_message() {
+    for sent in [0, 100] {
+        let mut cluster = Cluster::new(1);
+        cluster.servers.limit_cache(Some(100_000));
+        assert_eq!(flood(&mut cluster, sent).await, 100);
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_never_acknowledges_costs_no_other_its_messages() {
+async fn the_cache_follows_its_memory_limit() {
     let mut cluster = Cluster::new(1);
-    cluster.servers.limit_cache(Some(200_000));
-    let kept = flood(&mut cluster, 100).await;
-    assert!((30..60).contains(&kept), "{kept}");
+    cluster.settings.payload_bytes = 60_000;
+    let node = cluster.owner(&["c"]).await;
+    let texts: Vec<_> = (0..300).map(|number| format!("{number:1000}")).collect();
+    for text in &texts {
+        cluster.publish(&node, &["c"], text).await;
+    }
+    for max_bytes in [100_000, 200_000, 50_000] {
+        cluster.servers.limit_cache(Some(max_bytes));
+        pass(60).await;
+        let percent = cluster.servers.cache_bytes() * 100 / max_bytes;
+        assert!((85..95).contains(&percent), "{percent} % of {max_bytes}");
+    }
+    assert_eq!(cluster.saved_payloads(), texts.len());
+    let snapshot = Snapshot::load(&node.control, QUEUE_LOG).await.unwrap();
+    for page in Vec::from_iter(snapshot.payloads().ids()).chunks(50) {
+        assert!(snapshot.messages(page).await.unwrap().iter().all(Option::is_some));
+    }
+    drop(node);
+    assert!(cluster.owner(&[]).await.drain("c").await == texts);
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ use sluice_mqtt::QoS;
 use sluice_telemetry::DropReason;
 
 use super::{Queue, Rest};
+use crate::burst::{Activity, Level};
 use crate::device::entries::Entry;
 use crate::effects::{Effects, Size};
 use crate::payloads::PayloadId;
@@ -15,6 +16,21 @@ impl Queue {
     pub(in crate::device) fn counted_size(&self) -> Size {
         let all = self.entries.size();
         Size { messages: all.messages - self.entries.count_below(self.sent_below) as u64, ..all }
+    }
+
+    pub(in crate::device) fn activity(&self) -> Activity {
+        Activity { epoch: self.epoch, taken: self.acks }
+    }
+
+    pub(in crate::device) fn level(&self, limit: u64) -> Level {
+        let all = self.entries.size();
+        Level {
+            messages: self.counted_size().messages,
+            limit,
+            average_bytes: all.bytes / all.messages.max(1),
+            has_reader: self.reader.is_some(),
+            activity: self.activity(),
+        }
     }
 
     fn may_be_sent(&self, entry: &Entry) -> bool {
@@ -45,8 +61,7 @@ impl Queue {
         self.drop_over_limit(name, seqs, fx);
     }
 
-    /// Like [`Self::trim`], for a shortage of memory. A client that never acknowledges must not
-    /// fill the cache, so the limit in bytes also applies to sent entries.
+    /// Like [`Self::trim`], for a shortage of memory. A limit in bytes also applies to sent entries.
     pub(in crate::device) fn give_way(&mut self, name: &str, limit: Size, fx: &mut Effects<'_>) {
         let (mut bytes, mut seqs) = (self.entries.size().bytes, Vec::new());
         for entry in self.entries.starting_at(0) {

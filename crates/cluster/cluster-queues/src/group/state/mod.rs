@@ -6,13 +6,14 @@ mod shedding;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use sluice_storage::{LogOffset, MemberId, Membership, Policy};
+use sluice_storage::{Epoch, LogOffset, MemberId, Membership, Policy};
 use sluice_telemetry::DropReason;
 
 use super::entry::{Entries, Flags, GroupEntry, Holder};
 use super::member::{Leased, Member};
 use super::policy::{LARGE_SHARE, Picker, Slot};
 use super::protocol::{Context, Exchange, Filter};
+use crate::burst::Activity;
 use crate::effects::{Output, Size};
 use crate::trace::UNTRACED;
 
@@ -114,11 +115,14 @@ impl Group {
         queue_limit.times(self.seats + 1).plus(self.restored)
     }
 
+    /// A member gets a further lease only after an acknowledgement, or with a new connection.
+    pub(super) fn activity(&self) -> Activity {
+        let newest = self.members().filter_map(Member::newest_credited_lease).max();
+        Activity { epoch: Epoch::NONE, taken: newest.map_or(0, |number| number + 1) }
+    }
+
     /// Drops the oldest messages of a backlog that is too large (SHR-3).
-    pub(super) fn apply_limit(&mut self, context: &mut Context<'_, '_>) {
-        let limits = context.effects.limits();
-        let queue_limit = Size { messages: limits.messages, bytes: limits.bytes };
-        let limit = self.limit(queue_limit);
+    pub(super) fn apply_limit(&mut self, limit: Size, context: &mut Context<'_, '_>) {
         while match self.is_application {
             true => self.parked().exceeds(LARGE_SHARE),
             false => self.backlog().exceeds(limit) && self.backlog().messages > 1,
