@@ -30,10 +30,9 @@ impl ClusterNode {
         let connection = servers.connect();
         connection.set_faults(LinkFaults { delay: shape.delay, ..LinkFaults::default() });
         let mut settings =
-            Settings::new(&config.service.id, RunId::new(rng.next() >> 32), shape.layout);
+            Settings::new(&config.service.id, RunId::from_random(rng.next() >> 32), shape.layout);
         settings.control.retention = shape.retention;
-        settings.queues.checkpoint_bytes = shape.checkpoint_bytes;
-        settings.queues.payload_bytes = shape.payload_bytes;
+        settings.queues = shape.queues;
         let unlimited: Arc<dyn TokenBucket> = Arc::new(LocalBucket::new(&[]));
         let routing = Node::cluster_routing(config, &unlimited, &unlimited);
         // No client is an APPLICATION client, so the nodes need not share their topics.

@@ -196,7 +196,7 @@ async fn block(
     set_faults(sim, running, LinkFaults::default());
 }
 
-/// Rolls Redis back, empties it, and takes it away from all nodes.
+/// Rolls Redis back, empties it, limits its memory, and takes it away from all nodes.
 pub(crate) async fn run_redis(sim: Arc<Simulation>, servers: Servers, mut rng: Rng) {
     let set_away = |is_away| {
         sim.trace.note("redis", if is_away { "is away" } else { "is back" });
@@ -207,7 +207,14 @@ pub(crate) async fn run_redis(sim: Arc<Simulation>, servers: Servers, mut rng: R
     sim.subscribed().await;
     while sim.phase() == Phase::Run && sim.scenario.has_redis_faults {
         match rng.below(6) {
-            0 | 1 => servers.save_cache(),
+            0 => servers.save_cache(),
+            1 => {
+                // The limit stays to the end of the run.
+                let max_bytes = (servers.cache_bytes() / 2).max(4 << 10);
+                sim.trace.note("redis", format_args!("has only {max_bytes} bytes"));
+                servers.save_cache();
+                servers.limit_cache(Some(max_bytes));
+            }
             2 | 3 => {
                 sim.trace.note("redis", "is rolled back");
                 servers.roll_back_cache();

@@ -7,6 +7,7 @@ use sluice_harness::support::{Connect, Level, Packet, parse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::time::timeout;
 
+use crate::host::Host;
 use crate::power::Power;
 use crate::rng::Rng;
 use crate::run::Simulation;
@@ -139,7 +140,16 @@ pub(crate) async fn try_open(
     buffer_bytes: usize,
     rng: &mut Rng,
 ) -> Option<Accepted> {
-    let host = sim.pick_host(rng).await;
+    try_open_at(sim.pick_host(rng).await, sim, name, connect, buffer_bytes).await
+}
+
+pub(crate) async fn try_open_at(
+    host: &Host,
+    sim: &Simulation,
+    name: &str,
+    connect: &Connect,
+    buffer_bytes: usize,
+) -> Option<Accepted> {
     let (stream, power) = host.connect(buffer_bytes).await;
     let (read, write) = tokio::io::split(stream);
     let (unread, unsent, level) = (Vec::new(), Vec::new(), connect.level);

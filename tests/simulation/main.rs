@@ -7,7 +7,8 @@
 //! * `SLUICE_SIMULATION_SEEDS=1000 cargo test --test simulation seeds` runs this many seeds,
 //!   beginning at `SLUICE_SIMULATION_FIRST_SEED`.
 //!
-//! With the test filter `cluster` instead of `seeds`, these commands simulate several nodes.
+//! With the test filter `cluster` instead of `seeds`, these commands simulate several nodes. Some of
+//! those seeds have a second, short run, in which the cluster runs out of room.
 //!
 //! The first letter of a client ID shows the client's role: `p` is a publisher, `k` a subscriber
 //! with a persistent session, and `q` a subscriber without one. `g` and `h` are members of the
@@ -36,6 +37,7 @@ mod rng;
 mod run;
 mod scenario;
 mod shared_writer;
+mod shortages;
 mod subscriber;
 mod trace;
 mod will_client;
@@ -44,6 +46,7 @@ use parking_lot::Mutex;
 use sluice_telemetry::LogFormat;
 
 use crate::run::Kind;
+use crate::shortages::Shortage;
 
 /// The default number of seeds.
 const SEEDS: u64 = 200;
@@ -79,18 +82,25 @@ fn explain_does_not_need_every_checkpoint() {
     run::run(Kind::Cluster, 5876, false).unwrap();
 }
 
+fn run_seed(kind: Kind, seed: u64, print: bool) -> Result<(), String> {
+    if let Some(shortage) = Shortage::of_seed(seed).filter(|_| kind == Kind::Cluster) {
+        run::run(Kind::Shortage(shortage), seed, print)?;
+    }
+    run::run(kind, seed, print).map(drop)
+}
+
 fn run_seeds(kind: Kind, default: u64) {
     if let Some(seed) = env_number("SLUICE_SIMULATION_SEED") {
         // Another test may have done this already.
         sluice_telemetry::init_logging(LogFormat::Text).ok();
-        return run::run(kind, seed, true).map_or_else(|failure| panic!("{failure}"), drop);
+        return run_seed(kind, seed, true).unwrap_or_else(|failure| panic!("{failure}"));
     }
     let first = env_number("SLUICE_SIMULATION_FIRST_SEED").unwrap_or(0);
     let seeds = first..first + env_number("SLUICE_SIMULATION_SEEDS").unwrap_or(default);
     let is_representative = seeds.end - first >= default;
     explanations::forget_outcomes();
     let failures: Vec<_> =
-        seeds.filter_map(|seed| run::run(kind, seed, false).err()).take(MAX_FAILURES).collect();
+        seeds.filter_map(|seed| run_seed(kind, seed, false).err()).take(MAX_FAILURES).collect();
     if let Some(first) = failures.first() {
         let summaries: Vec<_> = failures.iter().filter_map(|text| text.lines().next()).collect();
         panic!("{first}\n\n{}", summaries.join("\n"));
@@ -105,7 +115,8 @@ fn run_seeds(kind: Kind, default: u64) {
 fn a_seed_is_reproducible() {
     let _guard = ONE_AT_A_TIME.lock();
     for seed in 0..6 {
-        for kind in [Kind::SingleNode, Kind::Cluster] {
+        let shortage = Shortage::of_seed(seed).map(Kind::Shortage);
+        for kind in [Kind::SingleNode, Kind::Cluster].into_iter().chain(shortage) {
             let run = || run::run(kind, seed, false);
             assert_eq!(run(), run(), "{kind:?}, seed {seed}");
         }

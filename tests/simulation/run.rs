@@ -20,6 +20,7 @@ use crate::host::{Host, StoppedStorage, empty_storage};
 use crate::publisher::Publisher;
 use crate::rng::Rng;
 use crate::scenario::{MAX_PACKET_BYTES, Scenario};
+use crate::shortages::Shortage;
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
@@ -172,6 +173,7 @@ impl Simulation {
 pub(crate) enum Kind {
     SingleNode,
     Cluster,
+    Shortage(Shortage),
 }
 
 /// Runs a seed and returns [`Trace::fingerprint`]. An error shows how to repeat the run.
@@ -191,7 +193,7 @@ pub(crate) fn run(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     };
     let test = match kind {
         Kind::SingleNode => "invariants_hold_for_all_seeds",
-        Kind::Cluster => "invariants_hold_in_a_cluster",
+        Kind::Cluster | Kind::Shortage(_) => "invariants_hold_in_a_cluster",
     };
     Err(format!(
         "seed {seed}: {failure}\n\
@@ -204,7 +206,7 @@ fn text_of(panic: &(dyn Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }
 
-fn dropped_copies() -> u64 {
+pub(crate) fn dropped_copies() -> u64 {
     DropReason::ALL.iter().map(|reason| dropped_so_far(*reason, Direction::Outbound)).sum()
 }
 
@@ -214,9 +216,10 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     let scenario = match kind {
         Kind::SingleNode => Scenario::new(&mut rng),
         Kind::Cluster => Scenario::cluster(&mut rng),
+        Kind::Shortage(shortage) => shortage.scenario(&mut rng),
     };
     let scenario = scenario.with_history(seed);
-    let (panics, dropped) = (metrics::TASK_PANICS.get(), dropped_copies());
+    let panics = metrics::TASK_PANICS.get();
     let sim = Arc::new(Simulation {
         hosts: (1..=scenario.nodes).map(Host::new).collect(),
         trace: Trace::new(print),
@@ -235,20 +238,12 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     });
     let Scenario { storage_kind, faults, .. } = sim.scenario;
     sim.trace.note("sim", format_args!("seed {seed}: {storage_kind:?}, {faults:?}"));
-    if kind == Kind::Cluster {
+    if kind != Kind::SingleNode {
         sim.trace.note("sim", format_args!("{:?}", sim.scenario.shape));
     }
-    spawn_all(&sim, &mut rng);
-    let ended = run_phases(&sim).await;
-    if ended && sim.trace.violation().is_none() {
-        let lost = dropped_copies() - dropped;
-        final_checks::check(&sim, lost, rng.fork()).await;
-        if sim.scenario.keeps_all_messages {
-            explanations::check(&sim, rng.fork()).await;
-        }
-        sim.enter(Phase::End);
-        // Give the subscribers time to report unfinished exchanges.
-        sleep(Duration::from_secs(2)).await;
+    match kind {
+        Kind::SingleNode | Kind::Cluster => run_random_clients(&sim, rng).await,
+        Kind::Shortage(shortage) => shortage.run(&sim, rng).await,
     }
     if metrics::TASK_PANICS.get() > panics {
         sim.trace.report_violation("sim", "a task panicked");
@@ -256,6 +251,22 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     match sim.trace.violation() {
         None => Ok(sim.trace.fingerprint()),
         Some(violation) => Err(violation),
+    }
+}
+
+async fn run_random_clients(sim: &Arc<Simulation>, mut rng: Rng) {
+    let dropped = dropped_copies();
+    spawn_all(sim, &mut rng);
+    let ended = run_phases(sim).await;
+    if ended && sim.trace.violation().is_none() {
+        let lost = dropped_copies() - dropped;
+        final_checks::check(sim, lost, rng.fork()).await;
+        if sim.scenario.keeps_all_messages {
+            explanations::check(sim, rng.fork()).await;
+        }
+        sim.enter(Phase::End);
+        // Give the subscribers time to report unfinished exchanges.
+        sleep(Duration::from_secs(2)).await;
     }
 }
 

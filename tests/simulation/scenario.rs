@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use sluice::config::{self, Config};
+use sluice_cluster_queues::Settings;
 use sluice_cluster_services::Layout;
 use sluice_storage::{HistoryConfig, HistoryPolicy};
 
@@ -38,8 +39,7 @@ pub(crate) struct ClusterShape {
     pub(crate) delay: Duration,
     /// Short, so that logs are trimmed during a run.
     pub(crate) retention: Duration,
-    pub(crate) checkpoint_bytes: u64,
-    pub(crate) payload_bytes: u64,
+    pub(crate) queues: Settings,
 }
 
 impl Default for ClusterShape {
@@ -48,8 +48,7 @@ impl Default for ClusterShape {
             layout: Layout { publish: 1, queue: 1 },
             delay: Duration::ZERO,
             retention: Duration::from_secs(70),
-            checkpoint_bytes: 2 << 20,
-            payload_bytes: 256 << 20,
+            queues: Settings::default(),
         }
     }
 }
@@ -61,8 +60,12 @@ impl ClusterShape {
             layout: Layout { publish: partitions(), queue: partitions() },
             delay: Duration::from_millis(*rng.pick(&[0, 0, 5])),
             retention: Duration::from_secs(*rng.pick(&[8, 70])),
-            checkpoint_bytes: *rng.pick(&[1 << 10, 8 << 10, 2 << 20]),
-            payload_bytes: *rng.pick(&[96 << 10, 256 << 20]),
+            queues: Settings {
+                checkpoint_bytes: *rng.pick(&[1 << 10, 8 << 10, 2 << 20]),
+                payload_bytes: *rng.pick(&[96 << 10, 256 << 20]),
+                burst_bytes: 1 << 20,
+                ..Settings::default()
+            },
         }
     }
 }
@@ -87,7 +90,7 @@ pub(crate) struct Scenario {
     /// In a cluster, the longest pause between two faults of a node. A worker saves a checkpoint
     /// only after several seconds without a fault, so some runs need long pauses.
     pub(crate) max_fault_pause_ms: u64,
-    /// Redis is rolled back, emptied or unavailable. No check makes an exception for this.
+    /// Redis is rolled back, emptied, full or unavailable. No check makes an exception for this.
     pub(crate) has_redis_faults: bool,
     /// The longest pause of a publisher between two bursts.
     pub(crate) max_publish_pause_ms: u64,
