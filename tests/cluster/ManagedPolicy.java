@@ -1,15 +1,25 @@
 import java.util.Map;
 import org.apache.kafka.common.errors.PolicyViolationException;
+import org.apache.kafka.server.policy.AlterConfigPolicy;
 import org.apache.kafka.server.policy.CreateTopicPolicy;
 
 /** A Kafka plugin that limits topics named "managed.*" as managed Kafka services do. */
-public class ManagedPolicy implements CreateTopicPolicy {
+public class ManagedPolicy implements CreateTopicPolicy, AlterConfigPolicy {
     @Override
-    public void validate(RequestMetadata request) {
-        if (!request.topic().startsWith("managed.")) {
+    public void validate(CreateTopicPolicy.RequestMetadata request) {
+        validate(request.topic(), request.configs());
+    }
+
+    @Override
+    public void validate(AlterConfigPolicy.RequestMetadata request) {
+        validate(request.resource().name(), request.configs());
+    }
+
+    private static void validate(String topic, Map<String, String> settings) {
+        if (!topic.startsWith("managed.")) {
             return;
         }
-        request.configs().forEach((name, value) -> {
+        settings.forEach((name, value) -> {
             boolean isAllowed = switch (name) {
                 case "max.message.bytes" -> Long.parseLong(value) <= 8 << 20;
                 case "segment.bytes" -> Long.parseLong(value) >= 50 << 20;

@@ -14,6 +14,7 @@ use crate::startup::expect_rejection;
 
 const WARNING: &str = "does not meet a need";
 const REFUSAL: &str = "a new cluster does not start";
+const SEGMENTS: &str = "Kafka refuses to adjust segments";
 const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 
@@ -140,7 +141,7 @@ fn a_setting_that_destroys_data_stops_only_a_new_cluster() {
         expect_rejection(cluster.node(), &[REFUSAL, "kafka-configs.sh", &command]);
     }
     cluster.kafka.set(&log, "retention.ms", "-1");
-    let mut node = cluster.node().allow_log(WARNING).start();
+    let mut node = cluster.node().allow_log(WARNING).allow_log(SEGMENTS).start();
     await_needs(&node, &[]);
 
     cluster.kafka.set(&log, "retention.ms", "86400000");
@@ -247,7 +248,7 @@ fn the_defaults_fit_a_managed_kafka() {
     const LOWERED: &str = "lowers the maximum packet size to 7863296 bytes";
     let cluster = Cluster::managed();
     cluster.check_config(0, &[LOWERED]);
-    let mut node = cluster.node().allow_log(LOWERED).start();
+    let mut node = cluster.node().allow_log(LOWERED).allow_log(SEGMENTS).start();
     let payload = "x".repeat(packet_limit(&node) - 20);
     Client::connect(&node, &Connect::v5("p")).retain("t", &payload);
     let queue = cluster.add_integration(&node);

@@ -1,15 +1,13 @@
 //! Creates, describes, changes and deletes topics, and deletes old records.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::Thread;
 use std::time::Duration;
 
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, TopicReplication};
+use rdkafka::admin::{
+    AdminClient, AdminOptions, ConfigEntry, NewTopic, ResourceSpecifier, TopicReplication,
+};
 use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
@@ -22,6 +20,7 @@ use super::health::{HealthCallbacks, KafkaHealth, unavailable};
 use super::native_admin::{AclOperation, Refusal, Request};
 use super::scan::watermarks;
 use super::settings::KafkaSettings;
+use super::threads::block_on;
 use super::topic_spec::{Properties, RequiredTopic, TopicKind, TopicSpec, number, sizes_to_raise};
 use crate::TopicConfig;
 
@@ -144,16 +143,19 @@ impl TopicAdmin {
 
     /// Empty if the topic does not exist, or Kafka does not show its settings to this client.
     pub(super) fn topic_settings(&self, topic: &str) -> Result<Properties, StorageError> {
-        self.describe(ResourceSpecifier::Topic(topic))
+        Ok(values(&self.describe(ResourceSpecifier::Topic(topic))?))
     }
 
     /// The settings of a live broker. Empty if Kafka does not show them to this client.
     pub(super) fn broker_settings(&self, metadata: &Metadata) -> Result<Properties, StorageError> {
         let Some(broker) = metadata.brokers().first() else { return Ok(Properties::new()) };
-        self.describe(ResourceSpecifier::Broker(broker.id()))
+        Ok(values(&self.describe(ResourceSpecifier::Broker(broker.id()))?))
     }
 
-    fn describe(&self, resource: ResourceSpecifier<'_>) -> Result<Properties, StorageError> {
+    pub(super) fn describe(
+        &self,
+        resource: ResourceSpecifier<'_>,
+    ) -> Result<Vec<ConfigEntry>, StorageError> {
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
         let results = match block_on(self.client.describe_configs(&[resource], &options)) {
             Ok(results) => results,
@@ -161,8 +163,7 @@ impl TopicAdmin {
             Err(error) => return Err(unavailable("cannot read settings from Kafka", &error)),
         };
         // rdkafka reports a refusal as a resource without entries.
-        let entries = results.into_iter().flatten().flat_map(|resource| resource.entries);
-        Ok(entries.filter_map(|entry| Some((entry.name, entry.value?))).collect())
+        Ok(results.into_iter().flatten().flat_map(|resource| resource.entries).collect())
     }
 
     /// The operations that this client may perform on a topic. `None`: Kafka does not tell.
@@ -523,27 +524,8 @@ fn cannot_create(topic: &str, refusal: &Refusal) -> StorageError {
     }
 }
 
-// === blocking calls ===
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-/// Blocks this thread until one of librdkafka's threads completes the future.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let mut future = pin!(future);
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    let mut context = Context::from_waker(&waker);
-    loop {
-        match future.as_mut().poll(&mut context) {
-            Poll::Ready(answer) => return answer,
-            Poll::Pending => std::thread::park(),
-        }
-    }
+pub(super) fn values(entries: &[ConfigEntry]) -> Properties {
+    entries.iter().filter_map(|entry| Some((entry.name.clone(), entry.value.clone()?))).collect()
 }
 
 #[cfg(test)]

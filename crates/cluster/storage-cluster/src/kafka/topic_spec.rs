@@ -6,6 +6,7 @@ use std::time::Duration;
 use sluice_cluster_services::{Layout, Topic};
 use sluice_storage::{StorageError, Table};
 
+use super::segment_limits::{self, HistoryLimits, Keeps, SEGMENT_BYTES, SEGMENT_BYTES_KEY};
 use super::settings::KafkaSettings;
 use crate::TopicConfig;
 
@@ -16,7 +17,7 @@ pub(super) type Properties = BTreeMap<String, String>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TopicKind {
     /// Logs, whose records are deleted only when no node needs them.
-    Log { partitions: u32 },
+    Log { partitions: u32, has_history: bool },
     /// The payload logs, which are compacted.
     Payloads { partitions: u32 },
     /// The rows of a table, compacted to the newest one of each key.
@@ -49,7 +50,12 @@ pub(super) fn required_topics(settings: &KafkaSettings, layout: Layout) -> Vec<R
         let partitions = layout.partitions(topic);
         let kind = match topic {
             Topic::Payload => TopicKind::Payloads { partitions },
-            _ => TopicKind::Log { partitions },
+            Topic::Control | Topic::Downlink => TopicKind::Log { partitions, has_history: false },
+            Topic::Publish
+            | Topic::Retained
+            | Topic::Queue
+            | Topic::Checkpoint
+            | Topic::History => TopicKind::Log { partitions, has_history: true },
         };
         RequiredTopic { name: settings.log_topic(topic), config: &topics.log, kind }
     });
@@ -70,17 +76,6 @@ pub(super) const SHORT_DELETE_RETENTION: Duration = Duration::from_secs(5 * 60);
 const LONG_DELETE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 const ACCESS_TABLES: [Table; 2] = [Table::Credentials, Table::Blocked];
 
-/// These make Kafka compact a topic within minutes, so that a starting node need not read the rows
-/// of many short-lived sessions.
-const COMPACTION_SETTINGS: [(&str, &str); 3] = [
-    ("segment.bytes", SEGMENT_BYTES),
-    ("segment.ms", "300000"),
-    ("min.cleanable.dirty.ratio", "0.2"),
-];
-
-/// The smallest segment size that Confluent Cloud allows: 50 MiB.
-const SEGMENT_BYTES: &str = "52428800";
-
 /// How to create a topic.
 #[derive(Clone)]
 pub(super) struct TopicSpec {
@@ -97,10 +92,7 @@ impl TopicSpec {
         topic: &RequiredTopic<'_>,
         brokers: usize,
     ) -> Result<Self, StorageError> {
-        let max_message_bytes = match topic.kind {
-            TopicKind::State => settings.max_state_bytes(),
-            _ => settings.max_message_bytes(),
-        };
+        let max_message_bytes = topic.kind.max_message_bytes(settings);
         let mut spec = Self {
             partitions: 1,
             replication: settings.replicas(brokers) as i32,
@@ -127,11 +119,7 @@ impl TopicSpec {
         }
         let name_of = |table| settings.topic_name(settings.table_topic(table));
         match topic.kind {
-            TopicKind::Log { partitions } => {
-                spec.partitions = partitions as i32;
-                // Kafka frees the space of deleted records only in whole segments.
-                spec.set_optional("segment.bytes", SEGMENT_BYTES);
-            }
+            TopicKind::Log { partitions, .. } => spec.partitions = partitions as i32,
             TopicKind::Payloads { partitions } => {
                 spec.partitions = partitions as i32;
                 spec.compact_soon(SHORT_DELETE_RETENTION);
@@ -143,7 +131,13 @@ impl TopicSpec {
             TopicKind::Application => {
                 spec.partitions = 1;
                 // Kafka deletes whole segments, so they must be small compared with the retention.
-                spec.set_optional("segment.bytes", SEGMENT_BYTES);
+                spec.set_optional(SEGMENT_BYTES_KEY, &SEGMENT_BYTES.to_string());
+            }
+        }
+        if let Some(keeps) = topic.kind.keeps() {
+            let (history, bytes) = (HistoryLimits::DEFAULT, max_message_bytes as u64);
+            for (key, value) in segment_limits::wanted(keeps, history, &spec.settings, bytes) {
+                spec.set_optional(key, &value.to_string());
             }
         }
         // This overrides even a configured segment size.
@@ -172,20 +166,23 @@ impl TopicSpec {
         Self { settings, optional: Vec::new(), ..*self }
     }
 
-    /// Removes and returns the settings that Sluice can do without.
-    pub(super) fn take_optional(&mut self) -> Properties {
-        self.optional.drain(..).filter_map(|key| self.settings.remove_entry(key)).collect()
+    /// Removes and returns the settings that Sluice can do without, followed by second choices.
+    pub(super) fn take_optional(&mut self) -> Vec<(String, String)> {
+        let is_small = self.optional.contains(&SEGMENT_BYTES_KEY)
+            && number(&self.settings, SEGMENT_BYTES_KEY) < Some(SEGMENT_BYTES as usize);
+        let larger = is_small.then(|| (SEGMENT_BYTES_KEY.to_owned(), SEGMENT_BYTES.to_string()));
+        let optional = self.optional.drain(..).filter_map(|key| self.settings.remove_entry(key));
+        optional.chain(larger).collect()
     }
 
     pub(super) fn set_default(&mut self, key: &str, value: &str) {
         self.settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
     }
 
+    /// A starting node should not have to read the rows of many short-lived sessions.
     fn compact_soon(&mut self, delete_retention: Duration) {
         self.set_optional(DELETE_RETENTION_KEY, &delete_retention.as_millis().to_string());
-        for (key, value) in COMPACTION_SETTINGS {
-            self.set_optional(key, value);
-        }
+        self.set_optional("min.cleanable.dirty.ratio", "0.2");
     }
 
     fn set_optional(&mut self, key: &'static str, value: &str) {
@@ -197,6 +194,20 @@ impl TopicSpec {
 }
 
 impl TopicKind {
+    pub(super) fn max_message_bytes(self, settings: &KafkaSettings) -> usize {
+        if self == Self::State { settings.max_state_bytes() } else { settings.max_message_bytes() }
+    }
+
+    /// `None` if the topic's retention decides. Shorter segments would then drop messages sooner.
+    pub(super) fn keeps(self) -> Option<Keeps> {
+        match self {
+            Self::Log { has_history: true, .. } => Some(Keeps::History),
+            Self::Log { has_history: false, .. } => Some(Keeps::Recent),
+            Self::Payloads { .. } | Self::Table | Self::State => Some(Keeps::Keys),
+            Self::Application => None,
+        }
+    }
+
     /// Settings without which Kafka would delete messages or rows. They take precedence over the
     /// configured properties.
     pub(super) fn retention_settings(self) -> &'static [(&'static str, &'static str)] {
@@ -219,7 +230,7 @@ pub(super) fn min_in_sync(replicas: usize) -> usize {
 /// The changes that let a topic accept records of this size. Kafka also rejects a batch that is
 /// larger than a segment.
 pub(super) fn sizes_to_raise(settings: &Properties, bytes: usize) -> Properties {
-    let keys = [MAX_MESSAGE_BYTES_KEY, "segment.bytes"].into_iter();
+    let keys = [MAX_MESSAGE_BYTES_KEY, SEGMENT_BYTES_KEY].into_iter();
     let too_low = keys.filter(|key| number(settings, key).is_some_and(|limit| limit < bytes));
     too_low.map(|key| (key.to_owned(), bytes.to_string())).collect()
 }
@@ -247,7 +258,7 @@ mod tests {
         assert_eq!((table.partitions, table.replication), (4, 3));
         assert_eq!(table.settings["min.insync.replicas"], "2");
         assert_eq!(table.settings["segment.bytes"], "2097152");
-        let log = spec(&config, TopicKind::Log { partitions: 1 }, 3);
+        let log = spec(&config, TopicKind::Log { partitions: 1, has_history: true }, 3);
         assert_eq!((log.partitions, &*log.settings["retention.ms"]), (1, "-1"));
         let default = spec(&TopicConfig::default(), TopicKind::Table, 1);
         assert_eq!((default.partitions, default.replication), (1, 1));
@@ -267,7 +278,7 @@ mod tests {
             (&default, TopicKind::Application),
             (&default, TopicKind::Table),
             (&configured, TopicKind::Application),
-            (&configured, TopicKind::Log { partitions: 1 }),
+            (&configured, TopicKind::Log { partitions: 1, has_history: true }),
             (&configured, TopicKind::State),
         ] {
             let topic = RequiredTopic::new(&settings, config, kind);
