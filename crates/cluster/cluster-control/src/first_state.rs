@@ -5,9 +5,7 @@ use sluice_cluster_services::{Layout, LogId, Logs};
 use sluice_storage::{LogIncarnation, LogOffset, StorageError};
 
 use crate::checkpoint::{self, Checkpoint};
-use crate::run::Run;
 use crate::state::ClusterState;
-use crate::table_writer::next_save;
 use crate::tables::SavedState;
 
 /// A cluster without members. It takes effect when it is
@@ -35,31 +33,4 @@ impl FirstState {
     pub fn encode(&self) -> Bytes {
         SavedState::new(self.0.clone()).encode()
     }
-}
-
-/// See [`Control::save_with_layout`](crate::Control::save_with_layout).
-pub(crate) async fn save_with_layout(
-    run: &Run,
-    layout: Layout,
-    checkpoints: Vec<(LogId, Checkpoint)>,
-) -> Result<(), StorageError> {
-    let (mut writer, saved) = run.services.tables.take_over().await?;
-    let saved = saved.as_ref().map(SavedState::decode).transpose()?;
-    let is_outdated = saved.as_ref().is_some_and(|saved| {
-        saved.cluster.layout() != run.layout || saved.cluster.position() > run.position()
-    });
-    if is_outdated || run.peers.members().alive().next().is_some() {
-        return Err(StorageError::Unavailable("another node is using the cluster".into()));
-    }
-    let mut first = FirstState::new(run.state.lock().incarnation(), layout, run.position());
-    for (log, checkpoint) in checkpoints {
-        first.add_checkpoint(&*run.services.logs, log, checkpoint).await?;
-    }
-    // With this as the saved position, the save takes all rows, whatever their size.
-    let saved = match saved {
-        Some(saved) => SavedState { cluster: first.0, ..saved },
-        None => SavedState::new(first.0),
-    };
-    let (rows, state) = next_save(run, Some(&saved), run.position());
-    writer.save(rows, SavedState { cluster: saved.cluster, ..state }.encode()).await
 }

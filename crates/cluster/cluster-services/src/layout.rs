@@ -123,6 +123,21 @@ impl Layout {
 
     /// Queues with the same name share a partition, whatever their kind.
     pub fn queue_log(self, queue: &QueueKey) -> LogId {
-        Topic::Queue.partition((hash_name(queue.name()) % u64::from(self.queue)) as u32)
+        self.queue_log_of_name(queue.name())
+    }
+
+    /// `name` is a client ID, or the filter of a group.
+    pub fn queue_log_of_name(self, name: &str) -> LogId {
+        Topic::Queue.partition((hash_name(name) % u64::from(self.queue)) as u32)
+    }
+
+    /// Whether a cluster can change to `later`. A queue partition can only be split evenly.
+    pub fn can_grow_to(self, later: Self) -> bool {
+        later.publish >= self.publish && later.queue.is_multiple_of(self.queue)
+    }
+
+    /// The log of this layout that has all queues of a [later](Self::can_grow_to) layout's log.
+    pub fn parent_of(self, queue_log: LogId) -> LogId {
+        Topic::Queue.partition(queue_log.partition % self.queue)
     }
 }
