@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::codec::{self, StoredMessage};
 use crate::effects::{Addressee, Notice};
+use crate::large_messages::LargeMessages;
 use crate::payloads::PayloadId;
 
 const MAX_FRAME_BYTES: usize = 32;
@@ -101,6 +102,7 @@ impl Bundle {
 pub(crate) struct Receiver {
     /// By owner and partition.
     incomplete: BTreeMap<(Address, u32), Incomplete>,
+    large: LargeMessages,
 }
 
 struct Incomplete {
@@ -125,11 +127,12 @@ impl Receiver {
             joined = bytes;
             bundle = &joined;
         }
+        self.large.forget_unused();
         let mut payloads = Vec::new();
         while !bundle.is_empty() {
             let received = match codec::take(&mut bundle)? {
                 Item::Payload(StoredMessage(message)) => {
-                    payloads.push(message);
+                    payloads.push(self.large.share(message));
                     continue;
                 }
                 Item::Notice(addressee, body, indexes) => {
