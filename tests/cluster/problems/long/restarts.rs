@@ -1,7 +1,7 @@
 //! A node shuts down cleanly, and its clients wait for it.
 
 use sluice_harness::operator::Operator;
-use sluice_harness::problem_watcher::{Watcher, await_checks};
+use sluice_harness::problem_watcher::{Watcher, await_checks, listed};
 use sluice_harness::support::{Broker, Client, Connect, Level, Start};
 
 use crate::nodes::nodes_from;
@@ -54,10 +54,16 @@ fn a_planned_restart_raises_no_problem() {
 #[ignore = "slow: use `tests/run cluster-long`"]
 fn a_stopped_node_that_stays_away_becomes_a_problem() {
     let watcher = Watcher::new();
-    let nodes = stop_one_node(&watcher, 25);
+    let mut nodes = stop_one_node(&watcher, 25);
     assert_eq!(
         watcher.finds(&nodes[0], "node-down:b", "warning")["summary"],
         "the node b has stopped"
     );
     watcher.finds(&nodes[0], "mass-disconnect", "critical");
+
+    nodes[1].change_setting("TB_SERVICE_ID", "new-container");
+    nodes[1].start_again();
+    let operator = Operator::login(&nodes[0]);
+    nodes[0].eventually("the node is replaced", |_| listed(&operator, "node-down:b").is_none());
+    assert_eq!(operator.get("/api/overview").ok()["nodes"].as_array().map(Vec::len), Some(3));
 }

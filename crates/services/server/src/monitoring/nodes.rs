@@ -182,7 +182,8 @@ impl Monitoring {
     pub(crate) async fn report_stop(&self) {
         let last = self.reports.read().first().cloned();
         if let (Some(store), Some(mut last)) = (&self.store, last) {
-            last.stopping = true;
+            let running = self.reports.read().iter().filter(|node| !node.has_left()).count();
+            last.nodes_before_stop = Some(running);
             self.exchange(&**store, &last).await;
         }
     }

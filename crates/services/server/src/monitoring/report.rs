@@ -49,9 +49,9 @@ pub struct NodeReport {
     /// What the node contributes to the list of problems.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Value>,
-    /// This is the last report before a clean shutdown.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) stopping: bool,
+    /// Set in the last report before a clean shutdown: how many nodes ran, including this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) nodes_before_stop: Option<usize>,
     #[serde(skip)]
     departure: Option<Departure>,
     #[serde(skip)]
@@ -131,7 +131,7 @@ impl NodeReport {
         self.departure = match members.get(&self.node_id) {
             Some(member) if member.failed => Some(Departure::Failed),
             // A node is a member without reports while it stops, and while it starts again.
-            Some(member) if member.left_at.is_none() && !self.stopping => known,
+            Some(member) if member.left_at.is_none() && self.nodes_before_stop.is_none() => known,
             Some(_) | None => known.or(Some(Departure::Stopped)),
         };
     }
@@ -250,7 +250,7 @@ impl Reporter {
             },
             integrations: BTreeMap::new(),
             findings: Vec::new(),
-            stopping: false,
+            nodes_before_stop: None,
             departure: None,
             is_stale: false,
         }

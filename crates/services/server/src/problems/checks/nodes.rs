@@ -56,20 +56,23 @@ impl Nodes {
 
     pub(super) fn check<'a>(
         &mut self,
-        others: impl Iterator<Item = &'a NodeReport>,
+        others: impl Iterator<Item = &'a NodeReport> + Clone,
         own_health: &[UnhealthyComponent],
         now_ms: u64,
     ) -> Vec<Finding> {
         let has_redis = own_health.iter().all(|part| part.component != REDIS_COMPONENT);
         let gets_reports = self.has_redis.update(has_redis, now_ms, REPORT_GRACE_MS);
+        let running = 1 + others.clone().filter(|other| !other.has_left()).count();
         let finding = |other: &NodeReport| {
             let is_missed = other.is_stale() && gets_reports;
             let is_overdue = other.updated_at + self.planned_absence_ms < clock::wall_ms();
+            // A new container has a new name.
+            let is_replaced = other.nodes_before_stop.is_some_and(|before| running >= before);
             let (state, advice, is_critical) = match other.departure() {
                 Some(Departure::Failed) => {
                     ("has failed", "Its log may say why. Restart it, or add another node.", true)
                 }
-                Some(Departure::Stopped) if is_missed && is_overdue => (
+                Some(Departure::Stopped) if is_missed && is_overdue && !is_replaced => (
                     "has stopped",
                     "Start it again. If it was removed on purpose, this clears in a few minutes.",
                     false,

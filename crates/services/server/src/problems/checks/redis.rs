@@ -8,7 +8,7 @@ use sluice_telemetry::problems::{self, Finding, ProblemKind};
 use super::timing::Levels;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The largest queues begin to drop messages at 85 %.
+/// At 85 %, the nodes stop caching queued messages.
 const HIGH_PERCENT: u64 = 75;
 const SUBJECT: &str = "redis";
 
@@ -33,7 +33,7 @@ fn finding(percent: u64) -> Finding {
     Finding::new(
         ProblemKind::Memory,
         format!("Redis uses {percent} % of its memory limit"),
-        "the clients with the largest queues, which will lose their oldest messages",
+        "clients with long queues, which will get their messages from Kafka, more slowly",
         "Raise `maxmemory` in Redis, or remove sessions with long queues.",
     )
     .about(SUBJECT)
