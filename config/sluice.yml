@@ -17,6 +17,9 @@ service:
   # [threads, 0 to 1024, default 0] Threads that serve connections and route messages. 0 means one
   # per processor.
   worker-threads: "${SERVICE_WORKER_THREADS:0}"
+  # [bytes, 4194304 to 1099511627776, or auto, default auto] The memory from which Sluice derives
+  # its limits. `auto` means that of the machine or container. Set less if other programs share it.
+  memory-bytes: "${SERVICE_MEMORY_BYTES:auto}"
 
 # A plan limits the throughput and the number of sessions of a cluster (docs/limits.md).
 license:
@@ -923,9 +926,10 @@ mqtt:
         # [bytes, 1 to 1125899906842624, default 1073741824] In a cluster, a DEVICE queue above this
         # size also drops its oldest unsent messages.
         limit-bytes: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT_BYTES:1073741824}"
-        # [bytes, 0 to 1125899906842624, or auto, default auto] On a single node, the queues of
-        # clients that keep acknowledging messages can exceed `limit` by this many bytes in total.
-        # `auto` is 0 if you have set `limit`. Otherwise it is 512 MiB, or less on a small disk.
+        # [bytes, 0 to 1125899906842624, or auto, default auto] The queues of clients that keep
+        # acknowledging messages can exceed `limit` by this many bytes in total (in a cluster, per
+        # queue partition). `auto` is 0 if you have set `limit`. Otherwise it is 512 MiB, or less on
+        # a single node with a small disk.
         burst-bytes: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_BURST_BYTES:auto}"
         # [s, 1 to 4294967295, default 604800] How long a message stays in the queue. The
         # publisher's Message Expiry Interval, if any, overrides this value.

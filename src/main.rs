@@ -81,10 +81,10 @@ enum Command {
         #[command(flatten)]
         config: ConfigArgs,
     },
-    /// Raise the number of publish partitions of a stopped cluster to the configured one.
+    /// Raise the numbers of partitions of a stopped cluster to the configured ones.
     #[cfg(feature = "cluster")]
     AddPartitions(ConfigArgs),
-    /// Repair the damaged data folder of a stopped broker, and report what was lost.
+    /// Save what is readable in the data of a stopped broker or cluster, and report what was lost.
     Repair {
         #[command(flatten)]
         args: RepairArgs,
@@ -191,7 +191,10 @@ fn check_config(loaded: &LoadedConfig, connect: bool) -> ExitCode {
 #[cfg(feature = "cluster")]
 fn add_partitions(loaded: LoadedConfig) -> ExitCode {
     match sluice::transfer::partitions::add(loaded.config) {
-        Ok(count) => print(&format!("the cluster has {count} publish partitions\n")),
+        Ok(layout) => print(&format!(
+            "the cluster has {} publish partitions and {} queue partitions\n",
+            layout.publish, layout.queue
+        )),
         Err(error) => fail(EXIT_FAILURE, &error),
     }
 }

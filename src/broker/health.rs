@@ -8,7 +8,7 @@ use sluice_server::monitoring::Problem;
 use sluice_server::problems::Silences;
 use sluice_session::Sessions;
 use sluice_storage::PublishLog;
-use sluice_telemetry::problems::ProblemKind;
+use sluice_telemetry::problems::{self, ProblemKind};
 
 use super::incomplete_marker::MISSING_IMPORTED_DATA;
 use super::node::Node;
@@ -68,6 +68,8 @@ impl HealthSource for Health {
         let sessions = Component::up_or_down("sessions", self.sessions.problem());
         let mut components = vec![listeners, storage, sessions];
         components.extend((self.engine)());
+        let shortage = problems::raised().into_iter().find(|f| f.kind == ProblemKind::QueueMemory);
+        components.extend(shortage.map(|finding| Component::degraded("memory", finding.summary)));
         // A silence is the operator's decision to do without the missing data.
         if self.lacks_imported_data
             && self.silences.of(ProblemKind::ImportIncomplete.text()).is_none()

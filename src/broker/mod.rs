@@ -12,6 +12,7 @@
 //! | name | number | job |
 //! |---|---|---|
 //! | startup health | 1 until the broker has started | answers health checks |
+//! | segments | 1 in a cluster | adjusts the segments of Kafka's topics to the history |
 //! | service checks | 1 in a cluster | checks that Kafka and Redis meet the needs of this node |
 //! | reload | 1 | reads the configuration again after SIGHUP, or when an administrator asks |
 //! | quota | 1 per token bucket | leases tokens of the quota for this node |
@@ -50,3 +51,5 @@ pub use running::MakeBackupSource;
 pub(crate) use startup::WaitingFor;
 pub(crate) use storage::StorageEngine;
 pub use storage::StoredData;
+#[cfg(feature = "cluster")]
+pub(crate) use storage::cluster::{kafka_settings, new_run};

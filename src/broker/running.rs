@@ -172,6 +172,7 @@ impl Broker {
             stop: stop_admin.clone(),
         };
         engine.unless_fenced(access::prepare(&node, &config, peers.as_deref())).await??;
+        engine.follow_history();
         startup.finish().await?;
         let admin = Admin::new(&http, &config.admin, info, Arc::new(health.clone()), Some(api))?;
         let listeners = Listeners::bind(&config.listener, certificates.clone())?;
@@ -276,7 +277,7 @@ impl Broker {
         self.stop_history.cancel();
         let history = Arc::clone(self.node.sessions().history());
         deadline.set_step("stopping connections and the dispatcher");
-        self.node.stop(self.shutdown_timeout).await;
+        tokio::join!(self.node.stop(self.shutdown_timeout), self.problems.announce_stop());
         deadline.set_step("storing the event history and audit log");
         drop(self.history.await);
         tokio::join!(history::flush(&history, &self.event_logs), self.archive.stop());

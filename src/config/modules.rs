@@ -28,7 +28,8 @@ const MAX_PLAUSIBLE_WATERMARK_KB: usize = 16_384;
 const MAX_BUDGET_BYTES: usize = 1 << if usize::BITS > 32 { 40 } else { 30 };
 
 pub(super) fn read(r: &mut Reader<'_>) -> Config {
-    let memory_bytes = sluice_platform::memory_bytes();
+    let memory_bytes = auto::read(r, "service.memory-bytes", "bytes", 4 << 20..=MAX_BUDGET_BYTES)
+        .map_or_else(sluice_platform::memory_bytes, |bytes| Some(bytes as u64));
     let storage = storage::read(r);
     let log_volume_bytes =
         storage.embedded.volume_bytes.filter(|_| storage.engine == EngineKind::Embedded);

@@ -11,6 +11,8 @@ use crate::config::Config;
 
 /// The queue owners of a cluster node keep at most this much of new messages in memory.
 const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
+/// For each queue partition.
+const DEFAULT_BURST_BYTES: u64 = 512 << 20;
 
 /// With two threads, heartbeats continue while the node applies many rows.
 static CONTROL_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| runtime("control", 2));
@@ -44,6 +46,7 @@ pub fn cluster_settings(config: &Config, run: RunId, layout: Layout) -> Settings
         bytes: config.storage.device_queue_bytes,
         ttl_ms: config.storage.device_message_ttl.as_millis() as u64,
     };
+    settings.queues.burst_bytes = config.storage.device_burst_bytes.unwrap_or(DEFAULT_BURST_BYTES);
     if let Some(memory) = config.service.memory_bytes {
         settings.queues.index_bytes = memory / 4;
         settings.queues.payload_bytes = MAX_PAYLOAD_BYTES.min(memory / 8);

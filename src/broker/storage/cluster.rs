@@ -97,8 +97,8 @@ pub(super) async fn open(
 }
 
 /// `RandomState` gets its keys from the operating system.
-fn new_run() -> RunId {
-    RunId::new(RandomState::new().hash_one(()))
+pub(crate) fn new_run() -> RunId {
+    RunId::from_random(RandomState::new().hash_one(()))
 }
 
 /// A broker first converts data of an earlier format. A command refuses such data.
@@ -123,7 +123,7 @@ async fn open_logs(
     waiting_for.when_available("Kafka or Redis", || conversion.run()).await
 }
 
-/// Compares the settings with the cluster's layout. Only a command may want more publish partitions.
+/// Compares the settings with the cluster's layout. Only a command may want more partitions.
 fn check_partitions(
     kafka: &Kafka,
     actual: Layout,
@@ -132,12 +132,19 @@ fn check_partitions(
     let config = &kafka.settings().config;
     let publish = config.publish_partitions.unwrap_or(actual.publish);
     let queue = config.queue_partitions.unwrap_or(actual.queue);
-    let advice = if queue != actual.queue || publish < actual.publish {
+    let wanted = Layout { publish, queue };
+    let advice = if publish < actual.publish || queue < actual.queue {
         "make a backup, and restore it into a new cluster"
-    } else if publish > actual.publish && waiting_for.is_broker() {
+    } else if !actual.can_grow_to(wanted) {
+        &format!(
+            "choose a multiple of {} queue partitions, such as {}, and run `sluice add-partitions`",
+            actual.queue,
+            queue.next_multiple_of(actual.queue),
+        )
+    } else if wanted != actual && waiting_for.is_broker() {
         "stop all nodes, and run `sluice add-partitions`"
     } else {
-        return Ok(kafka.check_layout(Layout { publish, queue })?);
+        return Ok(kafka.check_layout(wanted)?);
     };
     Err(BoxError::from(format!(
         "the cluster has {} publish and {} queue partitions, but TB_KAFKA_PUBLISH_PARTITIONS and \
@@ -248,6 +255,11 @@ impl Engine for ClusterStorage {
             node_reports: Some(node_reports),
             disconnects_per_second: config.service.disconnects_per_second,
         }
+    }
+
+    fn follow_history(&self) {
+        let (settings, history) = (Arc::clone(self.kafka.settings()), self.cluster.history());
+        self.cluster.control().spawn("segments", kafka::adjust_segments(settings, history));
     }
 
     fn max_packet_bytes(&self) -> usize {

@@ -25,6 +25,9 @@ pub(super) trait Engine {
         None
     }
 
+    /// Adapts the engine to the limits of the history from now on. Call this once they are loaded.
+    fn follow_history(&self) {}
+
     /// The size of the largest packet that the engine can ever store.
     fn max_packet_bytes(&self) -> usize {
         usize::MAX

@@ -65,6 +65,10 @@ impl StorageEngine {
         self.0.cluster()
     }
 
+    pub(super) fn follow_history(&self) {
+        self.0.follow_history();
+    }
+
     pub(super) fn services(&self, config: &Config) -> EngineServices {
         self.0.services(config)
     }

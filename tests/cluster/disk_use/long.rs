@@ -78,7 +78,7 @@ fn store_and_delete(node: &Broker) {
 }
 
 #[test]
-#[ignore = "takes a quarter of an hour"]
+#[ignore = "takes a quarter of an hour: use `tests/run cluster-long`"]
 fn kafka_frees_its_disk_after_the_traffic_has_ended() {
     let options = ["--kafka-property=log.retention.check.interval.ms=10000"];
     let services = Services::start(&options).unwrap();

@@ -4,7 +4,7 @@ mod node;
 
 use std::time::{Duration, Instant};
 
-use sluice_cluster_services::{LogId, RecordNumber, Topic};
+use sluice_cluster_services::{LogId, NewRecord, RecordNumber, Topic, write};
 use sluice_harness::services::services;
 use sluice_storage::{HistoryError, HistoryPolicy, Seek};
 use sluice_storage_cluster::Kafka;
@@ -92,6 +92,24 @@ async fn kafka_keeps_routed_messages_through_a_crash_until_a_limit_is_reached() 
 
     history.set_policy(HistoryPolicy::default());
     assert!(matches!(history.seek(Seek::Oldest).await, Err(HistoryError::Off)));
+}
+
+/// STO-18: without another record, Kafka would keep the last segment.
+#[tokio::test]
+async fn idle_logs_get_fillers_that_their_readers_skip() {
+    let kafka = Kafka::open(settings(services())).unwrap();
+    let node = Node::start(&kafka, 10, HistoryPolicy::default()).await;
+    node.publish(0..20).await;
+    node.cluster.router().wait_until_routed().await.unwrap();
+    let payloads = Topic::Payload.partition(0);
+    let deletion = NewRecord { key: "key".into(), ..NewRecord::default() };
+    write(&*kafka.logs().writer(payloads), deletion).await.unwrap();
+    for log in [payloads, Topic::Downlink.partition(0)] {
+        let before = end(&kafka, log).await;
+        until("a filler follows", async || end(&kafka, log).await > before).await;
+    }
+    node.publish(20..40).await;
+    node.cluster.router().wait_until_routed().await.unwrap();
 }
 
 #[tokio::test]

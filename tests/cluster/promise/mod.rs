@@ -4,5 +4,8 @@
 mod growth;
 mod lost_nodes;
 mod lost_redis;
+mod queue_bursts;
 mod queue_memory;
+mod rolling_restart;
 mod setup;
+mod waiting_queues;

@@ -25,6 +25,13 @@ pub(super) fn cluster(services: &Services, partitions: usize) -> Start {
         .allow_log("WARN")
 }
 
+/// Like [`cluster`], on the shared services and with the default partitions.
+pub(super) fn default_cluster() -> Start {
+    let prefix = services().prefix();
+    let start = Start::new().default_partitions().env("SECURITY_ADMIN_PASSWORD", PASSWORD);
+    start.env("TB_KAFKA_PREFIX", &prefix).env("CACHE_PREFIX", &prefix).allow_log("WARN")
+}
+
 pub(super) fn start_nodes(cluster: &Start, numbers: Range<usize>) -> Vec<Broker> {
     numbers.map(|number| cluster.clone().env("TB_SERVICE_ID", name(number)).start()).collect()
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_services::{
-    Layout, LogId, LogReader, Logs, NewRecord, Read, ReadFrom, RecordNumber, write,
+    Layout, LogId, LogReader, Logs, NewRecord, Read, ReadFrom, RecordNumber, Topic, write,
 };
 use sluice_storage::{LogOffset, StorageError};
 use sluice_telemetry::fail_point;
@@ -37,10 +37,10 @@ pub struct Checkpoint {
 
 /// Precedes the bytes of a chunk. The chunks of two workers can alternate.
 #[derive(PartialEq, Serialize, Deserialize)]
-struct ChunkHeader {
+pub(crate) struct ChunkHeader {
     /// Of the whole state.
-    checksum: u64,
-    offset: usize,
+    pub(crate) checksum: u64,
+    pub(crate) offset: usize,
 }
 
 fn checkpoint_log(layout: Layout, log: LogId) -> LogId {
@@ -119,6 +119,9 @@ pub(crate) async fn load(run: &Arc<Run>, log: LogId) -> Result<Checkpoint, Stora
             return Err(StorageError::Unavailable("the checkpoint has been replaced".into()));
         }
         losses::report(run, chunk_log, candidate.recorded, candidate.recorded);
+    }
+    if run.settings.is_repair && log.topic == Topic::Queue {
+        return Err(StorageError::Damaged(format!("all checkpoints of the log {log} are lost")));
     }
     tracing::error!(%log, "all checkpoints are lost; continuing with an empty state");
     Ok(loaded)

@@ -15,18 +15,19 @@ use tokio::task::JoinHandle;
 
 use crate::checkpoint::{self, Checkpoint};
 use crate::downlink::{self, Downlink};
+use crate::growth::{self, Growth};
 use crate::losses::{self, GuardedReader};
 use crate::reader::ControlReader;
 use crate::record::{Body, Progress, StoredCheckpoint};
 use crate::run::Run;
 use crate::settings::Settings;
 use crate::startup::{self, in_time};
-use crate::state::Address;
+use crate::state::{Address, PastLayout};
 use crate::tables::changes::Change;
 use crate::tables::{Feed, RetainedTopic};
 use crate::trimming::Keeper;
 use crate::workers::{self, Assignment, Work};
-use crate::{first_state, liveness, reach, table_writer, trimming, witness};
+use crate::{liveness, reach, table_writer, trimming, witness};
 
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -89,6 +90,7 @@ impl Control {
         let mut control = ControlReader::new(&self.run, feed)?;
         let gaps = startup::join(&self.run, &mut control).await?;
         self.run.spawn_urgent("heartbeat", liveness::send_heartbeats(Arc::clone(&self.run)));
+        growth::keep_layout(&self.run).await?;
         let downlink = self.downlink.open(&self.run).await?;
         self.parts.lock().joined = Some(Joined { control, downlink, gaps });
         Ok(())
@@ -179,14 +181,9 @@ impl Control {
         self.run.fence(reason);
     }
 
-    /// Gives the cluster more partitions, with a checkpoint for every log that has records. This run
-    /// must have been the last one, and must have stopped.
-    pub async fn save_with_layout(
-        &self,
-        layout: Layout,
-        checkpoints: Vec<(LogId, Checkpoint)>,
-    ) -> Result<(), StorageError> {
-        first_state::save_with_layout(&self.run, layout, checkpoints).await
+    /// Gives the cluster more partitions. This run must have been the last one, and have stopped.
+    pub async fn grow(&self, growth: Growth) -> Result<(), StorageError> {
+        growth::grow(&self.run, growth).await
     }
 
     // === the cluster ===
@@ -209,6 +206,11 @@ impl Control {
 
     pub fn run(&self) -> RunId {
         self.run.settings.run
+    }
+
+    /// See [`Settings::is_repair`].
+    pub fn is_repair(&self) -> bool {
+        self.run.settings.is_repair
     }
 
     pub fn peers(&self) -> &Arc<Peers> {
@@ -323,6 +325,11 @@ impl Control {
     /// See [`Settings::retention`].
     pub fn retention(&self) -> Duration {
         self.run.settings.retention
+    }
+
+    /// Oldest first.
+    pub fn past_layouts(&self) -> Vec<PastLayout> {
+        self.run.state.lock().past_layouts.clone()
     }
 
     /// The last loss of each log.

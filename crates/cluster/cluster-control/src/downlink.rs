@@ -66,6 +66,11 @@ impl Downlink {
         self.handlers.lock().insert(channel, Box::new(handler));
     }
 
+    /// A record that every run skips.
+    pub fn filler(from: Address) -> NewRecord {
+        NewRecord::new(encode(&Header { to: RunId::new(u64::MAX), from, channel: Channel::Calls }))
+    }
+
     pub(crate) fn address(&self) -> Address {
         own_address(&self.address)
     }

@@ -26,7 +26,9 @@
 //! | `table_writer` | copies rows to the table topics |
 //! | `trimming` | deletes old records of all logs |
 //! | `first_state` | [`FirstState`], for a cluster that starts with data |
+//! | [`salvage`] | the saved state and the checkpoints of a damaged cluster |
 //! | `startup` | loads the saved state, and joins the cluster |
+//! | `growth` | [`Growth`], for a cluster that gets more partitions |
 //! | `control` | [`Control`], the handle to all this |
 //!
 //! # Tasks
@@ -46,12 +48,14 @@ mod checkpoint;
 mod control;
 mod downlink;
 mod first_state;
+mod growth;
 mod liveness;
 mod losses;
 mod reach;
 mod reader;
 mod record;
 mod run;
+pub mod salvage;
 mod settings;
 mod startup;
 mod state;
@@ -68,9 +72,10 @@ pub use checkpoint::Checkpoint;
 pub use control::Control;
 pub use downlink::{Channel, Downlink, DownlinkSender};
 pub use first_state::FirstState;
+pub use growth::Growth;
 pub use record::{Progress, StoredCheckpoint, describe_record, messages_record};
 pub use settings::Settings;
-pub use state::Address;
+pub use state::{Address, PastLayout};
 pub use tables::changes::{Change, Values};
 pub use tables::{Feed, Resolve, RetainedRows, RetainedTopic, Rows, accept_all};
 pub use trimming::Keeper;

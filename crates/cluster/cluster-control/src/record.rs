@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use sluice_cluster_services::{Layout, LogId, RecordNumber};
+use sluice_cluster_services::{Layout, LogId, RecordNumber, damaged};
 use sluice_storage::{LogIncarnation, LogOffset, Row, RunId, StorageError};
 
 const VERSION: u8 = 2;
@@ -175,7 +175,7 @@ pub(crate) fn decode<T: for<'a> Deserialize<'a>>(
         Some((version, _)) => format!("unknown version {version}"),
         None => "it is empty".to_owned(),
     };
-    Err(StorageError::Damaged(format!("cannot decode {kind}: {problem}")))
+    Err(damaged(format!("cannot decode {kind}: {problem}")))
 }
 
 mod rows {

@@ -24,6 +24,9 @@ pub struct Settings {
     /// A runtime for the heartbeats and the reader of the control log. On the runtime that serves
     /// the clients, they would wait behind all other tasks, and a busy node would seem dead.
     pub urgent_runtime: Option<Handle>,
+    /// This run is `sluice repair`: its logs can have gaps, nobody else sees what it appends, and
+    /// no queue has an owner.
+    pub is_repair: bool,
 }
 
 impl Settings {
@@ -37,6 +40,7 @@ impl Settings {
             start_timeout,
             retention,
             urgent_runtime: None,
+            is_repair: false,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::StoredCheckpoint;
 use sluice_cluster_services::{Layout, LogId, RecordNumber, Topic};
-use sluice_storage::{HistoryError, HistoryPolicy, LogIncarnation};
+use sluice_storage::{HistoryError, HistoryPolicy, LogIncarnation, LogOffset};
 
 /// A place in every log. All that the logs say about the messages after it is also after it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -24,17 +24,34 @@ pub(crate) struct Bookmark {
     pub(crate) retained: RecordNumber,
     pub(crate) rows: RecordNumber,
     pub(crate) journal: RecordNumber,
-    /// Of every worker.
+    /// Of every worker that the cluster had then.
     pub(crate) checkpoints: BTreeMap<LogId, StoredCheckpoint>,
 }
 
 impl Bookmark {
+    /// Whether the cluster had this layout then. Every later layout has more workers.
+    pub(crate) fn has_layout(&self, layout: Layout) -> bool {
+        self.checkpoints.len() == layout.worked_logs().count()
+    }
+
+    /// A bookmark precedes all records of the partitions that were added later.
+    pub(crate) fn extended_to(mut self, layout: Layout) -> Self {
+        self.messages.resize(layout.publish as usize, RecordNumber::FIRST);
+        self.rulings.resize(layout.publish as usize, RecordNumber::FIRST);
+        self
+    }
+
+    /// The position of a log's checkpoint, or zero if the log was added later.
+    pub(crate) fn position(&self, log: LogId) -> LogOffset {
+        self.checkpoints.get(&log).map_or(LogOffset::ZERO, StoredCheckpoint::position)
+    }
+
     /// The first record that this bookmark needs of each log.
     fn needs(&self, layout: Layout) -> Vec<(LogId, RecordNumber)> {
         let mut needs = vec![(LogId::ROW_CHANGES, self.rows), (LogId::JOURNAL, self.journal)];
         needs.extend((0..).map(LogId::rulings).zip(self.rulings.iter().copied()));
+        needs.extend(layout.worked_logs().map(|log| (log, RecordNumber::at(self.position(log)))));
         for (&log, checkpoint) in &self.checkpoints {
-            needs.push((log, RecordNumber::at(checkpoint.position())));
             if log.topic == Topic::Queue {
                 needs.extend(layout.checkpoint_log(log).zip(checkpoint.first_chunk()));
             }
@@ -117,6 +134,15 @@ mod tests {
             all.push(RecordNumber::new(n), bookmark);
         }
         all
+    }
+
+    #[test]
+    fn a_bookmark_needs_all_records_of_later_partitions() {
+        let layout = Layout { publish: 2, queue: 2 };
+        let needs = BTreeMap::from_iter(Bookmark::default().extended_to(layout).needs(layout));
+        for log in [Topic::Publish.partition(1), Topic::Queue.partition(1), LogId::rulings(1)] {
+            assert!(needs[&log] <= RecordNumber::FIRST, "{log}");
+        }
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Applies the queue log again, from before a message until its copies have left their queues.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_cluster_control::{Control, StoredCheckpoint};
 use sluice_cluster_queues::{Queues, Tracer};
-use sluice_cluster_services::{LogId, RecordNumber};
+use sluice_cluster_services::{Layout, LogId, RecordNumber};
 use sluice_storage::facts::{GroupFate, QueueFate};
 use sluice_storage::{HistoryError, QueueKey};
 use tokio::sync::Mutex;
@@ -82,21 +83,49 @@ impl Fates {
         names
     }
 
+    /// Starts in the log that had the queues of `current` at the bookmark, and follows its splits.
     async fn trace(
         &self,
         origin: &Origin,
-        log: LogId,
+        current: LogId,
         names: Names,
         is_for_groups: bool,
     ) -> Result<Tracer, HistoryError> {
-        let checkpoints = self.checkpoints(log).await?;
-        let before = origin.bookmark.checkpoints[&log].position();
-        let earlier = checkpoints.partition_point(|it| it.position() <= before);
-        let (earlier, mut later) = checkpoints.split_at(earlier);
-        let (mut next, state) = self.load_last(log, earlier).await?;
+        let past = self.control.past_layouts().into_iter();
+        let past: Vec<_> = past.skip_while(|it| !origin.bookmark.has_layout(it.layout)).collect();
+        let layout = |step: usize| past.get(step).map_or(self.control.layout(), |it| it.layout);
+        let mut log = layout(0).parent_of(current);
+        let mut earlier = self.checkpoints(layout(0), log).await?;
+        let before = origin.bookmark.position(log);
+        let mut later = earlier.split_off(earlier.partition_point(|it| it.position() <= before));
+        let (mut next, state) = self.load_last(log, &earlier).await?;
         let mut tracer = Tracer::new(&self.queues, &state, origin.source, names, is_for_groups)?;
         drop(state);
+        for (step, past) in (1..).zip(&past) {
+            let last = past.queue_ends[log.partition as usize];
+            let end = RecordNumber::at(last).next();
+            self.follow(&mut tracer, log, next..end, &later).await?;
+            if tracer.is_finished() {
+                return Ok(tracer);
+            }
+            let child = layout(step).parent_of(current);
+            tracer.split(log, last, layout(step), child);
+            (log, next) = (child, if child == log { end } else { RecordNumber::FIRST });
+            later = self.checkpoints(layout(step), log).await?;
+        }
         let end = self.scans.bounds(log).await?.end;
+        self.follow(&mut tracer, log, next..end, &later).await?;
+        Ok(tracer)
+    }
+
+    /// Applies these records until the tracer is finished. `later` are checkpoints among them.
+    async fn follow(
+        &self,
+        tracer: &mut Tracer,
+        log: LogId,
+        Range { start: mut next, end }: Range<RecordNumber>,
+        mut later: &[StoredCheckpoint],
+    ) -> Result<(), HistoryError> {
         loop {
             let mut scan = self.scans.open(log, next..later.first().map_or(end, after)).await;
             while !tracer.is_finished()
@@ -106,9 +135,9 @@ impl Fates {
             }
             drop(scan);
             if tracer.is_finished() || later.is_empty() {
-                return Ok(tracer);
+                return Ok(());
             }
-            let reached = self.skip(&mut tracer, log, later).await?;
+            let reached = self.skip(tracer, log, later).await?;
             (next, later) = (after(&later[reached]), &later[reached + 1..]);
         }
     }
@@ -133,10 +162,15 @@ impl Fates {
         Ok(reached)
     }
 
-    /// In ascending order.
-    async fn checkpoints(&self, log: LogId) -> Result<Vec<StoredCheckpoint>, HistoryError> {
+    /// Those from the time of one layout, in ascending order.
+    async fn checkpoints(
+        &self,
+        layout: Layout,
+        log: LogId,
+    ) -> Result<Vec<StoredCheckpoint>, HistoryError> {
         let bookmarks = self.index.bookmarks().await?;
-        let mut all: Vec<_> = bookmarks.iter().map(|it| it.checkpoints[&log].clone()).collect();
+        let bookmarks = bookmarks.iter().filter(|it| it.has_layout(layout));
+        let mut all: Vec<_> = bookmarks.map(|it| it.checkpoints[&log].clone()).collect();
         all.sort_by_key(StoredCheckpoint::position);
         all.dedup_by_key(|it| it.position());
         Ok(all)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_cluster_control::Control;
-use sluice_cluster_services::{LogId, NewRecord, RecordNumber, Topic, write};
+use sluice_cluster_services::{Layout, LogId, NewRecord, RecordNumber, Topic, write};
 use sluice_storage::{HistoryError, LogIncarnation, decode_row, encode_row};
 use sluice_telemetry::clock;
 use tokio::sync::Mutex;
@@ -20,6 +20,7 @@ pub(crate) struct Index {
     control: Control,
     scans: Arc<Scans>,
     loaded: Mutex<Loaded>,
+    first_layout: Layout,
 }
 
 #[derive(Default)]
@@ -32,13 +33,23 @@ struct Loaded {
 
 impl Index {
     pub(crate) fn new(control: &Control, scans: &Arc<Scans>) -> Self {
-        Self { control: control.clone(), scans: Arc::clone(scans), loaded: Mutex::default() }
+        Self {
+            control: control.clone(),
+            scans: Arc::clone(scans),
+            loaded: Mutex::default(),
+            first_layout: control.past_layouts().first().map_or(control.layout(), |it| it.layout),
+        }
+    }
+
+    /// The layout with which the history began.
+    pub(crate) fn first_layout(&self) -> Layout {
+        self.first_layout
     }
 
     /// The history begins anew when this changes. After a loss, Kafka gives the same numbers to
-    /// other records, and with more partitions, a publisher's messages would have no order.
+    /// other records. Release bfd615f7 added publish partitions without noting the past layout.
     pub(crate) fn era(&self) -> LogIncarnation {
-        let mut era = self.control.incarnation().get() ^ u64::from(self.control.layout().publish);
+        let mut era = self.control.incarnation().get() ^ u64::from(self.first_layout.publish);
         for (log, position) in self.control.losses() {
             if log.topic != Topic::Payload {
                 era = era.rotate_left(7).wrapping_add(position.get());
@@ -63,7 +74,9 @@ impl Index {
                 let number = RecordNumber::at(record.position);
                 loaded.next = number.next();
                 match decode_row::<Bookmark>(&record.value, "bookmark") {
-                    Ok(bookmark) if bookmark.era == era => bookmarks.push(number, bookmark),
+                    Ok(bookmark) if bookmark.era == era => {
+                        bookmarks.push(number, bookmark.extended_to(self.control.layout()));
+                    }
                     Ok(_) => {}
                     Err(error) => tracing::warn!(%error, "skipping a bookmark of the history"),
                 }

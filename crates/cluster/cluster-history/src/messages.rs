@@ -178,13 +178,16 @@ impl Messages {
         Ok((!self.retention.policy().excludes(topic)).then(|| convert(found)))
     }
 
+    /// A cursor precedes all records of the partitions that were added after it was made.
     fn places(&self, cursor: &Cursor) -> Result<Vec<Place>, HistoryError> {
-        let places = cursor.places();
-        if cursor.incarnation() != self.index.era() || places.len() != self.layout.publish as usize
-        {
+        let (places, count) = (cursor.places(), self.layout.publish as usize);
+        let counts = self.index.first_layout().publish as usize..=count;
+        if cursor.incarnation() != self.index.era() || !counts.contains(&places.len()) {
             return Err(HistoryError::Gone);
         }
-        Ok(places.iter().map(|(offset, index)| (number_of(*offset), *index)).collect())
+        let places = (0..count).map(|partition| places.get(partition).copied().unwrap_or_default());
+        let first = (RecordNumber::FIRST, 0);
+        Ok(places.map(|(offset, index)| first.max((number_of(offset), index))).collect())
     }
 
     /// The page at which reading `range` begins. `None` if the range is empty.

@@ -69,8 +69,7 @@ async fn forward(
     bookmark: &Bookmark,
     batch: Source,
 ) -> Result<Option<(LogOffset, LogOffset)>, HistoryError> {
-    let routed =
-        bookmarks.iter().find(|it| it.checkpoints[&batch.log].position() >= batch.position);
+    let routed = bookmarks.iter().find(|it| it.position(batch.log) >= batch.position);
     let end = match routed {
         Some(routed) => routed.retained,
         None => scans.bounds(LogId::RETAINED).await?.end,
@@ -92,10 +91,10 @@ async fn control_at(
     log: LogId,
     position: LogOffset,
 ) -> Result<LogOffset, HistoryError> {
-    let checkpoint = &bookmark.checkpoints[&log];
+    let checkpoint = bookmark.checkpoints.get(&log);
     let after = |position| RecordNumber::at(position).next();
-    let mut scan = scans.open(log, after(checkpoint.position())..after(position)).await;
-    let mut control = checkpoint.control_position();
+    let mut scan = scans.open(log, after(bookmark.position(log))..after(position)).await;
+    let mut control = checkpoint.map_or(LogOffset::ZERO, |it| it.control_position());
     while let Some(record) = scan.next().await? {
         control = control.max(Outline::decode(&record.value)?.control);
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sluice_cluster_services::damaged;
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{Batch, MessageRef, StorageError};
 
@@ -26,10 +27,10 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(
 ) -> Result<(T, &'a [u8]), StorageError> {
     match bytes.split_first() {
         Some((&VERSION, mut rest)) => Ok((take(&mut rest)?, rest)),
-        Some((version, _)) => Err(StorageError::Damaged(format!(
+        Some((version, _)) => Err(damaged(format!(
             "queue data has version {version}, but this release reads only version {VERSION}"
         ))),
-        None => Err(StorageError::Damaged("queue data is empty".into())),
+        None => Err(damaged("queue data is empty")),
     }
 }
 
@@ -41,7 +42,7 @@ pub(crate) fn put(bytes: &mut Vec<u8>, value: &impl Serialize) {
 /// Removes a value from the start of `bytes`.
 pub(crate) fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, StorageError> {
     let (value, rest) = postcard::take_from_bytes(bytes)
-        .map_err(|error| StorageError::Damaged(format!("cannot decode queue data: {error}")))?;
+        .map_err(|error| damaged(format!("cannot decode queue data: {error}")))?;
     *bytes = rest;
     Ok(value)
 }

@@ -1,10 +1,13 @@
 //! All that a change may know and do outside its own part of the state.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::Address;
 use sluice_storage::{LogOffset, MessageRef};
 use sluice_telemetry::DropReason;
 
+use crate::burst::Limited;
 use crate::codec;
 use crate::drops::Drops;
 use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads, placeholder};
@@ -54,6 +57,11 @@ pub(crate) struct Output {
     pub freed: Vec<PayloadId>,
     /// Drops, with the position and the writer of the record that has claimed them.
     pub drops: Vec<(LogOffset, Address, Drops)>,
+    /// If the owner sets this, `long` gets the queues that have grown to more messages.
+    pub long_above: Option<u64>,
+    pub long: BTreeSet<Limited>,
+    /// The position of the last record with a [`Cut`](crate::burst::Cut).
+    pub cut_at: LogOffset,
 }
 
 impl Output {
@@ -138,7 +146,7 @@ impl<'a> Effects<'a> {
         });
     }
 
-    /// The position of the record in the queue log.
+    /// The position of the record in the queue log, plus the ends of those that it was split from.
     pub(crate) fn position(&self) -> LogOffset {
         self.position
     }
@@ -159,6 +167,17 @@ impl<'a> Effects<'a> {
 
     pub(crate) fn limits(&self) -> Limits {
         self.header.limits
+    }
+
+    /// Call this when a queue has grown.
+    pub(crate) fn note_length(&mut self, messages: u64, queue: impl FnOnce() -> Limited) {
+        if self.output.long_above.is_some_and(|limit| messages > limit) {
+            self.output.long.insert(queue());
+        }
+    }
+
+    pub(crate) fn note_cut(&mut self) {
+        self.output.cut_at = self.position;
     }
 
     /// Makes a message of this record a payload. It is freed unless `add` [holds](Self::hold) it.

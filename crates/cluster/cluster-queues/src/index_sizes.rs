@@ -43,9 +43,11 @@ impl IndexSize {
 
     /// Does not wait. The caller writes again as long as it reads something else.
     pub(crate) fn write(self, control: &Control, partition: u32) {
-        let value = Some(codec::encode(&self).into());
-        let row = Row { table: TABLE, key: key(partition).into(), value };
-        control.tables().put(vec![row], Durability::Durable, pending_append().0, 0);
+        control.tables().put(vec![self.row(partition)], Durability::Durable, pending_append().0, 0);
+    }
+
+    fn row(self, partition: u32) -> Row {
+        Row { table: TABLE, key: key(partition).into(), value: Some(codec::encode(&self).into()) }
     }
 }
 
@@ -73,6 +75,16 @@ impl ClusterIndex {
             node_bytes: node_bytes.max(1),
             present_nodes: owners.len() as u64,
         })
+    }
+
+    /// The rows for the partitions that replace these. They count on as many nodes as they need, so
+    /// the first nodes to start drop nothing.
+    pub(crate) fn rows_after_split(&self, sizes: Vec<IndexSize>) -> Vec<Row> {
+        let split = Self { sizes, ..*self };
+        let remembered = self.sizes.iter().map(|size| size.cluster_bytes);
+        let cluster_bytes = remembered.fold(split.needed_bytes(), u64::max);
+        let row = |(partition, size)| IndexSize { cluster_bytes, ..size }.row(partition);
+        (0..).zip(split.sizes).map(row).collect()
     }
 
     pub(crate) fn of(&self, partition: u32) -> IndexSize {

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `codec`, `record` | the format of the queue log |
 //! | `settings`, `sessions`, `index_sizes` | what a node knows apart from that log |
+//! | `burst` | how a queue may exceed its limit |
 //! | `payloads`, `drops`, `trace`, `effects` | what all kinds of queues in a partition share |
 //! | `bundle` | the format of the downlink |
 //! | `payload_log` | reads saved messages |
@@ -21,6 +22,8 @@
 //! | `owner` | runs the state machine, and does its I/O |
 //! | `node` | [`Queues`], the handle of a node |
 //! | `snapshot`, `transfer` | backups |
+//! | `salvage` | reads the queues of a damaged cluster |
+//! | `split` | spreads the queues over more partitions |
 //! | `tracer` | what became of the copies of a past message |
 //! | `import` | builds a first checkpoint from the queues of an earlier format |
 //! | `describe` | records as text |
@@ -33,6 +36,7 @@
 
 pub mod application;
 mod bundle;
+mod burst;
 mod codec;
 mod describe;
 mod device;
@@ -41,6 +45,7 @@ mod effects;
 mod group;
 mod import;
 mod index_sizes;
+mod large_messages;
 mod node;
 mod owner;
 mod partition;
@@ -48,9 +53,11 @@ mod payload_log;
 mod payloads;
 mod record;
 mod requests;
+mod salvage;
 mod sessions;
 mod settings;
 mod snapshot;
+mod split;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -66,6 +73,7 @@ pub use index_sizes::is_index_size_row;
 pub use node::Queues;
 pub use payloads::PayloadId;
 pub use record::{AppendRecord, Copies, GroupCopy, Limits, Recipient, SessionCopy, Source};
+pub use salvage::{Findings, ReadTopic, Salvage, VisitMessage, check_payload, check_record};
 pub use sessions::{DecodeSession, SessionState};
 pub use settings::Settings;
 pub use tracer::Tracer;

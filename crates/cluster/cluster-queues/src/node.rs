@@ -9,6 +9,7 @@ use sluice_storage::{BoxFuture, Leases, MessageRef, NearlyFull, QueueHandles, St
 
 use crate::application::{ApplicationNotice, ApplicationQueues, Topics};
 use crate::bundle::{Received, Receiver};
+use crate::burst::{OVERHEAD_BYTES, all_nodes_know_bursts};
 use crate::codec::take;
 use crate::device::{DeviceQueues, QueueSink};
 use crate::effects::Addressee;
@@ -26,6 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Queues {
     limits: Limits,
+    burst_bytes: u64,
     requests: Requests,
     sessions: Sessions,
     devices: Arc<DeviceQueues>,
@@ -52,6 +54,7 @@ impl Queues {
             Owners::new(requests.clone(), settings, sessions.clone(), groups.clone(), topics);
         let queues = Self {
             limits: settings.limits,
+            burst_bytes: settings.burst_bytes,
             devices: Arc::new(DeviceQueues::new(requests.clone(), &settings)),
             applied: (0..requests.partitions()).map(|_| Watched::default()).collect(),
             owners: Arc::new(owners),
@@ -107,8 +110,13 @@ impl Queues {
         self.owners.nearly_full()
     }
 
+    /// For a dispatcher's next record. They leave room for the longest possible burst.
     pub fn limits(&self) -> Limits {
-        self.limits
+        let mut limits = self.limits;
+        if all_nodes_know_bursts(self.requests.control()) {
+            limits.messages += self.burst_bytes / OVERHEAD_BYTES;
+        }
+        limits
     }
 
     /// The last record that the partition's owner has applied, as far as this node has heard. It
@@ -125,6 +133,15 @@ impl Queues {
     /// Whether the partition's node has no room for it.
     pub fn is_waiting_for_memory(&self, partition: u32) -> bool {
         IndexSize::read(self.requests.control(), partition).is_ok_and(|size| size.is_waiting)
+    }
+
+    /// How many copies may collect while partitions wait for memory.
+    pub fn spare_copies(&self) -> u64 {
+        self.owners.spare_copies()
+    }
+
+    pub(crate) fn owners(&self) -> &Owners {
+        &self.owners
     }
 
     pub(crate) fn requests(&self) -> &Requests {

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::Address;
-use sluice_cluster_services::{LogId, Record};
+use sluice_cluster_services::{Layout, LogId, Record, Topic};
 use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::DropReason;
 
 use crate::application::Applications;
+use crate::burst::{Cut, Level, Limited};
 use crate::codec::{self, StoredMessage, take};
 use crate::device::Devices;
 use crate::drops::Drops;
@@ -32,11 +33,14 @@ pub(crate) enum Upkeep {
     Barrier,
     /// The writer counts the drops so far.
     CountDrops,
-    /// Memory is short, so queues above this size drop their oldest messages.
+    /// Memory is short, so queues above this size drop their oldest messages. Only release
+    /// bfd615f7 writes a limit in bytes. The limit applies once, and does not stay in the state.
     Trim(Size),
     /// Neither Kafka nor Redis has these payloads. An owner that lags can also report payloads that
     /// another has freed. That does no harm, because the record that frees them precedes this one.
     Lost(BTreeSet<PayloadId>),
+    /// Release bfd615f7 cannot read this.
+    Cut(Cut),
 }
 
 impl OfPart for Upkeep {
@@ -59,6 +63,7 @@ struct Parts {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Partition {
+    /// The last copies from each log, including the queue logs that this partition was split from.
     sources: BTreeMap<LogId, Source>,
     writers: BTreeMap<Address, Writer>,
     payloads: Payloads,
@@ -96,9 +101,9 @@ impl Partition {
         if !self.admit(&header) {
             return Ok((header, 0));
         }
-        let fx =
-            &mut Effects::new(record.position, header, &mut self.payloads, &mut self.drops, output)
-                .with_trace(trace);
+        let position = self.continued(record.position);
+        let fx = &mut Effects::new(position, header, &mut self.payloads, &mut self.drops, output)
+            .with_trace(trace);
         let mut count = 0;
         while !body.is_empty() {
             if header.content != Content::Copies {
@@ -114,6 +119,26 @@ impl Partition {
         }
         self.parts.devices.send_pushes(fx);
         Ok((header, count))
+    }
+
+    /// A position of this partition's log, as if that continued the logs that it was split from.
+    /// Payloads are named by it, so that new ones rank above inherited ones.
+    pub(crate) fn continued(&self, position: LogOffset) -> LogOffset {
+        let queue_logs = Topic::Queue.partition(0)..=Topic::Queue.partition(u32::MAX);
+        self.sources.range(queue_logs).fold(position, |sum, (_, end)| sum + end.position.get())
+    }
+
+    /// Turns the state after the record `end` of `parent` into that of `log` in a later layout.
+    pub(crate) fn split(&mut self, parent: LogId, end: LogOffset, layout: Layout, log: LogId) {
+        let stays = |name: &str| layout.queue_log_of_name(name) == log;
+        let Parts { devices, groups, applications } = &mut self.parts;
+        devices.retain(stays, &mut self.payloads);
+        groups.retain(stays, &mut self.payloads);
+        applications.retain(stays, &mut self.payloads);
+        if log != parent {
+            self.sources.insert(parent, Source { log: parent, position: end, index: 0, part: 0 });
+            self.drops = Drops::default();
+        }
     }
 
     pub(crate) fn is_past(&self, source: Source) -> bool {
@@ -154,6 +179,18 @@ impl Partition {
     pub(crate) fn largest(&self) -> Size {
         let Parts { devices, groups, applications } = &self.parts;
         devices.largest().max(groups.largest()).max(applications.largest())
+    }
+
+    pub(crate) fn longer_than(&self, messages: u64) -> impl Iterator<Item = Limited> {
+        self.devices().longer_than(messages).chain(self.groups().longer_than(messages))
+    }
+
+    /// `limit` is that of one client's queue.
+    pub(crate) fn level(&self, queue: &Limited, limit: u64) -> Option<Level> {
+        match queue {
+            Limited::Device(client_id) => self.devices().level(client_id, limit),
+            Limited::Group(filter) => self.groups().level(filter, limit),
+        }
     }
 
     /// Leaves out APPLICATION queues, whose sizes only Kafka knows.
@@ -254,6 +291,13 @@ impl Parts {
                     devices.lose(&lost, fx);
                     groups.lose(&lost, fx);
                     applications.lose(&lost, fx);
+                }
+                Upkeep::Cut(cut) => {
+                    fx.note_cut();
+                    match &cut.queue {
+                        Limited::Device(client_id) => devices.cut(client_id.as_str(), &cut, fx),
+                        Limited::Group(filter) => groups.cut(filter, &cut, fx),
+                    }
                 }
             },
         }

@@ -123,7 +123,7 @@ impl Payloads {
         self.used.contains_key(&id)
     }
 
-    pub(crate) fn ids(&self) -> impl Iterator<Item = PayloadId> {
+    pub(crate) fn ids(&self) -> impl DoubleEndedIterator<Item = PayloadId> {
         self.used.keys().copied()
     }
 
@@ -138,9 +138,11 @@ impl Payloads {
     /// An estimate of the memory for this table and for the entries that refer to it. It allows
     /// for half-empty tree nodes and for the spare capacity of queues.
     pub(crate) fn index_bytes(&self) -> u64 {
-        self.used.len() as u64 * 96 + self.holders * 48
+        self.used.len() as u64 * 96 + self.holders * INDEX_BYTES_PER_COPY
     }
 }
+
+pub(crate) const INDEX_BYTES_PER_COPY: u64 = 48;
 
 /// The size of the [`placeholder`].
 pub(crate) const PLACEHOLDER_BYTES: u32 = PLACEHOLDER_TOPIC.len() as u32;

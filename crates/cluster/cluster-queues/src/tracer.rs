@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sluice_cluster_services::Record;
+use sluice_cluster_services::{Layout, LogId, Record};
 use sluice_mqtt::ClientId;
 use sluice_storage::facts::{Gap, GroupFate, QueueFate};
-use sluice_storage::{Epoch, Incarnation, QueueKey, StorageError};
+use sluice_storage::{Epoch, Incarnation, LogOffset, QueueKey, StorageError};
 use sluice_telemetry::DropReason;
 
 use crate::application::{FORWARDED, Topics};
@@ -68,6 +68,11 @@ impl Tracer {
             self.follow_readers(header.now_ms)?;
         }
         Ok(())
+    }
+
+    /// Continues in `log` of a later layout. The tracer must have applied `parent` up to `end`.
+    pub fn split(&mut self, parent: LogId, end: LogOffset, layout: Layout, log: LogId) {
+        self.state.split(parent, end, layout, log);
     }
 
     /// Continues at a later checkpoint, unless something has happened to a copy before it.

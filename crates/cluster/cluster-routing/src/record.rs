@@ -7,7 +7,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sluice_cluster_control::Address;
 use sluice_cluster_queues::{Recipient, Source};
-use sluice_cluster_services::NewRecord;
+use sluice_cluster_services::{NewRecord, damaged};
 use sluice_storage::{Batch, LogOffset, MessageView, StorageError};
 
 use crate::codec;
@@ -86,7 +86,10 @@ impl Entry {
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
-        codec::decode(value, "publish log")
+        codec::decode(value, "publish log").map_err(|error| match error {
+            StorageError::Damaged(text) => damaged(text),
+            other => other,
+        })
     }
 }
 
@@ -99,6 +102,11 @@ pub(crate) fn deserialize_batch<'de, D: Deserializer<'de>>(
 ) -> Result<Arc<Batch>, D::Error> {
     let body = Bytes::copy_from_slice(<&[u8]>::deserialize(from)?);
     Batch::parse(body).map(Arc::new).map_err(D::Error::custom)
+}
+
+/// Fails for a record that would stop a dispatcher.
+pub fn check_record(value: &[u8]) -> Result<(), StorageError> {
+    Entry::decode(value).map(drop)
 }
 
 /// Describes a record of a publish partition or of the retained log in one line, for debugging.

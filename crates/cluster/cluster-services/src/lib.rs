@@ -10,9 +10,11 @@
 //! | `layout` | the logs of a cluster, and the partition of each client and queue |
 //! | `logs` | [`Logs`]: ordered, durable records |
 //! | `table_topics` | [`TableTopics`]: the tables, as of one position of the control log |
+//! | `damage` | the error for a record that no node can get past |
 //! | `cache` | [`Cache`]: values that can be lost at any time |
 
 mod cache;
+mod damage;
 mod layout;
 mod logs;
 #[cfg(any(test, feature = "test-util"))]
@@ -22,6 +24,7 @@ mod services;
 mod table_topics;
 
 pub use cache::{Cache, CacheMemory};
+pub use damage::{REPAIR_ADVICE, damaged};
 pub use layout::{Layout, LogId, Topic};
 pub use logs::{
     Bounds, LogReader, LogWriter, Logs, NewRecord, OnWritten, Read, ReadFrom, Record, WriteError,

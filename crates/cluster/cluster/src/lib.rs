@@ -6,6 +6,7 @@
 //! | `sessions` | what the parts need to know about sessions |
 //! | `tables` | all tables behind one [`TableStore`](sluice_storage::TableStore) |
 //! | `calls` | carries administrators' questions between nodes |
+//! | `idle_logs` | lets Kafka free the space of logs without traffic |
 //! | `node` | [`Cluster`], and the order in which its parts start and stop |
 //!
 //! # Tasks
@@ -13,9 +14,11 @@
 //! | name | number | job |
 //! |---|---|---|
 //! | calls | 1 | sends questions and answers to other nodes |
+//! | idle logs | 1 | on the table writer, appends fillers |
 //! | quota | 1 per token bucket | leases tokens of the quota for this node |
 
 mod calls;
+mod idle_logs;
 mod node;
 mod sessions;
 mod tables;

@@ -11,10 +11,11 @@ use sluice_cluster_routing::Router;
 use sluice_cluster_services::{Layout, Services, Topic};
 use sluice_routing::{ClusterRouting, Routing};
 use sluice_session::session_route;
-use sluice_storage::{BoxFuture, RunId, StorageError, Stores, TableStore, TokenBucket};
+use sluice_storage::{BoxFuture, History, RunId, StorageError, Stores, TableStore, TokenBucket};
 use tokio::runtime::Handle;
 
 use crate::calls;
+use crate::idle_logs::fill_idle_logs;
 use crate::sessions::{Outboxes, resolve, session_state};
 use crate::tables::Tables;
 
@@ -109,6 +110,8 @@ impl Cluster {
         let this = self.clone();
         let start = async move {
             this.start().await?;
+            let fill = fill_idle_logs(this.control().clone(), this.queues.limits());
+            this.control().spawn("idle logs", fill);
             tokio::join!(biased; this.work(), this.history.start()).0
         };
         (self.routing.clone(), Arc::new(self.router.clone()), Box::pin(start))
@@ -132,7 +135,7 @@ impl Cluster {
         Stores {
             log: self.router.log(),
             local_log: None,
-            history: Arc::new(self.history.clone()),
+            history: self.history(),
             facts: Arc::new(self.history.clone()),
             tables: self.tables(),
             queues: self.queues.handles(),
@@ -141,6 +144,10 @@ impl Cluster {
             device_bucket,
             peers: Some(Arc::clone(self.control().peers())),
         }
+    }
+
+    pub fn history(&self) -> Arc<dyn History> {
+        Arc::new(self.history.clone())
     }
 
     pub fn tables(&self) -> Arc<dyn TableStore> {

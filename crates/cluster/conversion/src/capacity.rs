@@ -4,46 +4,32 @@
 use std::collections::{HashMap, HashSet};
 
 use sluice_cluster_queues::Settings;
-use sluice_cluster_services::{CacheMemory, Layout};
+use sluice_cluster_services::Layout;
 use sluice_storage::{MessageRef, QueueKey, StorageError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// What queue owners count for their index.
 const INDEX_BYTES_PER_PAYLOAD: u64 = 96;
 const INDEX_BYTES_PER_ENTRY: u64 = 48;
-/// Allows for the key and the hash table entry of a cached payload.
-const CACHE_BYTES_PER_PAYLOAD: u64 = 100;
-/// Queue owners trim from 85 % on.
-const MAX_CACHE_PERCENT: u64 = 80;
 
 pub(crate) struct Demand {
     layout: Layout,
     /// A hash of each payload with its partition.
     payloads: HashSet<u64>,
     entries: u64,
-    old_cache_bytes: u64,
-    new_cache_bytes: u64,
     device_bytes: HashMap<QueueKey, u64>,
 }
 
 impl Demand {
     pub(crate) fn new(layout: Layout) -> Self {
         let (payloads, device_bytes) = Default::default();
-        Self { layout, payloads, entries: 0, old_cache_bytes: 0, new_cache_bytes: 0, device_bytes }
-    }
-
-    /// Adds an entry that is in Redis.
-    pub(crate) fn add_stored(&mut self, queue: &QueueKey, message: &MessageRef) {
-        self.old_cache_bytes += message.view().bytes() as u64;
-        self.add(queue, message);
+        Self { layout, payloads, entries: 0, device_bytes }
     }
 
     pub(crate) fn add(&mut self, queue: &QueueKey, message: &MessageRef) {
         let [header, body] = message.batch().encoded_parts(message.index()..message.index() + 1);
         let partition = self.layout.queue_log(queue).partition.into();
-        if self.payloads.insert(xxh3_64_with_seed(body, xxh3_64_with_seed(header, partition))) {
-            self.new_cache_bytes += (header.len() + body.len()) as u64 + CACHE_BYTES_PER_PAYLOAD;
-        }
+        self.payloads.insert(xxh3_64_with_seed(body, xxh3_64_with_seed(header, partition)));
         self.entries += 1;
         // A group keeps its converted messages above its limit.
         if queue.client().is_some() {
@@ -51,12 +37,8 @@ impl Demand {
         }
     }
 
-    /// The first node that starts owns all partitions. `cache` describes any one Redis master.
-    pub(crate) fn check(
-        &self,
-        settings: &Settings,
-        cache: CacheMemory,
-    ) -> Result<(), StorageError> {
+    /// The first node that starts owns all partitions.
+    pub(crate) fn check(&self, settings: &Settings) -> Result<(), StorageError> {
         let refuse = |problem| {
             Err(StorageError::Rejected(format!(
                 "the conversion would drop messages, so nothing was converted: {problem}, or let \
@@ -79,15 +61,6 @@ impl Demand {
                 settings.index_bytes
             ));
         }
-        // If this master is too small to have all old entries, it gets the same share of the new.
-        let share = (cache.used_bytes as f64 / self.old_cache_bytes as f64).min(1.0);
-        let payloads = (self.new_cache_bytes as f64 * share) as u64;
-        let other = cache.used_bytes.saturating_sub(self.old_cache_bytes);
-        let needed = (other + payloads) * 100 / MAX_CACHE_PERCENT;
-        // Owners do not trim if mostly other data fills Redis.
-        if cache.max_bytes.is_some_and(|max| needed > max && self.new_cache_bytes >= max / 8) {
-            return refuse(format!("raise maxmemory of Redis to at least {needed} bytes"));
-        }
         Ok(())
     }
 }
@@ -99,27 +72,26 @@ mod tests {
 
     use super::*;
 
-    /// Checks 100 queues with 1000 bytes each, in a Redis that uses 110,000 bytes.
-    fn refusal(is_broadcast: bool, settings: &Settings, max_bytes: Option<u64>) -> String {
+    /// Checks 100 queues with 1000 bytes each.
+    fn refusal(is_broadcast: bool, settings: &Settings) -> String {
         let mut demand = Demand::new(Layout { publish: 1, queue: 2 });
         for number in 0..100 {
             let payload = format!("{:1000}", if is_broadcast { 0 } else { number });
             let message = MessageRef::new(batch_of("p", &[&payload], None), 0);
-            demand.add_stored(&QueueKey::Device(ClientId::new(&number.to_string())), &message);
+            demand.add(&QueueKey::Device(ClientId::new(&number.to_string())), &message);
         }
-        let checked = demand.check(settings, CacheMemory { used_bytes: 110_000, max_bytes });
+        let checked = demand.check(settings);
         checked.err().map(|error| error.to_string()).unwrap_or_default()
     }
 
     #[test]
     fn a_refusal_names_what_to_raise() {
         let mut settings = Settings::default();
-        assert_eq!(refusal(false, &settings, Some(200_000)), "");
-        assert!(refusal(false, &settings, Some(120_000)).contains("maxmemory"));
+        assert_eq!(refusal(false, &settings), "");
         settings.index_bytes = 10_000;
-        assert!(refusal(false, &settings, None).contains("more memory"));
-        assert_eq!(refusal(true, &settings, Some(120_000)), "", "a broadcast is stored once");
+        assert!(refusal(false, &settings).contains("more memory"));
+        assert_eq!(refusal(true, &settings), "", "a broadcast is stored once");
         settings.limits.bytes = 999;
-        assert!(refusal(true, &settings, None).contains("LIMIT_BYTES"));
+        assert!(refusal(true, &settings).contains("LIMIT_BYTES"));
     }
 }

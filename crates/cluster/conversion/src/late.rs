@@ -78,8 +78,9 @@ impl LogReader for ControlReader {
     }
 }
 
-/// Removes no record, because a gap between positions would look like a loss.
-fn translate(record: &mut Record) -> Result<(), StorageError> {
+/// Gives a control record the current format. Removes no record, because a gap between positions
+/// would look like a loss.
+pub fn translate(record: &mut Record) -> Result<(), StorageError> {
     let messages = match decode_old(record)?.map(|old| old.content) {
         None if !record.value.starts_with(SEAL_PREFIX) => return Ok(()),
         Some(Content::Publishes { batch, .. }) => routable(&batch),

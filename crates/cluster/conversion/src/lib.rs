@@ -45,4 +45,5 @@ mod steps;
 
 #[cfg(any(test, feature = "test-util"))]
 pub use format_1::fuzzing::decode_as_format_1;
+pub use late::translate;
 pub use steps::{Conversion, converted_logs};

@@ -8,7 +8,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use sluice_cluster_control::FirstState;
 use sluice_cluster_queues::Settings;
-use sluice_cluster_services::{CacheMemory, Logs, TableWriter};
+use sluice_cluster_services::{Logs, TableWriter};
 use sluice_storage::{LogOffset, QueueKey, StorageError, Table};
 use sluice_storage_cluster::{ApplicationLogs, Kafka, Redis};
 use sluice_telemetry::{Direction, fail_point, record_dropped};
@@ -120,7 +120,7 @@ impl Conversion<'_> {
             }
             while let Some(entry) = entries.next().await? {
                 check_size(&*logs, entry.message.batch())?;
-                demand.add_stored(&queue, &entry.message);
+                demand.add(&queue, &entry.message);
             }
             last_sources.insert(queue, state.last_source);
         }
@@ -136,10 +136,7 @@ impl Conversion<'_> {
                 demand.add(&queue, &copy.message);
             }
         }
-        // Like the queue owners, this knows no limit if Redis does not tell it.
-        let cache = self.redis.cache().memory("conversion").await;
-        let cache = cache.unwrap_or(CacheMemory { used_bytes: 0, max_bytes: None });
-        demand.check(&self.queues, cache)
+        demand.check(&self.queues)
     }
 
     async fn convert(&self, seal: LogOffset, attempt: u64) -> Result<(), StorageError> {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, Delivery};
 use sluice_storage::{
-    Batch, BoxFuture, Epoch, Incarnation, LogOffset, MessageRef, QueueKey, StorageError,
+    Batch, BoxFuture, Epoch, Incarnation, LogOffset, MessageRef, MessageView, QueueKey,
+    StorageError,
 };
 
 /// The dispatchers of a cluster, as one node sees them. Messages reach them through
@@ -17,6 +18,13 @@ pub trait ClusterRouting: Send + Sync {
 
     /// The end of the latest noticeable delay that Kafka has imposed because of a quota.
     fn throttled_until(&self) -> Option<tokio::time::Instant>;
+
+    /// The room that a message needs if it is for a queue that waits for memory, and otherwise 0.
+    fn shortage_cost(&self, publisher: &ClientId, message: &MessageView<'_>) -> u64;
+
+    /// Waits until messages of this [cost](Self::shortage_cost) may be appended. That can take until
+    /// other nodes return.
+    fn admit_in_shortage(&self, cost: u64) -> BoxFuture<'_, ()>;
 
     /// Stores a marker in every publish partition and in the retained log. From then on, messages
     /// are matched against all table rows that this node had applied before the call. This waits

@@ -1,23 +1,12 @@
-//! DEV-5: lets a DEVICE queue exceed its limit while its reader keeps acknowledging messages.
-//!
-//! A *burst* begins when a queue that has a reader overflows. The messages that arrive from then on
-//! count against a budget in bytes, which all queues share. The burst ends when the queue is within
-//! its limit again, or when the reader stalls: the queue then drops what exceeds its limit.
-//!
-//! A queue never holds fewer messages than its limit allows, whatever other queues do.
+//! Tracks the [bursts](sluice_storage::burst) of DEVICE queues (DEV-5). The messages that arrive
+//! after a queue has overflowed count against one budget for all queues.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::QueueKey;
+use sluice_storage::burst::{self, ACK_TIMEOUT, FIRST_ACK_TIMEOUT};
 use tokio::time::Instant;
-
-/// How long a burst lasts without any acknowledgement. A burst can arrive faster than the first
-/// acknowledgement, so until then a healthy reader looks like a stalled one.
-pub(super) const FIRST_ACK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a burst lasts after an acknowledgement or a restart. This leaves time to reconnect.
-pub(super) const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The queues that are in a burst, and their use of the budget.
 #[derive(Debug)]
@@ -50,15 +39,14 @@ impl Bursts {
         self.budget > 0
     }
 
-    /// The bytes that a queue may use: all that the others leave, but at least an equal share. A
-    /// queue that claims its share thus takes it from larger ones, which shrink at their next
-    /// append or at the next checkpoint.
+    /// The bytes that a queue may use. A larger one shrinks at its next append, or at the next
+    /// checkpoint.
     pub(super) fn allowance(&self, queue_number: u64) -> u64 {
         let state = self.state.lock();
         let own = state.by_queue_number.get(&queue_number).map(|burst| burst.bytes);
         let queues = state.by_queue_number.len() + usize::from(own.is_none());
         let used_by_others = state.total_bytes - own.unwrap_or(0);
-        self.budget.saturating_sub(used_by_others).max(self.budget / queues as u64)
+        burst::allowance(self.budget, used_by_others, queues)
     }
 
     /// Starts the timeout of a new burst. `is_recovered`: the burst began before the last restart.

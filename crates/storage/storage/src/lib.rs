@@ -75,6 +75,7 @@ pub use queue::{
     Appended, IntegrationProgress, IntegrationQueues, NearlyFull, PacketIdRange, Page, QueueAppend,
     QueueAppender, QueueEntry, QueueHandles, QueueInspector, QueueLifecycle, QueuePointer,
     QueueReader, QueueState, QueueSummary, QueuedMessage, RetentionLimits, SeqSet, SessionQueues,
+    burst,
 };
 pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
 pub use stores::Stores;

@@ -42,6 +42,14 @@ pub(crate) struct RecordedCheckpoint {
     pub(crate) stored: StoredCheckpoint,
 }
 
+/// A layout that the cluster had before it got more partitions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastLayout {
+    pub layout: Layout,
+    /// For each queue partition, its last record before it was split.
+    pub queue_ends: Vec<LogOffset>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct LiveRun {
     slot: u32,
@@ -65,6 +73,9 @@ pub(crate) struct ClusterState {
     seen: BTreeMap<LogId, (LogOffset, LogOffset)>,
     /// The last loss of each log.
     losses: BTreeMap<LogId, Loss>,
+    /// Oldest first. The saved state has them only if there are any.
+    #[serde(skip)]
+    pub(crate) past_layouts: Vec<PastLayout>,
 }
 
 impl ClusterState {
@@ -82,6 +93,7 @@ impl ClusterState {
             last_settle: LogOffset::ZERO,
             seen: BTreeMap::new(),
             losses: BTreeMap::new(),
+            past_layouts: Vec::new(),
         };
         let empty = StoredCheckpoint {
             position: LogOffset::ZERO,
@@ -90,6 +102,20 @@ impl ClusterState {
         };
         layout.worked_logs().for_each(|log| cluster.set_first_checkpoint(log, empty.clone()));
         cluster
+    }
+
+    /// This cluster with more partitions, and without members.
+    pub(crate) fn grown(&self, layout: Layout, first: BTreeMap<LogId, StoredCheckpoint>) -> Self {
+        let end = |log| first.get(&log).map_or(LogOffset::ZERO, StoredCheckpoint::position);
+        let queue_ends = self.layout.logs(Topic::Queue).map(end).collect();
+        let mut grown = Self {
+            losses: self.losses.clone(),
+            past_layouts: self.past_layouts.clone(),
+            ..Self::new(self.incarnation, layout, self.position)
+        };
+        grown.past_layouts.push(PastLayout { layout: self.layout, queue_ends });
+        first.into_iter().for_each(|(log, stored)| grown.set_first_checkpoint(log, stored));
+        grown
     }
 
     pub(crate) fn set_first_checkpoint(&mut self, log: LogId, stored: StoredCheckpoint) {

@@ -5,5 +5,5 @@ mod cluster;
 mod generations;
 mod placement;
 
-pub use cluster::Address;
+pub use cluster::{Address, PastLayout};
 pub(crate) use cluster::{ClusterState, RecordedCheckpoint};

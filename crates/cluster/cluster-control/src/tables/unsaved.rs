@@ -13,6 +13,9 @@ use crate::state::ClusterState;
 /// Limits on one save, so that it completes within the timeout of a Kafka transaction.
 const ROWS_PER_SAVE: usize = 16_384;
 const BYTES_PER_SAVE: usize = 16 << 20;
+/// Precedes the state of a cluster that has got more partitions. A release that would misread its
+/// split queues takes this for an unknown version, and refuses to start.
+const GROWN: u8 = 3;
 
 /// The state that is saved together with the rows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,11 +31,20 @@ impl SavedState {
     }
 
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, StorageError> {
-        Ok(decode(bytes, "the saved state of the cluster")?.0)
+        let kind = "the saved state of the cluster";
+        if bytes.first() != Some(&GROWN) {
+            return Ok(decode(bytes, kind)?.0);
+        }
+        let (mut state, past_layouts): (Self, _) = decode(&bytes.slice(1..), kind)?.0;
+        state.cluster.past_layouts = past_layouts;
+        Ok(state)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        encode(self).into()
+        match &self.cluster.past_layouts[..] {
+            [] => encode(self).into(),
+            past_layouts => [vec![GROWN], encode(&(self, past_layouts))].concat().into(),
+        }
     }
 
     pub(crate) fn up_to(&self) -> SavedUpTo {

@@ -96,7 +96,8 @@ async fn a_new_layout_keeps_all_rows() {
     old.put("1").await;
     old.stop(Duration::from_secs(1)).await.unwrap();
     let layout = Layout { publish: 5, queue: 2 };
-    old.save_with_layout(layout, Vec::new()).await.unwrap();
+    let (alone_at, checkpoints, rows) = (old.position(), [].into(), Vec::new());
+    old.grow(crate::Growth { layout, alone_at, checkpoints, rows }).await.unwrap();
     let new = Node::start(&servers, "a").await;
     assert_eq!((new.layout(), new.value()), (layout, b"1".to_vec()));
 }

@@ -27,7 +27,7 @@ impl Name {
         }
     }
 
-    pub(super) fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         match self {
             Self::Client(id) => id.as_str(),
             Self::Group(filter) => filter,

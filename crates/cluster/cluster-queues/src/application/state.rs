@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::{ClientId, PacketId};
+use sluice_mqtt::{ClientId, Delivery, PacketId};
 use sluice_storage::{Epoch, Incarnation, LogOffset};
 use sluice_telemetry::DropReason;
 
@@ -14,7 +14,7 @@ use super::topics::TopicState;
 use crate::codec::StoredMessage;
 use crate::effects::{Effects, Output, Size};
 use crate::group::{GroupEntry, Groups, Holder};
-use crate::payloads::{NewPayload, PayloadId};
+use crate::payloads::{NewPayload, PayloadId, Payloads};
 use crate::record::{GroupCopy, SessionCopy};
 
 /// An APPLICATION group with a larger backlog overflows. Owners must agree on this size, so it is
@@ -249,6 +249,14 @@ impl Applications {
         self.queues.insert(Name::of(&topic.queue), Queue::restored(topic, epoch));
     }
 
+    /// Forgets the queues that belong to another partition. Their topics stay.
+    pub(crate) fn retain(&mut self, stays: impl Fn(&str) -> bool, payloads: &mut Payloads) {
+        self.ended.retain(|id, _| stays(id.name.as_str()));
+        for (_, queue) in self.queues.extract_if(.., |name, _| !stays(name.as_str())) {
+            queue.staged_after(None).for_each(|entry| _ = payloads.release(entry.payload));
+        }
+    }
+
     /// Tells every reader where its topic ends.
     pub(crate) fn announce(&self, output: &mut Output) {
         for (reader, notice) in self.queues().filter_map(Queue::notice) {
@@ -290,6 +298,18 @@ impl Applications {
     /// Each with the sequence number below which its messages have moved to a group.
     pub(crate) fn topics(&self) -> impl Iterator<Item = (TopicState, u64)> {
         self.queues().map(|queue| (queue.topic(), queue.refilled_below()))
+    }
+
+    /// The entries that wait for a topic, each with its subscription IDs.
+    pub(crate) fn staged_after(
+        &self,
+        topic: &TopicState,
+        last: Option<PayloadId>,
+    ) -> impl Iterator<Item = (PayloadId, Delivery, &[u32])> {
+        let queue = self.queues.get(&Name::of(&topic.queue));
+        let queue = queue.filter(|queue| queue.incarnation() == topic.incarnation);
+        let staged = queue.into_iter().flat_map(move |queue| queue.staged_after(last));
+        staged.map(|entry| (entry.payload, entry.delivery, &*entry.subscription_ids))
     }
 
     pub(crate) fn is_current(&self, client: &str, session: Incarnation) -> bool {

@@ -21,6 +21,6 @@ mod window;
 pub(crate) use client::DeviceQueues;
 pub use client::QueueSink;
 #[cfg(test)]
-pub(crate) use protocol::{AckReason, Change, RemoveReason};
-pub(crate) use protocol::{Listed, Request};
+pub(crate) use protocol::{AckReason, RemoveReason};
+pub(crate) use protocol::{Change, Listed, Request};
 pub(crate) use state::Devices;

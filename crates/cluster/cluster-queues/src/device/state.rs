@@ -14,6 +14,7 @@ use sluice_telemetry::DropReason;
 
 use super::protocol::{Backlogs, Change, Filling, Listed, Listing, Push, Request};
 use super::queue::Queue;
+use crate::burst::{Cut, Level, Limited};
 use crate::effects::{Effects, Output, Size};
 use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads};
 use crate::record::SessionCopy;
@@ -61,6 +62,7 @@ impl Devices {
         fx.hold(payload.id);
         queue.push(&entry, payload.id, payload.info.bytes);
         queue.trim(name, Size { messages: fx.limits().messages, bytes: fx.limits().bytes }, fx);
+        fx.note_length(queue.status().depth, || Limited::Device(client_id.clone()));
 
         let Some((node, epoch)) = queue.reader() else { return };
         let status = queue.status();
@@ -162,6 +164,24 @@ impl Devices {
         }
     }
 
+    pub(crate) fn longer_than(&self, messages: u64) -> impl Iterator<Item = Limited> {
+        let long = self.sizes().filter(move |(_, size)| size.messages > messages);
+        long.map(|(name, _)| Limited::Device(ClientId::new(name)))
+    }
+
+    pub(crate) fn level(&self, client_id: &ClientId, limit: u64) -> Option<Level> {
+        Some(self.queues.get(client_id.as_str())?.level(limit))
+    }
+
+    pub(crate) fn cut(&mut self, name: &str, cut: &Cut, fx: &mut Effects<'_>) {
+        if let Some(queue) = self.queues.get_mut(name)
+            && cut.holds_at(queue.activity())
+        {
+            let limit = Size { messages: cut.messages, bytes: u64::MAX };
+            evicting(name, queue, fx, |queue, fx| queue.trim(name, limit, fx));
+        }
+    }
+
     pub(crate) fn lose(&mut self, lost: &BTreeSet<PayloadId>, fx: &mut Effects<'_>) {
         for (name, queue) in &mut self.queues {
             evicting(name, queue, fx, |queue, fx| queue.lose(name, lost, fx));
@@ -207,6 +227,14 @@ impl Devices {
             Some(Request { client_id: ClientId::new(name), incarnation, epoch, change })
         });
         corrections.collect()
+    }
+
+    /// Forgets the queues that belong to another partition.
+    pub(crate) fn retain(&mut self, stays: impl Fn(&str) -> bool, payloads: &mut Payloads) {
+        for (_, queue) in self.queues.extract_if(.., |name, _| !stays(name)) {
+            let held: Vec<_> = queue.list(0, payloads).map(|(_, id)| id).collect();
+            held.into_iter().for_each(|id| _ = payloads.release(id));
+        }
     }
 
     // === conversions and backups ===

@@ -86,8 +86,14 @@ impl Window {
         room: usize,
     ) {
         if self.update(status) {
+            let (known, mut later) = (self.seqs.clone(), std::mem::take(&mut self.messages));
             self.restart_at(seqs.start);
             self.extend(messages, seqs.end, room);
+            // Pushes can overtake the answer. Without them, each read would need another one.
+            if known.contains(&self.seqs.end) {
+                later.retain(|message| message.seq >= self.seqs.end);
+                self.extend(later.make_contiguous(), known.end, room);
+            }
             self.discard_up_to(self.passed);
         }
     }

@@ -9,9 +9,10 @@ use sluice_storage::{MemberId, MemberRequest};
 use super::entry::{GroupEntry, Holder};
 use super::protocol::{Context, Correction, Filter, Found, GroupOp, GroupReply, Notice, Op, Query};
 use super::state::Group;
+use crate::burst::{Cut, Level, Limited};
 use crate::effects::{Effects, Output, Size};
-use crate::payloads::{NewPayload, PayloadId};
-use crate::record::GroupCopy;
+use crate::payloads::{NewPayload, PayloadId, Payloads};
+use crate::record::{GroupCopy, Limits};
 
 /// The messages of a group for which no member has room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +51,10 @@ impl Groups {
             };
             group.set_terms(copy.policy, context.effects.control());
             group.append(GroupEntry::new(payload.id, payload.message, expires_at_ms), context);
-            group.apply_limit(context);
+            let Limits { messages, bytes, .. } = context.effects.limits();
+            group.apply_limit(group.limit(Size { messages, bytes }), context);
+            let queue = || Limited::Group(Arc::clone(&copy.filter));
+            context.effects.note_length(group.backlog().messages, queue);
         });
     }
 
@@ -172,6 +176,32 @@ impl Groups {
         groups.map(move |(filter, group)| (&**filter, group.backlog(), group.limit(queue_limit)))
     }
 
+    pub(crate) fn longer_than(&self, messages: u64) -> impl Iterator<Item = Limited> {
+        let long = self.iter().filter(move |(_, group)| group.backlog().messages > messages);
+        long.map(|(filter, _)| Limited::Group(Arc::clone(filter)))
+    }
+
+    /// Of a DEVICE group's backlog.
+    pub(crate) fn level(&self, filter: &str, queue_limit: u64) -> Option<Level> {
+        let group = self.groups.get(filter).filter(|group| !group.is_application())?;
+        let Size { messages, bytes } = group.backlog();
+        Some(Level {
+            messages,
+            limit: group.limit(Size { messages: queue_limit, bytes: 0 }).messages,
+            average_bytes: bytes / messages.max(1),
+            // As on a single node, the members get time to reconnect.
+            has_reader: true,
+            activity: group.activity(),
+        })
+    }
+
+    pub(crate) fn cut(&mut self, filter: &Filter, cut: &Cut, effects: &mut Effects<'_>) {
+        if self.groups.get(filter).is_some_and(|group| cut.holds_at(group.activity())) {
+            let limit = Size { messages: cut.messages, bytes: u64::MAX };
+            self.change(filter, effects, |group, context| group.apply_limit(limit, context));
+        }
+    }
+
     /// The most that any one group could drop.
     pub(crate) fn largest(&self) -> Size {
         self.groups.values().map(Group::size).fold(Size::default(), Size::max)
@@ -226,6 +256,13 @@ impl Groups {
     pub(crate) fn restore(&mut self, filter: &Arc<str>, entry: GroupEntry, holder: Option<Holder>) {
         let group = self.groups.entry(Arc::clone(filter)).or_default();
         group.restore(entry, holder, &mut self.next_number);
+    }
+
+    /// Forgets the groups that belong to another partition.
+    pub(crate) fn retain(&mut self, stays: impl Fn(&str) -> bool, payloads: &mut Payloads) {
+        for (_, group) in self.groups.extract_if(.., |filter, _| !stays(filter)) {
+            group.entries().for_each(|(_, entry, _)| _ = payloads.release(entry.payload));
+        }
     }
 
     /// Adds an APPLICATION group to a state that is being built.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sluice_cluster_control::{Assignment, Checkpoint};
+use sluice_cluster_control::Checkpoint;
 use sluice_storage::StorageError;
 use tokio::time::{sleep, timeout};
 
@@ -13,8 +13,8 @@ const QUIET_INTERVAL: Duration = Duration::from_secs(30);
 /// A stopping owner leaves a shorter log to its successor, which is faster than saving.
 const MIN_LAST_BYTES: u64 = 256 << 10;
 
-/// Returns when the owner must stop. `size` is that of the checkpoint that it has started from.
-pub(super) async fn save_until_stopped(owner: &Owner, assignment: &Assignment, mut size: u64) {
+/// Returns after `stopped`. `size` is that of the checkpoint that the owner has started from.
+pub(super) async fn save_until(owner: &Owner, stopped: impl Future<Output = ()>, mut size: u64) {
     let mut saved_bytes = 0;
     let regular = async {
         loop {
@@ -30,10 +30,13 @@ pub(super) async fn save_until_stopped(owner: &Owner, assignment: &Assignment, m
     };
     tokio::select! {
         biased;
-        () = assignment.stopped() => {}
+        () = stopped => {}
         () = regular => {}
     }
-    if owner.core.borrow().applied.bytes - saved_bytes >= MIN_LAST_BYTES.max(2 * size) {
+    let applied = owner.core.borrow().applied;
+    // After a rollback, the successor could not replay a cut.
+    let has_cut = applied.cut_at > owner.control().checkpoint_position(owner.log);
+    if has_cut || applied.bytes - saved_bytes >= MIN_LAST_BYTES.max(2 * size) {
         owner.core.change(|core| core.store.close());
         save(owner).await.ok();
     }
@@ -47,7 +50,7 @@ async fn save(owner: &Owner) -> Result<(u64, u64), StorageError> {
     };
     let (position, size) = (applied.position, state.len() as u64);
     // A payload that is freed meanwhile is never saved. The replay frees it again.
-    owner.until(|core| core.store.is_saved_up_to(position)).await;
+    owner.until(|core| core.store.is_saved_up_to(core.state.continued(position))).await;
     let checkpoint = Checkpoint { position, control_position: owner.control().position(), state };
     let saved = owner.control().save_checkpoint(owner.log, checkpoint).await;
     saved.inspect_err(

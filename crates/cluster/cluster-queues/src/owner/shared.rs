@@ -12,6 +12,7 @@ use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::metrics;
 
 use super::links::Links;
+use super::overflows::Overflows;
 use super::store::Store;
 use super::waiting::Waiting;
 use crate::application::Topics;
@@ -68,7 +69,7 @@ impl Owners {
         self.nearly_full.lock().values().fold(NearlyFull::default(), NearlyFull::plus)
     }
 
-    pub(super) fn cluster_index(&self) -> Result<ClusterIndex, StorageError> {
+    pub(crate) fn cluster_index(&self) -> Result<ClusterIndex, StorageError> {
         ClusterIndex::read(self.requests.control(), self.settings.index_bytes)
     }
 
@@ -111,10 +112,14 @@ pub(super) struct CacheState {
 }
 
 impl CacheState {
-    /// The cache's memory limit, if it uses at least this part of it.
-    pub(super) fn limit_if_above(self, percent: u64) -> Option<u64> {
-        let CacheMemory { used_bytes, max_bytes } = self.memory?;
-        max_bytes.filter(|max_bytes| used_bytes >= max_bytes / 100 * percent)
+    /// Whether the cache uses at least this part of its memory limit.
+    pub(super) fn is_above(self, percent: u64) -> bool {
+        self.memory.is_some_and(|memory| memory.used_bytes >= self.part(percent))
+    }
+
+    /// This part of the cache's memory limit, in bytes.
+    pub(super) fn part(self, percent: u64) -> u64 {
+        self.memory.and_then(|memory| memory.max_bytes).map_or(u64::MAX, |max| max / 100 * percent)
     }
 
     pub(super) fn accepts_payloads(self) -> bool {
@@ -130,6 +135,8 @@ pub(super) struct Applied {
     pub records: u64,
     pub bytes: u64,
     pub drop_counts: u64,
+    /// The last record with a cut.
+    pub cut_at: LogOffset,
     /// When the last record was written.
     pub written_ms: u64,
     pub lag_records: u64,
@@ -146,12 +153,14 @@ pub(super) struct Core {
     pub cache: CacheState,
     pub links: Links,
     pub waiting: Waiting,
+    pub overflows: Overflows,
 }
 
 impl Core {
     /// Whether no owner will ever need this payload, even one that is further ahead.
     pub(super) fn is_garbage(&self, id: PayloadId) -> bool {
-        id.position() <= self.applied.position && !self.state.payloads().contains(id)
+        id.position() <= self.state.continued(self.applied.position)
+            && !self.state.payloads().contains(id)
     }
 }
 

@@ -76,7 +76,7 @@ async fn the_first_node_of_a_cold_start_serves_what_fits_and_drops_nothing() {
         fleet.start(1, PER_NODE).await;
         pass(700).await;
         assert_eq!((fleet.depths().await, fleet.waiting()), (vec![STORED; 4], 2));
-        assert!(fleet.nodes[0].control.damage().unwrap().contains("waiting for memory"));
+        assert_eq!(fleet.nodes[0].control.damage(), None, "a lack of memory is no damage");
         fleet.start(2, PER_NODE).await;
         assert_eq!((fleet.depths().await, fleet.waiting()), (vec![STORED; 6], 0));
         assert_eq!(fleet.nodes[0].control.damage(), None);

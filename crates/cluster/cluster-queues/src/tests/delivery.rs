@@ -49,6 +49,20 @@ async fn a_short_backlog_arrives_in_one_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_that_are_pushed_during_a_read_need_no_further_read() {
+    let mut cluster = Cluster::new(1);
+    let node = cluster.owner(&["c"]).await;
+    cluster.publish(&node, &["c"], "listed").await;
+    node.open("c").await;
+    cluster.publish(&node, &["c"], "pushed").await;
+    pass(1).await;
+    for seq in 1..=2 {
+        assert_eq!(node.page("c", seq - 1, 1).await.messages[0].seq, seq);
+    }
+    assert_eq!(cluster.logged("Read"), 1, "one read accompanies Open");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_is_far_behind_gets_no_payloads_pushed() {
     let mut cluster = Cluster::new(1);
     let node = cluster.owner(&["c"]).await;

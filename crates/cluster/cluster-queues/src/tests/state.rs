@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use sluice_cluster_control::Address;
-use sluice_cluster_services::Record;
+use sluice_cluster_services::{Layout, Record, Topic};
 use sluice_mqtt::{ClientId, PacketId};
 use sluice_storage::{Epoch, Incarnation, LogOffset, PacketIdRange};
 use sluice_telemetry::DropReason;
@@ -122,6 +122,27 @@ fn checkpoints_batch_ends_and_repeated_records_change_nothing() {
         }
         assert_eq!(format!("{output:?}"), format!("{expected:?}"), "seed {seed}");
         assert_eq!((plain.payloads().len(), output.freed.len()), (0, output.added.len()));
+    }
+}
+
+#[test]
+fn a_split_gives_each_queue_and_each_drop_to_one_partition() {
+    let (parent, layout) = (Topic::Queue.partition(0), Layout { publish: 1, queue: 7 });
+    let (log, mut whole) = (random_log(1, true).0, Partition::default());
+    for record in &log {
+        whole.apply(record, &mut Output::default()).unwrap();
+        let part = |log| {
+            let mut part = Partition::decode(&whole.encode()).unwrap();
+            part.split(parent, record.position, layout, log);
+            Partition::decode(&part.encode()).unwrap()
+        };
+        let parts: Vec<_> = layout.logs(Topic::Queue).map(part).collect();
+        for id in whole.payloads().ids() {
+            let holders = parts.iter().map(|part| part.payloads().holders_of(id));
+            assert_eq!(holders.sum::<u32>(), whole.payloads().holders_of(id));
+            assert!(id.position() < parts[1].continued(LogOffset::new(1)));
+        }
+        assert!(parts[1..].iter().all(|part| part.drops().is_empty()));
     }
 }
 

@@ -79,6 +79,13 @@ impl<'a> Dispatcher<'a> {
         if control > self.control {
             self.advance(control).await?;
         }
+        // A gap can hide a claim or a PUBREL, so that a new message would look late or repeated.
+        if self.node.control.is_repair()
+            && let Content::Publish { mut messages, .. } = content
+        {
+            messages.skipped = DispatcherState::default().deduplicate(&messages.batch);
+            return self.route(messages, None).await;
+        }
         match content {
             Content::Publish { mut messages, is_checked } => {
                 if !is_checked || self.is_connected(&messages.batch)? {

@@ -21,7 +21,7 @@ pub(super) const CONTROL_HEADER: &[u8] = &[2];
 
 /// The version byte of all formats in this module. Records of another version are rejected.
 const VERSION: u8 = 1;
-const HEADER_NAME: &str = "sluice";
+pub(super) const HEADER_NAME: &str = "sluice";
 const HEADER_BYTES: usize = 18;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,7 +128,7 @@ fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], kind: &str) -> Result<T, Stor
 }
 
 pub(super) fn damaged(text: &str) -> StorageError {
-    StorageError::Damaged(text.to_owned())
+    sluice_cluster_services::damaged(text)
 }
 
 #[cfg(test)]

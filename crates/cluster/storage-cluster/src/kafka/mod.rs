@@ -6,8 +6,10 @@
 //! | `logs` | the control log and the partitioned logs |
 //! | `tables`, `state`, `format`, `deletions` | the table topics and the state topic |
 //! | `application` | the topics of APPLICATION clients and integrations |
+//! | `readable`, `salvage` | [`DamagedKafka`], which reads past damage for a repair |
 //! | `earlier` | the records of data format 1, for the conversion |
 //! | `partitions`, `topic_spec` | which topics a cluster has, and their settings |
+//! | `segment_limits`, `segments` | the settings with which Kafka frees its disk soon |
 //! | `needs`, `duties` | whether Kafka provides what Sluice needs |
 //! | `settings`, `check`, `health` | the configuration and the errors of librdkafka's clients |
 //! | `admin`, `native_admin`, `scan`, `blocking_writer`, `flush`, `threads` | calls that block |
@@ -39,7 +41,11 @@ mod native_admin;
 mod needs;
 mod open;
 mod partitions;
+mod readable;
+mod salvage;
 mod scan;
+mod segment_limits;
+mod segments;
 mod settings;
 mod state;
 #[cfg(test)]
@@ -52,4 +58,7 @@ pub use application::ApplicationLogs;
 pub use earlier::EarlierTopics;
 pub use needs::{KafkaNeeds, Prepared, inspect, prepare};
 pub use open::Kafka;
+pub use readable::Skipped;
+pub use salvage::{DamagedKafka, RecordChecks};
+pub use segments::adjust_segments;
 pub use settings::KafkaSettings;

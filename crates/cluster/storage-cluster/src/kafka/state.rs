@@ -22,7 +22,7 @@ use super::settings::KafkaSettings;
 const PINNED_PREFIX: &str = "pinned";
 /// Each format has its own key, so that an older node that starts late replaces no newer record.
 const FORMAT_PREFIX: &str = "format";
-const SAVE_KEY: &str = "tables";
+pub(super) const SAVE_KEY: &str = "tables";
 
 /// Properties of the cluster that are fixed at its first start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +78,11 @@ impl StoredState {
         Ok(Self { save, read_to: ends[0], ..stored })
     }
 
-    fn apply(&mut self, record: &StoredRecord<'_>, payload: &[u8]) -> Result<(), StorageError> {
+    pub(super) fn apply(
+        &mut self,
+        record: &StoredRecord<'_>,
+        payload: &[u8],
+    ) -> Result<(), StorageError> {
         if record.key.starts_with(PINNED_PREFIX.as_bytes()) && self.pinned.is_none() {
             self.pinned = Some(decode_state(payload)?);
             self.began_in_format_1 = record.header.is_format_1();

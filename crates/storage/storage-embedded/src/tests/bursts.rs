@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use sluice_mqtt::PacketId;
+use sluice_storage::burst::{ACK_TIMEOUT, FIRST_ACK_TIMEOUT};
 use sluice_storage::{PacketIdRange, QueueKey};
 use sluice_storage_testing::contract::{FIRST, device_queue};
 
 use super::harness::{Harness, settings};
 use crate::EmbeddedSettings;
-use crate::bursts::{ACK_TIMEOUT, FIRST_ACK_TIMEOUT};
 
 const LIMIT: u64 = 10;
 

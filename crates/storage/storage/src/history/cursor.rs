@@ -47,9 +47,10 @@ impl Cursor {
 
     /// To stop in the middle of a backward step, call this for each message that was used.
     pub fn move_before(&mut self, id: SourceId) {
-        if let Some(place) = self.places.get_mut(id.position.partition as usize) {
-            *place = (id.position.offset, id.index);
-        }
+        let partition = id.position.partition as usize;
+        // The cursor can be older than the partition.
+        self.places.resize(self.places.len().max(partition + 1), (LogOffset::ZERO, 0));
+        self.places[partition] = (id.position.offset, id.index);
     }
 
     /// How far this cursor is ahead of `earlier`, in the unit of [`LogOffset`]. For progress bars.

@@ -277,6 +277,22 @@ number! {
 impl RunId {
     /// There is no such node.
     pub const NONE: Self = Self(0);
+
+    /// The upper bits of an ID show that its release is later than bfd615f7, whose IDs are wholly
+    /// random. No other field of a member is known from its first record on, and also survives in
+    /// a state that bfd615f7 has saved.
+    const MARK: u64 = 0x51_C3E1;
+    const RANDOM_BITS: u32 = 40;
+
+    /// The ID for a run of this release.
+    pub const fn from_random(random: u64) -> Self {
+        Self((Self::MARK << Self::RANDOM_BITS) | (random % (1 << Self::RANDOM_BITS)))
+    }
+
+    /// Whether the run can read the records that limit the bursts of queues.
+    pub const fn knows_bursts(self) -> bool {
+        self.0 >> Self::RANDOM_BITS == Self::MARK
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@
 //! the queue's. `read` returns `Fenced` if the incarnation differs or the queue does not exist.
 
 mod append;
+pub mod burst;
 mod handles;
 mod inspect;
 mod integration;

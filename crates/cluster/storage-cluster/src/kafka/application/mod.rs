@@ -35,6 +35,7 @@ mod producer;
 mod readers;
 mod record;
 mod registry;
+mod salvage;
 mod topics;
 
 use std::sync::Arc;
@@ -50,6 +51,7 @@ use self::append::Appender;
 use self::delivery_state::DeliveryState;
 use self::orphans::KafkaApplicationTopics;
 use self::registry::Registry;
+pub(super) use self::salvage::read_undelivered;
 use self::topics::KafkaTopics;
 use super::KafkaSettings;
 use super::health::KafkaHealth;

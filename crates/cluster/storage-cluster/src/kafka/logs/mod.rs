@@ -38,6 +38,7 @@ use tokio::time::Instant;
 use self::client::LogClient;
 use self::consumer::{Consumer, Feed};
 use self::extent::Extents;
+pub(super) use self::producer::DirectFetches;
 use self::producer::Producer;
 use self::reader::Reader;
 use super::duties::Duties;

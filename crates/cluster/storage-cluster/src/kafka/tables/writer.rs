@@ -1,6 +1,8 @@
 //! Saves rows and a state in one transaction.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use sluice_cluster_services::{SavedRow, TableWriter};
@@ -13,12 +15,16 @@ use crate::kafka::blocking_writer::{BlockingWriter, OutgoingRecord};
 use crate::kafka::duties::{Duties, Duty};
 use crate::kafka::format::{RecordHeader, RecordKind, encode_value};
 use crate::kafka::partitions::Partitions;
+use crate::kafka::segment_limits::SHORT_SEGMENT_MS;
 use crate::kafka::settings::KafkaSettings;
 use crate::kafka::state::{Save, StoredState, TableOffsets, save_record};
 use crate::kafka::threads::blocking;
 
 /// Limits the encoded rows in memory.
 const BYTES_PER_SEND: usize = 16 << 20;
+/// Kafka compacts only closed segments, and closes one only at an append. So a partition that has
+/// been idle for this long gets its last row once more.
+const REPEAT_AFTER: Duration = Duration::from_millis(SHORT_SEGMENT_MS + 30_000);
 
 pub(super) struct Writer {
     /// `None` after a save has failed or was cancelled.
@@ -31,6 +37,8 @@ struct Transactions {
     partitions: Partitions,
     producer: BlockingWriter,
     ends: TableOffsets,
+    /// The last row of each partition, until it is repeated.
+    last_rows: BTreeMap<(Table, u32), (Instant, SavedRow)>,
 }
 
 impl Writer {
@@ -55,7 +63,8 @@ impl Writer {
         {
             return Err(rows_lost());
         }
-        let transactions = Some(Transactions { settings, partitions, producer, ends });
+        let last_rows = BTreeMap::new();
+        let transactions = Some(Transactions { settings, partitions, producer, ends, last_rows });
         Ok((Self { transactions, duties }, save.map(|save| save.state.into())))
     }
 }
@@ -108,10 +117,16 @@ impl Transactions {
         cancel: &CancellationToken,
     ) -> Result<(), StorageError> {
         self.producer.begin()?;
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let now = Instant::now();
+        let idle: Vec<_> = self.last_rows.extract_if(.., |_, (due, _)| *due <= now).collect();
+        // These come first, so that they replace no newer row.
+        let mut records: Vec<_> = idle.into_iter().map(|(_, (_, row))| self.record(row)).collect();
+        let mut bytes = 0;
         for row in rows {
             bytes += row.row.key.len() + row.row.value.as_ref().map_or(0, Bytes::len);
-            records.push(self.record(row));
+            let record = self.record(row.clone());
+            self.last_rows.insert((row.row.table, record.partition), (now + REPEAT_AFTER, row));
+            records.push(record);
             if bytes >= BYTES_PER_SEND {
                 self.send(&std::mem::take(&mut records), cancel)?;
                 bytes = 0;

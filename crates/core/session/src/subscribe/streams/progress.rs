@@ -74,7 +74,8 @@ impl Progress {
     pub(super) fn skip_deleted(&mut self, oldest: Cursor) {
         let own = &self.acknowledged;
         let places = own.places().iter().zip(oldest.places()).map(|(own, kept)| *own.max(kept));
-        let later = Cursor::new(oldest.incarnation(), places.collect());
+        let added = oldest.places().iter().skip(own.places().len()).copied();
+        let later = Cursor::new(oldest.incarnation(), places.chain(added).collect());
         let is_same_log = own.incarnation() == oldest.incarnation() && later != *own;
         *self = Self::new(if is_same_log { later } else { oldest });
     }

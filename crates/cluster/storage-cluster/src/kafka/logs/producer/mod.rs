@@ -20,6 +20,7 @@ use sluice_storage::StorageError;
 
 use self::appends::Appends;
 use self::backlog::Backlog;
+pub(in crate::kafka) use self::direct::DirectFetches;
 use self::direct::Unsupported;
 use self::rounds::Rounds;
 use crate::kafka::health::{KafkaHealth, unavailable};

@@ -84,6 +84,7 @@ pub(super) struct Connection<'a> {
     correlation_id: i32,
     /// Shortly before the SASL session expires.
     expires: Option<Instant>,
+    pub(super) max_answer_bytes: usize,
 }
 
 impl<'a> Connection<'a> {
@@ -93,8 +94,14 @@ impl<'a> Connection<'a> {
         let open = async {
             let stream = endpoint.start_tls(connect_tcp(&endpoint).await?).await;
             let stream = BufReader::new(stream.map_err(Failure::of_handshake)?);
-            let mut this =
-                Self { config, stream, versions: Vec::new(), correlation_id: 0, expires: None };
+            let mut this = Self {
+                config,
+                stream,
+                versions: Vec::new(),
+                correlation_id: 0,
+                expires: None,
+                max_answer_bytes: MAX_ANSWER_BYTES,
+            };
             let versions = this.exchange(&ApiVersionsRequest::default(), 0).await?;
             check(versions.error_code).map_err(Failure::broken)?;
             this.versions = versions.api_keys;
@@ -159,7 +166,7 @@ impl<'a> Connection<'a> {
         self.stream.write_all(frame).await?;
         self.stream.flush().await?;
         let length = self.stream.read_u32().await? as usize;
-        if length > MAX_ANSWER_BYTES {
+        if length > self.max_answer_bytes {
             return Err(std::io::Error::other("the answer is invalid; check security.protocol"));
         }
         let mut answer = vec![0; length];

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `config` | the served properties |
 //! | `connection` | frames, TLS and SASL |
+//! | `fetches` | lends such connections to a repair |
 //! | `batch` | a log's sequence numbers, and the meaning of each answer |
 //! | `partitions` | the leaders, and the contents of the next request |
 //! | `lookups` | asks for leaders and producer IDs |
@@ -17,6 +18,7 @@ mod batch;
 mod broker;
 mod config;
 mod connection;
+mod fetches;
 mod lookups;
 mod partitions;
 mod pause;
@@ -32,6 +34,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use self::broker::Brokers;
 use self::config::Config;
 pub(super) use self::config::Unsupported;
+pub(in crate::kafka) use self::fetches::DirectFetches;
 use self::lookups::{Found, Lookups};
 use super::backlog::Backlog;
 use crate::kafka::health::KafkaHealth;
