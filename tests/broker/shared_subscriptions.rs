@@ -360,7 +360,8 @@ fn a_kill_returns_the_messages_of_a_non_persistent_member() {
     // Wait until the dispatcher has committed its position, and a checkpoint has stored it.
     std::thread::sleep(Duration::from_secs(2));
     broker.kill_and_restart();
-    let returned = Client::connect(&broker, &persistent).drain(2 * QUIET).len();
+    let mut persistent_member = Client::connect(&broker, &persistent);
+    let returned = persistent_member.drain_at_least(MESSAGES / 2 - 1, 2 * QUIET).len();
     assert_eq!((received, returned), (MESSAGES / 2, MESSAGES / 2 - 1));
 }
 
@@ -381,7 +382,7 @@ fn a_kill_returns_the_backlog_of_a_non_persistent_member() {
         (0..10).for_each(|_| _ = slow.expect_publish());
         std::thread::sleep(Duration::from_secs(1));
         broker.kill_and_restart();
-        let received = Client::connect(&broker, &persistent).drain(2 * QUIET);
+        let received = Client::connect(&broker, &persistent).drain_at_least(100, 2 * QUIET);
         let mut payloads: Vec<String> = received.iter().map(|message| message.payload()).collect();
         payloads.sort_unstable();
         payloads.dedup();

@@ -519,7 +519,8 @@ impl Drop for Broker {
 /// own cluster.
 fn cluster_settings(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
     let mut settings = Vec::new();
-    if on_cluster() {
+    let embedded = ("STORAGE_TYPE".to_owned(), "embedded".to_owned());
+    if on_cluster() && !start.environment.contains(&embedded) {
         settings = services().settings();
         let name = folder.path().file_name().expect("a folder has a name").to_string_lossy();
         let prefix = format!("{}.", name.trim_start_matches('.'));
