@@ -5,20 +5,22 @@
 //! also causes a checkpoint.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use sluice_cluster_control::{Control, Downlink};
 use sluice_cluster_queues::{AppendRecord, Limits};
 use sluice_cluster_services::{Bounds, LogId, NewRecord, RecordNumber, Topic, write};
 use tokio::time::sleep;
 
-/// This many rounds of deletion last longer than the shortest `segment.ms` that Sluice sets.
+const ROUND: Duration = Duration::from_secs(70);
+/// This many rounds last longer than the shortest `segment.ms` that Sluice sets.
 const IDLE_ROUNDS: u32 = 5;
 
 pub(crate) async fn fill_idle_logs(control: Control, limits: Limits) {
     let logs = &control.services().logs;
     let mut idle = BTreeMap::<LogId, Idle>::new();
     loop {
-        sleep(control.retention()).await;
+        sleep(ROUND).await;
         if !control.peers().is_table_writer() {
             continue;
         }
