@@ -55,12 +55,11 @@ fn error_of(output: std::io::Result<Output>) -> String {
     text(&output)
 }
 
-/// Does what the printed `kafka-topics.sh` commands would do. The node must be running.
-fn extend_topics(node: &Broker, layout: Layout) {
+/// Does what the printed `kafka-topics.sh` commands would do.
+pub(crate) fn run_printed_commands(kafka: &str, error: &str) {
     let admin: AdminClient<DefaultClientContext> =
-        ClientConfig::new().set("bootstrap.servers", services().kafka()).create().unwrap();
+        ClientConfig::new().set("bootstrap.servers", kafka).create().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let error = error_of(command(node, layout).output());
     assert!(error.contains("kafka-topics.sh"), "{error}");
     for command in error.split("--topic ").skip(1) {
         let words: Vec<&str> = command.split([' ', ';', '\n']).collect();
@@ -68,6 +67,11 @@ fn extend_topics(node: &Broker, layout: Layout) {
         let results = runtime.block_on(admin.create_partitions([&new], &AdminOptions::new()));
         results.unwrap().remove(0).unwrap();
     }
+}
+
+/// The node must be running.
+fn extend_topics(node: &Broker, layout: Layout) {
+    run_printed_commands(services().kafka(), &error_of(command(node, layout).output()));
     node.eventually("only the running node is in the way", |node| {
         error_of(command(node, layout).output()).contains("stop all nodes")
     });

@@ -31,7 +31,7 @@ impl fmt::Display for Report {
             }
         }
         for log in &queues.without_checkpoint {
-            writeln!(f, "{log} has lost its checkpoint: its older messages may be missing.")?;
+            writeln!(f, "{log} has lost its checkpoint: messages may be missing or repeated.")?;
         }
         for (queue, count) in &queues.without_payload {
             writeln!(f, "{queue}: {count} message(s) are left out, as their payloads are gone.")?;

@@ -84,7 +84,9 @@ async fn has_node_joined(run: &Run, after: LogOffset) -> Result<bool, StorageErr
 
 /// Keeps a command that has just left the cluster from switching its layout, or fails if it has.
 pub(crate) async fn keep_layout(run: &Run) -> Result<(), StorageError> {
-    if run.peers.members().get(Growth::NODE).is_none_or(|command| command.left_at.is_none()) {
+    let has_left = run.peers.members().get(Growth::NODE).is_some_and(|it| it.left_at.is_some());
+    // A repair serves no clients, and cannot write the tables.
+    if !has_left || run.settings.is_repair {
         return Ok(());
     }
     let (_, saved) = run.services.tables.take_over().await?;

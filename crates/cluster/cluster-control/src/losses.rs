@@ -72,7 +72,7 @@ pub(crate) fn describe(run: &Run) -> Option<String> {
     (!logs.is_empty()).then(|| {
         format!(
             "Kafka has lost records that it had confirmed (logs: {logs}), so earlier messages or \
-             changes may be missing; see docs/cluster.md for settings that survive a power cut"
+             changes may be missing; the cause is a power cut or a damaged file (docs/cluster.md)"
         )
     })
 }

@@ -77,12 +77,16 @@ fn unknown_state(layout: Layout, first: RecordNumber) -> ClusterState {
     cluster
 }
 
-/// The newest state that is complete in a checkpoint log, or else an empty one. The message history
+/// The newest state that is complete in a checkpoint log, and passes `accept`. The message history
 /// keeps states that no control record names any more, so their positions are unknown.
-pub async fn last_intact_state(logs: &dyn Logs, chunk_log: LogId) -> Result<Bytes, StorageError> {
+pub async fn last_intact_state<T>(
+    logs: &dyn Logs,
+    chunk_log: LogId,
+    accept: impl Fn(Bytes) -> Option<T>,
+) -> Result<Option<T>, StorageError> {
     let bounds = logs.bounds(chunk_log).await?;
     let mut reader = logs.reader(chunk_log, ReadFrom::Number(bounds.first));
-    let (mut intact, mut state, mut hasher) = (Vec::new(), Vec::new(), Xxh3Default::new());
+    let (mut intact, mut state, mut hasher) = (None, Vec::new(), Xxh3Default::new());
     while reader.next_number() < bounds.end {
         for record in next_records(&mut *reader).await? {
             let (ChunkHeader { checksum, offset }, chunk) = decode(&record.value, "a chunk")?;
@@ -93,10 +97,10 @@ pub async fn last_intact_state(logs: &dyn Logs, chunk_log: LogId) -> Result<Byte
                 state.extend_from_slice(&chunk);
                 hasher.update(&chunk);
                 if hasher.digest() == checksum {
-                    intact = std::mem::take(&mut state);
+                    intact = accept(std::mem::take(&mut state).into()).or(intact);
                 }
             }
         }
     }
-    Ok(intact.into())
+    Ok(intact)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sluice_cluster_services::{LogId, LogReader, Logs, Read, ReadFrom, RecordNumber};
 use sluice_storage::StorageError;
+use sluice_telemetry::Throttle;
 
 use crate::payloads::PayloadId;
 
@@ -86,7 +87,11 @@ impl<'a> PayloadScan<'a> {
                     records.filter_map(|new| Some((PayloadId::from_key(&new.key)?, new.value)));
                 Ok(Some(named.collect()))
             }
-            Ok(Err(StorageError::Damaged(_))) => {
+            Ok(Err(StorageError::Damaged(reason))) => {
+                static SKIP_LOG: Throttle = Throttle::per_minute();
+                if SKIP_LOG.ready().is_some() {
+                    tracing::warn!(log = %self.log, reason, "skipping damaged payloads");
+                }
                 (self.reader, self.next) = (None, self.next.next());
                 Ok(Some(Vec::new()))
             }

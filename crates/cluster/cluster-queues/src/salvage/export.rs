@@ -13,9 +13,10 @@ use sluice_storage::{
 use sluice_telemetry::DropReason;
 
 use super::additions::{Addition, additions, for_group, unsent};
-use super::replay::Replay;
+use super::replay::{Replay, Scan, ancestors};
 use crate::application::{FORWARDED, TopicState};
 use crate::group::{Groups, Holder};
+use crate::partition::Partition;
 use crate::payloads::{PayloadId, placeholder};
 use crate::transfer::ExportedSessions;
 
@@ -60,7 +61,14 @@ impl<'a> Salvage<'a> {
             self.export_devices(&replay)?;
             self.export_groups(&replay)?;
             let forwarded = self.export_topics(&replay, log)?;
-            self.export_tail(replay, &forwarded).await?;
+            let Replay { has_checkpoint, state, tail, .. } = replay;
+            // Only a checkpoint tells how the partition names its payloads.
+            let forwarded = if has_checkpoint { forwarded } else { Forwarded::new() };
+            for ancestor in ancestors(self.control, log).into_iter().filter(|_| !has_checkpoint) {
+                let scan = Scan::open(self.control, ancestor, None).await?;
+                self.export_tail(log, &state, scan, &forwarded).await?;
+            }
+            self.export_tail(log, &state, tail, &forwarded).await?;
         }
         Ok(())
     }
@@ -148,9 +156,13 @@ impl<'a> Salvage<'a> {
 
     async fn export_tail(
         &mut self,
-        Replay { has_checkpoint, state, mut tail, .. }: Replay<'_>,
+        log: LogId,
+        state: &Partition,
+        mut tail: Scan,
         forwarded: &Forwarded,
     ) -> Result<(), StorageError> {
+        // The layout is only assumed if the saved state is lost, and the past layouts with it.
+        let grown = (!self.control.past_layouts().is_empty()).then(|| self.control.layout());
         let mut highest = BTreeMap::new();
         while let Some(record) = tail.next().await? {
             let added = additions(&record.value, |source| {
@@ -158,11 +170,10 @@ impl<'a> Salvage<'a> {
                 highest.extend(is_new.then_some((source.log, source)));
                 is_new
             })?;
-            // Only a checkpoint tells how the partition names its payloads.
-            let position =
-                if has_checkpoint { state.continued(record.position) } else { LogOffset::MAX };
+            let position = state.continued(record.position);
             for Addition { queue, session, message } in added {
                 let target = match queue.group_filter() {
+                    _ if grown.is_some_and(|layout| layout.queue_log(&queue) != log) => None,
                     Some(filter) => Some(group(state.groups(), filter)),
                     None if forwarded.get(&queue) > Some(&position) => None,
                     None => self.target(&queue, session, 1),

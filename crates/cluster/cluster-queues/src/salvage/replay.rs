@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 
+use bytes::Bytes;
 use sluice_cluster_control::salvage::last_intact_state;
 use sluice_cluster_control::{Checkpoint, Control};
 use sluice_cluster_services::{LogId, LogReader, Read, ReadFrom, Record, RecordNumber, Topic};
@@ -24,7 +25,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    async fn open(
+    pub(super) async fn open(
         control: &Control,
         log: LogId,
         after: Option<LogOffset>,
@@ -47,6 +48,34 @@ impl Scan {
     }
 }
 
+/// The logs that `log` was split from, oldest first.
+pub(super) fn ancestors(control: &Control, log: LogId) -> Vec<LogId> {
+    let parents = control.past_layouts().into_iter().map(|past| past.layout.parent_of(log));
+    let mut parents: Vec<_> = parents.filter(|parent| *parent != log).collect();
+    parents.dedup();
+    parents
+}
+
+/// The newest intact state of the queues of `log`, which can be from before a split.
+async fn earlier_state(control: &Control, log: LogId) -> Result<Partition, StorageError> {
+    let (layout, has_grown) = (control.layout(), !control.past_layouts().is_empty());
+    for source in ancestors(control, log).into_iter().chain([log]).rev() {
+        let accept = |bytes: Bytes| {
+            let mut state = Partition::decode(&bytes).ok()?;
+            if has_grown {
+                state.split(log, LogOffset::ZERO, layout, log);
+            }
+            // After the split, an ancestor has none of these queues.
+            (source == log || state.payloads().len() > 0).then_some(state)
+        };
+        let chunks = layout.checkpoint_log(source).expect("a queue log has a worker");
+        if let Some(state) = last_intact_state(&*control.services().logs, chunks, accept).await? {
+            return Ok(state);
+        }
+    }
+    Ok(Partition::default())
+}
+
 pub(super) struct Replay<'a> {
     /// If not, the state is an earlier or an empty one, and the whole log is the tail.
     pub has_checkpoint: bool,
@@ -64,12 +93,7 @@ impl<'a> Replay<'a> {
         let decode = |saved: Checkpoint| Ok((Partition::decode(&saved.state)?, saved.position));
         let (state, position) = match control.load_checkpoint(log).await.and_then(decode) {
             Ok((state, position)) => (state, Some(position)),
-            Err(StorageError::Damaged(_)) => {
-                let chunks =
-                    control.layout().checkpoint_log(log).expect("a queue log has a worker");
-                let earlier = last_intact_state(&*control.services().logs, chunks).await?;
-                (Partition::decode(&earlier).unwrap_or_default(), None)
-            }
+            Err(StorageError::Damaged(_)) => (earlier_state(control, log).await?, None),
             Err(error) => return Err(error),
         };
         let (payloads, tail) = (Spool::new(scratch), Scan::open(control, log, position).await?);

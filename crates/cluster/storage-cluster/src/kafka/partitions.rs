@@ -78,7 +78,7 @@ impl Partitions {
         }
         Err(StorageError::Rejected(format!(
             "the topics have too few partitions for TB_KAFKA_PUBLISH_PARTITIONS={} and \
-             TB_KAFKA_QUEUE_PARTITIONS={}: lower these settings, or run {}",
+             TB_KAFKA_QUEUE_PARTITIONS={}: lower these settings, or extend the topics and try again: {}",
             layout.publish,
             layout.queue,
             commands.join("; "),
