@@ -55,8 +55,9 @@ const fn short(name: &'static str, description: &'static str, steps: &'static [S
 }
 
 /// Some subscribers are offline for a whole upgrade, so their queues would exceed the default limit.
+/// The first release allows no higher one.
 const LONG_QUEUES: &[(&str, &str)] =
-    &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000")];
+    &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "65535")];
 
 /// These cases run only if they are selected by name, because they need another binary.
 pub(crate) const UPGRADES: &[Case] = &[
