@@ -82,6 +82,15 @@ fn explain_does_not_need_every_checkpoint() {
     run::run(Kind::Cluster, 5876, false).unwrap();
 }
 
+/// With these seeds, the cache is above its limit when the owner of its payloads stops.
+#[test]
+fn an_owner_evicts_what_its_predecessor_has_cached() {
+    let _guard = ONE_AT_A_TIME.lock();
+    for seed in [3515, 5396] {
+        run::run(Kind::Shortage(Shortage::Cache), seed, false).unwrap();
+    }
+}
+
 fn run_seed(kind: Kind, seed: u64, print: bool) -> Result<(), String> {
     if let Some(shortage) = Shortage::of_seed(seed).filter(|_| kind == Kind::Cluster) {
         run::run(Kind::Shortage(shortage), seed, print)?;

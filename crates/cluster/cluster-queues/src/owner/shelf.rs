@@ -121,10 +121,14 @@ async fn check(owner: &Owner) -> Result<(), StorageError> {
 
 /// Removes the newest payloads, which readers need last. The payload log has them all.
 async fn evict(owner: &Owner, count: usize) -> Result<(), StorageError> {
-    let newest: Vec<_> = {
+    let mut newest: Vec<_> = {
         let Core { state, store, .. } = &*owner.core.borrow();
         state.payloads().ids().rev().filter(|id| store.is_cached(*id)).take(count).collect()
     };
+    if newest.len() < count {
+        // An earlier owner has cached payloads that this one has read from the log again.
+        newest = list(owner).await?.into_iter().rev().take(count).collect();
+    }
     for ids in newest.chunks(BATCH_KEYS) {
         owner.cache().remove(&owner.shelf, ids.iter().map(|id| id.key()).collect()).await?;
         let Core { state, store, .. } = &mut *owner.core.borrow();
@@ -134,17 +138,21 @@ async fn evict(owner: &Owner, count: usize) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Finds missing payloads and garbage.
-async fn compare(owner: &Owner) -> Result<(), StorageError> {
+async fn list(owner: &Owner) -> Result<BTreeSet<PayloadId>, StorageError> {
     let (mut present, mut cursor) = (BTreeSet::new(), 0);
     loop {
         let (keys, next) = owner.cache().keys(&owner.shelf, cursor).await?;
         present.extend(keys.iter().filter_map(|key| PayloadId::from_key(key)));
         cursor = next;
         if cursor == 0 {
-            break;
+            return Ok(present);
         }
     }
+}
+
+/// Finds missing payloads and garbage.
+async fn compare(owner: &Owner) -> Result<(), StorageError> {
+    let mut present = list(owner).await?;
     owner.core.change(|core| {
         for id in core.state.payloads().ids().filter(|id| !present.remove(id)) {
             core.store.mark_missing(id);
