@@ -32,6 +32,7 @@ impl Node {
         let services = Services { logs: kafka.logs(), tables: kafka.tables(), cache };
         let mut settings = Settings::new("node", RunId::new(run), kafka.layout());
         settings.control.retention = Duration::from_millis(200);
+        settings.idle_check_period = Duration::from_millis(200);
         let config = config::load(None, &config::Env::new()).unwrap().config;
         let unlimited: Arc<dyn TokenBucket> = Arc::new(LocalBucket::new(&[]));
         let routing = sluice::broker::Node::cluster_routing(&config, &unlimited, &unlimited);

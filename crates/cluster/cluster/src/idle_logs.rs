@@ -12,15 +12,14 @@ use sluice_cluster_queues::{AppendRecord, Limits};
 use sluice_cluster_services::{Bounds, LogId, NewRecord, RecordNumber, Topic, write};
 use tokio::time::sleep;
 
-const ROUND: Duration = Duration::from_secs(70);
-/// This many rounds last longer than the shortest `segment.ms` that Sluice sets.
+/// By default, this many rounds last longer than the shortest `segment.ms` that Sluice sets.
 const IDLE_ROUNDS: u32 = 5;
 
-pub(crate) async fn fill_idle_logs(control: Control, limits: Limits) {
+pub(crate) async fn fill_idle_logs(control: Control, limits: Limits, round: Duration) {
     let logs = &control.services().logs;
     let mut idle = BTreeMap::<LogId, Idle>::new();
     loop {
-        sleep(ROUND).await;
+        sleep(round).await;
         if !control.peers().is_table_writer() {
             continue;
         }

@@ -25,6 +25,8 @@ pub struct Settings {
     pub queues: sluice_cluster_queues::Settings,
     /// How often expired retained messages are deleted.
     pub retained_expiry_period: Duration,
+    /// How often the logs are checked for whether their traffic has ended.
+    pub idle_check_period: Duration,
     /// Where the history is read, so that clients do not wait for it.
     pub history_runtime: Option<Handle>,
 }
@@ -35,6 +37,7 @@ impl Settings {
             control: sluice_cluster_control::Settings::new(node, run, layout, resolve),
             queues: sluice_cluster_queues::Settings::default(),
             retained_expiry_period: Duration::from_secs(60),
+            idle_check_period: Duration::from_secs(70),
             history_runtime: None,
         }
     }
@@ -48,6 +51,7 @@ pub struct Cluster {
     router: Router,
     history: ClusterHistory,
     routing: Routing,
+    idle_check_period: Duration,
 }
 
 struct AbortOnDrop(Control);
@@ -80,7 +84,8 @@ impl Cluster {
         control.join().await?;
         queues.start();
         calls::connect(&control);
-        Ok(Self { control: guard, queues, router, history, routing })
+        let idle_check_period = settings.idle_check_period;
+        Ok(Self { control: guard, queues, router, history, routing, idle_check_period })
     }
 
     /// Catches up with the logs that every node reads. From now on, the stores accept changes.
@@ -110,7 +115,8 @@ impl Cluster {
         let this = self.clone();
         let start = async move {
             this.start().await?;
-            let fill = fill_idle_logs(this.control().clone(), this.queues.limits());
+            let (limits, period) = (this.queues.limits(), this.idle_check_period);
+            let fill = fill_idle_logs(this.control().clone(), limits, period);
             this.control().spawn("idle logs", fill);
             tokio::join!(biased; this.work(), this.history.start()).0
         };
