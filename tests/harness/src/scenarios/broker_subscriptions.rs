@@ -166,7 +166,11 @@ fn an_offline_member_joins_and_leaves_a_group(
         await_state(node, admin, client_id, "DISCONNECTED");
         replace(admin, client_id, &["$share/g/m/jobs"]).ok();
     }
+    // PUBACK precedes routing, which could otherwise find "leaves" connected and still a member.
+    let mut witness = connect(node, Connect::v5("witness"));
+    witness.subscribe("m/jobs", 1);
     publisher.publish("m/jobs", "waited", 1);
+    witness.recv_and_ack();
     replace(admin, "leaves", &["m/other"]).ok();
     expect_last(publisher, &mut meter(node, "leaves"), &["m/other"]);
     assert_eq!(meter(node, "stays").recv_and_ack().payload(), "waited");
