@@ -1,14 +1,16 @@
-//! One page of one level of the topic tree.
+//! One page of one level of the topic tree, or of the topics that contain a text.
 //!
 //! Messages arrive in any order, and a level can have millions of names. Only the first names in
 //! sort order are kept. A name that is displaced can never return, so the counts of the others are
 //! exact.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use sluice_mqtt::ClientId;
+use regex::bytes::Regex;
+use sluice_mqtt::{ClientId, natural_order};
 use sluice_storage::MessageRef;
+
+use super::query::{InvalidQuery, containing};
 
 /// Topics and publishers are counted up to this number.
 const MAX_DISTINCT: usize = 100;
@@ -20,28 +22,39 @@ const RATE_WINDOW_MS: u64 = 60_000;
 pub struct Level {
     /// The parent and a slash, or nothing for the first level.
     prefix: String,
+    search: Option<Regex>,
     start: String,
     limit: usize,
     now_ms: u64,
-    /// By name. One more than `limit`, to know where the next page starts.
-    branches: BTreeMap<String, Branch>,
+    /// Sorted by name. One more than `limit`, to know where the next page starts.
+    branches: Vec<(String, Branch)>,
 }
 
 impl Level {
     /// Collects the first `limit` names below `parent`, beginning at the name `start`.
     pub fn new(parent: Option<&str>, start: &str, limit: usize, now_ms: u64) -> Self {
         let prefix = parent.map(|parent| format!("{parent}/")).unwrap_or_default();
-        Self { prefix, start: start.to_owned(), limit, now_ms, branches: BTreeMap::new() }
+        Self { prefix, search: None, start: start.to_owned(), limit, now_ms, branches: Vec::new() }
     }
 
-    pub fn branches(&self) -> impl Iterator<Item = (&String, &Branch)> {
+    /// Collects the topics of all levels that contain `text` instead. A name is then the whole rest
+    /// of a topic, and has no topics below it.
+    pub fn search(self, text: Option<&str>) -> Result<Self, InvalidQuery> {
+        Ok(Self { search: text.map(containing).transpose()?, ..self })
+    }
+
+    /// A filter for the topics that can be listed.
+    pub fn filter(&self) -> String {
+        self.topic(if self.search.is_some() { "#" } else { "+" })
+    }
+
+    pub fn branches(&self) -> impl Iterator<Item = &(String, Branch)> {
         self.branches.iter().take(self.limit)
     }
 
     /// The first name of the next page.
     pub fn next(&self) -> Option<&str> {
-        let (name, _) = self.branches.last_key_value()?;
-        (self.branches.len() > self.limit).then_some(name.as_str())
+        self.branches.get(self.limit).map(|(name, _)| name.as_str())
     }
 
     pub fn topic(&self, name: &str) -> String {
@@ -58,19 +71,29 @@ impl Level {
         self.prefix.strip_suffix('/')
     }
 
-    pub(super) fn first_topic(&self) -> String {
-        self.topic(&self.start)
+    /// The name under which a topic appears on some page.
+    fn name_of<'a>(&self, topic: &'a str) -> Option<&'a str> {
+        let rest = topic.strip_prefix(&self.prefix)?;
+        match &self.search {
+            Some(search) => search.is_match(topic.as_bytes()).then_some(rest),
+            None => rest.split('/').next(),
+        }
     }
 
-    /// The name under which a topic appears, unless it is outside this page.
-    pub(super) fn name_of<'a>(&self, topic: &'a str) -> Option<&'a str> {
-        let name = topic.strip_prefix(&self.prefix)?.split('/').next()?;
-        (name >= self.start.as_str() && self.next().is_none_or(|next| name < next)).then_some(name)
+    fn is_on_page(&self, name: &str) -> bool {
+        natural_order(name, &self.start).is_ge()
+            && self.next().is_none_or(|next| natural_order(name, next).is_lt())
     }
 
-    /// Whether further topics below this name would not be counted.
-    pub(super) fn is_saturated(&self, name: &str) -> bool {
-        self.branches.get(name).is_some_and(|branch| branch.topics_below() == MAX_DISTINCT)
+    fn position(&self, name: &str) -> Result<usize, usize> {
+        self.branches.binary_search_by(|(other, _)| natural_order(other, name))
+    }
+
+    /// The branch of a topic, if further topics in it would not be counted.
+    pub(super) fn finished_branch(&self, topic: &str) -> Option<String> {
+        let name = self.name_of(topic).filter(|_| self.search.is_none())?;
+        let is_full = |index: usize| self.branches[index].1.topics_below() == MAX_DISTINCT;
+        (!self.is_on_page(name) || self.position(name).is_ok_and(is_full)).then(|| self.topic(name))
     }
 
     /// Of two messages with the same time, the newer one must be added first.
@@ -95,14 +118,13 @@ impl Level {
     /// ends at this level.
     fn enter(&mut self, message: &MessageRef) -> Option<(&mut Branch, bool)> {
         let topic = message.view().topic;
-        let name = self.name_of(topic)?;
-        if !self.branches.contains_key(name) {
-            if self.next().is_some() {
-                self.branches.pop_last();
-            }
-            self.branches.insert(name.to_owned(), Branch::default());
-        }
-        let branch = self.branches.get_mut(name)?;
+        let name = self.name_of(topic).filter(|name| self.is_on_page(name))?;
+        let index = self.position(name).unwrap_or_else(|index| {
+            self.branches.truncate(self.limit);
+            self.branches.insert(index, (name.to_owned(), Branch::default()));
+            index
+        });
+        let (_, branch) = &mut self.branches[index];
         let is_own = topic.len() == self.prefix.len() + name.len();
         if !is_own {
             branch.topics_below.insert(topic);

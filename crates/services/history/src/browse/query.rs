@@ -19,6 +19,15 @@ pub enum InvalidQuery {
     Period,
 }
 
+/// Matches whatever contains `text`, in upper or lower case.
+pub(super) fn containing(text: &str) -> Result<Regex, InvalidQuery> {
+    if text.chars().count() > MAX_TEXT_CHARS {
+        return Err(InvalidQuery::Text);
+    }
+    let pattern = RegexBuilder::new(&regex::escape(text)).case_insensitive(true).build();
+    pattern.map_err(|_| InvalidQuery::Text)
+}
+
 /// The default selects all messages, including those whose topic begins with `$`.
 #[derive(Clone, Debug, Default)]
 pub struct Query {
@@ -52,12 +61,7 @@ impl Query {
 
     /// The payload must contain this text, in upper or lower case.
     pub fn text(self, text: Option<&str>) -> Result<Self, InvalidQuery> {
-        let Some(text) = text else { return Ok(self) };
-        if text.chars().count() > MAX_TEXT_CHARS {
-            return Err(InvalidQuery::Text);
-        }
-        let text = RegexBuilder::new(&regex::escape(text)).case_insensitive(true).build();
-        Ok(Self { text: Some(text.map_err(|_| InvalidQuery::Text)?), ..self })
+        Ok(Self { text: text.map(containing).transpose()?, ..self })
     }
 
     /// Both ends are included.

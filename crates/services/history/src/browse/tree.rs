@@ -17,21 +17,25 @@ pub async fn add_history(
     summarize(history, Query::branch(level.parent()), time_limit, level, Level::add_past).await
 }
 
-/// `page` lists all retained messages from a cursor on. They are sorted like the tree, so this
-/// reads only the beginning of each branch of the level. It blocks.
+/// `page` lists all retained messages from a cursor on. They are sorted by code point, so any name
+/// can belong on the page, but only the beginning of each branch is read. It blocks.
 pub fn add_retained(
     level: &mut Level,
     page: &dyn Fn(&RetainedCursor) -> (Vec<MessageRef>, Option<RetainedCursor>),
 ) {
-    let mut next = Some(RetainedCursor::at(&level.first_topic()));
+    let prefix = level.topic("");
+    let mut next = Some(RetainedCursor::at(&prefix));
     while let Some(cursor) = next {
         let (messages, after_page) = page(&cursor);
         next = after_page;
         messages.iter().for_each(|message| level.add_retained(message));
         let Some(last) = messages.last() else { continue };
-        let Some(name) = level.name_of(last.view().topic) else { return };
-        if level.is_saturated(name) {
-            next = Some(RetainedCursor::after_branch(&level.topic(name)));
+        let topic = last.view().topic;
+        if !topic.starts_with(&prefix) {
+            return;
+        }
+        if let Some(branch) = level.finished_branch(topic) {
+            next = Some(RetainedCursor::after_branch(&branch));
         }
     }
 }
