@@ -86,8 +86,14 @@ fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> 
 }
 
 fn show_client(client: &mut Client, client_id: &str, output: &Output) -> Result<()> {
-    let session = client.get("/api/client-session", &[("clientId", client_id)])?;
-    let details = client.get("/api/client-session/details", &[("clientId", client_id)])?;
+    let mut get = |path: &str| client.get(path, &[("clientId", client_id)]);
+    let state = get("/api/client-session")
+        .and_then(|session| Ok((session, get("/api/client-session/details")?)));
+    if let Err(CtlError::NotFound(_)) = state {
+        // The command still fails, because scripts ask it whether a session exists.
+        show_past_client(client, client_id, output)?;
+    }
+    let (session, details) = state?;
     let events = fetch_events(client, Some(client_id), LATEST_EVENTS)?;
     let combined = json!({ "session": session, "details": details, "events": events["data"] });
     output.value(&combined, |output| {
@@ -118,6 +124,21 @@ fn show_client(client: &mut Client, client_id: &str, output: &Output) -> Result<
         let columns: [TableColumn<'_>; 3] =
             [("FILTER", &filter), ("QOS", &field("qos")), ("SINCE", &since)];
         output.rows(&session["subscriptions"], &columns)?;
+        output.line("")?;
+        output.line("latest events")?;
+        show_events(&events["data"], output)
+    })
+}
+
+/// Shows the timeline of a client without a session, if it has ever tried to connect.
+fn show_past_client(client: &mut Client, client_id: &str, output: &Output) -> Result<()> {
+    let events = fetch_events(client, Some(client_id), LATEST_EVENTS)?;
+    if events["data"][0].is_null() {
+        return Ok(());
+    }
+    let combined = json!({ "session": null, "details": null, "events": events["data"] });
+    output.value(&combined, |output| {
+        show_property("state", "no session", output)?;
         output.line("")?;
         output.line("latest events")?;
         show_events(&events["data"], output)
