@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator};
+use sluice_harness::scenarios::event_order;
 use sluice_harness::support::{Broker, Client, Connect, Level, Publish, Start};
 
 const QUIET: Duration = Duration::from_millis(1500);
@@ -101,7 +102,8 @@ fn connect_and_disconnect_events_are_published() {
     };
     let topic = "$SYS/brokers/n/clients/a%2Fb%2B%23/";
     for (level, version) in [(Level::V311, 4), (Level::V5, 5)] {
-        let device = Client::connect(&broker, &Connect::new(level, "a/b+#").user("device"));
+        let connect = Connect::new(level, "a/b+#").user("device").keep_alive(300);
+        let device = Client::connect(&broker, &connect);
         let (connected_topic, connected) = loop {
             // The first event may be the subscriber's own.
             let event = event(&monitor.recv_and_ack());
@@ -112,19 +114,30 @@ fn connect_and_disconnect_events_are_published() {
         assert_eq!(connected_topic, format!("{topic}connected"));
         let mut expected = json!({
             "clientid": "a/b+#", "username": "device", "ipaddress": "127.0.0.1",
-            "proto_ver": version, "node": "n",
+            "proto_ver": version, "node": "n", "proto_name": "MQTT", "protocol": "mqtt",
+            "sockport": broker.client_address().port(), "keepalive": 300, "clean_start": true,
+            "expiry_interval": 0, "connack": 0,
         });
         let time = connected["connected_at"].clone();
         assert!(time.as_u64().is_some_and(|time| time > 0));
-        expected["connected_at"] = time.clone();
-        expected["ts"] = time;
+        assert!(connected["ts"].as_u64() >= time.as_u64());
+        expected["connected_at"] = time;
+        expected["ts"] = connected["ts"].clone();
         assert_eq!(connected, expected);
         device.disconnect();
         let (disconnected_topic, disconnected) = event(&monitor.recv_and_ack());
         assert_eq!(disconnected_topic, format!("{topic}disconnected"));
         assert_eq!(disconnected["reason"], "client sent DISCONNECT");
+        assert_eq!(disconnected["disconnect_reason"], "normal");
         assert!(disconnected["disconnected_at"].is_u64());
     }
+}
+
+/// SYS-2
+#[test]
+fn the_events_of_a_client_stay_in_order() {
+    let broker = operator::setup_basic().start();
+    event_order::run(&broker, &broker);
 }
 
 /// SYS-3: a client receives connect and disconnect events, which reveal other clients' IDs, only if

@@ -4,10 +4,11 @@
 //! to this node, at QoS 0. The newest state of the broker is kept in memory for new subscribers.
 
 mod client_events;
+mod order;
 
 use std::sync::Arc;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use sluice_mqtt::{ClientId, QoS, matches};
 use sluice_routing::{Subscriptions, UnloggedSender};
 use sluice_storage::{
@@ -15,7 +16,13 @@ use sluice_storage::{
 };
 use sluice_telemetry::clock;
 
-use crate::history::ClientEvent;
+use self::client_events::OrderedEvent;
+use self::order::EventOrder;
+use crate::history::{ClientEvent, ClientEventKind};
+
+const PUBLISHED_KINDS: [ClientEventKind; 2] =
+    [ClientEventKind::Connected, ClientEventKind::Disconnected];
+const EVENTS_PER_BATCH: usize = 500;
 
 pub struct SystemTopics {
     subscriptions: Arc<Subscriptions>,
@@ -67,17 +74,40 @@ impl SystemTopics {
         self.sender.send(batch);
     }
 
-    /// Publishes connect and disconnect events, which may come from any node. Skips events from
-    /// before this node started.
-    pub fn publish_events(&self, events: &[(u64, ClientEvent)]) {
-        let events = events.iter().map(|(_, event)| event);
-        let new_events = events.filter(|event| event.time >= self.started_ms);
-        let message = |event: &ClientEvent| -> Option<SystemMessage> {
-            let topic = client_events::topic(event)?;
-            let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
-            (subscription_count > 0).then(|| (topic, client_events::payload(event)))
+    /// Returns the callback for [`crate::history::run`] that publishes the connects and disconnects
+    /// of all nodes. It skips events from before this node started.
+    pub fn event_publisher(self: Arc<Self>, is_cluster: bool) -> impl Fn(&[(u64, ClientEvent)]) {
+        let order = Mutex::new(EventOrder::new(is_cluster));
+        move |events| {
+            let mut order = order.lock();
+            for (position, event) in events {
+                let is_subscribed = |&kind| self.subscribed_topic(event, kind).is_some();
+                if event.time >= self.started_ms
+                    && PUBLISHED_KINDS.contains(&event.kind)
+                    && (order.follows(&event.client_id)
+                        || PUBLISHED_KINDS.iter().any(is_subscribed))
+                {
+                    order.add(*position, event.clone());
+                }
+            }
+            if events.is_empty() || order.is_full() {
+                order.take_ready().chunks(EVENTS_PER_BATCH).for_each(|ready| self.publish(ready));
+            }
+        }
+    }
+
+    fn subscribed_topic(&self, event: &ClientEvent, kind: ClientEventKind) -> Option<String> {
+        let topic = client_events::topic(event, kind)?;
+        let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
+        (subscription_count > 0).then_some(topic)
+    }
+
+    fn publish(&self, events: &[OrderedEvent]) {
+        let message = |ordered: &OrderedEvent| {
+            let topic = self.subscribed_topic(&ordered.event, ordered.event.kind)?;
+            Some((topic, client_events::payload(ordered)))
         };
-        let messages: Vec<SystemMessage> = new_events.filter_map(message).collect();
+        let messages: Vec<SystemMessage> = events.iter().filter_map(message).collect();
         if !messages.is_empty() {
             self.sender.send(self.batch(&messages, false));
         }
