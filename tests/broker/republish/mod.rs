@@ -66,6 +66,40 @@ fn messages_are_converted_and_survive_a_crash() {
 }
 
 #[test]
+fn a_missing_field_deletes_no_retained_value() {
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let path =
+        create(&operator, "tank", &json!({ "topicName": "out/level", "body": "${payload.level}" }));
+    let mut client = Client::connect(&broker, &Connect::v5("client"));
+    client.subscribe("out/#", 1);
+    let mut device = Client::connect(&broker, &Connect::v5("device"));
+    for payload in
+        [r#"{"level":7}"#, r#"{"rssi":-60}"#, r#"{"level":null}"#, "offline", r#"{"level":0}"#, ""]
+    {
+        device.retain("tank", payload);
+    }
+    assert_eq!([(); 3].map(|()| client.recv_and_ack().payload()), ["7", "0", ""]);
+    broker.eventually("they are counted", |_| operator.get(&path).ok()["status"]["skipped"] == 3);
+
+    // An empty payload has no field for the topic. The bridge leads back to this broker.
+    let topic = "out/pump${payload.number}";
+    create(&operator, "local", &json!({ "topicName": topic, "allowedTopics": ["out/+"] }));
+    let remote = json!({
+        "host": "127.0.0.1", "port": broker.address().port(), "clientId": "bridge",
+        "topicName": topic, "syncRetained": false,
+    });
+    let configuration = json!({ "topicFilters": ["bridged"], "clientConfiguration": remote });
+    let bridge = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    operator.post("/api/integration", &bridge).ok();
+    for source in ["local", "bridged"] {
+        device.retain(source, "");
+        device.retain(source, r#"{"number":2}"#);
+        assert_eq!(client.recv_and_ack().topic(), "out/pump2", "{source}");
+    }
+}
+
+#[test]
 fn loops_end_and_are_counted() {
     let broker = operator::setup().start();
     let operator = Operator::login(&broker);

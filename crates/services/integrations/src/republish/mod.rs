@@ -92,6 +92,10 @@ impl RepublishTarget {
             Some((body, escape)) => body.fill(context, *escape)?.into_bytes(),
             None => self.format.body(context)?.to_vec(),
         };
+        let retain = self.retain.unwrap_or(message.retain);
+        if retain && payload.is_empty() && self.is_accidental_deletion(context) {
+            return Ok(None);
+        }
         let mut added = Vec::new();
         for (name, value) in &self.user_properties {
             let value = value.fill(context, Escape::No)?;
@@ -107,10 +111,18 @@ impl RepublishTarget {
             topic: self.topic.of(context)?,
             payload,
             qos: self.qos.or(QoS::from_bits(message.qos)).unwrap_or(QoS::AtLeastOnce),
-            retain: self.retain.unwrap_or(message.retain),
+            retain,
             expiry_s,
             properties: message.encode_properties(is_same_payload, added)?,
         }))
+    }
+
+    /// An empty retained message deletes the value of its topic. A missing value must neither cause
+    /// that, nor direct it to another topic.
+    fn is_accidental_deletion(&self, context: &ExpressionContext<'_>) -> bool {
+        let is_requested = context.message.retain && context.message.payload.is_empty();
+        let lacks_body = self.body.as_ref().is_some_and(|(body, _)| body.lacks_value(context));
+        (lacks_body && !is_requested) || self.topic.lacks_field(context)
     }
 
     fn count_loop(&self) {

@@ -40,6 +40,10 @@ impl NewTopic {
         Self { template, allowed: settings.value_or_report(ALLOWED, allowed) }
     }
 
+    pub(super) fn lacks_field(&self, context: &ExpressionContext<'_>) -> bool {
+        self.template.lacks_field(context)
+    }
+
     pub(super) fn of(&self, context: &ExpressionContext<'_>) -> Result<String, String> {
         let topic = self.template.fill(context, Escape::No)?;
         check(&topic).map_err(|reason| format!("the topic {topic:?} {reason}"))?;
