@@ -2,7 +2,9 @@
 //!
 //! Its authorization code is JSON in base64, with the claims that differ from those of a valid
 //! token for an administrator. Null removes a claim. `userInfo` is the response with the user info,
-//! and `otherKey` signs the token with an unpublished key.
+//! and `otherKey` signs the token with an unpublished key. `accessToken` describes a signed access
+//! token in the same way, `response` changes the token response, and `secretInBody` accepts only
+//! that way to send the client secret.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -44,13 +46,23 @@ pub(super) fn start(port: u16) -> HttpService {
             "/token" => {
                 let code = parameter(&request.body, "code");
                 let changes = decode(code);
-                let key = if changes.contains_key("otherKey") { &other_key } else { &key };
-                let token = id_token(&issuer, changes, key);
-                json!({ "access_token": code, "token_type": "Bearer", "id_token": token })
+                if changes.contains_key("secretInBody") && !request.body.contains("client_secret=")
+                {
+                    return (401, json!({ "error": "invalid_client" }).to_string());
+                }
+                let sign = |changes: &Map<String, Value>| {
+                    let key = if changes.contains_key("otherKey") { &other_key } else { &key };
+                    token(&issuer, changes.clone(), key)
+                };
+                let part = |name: &str| changes.get(name).and_then(Value::as_object);
+                let access = part("accessToken").map_or(code.to_owned(), sign);
+                let response = json!({ "access_token": access, "token_type": "Bearer", "id_token": sign(&changes) });
+                changed(response, part("response").cloned().unwrap_or_default())
             }
             "/user" => {
                 let code = request.header("authorization").unwrap().trim_start_matches("Bearer ");
-                decode(code).remove("userInfo").unwrap_or(json!({ "sub": "17" }))
+                let info = if code.contains('.') { None } else { decode(code).remove("userInfo") };
+                info.unwrap_or(json!({ "sub": "17" }))
             }
             _ => json!({
                 "issuer": issuer,
@@ -64,14 +76,18 @@ pub(super) fn start(port: u16) -> HttpService {
     })
 }
 
-fn id_token(issuer: &str, changes: Map<String, Value>, key: &KeyPair) -> String {
-    let mut claims = json!({
+fn changed(mut object: Value, changes: Map<String, Value>) -> Value {
+    let fields = object.as_object_mut().unwrap();
+    fields.extend(changes);
+    fields.retain(|_, value| !value.is_null());
+    object
+}
+
+fn token(issuer: &str, changes: Map<String, Value>, key: &KeyPair) -> String {
+    let claims = json!({
         "iss": issuer, "aud": "sluice", "exp": u32::MAX, "sub": "17",
         "preferred_username": "admin", "groups": ["sales", "operators"],
     });
-    let claims = claims.as_object_mut().unwrap();
-    claims.extend(changes);
-    claims.retain(|_, value| !value.is_null());
     let key = EncodingKey::from_ed_der(&key.serialize_der());
-    jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), claims, &key).unwrap()
+    jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &changed(claims, changes), &key).unwrap()
 }

@@ -24,7 +24,7 @@ fn begin(broker: &Broker, mut claims: Value) -> Value {
     json!({ "attempt": begun["attempt"], "state": parameter(url, "state"), "code": code })
 }
 
-fn log_in(broker: &Broker, claims: Value) -> Response {
+pub(super) fn log_in(broker: &Broker, claims: Value) -> Response {
     Operator::anonymous(broker).post(FINISH, &begin(broker, claims))
 }
 

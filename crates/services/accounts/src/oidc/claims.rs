@@ -1,4 +1,4 @@
-//! Verifies an ID token, and derives the user's name and role from its claims.
+//! Verifies the provider's tokens, and collects their claims about the user.
 
 use jsonwebtoken::Validation;
 use jsonwebtoken::errors::ErrorKind;
@@ -7,10 +7,19 @@ use sluice_security::{JwksKey, KeySet, decode_header, find_claim};
 
 use super::config::OidcConfig;
 use super::error::OidcError;
-use crate::account::{Role, check_account_name};
+use super::token_response::Tokens;
+use crate::account::check_account_name;
+
+/// The standard claim, and that of Entra ID.
+const EMAIL_VERIFIED: [&str; 2] = ["email_verified", "xms_edov"];
 
 /// What the identity provider states about a user.
-pub(super) struct Claims(Map<String, Value>);
+pub(super) struct Claims {
+    /// From the ID token and the user info.
+    identity: Map<String, Value>,
+    /// By default, Keycloak puts roles only here. Empty unless the access token is verified.
+    of_access_token: Map<String, Value>,
+}
 
 fn invalid(reason: impl std::fmt::Display) -> OidcError {
     OidcError::Refused(format!("the ID token is invalid: {reason}"))
@@ -19,24 +28,36 @@ fn invalid(reason: impl std::fmt::Display) -> OidcError {
 impl Claims {
     /// Follows OpenID Connect Core 1.0, section 3.1.3.7.
     pub(super) async fn verify(
-        token: &str,
+        Tokens { id_token: token, access_token }: &Tokens,
         key_set: &KeySet,
         issuer: &str,
         client_id: &str,
         nonce: &str,
     ) -> Result<Self, OidcError> {
-        let keys = key_set.keys_for(token).await;
-        let mut decoded = Self::decode(token, &keys, issuer, client_id);
-        if decoded.is_err()
-            && let Some(keys) = key_set.newer_keys_for(token, &keys).await
-        {
-            decoded = Self::decode(token, &keys, issuer, client_id);
+        let mut keys = key_set.keys_for(token).await;
+        if keys.is_empty() {
+            let reason = "its public keys could not be loaded; the broker's log has the reason";
+            return Err(OidcError::Provider(reason.into()));
         }
-        let claims = decoded?;
+        let mut decoded = Self::decode(token, &keys, issuer, Some(client_id));
+        if decoded.is_err()
+            && let Some(newer) = key_set.newer_keys_for(token, &keys).await
+        {
+            keys = newer;
+            decoded = Self::decode(token, &keys, issuer, Some(client_id));
+        }
+        let identity = decoded?;
+        // An access token can be opaque, and its audience is not the client.
+        let access =
+            Self::decode(access_token.secret(), &keys, issuer, None).ok().filter(|access| {
+                access.get("sub") == identity.get("sub")
+                    && access.get("azp").is_some_and(|party| party == client_id)
+            });
+        let claims = Self { identity, of_access_token: access.unwrap_or_default() };
         if claims.text("nonce") != Some(nonce) {
             return Err(invalid("it belongs to another login"));
         }
-        if claims.0.get("azp").is_some_and(|party| party != client_id) {
+        if claims.identity.get("azp").is_some_and(|party| party != client_id) {
             return Err(invalid("it was issued to another client"));
         }
         check_account_name(claims.subject()).map_err(invalid)?;
@@ -47,17 +68,24 @@ impl Claims {
         token: &str,
         keys: &[JwksKey],
         issuer: &str,
-        client_id: &str,
-    ) -> Result<Self, OidcError> {
+        audience: Option<&str>,
+    ) -> Result<Map<String, Value>, OidcError> {
         let header = decode_header(token).map_err(invalid)?;
         let mut validation = Validation::new(header.alg);
         validation.validate_nbf = true;
         validation.set_issuer(&[issuer]);
-        validation.set_audience(&[client_id]);
-        validation.set_required_spec_claims(&["aud", "exp", "iss", "sub"]);
+        validation.set_required_spec_claims(&["exp", "iss", "sub"]);
+        validation.validate_aud = audience.is_some();
+        if let Some(audience) = audience {
+            validation.set_audience(&[audience]);
+            validation.required_spec_claims.insert("aud".into());
+        }
+        if !keys.iter().any(|key| key.matches(&header)) {
+            return Err(invalid("its key is not among the public keys that could be loaded"));
+        }
         for key in keys.iter().filter(|key| key.matches(&header)) {
             match jsonwebtoken::decode(token, &key.key, &validation) {
-                Ok(decoded) => return Ok(Self(decoded.claims)),
+                Ok(decoded) => return Ok(decoded.claims),
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => {}
                 Err(error) => return Err(invalid(error)),
             }
@@ -66,7 +94,7 @@ impl Claims {
     }
 
     fn text(&self, path: &str) -> Option<&str> {
-        find_claim(&self.0, path)?.as_str()
+        find_claim(&self.identity, path)?.as_str()
     }
 
     /// The provider's permanent ID for the user.
@@ -77,19 +105,19 @@ impl Claims {
     pub(super) fn are_complete(&self, config: &OidcConfig) -> bool {
         [&config.roles_claim, &config.username_claim]
             .iter()
-            .all(|path| find_claim(&self.0, path).is_some())
+            .all(|path| find_claim(&self.identity, path).is_some())
     }
 
     /// The claims of the ID token take precedence.
     pub(super) fn add_user_info(&mut self, mut info: Map<String, Value>) -> Result<(), OidcError> {
-        if info.get("sub") != self.0.get("sub") {
+        if info.get("sub") != self.identity.get("sub") {
             return Err(OidcError::Refused("the user info describes another user".into()));
         }
-        if self.0.get("email").is_some_and(|email| info.get("email") != Some(email)) {
-            info.remove("email_verified");
+        if self.identity.get("email").is_some_and(|email| info.get("email") != Some(email)) {
+            info.retain(|name, _| !EMAIL_VERIFIED.contains(&name.as_str()));
         }
-        info.append(&mut self.0);
-        self.0 = info;
+        info.append(&mut self.identity);
+        self.identity = info;
         Ok(())
     }
 
@@ -100,28 +128,18 @@ impl Claims {
         format!("oidc:{}", name.unwrap_or(self.subject()))
     }
 
-    /// Returns the role, or the reason why the user has none.
-    pub(super) fn role(&self, config: &OidcConfig) -> Result<Role, String> {
-        let path = &config.roles_claim;
-        // Some providers let users enter any address.
-        let is_true = |value: &Value| *value == true || *value == "true";
-        if path == "email" && !self.0.get("email_verified").is_some_and(is_true) {
-            return Err("the identity provider has not verified the email address".into());
-        }
-        let claim = find_claim(&self.0, path)
-            .ok_or_else(|| format!("the identity provider did not send the claim {path}"))?;
-        let has = |role: &String| match claim {
-            Value::Array(values) => values.iter().any(|value| value == role),
-            Value::Object(roles) => roles.get(role).is_some_and(Value::is_object),
-            value => value == role,
-        };
-        let has_any = |roles: &[String]| roles.iter().any(has);
-        if has_any(&config.administrator_roles) {
-            Ok(Role::Administrator)
-        } else if has_any(&config.viewer_roles) {
-            Ok(Role::Viewer)
-        } else {
-            Err(format!("the claim {path} has none of the configured values"))
-        }
+    /// The claim with the user's roles or groups.
+    pub(super) fn roles(&self, path: &str) -> Option<&Value> {
+        find_claim(&self.identity, path).or_else(|| find_claim(&self.of_access_token, path))
+    }
+
+    pub(super) fn names(&self) -> Vec<&str> {
+        self.identity.keys().map(String::as_str).collect()
+    }
+
+    pub(super) fn has_verified_email(&self) -> bool {
+        let flag = EMAIL_VERIFIED.iter().find_map(|name| self.identity.get(*name));
+        self.identity.contains_key("email")
+            && flag.is_some_and(|flag| *flag == true || *flag == "true")
     }
 }

@@ -5,15 +5,25 @@ use std::path::PathBuf;
 use oauth2::url::{Host, Url};
 use ring::digest::{SHA256, digest};
 use sluice_outbound::{OutboundTlsConfig, Pem};
-use sluice_settings::{Reader, items};
+use sluice_settings::Reader;
+use sluice_user_files::csv::split_fields;
 
 const ISSUER: &str = "security.oidc.issuer";
 const CLIENT_ID: &str = "security.oidc.client-id";
+pub(super) const CLIENT_AUTHENTICATION: &str = "security.oidc.client-authentication";
 const REDIRECT_URI: &str = "security.oidc.redirect-uri";
-const ROLES_CLAIM: &str = "security.oidc.roles-claim";
-const ADMINISTRATOR_ROLES: &str = "security.oidc.administrator-roles";
-const VIEWER_ROLES: &str = "security.oidc.viewer-roles";
+pub(super) const ROLES_CLAIM: &str = "security.oidc.roles-claim";
+pub(super) const ADMINISTRATOR_ROLES: &str = "security.oidc.administrator-roles";
+pub(super) const VIEWER_ROLES: &str = "security.oidc.viewer-roles";
 const CA_FILE: &str = "security.oidc.ca-file";
+
+/// How the client secret is sent (OpenID Connect Core 1.0, section 9).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientAuthentication {
+    Auto,
+    Basic,
+    Post,
+}
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct OidcConfig {
@@ -21,6 +31,7 @@ pub struct OidcConfig {
     pub(super) client_id: String,
     /// `None` for a public client.
     pub(super) client_secret: Option<String>,
+    pub(super) client_authentication: ClientAuthentication,
     pub(super) redirect_uri: String,
     /// The scopes other than `openid`.
     pub(super) scopes: Vec<String>,
@@ -39,6 +50,14 @@ impl OidcConfig {
             issuer: url(r, ISSUER),
             client_id: r.text(CLIENT_ID).unwrap_or_default().to_owned(),
             client_secret: r.secret("security.oidc.client-secret").map(str::to_owned),
+            client_authentication: r.choice(
+                CLIENT_AUTHENTICATION,
+                &[
+                    ("auto", ClientAuthentication::Auto),
+                    ("basic", ClientAuthentication::Basic),
+                    ("post", ClientAuthentication::Post),
+                ],
+            ),
             redirect_uri: url(r, REDIRECT_URI),
             scopes: scopes
                 .filter(|scope| !matches!(*scope, "" | "openid"))
@@ -114,6 +133,8 @@ fn url(r: &mut Reader<'_>, key: &str) -> String {
     r.read(key, "URL", |text| (text.is_empty() || web_url(text).is_some()).then(|| text.to_owned()))
 }
 
+/// A name with a comma, such as that of a directory group, is in double quotes.
 fn names(r: &mut Reader<'_>, key: &str) -> Vec<String> {
-    r.read(key, "names", |text| Some(items(text).map(str::to_owned).collect()))
+    let names = r.read(key, "names", |text| split_fields(&text.replace('\n', " "), ','));
+    names.into_iter().filter(|name| !name.is_empty()).collect()
 }

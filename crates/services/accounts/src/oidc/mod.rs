@@ -7,6 +7,8 @@ mod claims;
 mod config;
 mod error;
 mod provider;
+mod roles;
+mod token_response;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -138,7 +140,7 @@ impl Accounts {
         let (provider, _permit) = oidc.provider().await?;
         let claims = provider.redeem(code, attempt.verifier, &attempt.nonce).await?;
         let username = claims.username(&oidc.config);
-        let role = match claims.role(&oidc.config) {
+        let role = match roles::role(&claims, &oidc.config) {
             Ok(role) => role,
             Err(reason) => return Err(OidcError::NoRole { username, reason }),
         };

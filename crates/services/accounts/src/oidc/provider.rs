@@ -7,40 +7,33 @@ use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use oauth2::basic::{
-    BasicErrorResponse, BasicRevocationErrorResponse, BasicTokenIntrospectionResponse,
-    BasicTokenType,
+    BasicErrorResponse, BasicErrorResponseType, BasicRevocationErrorResponse,
+    BasicTokenIntrospectionResponse,
 };
 use oauth2::{
     AsyncHttpClient, AuthType, AuthUrl, AuthorizationCode, ClientId, ClientSecret, CsrfToken,
-    EndpointNotSet, EndpointSet, ExtraTokenFields, PkceCodeChallenge, PkceCodeVerifier,
-    RedirectUrl, RequestTokenError, Scope, StandardRevocableToken, StandardTokenResponse,
-    TokenResponse, TokenUrl,
+    EndpointNotSet, EndpointSet, PkceCodeChallenge, PkceCodeVerifier, RedirectUrl,
+    RequestTokenError, Scope, StandardRevocableToken, TokenUrl,
 };
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use sluice_limits::KB;
 use sluice_outbound::{HttpClient, HttpClientConfig, split_url};
 use sluice_security::{KeySet, raw_value_key};
 use sluice_storage::BoxFuture;
 
 use super::claims::Claims;
-use super::config::{OidcConfig, web_url};
+use super::config::{CLIENT_AUTHENTICATION, ClientAuthentication, OidcConfig, web_url};
 use super::error::OidcError;
+use super::token_response::Tokens;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 256 * KB;
 const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct IdToken {
-    id_token: String,
-}
-
-impl ExtraTokenFields for IdToken {}
-
 type Client<Endpoints> = oauth2::Client<
     BasicErrorResponse,
-    StandardTokenResponse<IdToken, BasicTokenType>,
+    Tokens,
     BasicTokenIntrospectionResponse,
     StandardRevocableToken,
     BasicRevocationErrorResponse,
@@ -78,12 +71,14 @@ impl Metadata {
     }
 
     /// How to send the client secret. The standard's default is HTTP basic authentication.
-    fn auth_type(&self) -> AuthType {
+    fn auth_type(&self, configured: ClientAuthentication) -> AuthType {
         let methods = self.token_endpoint_auth_methods_supported.as_ref();
-        if methods.is_none_or(|methods| methods.iter().any(|name| name == "client_secret_basic")) {
-            AuthType::BasicAuth
-        } else {
-            AuthType::RequestBody
+        let offers_basic =
+            methods.is_none_or(|methods| methods.iter().any(|name| name == "client_secret_basic"));
+        match configured {
+            ClientAuthentication::Auto if offers_basic => AuthType::BasicAuth,
+            ClientAuthentication::Basic => AuthType::BasicAuth,
+            ClientAuthentication::Auto | ClientAuthentication::Post => AuthType::RequestBody,
         }
     }
 }
@@ -115,7 +110,7 @@ impl Provider {
         let keys = KeySet::new(&http_config(&config, &metadata.jwks_uri), KEY_REFRESH_INTERVAL)?;
         let redirect = RedirectUrl::new(config.redirect_uri.clone());
         let mut client = Client::<EndpointNotSet>::new(ClientId::new(config.client_id.clone()))
-            .set_auth_type(metadata.auth_type())
+            .set_auth_type(metadata.auth_type(config.client_authentication))
             .set_auth_uri(metadata.authorization_endpoint)
             .set_token_uri(metadata.token_endpoint)
             .set_redirect_uri(redirect.map_err(|error| error.to_string())?);
@@ -156,21 +151,24 @@ impl Provider {
         let request = self.client.exchange_code(AuthorizationCode::new(code.to_owned()));
         let response: BoxFuture<'_, _> =
             Box::pin(request.set_pkce_verifier(verifier).request_async(&self.token));
-        let response = response.await.map_err(token_error)?;
-        let id_token = &response.extra_fields().id_token;
-        let client_id = &self.config.client_id;
+        let tokens: Tokens = response.await.map_err(token_error)?;
+        let (client_id, access_token) = (&self.config.client_id, tokens.access_token.secret());
         let mut claims =
-            Claims::verify(id_token, &self.keys, &self.issuer, client_id, nonce).await?;
+            Claims::verify(&tokens, &self.keys, &self.issuer, client_id, nonce).await?;
         // Many providers keep the ID token small, and return the other claims only on request.
-        if let Some(user_info) =
-            self.user_info.as_ref().filter(|_| !claims.are_complete(&self.config))
+        if let Some(user_info) = &self.user_info
+            && !access_token.is_empty()
+            && !claims.are_complete(&self.config)
         {
             let failed = |error: String| OidcError::Provider(format!("user info: {error}"));
-            let bearer =
-                HeaderValue::try_from(format!("Bearer {}", response.access_token().secret()));
+            let bearer = HeaderValue::try_from(format!("Bearer {access_token}"));
             let bearer = bearer.map_err(|error| failed(error.to_string()))?;
-            let headers = HeaderMap::from_iter([(AUTHORIZATION, bearer)]);
-            claims.add_user_info(user_info.get(headers).await.map_err(failed)?)?;
+            match user_info.get(HeaderMap::from_iter([(AUTHORIZATION, bearer)])).await {
+                Ok(info) => claims.add_user_info(info)?,
+                // The name has fallbacks.
+                Err(_) if claims.roles(&self.config.roles_claim).is_some() => {}
+                Err(error) => return Err(failed(error)),
+            }
         }
         Ok(claims)
     }
@@ -179,7 +177,12 @@ impl Provider {
 fn token_error(error: RequestTokenError<io::Error, BasicErrorResponse>) -> OidcError {
     let reason = match error {
         RequestTokenError::ServerResponse(response) => {
-            return OidcError::Refused(format!("the identity provider answered {response}"));
+            let mut reason = format!("the identity provider answered {response}");
+            if *response.error() == BasicErrorResponseType::InvalidClient {
+                reason +=
+                    &format!("; check the client's ID and secret, and {CLIENT_AUTHENTICATION}");
+            }
+            return OidcError::Refused(reason);
         }
         RequestTokenError::Request(error) => error.to_string(),
         RequestTokenError::Parse(..) => "the response is invalid, or has no ID token".to_owned(),
