@@ -5,6 +5,7 @@
 //! These commands do not use each other. They share the following modules:
 //!
 //! * `backup_file` opens or writes a backup, and shows the progress of reading it
+//! * `backup_keys` reads the keys that encrypt and decrypt it
 //! * `cluster_format` encodes the contents of a cluster's backup
 //! * `cluster_tables` writes the tables into it
 //! * `folder_owner` writes to a data folder as the user who owns it
@@ -15,6 +16,7 @@
 
 pub mod backup;
 mod backup_file;
+mod backup_keys;
 #[cfg(feature = "cluster")]
 mod cluster_format;
 #[cfg(feature = "cluster")]
@@ -32,4 +34,5 @@ pub(crate) mod repair;
 pub mod restore;
 mod writer;
 
+pub(crate) use backup_keys::EncryptionArgs;
 pub(crate) use folder_owner::as_folder_owner;

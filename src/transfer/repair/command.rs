@@ -1,7 +1,6 @@
 //! The steps of a cluster's repair. They run on the main thread, which may block.
 
 use std::convert::Infallible;
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use sluice_cluster::Cluster;
 use sluice_cluster_control::salvage::state_to_replay;
 use sluice_cluster_queues::Salvage;
 use sluice_cluster_services::{Layout, LogId, Services, Topic};
+use sluice_encryption::{Encryption, ScratchFile};
 use sluice_storage::StorageError;
 use sluice_storage_cluster::kafka::DamagedKafka;
 use sluice_storage_cluster::{ApplicationLogs, Redis};
@@ -18,7 +18,7 @@ use sluice_storage_embedded::ClusterBackupWriter;
 use tokio::runtime::{Handle, Runtime};
 
 use super::checks::CHECKS;
-use super::logs::PrivateLogs;
+use super::logs::{PrivateLogs, Scratch};
 use super::read_only::{ReadOnlyCache, ReadOnlyTables};
 use super::report::Report;
 use crate::broker::{ClusterServices, cluster_settings, kafka_settings, new_run, open_cluster};
@@ -38,16 +38,21 @@ const NEXT_STEP: &str = "The backup is complete, and Kafka is unchanged. Run `sl
 pub(crate) fn run(
     config: &Config,
     file: Option<&Path>,
+    encryption: &Encryption,
     out: &mut dyn Write,
 ) -> Result<(), BoxError> {
     let temp_dir = std::env::temp_dir();
+    let repair_into = |folder: &Path, out: &mut dyn Write| {
+        let files = [scratch(folder, encryption)?, scratch(folder, encryption)?];
+        encryption.write(out, |out| repair(config, files, out))
+    };
     match file {
         None => {
-            let report = repair(config, &temp_dir, &mut io::sink())?;
+            let report = repair_into(&temp_dir, &mut io::sink())?;
             writeln!(out, "{report}Nothing was written. To save this, use --output FILE.")?;
         }
         Some(file) if file == Path::new(STDIO) => {
-            let report = repair(config, &temp_dir, out)?;
+            let report = repair_into(&temp_dir, out)?;
             writeln!(io::stderr(), "{report}{NEXT_STEP}")?;
         }
         // It may be the last backup from before the damage.
@@ -57,7 +62,7 @@ pub(crate) fn run(
         Some(file) => {
             let folder = std::path::absolute(file)?.with_file_name("");
             write_whole(file, |mut backup| {
-                let report = repair(config, &folder, &mut backup).map_err(other_error)?;
+                let report = repair_into(&folder, &mut backup).map_err(other_error)?;
                 // No backup without its report.
                 write!(out, "{report}").map_err(other_error)
             })?;
@@ -67,9 +72,16 @@ pub(crate) fn run(
     Ok(out.flush()?)
 }
 
-fn repair(config: &Config, folder: &Path, out: &mut dyn Write) -> Result<Report, BoxError> {
-    let temporary = || tempfile::tempfile_in(folder).map_err(file_error(folder));
-    let (log_file, payload_file) = (temporary()?, temporary()?);
+fn scratch(folder: &Path, encryption: &Encryption) -> Result<Scratch, BoxError> {
+    let file = tempfile::tempfile_in(folder).map_err(file_error(folder))?;
+    Ok(if encryption.is_enabled() { Box::new(ScratchFile::new(file)?) } else { Box::new(file) })
+}
+
+fn repair(
+    config: &Config,
+    [log_file, payload_file]: [Scratch; 2],
+    out: &mut dyn Write,
+) -> Result<Report, BoxError> {
     let kafka = Arc::new(DamagedKafka::open(kafka_settings(config), CHECKS)?);
     let mut backup = ClusterBackupWriter::start(out)?;
     let report = Runtime::new()?.block_on(async {
@@ -84,7 +96,6 @@ fn repair(config: &Config, folder: &Path, out: &mut dyn Write) -> Result<Report,
         ensure_stopped(&logs).and(saved)
     })?;
     backup.finish(Ok(()))?;
-    out.flush()?;
     Ok(Report { skipped: kafka.skipped(), may_lack_rows: kafka.may_lack_rows(), ..report })
 }
 
@@ -103,7 +114,7 @@ async fn save(
     config: &Config,
     kafka: &DamagedKafka,
     logs: &PrivateLogs,
-    scratch: &File,
+    scratch: &Scratch,
     backup: &mut ClusterBackupWriter<'_>,
 ) -> Result<Report, BoxError> {
     let mut config = config.clone();
@@ -175,7 +186,7 @@ async fn route(cluster: &Cluster) -> Result<(), BoxError> {
 async fn export(
     cluster: &Cluster,
     kafka: &DamagedKafka,
-    scratch: &File,
+    scratch: &Scratch,
     backup: &mut ClusterBackupWriter<'_>,
 ) -> Result<Report, BoxError> {
     let sessions = write_tables(&*cluster.tables(), backup)?;
@@ -191,6 +202,6 @@ async fn export(
         },
         findings: &mut report.queues,
     };
-    salvage.run(scratch).await?;
+    salvage.run(&**scratch).await?;
     Ok(report)
 }

@@ -2,7 +2,6 @@
 //! appended ones go to a temporary file, and need 16 bytes of memory each.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -33,10 +32,13 @@ struct Shared {
     kafka: Arc<DamagedKafka>,
     /// What Kafka had at the start. A repair needs neither the downlink nor the history.
     stored: BTreeMap<LogId, Bounds>,
-    file: File,
+    file: Scratch,
     appended: Watched<Appended>,
     failure: Watched<Option<String>>,
 }
+
+/// A temporary file, which is encrypted if the backup is.
+pub(super) type Scratch = Box<dyn FileExt + Send + Sync>;
 
 #[derive(Default)]
 struct Appended {
@@ -49,7 +51,7 @@ struct Appended {
 
 impl PrivateLogs {
     /// Blocks.
-    pub(super) fn open(kafka: &Arc<DamagedKafka>, file: File) -> Result<Self, StorageError> {
+    pub(super) fn open(kafka: &Arc<DamagedKafka>, file: Scratch) -> Result<Self, StorageError> {
         let mut stored = BTreeMap::new();
         for topic in Topic::ALL {
             if !matches!(topic, Topic::Downlink | Topic::History) {

@@ -2,27 +2,28 @@
 //! and then again to store its messages.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
-use std::io::{self, BufReader, Seek};
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_cluster::Cluster;
-use sluice_mqtt::{ClientId, RequestedFilter};
-use sluice_routing::SubscriptionRow;
+use sluice_encryption::Decryption;
+use sluice_mqtt::ClientId;
+use sluice_routing::{Note, SubscriptionRow};
 use sluice_session::OfflineSession;
 use sluice_storage::{
     BatchBuilder, GroupId, Incarnation, MessageRef, NodeId, QueueKey, Row, StorageError, Stores,
     Table, is_integration, retained_message, retained_row,
 };
-use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
+use sluice_storage_embedded::{ClusterItem, Contents};
 
 use super::queues::RestoredQueues;
+use super::seekable::SeekableBackup;
 use crate::broker::{IncompleteCommand, IncompleteMarker};
 use crate::config::Config;
 use crate::config::record_limit::max_record_bytes;
 use crate::error::BoxError;
-use crate::transfer::backup_file::{self, ProgressIndicator, STDIO, file_error, open, other_error};
+use crate::transfer::backup_file::{self, ProgressIndicator, other_error};
 use crate::transfer::cluster_format::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::transfer::offline::{
     CHUNK_SIZE, NODE_NAME, check_queue_bytes, check_queue_length, stored_keys, with_stores,
@@ -38,7 +39,7 @@ struct BackupTables {
     rows: Vec<Row>,
     sessions: Vec<(ClientId, OfflineSession)>,
     /// The subscriptions of each client, with the keys of their rows.
-    subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow, Option<RequestedFilter>)>>,
+    subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow, Note)>>,
     /// The messages to which the limit of a DEVICE queue applies.
     queue_lengths: HashMap<QueueKey, usize>,
     queue_bytes: HashMap<QueueKey, u64>,
@@ -72,8 +73,10 @@ impl BackupTables {
             }
             ClusterItem::Row { table: Table::Subscriptions, key, value } => {
                 let (client_id, _) = SubscriptionRow::parse_key(key)?;
-                let requested = SubscriptionRow::requested(value);
-                let row = (Bytes::copy_from_slice(key), SubscriptionRow::decode(value)?, requested);
+                let mut note = SubscriptionRow::note(value).unwrap_or_default();
+                // The new cluster has another history.
+                note.bookmark = None;
+                let row = (Bytes::copy_from_slice(key), SubscriptionRow::decode(value)?, note);
                 self.subscriptions.entry(client_id).or_default().push(row);
             }
             ClusterItem::Row { table, key, value } => {
@@ -125,37 +128,26 @@ fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
 /// Returns the name of the target for the success message, and the contents of the backup.
 pub(super) fn restore(
     backup: &Path,
+    decryption: Option<Decryption>,
     overwrite: bool,
     config: Config,
 ) -> backup_file::Result<(String, Contents)> {
-    let file = open_seekable(backup)?;
-    let mut progress = ProgressIndicator::new(file.metadata().map_err(other_error)?.len());
-    let contents = restore_cluster(config, file, overwrite, &mut |bytes| progress.show(bytes));
+    let file = Arc::new(SeekableBackup::open(backup, decryption)?);
+    let mut progress = ProgressIndicator::new(file.bytes()?);
+    let contents = restore_cluster(config, &file, overwrite, &mut |bytes| progress.show(bytes));
     progress.end();
     Ok(("the cluster".into(), contents.map_err(other_error)?))
-}
-
-/// Opens a backup so that it can be read again. A pipe is copied to a temporary file.
-fn open_seekable(path: &Path) -> backup_file::Result<File> {
-    if path != Path::new(STDIO) && path.is_file() {
-        return File::open(path).map_err(file_error(path));
-    }
-    let mut source = open(path)?;
-    let folder = std::env::temp_dir();
-    let mut copy = tempfile::tempfile_in(&folder).map_err(file_error(&folder))?;
-    io::copy(&mut source, &mut copy).and_then(|_| copy.rewind()).map_err(file_error(&folder))?;
-    Ok(copy)
 }
 
 /// Replaces the data of a cluster. A damaged backup changes nothing. `progress` receives the number
 /// of bytes that were checked.
 fn restore_cluster(
     config: Config,
-    file: File,
+    file: &Arc<SeekableBackup>,
     overwrite: bool,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Contents, BoxError> {
-    let backup = BackupReader::open(BufReader::new(&file))?;
+    let backup = file.read()?;
     let has_sessions = backup.has_cluster_sessions();
     let mut loaded = BackupTables::default();
     let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
@@ -237,7 +229,7 @@ async fn replace_all(
     stores: &Stores,
     cluster: &Cluster,
     mut loaded: BackupTables,
-    file: File,
+    file: &Arc<SeekableBackup>,
 ) -> Result<(), BoxError> {
     writer.append_rows(vec![IncompleteMarker::row(IncompleteCommand::Restore)]).await?;
     // The marker keeps nodes from starting until the restore is complete, so `replace_tables` must
@@ -259,7 +251,7 @@ async fn replace_all(
     for sessions in loaded.sessions.chunks(CHUNK_SIZE) {
         queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;
     }
-    queues.fill(&file).await?;
+    queues.fill(file).await?;
     cluster.queues().flush().await;
     queues.check().await?;
     writer.put(vec![IncompleteMarker::deletion()]).await
@@ -287,9 +279,9 @@ async fn store_sessions(
     for (incarnation, (id, session)) in incarnations_from(first_incarnation).zip(sessions) {
         queues.push((QueueKey::of(id, session.application), incarnation));
         rows.push(OfflineSession { incarnation, ..session.clone() }.replacement(id, &node));
-        for (key, old, requested) in loaded.subscriptions.get(id).into_iter().flatten() {
+        for (key, old, note) in loaded.subscriptions.get(id).into_iter().flatten() {
             let value = SubscriptionRow { options: old.options, incarnation, since: None }
-                .encode_with(requested.as_ref());
+                .encode_with(note);
             rows.push(Row { table: Table::Subscriptions, key: key.clone(), value: Some(value) });
         }
     }
@@ -322,7 +314,8 @@ mod tests {
         let loaded = config::load(None, &Env::new()).unwrap_or_else(|errors| panic!("{errors}"));
         let mut config = loaded.config;
         config.storage.embedded.path = file.path().join("data");
-        let restored = restore_cluster(config, file.reopen().unwrap(), true, &mut |_| {});
+        let backup = Arc::new(SeekableBackup::open(file.path(), None).unwrap());
+        let restored = restore_cluster(config, &backup, true, &mut |_| {});
         restored.is_err_and(|error| error.to_string().contains("max_payload_size"))
     }
 

@@ -6,5 +6,7 @@ mod cluster;
 mod command;
 #[cfg(feature = "cluster")]
 mod queues;
+#[cfg(feature = "cluster")]
+mod seekable;
 
 pub use command::{RestoreArgs, run};

@@ -1,8 +1,7 @@
 //! Fills new queues with the messages of a cluster's backup, bypassing the dispatchers.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
-use std::io::{BufReader, Seek};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -13,9 +12,10 @@ use sluice_storage::{
     GroupId, Incarnation, LogIncarnation, LogOffset, MemberId, Position, QueueAppend, QueueEntry,
     QueueHandles, QueueKey, QueuedMessage, RetentionLimits, SourceId, StorageError,
 };
-use sluice_storage_embedded::{BackupReader, ClusterItem};
+use sluice_storage_embedded::ClusterItem;
 use tokio::sync::mpsc;
 
+use super::seekable::SeekableBackup;
 use crate::error::BoxError;
 use crate::transfer::cluster_format::{decode_message, decode_queue};
 use crate::transfer::writer::{ImportAppends, restore_packet_ids};
@@ -88,12 +88,12 @@ impl RestoredQueues {
     }
 
     /// Stores all messages of the backup, with their packet IDs.
-    pub(super) async fn fill(&mut self, backup: &File) -> Result<(), BoxError> {
+    pub(super) async fn fill(&mut self, backup: &Arc<SeekableBackup>) -> Result<(), BoxError> {
         // A group's messages at its members are older than its backlog, so they come first.
         for wants_held in [true, false] {
             let (sender, mut pages) = mpsc::channel(1);
-            let backup = backup.try_clone()?;
-            let reading = tokio::task::spawn_blocking(move || read_pages(backup, &sender));
+            let backup = Arc::clone(backup);
+            let reading = tokio::task::spawn_blocking(move || read_pages(&backup, &sender));
             while let Some(mut page) = pages.recv().await {
                 page.retain(|(key, (queued, packet_id))| {
                     let is_held = key.client().is_some()
@@ -181,7 +181,7 @@ impl RestoredQueues {
 }
 
 /// Reads the backup and sends its messages to `pages`. This function blocks.
-fn read_pages(mut backup: File, pages: &mpsc::Sender<RestoredPage>) -> Result<(), BoxError> {
+fn read_pages(backup: &SeekableBackup, pages: &mpsc::Sender<RestoredPage>) -> Result<(), BoxError> {
     let cancelled = |_| StorageError::Unavailable("the restore was cancelled".into());
     let mut page = RestoredPage::new();
     let mut bytes = 0;
@@ -195,7 +195,6 @@ fn read_pages(mut backup: File, pages: &mpsc::Sender<RestoredPage>) -> Result<()
         }
         Ok(())
     };
-    backup.rewind()?;
-    BackupReader::open(BufReader::new(backup))?.read_cluster(&mut add, &mut |_| {})?;
+    backup.read()?.read_cluster(&mut add, &mut |_| {})?;
     Ok(pages.blocking_send(page).map_err(cancelled)?)
 }
