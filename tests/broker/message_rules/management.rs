@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator, PASSWORD};
 use sluice_harness::programs::{chromium, packages_folder, require, script, text};
 use sluice_harness::scenarios::message_rules::rewrite;
+use sluice_harness::scenarios::rewrite_moves::device;
 
 use crate::ctl_command::Ctl;
 
@@ -24,6 +25,7 @@ fn an_invalid_rule_is_refused_with_its_field_and_changes_nothing() {
         ("rewrite", rewrite("a", ".", "b/#"), "dest_topic: "),
         ("rewrite", rewrite("a", ".", "$SYS/b"), "dest_topic: "),
         ("rewrite", rewrite("a", ".", "${user}"), "dest_topic: unknown placeholder"),
+        ("rewrite", rewrite("a", ".", "$s/latest/b"), "needs the action subscribe"),
         ("rewrite", json!({ "action": "both" }), "action: unknown variant"),
         ("sender", json!({ "topic": "a" }), "expected `topic_filter`"),
         ("sender", json!(["a"]), "expected a JSON object"),
@@ -48,6 +50,7 @@ fn an_invalid_rule_is_refused_with_its_field_and_changes_nothing() {
     let viewer = Operator { token, ..operator };
     viewer.request("PUT", "/api/rules/streams", Some("[]")).refused(403);
     viewer.post("/api/rules/sender", &json!({ "topic_filter": "a" })).refused(403);
+    viewer.post("/api/rewrite-change", &json!({})).refused(403);
     viewer.delete("/api/rules/streams/1").refused(403);
     assert_eq!(viewer.get("/api/rules").ok(), before);
 }
@@ -96,6 +99,7 @@ fn the_console_changes_and_tries_rules() {
     let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     operator.post("/api/rules/rewrite", &rewrite("#", ".", "<b>first")).ok();
+    let _clients = [device(&broker, "<i>pump", &["old/7"]), device(&broker, "logger", &["+/7"])];
     let output = Command::new("node")
         .arg(script("rules_console.js"))
         .args([&format!("http://{}/", broker.http_address()), PASSWORD, chromium])

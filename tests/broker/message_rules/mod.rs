@@ -1,6 +1,7 @@
 //! Rewrite rules, sender properties and Sparkplug B.
 
 mod management;
+mod moves;
 
 use std::process::Command;
 
@@ -86,8 +87,9 @@ fn a_subscription_follows_changed_rules_when_it_is_repeated() {
         }
     }
     set(&broker, &broker, "rewrite", &json!([]));
-    backend.publish("d", "", 1);
-    expect(&mut device, "a");
+    backend.publish("d", "no longer", 1);
+    backend.publish("a", "again", 1);
+    assert_eq!(expect(&mut device, "a").payload(), "again");
     assert_eq!([device.unsubscribe(&[b"a"]), device.unsubscribe(&[b"d"])], [[0], [0x11]]);
 }
 

@@ -14,15 +14,19 @@
 //! | `list` | reads a list from JSON, and names the field of an error |
 //! | `template` | topics with placeholders |
 //! | `rewrite` | replaces topics and filters |
+//! | `past` | earlier rewrite rules, and where they sent the messages of a topic |
 //! | `sender` | user properties that say who sent a message |
 //! | `streams` | the topics that clients can replay |
 //! | `auto_subscribe` | subscriptions that each client gets when it connects |
 //! | `snapshot` | [`Kind`] and [`Rules`] |
+//! | `rewrite_change` | what new rewrite rules mean for existing filters |
 //! | `store` | [`RuleStore`] |
 
 mod auto_subscribe;
 mod list;
+mod past;
 mod rewrite;
+mod rewrite_change;
 pub mod sender;
 mod snapshot;
 mod store;
@@ -33,8 +37,10 @@ mod tests;
 
 pub use auto_subscribe::AutoSubscription;
 pub use list::RuleError;
+pub use past::{PastRewrites, RewrittenTopics};
 pub use rewrite::Rewrites;
+pub use rewrite_change::RewriteChange;
 pub use snapshot::{Kind, Rules};
-pub use store::{RuleStore, SaveError, checked_row};
+pub use store::{Edit, RuleStore, SaveError, checked_row};
 pub use streams::Stream;
 pub use template::{Client, FillError};

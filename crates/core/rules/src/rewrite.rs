@@ -10,7 +10,9 @@ use std::sync::OnceLock;
 use regex::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::Value;
-use sluice_mqtt::{RequestedFilter, TopicError, TopicFilter, check_topic_name};
+use sluice_mqtt::{
+    ReplayOffset, RequestedFilter, TopicError, TopicFilter, check_topic_name, covers,
+};
 use sluice_topic_index::Trie;
 
 use crate::list::{self, RuleError};
@@ -38,7 +40,7 @@ struct Fields {
 }
 
 #[derive(Debug)]
-struct Rule {
+pub(crate) struct Rule {
     action: Action,
     source: TopicFilter,
     expression: String,
@@ -48,12 +50,58 @@ struct Rule {
     destination: Template,
 }
 
+impl PartialEq for Rule {
+    fn eq(&self, other: &Self) -> bool {
+        (self.action, &self.source, &self.expression, &self.destination)
+            == (other.action, &other.source, &other.expression, &other.destination)
+    }
+}
+
 impl Rule {
     fn new(Fields { action, source_topic, re, dest_topic }: Fields) -> Result<Self, String> {
         let source = list::plain_filter("source_topic", &source_topic)?;
         let destination =
             destination(action, &dest_topic).map_err(|reason| format!("dest_topic: {reason}"))?;
         Ok(Self { action, source, expression: re, regex: OnceLock::new(), destination })
+    }
+
+    pub(crate) fn source(&self) -> &str {
+        self.source.as_str()
+    }
+
+    pub(crate) fn is_for_topics(&self) -> bool {
+        self.action != Action::Subscribe
+    }
+
+    pub(crate) fn covers_topics(&self, filter: &str) -> bool {
+        self.is_for_topics() && covers(self.source(), filter)
+    }
+
+    pub(crate) fn result(
+        &self,
+        input: &str,
+        client: &Client<'_>,
+    ) -> Result<Option<String>, FillError> {
+        let new = self.apply(input, Some(client), &mut |_, _| {})?;
+        Ok(new.map(|new| without_delay(&new).to_owned()))
+    }
+
+    /// The result if each group has this value.
+    pub(crate) fn example(&self, group: &str) -> String {
+        self.destination.filled(group, "x")
+    }
+
+    /// A filter that matches at least all topics to which the rule sends messages.
+    pub(crate) fn results(&self) -> String {
+        let (text, mut levels) = (self.destination.filled("#", "+"), Vec::new());
+        for level in without_delay(&text).split('/') {
+            if level.contains('#') {
+                levels.push("#");
+                break;
+            }
+            levels.push(if level.contains('+') { "+" } else { level });
+        }
+        levels.join("/")
     }
 
     fn regex(&self) -> Result<&Regex, &regex::Error> {
@@ -111,19 +159,33 @@ impl Rule {
     }
 }
 
+fn without_delay(topic: &str) -> &str {
+    let delayed = topic.strip_prefix("$delayed/").and_then(|rest| rest.split_once('/'));
+    delayed.map_or(topic, |(_, topic)| topic)
+}
+
 fn destination(action: Action, text: &str) -> Result<Template, String> {
     let template = Template::parse(text)?;
     let sample = template.sample();
     let (error, server_prefixes): (_, &[&str]) = match action {
         Action::Publish => (check_topic_name(&sample).err(), &["$delayed/"]),
-        Action::Subscribe => (TopicFilter::new(&sample).err(), &["$SYS/", "$sparkplug/"]),
+        Action::Subscribe => {
+            (TopicFilter::new(&sample).err(), &["$SYS/", "$sparkplug/", "$s/", "$stream/"])
+        }
         Action::All => (check_topic_name(&sample).err(), &[]),
     };
     if let Some(error) = error {
         return Err(format!("the topic {error}"));
     }
     if sample.starts_with('$') && !server_prefixes.iter().any(|prefix| sample.starts_with(prefix)) {
-        return Err("topics that start with $ are reserved".to_owned());
+        return Err(match sample.starts_with("$s/") || sample.starts_with("$stream/") {
+            true => "a replay needs the action subscribe".to_owned(),
+            false => "topics that start with $ are reserved".to_owned(),
+        });
+    }
+    let offset = text.strip_prefix("$s/").and_then(|rest| rest.split('/').next());
+    if offset.is_some_and(|offset| !offset.contains('$') && ReplayOffset::parse(offset).is_none()) {
+        return Err("the offset is not earliest, latest or Unix time in microseconds".to_owned());
     }
     Ok(template)
 }
@@ -146,7 +208,7 @@ impl Rewrites {
     pub(crate) fn read(list: &[Value]) -> Result<Self, RuleError> {
         let mut all = Self { rules: list::read(list, Rule::new)?, ..Self::default() };
         for (index, rule) in all.rules.iter().enumerate() {
-            if rule.action != Action::Subscribe {
+            if rule.is_for_topics() {
                 all.for_topics.insert(rule.source.to_arc_str(), index, ());
             }
             if rule.action != Action::Publish {
@@ -159,6 +221,25 @@ impl Rewrites {
     pub(crate) fn check_expressions(&self) -> Result<(), RuleError> {
         self.rules.iter().zip(1..).try_for_each(|(rule, number)| {
             rule.check_expression().map_err(|reason| RuleError::Invalid { number, reason })
+        })
+    }
+
+    pub(crate) fn rules(&self) -> &[Rule] {
+        &self.rules
+    }
+
+    /// Names a rule for operators. Its number alone changes with the list.
+    pub fn name(&self, index: usize) -> String {
+        format!("rewrite rule {} ({:.64})", index + 1, self.rules[index].source())
+    }
+
+    /// Whether the rule for a filter is meant for all its topics. `a/+` and `[^/]+` take a `#` for
+    /// one level, although it stands for more.
+    pub fn covers_filter(&self, filter: &TopicFilter, client: &Client<'_>) -> bool {
+        self.rule_for_filter(filter).map(|index| &self.rules[index]).is_some_and(|rule| {
+            let deeper = filter.plain().replace('#', "+/#");
+            covers(rule.source(), filter.plain())
+                && matches!(rule.result(&deeper, client), Ok(Some(_)))
         })
     }
 
@@ -210,8 +291,11 @@ impl Rewrites {
             Ok(_) | Err(TopicError::MultiLevel | TopicError::SingleLevel) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        let requested = RequestedFilter::new(filter.clone(), wildcard_levels(old, &new, &copies));
-        Ok(Some((rewritten, requested)))
+        // The topics of a replay lack the first two levels of its filter.
+        let prefix_levels = if rewritten.is_replay() { 2 } else { 0 };
+        let levels = wildcard_levels(old, &new, &copies).into_iter();
+        let levels = levels.map(|level| level?.checked_sub(prefix_levels)).collect();
+        Ok(Some((rewritten, RequestedFilter::new(filter.clone(), levels))))
     }
 }
 

@@ -4,17 +4,20 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 use serde_json::Value;
 use sluice_storage::{
     AppendOutcome, Durability, Position, Row, Table, TableObserver, TableStore, pending_append,
 };
+use sluice_telemetry::clock;
 
 use crate::list::RuleError;
+use crate::past::PastRewrites;
 use crate::snapshot::{Kind, Rules};
 
 /// The number is the version of the format.
 const KEY_PREFIX: &str = "message-rules/1/";
+const PAST_KEY: &str = "message-rules/1/past-rewrites";
 /// A list must fit into one request to the REST API.
 const MAX_LIST_BYTES: usize = 64 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,12 +32,48 @@ pub enum SaveError {
     NotConfirmed,
 }
 
+/// A change to a list.
+#[derive(Debug)]
+pub enum Edit {
+    /// Appends a rule, unless the list already has it.
+    Add(Value),
+    /// The number counts from 1.
+    Remove(usize),
+    Replace(Vec<Value>),
+    Keep,
+}
+
+impl Edit {
+    /// Returns the rule that is added or removed.
+    pub fn apply(self, list: &mut Vec<Value>) -> Result<Option<Value>, SaveError> {
+        match self {
+            Self::Add(rule) => {
+                if !list.contains(&rule) {
+                    list.push(rule.clone());
+                }
+                Ok(Some(rule))
+            }
+            Self::Remove(number) if (1..=list.len()).contains(&number) => {
+                Ok(Some(list.remove(number - 1)))
+            }
+            Self::Remove(number) => Err(SaveError::NotFound(number)),
+            Self::Replace(new) => {
+                *list = new;
+                Ok(None)
+            }
+            Self::Keep => Ok(None),
+        }
+    }
+}
+
 /// The rules that are in force on this node.
 pub struct RuleStore {
     /// The engine owns its observers. A cycle would keep its folder locked after it has stopped.
     tables: Weak<dyn TableStore>,
     current: RwLock<Arc<Rules>>,
+    past: RwLock<PastRewrites>,
     publish_version: AtomicU32,
+    publishers: RwLock<()>,
     /// Serializes the changes on this node, so that each sees the previous one's result.
     writes: tokio::sync::Mutex<()>,
     others: Arc<dyn TableObserver>,
@@ -43,53 +82,59 @@ pub struct RuleStore {
 impl RuleStore {
     /// The store must observe the settings table. It passes all other rows to `others`.
     pub fn new(tables: Arc<dyn TableStore>, others: Arc<dyn TableObserver>) -> Arc<Self> {
-        let (current, publish_version, writes) = Default::default();
-        Arc::new(Self { tables: Arc::downgrade(&tables), current, publish_version, writes, others })
+        let (current, past, publish_version, publishers, writes) = Default::default();
+        let tables = Arc::downgrade(&tables);
+        Arc::new(Self { tables, current, past, publish_version, publishers, writes, others })
     }
 
     pub fn current(&self) -> Arc<Rules> {
         Arc::clone(&self.current.read())
     }
 
+    /// The recent lists of rewrite rules, if the current one applies until this time.
+    pub fn rewrites_until(&self, time_ms: u64) -> PastRewrites {
+        let past = self.past.read().clone();
+        past.followed_by(self.current().list(Kind::Rewrite), time_ms)
+    }
+
     /// The [`Rules::publish_version`] of the current rules. This takes no lock.
     #[inline]
     pub fn publish_version(&self) -> u32 {
-        self.publish_version.load(Ordering::Acquire)
+        self.publish_version.load(Ordering::SeqCst)
     }
 
-    /// Like all changes, this returns once the list is durable, and in force on this node.
-    pub async fn replace(&self, kind: Kind, list: Vec<Value>) -> Result<(), SaveError> {
-        let _writing = self.writes.lock().await;
-        self.save(kind, list).await
+    /// A publisher without a connection holds this from reading the rules until it has appended
+    /// its message.
+    pub fn publishing(&self) -> RwLockReadGuard<'_, ()> {
+        self.publishers.read()
     }
 
-    /// Appends a rule, unless the list already has it.
-    pub async fn add(&self, kind: Kind, rule: Value) -> Result<(), SaveError> {
-        let _writing = self.writes.lock().await;
-        let mut list = self.current().list(kind).to_vec();
-        if !list.contains(&rule) {
-            list.push(rule);
-        }
-        self.save(kind, list).await
+    /// Blocks until the guards of [`Self::publishing`] that exist now are dropped.
+    pub fn wait_for_publishers(&self) {
+        drop(self.publishers.write());
     }
 
-    /// Returns the removed rule. `number` counts from 1.
-    pub async fn remove(&self, kind: Kind, number: usize) -> Result<Value, SaveError> {
+    /// Returns the result of [`Edit::apply`] once the list is durable, and in force on this node.
+    /// This moves no subscriptions.
+    pub async fn edit(&self, kind: Kind, edit: Edit) -> Result<Option<Value>, SaveError> {
         let _writing = self.writes.lock().await;
         let mut list = self.current().list(kind).to_vec();
-        if !(1..=list.len()).contains(&number) {
-            return Err(SaveError::NotFound(number));
-        }
-        let removed = list.remove(number - 1);
-        self.save(kind, list).await.map(|()| removed)
+        let rule = edit.apply(&mut list)?;
+        self.save(kind, list).await.map(|()| rule)
     }
 
     async fn save(&self, kind: Kind, list: Vec<Value>) -> Result<(), SaveError> {
+        let is_new = self.current().list(kind) != list;
         let checked = tokio::task::spawn_blocking(move || checked_row(kind, list)).await;
         let row = checked.map_err(|_| SaveError::NotConfirmed)??;
         let (callback, mut pending) = pending_append();
         let tables = self.tables.upgrade().ok_or(SaveError::NotConfirmed)?;
-        tables.put(vec![row], Durability::Durable, callback, 0);
+        let mut rows = vec![row];
+        if kind == Kind::Rewrite && is_new {
+            let value = Some(self.rewrites_until(clock::wall_ms()).encode().into());
+            rows.push(Row { table: Table::Settings, key: PAST_KEY.into(), value });
+        }
+        tables.put(rows, Durability::Durable, callback, 0);
         let outcome = tokio::time::timeout(WRITE_TIMEOUT, pending.outcome()).await;
         let is_stored = matches!(outcome, Ok(AppendOutcome::Stored(_)));
         is_stored.then_some(()).ok_or(SaveError::NotConfirmed)
@@ -98,14 +143,21 @@ impl RuleStore {
     fn set(&self, kind: Kind, value: Option<&[u8]>) -> Result<(), Box<dyn std::error::Error>> {
         let list = value.map(serde_json::from_slice).transpose()?.unwrap_or_default();
         let rules = Arc::new(self.current().with(kind, list)?);
-        *self.current.write() = Arc::clone(&rules);
-        self.publish_version.store(rules.publish_version(), Ordering::Release);
+        // Whoever sees the new rules can rely on all connections seeing their version.
+        let mut current = self.current.write();
+        self.publish_version.store(rules.publish_version(), Ordering::SeqCst);
+        *current = rules;
         Ok(())
     }
 }
 
 impl TableObserver for RuleStore {
     fn apply(&self, position: Position, row: &Row) {
+        if row.key == PAST_KEY {
+            let past = row.value.as_ref().and_then(|json| serde_json::from_slice(json).ok());
+            *self.past.write() = past.unwrap_or_default();
+            return;
+        }
         let name = str::from_utf8(&row.key).ok().and_then(|key| key.strip_prefix(KEY_PREFIX));
         let Some(kind) = name.and_then(Kind::named) else {
             return self.others.apply(position, row);

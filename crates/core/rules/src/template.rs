@@ -26,7 +26,7 @@ pub enum FillError {
     Invalid(#[from] TopicError),
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Placeholder {
     ClientId,
     Username,
@@ -51,7 +51,7 @@ impl Placeholder {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) enum Part {
     Text(String),
     Client(Placeholder),
@@ -59,7 +59,7 @@ pub(crate) enum Part {
     Group(usize),
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Template(Vec<Part>);
 
 impl Template {
@@ -93,7 +93,17 @@ impl Template {
 
     /// The text with a letter for each placeholder, which shows whether it can be a valid topic.
     pub(crate) fn sample(&self) -> String {
-        self.0.iter().map(|part| if let Part::Text(text) = part { &**text } else { "x" }).collect()
+        self.filled("x", "x")
+    }
+
+    /// The text with the same value for each group, and for each detail of the client.
+    pub(crate) fn filled(&self, group: &str, client: &str) -> String {
+        let texts = self.0.iter().map(|part| match part {
+            Part::Text(text) => text.as_str(),
+            Part::Client(_) => client,
+            Part::Group(_) => group,
+        });
+        texts.collect()
     }
 }
 

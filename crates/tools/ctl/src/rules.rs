@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::client::{Client, CtlError};
 use super::output::{Output, TableColumn, text};
+use super::rewrite_changes::{PreviewArgs, change};
 
 /// The kinds of rules, with their fields.
 const KINDS: [(&str, &[&str]); 4] = [
@@ -37,6 +38,8 @@ pub(crate) enum RulesCommand {
         kind: String,
         /// The number that `list` shows.
         number: usize,
+        #[command(flatten)]
+        preview: PreviewArgs,
     },
     /// Replace all rules of one kind.
     Set {
@@ -44,6 +47,13 @@ pub(crate) enum RulesCommand {
         kind: String,
         /// A JSON array, as `list KIND --json` prints it.
         file: PathBuf,
+        #[command(flatten)]
+        preview: PreviewArgs,
+    },
+    /// Move the subscriptions that do not follow the rewrite rules yet.
+    Apply {
+        #[command(flatten)]
+        preview: PreviewArgs,
     },
     /// Show what the rewrite rules make of a topic or filter.
     Test {
@@ -71,6 +81,9 @@ pub(crate) enum NewRule {
         /// Rewrite the topics of messages, the filters of subscriptions, or both.
         #[arg(long, default_value = "all", value_parser = ["publish", "subscribe", "all"])]
         action: String,
+        #[serde(skip)]
+        #[command(flatten)]
+        preview: PreviewArgs,
     },
     /// Add the user properties $clientid, $client_username and $timestamp to messages.
     Sender { topic_filter: String },
@@ -116,17 +129,33 @@ pub(crate) fn rules(
                 })
             })
         }
+        RulesCommand::Add(ref new @ NewRule::Rewrite { preview, .. }) => {
+            change_and_show(client, &json!({ "add": json!(new)["rule"] }), preview, output)
+        }
+        RulesCommand::Set { kind, file, preview } if kind == "rewrite" => {
+            change_and_show(client, &json!({ "replace": read_list(&file)? }), preview, output)
+        }
+        RulesCommand::Remove { kind, number, preview } if kind == "rewrite" => {
+            let saved = change(client, &json!({ "remove": number }), preview, output)?;
+            saved.map_or(Ok(()), |_| output.notice("removed"))
+        }
+        RulesCommand::Apply { preview } => change(client, &json!({}), preview, output).map(drop),
+        RulesCommand::Set { preview, .. } | RulesCommand::Remove { preview, .. }
+            if preview.dry_run =>
+        {
+            Err(CtlError::Other("only rewrite rules have a --dry-run".into()))
+        }
         RulesCommand::Add(new) => {
             let new = json!(new);
             let kind = text(&new["kind"]);
             show(&kind, &client.post(&path(&kind), &new["rule"])?, output)?;
             note_missing_history(client, &kind, output)
         }
-        RulesCommand::Remove { kind, number } => {
+        RulesCommand::Remove { kind, number, .. } => {
             client.delete(&format!("{}/{number}", path(&kind)), &[])?;
             output.notice("removed")
         }
-        RulesCommand::Set { kind, file } => {
+        RulesCommand::Set { kind, file, .. } => {
             show(&kind, &client.put(&path(&kind), &read_list(&file)?)?, output)?;
             note_missing_history(client, &kind, output)
         }
@@ -144,6 +173,15 @@ pub(crate) fn rules(
             })
         }
     }
+}
+
+fn change_and_show(
+    client: &mut Client,
+    edit: &Value,
+    preview: PreviewArgs,
+    output: &Output,
+) -> Result<(), CtlError> {
+    change(client, edit, preview, output)?.map_or(Ok(()), |list| show("rewrite", &list, output))
 }
 
 fn note_missing_history(client: &mut Client, kind: &str, output: &Output) -> Result<(), CtlError> {

@@ -10,6 +10,7 @@ use sluice_mqtt::ClientId;
 use sluice_security::{ClientMatcher, ClientSelector};
 
 use super::empty_queue::QueueEmptier;
+use super::rewrite_node::{Order, RewriteNode};
 use crate::client::conn::Conn;
 use crate::row::will::WillView;
 use crate::state::registry::Registry;
@@ -33,6 +34,8 @@ pub(super) enum Question {
     Count(Box<ClientSelector>),
     /// Answered with the IDs and the backlogs of clients that have no queue.
     BacklogsInMemory,
+    /// Answered with a `Result<Done, Refusal>`.
+    Rewrite(Order),
 }
 
 /// The details that only the node of a session knows.
@@ -77,6 +80,7 @@ pub(crate) struct Answers {
     registry: Arc<Registry>,
     subscribing: Arc<Subscribing>,
     emptier: QueueEmptier,
+    rewrites: RewriteNode,
 }
 
 impl Answers {
@@ -84,11 +88,13 @@ impl Answers {
         registry: &Arc<Registry>,
         subscribing: &Arc<Subscribing>,
         emptier: QueueEmptier,
+        rewrites: RewriteNode,
     ) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
             subscribing: Arc::clone(subscribing),
             emptier,
+            rewrites,
         })
     }
 
@@ -106,6 +112,7 @@ impl Answers {
                 let may_receive = move |client_id: &String| self.may_receive(client_id, &topic);
                 blocking(move || client_ids.iter().map(may_receive).collect::<Vec<_>>()).await
             }
+            Question::Rewrite(order) => encode(&self.rewrites.execute(order).await),
             Question::Count(selector) => blocking(move || self.count(*selector)).await,
             Question::BacklogsInMemory => blocking(move || self.backlogs_in_memory()).await,
         }

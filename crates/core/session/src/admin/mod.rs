@@ -1,17 +1,25 @@
 //! The operations of administrators. Views are copies, so no lock is held while they are used.
 //!
 //! * `views`: sessions, subscriptions and backlogs
+//! * `unacknowledged`: the connections that owe acknowledgements
 //! * `commands`: disconnects clients and deletes sessions, on any node
 //! * `empty_queue`: deletes the waiting messages of a session on this node
+//! * `rewrite_node`: this node's part in a change of the rewrite rules
 //! * `answers`: the details that only the node of a session knows
 //! * `nodes`: asks that node
 //! * `inspector`: connections and queues, on any node
 //! * `shares`: shared groups and their settings
+//! * `drained_groups`: the groups that their members can leave
+//! * `rewrites`: changes the rewrite rules, and moves subscriptions on all nodes
 
 pub(crate) mod answers;
 pub(crate) mod commands;
+mod drained_groups;
 pub(crate) mod empty_queue;
 pub(crate) mod inspector;
 pub(crate) mod nodes;
+pub(crate) mod rewrite_node;
+pub(crate) mod rewrites;
 pub(crate) mod shares;
+pub(crate) mod unacknowledged;
 pub(crate) mod views;

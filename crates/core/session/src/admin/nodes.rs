@@ -41,8 +41,10 @@ impl Nodes {
         node: &str,
         question: Question,
     ) -> Option<A> {
-        let is_slow =
-            matches!(question, Question::EmptyQueue { .. } | Question::EditSubscriptions { .. });
+        let is_slow = matches!(
+            question,
+            Question::EmptyQueue { .. } | Question::EditSubscriptions { .. } | Question::Rewrite(_)
+        );
         let patience = if is_slow { TIME_LIMIT + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
         let answer = match self.peers.as_ref().filter(|_| node != &*self.own.0) {
             Some(peers) => {

@@ -8,10 +8,13 @@ use sluice_delivery::{HandleId, RetainedSender, SessionHandles};
 use sluice_mqtt::{
     ClientId, QoS, ReplayOffset, RequestedFilter, RetainHandling, SubscriptionOptions, TopicFilter,
 };
-use sluice_routing::{GroupQuota, GroupReservation, SubscriptionRow, Subscriptions, rewrite_bytes};
+use sluice_routing::{
+    GroupQuota, GroupReservation, Note, SubscriptionRow, Subscriptions, rewrite_bytes,
+};
 use sluice_rules::RuleStore;
-use sluice_security::Grant;
+use sluice_security::{Grant, Security};
 use sluice_storage::{Durability, Epoch, Incarnation, NodeId, Position, Row};
+use sluice_telemetry::metrics;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
@@ -21,6 +24,7 @@ use super::retained_replay::Replayer;
 use super::streams::bookmark::Bookmark;
 use super::streams::catalog::{Catalog, requested_offset};
 use super::streams::running::RunningReplays;
+use super::transition::Transition;
 use crate::client::conn::{Conn, EndReason};
 use crate::config::Config;
 use crate::dependencies::Dependencies;
@@ -35,6 +39,8 @@ use crate::state::tables::TableWriter;
 /// They accumulate if a client repeats a SUBSCRIBE. Above this, the SUBACK contains 0x97
 /// (v3: 0x80).
 const PENDING_REPLAYS: usize = 4096;
+/// The length of [`Note::former`].
+const MAX_FORMER_FILTERS: usize = 4;
 
 /// The components that all changes use.
 pub(crate) struct Subscribing {
@@ -42,6 +48,8 @@ pub(crate) struct Subscribing {
     pub(super) registry: Arc<Registry>,
     pub(super) events: Arc<Events>,
     pub(super) rules: Arc<RuleStore>,
+    pub(crate) transition: Transition,
+    pub(super) security: Arc<Security>,
     pub(super) replays: RunningReplays,
     node: NodeId,
     engine: Arc<dyn Engine>,
@@ -71,6 +79,8 @@ impl Subscribing {
             registry: Arc::clone(registry),
             events: Arc::clone(events),
             rules: Arc::clone(&dependencies.rules),
+            transition: Transition::default(),
+            security: Arc::clone(&dependencies.security),
             replays: RunningReplays::new(dependencies, &catalog, registry, events),
             node: dependencies.node.clone(),
             engine: Arc::clone(engine),
@@ -86,7 +96,7 @@ impl Subscribing {
         })
     }
 
-    pub(super) fn filters(&self, client_id: &ClientId) -> Vec<TopicFilter> {
+    pub(crate) fn filters(&self, client_id: &ClientId) -> Vec<TopicFilter> {
         let handle = self.session_handles.by_client(client_id.as_str());
         handle.map_or_else(Vec::new, |handle| self.subscriptions.filters(handle.id()))
     }
@@ -134,6 +144,8 @@ pub(super) struct Request<'a> {
     pub(super) requested: Option<RequestedFilter>,
     /// The value of [`ReplayOffset::PROPERTY`].
     pub(super) offset: Option<&'a str>,
+    /// The filters that the same subscription has under other rewrite rules.
+    pub(super) succeeds: &'a [TopicFilter],
 }
 
 struct Replay {
@@ -150,7 +162,8 @@ struct Changes {
     added: Vec<(TopicFilter, Option<SubscriptionOptions>)>,
     deleted: Vec<TopicFilter>,
     /// For the timeline, unless the client has asked for the deletions.
-    deletion_reason: Option<&'static str>,
+    deletion_reasons: BTreeMap<TopicFilter, String>,
+    row_bytes: usize,
     /// The filters in `added` and `deleted`.
     handled: HashSet<TopicFilter, ahash::RandomState>,
     replays: BTreeMap<TopicFilter, Replay>,
@@ -196,23 +209,81 @@ impl Change<'_> {
         all.map(|(stored, requested)| (requested.filter().clone(), stored)).collect()
     }
 
-    pub(super) fn set_deletion_reason(&mut self, reason: &'static str) {
-        self.changes.deletion_reason = Some(reason);
+    pub(super) fn filters(&self) -> Vec<TopicFilter> {
+        self.shared.subscriptions.filters(self.handle)
+    }
+
+    pub(super) fn grant(&self) -> Option<&Grant> {
+        self.grant.as_deref()
+    }
+
+    /// Whether the filter is stored, or part of this change.
+    pub(super) fn has(&self, filter: &TopicFilter) -> bool {
+        self.options(filter).is_some() || self.changes.handled.contains(filter)
+    }
+
+    pub(super) fn is_stored(&self, request: &Request<'_>) -> bool {
+        self.options(&request.filter) == Some(request.options)
+            && self.shared.subscriptions.note(self.handle, &request.filter) == self.note(request)
+    }
+
+    fn note(&self, Request { filter, requested, succeeds, .. }: &Request<'_>) -> Note {
+        let mut former = self.shared.subscriptions.note(self.handle, filter).former;
+        for old in succeeds.iter().filter(|old| *old != filter) {
+            let note = self.shared.subscriptions.note(self.handle, old);
+            for entry in note.former.into_iter().chain(note.requested.map(|it| (old.clone(), it))) {
+                former.retain(|(other, _)| *other != entry.0);
+                former.push(entry);
+            }
+        }
+        former.retain(|(old, _)| old != filter && !old.is_replay());
+        former.drain(..former.len().saturating_sub(MAX_FORMER_FILTERS));
+        Note { bookmark: None, requested: requested.clone(), former }
+    }
+
+    /// Whether the client may have this subscription, apart from limits.
+    pub(super) fn check(
+        &self,
+        filter: &TopicFilter,
+        requested: Option<&RequestedFilter>,
+    ) -> Result<(), Denial> {
+        let checks = &self.shared.checks;
+        for filter in requested.map(RequestedFilter::filter).into_iter().chain([filter]) {
+            checks.check_access(self.grant(), filter)?;
+        }
+        if filter.is_shared() { checks.check_group(self.is_application, filter) } else { Ok(()) }
     }
 
     /// Adds or replaces a subscription, and returns the granted QoS.
     pub(super) async fn add(&mut self, request: Request<'_>) -> Result<QoS, Denial> {
-        let Request { filter, options, requested, offset } = request;
+        let retain_handling = request.options.retain_handling;
+        let result = self.insert(request, retain_handling).await;
+        if result == Err(Denial::Rules) {
+            metrics::AUTHORIZATION_SUBSCRIBE.inc();
+        }
+        result
+    }
+
+    /// Adds another filter to a subscription. It brings no retained messages, and takes the place
+    /// of the old filter in the client's limits.
+    pub(super) async fn add_moved(&mut self, request: Request<'_>) -> Result<QoS, Denial> {
+        if let Some(old) = request.succeeds.first() {
+            self.allowance = self.allowance.without(old);
+        }
+        self.insert(request, RetainHandling::DoNotSend).await
+    }
+
+    async fn insert(
+        &mut self,
+        request: Request<'_>,
+        retain_handling: RetainHandling,
+    ) -> Result<QoS, Denial> {
+        let mut note = self.note(&request);
+        let Request { filter, options, requested, offset, .. } = request;
         let offset = requested_offset(&filter, offset)?;
-        let checks = &self.shared.checks;
-        for filter in requested.iter().map(RequestedFilter::filter).chain([&filter]) {
-            checks.check_access(self.grant.as_deref(), filter)?;
-        }
-        if filter.is_shared() {
-            checks.check_group(self.is_application, &filter)?;
-        }
+        self.check(&filter, requested.as_ref())?;
         let earlier = self.shared.subscriptions.get(self.handle, &filter);
-        let sends_retained = self.sends_retained(&filter, options, earlier.is_some())?;
+        let sends_retained = self.sends_retained(&filter, retain_handling, earlier.is_some())?;
         // A filter that occurs twice is one subscription.
         let is_new = earlier.is_none() && !self.changes.handled.contains(&filter);
         let remaining = self.allowance_after(&filter, requested.as_ref(), is_new);
@@ -229,11 +300,8 @@ impl Change<'_> {
         // (MQTT-3.8.4-4).
         let (options, since) = (self.granted(&filter, options), earlier.map(|entry| entry.since));
         let fields = SubscriptionRow { options, incarnation: self.incarnation, since };
-        let row = subscription_row(self.client_id, &filter, &fields, requested.as_ref());
-        self.changes.rows.push(match self.changes.replays.get(&filter) {
-            Some(replay) => replay.bookmark.add_to(row, self.epoch),
-            None => row,
-        });
+        note.bookmark = self.changes.replays.get(&filter).map(|replay| replay.bookmark.encode());
+        self.push_row(subscription_row(self.client_id, &filter, &fields, &note));
         if let Some(conn) = self.conn {
             conn.outbox.set_requested_filter(&filter, requested);
             if sends_retained {
@@ -275,10 +343,10 @@ impl Change<'_> {
     fn sends_retained(
         &self,
         filter: &TopicFilter,
-        options: SubscriptionOptions,
+        retain_handling: RetainHandling,
         exists: bool,
     ) -> Result<bool, Denial> {
-        let is_requested = match options.retain_handling {
+        let is_requested = match retain_handling {
             RetainHandling::SendAtSubscribe => true,
             RetainHandling::SendIfNew => !exists,
             RetainHandling::DoNotSend => false,
@@ -344,9 +412,38 @@ impl Change<'_> {
         self.allowance = self.allowance.without(filter);
         let row =
             self.shared.engine.subscription_deletion(self.client_id, filter, self.incarnation);
-        self.changes.rows.push(row);
+        self.push_row(row);
         self.changes.deleted.push(filter.clone());
         true
+    }
+
+    pub(super) fn delete_because(&mut self, filter: &TopicFilter, reason: String) {
+        if self.delete(filter) {
+            self.changes.deletion_reasons.insert(filter.clone(), reason);
+        }
+    }
+
+    pub(super) fn delete_moved(&mut self, old: &TopicFilter, new: &TopicFilter, cause: &str) {
+        self.delete_because(old, format!("moved to {:.128} {cause}", new.as_str()));
+    }
+
+    fn push_row(&mut self, row: Row) {
+        self.changes.row_bytes += row.key.len() + row.value.as_ref().map_or(0, |it| it.len());
+        self.changes.rows.push(row);
+    }
+
+    pub(super) fn unstored_bytes(&self) -> usize {
+        self.changes.row_bytes
+    }
+
+    /// Like [`Self::commit`], for changes that need no [`Self::finish`]. More can follow.
+    pub(super) async fn commit_part(&mut self) -> bool {
+        let committed = self.commit().await;
+        self.changes = Changes::default();
+        if let (Err(end), Some(conn)) = (committed, self.conn) {
+            conn.end(end);
+        }
+        committed == Ok(true)
     }
 
     /// Stores the change. Returns `false` if that fails or is in doubt, or if a connection to
@@ -395,7 +492,8 @@ impl Change<'_> {
     fn record(&self) {
         let (events, conn) = (&self.shared.events, self.conn.map(|conn| &**conn));
         for filter in self.changes.deleted.iter().filter(|_| self.stored.is_some()) {
-            events.record_unsubscribed(self.client_id, conn, filter, self.changes.deletion_reason);
+            let reason = self.changes.deletion_reasons.get(filter).map(String::as_str);
+            events.record_unsubscribed(self.client_id, conn, filter, reason);
         }
         for (filter, earlier) in &self.changes.added {
             match (self.stored, self.options(filter), conn) {
@@ -413,6 +511,7 @@ impl Change<'_> {
 
     async fn update_connection(&self, conn: &Conn) -> Result<(), EndReason> {
         let Changes { added, deleted, replays, .. } = &self.changes;
+        conn.outbox.set_former_filters(self.shared.subscriptions.former(self.client_id));
         for filter in deleted.iter().chain(added.iter().map(|(filter, _)| filter)) {
             conn.outbox.set_requested_filter(filter, self.requested(filter));
         }

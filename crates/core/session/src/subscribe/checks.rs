@@ -6,7 +6,6 @@ use sluice_delivery::HandleId;
 use sluice_mqtt::{TopicFilter, is_client_event, is_integration_topic};
 use sluice_routing::{Subscriptions, subscription_bytes};
 use sluice_security::Grant;
-use sluice_telemetry::metrics;
 
 use super::denial::Denial;
 use super::streams::catalog::Catalog;
@@ -101,7 +100,6 @@ impl Checks {
             None => !is_client_event(topics.plain()),
         };
         if !is_allowed || is_integration_topic(topics.plain()) {
-            metrics::AUTHORIZATION_SUBSCRIBE.inc();
             return Err(Denial::Rules);
         }
         match self.config.restriction_of(&topics) {

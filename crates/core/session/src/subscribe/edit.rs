@@ -57,7 +57,6 @@ impl Subscribing {
         };
         let change = self.begin(client_id, conn.as_ref(), true).await;
         let mut change = change.map_err(|_| EditError::Unavailable)?;
-        change.set_deletion_reason("removed by an administrator");
         let rewritten = change.rewritten();
         let mut wanted = BTreeMap::new();
         for (text, options, id) in &edit.subscribe {
@@ -71,12 +70,13 @@ impl Subscribing {
         };
         for filter in unwanted?.iter().filter(|filter| !wanted.contains_key(*filter)) {
             change.options(filter).ok_or_else(|| EditError::NotSubscribed(filter.to_string()))?;
-            change.delete(filter);
+            change.delete_because(filter, "removed by an administrator".to_owned());
         }
         wanted.retain(|filter, options| change.options(filter) != Some(*options));
         for (filter, options) in wanted {
             let requested = change.requested(&filter);
-            let request = Request { filter: filter.clone(), options, requested, offset: None };
+            let request =
+                Request { filter: filter.clone(), options, requested, offset: None, succeeds: &[] };
             change.add(request).await.map_err(|denial| refused(filter.as_str(), denial.text()))?;
         }
         let committed = change.commit().await;

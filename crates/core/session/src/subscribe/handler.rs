@@ -6,12 +6,13 @@ use sluice_mqtt::codec::{DecodeError, Packet, Suback, Subscribe, Unsuback, Unsub
 use sluice_mqtt::{
     QoS, ReasonCode, ReplayOffset, RetainHandling, SubscriptionOptions, TopicFilter,
 };
-use sluice_rules::AutoSubscription;
+use sluice_rules::{AutoSubscription, RewriteChange};
 use tokio::task::JoinHandle;
 
 use super::change::{Change, Request, Subscribing};
 use super::denial::Denial;
 use super::pipelined::SubscriptionChange;
+use super::resolve::{cause_of_move, rewrite};
 use crate::client::conn::{Conn, EndReason};
 
 /// Ends the connection of a v5 client that uses shared subscriptions although CONNACK announced
@@ -81,28 +82,59 @@ impl SubscribeHandler<'_> {
         let Ok(own) = filter.expanded() else {
             return self.deny(Some(filter), None, Denial::IncompleteFilter);
         };
-        let (new, requested) = match self.shared.rewrite(&own, &self.conn.rule_client()) {
+        // In this order, a change that has just settled cannot come with the old rules.
+        let (transition, rules) = (self.shared.transition.unsettled(), self.shared.rules.current());
+        let (new, requested) = match rewrite(rules.rewrites(), &own, &self.conn.rule_client()) {
             Ok(rewritten) => rewritten.unzip(),
             Err(denial) => return self.deny(Some(filter), None, denial),
         };
-        let earlier = self.stored_as(change, &own);
-        let (replaced, new) = (new.is_some().then_some(filter), new.unwrap_or(own));
-        let qos =
-            match change.add(Request { filter: new.clone(), options, requested, offset }).await {
-                Ok(qos) => qos,
-                Err(denial) => return self.deny(Some(&new), replaced, denial),
-            };
-        // This has an effect only if the rewrite rules have changed since the earlier SUBSCRIBE.
-        if let Some(earlier) = earlier {
-            change.delete(&earlier);
+        let succeeds = &self.stored_as(change, &own);
+        let (replaced, new) = (new.is_some().then_some(filter), new.unwrap_or_else(|| own.clone()));
+        let request = Request { filter: new.clone(), options, requested, offset, succeeds };
+        let qos = match change.add(request).await {
+            Ok(qos) => qos,
+            Err(denial) => return self.deny(Some(&new), replaced, denial),
+        };
+        if let Some(rules) = transition.filter(|_| !new.is_replay()) {
+            Box::pin(self.add_other_form(change, &rules, &own, &new, options)).await;
+        } else {
+            // An old group may have a backlog, which would end with its last member.
+            for old in succeeds.iter().filter(|old| **old != new && !old.is_shared()) {
+                change.delete_moved(old, &new, &cause_of_move(&own, &new, None, rules.rewrites()));
+            }
         }
         granted_code(qos)
     }
 
-    /// The filter under which the subscription would be stored that the client knows as `own`.
-    fn stored_as(&self, change: &Change<'_>, own: &TopicFilter) -> Option<TopicFilter> {
-        let rewritten = self.conn.outbox.rewritten_filter(own);
-        rewritten.or_else(|| change.requested(own).is_none().then(|| own.clone()))
+    /// While the rewrite rules change, a subscription needs the filters of both lists.
+    async fn add_other_form(
+        &self,
+        change: &mut Change<'_>,
+        rules: &RewriteChange,
+        own: &TopicFilter,
+        added: &TopicFilter,
+        options: SubscriptionOptions,
+    ) {
+        for list in [rules.before(), rules.after()] {
+            let Ok(rewritten) = rewrite(list, own, &self.conn.rule_client()) else { continue };
+            let (filter, requested) = rewritten.unzip();
+            let filter = filter.unwrap_or_else(|| own.clone());
+            let is_free = !change.has(&filter) || self.stored_as(change, own).contains(&filter);
+            if filter != *added && is_free && !filter.is_replay() {
+                let request = Request { filter, options, requested, offset: None, succeeds: &[] };
+                // The last step of the change tries again, and records a denial.
+                change.add_moved(request).await.ok();
+            }
+        }
+    }
+
+    /// The stored filters of the subscription that the client knows as `own`.
+    fn stored_as(&self, change: &Change<'_>, own: &TopicFilter) -> Vec<TopicFilter> {
+        let mut stored = self.conn.outbox.rewritten_filters(own);
+        if change.options(own).is_some() && change.requested(own).is_none() {
+            stored.push(own.clone());
+        }
+        stored
     }
 
     /// Records the denial, and returns its code for SUBACK. `replaced` is the client's own filter,
@@ -127,10 +159,11 @@ impl SubscribeHandler<'_> {
         let mut codes = Vec::new();
         for filter in packets.iter().flat_map(Unsubscribe::filters) {
             let own = filter.and_then(|filter| filter.expanded().ok());
-            codes.push(match own.map(|own| self.stored_as(&change, &own)) {
+            let stored = own.map(|own| self.stored_as(&change, &own));
+            codes.push(match stored.map(|all| all.iter().filter(|it| change.delete(it)).count()) {
                 None => ReasonCode::TopicFilterInvalid,
-                Some(Some(stored)) if change.delete(&stored) => ReasonCode::Success,
-                Some(_) => ReasonCode::NoSubscriptionExisted,
+                Some(0) => ReasonCode::NoSubscriptionExisted,
+                Some(_) => ReasonCode::Success,
             });
         }
         if !change.commit().await? {
@@ -200,7 +233,7 @@ impl SubscribeHandler<'_> {
         filter: &TopicFilter,
         wanted: SubscriptionOptions,
     ) -> Option<SubscriptionOptions> {
-        let stored = filter.expanded().ok().and_then(|own| self.stored_as(change, &own));
+        let stored = filter.expanded().ok().and_then(|own| self.stored_as(change, &own).pop());
         let Some(own) = stored.and_then(|stored| change.options(&stored)) else {
             return Some(wanted);
         };

@@ -1,28 +1,40 @@
 //! Finds the filters that a client's own filter stands for.
 
 use sluice_mqtt::{RequestedFilter, TopicFilter, is_integration_topic};
-use sluice_rules::Client;
+use sluice_rules::{Client, Rewrites};
 
 use super::change::Subscribing;
 use super::denial::Denial;
 use super::streams::catalog::requested_offset;
 
-impl Subscribing {
-    /// Applies the rewrite rules to an [expanded](TopicFilter::expanded) filter.
-    pub(super) fn rewrite(
-        &self,
-        own: &TopicFilter,
-        client: &Client<'_>,
-    ) -> Result<Option<(TopicFilter, RequestedFilter)>, Denial> {
-        let rewritten = self.rules.current().rewrites().filter(own, client);
-        match rewritten.map_err(|_| Denial::RewriteFailed)? {
-            Some((new, _)) if new.is_replay() || new.has_queue_prefix() => {
-                Err(Denial::RewriteFailed)
-            }
-            rewritten => Ok(rewritten),
-        }
+/// Applies the rewrite rules to an [expanded](TopicFilter::expanded) filter.
+pub(super) fn rewrite(
+    rules: &Rewrites,
+    own: &TopicFilter,
+    client: &Client<'_>,
+) -> Result<Option<(TopicFilter, RequestedFilter)>, Denial> {
+    match rules.filter(own, client).map_err(|_| Denial::RewriteFailed)? {
+        Some((new, _)) if new.has_queue_prefix() => Err(Denial::RewriteFailed),
+        rewritten => Ok(rewritten),
     }
+}
 
+/// Completes "moved to `target` …" for the timeline.
+pub(super) fn cause_of_move(
+    own: &TopicFilter,
+    target: &TopicFilter,
+    before: Option<&Rewrites>,
+    after: &Rewrites,
+) -> String {
+    let name = |rules: &Rewrites| rules.rule_for_filter(own).map(|index| rules.name(index));
+    match (name(after).filter(|_| own != target), before.and_then(name)) {
+        (Some(rule), _) => format!("by {rule}"),
+        (None, Some(rule)) => format!("because {rule} no longer applies"),
+        (None, None) => "because the rewrite rules have changed".to_owned(),
+    }
+}
+
+impl Subscribing {
     /// Returns the filters that the client's topic rules must allow for a SUBSCRIBE, or why it is
     /// refused under any rules.
     pub(crate) fn checked_filters(
@@ -31,8 +43,9 @@ impl Subscribing {
         client: &Client<'_>,
     ) -> Result<Vec<TopicFilter>, &'static str> {
         let own = filter.expanded().map_err(|_| Denial::IncompleteFilter.text())?;
-        let (new, _) = self.rewrite(&own, client).map_err(Denial::text)?.unzip();
-        requested_offset(&own, None).map_err(Denial::text)?;
+        let rules = self.rules.current();
+        let (new, _) = rewrite(rules.rewrites(), &own, client).map_err(Denial::text)?.unzip();
+        requested_offset(new.as_ref().unwrap_or(&own), None).map_err(Denial::text)?;
         let topics = |filter: TopicFilter| match self.catalog.topics(&filter) {
             Ok(topics) if is_integration_topic(topics.plain()) => {
                 Err("only integrations receive these topics")

@@ -216,7 +216,7 @@ impl ReplayTask {
     /// it when they are sent to a new subscription (QUO-4). If the quota is exhausted, the replay
     /// ends early, and nothing is counted as dropped (QUO-5).
     async fn reserve_quota(&self, copies: usize) -> usize {
-        match &self.shared.limits.throughput {
+        match self.shared.limits.throughput.enabled() {
             None => copies,
             Some(quota) => quota.reserve_up_to(copies as u64).await.available() as usize,
         }

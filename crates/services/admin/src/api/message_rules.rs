@@ -6,18 +6,19 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_mqtt::{TopicFilter, check_topic_name};
 use sluice_routing::split_delayed;
-use sluice_rules::{Client, FillError, Kind, Rewrites, SaveError};
+use sluice_rules::{Client, Edit, FillError, Kind, Rewrites};
 use sluice_telemetry::clock;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::rewrite_changes::{self, api_error, audit_action, audit_target};
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -27,6 +28,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(list, replace, add))
         .routes(routes!(remove))
         .routes(routes!(test))
+        .merge(rewrite_changes::routes())
 }
 
 /// The fields depend on the kind. `rewrite`: `action` (`publish`, `subscribe` or `all`),
@@ -54,13 +56,20 @@ fn rules_of(api: &Api, kind: Kind) -> Vec<MessageRule> {
     api.sessions.rules().current().list(kind).iter().cloned().map(MessageRule).collect()
 }
 
-fn api_error(error: SaveError) -> ApiError {
-    let status = match error {
-        SaveError::Invalid(_) => StatusCode::BAD_REQUEST,
-        SaveError::NotFound(_) => StatusCode::NOT_FOUND,
-        SaveError::NotConfirmed => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    ApiError::new(status, error.to_string())
+/// For rewrite rules, returns headers that sum up the report of `POST /api/rewrite-change`.
+async fn save(api: &Api, by: Administrator, kind: Kind, edit: Edit) -> Result<HeaderMap, ApiError> {
+    let mut headers = HeaderMap::new();
+    if kind == Kind::Rewrite {
+        let report = rewrite_changes::save(api, by, edit).await?;
+        headers.insert("sluice-moved", report.moved.total.into());
+        headers.insert("sluice-staying", report.staying.total.into());
+        headers.insert("sluice-warnings", report.warnings.len().into());
+    } else {
+        let action = audit_action(&edit);
+        let rule = api.sessions.rules().edit(kind, edit).await.map_err(api_error)?;
+        by.log_change(action, &audit_target(kind, rule.as_ref()));
+    }
+    Ok(headers)
 }
 
 /// Returns the rules of all kinds, by kind.
@@ -90,11 +99,10 @@ async fn replace(
     administrator: Administrator,
     Path(path): Path<KindPath>,
     JsonBody(list): JsonBody<Vec<Value>>,
-) -> Result<Json<Vec<MessageRule>>, ApiError> {
+) -> Result<(HeaderMap, Json<Vec<MessageRule>>), ApiError> {
     let kind = kind_named(&path.kind)?;
-    api.sessions.rules().replace(kind, list).await.map_err(api_error)?;
-    administrator.log_change("message rules replaced", kind.name());
-    Ok(Json(rules_of(&api, kind)))
+    let headers = save(&api, administrator, kind, Edit::Replace(list)).await?;
+    Ok((headers, Json(rules_of(&api, kind))))
 }
 
 /// Appends a rule, unless the list already has it. Returns the list.
@@ -106,11 +114,10 @@ async fn add(
     administrator: Administrator,
     Path(path): Path<KindPath>,
     JsonBody(rule): JsonBody<Value>,
-) -> Result<Json<Vec<MessageRule>>, ApiError> {
+) -> Result<(HeaderMap, Json<Vec<MessageRule>>), ApiError> {
     let kind = kind_named(&path.kind)?;
-    api.sessions.rules().add(kind, rule.clone()).await.map_err(api_error)?;
-    administrator.log_change("message rule added", &format!("{} {rule}", kind.name()));
-    Ok(Json(rules_of(&api, kind)))
+    let headers = save(&api, administrator, kind, Edit::Add(rule)).await?;
+    Ok((headers, Json(rules_of(&api, kind))))
 }
 
 /// Removes a rule. The rules behind it move up.
@@ -121,12 +128,10 @@ async fn remove(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
     Path((kind, number)): Path<(String, String)>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<HeaderMap, ApiError> {
     let kind = kind_named(&kind)?;
     let number = number.parse().map_err(|_| ApiError::invalid("expected the number of a rule"))?;
-    let rule = api.sessions.rules().remove(kind, number).await.map_err(api_error)?;
-    administrator.log_change("message rule removed", &format!("{} {rule}", kind.name()));
-    Ok(StatusCode::OK)
+    save(&api, administrator, kind, Edit::Remove(number)).await
 }
 
 #[derive(Deserialize, IntoParams)]

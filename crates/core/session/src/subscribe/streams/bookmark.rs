@@ -2,8 +2,8 @@
 
 use sluice_delivery::HandleId;
 use sluice_mqtt::{ReplayOffset, TopicFilter};
-use sluice_routing::{SubscriptionRow, Subscriptions};
-use sluice_storage::{Cursor, Epoch, Row};
+use sluice_routing::Subscriptions;
+use sluice_storage::Cursor;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Bookmark {
@@ -20,14 +20,13 @@ impl Bookmark {
         handle: HandleId,
         filter: &TopicFilter,
     ) -> Option<Self> {
-        let text = subscriptions.bookmark(handle, filter)?;
+        let text = subscriptions.note(handle, filter).bookmark?;
         let (offset, cursor) = text.split_once(' ')?;
         Some(Self { offset: ReplayOffset::parse(offset)?, cursor: cursor.parse().ok()? })
     }
 
-    /// Adds the bookmark to a subscription's row, and fences the row with `epoch`.
-    pub(crate) fn add_to(&self, row: Row, epoch: Epoch) -> Row {
-        SubscriptionRow::with_bookmark(row, epoch, &format!("{} {}", self.offset, self.cursor))
+    pub(crate) fn encode(&self) -> String {
+        format!("{} {}", self.offset, self.cursor)
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) async fn next_burst(
             count => break count,
         }
     };
-    let Some(quota) = &limits.throughput else { return count };
+    let Some(quota) = limits.throughput.enabled() else { return count };
     loop {
         match quota.reserve_up_to(count as u64).await.available().min(count as u64) {
             0 => sleep(RETRY_PAUSE).await,

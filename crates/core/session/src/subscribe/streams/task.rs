@@ -287,7 +287,8 @@ impl Replay<'_> {
                 group: None,
             }
         });
-        let packet_ids = outbox.offer_replayed(&mut copies, next_id);
+        let requested = self.shared.subscriptions.requested(self.handle, &self.filter);
+        let packet_ids = outbox.offer_replayed(&mut copies, requested.as_ref(), next_id);
         for (past, packet_id) in messages.iter().zip(&packet_ids) {
             progress.add_message(past.id, *packet_id);
         }
@@ -333,9 +334,10 @@ impl Replay<'_> {
         let Some(entry) = entry.filter(|_| locked.is_current(self.conn)) else { return false };
         let (options, since) = (entry.options, Some(entry.since));
         let fields = SubscriptionRow { options, incarnation: *incarnation, since };
-        let bookmark = Bookmark { offset: self.offset, cursor };
-        let row = bookmark.add_to(subscription_row(client_id, &self.filter, &fields, None), *epoch);
-        self.shared.tables.put_durably(row).await.is_some()
+        let mut note = self.shared.subscriptions.note(self.handle, &self.filter);
+        note.bookmark = Some(Bookmark { offset: self.offset, cursor }.encode());
+        let row = subscription_row(client_id, &self.filter, &fields, &note);
+        self.shared.tables.put_durably(SubscriptionRow::with_epoch(row, *epoch)).await.is_some()
     }
 }
 

@@ -6,10 +6,12 @@ import { ask, panel } from '../forms.js';
 import { live } from '../live.js';
 import { grid } from '../table.js';
 import { action, button, empty, facts, field, heading, input, notice, prose, select, tabs } from '../ui.js';
+import { rewritePreview } from './rewrite-preview.js';
 
 /**
  * @typedef {Record<string, string | number>} Rule
- * @typedef {(change: (list: Rule[]) => void) => Promise<void>} Save
+ * @typedef {ReturnType<typeof rewritePreview> | null} Preview Only rewrite rules have one.
+ * @typedef {(rules: Rule[], preview: Preview) => Promise<void>} Save
  *
  * @typedef {object} Field
  * @property {string} name
@@ -77,14 +79,13 @@ export function messageRules({ path }) {
   const kind = KINDS.find(({ name }) => name === path[1]) ?? REWRITE;
   const resource = `rules/${kind.name}`;
   /** @type {(shown: Rule[]) => Save} */
-  const saveOver = (shown) => async (change) => {
+  const saveOver = (shown) => async (replace, preview) => {
     const rules = await request('GET', resource);
     try {
       if (JSON.stringify(rules) !== JSON.stringify(shown)) {
         throw new Error('somebody else has changed these rules; look at the new list, and start again');
       }
-      change(rules);
-      await request('PUT', resource, {}, rules);
+      await (preview ? preview.save({ replace }) : request('PUT', resource, {}, replace));
     } finally {
       await list.refresh();
     }
@@ -92,14 +93,15 @@ export function messageRules({ path }) {
   /** @param {Rule[]} rules */
   const view = (rules) => (rules.length ? ruleTable(kind, rules, saveOver(rules)) : empty('There are no such rules'));
   const list = live(30, () => request('GET', resource), view);
-  const add = () => edit('New rule', kind, {}, async (rule) => {
-    await request('POST', resource, {}, rule);
+  const add = () => edit('New rule', kind, {}, async (rule, preview) => {
+    await (preview ? preview.save({ add: rule }) : request('POST', resource, {}, rule));
     await list.refresh();
   });
   return [
     heading('Message rules'),
     tabs('Message rules', ['rules', kind.name], KINDS.map(({ name, title }) => [['rules', name], title])),
-    h('div.toolbar', h('p.muted', prose(kind.purpose)), h('div.actions', action('New rule', add))),
+    h('div.toolbar', h('p.muted', prose(kind.purpose)), h('div.actions',
+      kind === REWRITE && action('Check subscriptions', applyAgain), action('New rule', add))),
     kind.name === 'streams' && live(30, () => request('GET', 'history'), historyWarning),
     list,
     kind === REWRITE && rewriteTest(),
@@ -121,19 +123,35 @@ function ruleTable(kind, rules, save) {
       return options ? new Map(Object.entries(options)).get(value) : h('span.id', value);
     },
   });
+  /** @type {(index: number, removed: number, ...added: Rule[]) => Rule[]} */
+  const spliced = (index, removed, ...added) => [...rules.slice(0, index), ...added, ...rules.slice(index + removed)];
   /** @param {number} index */
-  const buttons = (index) => [
-    kind === REWRITE && index > 0
-      && button('Move up', () => save((list) => list.splice(index - 1, 0, ...list.splice(index, 1)))),
-    button('Edit', () =>
-      edit(`Rule ${index + 1}`, kind, rules[index], (rule) => save((list) => list.splice(index, 1, rule)))),
-    button('Delete', () => ask({
+  const moveUp = async (index) => {
+    const replace = spliced(index - 1, 2, rules[index], rules[index - 1]);
+    const preview = rewritePreview();
+    const run = () => save(replace, preview);
+    if (!await preview.load({ replace })) await run();
+    else ask({ title: `Move rule ${index + 1} up?`, content: preview.element, submit: 'Move up', run });
+  };
+  /** @param {number} index */
+  const remove = async (index) => {
+    const replace = spliced(index, 1);
+    const preview = previewFor(kind);
+    await preview?.load({ replace });
+    ask({
       title: `Delete rule ${index + 1}?`,
-      content: facts(...kind.fields.map(column).map(({ title, cell }) => [title, cell(index)])),
+      content: [facts(...kind.fields.map(column).map(({ title, cell }) => [title, cell(index)])), preview?.element],
       submit: 'Delete',
       danger: true,
-      run: () => save((list) => list.splice(index, 1)).then(() => 'The rule is deleted'),
-    })),
+      run: () => save(replace, preview).then(() => 'The rule is deleted'),
+    });
+  };
+  /** @param {number} index */
+  const buttons = (index) => [
+    kind === REWRITE && index > 0 && button('Move up', () => moveUp(index)),
+    button('Edit', () =>
+      edit(`Rule ${index + 1}`, kind, rules[index], (rule, preview) => save(spliced(index, 1, rule), preview))),
+    button('Delete', () => remove(index)),
   ];
   const columns = [
     { title: 'Number', cell: (/** @type {number} */ index) => index + 1 },
@@ -147,21 +165,39 @@ function ruleTable(kind, rules, save) {
  * @param {string} title
  * @param {Kind} kind
  * @param {Rule} rule
- * @param {(rule: Rule) => Promise<void>} save
+ * @param {(rule: Rule, preview: Preview) => Promise<void>} save
  */
-const edit = (title, { fields }, rule, save) => ask({
-  title,
-  content: fields.map(({ name, label, example, hint, options }) => field(label, options
+function edit(title, kind, rule, save) {
+  const preview = previewFor(kind);
+  const inputs = kind.fields.map(({ name, label, example, hint, options }) => field(label, options
     ? select(name, options, String(rule[name]))
-    : input(name, { required: true, value: rule[name], placeholder: example }), hint)),
-  submit: 'Save',
-  async run(form) {
-    const values = fields.map(({ name, options }) =>
-      [name, Array.isArray(options) ? Number(form.get(name)) : form.get(name)]);
-    await save(Object.fromEntries(values));
-    return 'The rule is saved';
-  },
-});
+    : input(name, { required: true, value: rule[name], placeholder: example }), hint));
+  ask({
+    title,
+    content: [inputs, preview?.element],
+    submit: 'Save',
+    async run(form) {
+      const values = kind.fields.map(({ name, options }) =>
+        [name, Array.isArray(options) ? Number(form.get(name)) : form.get(name)]);
+      await save(Object.fromEntries(values), preview);
+      return 'The rule is saved';
+    },
+  });
+}
+
+/** @param {Kind} kind */
+const previewFor = (kind) => (kind === REWRITE ? rewritePreview() : null);
+
+async function applyAgain() {
+  const preview = rewritePreview();
+  await preview.load({});
+  ask({
+    title: 'Subscriptions that do not follow the rules',
+    content: preview.element,
+    submit: 'Save the rules again',
+    run: () => preview.save({}).then(() => 'The rules are saved'),
+  });
+}
 
 /** @param {{ enabled: boolean }} history */
 const historyWarning = ({ enabled }) =>

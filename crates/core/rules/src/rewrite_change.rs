@@ -1,0 +1,142 @@
+//! What a new list of rewrite rules means for existing filters.
+//!
+//! Which topics an expression matches cannot be derived from filters. So a filter counts as affected
+//! unless it is sure to keep its messages.
+
+use std::sync::Arc;
+
+use sluice_mqtt::{TopicFilter, covers, overlap};
+
+use crate::rewrite::{Rewrites, Rule};
+use crate::snapshot::Rules;
+use crate::template::Client;
+
+/// Stands for any publisher. Its values are not likely to occur in a filter.
+const ANY_CLIENT: Client<'static> = Client { id: "\u{1}", username: Some("\u{1}"), address: None };
+
+#[derive(Debug)]
+pub struct RewriteChange {
+    old: Arc<Rules>,
+    new: Rules,
+    /// The old rules that lose messages to the change, by index, with filters for their results.
+    losing: Vec<(usize, String)>,
+    /// The same for the new rules that gain messages.
+    gaining: Vec<(usize, String)>,
+}
+
+impl RewriteChange {
+    /// This compares all pairs of rules, so it needs a thread that may block.
+    pub fn new(old: Arc<Rules>, new: Rules) -> Self {
+        let (before, after) = (old.rewrites().rules(), new.rewrites().rules());
+        Self { losing: only_in(before, after), gaining: only_in(after, before), old, new }
+    }
+
+    pub fn before(&self) -> &Rewrites {
+        self.old.rewrites()
+    }
+
+    pub fn after(&self) -> &Rewrites {
+        self.new.rewrites()
+    }
+
+    /// Whether the same rule decides about a filter before and after the change.
+    pub fn keeps_rule(&self, filter: &TopicFilter) -> bool {
+        let [before, after] = [self.before(), self.after()]
+            .map(|list| list.rule_for_filter(filter).map(|index| &list.rules()[index]));
+        before == after
+    }
+
+    /// If a subscription to `own`, which is stored as `stored`, may miss messages because a rule
+    /// begins to rewrite them, returns the reason.
+    pub fn diverted(&self, own: &str, stored: &str, client: Option<&Client<'_>>) -> Option<String> {
+        let rules = self.after().rules();
+        let (index, _) = self.gaining.iter().find(|(index, results)| {
+            let rule = &rules[*index];
+            let is_shadowed = || rules[..*index].iter().any(|earlier| earlier.covers_topics(own));
+            let is_safe = || match rule.result(own, client.unwrap_or(&ANY_CLIENT)) {
+                Ok(Some(new)) => rule.covers_topics(own) && covers(stored, &new),
+                Ok(None) => !own.contains(['+', '#']),
+                Err(_) => false,
+            };
+            overlap(rule.source(), own) && !(covers(stored, results) || is_safe() || is_shadowed())
+        })?;
+        Some(format!("{} sends messages to topics outside this filter", self.after().name(*index)))
+    }
+
+    /// Like [`Self::diverted`], for a subscription that does not move. It may also depend on a rule
+    /// that no longer applies.
+    pub fn cut_off(&self, own: &str, stored: &str, client: Option<&Client<'_>>) -> Option<String> {
+        self.diverted(own, stored, client).or_else(|| {
+            let (index, _) = self.losing.iter().find(|(index, results)| {
+                overlap(results, stored) && !covers(stored, self.before().rules()[*index].source())
+            })?;
+            let rule = self.after().rules().iter().find(|rule| rule.covers_topics(own));
+            let new = rule.and_then(|rule| rule.result(own, client?).ok()?);
+            (new.as_deref() != Some(stored)).then(|| {
+                format!("it may no longer get the messages of {}", self.before().name(*index))
+            })
+        })
+    }
+
+    /// Looks for a topic that a client may publish to, but whose new form it may not. Returns both.
+    /// The client's real topics are unknown, so this tries typical ones.
+    pub fn denied_topic(
+        &self,
+        client: &Client<'_>,
+        may_publish: impl Fn(&str) -> bool,
+    ) -> Option<(String, String)> {
+        let names = || [client.id].into_iter().chain(client.username);
+        let doubtful = self.gaining.iter().filter(|(_, results)| !may_publish(results));
+        let examples = doubtful.flat_map(|(index, _)| {
+            let source = self.after().rules()[*index].source();
+            names().flat_map(move |name| {
+                [format!("{name}/1"), name.to_owned()]
+                    .map(|rest| source.replace('+', name).replace('#', &rest))
+            })
+        });
+        examples.filter(|old| may_publish(old)).find_map(|old| {
+            let new = self.after().topic(&old, Some(client)).ok()??;
+            (!new.starts_with('$') && !may_publish(&new)).then_some((old, new))
+        })
+    }
+
+    /// Names the new rules under which a subscription to a rewritten topic is rewritten again.
+    pub fn warnings(&self) -> Vec<String> {
+        let rules = self.after().rules();
+        let is_new = |rule| !self.before().rules().contains(rule);
+        let warning = |index: usize, value: &str| {
+            let result = TopicFilter::new(&rules[index].example(value)).ok()?;
+            let second = self.after().rule_for_filter(&result)?;
+            let client = Client { id: "x", username: Some("x"), address: None };
+            let (again, _) = self.after().filter(&result, &client).ok()??;
+            (is_new(&rules[index]) || is_new(&rules[second])).then(|| {
+                format!(
+                    "The result of rule {} matches the source of {}. A subscription to a new topic \
+                     such as {result} becomes {again}, and gets wrong topics or none. Narrow the \
+                     source or the expression, or use the action publish.",
+                    index + 1,
+                    self.after().name(second),
+                )
+            })
+        };
+        let first_warning =
+            |index| ["a", "a/b", "1", "1/2"].into_iter().find_map(|value| warning(index, value));
+        (0..rules.len()).filter(|at| rules[*at].is_for_topics()).filter_map(first_warning).collect()
+    }
+}
+
+/// The rules that decide about some messages in `list`, but not in `other`: they are missing there,
+/// or a further rule for their topics comes first.
+fn only_in(list: &[Rule], other: &[Rule]) -> Vec<(usize, String)> {
+    let in_list: Vec<_> = other.iter().map(|rule| list.iter().position(|it| it == rule)).collect();
+    let differs = |(index, rule): &(usize, &Rule)| {
+        let Some(there) = other.iter().position(|it| it == *rule) else { return true };
+        other[..there].iter().zip(&in_list).any(|(earlier, here)| {
+            here.is_none_or(|here| here > *index)
+                && earlier.is_for_topics()
+                && overlap(earlier.source(), rule.source())
+        })
+    };
+    let for_topics = list.iter().enumerate().filter(|(_, rule)| rule.is_for_topics());
+    for_topics.filter(differs).map(|(index, rule)| (index, rule.results())).collect()
+}

@@ -1,0 +1,78 @@
+//! Who is affected by a change of the rewrite rules.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// With these limits, the answer of a node fits into one record.
+const MAX_LISTED: usize = 200;
+const MAX_TEXT_BYTES: usize = 256;
+
+/// In the order of a list, so that the Wills of a fleet cannot displace an integration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum AffectedKind {
+    Integration,
+    Stream,
+    Group,
+    Subscription,
+    Publisher,
+    Will,
+    DelayedMessage,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Affected {
+    pub kind: AffectedKind,
+    /// A client ID, or the name of a group or a stream.
+    pub name: String,
+    pub filter: String,
+    /// The new filter, or why there is none.
+    pub outcome: String,
+}
+
+/// Counts all entries, and keeps the first ones.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct AffectedList {
+    pub total: u64,
+    pub first: Vec<Affected>,
+}
+
+impl AffectedList {
+    pub(crate) fn push(&mut self, kind: AffectedKind, name: &str, filter: &str, outcome: &str) {
+        self.total += 1;
+        if self.first.len() < MAX_LISTED {
+            let [name, filter, outcome] = [name, filter, outcome].map(shortened);
+            self.first.push(Affected { kind, name, filter, outcome });
+        }
+    }
+
+    pub(crate) fn append(&mut self, other: Self) {
+        self.total += other.total;
+        self.first.extend(other.first);
+        self.first.sort_by_key(|entry| entry.kind);
+        self.first.truncate(MAX_LISTED);
+    }
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().find(|(offset, _)| *offset >= MAX_TEXT_BYTES) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Impact {
+    pub(crate) moved: AffectedList,
+    pub(crate) staying: AffectedList,
+    /// The shared groups whose members move, each with one of the groups that they join.
+    pub(crate) groups: BTreeMap<String, String>,
+}
+
+impl Impact {
+    pub(crate) fn append(&mut self, other: Self) {
+        self.moved.append(other.moved);
+        self.staying.append(other.staying);
+        self.groups.extend(other.groups);
+    }
+}
