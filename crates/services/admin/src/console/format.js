@@ -52,6 +52,21 @@ const DIRECTION_CONTROLS = /[\u202a-\u202e\u2066-\u2069]/g;
  */
 export const visible = (text) => text.replace(DIRECTION_CONTROLS, (char) => `\\u{${char.charCodeAt(0).toString(16)}}`);
 
+/**
+ * The broker's order of names: runs of digits by their value, and all else by code point.
+ * @param {string} a
+ * @param {string} b
+ */
+export function naturalOrder(a, b) {
+  let common = 0;
+  while (common < a.length && a[common] === b[common]) common += 1;
+  let start = common;
+  while (/\d/.test(a.charAt(start - 1))) start -= 1;
+  const [x, y] = [a, b].map((name) => name.slice(start).match(/^\d+/)?.[0]);
+  if (x && y && x !== y) return Number(BigInt(x) - BigInt(y)) || x.length - y.length;
+  return (a.codePointAt(common) ?? -1) - (b.codePointAt(common) ?? -1);
+}
+
 export function generatePassword() {
   const letters = 'abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789';
   const random = crypto.getRandomValues(new Uint32Array(20));

@@ -12,6 +12,7 @@ import { clients } from './pages/clients.js';
 import { cluster } from './pages/cluster.js';
 import { dropped } from './pages/dropped.js';
 import { integrations } from './pages/integrations.js';
+import { listeners } from './pages/listeners.js';
 import { liveMessages } from './pages/live.js';
 import { loginPage } from './pages/login.js';
 import { messageRules } from './pages/message-rules.js';
@@ -19,6 +20,7 @@ import { overview } from './pages/overview.js';
 import { problems } from './pages/problems.js';
 import { settings } from './pages/settings.js';
 import { topics } from './pages/topics.js';
+import { problemCount } from './problem-count.js';
 import { address, choose, route } from './router.js';
 import { isReturning } from './single-sign-on.js';
 import { button, empty, heading, icon, link } from './ui.js';
@@ -34,6 +36,7 @@ const PAGES = {
   integrations: ['Integrations', integrations],
   rules: ['Message rules', messageRules],
   access: ['Access control', access],
+  listeners: ['Listeners', listeners],
   cluster: ['Cluster', cluster],
   settings: ['Settings', settings],
 };
@@ -44,10 +47,12 @@ const notFound = () => [
 ];
 
 const main = h('main', { id: 'main' });
-const links = Object.entries(PAGES).map(([name, [title]]) =>
-  h('a', { href: address([name]) }, icon(name), title));
 
 function frame({ username, role }) {
+  const links = Object.entries(PAGES).map(([name, [title]]) => {
+    const count = name === 'problems' && problemCount();
+    return h('a', { href: address([name]), 'aria-describedby': count.id }, icon(name), title, count);
+  });
   const toggle = ({ currentTarget }) => {
     const isOpen = document.body.classList.toggle('menu-open');
     currentTarget.setAttribute('aria-expanded', isOpen);
@@ -79,7 +84,7 @@ function showPage() {
   document.body.classList.remove('menu-open');
   document.querySelector('.menu').setAttribute('aria-expanded', 'false');
   document.querySelectorAll('dialog').forEach((dialog) => dialog.close());
-  for (const one of links) {
+  for (const one of document.querySelectorAll('.pages-menu > a')) {
     if (one.getAttribute('href') === address([name])) one.setAttribute('aria-current', 'page');
     else one.removeAttribute('aria-current');
   }

@@ -1,6 +1,7 @@
 // While the history is off, the topic tree shows the messages that the browser sees live.
 
 import { stream } from './api.js';
+import { naturalOrder } from './format.js';
 
 /**
  * @typedef {import('./past.js').Branch} Branch
@@ -13,17 +14,6 @@ const MAX_TOPICS = 5000;
 /** 300 bytes in base64. */
 const PREVIEW_CHARS = 400;
 const RATE_WINDOW_MS = 60_000;
-
-/**
- * The broker sorts by code point, and JavaScript by UTF-16 unit.
- * @param {string} a
- * @param {string} b
- */
-function compare(a, b) {
-  let index = 0;
-  while (index < a.length && a[index] === b[index]) index += 1;
-  return (a.codePointAt(index) ?? -1) - (b.codePointAt(index) ?? -1);
-}
 
 export class SeenTopics {
   /** @type {Map<string, Seen & { arrivals: number[] }>} */
@@ -72,20 +62,22 @@ export class SeenTopics {
   /**
    * Adds the topics below `prefix` to a page of retained topics.
    * @param {Level} level
-   * @param {{ prefix: string, start: string, limit: number }} page
+   * @param {{ prefix: string, start: string, limit: number, textSearch?: string }} page
    * @returns {Level}
    */
-  addTo(level, { prefix, start, limit }) {
+  addTo(level, { prefix, start, limit, textSearch = '' }) {
     /** @type {Map<string, Seen[]>} */
     const byName = new Map();
     for (const [topic, seen] of this.#topics) {
-      const [name] = topic.slice(prefix.length).split('/');
-      if (!topic.startsWith(prefix) || compare(name, start) < 0) continue;
+      if (!topic.startsWith(prefix) || !topic.toLowerCase().includes(textSearch.toLowerCase())) continue;
+      const rest = topic.slice(prefix.length);
+      const name = textSearch ? rest : rest.split('/')[0];
+      if (naturalOrder(name, start) < 0) continue;
       if (!byName.has(name)) byName.set(name, []);
       byName.get(name)?.push(seen);
     }
     const retained = new Map(level.data.map((branch) => [branch.name, branch]));
-    const names = [...new Set([...retained.keys(), ...byName.keys(), ...level.next ? [level.next] : []])].sort(compare);
+    const names = [...new Set([...retained.keys(), ...byName.keys(), ...level.next ? [level.next] : []])].sort(naturalOrder);
     const data = names.slice(0, limit).map((name) =>
       this.#branch(name, prefix + name, byName.get(name) ?? [], retained.get(name)));
     return { ...level, data, next: names[limit] ?? null };

@@ -68,6 +68,13 @@ export const moment = (ms) => `${date(ms)} ${time(ms)}`;
 export const ago = (ms) =>
   h('time', { datetime: new Date(ms).toISOString(), title: moment(ms) }, `${duration(Date.now() - ms, 1)} ago`);
 
+/** @param {number} notAfter */
+export function certificateExpiry(notAfter) {
+  const left = notAfter - Date.now();
+  const tone = left < 0 ? 'error' : left < 21 * 86_400_000 ? 'warning' : 'ok';
+  return [badge(tone, left < 0 ? 'Expired' : `in ${duration(left)}`), ` ${date(notAfter)}`];
+}
+
 /** In `text`, backticks mark code. Names of settings become links. */
 export function prose(text) {
   return text.split('`').map((part, index) => {

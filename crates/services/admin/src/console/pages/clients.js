@@ -14,6 +14,8 @@ import { block } from './access.js';
 import { emptyQueue, queue, willSection } from './client-queue.js';
 import { subscriptionSection } from './client-subscriptions.js';
 import { connectDevice } from './connect-device.js';
+import { clientDeliveries } from './deliveries.js';
+import { slowSubscribers } from './slow-subscribers.js';
 
 const NEVER_EXPIRES = 4_294_967_295;
 const PROTOCOLS = { 3: 'MQTT 3.1', 4: 'MQTT 3.1.1', 5: 'MQTT 5' };
@@ -21,14 +23,18 @@ const PROVIDERS = {
   MQTT_BASIC: 'password', X_509: 'certificate', JWT: 'JSON Web Token', HTTP: 'HTTP service', SCRAM: 'SCRAM',
 };
 
-export const clients = ({ path: [, clientId], query }) => (clientId ? client(clientId, query) : list());
+export const clients = ({ path: [, clientId], query }) => (clientId ? client(clientId, query) : list(query));
 
 const isConnected = (session) => session.connectionState === 'CONNECTED';
 const stateOf = (session) => (isConnected(session) ? badge('ok', 'Connected') : badge('muted', 'Offline'));
 
-function list() {
+function list({ view }) {
+  const top = [heading('Clients', connectDevice()), h('nav.tabs', { 'aria-label': 'Clients' },
+    h('a', { href: address(['clients']), 'aria-current': view !== 'slow' && 'page' }, 'All sessions'),
+    h('a', { href: address(['clients'], { view: 'slow' }), 'aria-current': view === 'slow' && 'page' }, 'Slow subscribers'))];
+  if (view === 'slow') return [...top, slowSubscribers()];
   return [
-    heading('Clients', connectDevice()),
+    ...top,
     table({
       path: 'v2/client-session',
       key: (session) => session.clientId,
@@ -109,7 +115,11 @@ function client(clientId, { type }) {
   return [
     h('p.back', link(['clients'], {}, 'Clients')),
     heading(clientId),
+    h('p.next',
+      link(['topics', 'search'], { publisher: clientId }, 'Messages that it sent'),
+      link(['topics', 'explain'], { clientId }, 'Explain a missing message')),
     h('div.columns', details, h('section',
+      clientDeliveries(clientId),
       h('header.section', h('h2', 'Timeline'), types),
       timeline({ clientId, type }, () => h('p.empty',
         type ? 'No such event.' : 'The broker has recorded no event for this client ID. Is it spelled correctly?')))),

@@ -1,19 +1,23 @@
 import { canChange, currentSession, get, request, startSession } from '../api.js';
 import { h, render } from '../dom.js';
 import { ask, panel } from '../forms.js';
-import { count, date, duration } from '../format.js';
+import { count } from '../format.js';
 import { live } from '../live.js';
 import { roleFields, roleOf, roleText } from '../roles.js';
 import { choose, remember } from '../router.js';
 import { grid, table } from '../table.js';
 import {
-  action, ago, announce, badge, button, empty, field, heading, input, moment, notice, problem, prose, select, tabs,
+  action, ago, announce, badge, button, certificateExpiry, empty, field, heading, input, moment, notice, problem, prose,
+  select, tabs,
 } from '../ui.js';
 import { apiKeys } from './api-keys.js';
+import { backup } from './backup.js';
 import { historySetting } from './history.js';
 
 export function settings({ path, query }) {
-  const parts = { history: historySetting, logging, certificates, administrators, keys: apiKeys, audit, account, api };
+  const parts = {
+    history: historySetting, logging, certificates, administrators, keys: apiKeys, backup, audit, account, api,
+  };
   return [
     heading('Settings'),
     tabs('Settings', path, [
@@ -23,6 +27,7 @@ export function settings({ path, query }) {
       [['settings', 'certificates'], 'Certificates'],
       canChange() && [['settings', 'administrators'], 'Administrators'],
       canChange() && [['settings', 'keys'], 'API keys'],
+      canChange() && [['settings', 'backup'], 'Backup'],
       [['settings', 'audit'], 'Audit log'],
       [['settings', 'account'], 'Your account'],
       [['settings', 'api'], 'REST API'],
@@ -115,7 +120,7 @@ function logging() {
 function certificates() {
   const area = live(0, () => get('certificates'), ({ data }) => (data.length ? grid([
     { title: 'Listener', cell: ({ listener }) => listener },
-    { title: 'Expires', cell: expiry },
+    { title: 'Expires', cell: ({ notAfter }) => certificateExpiry(notAfter) },
     { title: 'Subject', cell: ({ subject }) => h('span.id', subject) },
     { title: 'File', class: 'wide', cell: ({ file }) => h('span.id', file) },
   ], data, ({ listener, file }) => `${listener} ${file}`) : empty('No listener uses TLS',
@@ -131,12 +136,6 @@ function certificates() {
       h('div.actions', action('Load now', reload))),
     area,
   ];
-}
-
-function expiry({ notAfter }) {
-  const left = notAfter - Date.now();
-  const tone = left < 0 ? 'error' : left < 21 * 86_400_000 ? 'warning' : 'ok';
-  return [badge(tone, left < 0 ? 'Expired' : `in ${duration(left)}`), ` ${date(notAfter)}`];
 }
 
 function administrators() {

@@ -2,7 +2,7 @@
 
 import { canReadHistory, request } from '../api.js';
 import { h } from '../dom.js';
-import { count } from '../format.js';
+import { count, naturalOrder } from '../format.js';
 import { live } from '../live.js';
 import { LONGEST_SCAN_SECONDS, lastValue, partial, pauseAfterScan, publisherList, rate, withQuery } from '../past.js';
 import { ago, facts, link, select } from '../ui.js';
@@ -64,7 +64,7 @@ function values(topic) {
     if (field === null) return incomplete;
     // The chart must not change its field when a message of another shape arrives.
     chosen.field = field;
-    const options = [...new Set([field, ...fields])].sort().map((name) =>
+    const options = [...new Set([field, ...fields])].sort(naturalOrder).map((name) =>
       h('option', { value: name, 'data-key': name, selected: name === field }, name || 'Value'));
     return h('section',
       h('header.section', h('h2', 'Chart'), h('div.actions',

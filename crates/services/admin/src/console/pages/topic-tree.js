@@ -1,8 +1,8 @@
-// The topic tree. Only the open levels are loaded, each one page at a time.
+// The topic tree. Only the open levels are loaded, each one page at a time. A search has a single level.
 
 import { request } from '../api.js';
 import { h } from '../dom.js';
-import { number, time } from '../format.js';
+import { naturalOrder, number, time } from '../format.js';
 import { live } from '../live.js';
 import {
   LONGEST_SCAN_SECONDS, distinct, hiddenPayloads, lastValue, partial, pauseAfterScan, publisherLink, rate,
@@ -10,6 +10,7 @@ import {
 } from '../past.js';
 import { address } from '../router.js';
 import { SeenTopics } from '../seen-topics.js';
+import { onTreeKey } from '../tree-keys.js';
 import { ago, brokerOptions, button, command, empty, icon, input, moment } from '../ui.js';
 import { historyIsOff } from './history.js';
 
@@ -36,7 +37,7 @@ addEventListener('session', () => opened.clear());
 /** @param {string} prefix */
 const indent = (prefix) => prefix.split('/').slice(1, MAX_INDENT + 1).map(() => h('span.indent'));
 
-class Tree {
+export class Tree {
   /** @type {Map<string, Level>} The responses, by the address of their request. */
   #responses = new Map();
   #reusesResponses = false;
@@ -46,15 +47,59 @@ class Tree {
   #seen = new SeenTopics();
   #signal = whileOnPage().signal;
   #loadedAt = 0;
-  element = live(() => pauseAfterScan(this.#scanTime), this.#load.bind(this), this.#view.bind(this));
+  #opened;
+  #find;
+  #chosen;
+  #choose;
+
+  /** @param {{ find?: string, topic?: string, choose: (topic: string) => void }} options */
+  constructor({ find, topic, choose }) {
+    this.#opened = find ? /** @type {typeof opened} */ (new Map()) : opened;
+    this.#find = find;
+    this.#chosen = topic;
+    this.#choose = choose;
+    this.element = live(() => pauseAfterScan(this.#scanTime), this.#load.bind(this), this.#view.bind(this));
+  }
+
+  /** @param {string} [topic] */
+  async mark(topic) {
+    this.#chosen = topic;
+    this.#reusesResponses = true;
+    await this.#refresh();
+    this.#scrollToChosen();
+  }
+
+  #scrollToChosen() {
+    this.element.querySelector('[aria-current]')?.scrollIntoView({ block: 'nearest' });
+  }
+
+  /**
+   * Opens the levels above a topic, at the pages that lead to it.
+   * @param {string} topic
+   */
+  async #reveal(topic) {
+    let prefix = '';
+    for (const name of topic.split('/', MAX_INDENT)) {
+      const starts = this.#opened.get(prefix) ?? [];
+      const { next } = await this.#level(prefix);
+      if (this.#signal.aborted) return;
+      const isOnPage = naturalOrder(name, starts.at(-1) ?? '') >= 0 && (!next || naturalOrder(name, next) < 0);
+      this.#opened.set(prefix, isOnPage ? starts : [name]);
+      const { data } = await this.#level(prefix);
+      if (!data.some((branch) => branch.name === name && branch.topicsBelow)) return;
+      prefix += `${name}/`;
+    }
+  }
 
   async #load() {
+    const isFirst = !this.#loadedAt;
     if (!this.#reusesResponses) {
       this.#responses.clear();
       this.#scanTime = 0;
       this.#loadedAt = Date.now();
     }
     this.#reusesResponses = false;
+    if (isFirst && this.#chosen && !this.#find) await this.#reveal(this.#chosen);
     /** @type {Map<string, Level>} */
     const levels = new Map();
     const prefixes = [''];
@@ -62,8 +107,9 @@ class Tree {
       const level = await this.#level(prefix);
       levels.set(prefix, level);
       if (this.#signal.aborted) break;
-      prefixes.push(...level.data.map(({ topic }) => `${topic}/`).filter((below) => opened.has(below)));
+      prefixes.push(...level.data.map(({ topic }) => `${topic}/`).filter((below) => this.#opened.has(below)));
     }
+    if (isFirst) requestAnimationFrame(() => this.#scrollToChosen());
     return levels;
   }
 
@@ -72,16 +118,14 @@ class Tree {
    * @returns {Promise<Level>}
    */
   async #level(prefix) {
-    const page = { start: opened.get(prefix)?.at(-1) ?? '', limit: PAGE_SIZE };
+    const page = { start: this.#opened.get(prefix)?.at(-1) ?? '', limit: PAGE_SIZE, textSearch: this.#find };
     const parent = prefix ? prefix.slice(0, -1) : undefined;
     const path = withQuery('topics/tree', { parent, ...page, scanSeconds: this.#scanSeconds });
     const begin = performance.now();
     const level = this.#responses.get(path) ?? await request('GET', path);
     this.#responses.set(path, level);
-    if (level.coverage) {
-      this.#scanTime += (performance.now() - begin) / 1000;
-      return level;
-    }
+    this.#scanTime += (performance.now() - begin) / 1000;
+    if (level.coverage) return level;
     this.#seen.listen(this.#signal);
     return this.#seen.addTo(level, { prefix, ...page });
   }
@@ -97,8 +141,8 @@ class Tree {
    * @param {string[] | null} starts Null closes the level.
    */
   #open(prefix, starts) {
-    if (starts) opened.set(prefix, starts);
-    else opened.delete(prefix);
+    if (starts) this.#opened.set(prefix, starts);
+    else this.#opened.delete(prefix);
     this.#reusesResponses = true;
     this.#refresh();
   }
@@ -112,14 +156,18 @@ class Tree {
       this.#refresh();
     };
     const rows = this.#rows(levels, '');
+    const none = this.#find
+      ? h('p.empty', `No topic with “${this.#find}” in its name was found.`)
+      : empty('There are no topics yet', command(`mosquitto_pub ${brokerOptions()} -t plant/7/temp -m 21.5`));
     const head = h('tr', COLUMNS.map(([title, kind]) => h('th', { scope: 'col', class: kind }, title)));
     return [
       !shortest && historyIsOff(`The tree shows retained messages, and ${this.#seen.isSample ? 'a sample of ' : ''}`
         + 'the messages that arrive while this page is open.'),
       partial(shortest, !this.#scanSeconds && readFurther),
       rows.length
-        ? h('div.scroll', { tabindex: 0, 'data-key': 'tree' }, h('table.tree', h('thead', head), h('tbody', rows)))
-        : empty('There are no topics yet', command(`mosquitto_pub ${brokerOptions()} -t plant/7/temp -m 21.5`)),
+        ? h('div.scroll', { tabindex: 0, 'data-key': 'tree', onkeydown: onTreeKey },
+          h('table.tree', h('thead', head), h('tbody', rows)))
+        : none,
       h('footer.pages',
         h('span', shortest && `Retained messages, and messages since ${moment(shortest.since)}. `,
           `Updated at ${time(this.#loadedAt)}.`),
@@ -139,7 +187,7 @@ class Tree {
     if (!level) return [];
     const rows = level.data.flatMap((branch) =>
       [this.#row(prefix, branch, level), ...this.#rows(levels, `${branch.topic}/`)]);
-    return level.next || opened.get(prefix)?.length ? [this.#pager(prefix, level.next), ...rows] : rows;
+    return level.next || this.#opened.get(prefix)?.length ? [this.#pager(prefix, level.next), ...rows] : rows;
   }
 
   /**
@@ -150,7 +198,7 @@ class Tree {
   #row(prefix, branch, level) {
     const { name, topic, topicsBelow, publishers, mayHaveMore } = branch;
     const value = lastValue(branch);
-    const isOpen = opened.has(`${topic}/`);
+    const isOpen = this.#opened.has(`${topic}/`);
     const label = name || '(empty)';
     const toggle = h('button.toggle', {
       type: 'button',
@@ -158,9 +206,16 @@ class Tree {
       'aria-label': `Topics below ${prefix}${label}`,
       onclick: () => this.#open(`${topic}/`, isOpen ? null : []),
     }, icon('expand'), !value && h('span.id', label));
+    const href = address(['topics'], { find: this.#find, topic });
+    /** @param {MouseEvent} event */
+    const onclick = (event) => {
+      if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+      event.preventDefault();
+      this.#choose(topic);
+    };
     return h('tr', { 'data-key': topic },
       h('td', h('div.branch', indent(prefix), topicsBelow ? toggle : h('span.leaf'),
-        value && h('a.id', { href: address(['topics'], { topic }) }, label))),
+        value && h('a.id', { href, onclick, 'aria-current': topic === this.#chosen && 'true' }, label))),
       h('td.last', h('div', value
         ? [valuePreview(value), branch.retained?.time === value.time && h('small.wide', 'retained')]
         : h('a.muted', { href: address(['topics', 'search'], { topicFilter: `${topic}/#` }) },
@@ -177,16 +232,14 @@ class Tree {
    * @param {string | null} next
    */
   #pager(prefix, next) {
-    const starts = opened.get(prefix) ?? [];
+    const starts = this.#opened.get(prefix) ?? [];
     /** @param {{ target: HTMLInputElement }} event */
     const onchange = ({ target }) => this.#open(prefix, target.value ? [...starts, target.value.split('/')[0]] : []);
     // No topic contains `#`, so the key is unique.
     return h('tr', { 'data-key': `${prefix}#` }, h('td', { colspan: COLUMNS.length }, h('div.branch', indent(prefix),
       h('div.actions',
-        input('start', { type: 'search', placeholder: 'Jump to a name', 'aria-label': 'Jump to a name', onchange }),
+        !this.#find && input('start', { type: 'search', placeholder: 'Jump to a name', 'aria-label': 'Jump to a name', onchange }),
         next && button(`Next ${PAGE_SIZE}`, () => this.#open(prefix, [...starts, next])),
         starts.length > 0 && button('Back', () => this.#open(prefix, starts.slice(0, -1)))))));
   }
 }
-
-export const topicTree = () => new Tree().element;

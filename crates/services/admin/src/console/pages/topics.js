@@ -5,18 +5,18 @@ import { h } from '../dom.js';
 import { bytes, count, number } from '../format.js';
 import { live } from '../live.js';
 import { decode, payload } from '../payload.js';
-import { address, choose } from '../router.js';
+import { choose } from '../router.js';
 import { grid, table } from '../table.js';
 import {
-  action, ago, badge, brokerOptions, button, clientLink, command, empty, facts, heading, icon, link, lookup,
+  action, ago, badge, brokerOptions, button, clientLink, command, empty, facts, heading, icon, link,
   moment, notice, prose, tabs, topicLink,
 } from '../ui.js';
 import { delayed } from './delayed.js';
 import { explain } from './explain.js';
 import { state as integrationState } from './integrations.js';
 import { messageSearch } from './message-search.js';
+import { topicBrowser } from './topic-browser.js';
 import { topicHistory } from './topic-history.js';
-import { topicTree } from './topic-tree.js';
 
 const SHOWN = 50;
 
@@ -37,17 +37,7 @@ export function topics({ path, query }) {
   ].flat();
 }
 
-function browse({ topic }) {
-  const open = (wanted) => {
-    location.hash = /[+#]/.test(wanted)
-      ? address(['topics', 'search'], { topicFilter: wanted }) : address(['topics'], { topic: wanted });
-  };
-  return [
-    topic && h('p.next', link(['topics'], {}, '← All topics')),
-    lookup('Topic', { value: topic, placeholder: 'plant/7/temp', required: true }, 'Open', open),
-    ...topic ? [topicHistory(topic), present(topic)] : [topicTree()],
-  ];
-}
+const browse = (query) => topicBrowser(query, (topic) => [topicHistory(topic), present(topic)]);
 
 /** The current state of a topic. It does not tell who received an earlier message. */
 function present(topic) {
