@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_limits::quota::{Quota, QuotaKind, QuotaSettings};
-use sluice_limits::{RateTable, RateWindows};
+use sluice_limits::RateTable;
+use sluice_limits::quota::{Quota, QuotaKind};
 use sluice_routing::RateLimits;
-use sluice_storage::{LogOffset, TokenBucket, Window};
+use sluice_storage::{LogOffset, TokenBucket};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
@@ -22,27 +22,26 @@ pub(super) fn rate_limits(
     device_bucket: &Arc<dyn TokenBucket>,
     log_end: LogOffset,
 ) -> RateLimits {
-    let total = &config.session.total_rate;
-    let throughput = total.windows.as_ref().map(|windows| {
-        let block_size = total.block_size;
-        let lease_return = total.lease_return;
-        let settings = QuotaSettings::new(QuotaKind::Throughput, windows, block_size, lease_return);
-        Quota::new(settings, Arc::clone(quota_bucket))
-    });
-    let device_queues = config.routing.device_persisted_rate.as_ref().map(|windows| {
-        let block_size = None;
-        let lease_return = Some(DEVICE_LEASE_RETURN_INTERVAL);
-        let settings =
-            QuotaSettings::new(QuotaKind::DeviceQueues, windows, block_size, lease_return);
-        Quota::new(settings, Arc::clone(device_bucket))
-    });
-    RateLimits {
+    let limits = RateLimits {
         incoming: config.session.incoming_rate.as_ref().map(RateTable::new).unwrap_or_default(),
         outgoing: config.delivery.outgoing_rate.as_ref().map(RateTable::new).unwrap_or_default(),
-        throughput,
-        device_queues,
+        throughput: Quota::disabled(QuotaKind::Throughput, Arc::clone(quota_bucket)),
+        device_queues: Quota::disabled(QuotaKind::DeviceQueues, Arc::clone(device_bucket)),
         log_end_at_startup: log_end,
-    }
+    };
+    set_throughput(&limits, config);
+    set_device_rate(&limits, config);
+    limits
+}
+
+pub(super) fn set_throughput(limits: &RateLimits, config: &Config) {
+    let total = &config.session.total_rate;
+    limits.throughput.set(total.windows.as_ref(), total.block_size, total.lease_return);
+}
+
+pub(super) fn set_device_rate(limits: &RateLimits, config: &Config) {
+    let (windows, block_size) = (config.routing.device_persisted_rate.as_ref(), None);
+    limits.device_queues.set(windows, block_size, Some(DEVICE_LEASE_RETURN_INTERVAL));
 }
 
 /// Starts the tasks that lease tokens for the quotas.
@@ -52,12 +51,4 @@ pub(super) fn start_quotas(limits: &RateLimits) -> Vec<JoinHandle<()>> {
         task::spawn_essential("quota", async move { quota.run().await })
     };
     limits.quotas().map(start).collect()
-}
-
-/// Converts the windows of a rate limit (a count per period) to the type that the token buckets of
-/// storage engines use.
-pub(super) fn bucket_windows(limit: Option<&RateWindows>) -> Vec<Window> {
-    let windows = limit.map(RateWindows::windows).unwrap_or_default();
-    let convert = |capacity, seconds| Window { capacity, period: Duration::from_secs(seconds) };
-    windows.iter().map(|window| convert(window.limit, window.seconds)).collect()
 }

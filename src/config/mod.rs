@@ -111,14 +111,33 @@ pub fn load_text(file: &Path, text: &str, env: &Env) -> Result<LoadedConfig, Con
     from_settings(schema().load_text(Some(file), text, env)?)
 }
 
-/// Returns the address of the HTTP server, and whether it uses TLS. Other values and the files that
-/// they name are not checked: a running broker keeps their last valid version.
+/// Returns the address of the HTTP server, and whether it uses TLS. Errors in other settings do not
+/// count: a running broker keeps their last valid version.
 pub fn http_endpoint(file: Option<&Path>) -> Result<(SocketAddr, bool), ConfigErrors> {
-    let settings = schema().load(file, &settings::process_env())?;
+    let env = settings::process_env();
+    let mut settings = schema().load(file, &env).or_else(|errors| {
+        let text = file.and_then(|file| sluice_user_files::read_text(file).ok());
+        let section = text.map(|text| server_section(&text));
+        section.and_then(|text| schema().load_text(file, &text, &env).ok()).ok_or(errors)
+    })?;
+    let keys @ [address, port, tls] = ["server.address", "server.port", "server.ssl.enabled"];
+    settings.errors.retain(|error| keys.iter().any(|key| error.starts_with(key)));
     let mut r = Reader::new(&settings.by_key);
-    let endpoint = (r.socket("server.address", "server.port"), r.flag("server.ssl.enabled"));
+    let endpoint = (r.socket(address, port), r.flag(tls));
     let errors = [settings.errors, r.errors].concat();
     if errors.is_empty() { Ok(endpoint) } else { Err(ConfigErrors(errors)) }
+}
+
+/// Leaves out the other top-level sections of a file, because one of them may not be valid YAML.
+fn server_section(text: &str) -> String {
+    let mut is_kept = true;
+    let keep = |line: &&str| {
+        if line.starts_with(char::is_alphabetic) {
+            is_kept = line.starts_with("server");
+        }
+        is_kept
+    };
+    text.split_inclusive('\n').filter(keep).collect()
 }
 
 fn from_settings(settings: settings::Settings) -> Result<LoadedConfig, ConfigErrors> {

@@ -31,8 +31,7 @@ pub struct StorageConfig {
     pub engine: EngineKind,
     pub kafka: KafkaConfig,
     pub embedded: EmbeddedConfig,
-    /// Only for the cluster engine. The broker fills in the rate limits from other settings
-    /// when it opens Redis.
+    /// Only for the cluster engine.
     pub redis: RedisSettings,
     /// How often a cluster node checks that Kafka and Redis meet its needs.
     pub check_interval: Duration,

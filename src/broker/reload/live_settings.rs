@@ -3,25 +3,31 @@
 use std::sync::Arc;
 
 use sluice_admin::ReloadReport;
-use sluice_listener::ConnectionLimits;
+use sluice_listener::{ConnectionLimits, Listeners, OwnLimits};
 use sluice_routing::{RateLimits, RetainedTable};
+use sluice_server::problems::WebhookChoice;
+use sluice_storage::QueueSetting;
 use sluice_telemetry::{set_configured_log_filter, set_log_format};
 use tokio::sync::watch;
 
 use crate::broker::node::Node;
-use crate::broker::{open_files, plan};
-use crate::config::{Config, EffectiveSetting, EngineKind};
+use crate::broker::storage::EngineLimits;
+use crate::broker::{limits, open_files, plan};
+use crate::config::{Config, EffectiveSetting, Retention, StorageConfig};
 use crate::plan::Plan;
 
 pub(crate) struct LiveSettings {
     in_force: watch::Sender<Arc<[EffectiveSetting]>>,
-    engine: EngineKind,
+    engine: EngineLimits,
+    storage_at_start: StorageConfig,
     plan: Option<Plan>,
     /// Shares its adjustable limits with the sessions.
     session: sluice_session::Config,
     rates: Arc<RateLimits>,
     retained: Arc<RetainedTable>,
     connections: Arc<ConnectionLimits>,
+    listeners: Vec<OwnLimits>,
+    webhook: Arc<WebhookChoice>,
 }
 
 impl LiveSettings {
@@ -30,16 +36,20 @@ impl LiveSettings {
         config: &Config,
         plan: Option<Plan>,
         node: &Node,
-        connections: Arc<ConnectionLimits>,
+        listeners: &Listeners,
+        engine: EngineLimits,
     ) -> Self {
         Self {
             in_force,
-            engine: config.storage.engine,
+            engine,
+            storage_at_start: config.storage.clone(),
             plan,
             session: config.session.clone(),
             rates: Arc::clone(node.limits()),
             retained: Arc::clone(node.retained()),
-            connections,
+            connections: listeners.limits(),
+            listeners: listeners.own_limits(),
+            webhook: Arc::clone(node.webhook()),
         }
     }
 
@@ -74,9 +84,6 @@ impl LiveSettings {
     /// Returns `false` if the setting needs a restart.
     fn apply(&self, key: &str, new: &Config) -> bool {
         let (session, wanted) = (&self.session, &new.session);
-        // Each node of a cluster counts sessions as it reads their claims, and only a start
-        // corrects the count after nodes have used different limits.
-        let is_single_node = self.engine == EngineKind::Embedded;
         match key {
             "logging.format" => set_log_format(new.telemetry.log_format),
             "logging.level" => return set_configured_log_filter(&new.telemetry.log_level).is_ok(),
@@ -102,10 +109,8 @@ impl LiveSettings {
                 self.retained
                     .set_limits(new.routing.retained_max_count, new.routing.retained_max_bytes);
             }
-            "mqtt.sessions-limit" if is_single_node => {
-                session.sessions_limit.set(wanted.sessions_limit.get())
-            }
-            "mqtt.application-clients-limit" if is_single_node => {
+            "mqtt.sessions-limit" => session.sessions_limit.set(wanted.sessions_limit.get()),
+            "mqtt.application-clients-limit" => {
                 session.application_clients_limit.set(wanted.application_clients_limit.get());
             }
             "mqtt.sessions-max-bytes" => {
@@ -120,8 +125,49 @@ impl LiveSettings {
             "mqtt.subscription.max-shared-filters" => {
                 session.max_shared_filters.set(wanted.max_shared_filters.get());
             }
-            _ => return false,
+            _ if key.starts_with("mqtt.rate-limits.total.") => {
+                limits::set_throughput(&self.rates, new);
+            }
+            _ if key.starts_with("mqtt.rate-limits.device-persisted-messages.") => {
+                limits::set_device_rate(&self.rates, new);
+            }
+            _ if key.starts_with("problems.webhook.") => {
+                self.webhook.configure(new.problems.webhook.clone());
+            }
+            _ if key.starts_with("listener.") => {
+                let storable = self.engine.max_packet_bytes;
+                return self.listeners.iter().any(|one| one.update(key, &new.listener, storable));
+            }
+            _ => return self.raise_queue_limit(key, &new.storage),
         }
         true
+    }
+
+    /// A reload never drops a queued message. So a lower limit waits for a restart, and so does the
+    /// end of bursts, which `burst-bytes: auto` implies once there is a limit.
+    fn raise_queue_limit(&self, key: &str, new: &StorageConfig) -> bool {
+        let bytes = |of: fn(&StorageConfig) -> Retention| {
+            (of(new).ttl == of(&self.storage_at_start).ttl)
+                .then(|| of(new).bytes.unwrap_or(u64::MAX))
+        };
+        let (setting, value) = match key {
+            "mqtt.persistent-session.device.persisted-messages.limit" => {
+                (QueueSetting::DeviceMessages, Some(new.device_queue_messages as u64))
+            }
+            "mqtt.persistent-session.device.persisted-messages.limit-bytes" => {
+                (QueueSetting::DeviceBytes, Some(new.device_queue_bytes))
+            }
+            "mqtt.persistent-session.device.persisted-messages.burst-bytes" => {
+                (QueueSetting::BurstBytes, new.device_burst_bytes)
+            }
+            "queue.kafka.app-persisted-msg.topic-properties" => {
+                (QueueSetting::ApplicationBytes, bytes(|config| config.application))
+            }
+            "queue.kafka.app-persisted-msg-shared.topic-properties" => {
+                (QueueSetting::ApplicationGroupBytes, bytes(|config| config.application_shared))
+            }
+            _ => return false,
+        };
+        value.is_some_and(|value| (self.engine.raise)(setting, value))
     }
 }

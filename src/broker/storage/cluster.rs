@@ -11,15 +11,14 @@ use sluice_cluster_services::{Layout, Logs, Services};
 use sluice_conversion::{Conversion, converted_logs};
 use sluice_events::history::{AuditStorage, EventLogs};
 use sluice_server::monitoring::{Archive, DropStore};
-use sluice_server::problems::STORED_RECORDS;
+use sluice_server::problems::{STORED_RECORDS, STORED_RUNS};
 use sluice_storage::{RunId, StorageError, Stores};
 use sluice_storage_cluster::kafka::{self, Prepared};
 use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaSettings, Redis};
 use tokio::runtime::Handle;
 
-use super::engine::{Engine, EngineServices, StoredData, blocking, fenced_error};
+use super::engine::{Engine, EngineLimits, EngineServices, StoredData, blocking, fenced_error};
 use super::needs::{Monitor, Needs};
-use crate::broker::limits;
 use crate::broker::node::{ClusterServices, cluster_settings, open_cluster};
 use crate::broker::startup::WaitingFor;
 use crate::config::Config;
@@ -60,12 +59,7 @@ pub(super) async fn open(
     let kafka_settings = kafka_settings(config);
     let unchecked = kafka_settings.clone();
     tokio::task::spawn_blocking(move || unchecked.check()).await??;
-    let mut redis_settings = config.storage.redis.clone();
-    redis_settings.quota_windows =
-        limits::bucket_windows(config.session.total_rate.windows.as_ref());
-    redis_settings.device_rate_windows =
-        limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
-    let redis = Redis::start(redis_settings);
+    let redis = Redis::start(config.storage.redis.clone());
     let (kafka, needs) = open_kafka(kafka_settings, &redis, waiting_for).await?;
     if let Some(warning) = packet_limit_warning(config, kafka.settings()) {
         tracing::warn!("{warning}");
@@ -226,6 +220,7 @@ impl Engine for ClusterStorage {
         let Self { cluster, applications, redis, monitor, node_name, .. } = self;
         let services = monitor.health();
         let queues = cluster.queues().clone();
+        let limited = cluster.queues().clone();
         let redis_problem = redis.health();
         let node_reports = redis.node_reports(node_name);
         let events =
@@ -246,7 +241,12 @@ impl Engine for ClusterStorage {
                 audit: AuditStorage::open(events),
             },
             problem_log: redis.events("problems", STORED_RECORDS),
+            run_log: redis.events("runs", STORED_RUNS),
             nearly_full_queues: Box::new(move || queues.nearly_full()),
+            limits: EngineLimits {
+                raise: Box::new(move |setting, value| limited.raise_limit(setting, value)),
+                max_packet_bytes: self.max_packet_bytes(),
+            },
             archive: Archive::new(|name, steps| redis.events(name, steps), drops),
             stored_data: StoredData::Cluster(cluster.clone()),
             measured_storage: MeasuredStorage::Redis(Arc::clone(&node_reports)),

@@ -12,8 +12,7 @@ use sluice_server::problems::STORED_RECORDS;
 use sluice_storage::{EventLog, Stores};
 use sluice_storage_embedded::{Embedded, EmbeddedSettings, EventFiles, SyncMode};
 
-use super::engine::{Engine, EngineServices, StoredData, blocking};
-use crate::broker::limits;
+use super::engine::{Engine, EngineLimits, EngineServices, StoredData, blocking};
 use crate::config::Config;
 use crate::error::BoxError;
 
@@ -21,6 +20,8 @@ use crate::error::BoxError;
 const EVENT_BYTES: u64 = 250;
 /// Enough for the history of problems, at the typical size of its records.
 const PROBLEM_LOG_BYTES: u64 = STORED_RECORDS as u64 * 600;
+/// A single node needs only the last record.
+const RUN_LOG_BYTES: u64 = 32 << 10;
 /// The history and the audit log may each use the size of the volume divided by this.
 const EVENTS_VOLUME_DIVISOR: u64 = 32;
 
@@ -38,10 +39,6 @@ pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), B
     settings.application_ttl = config.storage.application.ttl;
     settings.shared_bytes = config.storage.application_shared.bytes;
     settings.shared_ttl = config.storage.application_shared.ttl;
-    let total_rate = config.session.total_rate.windows.as_ref();
-    settings.quota_windows = limits::bucket_windows(total_rate);
-    settings.device_rate_windows =
-        limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
     if embedded.sync == SyncMode::Never {
         tracing::warn!(
             "acknowledged messages can be lost in a power failure (storage.embedded.sync=never)"
@@ -76,7 +73,12 @@ impl Engine for Embedded {
             }),
             event_logs: event_logs(config),
             problem_log: Arc::new(EventFiles::new(&embedded.path, "problems", PROBLEM_LOG_BYTES)),
+            run_log: Arc::new(EventFiles::new(&embedded.path, "runs", RUN_LOG_BYTES)),
             nearly_full_queues: Box::new(self.nearly_full_queues()),
+            limits: EngineLimits {
+                raise: Box::new(self.limit_raiser()),
+                max_packet_bytes: self.max_packet_bytes(),
+            },
             archive: archive(config),
             stored_data: StoredData::Folder(self.backups(&embedded.path)),
             measured_storage: MeasuredStorage::Folder(embedded.path.clone()),

@@ -10,7 +10,9 @@ use sluice_cluster::Cluster;
 use sluice_events::history::EventLogs;
 use sluice_server::monitoring::Archive;
 use sluice_server::problems::Probe;
-use sluice_storage::{ApplicationTopics, DropStats, NearlyFull, NodeReports, StorageError};
+use sluice_storage::{
+    ApplicationTopics, DropStats, NearlyFull, NodeReports, QueueSetting, StorageError,
+};
 use sluice_storage_embedded::Backups;
 
 use crate::config::Config;
@@ -51,7 +53,10 @@ pub(crate) struct EngineServices {
     pub(crate) event_logs: EventLogs,
     /// The store for the history of problems.
     pub(crate) problem_log: Arc<dyn sluice_storage::EventLog>,
+    /// The store for the state of the checks for problems.
+    pub(crate) run_log: Arc<dyn sluice_storage::EventLog>,
     pub(crate) nearly_full_queues: Probe<NearlyFull>,
+    pub(crate) limits: EngineLimits,
     pub(crate) archive: Archive,
     pub(crate) stored_data: StoredData,
     pub(crate) measured_storage: MeasuredStorage,
@@ -62,6 +67,14 @@ pub(crate) struct EngineServices {
     pub(crate) node_reports: Option<Arc<dyn NodeReports>>,
     /// How many clients are disconnected per second at shutdown. 0: all at once.
     pub(crate) disconnects_per_second: usize,
+}
+
+/// What a reload needs from the engine.
+pub(crate) struct EngineLimits {
+    /// Returns `false` if the engine cannot take the value while it runs.
+    pub(crate) raise: Box<dyn Fn(QueueSetting, u64) -> bool + Send + Sync>,
+    /// See [`Engine::max_packet_bytes`].
+    pub(crate) max_packet_bytes: usize,
 }
 
 /// Checks the resources that an engine needs besides its log, such as the disk or Redis.

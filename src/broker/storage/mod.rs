@@ -21,7 +21,7 @@ use crate::error::BoxError;
 use engine::Engine;
 
 pub use engine::StoredData;
-pub(super) use engine::{EngineHealth, EngineServices, fenced_error};
+pub(super) use engine::{EngineHealth, EngineLimits, EngineServices, fenced_error};
 
 pub(super) fn name(engine: EngineKind) -> &'static str {
     match engine {

@@ -12,7 +12,7 @@ use super::{BucketState, PROBE_INTERVAL, Quota, RESPONSE_TIMEOUT};
 impl Quota {
     /// Draws tokens from the bucket and gives unused ones back, until the task is aborted.
     pub async fn run(&self) {
-        let period = self.settings.lease_return;
+        let mut period = self.settings().lease_return;
         let mut next_return = period.map(|period| Instant::now() + period);
         let mut has_drawn = false;
         let mut next_probe = None;
@@ -25,6 +25,10 @@ impl Quota {
             }
             tokio::select! {
                 biased;
+                () = self.changed.notified() => {
+                    period = self.settings().lease_return;
+                    next_return = period.map(|period| Instant::now() + period);
+                }
                 () = sleep_until_or_forever(next_probe) => {
                     next_probe = None;
                     self.draw().await;
@@ -64,11 +68,11 @@ impl Quota {
 
     async fn draw(&self) {
         let wanted = std::mem::take(&mut self.state.lock().wanted_tokens);
-        let max_deficit = self.settings.max_deficit;
+        let max_deficit = self.settings().max_deficit;
         let deficit = self.deficit.fetch_min(max_deficit, Ordering::Relaxed).min(max_deficit);
         // Fill the lease up to one block, or up to the number of tokens that tasks are waiting for
         // if that is more.
-        let missing = wanted.max(self.settings.block).saturating_sub(self.lease.tokens());
+        let missing = wanted.max(self.settings().block).saturating_sub(self.lease.tokens());
         let requested = (missing + deficit).max(1);
         let drawn = with_timeout(self.bucket.draw(requested)).await;
         let now = Instant::now();
@@ -80,9 +84,9 @@ impl Quota {
                 self.lease.add(drawn - covered);
                 let is_scarce = drawn < requested || self.is_still_scarce(&state, drawn, now);
                 state.scarce_at = is_scarce.then_some(now);
-                state.back_off_until = is_scarce.then(|| now + self.settings.back_off);
+                state.back_off_until = is_scarce.then(|| now + self.settings().back_off);
                 if state.unavailable_since.take().is_some() {
-                    let purpose = self.settings.purpose;
+                    let purpose = self.settings().purpose;
                     tracing::info!(?purpose, "token bucket is available again");
                 }
             }
@@ -96,9 +100,9 @@ impl Quota {
     /// Whether a draw has probably emptied the bucket, although it got all requested tokens. This
     /// is assumed if tokens were scarce a moment ago, and the draw took at most one block.
     fn is_still_scarce(&self, state: &BucketState, drawn: u64, now: Instant) -> bool {
-        let is_recent = |time: Instant| now.duration_since(time) < 2 * self.settings.back_off;
-        self.settings.pauses_while_scarce
-            && drawn <= self.settings.block
+        let is_recent = |time: Instant| now.duration_since(time) < 2 * self.settings().back_off;
+        self.settings().pauses_while_scarce
+            && drawn <= self.settings().block
             && state.scarce_at.is_some_and(is_recent)
     }
 
@@ -108,7 +112,7 @@ impl Quota {
             state.unavailable_since = Some(Instant::now());
             state.back_off_until = None;
             drop(state);
-            tracing::warn!(%error, purpose = ?self.settings.purpose,
+            tracing::warn!(%error, purpose = ?self.settings().purpose,
                 "token bucket is unavailable, not limiting messages for 30 s");
         }
     }
@@ -120,7 +124,7 @@ impl Quota {
         if self.is_unavailable() {
             return;
         }
-        let threshold = if has_drawn { self.settings.block / 2 } else { 0 };
+        let threshold = if has_drawn { self.settings().block / 2 } else { 0 };
         let unused = self.lease.take_unused(threshold);
         if unused == 0 {
             return;

@@ -29,11 +29,11 @@ mod lease;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_storage::TokenBucket;
+use sluice_storage::{TokenBucket, Window};
 use sluice_telemetry::metrics;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -62,7 +62,7 @@ pub enum QuotaKind {
     DeviceQueues,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaSettings {
     pub purpose: QuotaKind,
     /// The number of tokens up to which a draw normally fills the lease (QUO-6).
@@ -98,6 +98,10 @@ impl QuotaSettings {
         let max_deficit =
             windows.windows().iter().map(|window| window.limit).min().unwrap_or(block);
         Self { purpose, block, back_off, pauses_while_scarce, lease_return, max_deficit }
+    }
+
+    fn unlimited(purpose: QuotaKind) -> Self {
+        Self::new(purpose, &RateWindows::of_messages(u32::MAX.into(), 1), Some(1), None)
     }
 }
 
@@ -171,7 +175,12 @@ struct BucketState {
 /// One node's lease from one bucket.
 pub struct Quota {
     bucket: Arc<dyn TokenBucket>,
-    settings: QuotaSettings,
+    is_enabled: AtomicBool,
+    settings: Mutex<QuotaSettings>,
+    /// [`QuotaSettings::block`], which each message reads.
+    block: AtomicU64,
+    /// Tells [`Self::run`] about new settings.
+    changed: Notify,
     lease: Lease,
     state: Mutex<BucketState>,
     /// Tokens that were spent without having been leased. The next draw covers them first.
@@ -187,7 +196,10 @@ impl Quota {
     pub fn new(settings: QuotaSettings, bucket: Arc<dyn TokenBucket>) -> Arc<Self> {
         Arc::new(Self {
             bucket,
-            settings,
+            is_enabled: AtomicBool::new(true),
+            settings: Mutex::new(settings),
+            block: AtomicU64::new(settings.block),
+            changed: Notify::new(),
             lease: Lease::default(),
             state: Mutex::default(),
             deficit: AtomicU64::new(0),
@@ -195,6 +207,56 @@ impl Quota {
             drawn: Notify::new(),
             alert: ThroughputAlert::default(),
         })
+    }
+
+    /// A quota that has no limit until [`Self::set`] gives it one.
+    pub fn disabled(purpose: QuotaKind, bucket: Arc<dyn TokenBucket>) -> Arc<Self> {
+        let quota = Self::new(QuotaSettings::unlimited(purpose), bucket);
+        quota.is_enabled.store(false, Ordering::Relaxed);
+        quota
+    }
+
+    /// Returns `None` if there is no limit, so that the caller need not count its messages.
+    #[inline]
+    pub fn enabled(&self) -> Option<&Self> {
+        self.is_enabled.load(Ordering::Relaxed).then_some(self)
+    }
+
+    /// Replaces or removes the limit. Tasks that wait for tokens get them under the new limit. See
+    /// [`QuotaSettings::new`] for the arguments.
+    pub fn set(
+        &self,
+        limit: Option<&RateWindows>,
+        block_size: Option<u64>,
+        lease_return: Option<Duration>,
+    ) {
+        let purpose = self.settings().purpose;
+        let settings = match limit {
+            Some(windows) => QuotaSettings::new(purpose, windows, block_size, lease_return),
+            None => QuotaSettings::unlimited(purpose),
+        };
+        let windows = limit.into_iter().flat_map(RateWindows::windows).map(|window| Window {
+            capacity: window.limit,
+            period: Duration::from_secs(window.seconds),
+        });
+        self.bucket.set_windows(&windows.collect::<Vec<_>>());
+        *self.settings.lock() = settings;
+        self.block.store(settings.block, Ordering::Relaxed);
+        // The lease and the pause stem from the previous limit.
+        self.lease.take_up_to(u64::MAX);
+        let mut state = self.state.lock();
+        (state.back_off_until, state.scarce_at) = (None, None);
+        self.is_enabled.store(limit.is_some(), Ordering::Relaxed);
+        self.changed.notify_one();
+    }
+
+    /// The most tokens that the bucket can give at once.
+    pub fn capacity(&self) -> u64 {
+        self.settings().max_deficit
+    }
+
+    fn settings(&self) -> QuotaSettings {
+        *self.settings.lock()
     }
 
     /// Takes `n` tokens if this is possible without waiting.
@@ -279,8 +341,8 @@ impl Quota {
     }
 
     fn on_bucket_empty(&self) {
-        self.state.lock().back_off_until = Some(Instant::now() + self.settings.back_off);
-        if self.settings.purpose == QuotaKind::Throughput {
+        self.state.lock().back_off_until = Some(Instant::now() + self.settings().back_off);
+        if self.settings().purpose == QuotaKind::Throughput {
             self.alert.raise();
         }
     }
@@ -330,7 +392,7 @@ impl Quota {
         let state = self.state.lock();
         if let Some(since) = state.unavailable_since {
             drop(state);
-            if self.settings.purpose == QuotaKind::Throughput {
+            if self.settings().purpose == QuotaKind::Throughput {
                 metrics::QUOTA_DEGRADED.add(message_count);
             }
             // A refusal after the grace period raises no alert, because the quota may not have been
@@ -346,7 +408,7 @@ impl Quota {
             return QuotaDecision::Wait;
         }
         drop(state);
-        if self.settings.purpose == QuotaKind::Throughput {
+        if self.settings().purpose == QuotaKind::Throughput {
             self.alert.raise();
         }
         QuotaDecision::Refused
@@ -361,6 +423,6 @@ impl Quota {
 
     /// Whether the next block should be drawn. The remaining tokens are spent during the draw.
     fn is_lease_low(&self) -> bool {
-        self.lease.tokens() <= self.settings.block / 16
+        self.lease.tokens() <= self.block.load(Ordering::Relaxed) / 16
     }
 }

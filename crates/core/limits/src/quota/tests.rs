@@ -57,6 +57,10 @@ impl FaultyBucket {
 }
 
 impl TokenBucket for FaultyBucket {
+    fn set_windows(&self, windows: &[Window]) {
+        self.inner.set_windows(windows);
+    }
+
     fn draw(&self, n: u64) -> BoxFuture<'_, Result<u64, StorageError>> {
         Box::pin(async move {
             self.draws.fetch_add(1, Ordering::Relaxed);
