@@ -11,7 +11,7 @@
 //!
 //! | name | number | job |
 //! |---|---|---|
-//! | startup health | 1 until the broker has started | answers health checks |
+//! | startup health | 1 until the broker has started | answers health checks, and reports a long wait |
 //! | segments | 1 in a cluster | adjusts the segments of Kafka's topics to the history |
 //! | service checks | 1 in a cluster | checks that Kafka and Redis meet the needs of this node |
 //! | reload | 1 | reads the configuration again after SIGHUP, or when an administrator asks |
@@ -28,6 +28,7 @@ mod deadline;
 mod health;
 mod incomplete_marker;
 mod limits;
+mod listener_reports;
 pub(crate) mod login_key;
 mod node;
 mod open_files;

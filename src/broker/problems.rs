@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sluice_accounts::Accounts;
 use sluice_listener::{CertificateInfo, Certificates, Listeners};
 use sluice_server::problems::{Certificate, Checks, DataDisk, Probe, Sources};
-use sluice_storage::NearlyFull;
+use sluice_storage::{EventLog, NearlyFull};
 use sluice_telemetry::clock;
 use sluice_telemetry::problems::{Finding, ProblemKind};
 
@@ -24,6 +24,7 @@ pub(super) fn checks(
     listeners: &Listeners,
     certificates: Certificates,
     queues: Probe<NearlyFull>,
+    run_log: Arc<dyn EventLog>,
 ) -> Checks {
     let embedded = &config.storage.embedded;
     let disk = DataDisk { folder: embedded.path.clone(), min_free_bytes: embedded.min_free_bytes };
@@ -31,6 +32,9 @@ pub(super) fn checks(
     let import = node.lacks_imported_data().then(incomplete_import);
     let sources = Sources {
         history: Arc::clone(node.sessions().history()),
+        run_log,
+        sessions: Arc::clone(node.sessions().views()),
+        subscriptions: Arc::clone(node.subscriptions()),
         integrations: Arc::clone(node.integrations()),
         health: Box::new(move || health.problems()),
         queues,

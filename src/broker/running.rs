@@ -18,6 +18,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::deadline::ShutdownDeadline;
 use super::incomplete_marker::{IncompleteCommand, accept_incomplete_import};
+use super::listener_reports::{self, ListenerProbe};
 use super::node::Node;
 use super::reload::{ConfigSource, LiveSettings, Reloader};
 use super::startup::Startup;
@@ -89,7 +90,7 @@ impl Broker {
             node_id: Arc::clone(&config.service.id),
             storage: storage::name(config.storage.engine),
         };
-        let startup = Startup::begin(&http, &config.admin, info.clone())?;
+        let startup = Startup::begin(&http, &config, info.clone())?;
         let (engine, stores) = StorageEngine::open(&config, startup.waiting_for()).await?;
         engine.limit_packets(&mut config);
         let log = Arc::clone(&stores.log);
@@ -133,7 +134,8 @@ impl Broker {
             Arc::clone(node.silences()),
             tables,
             services.problem_log,
-        )?;
+            Arc::clone(node.webhook()),
+        );
         let event_logs = services.event_logs;
         let stop_history = CancellationToken::new();
         let history =
@@ -157,7 +159,7 @@ impl Broker {
                 sluice_session::session_route,
             ),
             delayed: Arc::clone(node.delayed()),
-            throughput: node.limits().throughput.clone(),
+            throughput: Arc::clone(&node.limits().throughput),
             plan: plan.clone().map(plan::info),
             drop_stats: services.drop_stats,
             topics: services.application_topics,
@@ -173,22 +175,25 @@ impl Broker {
         };
         engine.unless_fenced(access::prepare(&node, &config, peers.as_deref())).await??;
         engine.follow_history();
-        startup.finish().await?;
+        problems.note_start(startup.finish().await?);
         let admin = Admin::new(&http, &config.admin, info, Arc::new(health.clone()), Some(api))?;
         let listeners = Listeners::bind(&config.listener, certificates.clone())?;
-        let settings = LiveSettings::new(settings, &config, plan, &node, listeners.limits());
+        let settings =
+            LiveSettings::new(settings, &config, plan, &node, &listeners, services.limits);
         let reloader = Reloader::new(source, settings, certificates.clone(), &node);
         background.push(task::spawn("reload", reloader.run(reload_requests)));
-        let queues = services.nearly_full_queues;
-        let checks = problems::checks(&config, &node, &health, &listeners, certificates, queues);
-        let addresses = listeners.addresses();
+        let (queues, run_log) = (services.nearly_full_queues, services.run_log);
+        let checks =
+            problems::checks(&config, &node, &health, &listeners, certificates, queues, run_log);
+        let (addresses, reports) = (listeners.addresses(), listener_reports::probe(&listeners));
         let listeners = listeners.start(&node.sessions());
         health.set_listening(true);
-        let delayed = Arc::clone(node.delayed()).run();
+        let access_check = sluice_session::delayed_access_check(Arc::clone(node.security()));
+        let delayed = Arc::clone(node.delayed()).run(access_check);
         background.push(task::spawn_essential("delayed messages", delayed));
         // Start monitoring only after the listeners. Otherwise, the first report would say that the
         // node is down.
-        background.extend(start_monitoring(&config, &node, monitoring, health.clone()));
+        background.extend(start_monitoring(&config, &node, monitoring, health.clone(), reports));
         background.push(Arc::clone(&problems).start(checks));
         let admin = task::spawn("admin", admin.run(stop_admin.clone()));
         let stop_integrations = CancellationToken::new();
@@ -281,7 +286,7 @@ impl Broker {
         deadline.set_step("storing the event history and audit log");
         drop(self.history.await);
         tokio::join!(history::flush(&history, &self.event_logs), self.archive.stop());
-        self.problems.sync_history().await;
+        self.problems.stop().await;
         self.engine.stop(self.shutdown_timeout, |step| deadline.set_step(step)).await?;
         deadline.set_step("stopping the HTTP server");
         drop(self.stop_admin);
@@ -324,10 +329,11 @@ fn start_monitoring(
     node: &Node,
     monitoring: Arc<Monitoring>,
     health: health::Health,
+    listeners: ListenerProbe,
 ) -> Vec<JoinHandle<()>> {
     let supervisor = Arc::clone(node.integrations().supervisor());
     let statuses = move || supervisor.statuses();
-    let run = Arc::clone(&monitoring).run(move || health.problems(), statuses);
+    let run = Arc::clone(&monitoring).run(move || health.problems(), statuses, listeners);
     let mut background = vec![task::spawn("monitoring", run)];
     if let Some(interval) = config.system_topics_interval {
         let sessions = node.sessions();

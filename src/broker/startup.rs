@@ -1,5 +1,5 @@
 //! While a node starts, its health endpoint and its log output show which service it is waiting
-//! for.
+//! for. A long wait is a problem.
 #![cfg_attr(
     not(feature = "cluster"),
     allow(dead_code, reason = "only a cluster waits for services")
@@ -10,13 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_admin::{self as admin, Admin, Component, HealthSource, HttpSocket, Info};
+use sluice_admin::{Admin, Component, HealthSource, HttpSocket, Info};
+use sluice_server::problems::StartupAlarm;
 use sluice_storage::StorageError;
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::config::Config;
 use crate::error::BoxError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Startup {
     waiting_for: WaitingFor,
     stop: DropGuard,
-    server: JoinHandle<()>,
+    server: JoinHandle<StartupAlarm>,
 }
 
 /// What a start waits for. The default value serves a command, such as `sluice restore`.
@@ -48,18 +50,26 @@ impl Startup {
     /// Answers health checks until [`Self::finish`].
     pub(super) fn begin(
         socket: &HttpSocket,
-        config: &admin::Config,
+        config: &Config,
         info: Info,
     ) -> Result<Self, BoxError> {
         let waiting_for = WaitingFor { is_broker: true, ..WaitingFor::default() };
-        let admin = Admin::new(socket, config, info, Arc::new(waiting_for.clone()), None)?;
+        let mut alarm = StartupAlarm::new(&config.problems, &config.service.id);
+        let admin = Admin::new(socket, &config.admin, info, Arc::new(waiting_for.clone()), None)?;
         let stop = CancellationToken::new();
-        let server = task::spawn("startup health", admin.run(stop.clone()));
+        let (serve, text) = (admin.run(stop.clone()), Arc::clone(&waiting_for.text));
+        let server = task::spawn("startup health", async move {
+            tokio::select! {
+                biased;
+                () = serve => alarm,
+                never = alarm.watch(|| text.lock().clone()) => match never {},
+            }
+        });
         Ok(Self { waiting_for, stop: stop.drop_guard(), server })
     }
 
     /// Stops answering health checks. New requests wait until the regular HTTP server starts.
-    pub(super) async fn finish(self) -> Result<(), BoxError> {
+    pub(super) async fn finish(self) -> Result<StartupAlarm, BoxError> {
         drop(self.stop);
         Ok(self.server.await?)
     }

@@ -33,6 +33,42 @@ tests:
             exp_annotations: {summary: Prometheus cannot reach any Sluice node}
       - {alertname: SluiceDown, eval_time: 8m, exp_alerts: *down}
 
+  - name: nodes answer, but none is ready, unlike in a rolling restart
+    interval: 1m
+    input_series:
+      - {series: 'up{job="sluice", instance="a"}', values: 1x9}
+      - {series: 'up{job="sluice", instance="b"}', values: 1x9}
+      - {series: 'up{job="sluice", instance="gone"}', values: 0x9}
+      - {series: 'sluiceReady{job="sluice", instance="a"}', values: 0 0 0 1 1 1 0 0 0 0}
+      - {series: 'sluiceReady{job="sluice", instance="b"}', values: 1 1 1 0 0 0 0 0 0 1}
+    alert_rule_test:
+      - {alertname: SluiceNotReady, eval_time: 2m, exp_alerts: []}
+      - {alertname: SluiceNotReady, eval_time: 7m, exp_alerts: []}
+      - alertname: SluiceNotReady
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: sluice, severity: critical}
+            exp_annotations: {summary: No Sluice node is ready for clients}
+      - {alertname: SluiceNotReady, eval_time: 9m, exp_alerts: []}
+
+  - name: a node that cannot start beside one of an earlier release is only a problem
+    interval: 1m
+    input_series:
+      - {series: 'up{job="sluice", instance="old"}', values: 1x5}
+      - {series: 'up{job="sluice", instance="new"}', values: 1x5}
+      - {series: 'sluiceReady{job="sluice", instance="new"}', values: 0x5}
+      - series: sluiceProblems{job="sluice", instance="new", kind="cannot-start", severity="critical"}
+        values: 0 1x4
+    alert_rule_test:
+      - {alertname: SluiceNotReady, eval_time: 5m, exp_alerts: []}
+      - alertname: SluiceProblem
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: sluice, kind: cannot-start, severity: critical}
+            exp_annotations:
+              summary: "Sluice reports a problem: cannot-start"
+              description: The console and `sluice ctl status` say who is affected and what to do.
+
   - name: three restarts in a short time
     interval: 1m
     input_series:

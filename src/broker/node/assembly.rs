@@ -15,7 +15,7 @@ use sluice_routing::{
 use sluice_rules::RuleStore;
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
-use sluice_server::problems::Silences;
+use sluice_server::problems::{Silences, WebhookChoice};
 use sluice_session::{Dependencies, Sessions};
 use sluice_storage::{
     BoxFuture, Committed, HistorySetting, LogConsumer, LogOffset, NodeId, QueueHandles,
@@ -69,6 +69,7 @@ pub struct Node {
     accounts: Arc<Accounts>,
     routing: Routing,
     silences: Arc<Silences>,
+    webhook: Arc<WebhookChoice>,
     history_setting: Arc<HistorySetting>,
     delayed: Arc<DelayedScheduler>,
     lacks_imported_data: bool,
@@ -107,10 +108,13 @@ impl Node {
         // `security` loads the settings table. Each observer passes the rows on to the next.
         let history_setting =
             HistorySetting::new(config.message_history.clone(), &stores.history, &stores.tables);
+        let only_public = config.integrations.only_public_addresses;
+        let webhook = WebhookChoice::new(config.problems.webhook.clone(), only_public);
         let last_observers: Vec<Arc<dyn TableObserver>> = vec![
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
             Arc::clone(&history_setting) as _,
+            Arc::clone(&webhook) as _,
         ];
         let silences = Silences::new(Arc::new(last_observers));
         let rules = RuleStore::new(Arc::clone(&stores.tables), Arc::clone(&silences) as _);
@@ -131,6 +135,7 @@ impl Node {
             delayed: DelayedScheduler::new(&routing.delayed, &routing.retained, stores),
             routing,
             silences,
+            webhook,
             history_setting,
             lacks_imported_data: incomplete_marker.lacks_imported_data(),
             tasks: Vec::new(),
@@ -170,6 +175,10 @@ impl Node {
 
     pub(crate) fn silences(&self) -> &Arc<Silences> {
         &self.silences
+    }
+
+    pub(crate) fn webhook(&self) -> &Arc<WebhookChoice> {
+        &self.webhook
     }
 
     pub(crate) fn history_setting(&self) -> &Arc<HistorySetting> {

@@ -19,6 +19,16 @@ groups:
         annotations:
           summary: Prometheus cannot reach any Sluice node
 
+      # A node answers Prometheus while it starts, drains or has no storage. A node of an earlier
+      # release lacks the metric, and counts as ready.
+      - alert: SluiceNotReady
+        expr: max by (cluster, namespace, job) (sluiceReady{job="sluice"} or up{job="sluice"} == 1) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No Sluice node is ready for clients
+
       - alert: SluiceRestarting
         expr: changes(process_start_time_seconds{job="sluice"}[15m]) >= 3
         labels:

@@ -1,9 +1,8 @@
 //! The settings under `problems`.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use sluice_telemetry::problems::Severity;
+use super::webhook::WebhookConfig;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -13,7 +12,7 @@ pub struct Config {
     pub memory_bytes: Option<u64>,
     /// Free disk space below which there is a problem.
     pub disk_free_bytes: u64,
-    pub webhook_url: Option<String>,
-    pub webhook_ca_file: Option<PathBuf>,
-    pub webhook_min_severity: Severity,
+    /// How long a starting node may wait for a service.
+    pub startup_wait: Duration,
+    pub webhook: WebhookConfig,
 }

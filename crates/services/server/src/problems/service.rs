@@ -1,8 +1,8 @@
 //! Runs the checks, and keeps the list, the metrics, the history and the webhook in step.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -19,15 +19,19 @@ use super::config::Config;
 use super::history::{Episode, History};
 use super::list::List;
 use super::problem::{Problem, merge};
+use super::runs::Runs;
 use super::silences::{Silence, SilenceError, Silences};
-use super::webhook::Webhook;
-use crate::monitoring::Monitoring;
+use super::startup::StartupAlarm;
+use super::webhook::{Target, WebhookChoice, WebhookError};
+use crate::monitoring::{Monitoring, NodeReport};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a problem stays in the list after its cause has gone.
 const LINGER: Duration = Duration::from_secs(10);
 /// After a start, the checks need this long to find a lasting problem again.
 const WARM_UP: Duration = Duration::from_secs(30);
+/// After a restart, a subscriber needs this long to reconnect and to be found slow again.
+const SLOW_AGAIN: Duration = Duration::from_secs(150);
 /// Unavailable storage delays a notification or a shutdown by at most this long.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(60);
@@ -38,12 +42,16 @@ pub struct Problems {
     monitoring: Arc<Monitoring>,
     silences: Arc<Silences>,
     tables: Arc<dyn TableStore>,
-    webhook: Option<Webhook>,
+    webhook: Arc<WebhookChoice>,
     list: Mutex<List>,
     history: Mutex<History>,
     log: Arc<dyn EventLog>,
     log_position: AtomicU64,
     is_notifier: AtomicBool,
+    /// Set by [`Self::start`].
+    runs: OnceLock<Runs>,
+    /// The list has the findings of all checks.
+    is_complete: AtomicBool,
 }
 
 impl Problems {
@@ -53,9 +61,10 @@ impl Problems {
         silences: Arc<Silences>,
         tables: Arc<dyn TableStore>,
         log: Arc<dyn EventLog>,
-    ) -> Result<Arc<Self>, String> {
-        Ok(Arc::new(Self {
-            webhook: Webhook::new(&config)?,
+        webhook: Arc<WebhookChoice>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            webhook,
             config,
             monitoring,
             silences,
@@ -65,7 +74,9 @@ impl Problems {
             log,
             log_position: AtomicU64::new(0),
             is_notifier: AtomicBool::new(false),
-        }))
+            runs: OnceLock::new(),
+            is_complete: AtomicBool::new(false),
+        })
     }
 
     /// Returns the current problems, including silenced ones: the most severe first, and then the
@@ -102,16 +113,31 @@ impl Problems {
         self.silences.remove(&*self.tables, id).await
     }
 
-    pub fn webhook(&self) -> Option<&Webhook> {
-        self.webhook.as_ref()
+    pub fn webhook(&self) -> &WebhookChoice {
+        &self.webhook
+    }
+
+    /// Sets or removes the webhook of all nodes.
+    pub async fn set_webhook(&self, target: Option<Target>) -> Result<(), WebhookError> {
+        self.webhook.store(&*self.tables, target).await
+    }
+
+    /// Adds a slow start to the history.
+    pub fn note_start(&self, alarm: StartupAlarm) {
+        let has_webhook = self.webhook.current().is_some();
+        alarm.record(&mut self.history.lock(), |id| has_webhook && self.silences.of(id).is_none());
     }
 
     /// Runs until the task is aborted. The loops are separate, so that neither storage nor the
     /// webhook can hold up the checks.
     pub fn start(self: Arc<Self>, checks: Checks) -> JoinHandle<()> {
+        let cluster_node = self.monitoring.store().map(|_| self.monitoring.node_id());
+        self.runs.get_or_init(|| Runs::new(cluster_node, checks));
         task::spawn("problems", async move {
+            let Some(runs) = self.runs.get() else { return };
             tokio::join!(
-                self.keep_checking(checks),
+                self.keep_checking(runs),
+                runs.keep_saving(),
                 self.keep_history(),
                 self.keep_notifying(),
                 watch_redis_memory(self.monitoring.store())
@@ -119,9 +145,15 @@ impl Problems {
         })
     }
 
-    /// Stores the changes to the history, and loads those of other nodes. Call this once more
-    /// after the task was aborted.
-    pub async fn sync_history(&self) {
+    /// Records a clean shutdown. Call this after the task was aborted and the sessions have ended.
+    pub async fn stop(&self) {
+        if let Some(runs) = self.runs.get() {
+            tokio::join!(runs.save_stop(), self.sync_history());
+        }
+    }
+
+    /// Stores the changes to the history, and loads those of other nodes.
+    async fn sync_history(&self) {
         if let Ok(Err(error)) = timeout(STORAGE_TIMEOUT, self.exchange_records()).await {
             tracing::debug!(%error, "cannot store the history of problems; will retry");
         }
@@ -151,12 +183,10 @@ impl Problems {
         INTERVAL.min(self.config.window / 6)
     }
 
-    async fn keep_checking(self: &Arc<Self>, checks: Checks) {
-        let checks = Arc::new(Mutex::new(checks));
+    async fn keep_checking(self: &Arc<Self>, runs: &Runs) {
         loop {
-            let (this, checks) = (Arc::clone(self), Arc::clone(&checks));
-            // The error only says that a check has panicked, which was logged.
-            drop(tokio::task::spawn_blocking(move || this.check(&mut checks.lock())).await);
+            let this = Arc::clone(self);
+            runs.with_checks(move |checks| this.check(checks)).await;
             sleep(self.interval()).await;
         }
     }
@@ -169,7 +199,11 @@ impl Problems {
         let others = reports.iter().filter(|other| other.node_id != node && !other.has_left());
         let reported = others.flat_map(|other| &other.findings);
         found.extend(reported.filter_map(|problem| Problem::deserialize(problem).ok()));
+        let held = self.held_over_restart(&reports);
+        found.extend(held.filter(|held| found.iter().all(|other| other.id != held.id)));
         self.list.lock().update(merge(found), LINGER.min(self.config.window));
+        self.is_complete.store(checks.are_complete(&reports), Ordering::Release);
+        self.monitoring.set_slow_subscribers(checks.slow_subscribers());
 
         let current = self.list.lock().problems();
         let (silenced, active): (Vec<_>, Vec<_>) =
@@ -180,6 +214,14 @@ impl Problems {
         metrics::PROBLEM_CHECKS.observe(started.elapsed());
     }
 
+    /// A restart ends the connections of slow subscribers, but does not cure them.
+    fn held_over_restart(&self, reports: &[NodeReport]) -> Option<Problem> {
+        let restart_ms = reports.iter().map(NodeReport::started_or_left_at).max()?;
+        let elapsed = Duration::from_millis(clock::wall_ms().abs_diff(restart_ms));
+        let open = self.history.lock().open_before(ProblemKind::SlowSubscriber, restart_ms);
+        open.filter(|_| elapsed < SLOW_AGAIN.min(3 * self.config.window))
+    }
+
     async fn keep_history(&self) {
         let warm_at = Instant::now() + WARM_UP.min(self.config.window);
         loop {
@@ -188,9 +230,10 @@ impl Problems {
             self.sync_history().await;
             self.is_notifier.store(is_notifier, Ordering::Relaxed);
             if is_notifier {
+                let is_complete = self.is_complete.load(Ordering::Acquire);
                 let current = self.list.lock().problems();
                 let mut history = self.history.lock();
-                if Instant::now() >= warm_at {
+                if is_complete && Instant::now() >= warm_at {
                     history.end_all_except(&current, clock::wall_ms());
                 }
                 current.into_iter().for_each(|problem| history.note(problem));
@@ -200,11 +243,10 @@ impl Problems {
     }
 
     async fn keep_notifying(&self) {
-        let Some(webhook) = &self.webhook else { return };
         let mut pause = self.interval();
         loop {
-            sleep(pause).await;
-            match self.notify(webhook).await {
+            timeout(pause, self.webhook.changed()).await.ok();
+            match self.notify().await {
                 Ok(()) => {
                     problems::clear(ProblemKind::WebhookFailing, "");
                     pause = self.interval();
@@ -214,7 +256,8 @@ impl Problems {
                         ProblemKind::WebhookFailing,
                         format!("cannot send problems to the webhook: {error}"),
                         "operators who rely on notifications",
-                        "Check the receiver and `problems.webhook.url`. Sluice keeps trying.",
+                        "Check the receiver, and the URL and format in the console or in \
+                         `problems.webhook`. Sluice keeps trying.",
                     ));
                     pause = (pause * 2).min(MAX_RETRY_PAUSE);
                 }
@@ -224,10 +267,11 @@ impl Problems {
 
     /// Tries all notifications that are due, so that one which the receiver rejects does not hold
     /// up the others.
-    async fn notify(&self, webhook: &Webhook) -> Result<(), String> {
+    async fn notify(&self) -> Result<(), String> {
+        let Some(webhook) = self.webhook.current() else { return Ok(()) };
         let current = self.list.lock().problems();
         let untold = self.history.lock().untold(|problem| {
-            problem.severity >= self.config.webhook_min_severity
+            problem.severity >= webhook.target.min_severity
                 && problem.known_kind() != Some(ProblemKind::WebhookFailing)
                 && current.iter().any(|other| other.id == problem.id)
                 && self.silences.of(&problem.id).is_none()
@@ -239,7 +283,7 @@ impl Problems {
             if !self.is_notifier.load(Ordering::Relaxed) || failed.contains(&id) {
                 continue;
             }
-            match webhook.send(&episode).await {
+            match webhook.send(episode.problem(), episode.until()).await {
                 Ok(()) => self.history.lock().set_told(episode),
                 Err(error) => {
                     self.history.lock().set_missed(episode);

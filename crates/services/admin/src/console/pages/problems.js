@@ -7,10 +7,12 @@ import { ask } from '../forms.js';
 import { live } from '../live.js';
 import { problemList, severityBadge } from '../problems.js';
 import { grid } from '../table.js';
-import { action, announce, field, heading, input, moment, notice, prose, select } from '../ui.js';
+import { action, field, heading, input, moment, notice, select } from '../ui.js';
+import { webhookSection } from './problem-webhook.js';
 
 /**
  * @typedef {import('../problems.js').Problem} Problem
+ * @typedef {import('./problem-webhook.js').Webhook} Webhook
  * @typedef {{ id: string, until: number | null, reason: string, by: string }} Silence
  */
 
@@ -25,18 +27,16 @@ const HISTORY = [
 ];
 
 export function problems() {
-  const load = () => Promise.all([get('problems'), get('problems/silences'), get('problems/history')]);
+  const load = () => Promise.all([get('problems'), get('problems/silences'), get('problems/history'), get('problems/webhook')]);
   /** @type {() => void} */
   const refresh = () => area.refresh();
-  /** @param {[{ data: Problem[], hasWebhook: boolean }, { data: Silence[] }, { data: Problem[] }]} loaded */
-  const view = ([current, silences, history]) => [
+  /** @param {[{ data: Problem[] }, { data: Silence[] }, { data: Problem[] }, Webhook]} loaded */
+  const view = ([current, silences, history, webhook]) => [
     current.data.length
       ? problemList(current.data, (problem) => !problem.silenced && action('Silence', () => silence(problem, refresh)))
       : notice('ok', 'There are no problems.'),
     silences.data.length > 0 && h('section', h('h2', 'Silences'), silenceTable(silences.data, refresh)),
-    h('section', h('h2', 'Notifications'), current.hasWebhook
-      ? [h('p.muted', 'Sluice sends problems to a webhook.'), h('div', action('Send a test', testWebhook))]
-      : h('p.muted', prose('To get a message in Slack or another service, set `problems.webhook.url`.'))),
+    webhookSection(webhook, refresh),
     h('section', h('h2', 'History'), history.data.length
       ? grid(HISTORY, history.data, (/** @type {Problem} */ { id, since }) => `${id} ${since}`)
       : h('p.muted', 'No problem has been recorded.')),
@@ -86,9 +86,4 @@ function silenceTable(silences, refresh) {
     canChange() && { title: 'Actions', class: 'buttons', cell: ({ id }) => action('Remove', () => remove(id)) },
   ];
   return grid(columns, silences, (/** @type {Silence} */ { id }) => id);
-}
-
-async function testWebhook() {
-  await request('POST', 'problems/webhook/test');
-  announce('The webhook has accepted a test message');
 }
