@@ -32,6 +32,7 @@ mod credential_store;
 mod credentials_file;
 mod credentials_file_sync;
 pub mod definition;
+mod delayed_sender;
 mod durable_put;
 mod enhanced;
 mod expression;
@@ -96,6 +97,7 @@ pub use credential_import::{
     CheckedCredential, CredentialChange, ImportReport, ImportedCredential, ImportedPassword,
 };
 pub use credentials_file::check_credentials_file;
+pub use delayed_sender::{DelayedSender, SenderCheck};
 pub use durable_put::put_cache_rows;
 pub use filter_expression::expressions_for;
 pub use hashing::{Busy, HashingConfig, HashingPool, Lane};

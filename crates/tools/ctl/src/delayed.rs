@@ -16,11 +16,18 @@ pub(crate) enum DelayedCommand {
         /// Start after the message with this ID.
         #[arg(long, value_name = "ID")]
         after: Option<String>,
+        /// List only the messages of this publisher.
+        #[arg(long, value_name = "CLIENT_ID")]
+        publisher: Option<String>,
     },
-    /// Delete a message before it is published.
+    /// Delete messages before they are published.
     Cancel {
         /// The ID from the list.
-        id: String,
+        #[arg(required_unless_present = "publisher")]
+        id: Option<String>,
+        /// Delete all messages of this publisher instead.
+        #[arg(long, value_name = "CLIENT_ID", conflicts_with = "id")]
+        publisher: Option<String>,
     },
 }
 
@@ -31,9 +38,10 @@ pub(crate) fn delayed(
 ) -> Result<(), CtlError> {
     let field = |name: &'static str| move |entry: &Value| text(&entry[name]);
     match command {
-        DelayedCommand::List { limit, after } => {
+        DelayedCommand::List { limit, after, publisher } => {
             let (limit, after) = (limit.to_string(), after.unwrap_or_default());
-            let query = [("pageSize", limit.as_str()), ("cursor", after.as_str())];
+            let mut query = vec![("pageSize", limit.as_str()), ("cursor", after.as_str())];
+            query.extend(publisher.as_deref().map(|id| ("publisher", id)));
             let columns: [TableColumn<'_>; 6] = [
                 ("DUE", &|entry| output.time(&entry["dueAt"])),
                 ("TOPIC", &field("topic")),
@@ -44,7 +52,14 @@ pub(crate) fn delayed(
             ];
             output.table(&client.get("/api/delayed-messages", &query)?, &columns)
         }
-        DelayedCommand::Cancel { id } => {
+        DelayedCommand::Cancel { id: None, publisher } => {
+            let query = [("publisher", publisher.as_deref().unwrap_or_default())];
+            let body = client.delete_and_read("/api/delayed-messages", &query)?;
+            output.value(&body, |output| {
+                output.line(&format!("{} cancelled", text(&body["cancelled"])))
+            })
+        }
+        DelayedCommand::Cancel { id: Some(id), .. } => {
             client.delete("/api/delayed-message", &[("id", &id)])?;
             output.notice("message cancelled")
         }

@@ -1,14 +1,16 @@
-//! Publishes delayed messages when they are due, unless an administrator cancels them.
+//! Publishes delayed messages when they are due, unless an administrator cancels them or their
+//! senders have lost access.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_limits::BATCH_BYTES;
+use sluice_storage::facts::{Cancellation, Journal};
 use sluice_storage::{
-    AppendOutcome, Durability, MessageRef, Peers, PendingAppend, PublishLog, StorageError, Stores,
-    TableStore, WarnOnFailure, delayed, pending_append, retained_row,
+    AppendOutcome, Durability, MessageRef, Peers, PendingAppend, PublishLog, Row, StorageError,
+    Stores, TableStore, WarnOnFailure, delayed, pending_append, retained_row,
 };
-use sluice_telemetry::{clock, fail_point};
+use sluice_telemetry::{Direction, DropReason, Throttle, clock, fail_point, record_dropped};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,12 +27,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
+static CANCELLATION_LOG: Throttle = Throttle::per_minute();
+
+/// Returns for each due message why it must not be published, if there is a reason. It may block.
+pub type AccessCheck = Arc<dyn Fn(&[DelayedMessage]) -> Vec<Option<Cancellation>> + Send + Sync>;
+
 pub struct DelayedScheduler {
     messages: Arc<DelayedMessages>,
     retained: Arc<RetainedTable>,
     log: Arc<dyn PublishLog>,
     tables: Arc<dyn TableStore>,
     peers: Option<Arc<Peers>>,
+    journal: Journal,
     /// Held from reading a message until its row is deleted.
     removing: Mutex<()>,
 }
@@ -47,6 +55,7 @@ impl DelayedScheduler {
             log: Arc::clone(&stores.log),
             tables: Arc::clone(&stores.tables),
             peers: stores.peers.clone(),
+            journal: stores.facts.journal().clone(),
             removing: Mutex::new(()),
         })
     }
@@ -55,52 +64,104 @@ impl DelayedScheduler {
         &self.messages
     }
 
-    /// Returns the cancelled message, or `None` if it is unknown or already due.
-    pub async fn cancel(&self, id: &str) -> Result<Option<DelayedMessage>, StorageError> {
-        let failed = || StorageError::Unavailable("cannot cancel the delayed message".into());
-        let cancel = async {
-            let _removing = self.removing.lock().await;
-            // Another node's trigger must not overtake the deletion.
-            let too_late_ms = clock::wall_ms() + self.peers.as_ref().map_or(0, |_| TAKEOVER_MS);
-            let waiting = self.messages.get(id).filter(|found| found.due_ms > too_late_ms);
-            let Some(message) = waiting else { return Ok(None) };
-            let (callback, pending) = pending_append();
-            self.tables.put(vec![delayed::deletion(id)], Durability::Durable, callback, 0);
-            if is_stored(pending).await { Ok(Some(message)) } else { Err(failed()) }
-        };
-        timeout(CANCEL_TIMEOUT, cancel).await.map_err(|_| failed())?
+    /// Cancels messages for an administrator. Returns how many of them were still waiting.
+    pub async fn cancel(&self, messages: &[DelayedMessage]) -> Result<usize, StorageError> {
+        let failed = || StorageError::Unavailable("cannot cancel delayed messages".into());
+        let mut count = 0;
+        for round in messages.chunks(ROUND_MESSAGES) {
+            let round: Vec<_> =
+                round.iter().map(|it| (it, Cancellation::ByAdministrator)).collect();
+            let cancel = async {
+                let _removing = self.removing.lock().await;
+                self.delete(&round).await
+            };
+            count += timeout(CANCEL_TIMEOUT, cancel).await.ok().flatten().ok_or_else(failed)?;
+        }
+        Ok(count)
+    }
+
+    /// Returns how many of the messages no other node has published or cancelled first, or `None`
+    /// if storage fails. The caller holds `removing`.
+    async fn delete(&self, messages: &[(&DelayedMessage, Cancellation)]) -> Option<usize> {
+        self.messages.watch_removals(messages.iter().map(|(it, _)| it.id.clone()));
+        let rows = messages.iter().map(|(it, _)| delayed::deletion(&it.id)).collect();
+        let (callback, mut pending) = pending_append();
+        self.tables.put(rows, Durability::Durable, callback, 0);
+        let AppendOutcome::Stored(position) = pending.outcome().await else { return None };
+        let mut count = 0;
+        for (deleted, cause) in messages {
+            if self.messages.removed_at(&deleted.id) == Some(position) {
+                self.record(&deleted.message, *cause);
+                count += 1;
+            }
+        }
+        Some(count)
+    }
+
+    fn record(&self, message: &MessageRef, cause: Cancellation) {
+        let (client, topic) =
+            (message.batch().publisher().client_id.as_str(), message.view().topic);
+        cause.note(&self.journal, client, topic);
+        if cause != Cancellation::ByAdministrator {
+            record_dropped(DropReason::NotAuthorized, Direction::Inbound, client, topic, 1);
+            if let Some(suppressed) = CANCELLATION_LOG.ready() {
+                let reason = cause.text();
+                tracing::info!(client, topic, reason, suppressed, "delayed message cancelled");
+            }
+        }
     }
 
     /// Runs until it is aborted.
-    pub async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>, check: AccessCheck) {
         let mut swept = Instant::now();
         loop {
             let is_first = self.peers.as_ref().is_none_or(|peers| peers.is_table_writer());
             let due_by_ms = clock::wall_ms().saturating_sub(if is_first { 0 } else { TAKEOVER_MS });
             if is_first && swept.elapsed() >= SWEEP_INTERVAL {
                 swept = Instant::now();
-                self.remove_expired_receipts();
+                self.sweep(self.messages.expired_receipts(clock::wall_ms(), ROUND_MESSAGES));
             }
+            while is_first && self.sweep(self.messages.take_lone_senders(ROUND_MESSAGES)) {}
             let wait = self.messages.page("", 1).pop().map_or(SWEEP_INTERVAL, |next| {
                 Duration::from_millis(next.due_ms.saturating_sub(due_by_ms)).min(CHECK_INTERVAL)
             });
             if !wait.is_zero() {
                 timeout(wait, self.messages.new_first()).await.ok();
-            } else if !self.publish_round(due_by_ms).await || self.log.lag().1 > MAX_LAG_MS {
+            } else if !self.run_round(due_by_ms, &check).await || self.log.lag().1 > MAX_LAG_MS {
                 sleep(CHECK_INTERVAL).await;
             }
         }
     }
 
-    /// Publishes the first due messages. Returns whether all were stored.
-    async fn publish_round(&self, due_by_ms: u64) -> bool {
+    /// Publishes or cancels the first due messages. Returns whether all of that was stored.
+    async fn run_round(&self, due_by_ms: u64, check: &AccessCheck) -> bool {
         let _removing = self.removing.lock().await;
-        let (mut appends, mut bytes) = (Vec::new(), 0);
+        let (mut due, mut bytes) = (Vec::new(), 0);
         for next in self.messages.page("", ROUND_MESSAGES) {
             if next.due_ms > due_by_ms || bytes >= BATCH_BYTES {
                 break;
             }
             bytes += next.message.view().bytes();
+            due.push(next);
+        }
+        let check = Arc::clone(check);
+        let checked = tokio::task::spawn_blocking(move || (check(&due), due));
+        let Ok((objections, due)) = checked.await else { return false };
+        let (mut allowed, mut revoked) = (Vec::new(), Vec::new());
+        for (next, objection) in due.iter().zip(objections) {
+            match objection {
+                Some(cause) => revoked.push((next, cause)),
+                None => allowed.push(next),
+            }
+        }
+        self.publish(&allowed).await
+            && (revoked.is_empty() || self.delete(&revoked).await.is_some())
+    }
+
+    /// Returns whether all messages were stored.
+    async fn publish(&self, due: &[&DelayedMessage]) -> bool {
+        let mut appends = Vec::new();
+        for next in due {
             let message = delayed::received_at(&next.message, clock::wall_ms());
             let (callback, pending) = pending_append();
             // The retained row comes first, because repeating it after a crash does no harm.
@@ -138,12 +199,14 @@ impl DelayedScheduler {
         Some(pending)
     }
 
-    fn remove_expired_receipts(&self) {
-        let rows = self.messages.expired_receipts(clock::wall_ms(), ROUND_MESSAGES);
-        if !rows.is_empty() {
-            let callback = Arc::new(WarnOnFailure("receipts of delayed messages"));
-            self.tables.put(rows, Durability::Durable, callback, 0);
+    /// Deletes rows that are no longer needed. Returns whether there were any.
+    fn sweep(&self, deletions: Vec<Row>) -> bool {
+        if deletions.is_empty() {
+            return false;
         }
+        let callback = Arc::new(WarnOnFailure("the cleanup after delayed messages"));
+        self.tables.put(deletions, Durability::Durable, callback, 0);
+        true
     }
 }
 

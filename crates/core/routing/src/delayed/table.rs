@@ -2,6 +2,9 @@
 //!
 //! A delayed PUBLISH never reaches the dispatcher, which detects repeated QoS 2 messages. So a
 //! persistent session also has a *receipt* row for each of them, from PUBLISH to PUBREL.
+//!
+//! A client's message is followed by a row that describes its *sender*. That row is deleted once its
+//! message is gone, even if a node of an earlier release has removed the message.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,7 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, PacketId, QoS};
-use sluice_storage::delayed::RECEIPT_PREFIX;
+use sluice_storage::delayed::{RECEIPT_PREFIX, SENDER_PREFIX};
 use sluice_storage::{
     Batch, BatchBuilder, Epoch, MessageRef, MessageView, Position, Publisher, Row, Table,
     TableObserver, delayed,
@@ -34,6 +37,8 @@ pub struct DelayedMessage {
     pub id: String,
     pub due_ms: u64,
     pub message: MessageRef,
+    /// `None` for a message of the broker itself, and for one that an earlier release has stored.
+    pub sender: Option<Bytes>,
 }
 
 pub struct DelayedMessages {
@@ -46,8 +51,12 @@ pub struct DelayedMessages {
 
 #[derive(Default)]
 struct State {
-    messages: BTreeMap<String, Arc<Batch>>,
-    receipts: BTreeMap<String, Arc<Batch>>,
+    messages: BTreeMap<String, Entry>,
+    receipts: BTreeMap<String, Entry>,
+    /// The senders whose messages are gone or, at startup, not loaded yet.
+    lone_senders: BTreeMap<String, Bytes>,
+    /// The messages that this node is cancelling, and the record that has removed each of them.
+    removals: AHashMap<String, Option<Position>>,
     /// The IDs of the reservations whose rows have not arrived.
     expected: AHashSet<String>,
     /// Includes the rows that are being stored.
@@ -55,6 +64,11 @@ struct State {
     bytes_by_client: AHashMap<ClientId, u64>,
     /// Starts at a random number, so that the IDs of different nodes and runs differ.
     last_number: u64,
+}
+
+struct Entry {
+    batch: Arc<Batch>,
+    sender: Option<Bytes>,
 }
 
 /// Space for rows that are being stored. Drop it when their outcome is known.
@@ -73,22 +87,23 @@ impl DelayedMessages {
         Arc::new(Self { max_bytes, state, has_receipts, has_new_first })
     }
 
-    /// Returns the row for a new message, or `None` at the limit.
+    /// Returns the rows for a new message, or `None` at the limit.
     pub fn admit(
         self: &Arc<Self>,
         publisher: &Publisher,
         message: &MessageView<'_>,
+        sender: Option<Bytes>,
         now_ms: u64,
         due_ms: u64,
-    ) -> Option<(Row, DelayedReservation)> {
+    ) -> Option<(Vec<Row>, DelayedReservation)> {
         // Only the messages that a client must not deliver twice name their `delayed::writer`.
         let is_exchange = message.qos == QoS::ExactlyOnce && message.packet_id.is_some();
         let epoch = if is_exchange { publisher.epoch } else { Epoch::NONE };
         let mut batch =
             BatchBuilder::new(Arc::new(Publisher { epoch, ..publisher.clone() }), now_ms);
         batch.push(&MessageView { packet_id: None, ..*message });
-        let batch = batch.finish();
-        let (client, bytes) = (publisher.client_id.clone(), row_bytes(&batch));
+        let entry = Entry { batch: batch.finish(), sender };
+        let (client, bytes) = (publisher.client_id.clone(), entry.bytes());
         let mut state = self.state.lock();
         let own_bytes = state.bytes_by_client.get(&client).copied().unwrap_or(0);
         let DataLimit { total, per_client } = self.max_bytes;
@@ -98,9 +113,12 @@ impl DelayedMessages {
         state.add_bytes(&client, bytes);
         state.last_number += 1;
         let id = format!("{due_ms:0TIME_DIGITS$x}-{:016x}", state.last_number);
-        let row = Row { value: Some(batch.body().clone()), ..delayed::deletion(&id) };
+        let value = Some(entry.batch.body().clone());
+        // A sender that came before its message could be deleted as a lone one.
+        let mut rows = vec![Row { value, ..delayed::deletion(&id) }];
+        rows.extend(entry.sender.map(|sender| delayed::sender_row(&id, Some(sender))));
         state.expected.insert(id.clone());
-        Some((row, DelayedReservation { table: Arc::clone(self), id, client, bytes }))
+        Some((rows, DelayedReservation { table: Arc::clone(self), id, client, bytes }))
     }
 
     pub fn receipt(publisher: &Publisher, id: PacketId, now_ms: u64) -> Row {
@@ -117,30 +135,59 @@ impl DelayedMessages {
         let name = receipt_name(publisher, id);
         let state = self.state.lock();
         // After a restore, another client's session can have the same incarnation.
-        let is_own = state.receipts.get(&name)?.publisher().client_id == publisher.client_id;
+        let is_own = *state.receipts.get(&name)?.client() == publisher.client_id;
         is_own.then(|| receipt_deletion(&name))
     }
 
     pub(super) fn expired_receipts(&self, now_ms: u64, max: usize) -> Vec<Row> {
         let state = self.state.lock();
         let oldest_ms = now_ms.saturating_sub(RECEIPT_TTL_MS);
-        let expired = state.receipts.iter().filter(|(_, row)| row.received_at_ms() < oldest_ms);
+        let expired =
+            state.receipts.iter().filter(|(_, row)| row.batch.received_at_ms() < oldest_ms);
         expired.take(max).map(|(name, _)| receipt_deletion(name)).collect()
+    }
+
+    /// Returns the rows that delete senders without a message. If those are not stored, the next
+    /// start finds the senders again.
+    pub(super) fn take_lone_senders(&self, max: usize) -> Vec<Row> {
+        let mut state = self.state.lock();
+        let lone = std::iter::from_fn(|| state.lone_senders.pop_first());
+        lone.take(max).map(|(id, _)| delayed::sender_row(&id, None)).collect()
+    }
+
+    /// Selects the messages for [`Self::removed_at`], in place of the previous ones.
+    pub(super) fn watch_removals(&self, ids: impl Iterator<Item = String>) {
+        self.state.lock().removals = ids.map(|id| (id, None)).collect();
+    }
+
+    /// The record that has removed a message since [`Self::watch_removals`].
+    pub(super) fn removed_at(&self, id: &str) -> Option<Position> {
+        *self.state.lock().removals.get(id)?
     }
 
     /// Up to `max` messages whose IDs follow `after`, the next one due first.
     pub fn page(&self, after: &str, max: usize) -> Vec<DelayedMessage> {
+        self.page_of(None, after, max)
+    }
+
+    /// Like [`Self::page`], but only for the publisher with this client ID, if there is one.
+    pub fn page_of(&self, publisher: Option<&str>, after: &str, max: usize) -> Vec<DelayedMessage> {
         let state = self.state.lock();
         let following = state.messages.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        following.take(max).map(|(id, batch)| delayed_message(id, batch)).collect()
+        let wanted = following.filter(|(_, entry)| publisher.is_none_or(|id| entry.is_from(id)));
+        wanted.take(max).map(|(id, entry)| delayed_message(id, entry)).collect()
     }
 
     pub fn get(&self, id: &str) -> Option<DelayedMessage> {
-        self.state.lock().messages.get(id).map(|batch| delayed_message(id, batch))
+        self.state.lock().messages.get(id).map(|entry| delayed_message(id, entry))
     }
 
     pub fn count(&self) -> usize {
         self.state.lock().messages.len()
+    }
+
+    pub fn count_of(&self, publisher: &str) -> usize {
+        self.state.lock().messages.values().filter(|entry| entry.is_from(publisher)).count()
     }
 
     /// The bytes in use, and their limit.
@@ -155,8 +202,12 @@ impl DelayedMessages {
 }
 
 impl TableObserver for DelayedMessages {
-    fn apply(&self, _: Position, row: &Row) {
+    fn apply(&self, position: Position, row: &Row) {
         let key = std::str::from_utf8(&row.key).unwrap_or_default();
+        if let Some(id) = key.strip_prefix(SENDER_PREFIX) {
+            let sender = row.value.as_deref().map(Bytes::copy_from_slice);
+            return self.state.lock().set_sender(id, sender);
+        }
         let id = key.strip_prefix(delayed::KEY_PREFIX);
         let Some(name) = id.or(key.strip_prefix(RECEIPT_PREFIX)) else { return };
         let new = row.value.as_ref().and_then(|value| {
@@ -166,8 +217,9 @@ impl TableObserver for DelayedMessages {
         });
         let mut state = self.state.lock();
         state.expected.remove(name);
+        let new = new.map(|batch| Entry { batch, sender: None });
         if let Some(new) = &new {
-            state.add_bytes(&new.publisher().client_id, row_bytes(new));
+            state.add_bytes(new.client(), new.bytes());
         } else if row.value.is_some() {
             tracing::error!(key, "skipping a delayed message that cannot be decoded");
         }
@@ -176,9 +228,14 @@ impl TableObserver for DelayedMessages {
             Some(new) => rows.insert(name.into(), new),
             None => rows.remove(name),
         };
-        if let Some(old) = old {
-            state.free_bytes(&old.publisher().client_id, row_bytes(&old));
+        if let Some(old) = &old {
+            state.free_bytes(old.client(), old.bytes());
+            if let Some(removal) = state.removals.get_mut(name) {
+                *removal = Some(position);
+            }
         }
+        let sender = old.and_then(|old| old.sender).or_else(|| state.lone_senders.remove(name));
+        state.set_sender(name, sender);
         self.has_receipts.store(!state.receipts.is_empty(), Ordering::Release);
         if state.messages.keys().next().is_some_and(|first| first == name) {
             self.has_new_first.notify_one();
@@ -187,6 +244,20 @@ impl TableObserver for DelayedMessages {
 }
 
 impl State {
+    fn set_sender(&mut self, id: &str, sender: Option<Bytes>) {
+        if let Some(entry) = self.messages.get_mut(id) {
+            let (client, old_bytes) = (entry.client().clone(), entry.bytes());
+            entry.sender = sender;
+            let new_bytes = entry.bytes();
+            self.add_bytes(&client, new_bytes);
+            self.free_bytes(&client, old_bytes);
+        } else if let Some(sender) = sender {
+            self.lone_senders.insert(id.into(), sender);
+        } else {
+            self.lone_senders.remove(id);
+        }
+    }
+
     fn add_bytes(&mut self, client: &ClientId, bytes: u64) {
         self.bytes += bytes;
         *self.bytes_by_client.entry(client.clone()).or_default() += bytes;
@@ -215,14 +286,24 @@ impl Drop for DelayedReservation {
     }
 }
 
-fn row_bytes(batch: &Batch) -> u64 {
-    ROW_BYTES + batch.body().len() as u64
+impl Entry {
+    fn client(&self) -> &ClientId {
+        &self.batch.publisher().client_id
+    }
+
+    fn is_from(&self, client_id: &str) -> bool {
+        self.client().as_str() == client_id
+    }
+
+    fn bytes(&self) -> u64 {
+        ROW_BYTES + (self.batch.body().len() + self.sender.as_ref().map_or(0, Bytes::len)) as u64
+    }
 }
 
-fn delayed_message(id: &str, batch: &Arc<Batch>) -> DelayedMessage {
+fn delayed_message(id: &str, Entry { batch, sender }: &Entry) -> DelayedMessage {
     let due_ms = id.get(..TIME_DIGITS).and_then(|time| u64::from_str_radix(time, 16).ok());
     let message = MessageRef::new(Arc::clone(batch), 0);
-    DelayedMessage { id: id.into(), due_ms: due_ms.unwrap_or(0), message }
+    DelayedMessage { id: id.into(), due_ms: due_ms.unwrap_or(0), message, sender: sender.clone() }
 }
 
 fn receipt_name(publisher: &Publisher, id: PacketId) -> String {

@@ -2,9 +2,33 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_routing::DelayedReservation;
+use sluice_security::DelayedSender;
 use sluice_storage::{AppendCallback, AppendOutcome, Durability, Row, TableStore};
+
+use super::rules::Destination;
+use crate::client::conn::Conn;
+
+/// What a client's delayed message has in addition to other messages.
+pub(super) struct Delay {
+    pub(super) due_ms: u64,
+    pub(super) sender: Bytes,
+}
+
+impl Delay {
+    pub(super) fn of(destination: &Destination<'_>, conn: &Conn) -> Option<Self> {
+        let due_ms = destination.due_ms()?;
+        let sender = DelayedSender::encode(
+            conn.grant.as_deref(),
+            conn.unverified_username.as_deref(),
+            conn.peer.address.map(|address| address.ip()),
+            destination.replaced(),
+        );
+        Some(Self { due_ms, sender })
+    }
+}
 
 #[derive(Default)]
 pub(super) struct DelayedRows {
@@ -16,10 +40,14 @@ pub(super) struct DelayedRows {
 struct ReleaseReservations(Mutex<Vec<DelayedReservation>>, Arc<dyn AppendCallback>);
 
 impl DelayedRows {
-    pub(super) fn push(&mut self, row: Row, reservation: Option<DelayedReservation>) {
+    pub(super) fn push_message(&mut self, (rows, reservation): (Vec<Row>, DelayedReservation)) {
+        rows.into_iter().for_each(|row| self.push(row));
+        self.reservations.push(reservation);
+    }
+
+    pub(super) fn push(&mut self, row: Row) {
         self.bytes += row.key.len() + row.value.as_ref().map_or(0, |value| value.len());
         self.rows.push(row);
-        self.reservations.extend(reservation);
     }
 
     pub(super) fn len(&self) -> usize {

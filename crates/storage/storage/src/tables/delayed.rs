@@ -12,11 +12,17 @@ use crate::record::{Batch, BatchBuilder, MessageRef, Publisher};
 pub const KEY_PREFIX: &str = "delayed/1/";
 /// For an open QoS 2 exchange. The value is a batch without messages.
 pub const RECEIPT_PREFIX: &str = "delayed-receipt/1/";
+/// The message's ID follows, and the value describes the client that has sent it.
+pub const SENDER_PREFIX: &str = "delayed-sender/1/";
 /// The first byte of a trigger, in place of the version of a batch.
 const TRIGGER: u8 = 0xFF;
 
 pub fn deletion(id: &str) -> Row {
     Row { table: Table::Settings, key: format!("{KEY_PREFIX}{id}").into(), value: None }
+}
+
+pub fn sender_row(id: &str, value: Option<Bytes>) -> Row {
+    Row { table: Table::Settings, key: format!("{SENDER_PREFIX}{id}").into(), value }
 }
 
 pub fn is_message(row: &Row) -> bool {

@@ -6,8 +6,9 @@ import { bytes, count } from '../format.js';
 import { ask, show } from '../forms.js';
 import { live } from '../live.js';
 import { decode, payload } from '../payload.js';
+import { address } from '../router.js';
 import { grid } from '../table.js';
-import { action, button, clientLink, empty, facts, moment, topicLink } from '../ui.js';
+import { action, button, clientLink, empty, facts, link, lookup, moment, topicLink } from '../ui.js';
 
 /**
  * @typedef {{ id: string, topic: string, publisher: string, dueAt: number, payloadSize: number }} Delayed
@@ -42,7 +43,29 @@ const cancel = ({ id, topic }, onDone) => ask({
   },
 });
 
-export function delayed() {
+/**
+ * @param {string} publisher
+ * @param {() => void} onDone
+ */
+const cancelAll = (publisher, onDone) => ask({
+  title: `Delete all delayed messages from ${publisher}?`,
+  content: [h('p', 'They will not be published, and their publisher is not told.')],
+  submit: 'Delete all',
+  danger: true,
+  async run() {
+    const { cancelled } = await request('DELETE', 'delayed-messages', { publisher });
+    onDone();
+    return `Deleted ${count(cancelled, 'message')}`;
+  },
+});
+
+/** @param {string} publisher */
+function showPublisher(publisher) {
+  location.hash = address(['topics', 'delayed'], { publisher });
+}
+
+/** @param {{ publisher?: string }} query */
+export function delayed({ publisher: from }) {
   let cursor = '';
   /** @param {string} after */
   const go = (after) => {
@@ -63,15 +86,23 @@ export function delayed() {
   ];
   /** @param {Page} page */
   const content = (page) => (page.totalElements === 0
-    ? empty('No delayed messages',
+    ? empty(from ? `No delayed messages from ${from}` : 'No delayed messages',
       h('p', 'A message to ', h('code', '$delayed/60/lamp/off'), ' waits here, and is published to ', h('code', 'lamp/off'), ' after 60 seconds.'))
     : [
-      h('p', `${count(page.totalElements, 'message')}, using ${bytes(page.bytes)} of ${bytes(page.maxBytes)}.`),
+      from
+        ? h('div.toolbar',
+          h('p', `${count(page.totalElements, 'message')} from `, clientLink(from)),
+          h('div.actions', action('Delete all', () => cancelAll(from, () => go('')))))
+        : h('p', `${count(page.totalElements, 'message')}, using ${bytes(page.bytes)} of ${bytes(page.maxBytes)}.`),
       grid(columns, page.data, (/** @type {Delayed} */ { id }) => id),
       h('footer.pages',
         cursor !== '' && button('First', () => go('')),
         page.nextCursor !== null && button('Later', () => go(page.nextCursor ?? ''))),
     ]);
-  const area = live(5, () => get('delayed-messages', { cursor, pageSize: 50 }), content);
-  return area;
+  const area = live(5, () => get('delayed-messages', { publisher: from, cursor, pageSize: 50 }), content);
+  return [
+    from && h('p.next', link(['topics', 'delayed'], {}, '← All publishers')),
+    lookup('Publisher', { value: from, placeholder: 'Client ID', required: true }, 'Search', showPublisher),
+    area,
+  ];
 }

@@ -1,0 +1,109 @@
+//! Checks the sender of a delayed message again when the message is due.
+//!
+//! Only stored credentials and blocks decide. No provider is asked, so neither an expired token nor
+//! an outage can cancel a message.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sluice_storage::facts::Cancellation;
+
+use super::Security;
+use super::identity::Grant;
+use super::json_row::{decode, encode};
+use super::rules::{Permissions, PlaceholderValues};
+
+/// What is stored about the sender of a delayed message, in addition to its client ID.
+#[derive(Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct DelayedSender {
+    /// The ID of its stored credential.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credential: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    username: Option<String>,
+    /// The user name in CONNECT, if that is another one. Only blocks apply to it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unverified_username: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cn: Option<String>,
+    address: Option<IpAddr>,
+    /// The topic that the sender used, if a rule has rewritten it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replaced_topic: Option<String>,
+}
+
+impl DelayedSender {
+    pub fn encode(
+        grant: Option<&Grant>,
+        unverified_username: Option<&str>,
+        address: Option<IpAddr>,
+        replaced_topic: Option<&str>,
+    ) -> Bytes {
+        let credential = grant.and_then(|grant| grant.credential.lock().clone());
+        encode(&Self {
+            credential: credential.map(|credential| Arc::clone(&credential.id)),
+            username: grant.and_then(Grant::username).map(str::to_owned),
+            unverified_username: unverified_username.map(str::to_owned),
+            cn: grant.and_then(Grant::cn).map(str::to_owned),
+            address,
+            replaced_topic: replaced_topic.map(str::to_owned),
+        })
+    }
+
+    /// `Ok(None)`: the sender has no stored topic rules.
+    fn permissions(
+        &self,
+        security: &Security,
+        client_id: &str,
+    ) -> Result<Option<Permissions>, Cancellation> {
+        let (username, cn) = (self.username.as_deref(), self.cn.as_deref());
+        let is_blocked = |name| security.block_of(client_id, name, self.address).is_some();
+        if is_blocked(username) || is_blocked(self.unverified_username.as_deref()) {
+            return Err(Cancellation::Blocked);
+        }
+        let Some(id) = &self.credential else { return Ok(None) };
+        let credential = security.credential(id).ok_or(Cancellation::CredentialDeleted)?;
+        // A client to which its rules cannot be applied may not even connect.
+        Permissions::compile(&credential.rules(cn), &PlaceholderValues { client_id, username, cn })
+            .map(Some)
+            .map_err(|_| Cancellation::TopicDenied)
+    }
+}
+
+/// Checks messages that are due together. It compiles the rules of each sender once, and so needs a
+/// thread that may block.
+pub struct SenderCheck<'a> {
+    security: &'a Security,
+    known: HashMap<(String, DelayedSender), Result<Option<Permissions>, Cancellation>>,
+}
+
+impl<'a> SenderCheck<'a> {
+    pub fn new(security: &'a Security) -> Self {
+        Self { security, known: HashMap::new() }
+    }
+
+    /// Returns why a message must not be published. `sender` is from [`DelayedSender::encode`].
+    /// Earlier releases did not store it, and then only a block of the client ID is certain.
+    pub fn objection(
+        &mut self,
+        client_id: &str,
+        sender: Option<&[u8]>,
+        topic: &str,
+    ) -> Option<Cancellation> {
+        let mut sender: DelayedSender =
+            sender.and_then(|value| decode(value, "sender").ok()).unwrap_or_default();
+        let replaced = sender.replaced_topic.take();
+        let known = self.known.entry((client_id.to_owned(), sender));
+        match known.or_insert_with_key(|(_, sender)| sender.permissions(self.security, client_id)) {
+            Err(cause) => Some(*cause),
+            Ok(None) => None,
+            Ok(Some(rules)) => {
+                let mut topics = replaced.as_deref().into_iter().chain([topic]);
+                topics.any(|topic| !rules.may_publish(topic)).then_some(Cancellation::TopicDenied)
+            }
+        }
+    }
+}
