@@ -1,5 +1,9 @@
 //! API keys, with which scripts use the REST API without a login.
+//!
+//! A key that another key has created ends with that *parent*. Its row is deleted with the parent's,
+//! unless the deleting node did not know it. So every use of a key also checks its ancestors.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -7,6 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use sluice_security::{ManageError, random};
+use sluice_storage::Row;
 use sluice_telemetry::clock;
 
 use super::account::{Privileges, Role};
@@ -30,6 +35,9 @@ pub struct ApiKey {
     created_by: String,
     created_ms: u64,
     expires_ms: Option<u64>,
+    /// `None` if a person or an earlier release has created the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parent: Option<KeyHash>,
 }
 
 impl ApiKey {
@@ -72,34 +80,68 @@ impl ApiKey {
     }
 }
 
-/// A key has 256 random bits, so it needs neither a slow hash nor a salt.
-fn hash(secret: &str) -> String {
-    URL_SAFE_NO_PAD.encode(digest(&SHA256, secret.as_bytes()))
+/// Identifies a key. A key has 256 random bits, so it needs neither a slow hash nor a salt.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct KeyHash(String);
+
+impl KeyHash {
+    pub(super) fn of(secret: &str) -> Self {
+        Self(URL_SAFE_NO_PAD.encode(digest(&SHA256, secret.as_bytes())))
+    }
+}
+
+/// By hash.
+type Keys = BTreeMap<String, Arc<ApiKey>>;
+
+/// A key, and then its ancestors up to the first missing one.
+fn lineage<'a>(keys: &'a Keys, key: &'a Arc<ApiKey>) -> impl Iterator<Item = &'a Arc<ApiKey>> {
+    std::iter::successors(Some(key), |key| keys.get(&key.parent.as_ref()?.0)).take(keys.len())
+}
+
+fn is_orphan(keys: &Keys, key: &Arc<ApiKey>) -> bool {
+    lineage(keys, key).all(|key| key.parent.is_some())
 }
 
 impl Accounts {
     pub fn api_keys(&self) -> Vec<Arc<ApiKey>> {
-        self.api_keys.all()
+        let keys = self.api_keys.read();
+        keys.values().filter(|key| !is_orphan(&keys, key)).cloned().collect()
     }
 
-    pub(super) fn valid_api_key(&self, secret: &str) -> Option<Arc<ApiKey>> {
-        self.api_keys.get(&hash(secret)).filter(|key| !key.is_expired())
+    pub(super) fn valid_api_key(&self, hash: &KeyHash) -> Option<Arc<ApiKey>> {
+        let keys = self.api_keys.read();
+        keys.get(&hash.0).filter(|key| !key.is_expired() && !is_orphan(&keys, key)).cloned()
     }
 
-    /// Returns the description, and the key itself.
+    /// The names of the selected keys, and the rows that delete them.
+    fn deletions(&self, selects: impl Fn(&Keys, &Arc<ApiKey>) -> bool) -> (Vec<String>, Vec<Row>) {
+        let keys = self.api_keys.read();
+        let selected = keys.iter().filter(|(_, key)| selects(&keys, key));
+        selected.map(|(hash, key)| (key.name.clone(), self.api_keys.row(hash, None))).unzip()
+    }
+
+    /// Returns the description, and the key itself. It expires no later than its `parent`.
     pub async fn create_api_key(
         &self,
         name: &str,
         privileges: Privileges,
         expires_ms: Option<u64>,
         created_by: &str,
+        parent: Option<&KeyHash>,
     ) -> Result<(ApiKey, String), ManageError> {
         let (name, created_by) = (name.trim().to_owned(), created_by.to_owned());
         let (role, read_history) = (privileges.role(), privileges.has_history_grant());
-        let created_ms = clock::wall_ms();
-        let key = ApiKey { name, role, read_history, created_by, created_ms, expires_ms };
+        let (created_ms, parent) = (clock::wall_ms(), parent.cloned());
+        let mut key =
+            ApiKey { name, role, read_history, created_by, created_ms, expires_ms, parent };
         key.check().map_err(ManageError::Invalid)?;
         let _guard = self.writes.lock().await;
+        if let Some(hash) = &key.parent {
+            let ended =
+                || ManageError::Conflict("the API key of this request has just ended".into());
+            let parent = self.valid_api_key(hash).ok_or_else(ended)?;
+            key.expires_ms = expires_ms.into_iter().chain(parent.expires_ms).min();
+        }
         let existing = self.api_keys();
         if existing.iter().any(|other| other.name == key.name) {
             return Err(ManageError::Conflict("another API key has the same name".into()));
@@ -108,20 +150,22 @@ impl Accounts {
             return Err(ManageError::Conflict("the maximum number of API keys is reached".into()));
         }
         let secret = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()));
-        self.security.store(vec![self.api_keys.row(&hash(&secret), Some(&key))]).await?;
+        let (_, mut rows) = self.deletions(is_orphan);
+        rows.push(self.api_keys.row(&KeyHash::of(&secret).0, Some(&key)));
+        self.security.store(rows).await?;
         Ok((key, secret))
     }
 
-    /// Deletes all keys with this name. Two nodes may have created one each at the same moment.
-    pub async fn delete_api_key(&self, name: &str) -> Result<(), ManageError> {
+    /// Deletes all keys with this name, because two nodes may have created one each at the same
+    /// moment, and their descendants. Returns the names of the deleted keys.
+    pub async fn delete_api_key(&self, name: &str) -> Result<Vec<String>, ManageError> {
         let _guard = self.writes.lock().await;
-        let keys = &self.api_keys;
-        let rows: Vec<_> = keys
-            .read()
-            .iter()
-            .filter(|(_, key)| key.name == name)
-            .map(|(hash, _)| keys.row(hash, None))
-            .collect();
-        if rows.is_empty() { Err(ManageError::NotFound) } else { self.security.store(rows).await }
+        let (names, rows) =
+            self.deletions(|keys, key| lineage(keys, key).any(|it| it.name == name));
+        if rows.is_empty() {
+            return Err(ManageError::NotFound);
+        }
+        self.security.store(rows).await?;
+        Ok(names)
     }
 }

@@ -1,9 +1,9 @@
 //! Decides who may use the console and the REST API.
 //!
 //! A *login*, by password or by OpenID Connect, yields signed tokens. It stores nothing, so
-//! administrators can log in while storage is unavailable. A logout is stored until the login's
-//! tokens have expired. Scripts use API keys instead. All stored state is in the settings table, so
-//! it applies to all nodes and is part of backups.
+//! administrators can log in while storage is unavailable. A logout, and the last use of a rotating
+//! refresh token, are stored until the login's tokens have expired. Scripts use API keys instead.
+//! All stored state is in the settings table, so it applies to all nodes and is part of backups.
 //!
 //! Passwords are hashed on the threads of [`Security`], which also loads the settings table.
 //!
@@ -11,7 +11,7 @@
 //!
 //! | name | number | job |
 //! |---|---|---|
-//! | accounts | 1 | removes expired logouts |
+//! | accounts | 1 | removes expired logouts and renewals |
 //! | OpenID Connect | 1 if configured | refreshes the keys of the identity provider |
 
 mod account;
@@ -25,6 +25,7 @@ mod logouts;
 mod management;
 mod oidc;
 mod password_strength;
+mod rotation;
 mod stored_map;
 #[cfg(test)]
 mod tests;
@@ -42,20 +43,22 @@ use tokio::task::JoinHandle;
 use self::login_limit::LoginLimit;
 use self::logouts::Logouts;
 use self::oidc::Oidc;
+use self::rotation::Renewals;
 use self::stored_map::StoredMap;
 use self::tokens::SigningKey;
 
 pub use self::account::{Account, Privileges, Role, check_account_name};
-pub use self::api_keys::ApiKey;
+pub use self::api_keys::{ApiKey, KeyHash};
 pub use self::config::AccountsConfig;
 pub use self::first_start::FirstAdministrator;
 pub use self::login_error::LoginError;
-pub use self::logins::Caller;
+pub use self::logins::{Caller, RefreshError};
 pub use self::management::AccountChange;
 pub use self::oidc::{OidcConfig, OidcError, OidcLogin, OidcRedirect};
+pub use self::rotation::RefreshTokens;
 pub use self::tokens::Tokens;
 
-/// How often expired logouts are removed.
+/// How often expired logouts and renewals are removed.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The accounts, API keys and logins of administrators and viewers.
@@ -72,6 +75,7 @@ pub struct Accounts {
     /// Keyed by the hash of the key.
     api_keys: StoredMap<ApiKey>,
     logouts: Logouts,
+    renewals: Renewals,
     signing_key: SigningKey,
     login_limit: LoginLimit,
     oidc: Option<Arc<Oidc>>,
@@ -88,6 +92,7 @@ impl Accounts {
             weak_revisions: StoredMap::new("weak-password"),
             api_keys: StoredMap::new("api-key"),
             logouts: Logouts::new(),
+            renewals: Renewals::new(),
             signing_key: SigningKey::new(config.signing_key.clone(), Arc::clone(security)),
             login_limit: LoginLimit::default(),
             oidc: config.oidc.clone().map(Oidc::new).map(Arc::new),
@@ -111,23 +116,26 @@ impl Accounts {
         self.by_name.set(&key, value)?;
         self.weak_revisions.set(&key, value)?;
         self.api_keys.set(&key, value)?;
+        self.renewals.set(&key, value)?;
         self.logouts.set(&key, value)
     }
 
     pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
-        let mut tasks = vec![task::spawn_essential("accounts", Arc::clone(self).purge_logouts())];
+        let mut tasks = vec![task::spawn_essential("accounts", Arc::clone(self).purge())];
         if let Some(oidc) = &self.oidc {
             tasks.push(task::spawn("OpenID Connect", Arc::clone(oidc).refresh_keys()));
         }
         tasks
     }
 
-    async fn purge_logouts(self: Arc<Self>) {
+    async fn purge(self: Arc<Self>) {
         loop {
             tokio::time::sleep(PURGE_INTERVAL).await;
-            let rows = self.logouts.tombstones_for_expired(clock::wall_ms());
-            if !rows.is_empty() {
-                let callback = Arc::new(WarnOnFailure("the deletion of expired logouts"));
+            let now_ms = clock::wall_ms();
+            let logouts = self.logouts.tombstones_for_expired(now_ms);
+            let renewals = self.renewals.tombstones_for_expired(now_ms);
+            for rows in [logouts, renewals].into_iter().filter(|rows| !rows.is_empty()) {
+                let callback = Arc::new(WarnOnFailure("the deletion of expired logins"));
                 self.tables.put(rows, Durability::Durable, callback, 0);
             }
         }

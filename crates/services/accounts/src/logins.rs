@@ -8,8 +8,10 @@ use sluice_security::{Lane, ManageError};
 use sluice_telemetry::clock;
 
 use super::account::{Account, Privileges, Role};
+use super::api_keys::KeyHash;
 use super::login_error::LoginError;
 use super::logouts::LoginId;
+use super::rotation::{Link, RefreshTokens};
 use super::tokens::{Content, Tokens};
 use crate::Accounts;
 
@@ -34,10 +36,23 @@ struct Login {
     /// Whether the user has logged in by OpenID Connect, and so has no account.
     #[serde(default)]
     oidc: bool,
+    /// `None` unless the refresh tokens rotate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    link: Option<Link>,
 }
 
 impl Content for Login {
     const ISSUER: &'static str = "sluice";
+}
+
+/// Why a refresh token is refused.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RefreshError {
+    Invalid,
+    /// Another token has replaced it, so someone has a copy. Its login is ended.
+    Reused {
+        username: String,
+    },
 }
 
 /// The authenticated sender of a request.
@@ -47,6 +62,7 @@ pub struct Caller {
     account: Option<Arc<Account>>,
     /// `None` for an API key.
     login: Option<Login>,
+    api_key: Option<KeyHash>,
 }
 
 impl Caller {
@@ -67,6 +83,16 @@ impl Caller {
     pub fn account(&self) -> Option<&Account> {
         self.account.as_deref()
     }
+
+    /// `None` unless the caller uses an API key.
+    pub fn api_key(&self) -> Option<&KeyHash> {
+        self.api_key.as_ref()
+    }
+
+    pub fn refresh_tokens(&self) -> RefreshTokens {
+        let link = self.login.as_ref().and_then(|login| login.link);
+        link.map_or(RefreshTokens::Reusable, |_| RefreshTokens::Rotating)
+    }
 }
 
 impl Accounts {
@@ -75,10 +101,11 @@ impl Accounts {
         address: Option<IpAddr>,
         username: &str,
         password: &str,
+        tokens: RefreshTokens,
     ) -> Result<Tokens, LoginError> {
         let account = self.check_login(address, username, password).await?;
         self.note_password_strength(&account, password);
-        Ok(self.account_tokens(&account, LoginId::generate())?)
+        Ok(self.account_tokens(&account, LoginId::generate(), Link::first(tokens))?)
     }
 
     pub(super) async fn check_login(
@@ -107,6 +134,7 @@ impl Accounts {
         &self,
         account: &Account,
         sid: LoginId,
+        link: Option<Link>,
     ) -> Result<Tokens, ManageError> {
         let (config, key) = (&self.config, &self.signing_key);
         let login = Login {
@@ -117,6 +145,7 @@ impl Accounts {
             sid,
             until_ms: self.end_of_new_tokens_ms(),
             oidc: false,
+            link,
         };
         let token = key.sign(&login, config.token_ttl)?;
         let refresh_token = key.sign(&Login { refresh: true, ..login }, config.refresh_ttl)?;
@@ -132,7 +161,8 @@ impl Accounts {
         revision: u64,
     ) -> Result<String, ManageError> {
         let (sid, until_ms) = (LoginId::generate(), self.end_of_new_tokens_ms());
-        let login = Login { sub, role, revision, refresh: false, sid, until_ms, oidc: true };
+        let login =
+            Login { sub, role, revision, refresh: false, sid, until_ms, oidc: true, link: None };
         self.signing_key.sign(&login, self.config.token_ttl)
     }
 
@@ -141,18 +171,49 @@ impl Accounts {
         clock::wall_ms() + config.token_ttl.max(config.refresh_ttl).as_millis() as u64
     }
 
+    /// How long a row about this login is needed.
+    fn end_of_rows_ms(&self, login: &Login) -> u64 {
+        login.until_ms.max(self.end_of_new_tokens_ms()) + LOGOUT_MARGIN_MS
+    }
+
     /// Exchanges a valid refresh token for new tokens of the same login.
-    pub fn refresh(&self, token: &str) -> Option<Tokens> {
-        let login = self.signing_key.verify::<Login>(token).filter(|login| login.refresh)?;
-        let sid = login.sid.clone();
-        self.account_tokens(self.caller_of_login(login)?.account()?, sid).ok()
+    pub async fn refresh(&self, token: &str) -> Result<Tokens, RefreshError> {
+        let login = self.signing_key.verify::<Login>(token).filter(|login| login.refresh);
+        let caller = login.and_then(|login| self.caller_of_login(login));
+        let Some(Caller { account: Some(account), login: Some(login), .. }) = caller else {
+            return Err(RefreshError::Invalid);
+        };
+        if let Some(link) = login.link {
+            self.use_link(&login, link).await?;
+        }
+        let tokens = self.account_tokens(&account, login.sid, login.link.map(Link::next));
+        tokens.map_err(|_| RefreshError::Invalid)
+    }
+
+    /// A failure of storage does not change the result, because administrators need their logins
+    /// most during an outage.
+    async fn use_link(&self, login: &Login, link: Link) -> Result<(), RefreshError> {
+        let Login { sub: username, sid, .. } = login;
+        if self.renewals.is_replaced(username, sid, link) {
+            if let Err(error) = self.end_login(login).await {
+                tracing::warn!(username, %error, "cannot end a login whose token was copied");
+            }
+            return Err(RefreshError::Reused { username: username.clone() });
+        }
+        let rows = self.renewals.rows(username, sid, link, self.end_of_rows_ms(login));
+        if let Err(error) = self.security.store(rows).await {
+            tracing::warn!(username, %error, "cannot revoke the earlier refresh tokens of a login");
+        }
+        Ok(())
     }
 
     /// Returns the owner of a valid access token or API key.
     pub fn caller(&self, token: &str) -> Option<Caller> {
-        if let Some(key) = self.valid_api_key(token) {
-            let name = format!("api-key:{}", key.name());
-            return Some(Caller { name, privileges: key.privileges(), account: None, login: None });
+        let hash = KeyHash::of(token);
+        if let Some(key) = self.valid_api_key(&hash) {
+            let (name, privileges) = (format!("api-key:{}", key.name()), key.privileges());
+            let api_key = Some(hash);
+            return Some(Caller { name, privileges, account: None, login: None, api_key });
         }
         let login = self.signing_key.verify::<Login>(token);
         self.caller_of_login(login.filter(|login| !login.refresh)?)
@@ -172,6 +233,7 @@ impl Accounts {
             privileges: account.as_deref().map_or(login.role.into(), Account::privileges),
             account,
             login: Some(login),
+            api_key: None,
         })
     }
 
@@ -182,7 +244,11 @@ impl Accounts {
                 "an API key has no login; delete the key instead".into(),
             ));
         };
-        let until_ms = login.until_ms.max(self.end_of_new_tokens_ms()) + LOGOUT_MARGIN_MS;
+        self.end_login(login).await
+    }
+
+    async fn end_login(&self, login: &Login) -> Result<(), ManageError> {
+        let until_ms = self.end_of_rows_ms(login);
         let _guard = self.writes.lock().await;
         self.security.store(self.logouts.rows(&login.sub, &login.sid, until_ms)).await
     }

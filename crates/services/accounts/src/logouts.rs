@@ -13,7 +13,7 @@ use super::stored_map::StoredMap;
 /// and also ends those among them that are still open.
 const LOGOUTS_PER_USER: usize = 1000;
 /// This many deletions fit into any record of the log.
-const DELETIONS_PER_PURGE: usize = 100;
+pub(super) const DELETIONS_PER_PURGE: usize = 100;
 
 /// Identifies a login in all of its tokens. Later logins have higher IDs.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -37,8 +37,12 @@ struct Logout {
 pub(super) struct Logouts(StoredMap<Logout>);
 
 /// The start of the names of a user's entries. The length keeps one name from matching another.
-fn prefix(username: &str) -> String {
+pub(super) fn prefix(username: &str) -> String {
     format!("{}/{username}/", username.len())
+}
+
+pub(super) fn entry_name(username: &str, login: &LoginId) -> String {
+    format!("{}{}", prefix(username), login.0)
 }
 
 impl Logouts {
@@ -52,7 +56,7 @@ impl Logouts {
 
     pub(super) fn contains(&self, username: &str, login: &LoginId) -> bool {
         let prefix = prefix(username);
-        let wanted = format!("{prefix}{}", login.0);
+        let wanted = entry_name(username, login);
         let entries = self.0.read();
         entries
             .range::<str, _>((Bound::Included(wanted.as_str()), Bound::Unbounded))
@@ -64,7 +68,7 @@ impl Logouts {
     pub(super) fn rows(&self, username: &str, login: &LoginId, until_ms: u64) -> Vec<Row> {
         let prefix = prefix(username);
         let logout = Logout { until_ms, includes_earlier: false };
-        let mut rows = vec![self.0.row(&format!("{prefix}{}", login.0), Some(&logout))];
+        let mut rows = vec![self.0.row(&entry_name(username, login), Some(&logout))];
         let entries = self.0.read();
         let of_user: Vec<_> = entries
             .range(prefix.clone()..)

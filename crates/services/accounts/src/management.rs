@@ -10,6 +10,7 @@ use super::account::{Account, Privileges, Role, check_account_name};
 use super::login_error::LoginError;
 use super::logouts::LoginId;
 use super::password_strength::is_weak;
+use super::rotation::{Link, RefreshTokens};
 use super::tokens::Tokens;
 use crate::Accounts;
 
@@ -67,6 +68,7 @@ impl Accounts {
         username: &str,
         current: &str,
         new: &str,
+        tokens: RefreshTokens,
     ) -> Result<Tokens, LoginError> {
         let account = self.check_login(address, username, current).await?;
         let _guard = self.writes.lock().await;
@@ -76,7 +78,7 @@ impl Accounts {
         }
         let change = AccountChange::CreateOrReplace(new);
         let account = self.store_account(address, username, change, account.privileges()).await?;
-        Ok(self.account_tokens(&account, LoginId::generate())?)
+        Ok(self.account_tokens(&account, LoginId::generate(), Link::first(tokens))?)
     }
 
     /// Saves an account, which ends its logins.

@@ -10,6 +10,7 @@ use sluice_storage::{Row, StorageError, Table, TableObserver};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 
 use super::logouts::LoginId;
+use super::rotation::RefreshTokens::Rotating;
 use super::{AccountChange, Accounts, AccountsConfig, PURGE_INTERVAL, Role};
 
 fn load(storage: &Memory) -> Result<Arc<Accounts>, StorageError> {
@@ -72,16 +73,16 @@ async fn a_token_with_the_raw_value_key_is_rejected() {
 async fn a_token_is_valid_until_its_account_changes() {
     let storage = Memory::new(MemoryConfig::default());
     let accounts = with_account(&storage).await;
-    let tokens = accounts.login(None, "a", "p").await.unwrap();
+    let tokens = accounts.login(None, "a", "p", Rotating).await.unwrap();
     assert_eq!(accounts.caller(&tokens.token).unwrap().role(), Role::Viewer);
-    assert!(accounts.refresh(&tokens.refresh_token).is_some());
-    assert!(accounts.refresh(&tokens.token).is_none());
+    assert!(accounts.refresh(&tokens.refresh_token).await.is_ok());
+    assert!(accounts.refresh(&tokens.token).await.is_err());
     assert!(accounts.caller(&tokens.refresh_token).is_none());
     accounts.security.store(vec![other_signing_key()]).await.unwrap();
     assert!(accounts.caller(&tokens.token).is_none(), "the key was changed");
 
-    let old = accounts.login(None, "a", "p").await.unwrap();
-    let new = accounts.change_own_password(None, "a", "p", "q").await.unwrap();
+    let old = accounts.login(None, "a", "p", Rotating).await.unwrap();
+    let new = accounts.change_own_password(None, "a", "p", "q", Rotating).await.unwrap();
     assert!(accounts.caller(&old.token).is_none(), "the password was changed");
     accounts.delete_account("a").await.unwrap();
     assert!(accounts.caller(&new.token).is_none() && accounts.accounts().is_empty());
@@ -93,10 +94,12 @@ async fn a_logout_revokes_the_tokens_of_an_earlier_release() {
     let accounts = with_account(&storage).await;
     let header = Header::new(Algorithm::HS512);
     let [token, refresh] = [false, true].map(|refresh| earlier_token(&accounts, &header, refresh));
-    let renewed = accounts.refresh(&refresh).unwrap();
+    let renewed = accounts.refresh(&refresh).await.unwrap();
     accounts.logout(&accounts.caller(&renewed.token).unwrap()).await.unwrap();
-    assert!(accounts.caller(&token).is_none() && accounts.refresh(&refresh).is_none());
-    assert!(accounts.caller(&accounts.login(None, "a", "p").await.unwrap().token).is_some());
+    assert!(accounts.caller(&token).is_none() && accounts.refresh(&refresh).await.is_err());
+    assert!(
+        accounts.caller(&accounts.login(None, "a", "p", Rotating).await.unwrap().token).is_some()
+    );
 }
 
 #[tokio::test]
@@ -106,7 +109,7 @@ async fn a_login_rates_the_password_of_an_earlier_release() {
     let account = accounts.account("a").unwrap();
     accounts.security.store(vec![accounts.weak_revisions.row("a", None)]).await.unwrap();
     assert!(!accounts.has_weak_password(&account));
-    accounts.login(None, "a", "p").await.unwrap();
+    accounts.login(None, "a", "p", Rotating).await.unwrap();
     // The login does not wait for its row, but rows are stored in order.
     accounts.security.store(vec![other_signing_key()]).await.unwrap();
     assert!(accounts.has_weak_password(&account));
@@ -119,7 +122,8 @@ async fn a_password_change_does_not_restore_a_deleted_account() {
     let accounts = load(&storage).unwrap();
     let create = AccountChange::Create(PASSWORD);
     accounts.put_account(None, "a", create, Role::Viewer).await.expect("the account is valid");
-    let change = accounts.change_own_password(None, "a", PASSWORD, "another long password");
+    let change =
+        accounts.change_own_password(None, "a", PASSWORD, "another long password", Rotating);
     // The lock makes the deletion come after the password check has begun, and before the write.
     let writes = accounts.writes.lock().await;
     let release = async { drop(writes) };
@@ -145,4 +149,22 @@ async fn expired_logouts_are_removed() {
     let _tasks = accounts.start();
     tokio::time::sleep(2 * PURGE_INTERVAL).await;
     assert!(!accounts.logouts.contains("a", &login));
+}
+
+/// A node of an earlier release deletes only the key itself, and so does a node that has not yet
+/// seen the new key.
+#[tokio::test]
+async fn a_key_ends_even_if_only_the_row_of_its_creator_is_deleted() {
+    let storage = Memory::new(MemoryConfig::default());
+    let accounts = load(&storage).unwrap();
+    let role = Role::Administrator.into();
+    let (_, parent) = accounts.create_api_key("parent", role, None, "a", None).await.unwrap();
+    let deletion = accounts.api_keys.row(accounts.api_keys.read().keys().next().unwrap(), None);
+    let parent = accounts.caller(&parent).unwrap();
+    let created = accounts.create_api_key("child", role, None, parent.name(), parent.api_key());
+    let (_, child) = created.await.unwrap();
+    accounts.security.store(vec![deletion]).await.unwrap();
+    assert!(accounts.caller(&child).is_none() && accounts.api_keys().is_empty());
+    accounts.create_api_key("child", role, None, "a", None).await.unwrap();
+    assert_eq!(accounts.api_keys.all().len(), 1);
 }

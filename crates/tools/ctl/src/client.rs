@@ -89,7 +89,8 @@ impl Client {
 
     /// Logs in, and stores the tokens.
     pub(crate) fn log_in(&mut self, username: &str, password: &str) -> Result<(), CtlError> {
-        let body = json!({ "username": username, "password": password });
+        let body =
+            json!({ "username": username, "password": password, "rotateRefreshToken": true });
         self.fetch_and_store_tokens(LOGIN_PATH, &body)
     }
 
@@ -100,7 +101,7 @@ impl Client {
         password: &str,
     ) -> Result<(), CtlError> {
         let body = json!({ "username": username, "password": password });
-        self.fetch_tokens(LOGIN_PATH, &body)?;
+        self.context = self.fetch_tokens(LOGIN_PATH, &body)?;
         // With a refresh token, `request` would renew the login and store it.
         self.context.refresh_token.clear();
         Ok(())
@@ -119,19 +120,39 @@ impl Client {
     }
 
     pub(crate) fn delete_stored_login(&mut self) -> Result<(), CtlError> {
-        self.contexts.set(&self.context_name, None)
+        self.store(None)
+    }
+
+    fn store(&mut self, context: Option<LoginContext>) -> Result<(), CtlError> {
+        self.contexts = self.contexts.update(&self.context_name, |_| Ok(context))?;
+        Ok(())
     }
 
     fn fetch_and_store_tokens(&mut self, path: &str, body: &Value) -> Result<(), CtlError> {
-        self.fetch_tokens(path, body)?;
-        self.contexts.set(&self.context_name, Some(self.context.clone()))
+        self.context = self.fetch_tokens(path, body)?;
+        self.store(Some(self.context.clone()))
     }
 
-    fn fetch_tokens(&mut self, path: &str, body: &Value) -> Result<(), CtlError> {
-        let response = self.send(&Method::POST, path, Some(body))?;
-        let tokens = read_json(response)?;
+    /// Returns this context with new tokens.
+    fn fetch_tokens(&self, path: &str, body: &Value) -> Result<LoginContext, CtlError> {
+        let tokens = read_json(self.send(&Method::POST, path, Some(body))?)?;
         let text = |name: &str| tokens[name].as_str().unwrap_or_default().to_owned();
-        (self.context.token, self.context.refresh_token) = (text("token"), text("refreshToken"));
+        let (token, refresh_token) = (text("token"), text("refreshToken"));
+        Ok(LoginContext { token, refresh_token, ..self.context.clone() })
+    }
+
+    /// Uses the refresh token that is stored now, because another command may have replaced it.
+    fn renew_login(&mut self) -> Result<(), CtlError> {
+        let mut renewed = self.context.clone();
+        self.contexts = self.contexts.update(&self.context_name, |stored| {
+            let Some(stored) = stored.filter(|stored| stored.url == self.context.url) else {
+                return Err(not_logged_in(self.url()));
+            };
+            let body = json!({ "refreshToken": stored.refresh_token });
+            renewed = self.fetch_tokens("/api/auth/token", &body)?;
+            Ok(Some(renewed.clone()))
+        })?;
+        self.context = renewed;
         Ok(())
     }
 
@@ -182,8 +203,7 @@ impl Client {
         {
             return response;
         }
-        let refresh = json!({ "refreshToken": self.context.refresh_token });
-        self.fetch_and_store_tokens("/api/auth/token", &refresh)?;
+        self.renew_login()?;
         self.send(method, path, body)
     }
 
@@ -228,9 +248,7 @@ impl Client {
         };
         Err(match status {
             401 if [LOGIN_PATH, OIDC_LOGIN_PATH].contains(&path) => CtlError::NotAllowed(message),
-            401 if self.context.token.is_empty() => {
-                CtlError::NotAllowed(format!("not logged in to {url}: run `sluice ctl login`"))
-            }
+            401 if self.context.token.is_empty() => not_logged_in(url),
             401 => CtlError::NotAllowed(format!(
                 "the login or API key is not valid at {url}: run `sluice ctl login`"
             )),
@@ -239,6 +257,10 @@ impl Client {
             _ => CtlError::Other(message),
         })
     }
+}
+
+fn not_logged_in(url: &str) -> CtlError {
+    CtlError::NotAllowed(format!("not logged in to {url}: run `sluice ctl login`"))
 }
 
 /// Builds an HTTP client that trusts the certificates in the file `ca`, or else those of the

@@ -100,7 +100,8 @@ async fn list(
     Ok(Json(pager.finish().map(|key| (&*key).into())))
 }
 
-/// Creates an API key. It stays valid if the account of its creator is changed or deleted.
+/// Creates an API key. It stays valid if the account of its creator is changed or deleted. If
+/// the caller is an API key, the new key expires no later than that one, and is deleted with it.
 #[utoipa::path(post, path = "/api/api-keys", tag = "api keys", request_body = ApiKeyBody,
     responses((status = 200, body = ApiKeyView), (status = 409, body = ErrorBody)))]
 async fn create(
@@ -109,14 +110,14 @@ async fn create(
     JsonBody(ApiKeyBody { name, role, read_history, expiration_time }): JsonBody<ApiKeyBody>,
 ) -> Result<Json<ApiKeyView>, ApiError> {
     let privileges = Privileges::new(role, read_history);
-    let created =
-        api.accounts.create_api_key(&name, privileges, expiration_time, administrator.username());
+    let (by, parent) = (administrator.username(), administrator.api_key());
+    let created = api.accounts.create_api_key(&name, privileges, expiration_time, by, parent);
     let (key, secret) = created.await?;
     administrator.log_change("API key created", &format!("{} ({privileges})", key.name()));
     Ok(Json(ApiKeyView { key: Some(secret), ..ApiKeyView::from(&key) }))
 }
 
-/// Deletes an API key. It stops working on all nodes.
+/// Deletes an API key, and the keys that were created with it. They stop working on all nodes.
 #[utoipa::path(delete, path = "/api/api-keys", tag = "api keys", params(NameQuery),
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
@@ -124,7 +125,8 @@ async fn delete(
     administrator: Administrator,
     QueryParams(NameQuery { name }): QueryParams<NameQuery>,
 ) -> Result<StatusCode, ApiError> {
-    api.accounts.delete_api_key(&name).await?;
-    administrator.log_change("API key deleted", &name);
+    for deleted in api.accounts.delete_api_key(&name).await? {
+        administrator.log_change("API key deleted", &deleted);
+    }
     Ok(StatusCode::OK)
 }

@@ -7,7 +7,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_accounts::{Account, AccountChange, LoginError, Privileges, Role, Tokens};
+use sluice_accounts::{
+    Account, AccountChange, LoginError, Privileges, RefreshError, RefreshTokens, Role, Tokens,
+};
 use sluice_events::history::{AuditEntry, AuditKind};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -35,9 +37,13 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 }
 
 #[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
 struct LoginBody {
     username: String,
     password: String,
+    /// Makes each refresh token replace the previous one. See `/api/auth/token`.
+    #[serde(default)]
+    rotate_refresh_token: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -143,7 +149,9 @@ async fn login(
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<LoginBody>,
 ) -> Result<Json<TokenBody>, ApiError> {
-    let result = api.accounts.login(address, &body.username, &body.password).await;
+    let tokens =
+        if body.rotate_refresh_token { RefreshTokens::Rotating } else { RefreshTokens::Reusable };
+    let result = api.accounts.login(address, &body.username, &body.password, tokens).await;
     let name =
         if api.accounts.account(&body.username).is_some() { &body.username } else { UNKNOWN_USER };
     // Attempts beyond the limit are not recorded, because nothing limits their number.
@@ -170,16 +178,21 @@ async fn logout(
     Ok(StatusCode::OK)
 }
 
-/// Returns new tokens for a refresh token.
+/// Returns new tokens for a refresh token. If the login has asked for `rotateRefreshToken`, use
+/// the new refresh token next time. From then on, sending an earlier one ends the login.
 #[utoipa::path(post, path = "/api/auth/token", tag = "auth", security(()),
     request_body = RefreshBody,
     responses((status = 200, body = TokenBody), (status = 401, body = ErrorBody)))]
 async fn refresh(
     State(api): State<Arc<Api>>,
+    ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<RefreshBody>,
 ) -> Result<Json<TokenBody>, ApiError> {
-    let tokens = api.accounts.refresh(&body.refresh_token).ok_or_else(ApiError::unauthorized)?;
-    Ok(Json(tokens.into()))
+    let result = api.accounts.refresh(&body.refresh_token).await;
+    if let Err(RefreshError::Reused { username }) = &result {
+        log_login(&api, username, address, "refresh token reused", "");
+    }
+    Ok(Json(result.map_err(|_| ApiError::unauthorized())?.into()))
 }
 
 /// Returns the account of the caller.
@@ -216,11 +229,10 @@ async fn change_password(
     let PasswordBody { current_password, new_password } = body;
     let account =
         caller.account().ok_or_else(|| ApiError::invalid("this login has no password"))?;
-    let accounts = &api.accounts;
+    let (name, kind) = (&account.username, caller.refresh_tokens());
     let changed =
-        accounts.change_own_password(address, &account.username, &current_password, &new_password);
+        api.accounts.change_own_password(address, name, &current_password, &new_password, kind);
     let tokens = changed.await?;
-    let name = &account.username;
     let entry = AuditEntry::new(name, address, "password changed", name);
     api.sessions.history().audit.record(AuditKind::Change, entry);
     Ok(Json(tokens.into()))

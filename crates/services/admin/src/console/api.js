@@ -1,10 +1,14 @@
 // The REST API, and the session of the administrator.
 
+import { endShare, newShare, sharedTokens, shareTokens } from './shared-login.js';
+
 const SESSION_KEY = 'sluice-session';
 const LONGEST_TIMER_MS = 2 ** 31 - 1;
 const TIMEOUT_MS = 20_000;
 
 let session = JSON.parse(sessionStorage.getItem(SESSION_KEY));
+// A tab can still have the session of an earlier release.
+if (session) session.share ??= newShare();
 let timer;
 let renewal;
 
@@ -32,10 +36,12 @@ function setSession(next, detail) {
   window.dispatchEvent(new CustomEvent('session', { detail }));
 }
 
+const withSharedTokens = (login) => ({ ...login, ...sharedTokens(login.share) });
+
 function scheduleLogout() {
   clearTimeout(timer);
   if (!session) return;
-  const left = session.endsAt - Date.now();
+  const left = withSharedTokens(session).endsAt - Date.now();
   if (left <= 0) setSession(null);
   else timer = setTimeout(scheduleLogout, Math.min(left, LONGEST_TIMER_MS));
 }
@@ -54,9 +60,12 @@ function withTimes({ token, refreshToken }) {
 
 const needsRenewal = (login) => login?.refreshToken && Date.now() > login.renewAt;
 
-async function renewed(login) {
+async function renewed(own) {
+  const login = withSharedTokens(own);
+  if (!needsRenewal(login)) return login;
   const response = await exchange(null, 'POST', 'auth/token', {}, withBody({ refreshToken: login.refreshToken }));
-  return { ...login, ...withTimes(await response.json()) };
+  shareTokens(login.share, login.refreshToken, withTimes(await response.json()));
+  return withSharedTokens(login);
 }
 
 async function renewSession() {
@@ -73,11 +82,11 @@ async function renewSession() {
 }
 
 export async function login(username, password) {
-  await startSession(await request('POST', 'auth/login', {}, { username, password }));
+  await startSession(await request('POST', 'auth/login', {}, { username, password, rotateRefreshToken: true }));
 }
 
 export async function startSession(tokens) {
-  const times = withTimes(tokens);
+  const times = { ...withTimes(tokens), share: newShare() };
   session = times;
   const { username, role, readHistory, hasPassword } = await get('auth/user');
   // The MQTT port is only needed for the example commands, so the login succeeds even if this request fails.
@@ -91,10 +100,12 @@ export async function logout() {
   const ended = session;
   setSession(null);
   try {
-    await exchange(needsRenewal(ended) ? await renewed(ended) : ended, 'POST', 'auth/logout', {}, { keepalive: true });
+    await exchange(await renewed(ended), 'POST', 'auth/logout', {}, { keepalive: true });
   } catch (error) {
     if (error.status === 401 || session) return;
     setSession(null, 'You are logged out in this browser, but the broker could not revoke the login.');
+  } finally {
+    endShare(ended.share);
   }
 }
 
@@ -134,8 +145,8 @@ async function send(method, path, query, options) {
   }
 }
 
-const withBody = (body) => ({
-  signal: AbortSignal.timeout(TIMEOUT_MS),
+const withBody = (body, timeoutMs = TIMEOUT_MS) => ({
+  signal: AbortSignal.timeout(timeoutMs),
   headers: body && { 'Content-Type': 'application/json' },
   body: body && JSON.stringify(body),
 });
@@ -146,9 +157,10 @@ const withBody = (body) => ({
  * @param {string} path
  * @param {object} [query]
  * @param {object} [body]
+ * @param {number} [timeoutMs]
  */
-export async function request(method, path, query = {}, body = undefined) {
-  const response = await send(method, path, query, withBody(body));
+export async function request(method, path, query = {}, body = undefined, timeoutMs = TIMEOUT_MS) {
+  const response = await send(method, path, query, withBody(body, timeoutMs));
   const text = await response.text();
   return text ? JSON.parse(text) : null;
 }
