@@ -42,7 +42,7 @@ async function begin(onDone) {
       if (!/^[^/+#$]+$/.test(name)) throw new Error('Enter a name without /, +, # and $');
       const filter = form.get('access') === 'all' ? '#' : `devices/${name}/#`;
       const authRules = { rules: [{ action: 'allow', operation: 'all', filter }] };
-      const credential = { id, name, credentialsValue: { userName: name, password, authRules } };
+      const credential = { id, name, credentialsValue: { clientId: name, userName: name, password, authRules } };
       const saved = await request('POST', 'mqtt/client/credentials', {}, credential);
       id = saved.id;
       await request('POST', 'mqtt/auth/provider/MQTT_BASIC/enable');
@@ -84,7 +84,8 @@ function showInstructions(device, listener) {
     h('p', 'Enter these values in the device. The password is not shown again.'),
     facts(
       ['Host', listener?.host], ['Port', listener?.port], ['Protocol', listener && TRANSPORTS.get(listener.type)],
-      ['User name', h('code', name)], ['Password', h('code', password)], ['Topic', h('code', topic)]),
+      ['Client ID', h('code', name)], ['User name', h('code', name)],
+      ['Password', h('code', password)], ['Topic', h('code', topic)]),
     (isTls || listener?.type === 'tcp') && [
       h('p', 'Or try it in a terminal.', isTls && prose(' `ca.pem` is the certificate of the broker’s CA.')),
       command(`mosquitto_pub ${words.join(' ')}${isTls ? ' --cafile ca.pem' : ''}`),
@@ -110,8 +111,9 @@ function progress({ name, createdTime }) {
   };
   return live(() => (connected ? 0 : 1), load, (/** @type {Event | undefined} */ failure) => {
     if (connected) return notice('ok', clientLink(connected.clientId), ' has connected.');
-    return failure
-      ? notice('warning', `An attempt from ${failure.address ?? 'this machine'} failed: ${failure.reason}. Still waiting…`)
-      : notice('info', 'Waiting for the device…');
+    if (!failure) return notice('info', 'Waiting for the device…');
+    const hasOtherId = failure.username === name && failure.clientId !== name;
+    const reason = hasOtherId ? `its client ID must be ${name}` : failure.reason;
+    return notice('warning', `An attempt from ${failure.address ?? 'this machine'} failed: ${reason}. Still waiting…`);
   });
 }
