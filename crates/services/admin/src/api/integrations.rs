@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 use sluice_accounts::Role;
 use sluice_server::integrations::{
     DeadLetter, Draft, Example, Integration, IntegrationError, IntegrationState, Integrations,
-    StatusView, hide_private_settings, without_response_body,
+    StatusView, hide_private_settings, public_error, public_reason, without_response_body,
 };
 use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::access::{Administrator, HistoryViewer, JsonBody, QueryParams, Viewer};
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
 use super::tbmq;
@@ -230,8 +230,9 @@ struct DeadLetterView {
     received_time: u64,
     topic: String,
     client_id: String,
-    /// The first 4 KiB, in base64.
-    payload: String,
+    /// The first 4 KiB, in base64. Missing unless the caller may read past payloads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<String>,
     payload_size: usize,
 }
 
@@ -296,14 +297,18 @@ fn view_for(by: &Viewer, api: &Api, mut integration: Integration) -> Integration
     hide_private_settings(&mut integration.configuration);
     let mut shown = view(api, integration);
     if let Some(StatusBody { error: Some(error), .. }) = &mut shown.status {
-        error.truncate(without_response_body(error).len());
+        error.truncate(public_error(error).len());
     }
     shown
 }
 
 /// Returns why the target rejected a message. Viewers do not get the response body.
-fn reason_for<'a>(by: &Viewer, letter: &'a DeadLetter) -> &'a str {
-    if by.0.role() == Role::Viewer { without_response_body(&letter.reason) } else { &letter.reason }
+fn reason_for<'a>(by: &HistoryViewer, letter: &'a DeadLetter) -> &'a str {
+    match by.privileges().role() {
+        Role::Administrator => &letter.reason,
+        Role::Viewer if by.privileges().may_read_history() => without_response_body(&letter.reason),
+        Role::Viewer => public_reason(&letter.reason),
+    }
 }
 
 /// Creates or changes an integration. From then on, all messages that match its filters are queued
@@ -510,16 +515,19 @@ async fn rewind(
     responses((status = 200, body = PageData<DeadLetterView>), (status = 404, body = ErrorBody)))]
 async fn list_dead_letters(
     State(api): State<Arc<Api>>,
-    by: Viewer,
+    by: HistoryViewer,
     Path(id): Path<String>,
     QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<DeadLetterView>>, ApiError> {
-    api.integrations.get(&id).ok_or(IntegrationError::NotFound)?;
+    let integration = api.integrations.get(&id).ok_or(IntegrationError::NotFound)?;
     let mut pager = Pager::<Arc<DeadLetter>>::new(
         &paging,
         &[("rejectedTime", |letter| SortKey::Number(letter.failed_ms))],
     )?;
-    for letter in api.integrations.dead_letters().list(&id) {
+    let letters = api.integrations.dead_letters().list(&id);
+    let with_payloads =
+        !letters.is_empty() && by.try_read_payloads("rejected messages read", &integration.name);
+    for letter in letters {
         let client_id = letter.message.batch().publisher().client_id.as_str();
         if pager.matches_search(&[reason_for(&by, &letter), letter.message.view().topic, client_id])
         {
@@ -527,10 +535,10 @@ async fn list_dead_letters(
             pager.push(format!("{:020}", letter.number), letter);
         }
     }
-    Ok(Json(pager.finish().map(|letter| dead_letter_view(&by, &letter))))
+    Ok(Json(pager.finish().map(|letter| dead_letter_view(&by, &letter, with_payloads))))
 }
 
-fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
+fn dead_letter_view(by: &HistoryViewer, letter: &DeadLetter, with_payload: bool) -> DeadLetterView {
     let batch = letter.message.batch();
     let message = letter.message.view();
     let shown = &message.payload[..message.payload.len().min(SHOWN_PAYLOAD_BYTES)];
@@ -541,7 +549,7 @@ fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
         received_time: batch.received_at_ms(),
         topic: message.topic.to_owned(),
         client_id: batch.publisher().client_id.to_string(),
-        payload: STANDARD.encode(shown),
+        payload: with_payload.then(|| STANDARD.encode(shown)),
         payload_size: message.payload.len(),
     }
 }
