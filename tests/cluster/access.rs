@@ -2,8 +2,21 @@
 
 use serde_json::{Value, json};
 use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::scenarios::revocation as cases;
 
 use crate::nodes::nodes_with;
+
+#[test]
+fn access_ends_on_all_nodes() {
+    let nodes = cases::only_revoked_senders_lose_their_delayed_messages(|settings| {
+        nodes_with(2, settings, &[])
+    });
+    let (a, b) = (&nodes[0], &nodes[1]);
+    cases::delayed_messages_are_listed_and_cancelled_by_publisher(a, b);
+    cases::a_copied_refresh_token_ends_its_login(a, b);
+    cases::a_key_ends_with_the_key_that_made_it(a, b);
+    cases::stored_payloads_need_the_grant_and_are_audited(a, b);
+}
 
 #[test]
 fn a_logout_and_a_deleted_api_key_end_access_on_all_nodes() {
