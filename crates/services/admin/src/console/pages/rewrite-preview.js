@@ -7,6 +7,9 @@ import { show } from '../forms.js';
 import { Unconfirmed } from '../impact.js';
 import { notice } from '../ui.js';
 
+/** The broker visits every session. */
+const TIMEOUT_MS = 15 * 60_000;
+
 /**
  * @typedef {object} Impact
  * @property {number} movedCount
@@ -53,7 +56,7 @@ export function rewritePreview() {
    */
   async function load(edit, hint) {
     /** @type {Impact} */
-    const impact = await request('POST', 'rewrite-preview', {}, edit);
+    const impact = await request('POST', 'rewrite-preview', {}, edit, TIMEOUT_MS);
     shown = { edit: JSON.stringify(edit), risks: riskCount(impact) };
     render(element, [risks(impact), moves(impact), hint && h('p', hint)]);
     return impact.movedCount + shown.risks > 0;
@@ -70,7 +73,7 @@ export function rewritePreview() {
       if (affectsAny || !element.isConnected) throw new Unconfirmed();
     }
     /** @type {Impact} */
-    const impact = await request('POST', 'rewrite-change', {}, edit);
+    const impact = await request('POST', 'rewrite-change', {}, edit, TIMEOUT_MS);
     if (riskCount(impact) > shown.risks) show('The rules are saved, with new warnings', risks(impact));
   }
 
