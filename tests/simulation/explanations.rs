@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_history::explain::{Explainer, Explanation, Outcome as Told};
+use sluice_history::explain::{Cause, Explainer, Explanation, Outcome as Told};
+use sluice_mqtt::ClientId;
 use sluice_session::session_route;
 use sluice_storage::{History as Reader, HistoryError, PastMessage, Seek, Selector, Stores};
 use sluice_telemetry::DropReason;
 
 use crate::history::{FIRST_WILL_PUBLISHER, History, Key, Outcome, SHARED_TOPICS, matches};
+use crate::rewrites;
 use crate::rng::Rng;
 use crate::run::Simulation;
 use crate::subscriber::key_of;
@@ -59,18 +61,27 @@ async fn compare(sim: &Simulation, stores: &Stores, rng: &mut Rng) -> Result<(),
     check_order(sim, keyed.iter().map(|(key, _)| *key))?;
 
     let explainer = Explainer::new(stores, Arc::default(), session_route);
-    for _ in 0..SAMPLE.min(keyed.len()) {
-        let (key, past) = keyed.swap_remove(rng.below(keyed.len() as u64) as usize);
-        let explanation = explainer.message(past, None).await.map_err(failed)?;
+    let is_rewritten = |topic: &str| rewrites::original(sim, topic) != topic;
+    if let Some((_, past)) = keyed.iter().rfind(|(_, it)| is_rewritten(it.message.view().topic)) {
+        rewrites::check(sim, &explainer, past).await?;
+    }
+    for number in 1..=SAMPLE.min(keyed.len()) {
+        // Few messages reach a client only as retained ones, so the sample ends with one of them.
+        let is_late = |(key, _): &(Key, _)| number == SAMPLE && late_receiver(sim, *key).is_some();
+        let random = rng.below(keyed.len() as u64) as usize;
+        let (key, past) = keyed.swap_remove(keyed.iter().position(is_late).unwrap_or(random));
+        let late = late_receiver(sim, key);
+        let explanation = explainer.message(past, late.as_ref()).await.map_err(failed)?;
         let told = explanation.recipients.iter().map(|it| (it.client_id.as_str(), &it.outcome));
         sim.trace.note(NAME, format_args!("{key:?} at {}: {:?}", past.id, Vec::from_iter(told)));
         check_explanation(sim, key, &explanation)?;
+        late.map_or(Ok(()), |client| check_retained(key, &client, &explanation))?;
         let (definite, all) = &mut OUTCOMES.lock()[usize::from(sim.may_fail())];
         let outcomes = explanation.recipients.iter().map(|it| &it.outcome);
         *definite += outcomes.filter(|outcome| !matches!(outcome, Told::Unknown(_))).count();
         *all += explanation.recipients.len() + usize::from(explanation.gap.is_some());
     }
-    Ok(())
+    crate::deliveries::check(sim, &explainer, &kept, rng).await
 }
 
 async fn read_all(reader: &dyn Reader, backwards: bool) -> Result<Vec<PastMessage>, HistoryError> {
@@ -93,6 +104,27 @@ async fn read_all(reader: &dyn Reader, backwards: bool) -> Result<Vec<PastMessag
 fn receivers(seen: &History, key: Key) -> BTreeSet<&str> {
     let sessions = seen.sessions.iter().filter(|session| session.counts.contains_key(&key));
     sessions.map(|session| session.name.as_str()).collect()
+}
+
+/// A client that has got the message only through a SUBSCRIBE. A failure of a single node can lose
+/// the record of that.
+fn late_receiver(sim: &Simulation, key: Key) -> Option<ClientId> {
+    let seen = sim.history.lock();
+    let mut sessions = seen.sessions.iter().filter(|it| it.retained.contains(&key));
+    let late = sessions.find(|it| !receivers(&seen, key).contains(it.name.as_str()))?;
+    (sim.scenario.nodes > 1 || !sim.may_fail()).then(|| ClientId::new(&late.name))
+}
+
+fn check_retained(key: Key, client: &ClientId, explanation: &Explanation) -> Result<(), String> {
+    let mut own = explanation.recipients.iter().filter(|it| it.client_id == *client);
+    let is_denied = match &explanation.absence {
+        Some(absence) => !matches!(absence.cause, Cause::Retained | Cause::Unknown(_)),
+        None => own.any(|it| it.outcome == Told::Offline),
+    };
+    match is_denied {
+        true => Err(format!("{client} has received the retained {key:?}, but: {explanation:?}")),
+        false => Ok(()),
+    }
 }
 
 /// The history has what was acknowledged or delivered, and no duplicate that routing has skipped.
@@ -144,8 +176,12 @@ fn check_explanation(sim: &Simulation, key: Key, explanation: &Explanation) -> R
         let (name, told) = (recipient.client_id.as_str(), &recipient.outcome);
         let has_received = receivers(&seen, key).contains(name);
         let has_ended = seen.sessions.iter().any(|session| session.name == name && session.ended);
+        let has_answered = |code| {
+            seen.sessions.iter().any(|it| it.name == name && it.answers.contains(&(key, code)))
+        };
         let is_possible = match told {
-            Told::Acknowledged => has_received,
+            Told::Acknowledged => has_received && has_answered(0),
+            Told::Rejected(code) => has_answered(*code),
             Told::Sent => has_received || clients_leave,
             Told::Unacknowledged | Told::Dropped(DropReason::SessionEnded) => {
                 has_ended || may_have_returned(name)

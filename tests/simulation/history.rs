@@ -2,7 +2,7 @@
 //!
 //! Most checks run as soon as an event is recorded. `final_checks` runs the others at the end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::scenario::Scenario;
 
@@ -78,6 +78,10 @@ pub(crate) struct Session {
     pub(crate) reconnects_after_exit: u32,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) counts: BTreeMap<Key, Count>,
+    /// The messages that a SUBSCRIBE has brought.
+    pub(crate) retained: BTreeSet<Key>,
+    /// The reason codes with which the client answers the other messages.
+    pub(crate) answers: BTreeSet<(Key, u8)>,
     /// The sequence numbers of the received messages by publisher, topic and QoS, in order of their
     /// first receipt.
     first_receipts: BTreeMap<(u32, String, u8), Vec<u32>>,
@@ -176,6 +180,8 @@ impl History {
             reconnects_after_exit: 0,
             subscriptions: Vec::new(),
             counts: BTreeMap::new(),
+            retained: BTreeSet::new(),
+            answers: BTreeSet::new(),
             first_receipts: BTreeMap::new(),
         });
         self.sessions.len() - 1
@@ -226,6 +232,7 @@ impl History {
         let extra_returns = self.extra_returns.get(&receipt.key).copied().unwrap_or_default();
         let session = &mut self.sessions[session];
         if receipt.retain {
+            session.retained.insert(receipt.key);
             return if message.retain {
                 Ok(())
             } else {

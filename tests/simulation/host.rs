@@ -115,6 +115,7 @@ impl Host {
                 let peer = PeerInfo {
                     listener: ListenerKind::Tcp.into(),
                     address: None,
+                    local_port: None,
                     may_be_remote: false,
                     tls: None,
                 };
@@ -141,6 +142,10 @@ impl Host {
     /// `None` unless the host runs a node of a cluster.
     pub(crate) fn cluster(&self) -> Option<Cluster> {
         self.endpoint.lock().as_ref()?.cluster.clone()
+    }
+
+    pub(crate) fn sessions(&self) -> Option<Sessions> {
+        Some(self.endpoint.lock().as_ref()?.sessions.clone())
     }
 
     pub(crate) fn stores(&self) -> Option<Stores> {

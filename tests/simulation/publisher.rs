@@ -9,6 +9,7 @@ use tokio::time::{Duration, Instant, sleep_until};
 
 use crate::connection::{Connection, ConnectionEnd, open};
 use crate::history::Outcome;
+use crate::rewrites;
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
 
@@ -231,6 +232,7 @@ impl Publisher {
         let id = if qos == 0 { 0 } else { self.fresh_id() };
         let key = (self.number, number);
         self.sim.history.lock().publish(key, &topic, qos, is_retained);
+        let topic = rewrites::original(&self.sim, &topic);
         let flags = qos << 1 | u8::from(is_retained);
         let (has_pubrec, pubrels_sent) = (false, 0);
         let pending =

@@ -26,6 +26,7 @@ use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
 use crate::{
     cluster, cluster_faults, explanations, fault_injection, final_checks, one_shot_clients,
+    rewrites,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -336,6 +337,9 @@ async fn run_phases(sim: &Simulation) -> bool {
         let done = sim.done.load(Ordering::Relaxed) == sim.scenario.publishers;
         match sim.phase() {
             Phase::Setup if sim.ready.load(Ordering::Relaxed) >= subscribers => {
+                if sim.scenario.has_rewrites_and_rejections {
+                    rewrites::add_rule(sim).await;
+                }
                 run_until = now_ms + RUN_MAX_MS;
                 sim.enter(Phase::Run);
             }

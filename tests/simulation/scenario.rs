@@ -99,6 +99,8 @@ pub(crate) struct Scenario {
     pub(crate) high_bytes: usize,
     /// The message history is on, and reaches no limit.
     pub(crate) keeps_all_messages: bool,
+    /// A rule rewrites some topics, and subscribers reject some messages.
+    pub(crate) has_rewrites_and_rejections: bool,
     pub(crate) config: Config,
 }
 
@@ -142,6 +144,7 @@ impl Scenario {
         self.config.message_history = HistoryConfig { policy, is_fixed: true };
         // The in-memory engine has no history.
         self.keeps_all_messages = enabled && !is_tiny && self.storage_kind != StorageKind::Memory;
+        self.has_rewrites_and_rejections = self.keeps_all_messages && seed % 4 == 1;
         self
     }
 
@@ -182,6 +185,7 @@ impl Scenario {
             shape: ClusterShape::default(),
             high_bytes,
             keeps_all_messages: false,
+            has_rewrites_and_rejections: false,
             config: settings(rng, high_bytes),
         }
     }

@@ -36,8 +36,8 @@ pub(crate) struct Subscriber {
     ready: bool,
     /// The maximum delay of an acknowledgement.
     ack_delay_ms: u64,
-    /// Unsent acknowledgements: the time at which each is due, its packet type, and its packet ID.
-    acks: VecDeque<(Instant, u8, u16)>,
+    /// Unsent acknowledgements: when each is due, its packet type, packet ID and reason code.
+    acks: VecDeque<(Instant, u8, u16, u8)>,
     /// A pending SUBSCRIBE or UNSUBSCRIBE.
     request: Option<Request>,
     /// All of `filters` are granted in this session.
@@ -253,10 +253,8 @@ impl Subscriber {
                 return DisconnectMode::End;
             }
             let is_finishing = sim.phase() != Phase::Run;
-            let due = self
-                .acks
-                .front()
-                .map(|(due, _, _)| if is_finishing { Instant::now() } else { *due });
+            let due =
+                self.acks.front().map(|(due, ..)| if is_finishing { Instant::now() } else { *due });
             let (ack_at, has_ack) = (due.unwrap_or_else(Instant::now), due.is_some());
             tokio::select! {
                 biased;
@@ -379,7 +377,7 @@ impl Subscriber {
                 self.sim.trace.note(&self.name, format_args!("PUBREL {id} {code:#x}"));
                 self.sim.record_activity();
                 self.exchanges.pubrel(id);
-                self.queue_ack(7, id);
+                self.queue_ack(7, id, 0);
             }
             Packet::Suback { id, codes, .. } => self.handle_suback(id, &codes, false),
             Packet::Unsuback { id, codes, .. } => self.handle_suback(id, &codes, true),
@@ -434,7 +432,11 @@ impl Subscriber {
             format_args!("got {key:?} id {id} QoS {qos} dup {dup} retain {retain}"),
         );
         if qos > 0 {
-            self.queue_ack(if qos == 1 { 4 } else { 5 }, id);
+            let code = self.reason_code(key, qos);
+            if !retain {
+                self.sim.history.lock().sessions[self.session].answers.insert((key, code));
+            }
+            self.queue_ack(if qos == 1 { 4 } else { 5 }, id, code);
             match self.exchanges.publish(key, publish, self.receive_maximum) {
                 Ok(Arrival::New) => {}
                 Ok(Arrival::Resent) => return,
@@ -448,18 +450,33 @@ impl Subscriber {
         }
     }
 
+    /// A persistent session accepts all QoS 2 messages: if its rejection were lost, it could not
+    /// tell the retransmission from a duplicate.
+    fn reason_code(&self, key: Key, qos: u8) -> u8 {
+        let may_reject = self.sim.scenario.has_rewrites_and_rejections
+            && self.level.is_v5()
+            && (qos == 1 || !self.persistent);
+        if may_reject { [0, 0x80, 0, 0x99][key.1 as usize % 4] } else { 0 }
+    }
+
     /// Acknowledgements must be in the order of the messages (MQTT-4.6.0-2).
-    fn queue_ack(&mut self, kind: u8, id: u16) {
+    fn queue_ack(&mut self, kind: u8, id: u16, code: u8) {
         let due = Instant::now() + self.rng.ms(0, self.ack_delay_ms);
-        self.acks.push_back((due, kind, id));
+        self.acks.push_back((due, kind, id, code));
     }
 
     fn acknowledge(&mut self, connection: &mut Connection) {
-        let Some((_, kind, id)) = self.acks.pop_front() else { return };
-        connection.send(&wire::ack(kind, id));
+        let Some((_, kind, id, code)) = self.acks.pop_front() else { return };
+        let [high, low] = id.to_be_bytes();
+        connection.send(&match code {
+            0 => wire::ack(kind, id),
+            _ => wire::frame(kind << 4, &[high, low, code]),
+        });
         self.sim.trace.note(&self.name, format_args!("sent packet type {kind} for id {id}"));
         match kind {
             4 => self.exchanges.puback(id),
+            // A rejection ends the exchange, like a PUBACK.
+            5 if code != 0 => self.exchanges.puback(id),
             5 => self.exchanges.pubrec(id),
             _ => self.exchanges.pubcomp(id),
         }

@@ -154,10 +154,13 @@ impl Outbox {
         let stage = entry.map(|entry| entry.stage);
         let is_rejected = ack.reason.is_error();
         match (ack.kind, stage) {
-            (AckKind::Puback, Some(Stage::Puback)) | (AckKind::Pubcomp, Some(Stage::Pubcomp)) => {
+            (AckKind::Puback, Some(Stage::Puback)) | (AckKind::Pubrec, Some(Stage::Pubrec))
+                if is_rejected =>
+            {
+                state.note_rejected(ack.id, ack.reason);
                 Self::finish_exchange(state, ack.id, acked);
             }
-            (AckKind::Pubrec, Some(Stage::Pubrec)) if is_rejected => {
+            (AckKind::Puback, Some(Stage::Puback)) | (AckKind::Pubcomp, Some(Stage::Pubcomp)) => {
                 Self::finish_exchange(state, ack.id, acked);
             }
             (AckKind::Pubrec, Some(Stage::Pubrec)) => match entry {
@@ -205,6 +208,7 @@ impl Outbox {
     fn finish_exchange(state: &mut WriteState, id: PacketId, acked: &mut AckedMessages) {
         let Some(entry) = state.ids.remove(id) else { return };
         state.unacked_group_messages.acknowledged(id);
+        state.metrics.acknowledged = state.metrics.acknowledged.wrapping_add(1);
         state.note_acknowledged(id);
         if entry.holds_credit {
             state.credit.release();

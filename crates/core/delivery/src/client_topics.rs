@@ -11,20 +11,40 @@ use super::write_state::WriteState;
 /// The rewritten subscriptions of one client.
 pub(super) struct ClientTopics {
     by_rewritten: Trie<TopicFilter, RequestedFilter>,
-    by_requested: HashMap<TopicFilter, TopicFilter>,
+    /// A subscription has several filters while it is moved.
+    by_requested: HashMap<TopicFilter, Vec<TopicFilter>>,
+    /// See [`Outbox::set_former_filters`]. The key is the position in its list.
+    former: Option<Box<Trie<usize, Option<RequestedFilter>>>>,
 }
 
 impl ClientTopics {
     fn new() -> Box<Self> {
-        Box::new(Self { by_rewritten: Trie::new(), by_requested: HashMap::new() })
+        Box::new(Self { by_rewritten: Trie::new(), by_requested: HashMap::new(), former: None })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.by_rewritten.len() == 0 && self.former.is_none()
     }
 
     fn remove(&mut self, filter: &TopicFilter) {
         if let Some(old) = self.by_rewritten.remove(filter.plain(), filter)
-            && self.by_requested.get(old.filter()) == Some(filter)
+            && let Some(filters) = self.by_requested.get_mut(old.filter())
         {
-            self.by_requested.remove(old.filter());
+            filters.retain(|other| other != filter);
+            if filters.is_empty() {
+                self.by_requested.remove(old.filter());
+            }
         }
+    }
+
+    fn restore_former(&self, topic: &str) -> Option<String> {
+        let mut chosen: Option<(usize, Option<String>)> = None;
+        self.former.as_ref()?.matches(topic, &mut |it| {
+            if chosen.as_ref().is_none_or(|(position, _)| *position < it.key) {
+                chosen = Some((it.key, it.entry.as_ref().and_then(|own| own.restore(topic))));
+            }
+        });
+        chosen?.1
     }
 
     /// Among overlapping subscriptions, the one whose filter sorts last decides. That is the same
@@ -36,7 +56,7 @@ impl ClientTopics {
                 chosen = Some((subscription.key.clone(), subscription.entry.restore(topic)));
             }
         });
-        chosen?.1
+        chosen.map_or_else(|| self.restore_former(topic), |(_, restored)| restored)
     }
 }
 
@@ -60,17 +80,34 @@ impl Outbox {
         let mut state = self.state.lock();
         state.client_topics.take_if(|topics| {
             topics.remove(filter);
-            topics.by_rewritten.len() == 0
+            topics.is_empty()
         });
         if let Some(requested) = requested {
             let topics = state.client_topics.get_or_insert_with(ClientTopics::new);
-            topics.by_requested.insert(requested.filter().clone(), filter.clone());
+            topics.by_requested.entry(requested.filter().clone()).or_default().push(filter.clone());
             topics.by_rewritten.insert(filter.plain(), filter.clone(), requested);
         }
     }
 
-    /// The filter of the subscription that the client knows as `requested`, if it is rewritten.
-    pub fn rewritten_filter(&self, requested: &TopicFilter) -> Option<TopicFilter> {
-        self.state.lock().client_topics.as_ref()?.by_requested.get(requested).cloned()
+    /// Sets the filters from which subscriptions have been moved, for the messages that they have
+    /// left behind. The last match decides, so the current filters follow, each with `None`.
+    pub fn set_former_filters(&self, filters: Vec<(TopicFilter, Option<RequestedFilter>)>) {
+        let mut former = None;
+        for (position, (filter, own)) in filters.into_iter().enumerate() {
+            let trie = former.get_or_insert_with(|| Box::new(Trie::new()));
+            trie.insert(filter.plain(), position, own);
+        }
+        let mut state = self.state.lock();
+        if former.is_some() || state.client_topics.is_some() {
+            state.client_topics.get_or_insert_with(ClientTopics::new).former = former;
+            state.client_topics.take_if(|topics| topics.is_empty());
+        }
+    }
+
+    /// The rewritten filters of the subscription that the client knows as `requested`.
+    pub fn rewritten_filters(&self, requested: &TopicFilter) -> Vec<TopicFilter> {
+        let state = self.state.lock();
+        let topics = state.client_topics.as_ref();
+        topics.and_then(|topics| topics.by_requested.get(requested)).cloned().unwrap_or_default()
     }
 }

@@ -14,6 +14,8 @@ pub(super) struct ConnectionMetrics {
     reported_delayed: u32,
     total_messages: u64,
     total_bytes: u64,
+    /// Completed QoS 1 and 2 exchanges. Wraps around.
+    pub(super) acknowledged: u32,
 }
 
 impl ConnectionMetrics {

@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use sluice_mqtt::PacketId;
+use sluice_mqtt::{PacketId, ReasonCode};
 use sluice_storage::facts::{CopyEvent, CopyKey, Journal, Sweep};
 
 use super::write_state::WriteState;
@@ -63,16 +63,19 @@ impl CopyNotes {
         self.journal.as_ref().filter(|journal| journal.is_on())
     }
 
-    /// `id` is `None` if the copy is delayed.
+    /// `id` is `None` if the copy is delayed. Returns the key of a copy in flight.
     #[inline]
-    pub(super) fn track(&mut self, id: Option<PacketId>, copy: &Outgoing<'_>, age: Age) {
+    pub(super) fn track(&mut self, id: Option<PacketId>, copy: &Outgoing<'_>, age: Age) -> CopyKey {
+        let mut key = CopyKey::NONE;
         if self.journal().is_some() {
             let unacked = self.unacked.get_or_insert_default();
             unacked.needs_sweep = true;
             if let Some(id) = id {
-                unacked.recent.push_back((id, (key_of(copy), age)));
+                key = key_of(copy);
+                unacked.recent.push_back((id, (key, age)));
             }
         }
+        key
     }
 
     /// Asks the journal for sweeps, if there are new copies.
@@ -101,6 +104,20 @@ impl WriteState {
     fn note_key(&self, event: CopyEvent, key: CopyKey) {
         if let Some(journal) = self.notes.journal() {
             journal.note(self.settings().client_id.as_str(), event, key);
+        }
+    }
+
+    /// Like [`Self::add_in_flight`], for a queued or leased copy. Only an MQTT 5 client can reject it.
+    #[inline]
+    pub(super) fn add_stored_in_flight(&mut self, id: PacketId, seq: u64, copy: &Outgoing<'_>) {
+        let needs_key = self.settings().version.is_v5() && self.notes.journal().is_some();
+        let key = if needs_key { key_of(copy) } else { CopyKey::NONE };
+        self.add_in_flight(id, seq, copy.delivery, key);
+    }
+
+    pub(super) fn note_rejected(&self, id: PacketId, code: ReasonCode) {
+        if let Some(key) = self.ids.get(id).map(|it| it.key).filter(|key| *key != CopyKey::NONE) {
+            self.note_key(CopyEvent::Rejected(code.byte()), key);
         }
     }
 

@@ -19,7 +19,7 @@ use sluice_telemetry::{DropReason, clock, metrics};
 use super::backlog_memory::UNIT_BYTES;
 use super::client_acks::{pubrec_stored, send_pubrel};
 use super::group_leases::{Filter, GroupLeases, GroupSettings, LeaseEnd};
-use super::packet_ids::{InFlight, Stage};
+use super::packet_ids::InFlight;
 use super::write_state::{SendOutcome, WriteState};
 use super::{DeliveryConfig, Outbox, Outgoing};
 
@@ -273,8 +273,7 @@ impl WriteState {
 
     fn send_lease(&mut self, lease: &Lease) -> SendOutcome {
         if let Some(id) = lease.packet_id.filter(|_| lease.has_pubrec) {
-            if self.ids.insert(id, InFlight { seq: 0, stage: Stage::Pubcomp, holds_credit: false })
-            {
+            if self.ids.insert(id, InFlight::released(0)) {
                 send_pubrel(self, id, ReasonCode::Success);
             }
             return SendOutcome::Sent;
@@ -286,7 +285,7 @@ impl WriteState {
         }
         let outcome = self.send(&outgoing(lease), lease.packet_id, lease.is_resumed);
         if let (SendOutcome::Sent, Some(id)) = (outcome, lease.packet_id) {
-            self.add_in_flight(id, 0, lease.delivery);
+            self.add_stored_in_flight(id, 0, &outgoing(lease));
         }
         outcome
     }

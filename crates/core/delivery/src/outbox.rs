@@ -35,6 +35,8 @@ pub struct OutgoingAck {
 pub struct OutboxStatus {
     /// QoS 1 and 2 messages that were sent and not acknowledged.
     pub in_flight: u16,
+    /// How many messages the client has acknowledged. Wraps around.
+    pub acknowledged: u32,
     pub receive_maximum: u16,
     /// Messages held in memory because the session has no queue.
     pub delayed: usize,
@@ -419,6 +421,7 @@ impl Outbox {
         let queue = state.queue.as_deref();
         OutboxStatus {
             in_flight: state.credit.in_flight(),
+            acknowledged: state.metrics.acknowledged,
             receive_maximum: state.settings().receive_maximum,
             delayed: state.delayed_count(),
             buffered: state.watermark.buffered(),

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use sluice_mqtt::PacketId;
 use sluice_mqtt::codec::AckKind;
 use sluice_storage::IdBlock;
+use sluice_storage::facts::CopyKey;
 
 use super::id_set::IdSet;
 
@@ -33,11 +34,14 @@ impl Stage {
     }
 }
 
-/// One exchange in flight.
+/// One exchange in flight. It is packed, so that it takes 24 bytes together with its ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(C, packed(2))]
 pub(super) struct InFlight {
     /// The sequence number in the client's queue; 0 if the message is not queued.
     pub seq: u64,
+    /// Names the copy in the journal if the client rejects it.
+    pub key: CopyKey,
     pub stage: Stage,
     /// Whether the exchange holds a credit. It holds none if it was started by an earlier
     /// connection and continues with PUBREL (RM-4).
@@ -45,6 +49,11 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
+    /// An exchange of an earlier connection, which continues with PUBREL.
+    pub(super) fn released(seq: u64) -> Self {
+        Self { seq, key: CopyKey::NONE, stage: Stage::Pubcomp, holds_credit: false }
+    }
+
     /// Whether the message is in the client's durable queue.
     pub(super) fn is_queued(&self) -> bool {
         self.seq > 0
@@ -253,7 +262,8 @@ mod tests {
 
     use super::*;
 
-    const WAITING: InFlight = InFlight { seq: 0, stage: Stage::Puback, holds_credit: true };
+    const WAITING: InFlight =
+        InFlight { seq: 0, key: CopyKey::NONE, stage: Stage::Puback, holds_credit: true };
 
     /// FLO-6: IDs 1 to 65 535, never 0.
     #[test]

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::client_acks::{RESERVATION_APPEND_ID, send_pubrel};
 use super::out_buffer::{OutBuffer, Released};
-use super::packet_ids::{InFlight, Stage};
+use super::packet_ids::InFlight;
 use super::write_state::{IdReservation, SendOutcome, WriteState};
 use super::{Outbox, Outgoing};
 
@@ -83,7 +83,7 @@ impl Outbox {
         cursor.advance_past(seq);
         let dup = false;
         match state.send(&outgoing(entry), Some(packet_id), dup) {
-            SendOutcome::Sent => state.add_in_flight(packet_id, seq, entry.delivery),
+            SendOutcome::Sent => state.add_stored_in_flight(packet_id, seq, &outgoing(entry)),
             // The client can never get this message, for example because it is too large.
             unsent => {
                 state.count_unsent(unsent, &outgoing(entry));
@@ -292,8 +292,7 @@ impl Outbox {
         cursor.advance_past(message.seq);
         if has_pubrec {
             // The client has already sent PUBREC, so the exchange continues with PUBREL.
-            let entry = InFlight { seq: message.seq, stage: Stage::Pubcomp, holds_credit: false };
-            if state.ids.insert(id, entry) {
+            if state.ids.insert(id, InFlight::released(message.seq)) {
                 send_pubrel(state, id, ReasonCode::Success);
             }
             return true;
@@ -317,7 +316,7 @@ impl Outbox {
             false => state.send(&copy, Some(id), dup),
         };
         match sent {
-            SendOutcome::Sent => state.add_in_flight(id, message.seq, message.delivery),
+            SendOutcome::Sent => state.add_stored_in_flight(id, message.seq, &copy),
             unsent => {
                 state.count_unsent(unsent, &copy);
                 self.remove_from_queue(state, message.seq);

@@ -1,7 +1,8 @@
 //! Sends the messages of a replay (docs/decisions/038). They can wait in the history, so they are
 //! never delayed in memory, and they leave space and credit for the client's other messages.
 
-use sluice_mqtt::PacketId;
+use sluice_mqtt::{PacketId, RequestedFilter};
+use sluice_storage::facts::CopyKey;
 use sluice_telemetry::DropReason;
 
 use super::write_state::{SendOutcome, WriteState};
@@ -16,6 +17,7 @@ impl Outbox {
     pub fn offer_replayed(
         &self,
         copies: &mut dyn Iterator<Item = Outgoing<'_>>,
+        requested: Option<&RequestedFilter>,
         next_id: &mut PacketId,
     ) -> Vec<Option<PacketId>> {
         let mut ids = Vec::new();
@@ -25,7 +27,10 @@ impl Outbox {
             *next_id = id.next();
             let id = copy.delivery.qos.is_acknowledged().then_some(id);
             let dup = false;
-            let outcome = state.send(&copy, id, dup);
+            let outcome = state.send_as(&copy, id, dup, |state, topic| match requested {
+                Some(requested) => requested.restore(topic),
+                None => state.client_topic(topic),
+            });
             // Expired and denied messages are not part of the replay, so they are not drops.
             if outcome == SendOutcome::TooLarge {
                 let topic = copy.batch.view(copy.index).topic;
@@ -33,7 +38,8 @@ impl Outbox {
             }
             let id = id.filter(|_| outcome == SendOutcome::Sent);
             if let Some(id) = id {
-                state.add_in_flight(id, 0, copy.delivery);
+                // A rejection would be mistaken for that of the original copy.
+                state.add_in_flight(id, 0, copy.delivery, CopyKey::NONE);
             }
             ids.push(id);
         }

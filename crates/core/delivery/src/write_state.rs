@@ -4,7 +4,7 @@
 use sluice_limits::QUEUE_PAGE_BYTES;
 use sluice_mqtt::codec::{AckKind, PublishHeader};
 use sluice_mqtt::{Delivery, PacketId, QoS};
-use sluice_storage::facts::CopyEvent;
+use sluice_storage::facts::{CopyEvent, CopyKey};
 use sluice_storage::{Batch, Incarnation, PacketIdRange, QueueKey};
 use sluice_telemetry::{ConnectionDrops, CountGuard, DropReason, clock, metrics};
 use tokio::time::Instant;
@@ -403,22 +403,28 @@ impl WriteState {
         let dup = false;
         let sent = self.send(copy, Some(id), dup);
         if sent == SendOutcome::Sent {
-            self.add_in_flight(id, 0, copy.delivery);
+            let key = self.notes.track(Some(id), copy, age);
+            self.add_in_flight(id, 0, copy.delivery, key);
             self.unacked_group_messages.sent(id, copy);
-            self.notes.track(Some(id), copy, age);
         }
         self.count_unsent(sent, copy);
     }
 
     /// Takes a credit and marks the ID as in use. Must follow every successful [`Self::send`] at
     /// QoS 1 or 2. `seq` is 0 if the message is not from a queue.
-    pub(super) fn add_in_flight(&mut self, id: PacketId, seq: u64, delivery: Delivery) {
+    pub(super) fn add_in_flight(
+        &mut self,
+        id: PacketId,
+        seq: u64,
+        delivery: Delivery,
+        key: CopyKey,
+    ) {
         let holds_credit = self.credit.take();
         let (stage, expected) = match delivery.qos {
             QoS::ExactlyOnce => (Stage::Pubrec, AckKind::Pubrec),
             QoS::AtMostOnce | QoS::AtLeastOnce => (Stage::Puback, AckKind::Puback),
         };
-        let is_new = self.ids.insert(id, InFlight { seq, stage, holds_credit });
+        let is_new = self.ids.insert(id, InFlight { seq, key, stage, holds_credit });
         debug_assert!(is_new && holds_credit, "id {id:?} must be free, and credit available");
         self.start_ack_timer(id, expected);
     }
@@ -438,8 +444,20 @@ impl WriteState {
         id: Option<PacketId>,
         dup: bool,
     ) -> SendOutcome {
+        self.send_as(copy, id, dup, Self::client_topic)
+    }
+
+    /// Like [`Self::send`], with another source for the topic that the client sees.
+    #[inline]
+    pub(super) fn send_as(
+        &mut self,
+        copy: &Outgoing<'_>,
+        id: Option<PacketId>,
+        dup: bool,
+        client_topic: impl FnOnce(&Self, &str) -> Option<String>,
+    ) -> SendOutcome {
         let view = copy.batch.view(copy.index);
-        let client_topic = self.client_topic(view.topic);
+        let client_topic = client_topic(self, view.topic);
         let topic = client_topic.as_deref().unwrap_or(view.topic);
         if let Some(permits) = &self.settings.permissions
             && !(permits(view.topic) && (client_topic.is_none() || permits(topic)))

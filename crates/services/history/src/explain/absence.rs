@@ -3,18 +3,19 @@
 //! The table rows decide what happened. The client's timeline only adds reasons: it omits events
 //! under load, so the lack of one proves nothing.
 
+use std::sync::Arc;
+
 use sluice_events::history::{ClientEvent, ClientEventKind};
 use sluice_mqtt::{TopicFilter, matches};
 use sluice_routing::SessionRoute;
 use sluice_storage::Position;
 use sluice_storage::facts::{Gap, RowHistory};
+use sluice_telemetry::DropReason;
 
-use super::answer::{Absence, Cause, Change, Ending};
+use super::answer::{Absence, Cause, Change, Ending, Outcome, Recipient};
+use super::away::{Away, SAME_MOMENT_MS, WhyAway};
 use super::near_miss::NearMiss;
 use super::tables::{Session, Subscription, may_replay};
-
-/// An event belongs to a row only if their times differ by less than this.
-pub(super) const SAME_MOMENT_MS: u64 = 2000;
 
 /// What is known about one client.
 pub(super) struct Client<'a> {
@@ -23,7 +24,7 @@ pub(super) struct Client<'a> {
     pub(super) session: &'a Session,
     pub(super) received_ms: u64,
     /// Newest first.
-    pub(super) events: Vec<ClientEvent>,
+    pub(super) events: Arc<[ClientEvent]>,
 }
 
 impl Client<'_> {
@@ -33,7 +34,44 @@ impl Client<'_> {
             Some((version.position, Change { filter: it.filter.clone(), time_ms: version.time_ms }))
         });
         let subscribed_later = later.min_by_key(|(position, _)| *position).map(|(_, it)| it);
-        Absence { cause: self.cause(topic), subscribed_later }
+        let cause = self.cause(topic);
+        Absence { away: self.away(&cause), cause, subscribed_later }
+    }
+
+    /// Adds what the timeline knows to one of the client's copies.
+    pub(super) fn add_reasons(&self, copy: &mut Recipient) {
+        let has_ended = copy.outcome == Outcome::Dropped(DropReason::SessionEnded);
+        if copy.outcome == Outcome::Offline {
+            copy.away = Away::at(&self.events, self.received_ms);
+        } else if copy.outcome == Outcome::Waiting && copy.away.is_some() {
+            copy.away = Away::at(&self.events, u64::MAX).or(copy.away.take());
+        } else if (has_ended || copy.outcome == Outcome::Unacknowledged)
+            && let Some((ending, time_ms)) = self.later_ending()
+        {
+            copy.ending = has_ended.then_some(ending);
+            copy.away = self.away_at_end(ending, time_ms);
+        }
+    }
+
+    fn away(&self, cause: &Cause) -> Option<Away> {
+        let is_connected = self.session.value().is_some_and(|it| it.is_connected);
+        let refused = Away::refused(&self.events, self.received_ms).filter(|_| !is_connected);
+        if let Cause::Ended(change, ending) = cause {
+            return refused.or_else(|| self.away_at_end(*ending, change.time_ms));
+        }
+        let earlier = Away::disconnected(&self.events, self.received_ms)
+            .filter(|it| it.since_ms <= Some(self.received_ms));
+        refused.or(earlier).filter(|_| *cause == Cause::NoSession)
+    }
+
+    /// `None` unless the session has ended for lack of a connection.
+    fn away_at_end(&self, ending: Ending, time_ms: Option<u64>) -> Option<Away> {
+        if !matches!(ending, Ending::Disconnected | Ending::SessionExpired | Ending::SessionEnded) {
+            return None;
+        }
+        // Only the changes of a recovery have no time.
+        let failure = Away { why: WhyAway::NodeFailed, since_ms: None };
+        time_ms.map_or(Some(failure), |time_ms| Away::disconnected(&self.events, time_ms))
     }
 
     fn matching(&self, topic: &str) -> impl Iterator<Item = &Subscription> {
@@ -56,7 +94,16 @@ impl Client<'_> {
         if let Some(denial) = since_end.find_map(|event| denial(event, topic)) {
             return denial;
         }
+        let rewritten = self.subscriptions.iter().filter(|it| !it.was_absent(self.session));
+        let mut rewritten = rewritten.filter_map(|it| Some((it.requested.as_ref()?, &it.filter)));
+        if let Some((requested, stored)) = rewritten.find(|(it, _)| matches(it.plain(), topic)) {
+            return Cause::Rewritten { requested: requested.clone(), stored: stored.clone() };
+        }
         if let Some((_, change, ending)) = ended {
+            let event = self.unsubscribe_event(&change.filter, ended_ms);
+            if let Some(moved) = event.and_then(rule_change) {
+                return moved;
+            }
             return Cause::Ended(change, ending);
         }
         let present = || {
@@ -135,13 +182,13 @@ impl Client<'_> {
         events.min_by_key(|event| event.time.abs_diff(time_ms))
     }
 
-    /// How the session of the message's time ended later.
-    pub(super) fn later_ending(&self) -> Option<Ending> {
+    /// How and when the session of the message's time ended later.
+    fn later_ending(&self) -> Option<(Ending, Option<u64>)> {
         let session = self.session.value()?;
         let end = self.session.after.iter().find(|version| {
             version.value.as_ref().is_none_or(|next| next.incarnation != session.incarnation)
         })?;
-        Some(self.session_ending(Some(session), end.time_ms))
+        Some((self.session_ending(Some(session), end.time_ms), end.time_ms))
     }
 
     fn session_ending(&self, previous: Option<&SessionRoute>, time_ms: Option<u64>) -> Ending {
@@ -181,8 +228,17 @@ fn denial(event: &ClientEvent, topic: &str) -> Option<Cause> {
     let filter = TopicFilter::new(&subscription.topic_filter).ok()?;
     let is_relevant = event.kind == ClientEventKind::SubscribeDenied
         && (matches(filter.plain(), topic) || may_replay(&filter, topic));
-    is_relevant.then(|| Cause::Denied {
+    let denied = || Cause::Denied {
         subscribe: Change { filter, time_ms: Some(event.time) },
         reason: event.reason.clone().unwrap_or_default(),
-    })
+    };
+    is_relevant.then(|| rule_change(event).unwrap_or_else(denied))
+}
+
+fn rule_change(event: &ClientEvent) -> Option<Cause> {
+    let reason = event.reason.as_deref()?;
+    reason
+        .trim_start_matches("not ")
+        .starts_with("moved ")
+        .then(|| Cause::RuleChange(reason.into()))
 }

@@ -4,6 +4,7 @@ use sluice_mqtt::{ClientId, QoS, TopicFilter};
 use sluice_storage::facts::Gap;
 use sluice_telemetry::DropReason;
 
+use super::away::Away;
 use super::near_miss::NearMiss;
 
 #[derive(Clone, Debug)]
@@ -18,6 +19,24 @@ pub struct Explanation {
     pub absence: Option<Absence>,
 }
 
+impl Explanation {
+    /// Of several subscriptions, the one that came closest to a delivery speaks for the client.
+    pub fn closest(&self, client: &ClientId) -> Option<&Recipient> {
+        let own = self.recipients.iter().filter(|it| it.client_id == *client);
+        own.min_by_key(|it| rank(&it.outcome))
+    }
+}
+
+fn rank(outcome: &Outcome) -> u8 {
+    match outcome {
+        Outcome::Acknowledged => 0,
+        Outcome::Sent | Outcome::Rejected(_) | Outcome::Unacknowledged => 1,
+        Outcome::Waiting | Outcome::Backlogged | Outcome::NotRouted | Outcome::Unknown(_) => 2,
+        Outcome::Dropped(_) | Outcome::Offline | Outcome::Filtered => 3,
+        Outcome::GivenTo(_) | Outcome::NoLocal => 4,
+    }
+}
+
 /// A subscription that matched at the time, or a later member of a group that got the message.
 #[derive(Clone, Debug)]
 pub struct Recipient {
@@ -28,11 +47,15 @@ pub struct Recipient {
     pub outcome: Outcome,
     /// How the session ended, if that dropped the copy. Set only for the client in the question.
     pub ending: Option<Ending>,
+    /// Set if the outcome is due to the client's absence. Only the client in the question has a reason.
+    pub away: Option<Away>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Acknowledged,
+    /// The client has answered with this error code in its PUBACK or PUBREC.
+    Rejected(u8),
     /// The copy was passed to the connection at QoS 0.
     Sent,
     /// The copy is queued or in flight.
@@ -65,6 +88,10 @@ pub enum Doubt {
     ManyDropped(DropReason),
     /// The subscription reads from the history, which leaves no records.
     Replay,
+    /// A later SUBSCRIBE may have brought it as a retained message.
+    Retained,
+    /// The backup of a cluster was restored, and may have brought the copy back.
+    Restored,
 }
 
 impl From<Gap> for Outcome {
@@ -79,6 +106,8 @@ pub struct Absence {
     pub cause: Cause,
     /// Its first matching subscription after the message.
     pub subscribed_later: Option<Change>,
+    /// Why its session had ended, or why it had none.
+    pub away: Option<Away>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +119,16 @@ pub enum Cause {
     },
     /// The client later read the topic from the history, which leaves no records.
     Replay(TopicFilter),
+    /// See [`Doubt::Retained`].
+    Retained,
+    /// The client's own filter matches, but a rewrite rule had replaced it.
+    Rewritten {
+        requested: TopicFilter,
+        stored: TopicFilter,
+    },
+    /// A change of the rewrite rules has moved the subscription, or could not. The text is that of
+    /// the timeline, and begins with "moved" or "not moved".
+    RuleChange(Box<str>),
     NearMiss(TopicFilter, NearMiss),
     NoMatch,
     NoSession,

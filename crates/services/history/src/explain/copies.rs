@@ -1,6 +1,6 @@
 //! Repeats the dispatcher's matching on the past tables, and gives each subscription its outcome.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, Delivery, QoS};
@@ -9,7 +9,8 @@ use sluice_storage::facts::{Gap, GroupFate, QueueFate, RowHistory};
 use sluice_storage::{Incarnation, MessageRef, QueueKey, is_integration};
 use sluice_telemetry::DropReason;
 
-use super::answer::{Outcome, Recipient};
+use super::answer::{Doubt, Outcome, Recipient};
+use super::away::Away;
 use super::fate::{Evidence, Subject};
 use super::tables::{Sessions, Subscription};
 
@@ -88,8 +89,18 @@ impl<'a> Copies<'a> {
                 && members.iter().all(|member| member.client_id != client_id)
             {
                 let filter = first.filter.clone();
-                recipients.push(Recipient { client_id, filter, qos: None, outcome, ending: None });
+                recipients.push(Recipient {
+                    client_id,
+                    filter,
+                    qos: None,
+                    outcome,
+                    ending: None,
+                    away: None,
+                });
             }
+        }
+        if evidence.is_cluster {
+            self.doubt_restored(&mut recipients, fates);
         }
         if self.message.expires_at_ms().is_some_and(|time_ms| time_ms <= evidence.now_ms) {
             for recipient in recipients.iter_mut().filter(|it| self.can_expire(it)) {
@@ -97,6 +108,23 @@ impl<'a> Copies<'a> {
             }
         }
         recipients
+    }
+
+    /// The history of a cluster outlasts a restore, which queues old messages again as new copies.
+    fn doubt_restored(&self, recipients: &mut [Recipient], fates: &Fates) {
+        let was_restored = |id: &ClientId| self.sessions.of(id).was_restored();
+        let restored = self.by_client.iter().filter(|(id, _)| was_restored(id));
+        let filters = BTreeSet::from_iter(restored.flat_map(|(_, own)| own).map(|it| &it.filter));
+        for copy in recipients.iter_mut().filter(|it| matches!(it.outcome, Outcome::Dropped(_))) {
+            let is_queued = || fates.queues.keys().any(|it| it.client() == Some(&copy.client_id));
+            let may_be_back = match copy.filter.is_shared() {
+                true => filters.contains(&copy.filter),
+                false => was_restored(&copy.client_id) && is_queued(),
+            };
+            if may_be_back {
+                copy.outcome = Outcome::Unknown(Doubt::Restored);
+            }
+        }
     }
 
     /// A queue removes an expired copy only some time later, but never starts to send it.
@@ -116,14 +144,18 @@ impl<'a> Copies<'a> {
     }
 
     fn recipient(&self, subscription: &Subscription, outcome: Outcome) -> Recipient {
-        let Subscription { client_id, filter, row } = subscription;
+        let Subscription { client_id, filter, row, .. } = subscription;
         let is_local = row.value().is_some_and(|row| self.is_local(client_id, row));
+        let is_awaited = outcome == Outcome::Waiting
+            && !is_integration(client_id.as_str())
+            && self.sessions.of(client_id).is_offline_now();
         Recipient {
             client_id: client_id.clone(),
             filter: filter.clone(),
             qos: row.value().map(|row| self.delivery(row).qos),
             outcome: if is_local { Outcome::NoLocal } else { outcome },
             ending: None,
+            away: is_awaited.then_some(Away::UNKNOWN),
         }
     }
 
@@ -204,7 +236,11 @@ impl<'a> Copies<'a> {
             (_, Some(dropped)) => (None, dropped),
             (GroupFate::Unassigned(QueueFate::Unknown(gap)), None) => (None, (*gap).into()),
             (GroupFate::Member(holder, fate), None) => {
-                (Some(holder.clone()), evidence.queued(self.subject(holder, None), fate))
+                let outcome = evidence.queued(self.subject(holder, None), fate);
+                // A cluster names the member of such a copy only if it was sent.
+                let was_sent = evidence.is_cluster
+                    && matches!(fate, QueueFate::Dropped { reason: DropReason::SessionEnded, .. });
+                (Some(holder.clone()), if was_sent { Outcome::Unacknowledged } else { outcome })
             }
             (GroupFate::Unqueued | GroupFate::Unassigned(QueueFate::Consumed { .. }), None) => {
                 self.unqueued_group_outcome(recipient, evidence)

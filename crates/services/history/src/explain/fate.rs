@@ -58,7 +58,8 @@ impl Evidence<'_> {
     /// between, the next connection may deliver the copy, under other rules or limits.
     fn may_be_undone(&self, copy: Subject<'_>, removal: Option<&RangeInclusive<u64>>) -> bool {
         let drops = self.records.about(copy.recipient).iter().filter(|noted| {
-            matches!(noted.event, CopyEvent::Dropped(_)) && noted.count(copy.retain) > 0
+            matches!(noted.event, CopyEvent::Dropped(_) | CopyEvent::Rejected(_))
+                && noted.count(copy.retain) > 0
         });
         let Some(last) = drops.max_by_key(|noted| noted.page_ms) else { return false };
         if let Some(removal) = removal {
@@ -180,6 +181,7 @@ impl Evidence<'_> {
                 CopyEvent::Offline => Outcome::Offline,
                 CopyEvent::Abandoned => Outcome::Unacknowledged,
                 CopyEvent::Filtered => Outcome::Filtered,
+                CopyEvent::Rejected(code) => Outcome::Rejected(code),
                 CopyEvent::Overdue | CopyEvent::Acknowledged | CopyEvent::Taken(_) => continue,
             };
             match (noted.count(copy.retain), outcome) {

@@ -17,6 +17,15 @@ pub enum NearMiss {
 }
 
 impl NearMiss {
+    /// Like [`Self::between`], but without the neighbours that every topic has.
+    pub(super) fn misspelling(filter: &str, topic: &str) -> Option<Self> {
+        Self::between(filter, topic).filter(|miss| {
+            let Self::Level(index) = *miss else { return true };
+            let [a, b] = [filter, topic].map(|it| it.split('/').nth(index).unwrap_or(""));
+            is_typo(a, b) && a.matches(char::is_numeric).eq(b.matches(char::is_numeric))
+        })
+    }
+
     /// `filter` must not match `topic`.
     pub(super) fn between(filter: &str, topic: &str) -> Option<Self> {
         let is_padding = |char: char| char == '/' || char.is_whitespace();

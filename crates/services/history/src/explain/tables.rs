@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, TopicFilter, matches};
 use sluice_routing::{DecodeSession, SessionRoute, SubscriptionRow};
-use sluice_storage::facts::{Facts, Gap, RowChange, RowHistory, RowState, Want};
-use sluice_storage::{HistoryError, PastMessage, Position, StorageError, Table};
+use sluice_storage::facts::{Gap, Inquiry, RowChange, RowHistory, RowState, Rows, Want};
+use sluice_storage::{HistoryError, Position, StorageError, Table};
+
+use super::moments::{Moment, Moments};
 
 /// A decoded [`RowHistory`].
 pub(super) struct Past<T> {
@@ -48,9 +50,26 @@ impl<T> Past<T> {
     }
 }
 
+impl Session {
+    /// Whether the newest row is on record, and has no connection.
+    pub(super) fn is_offline_now(&self) -> bool {
+        let newest = self.after.last().map_or(self.value(), |it| it.value.as_ref());
+        self.after.len() < RowHistory::MAX_CHANGES && newest.is_some_and(|it| !it.is_connected)
+    }
+
+    /// In a cluster, only a restore begins a session without a connection.
+    pub(super) fn was_restored(&self) -> bool {
+        let rows = self.value().into_iter().chain(self.after.iter().flat_map(|it| &it.value));
+        let mut steps = rows.clone().zip(rows.skip(1));
+        steps.any(|(old, new)| new.incarnation != old.incarnation && !new.is_connected)
+    }
+}
+
 pub(super) struct Subscription {
     pub(super) client_id: ClientId,
     pub(super) filter: TopicFilter,
+    /// The client's own filter at the time of the message, if a rule had rewritten it.
+    pub(super) requested: Option<TopicFilter>,
     pub(super) row: Past<SubscriptionRow>,
 }
 
@@ -82,27 +101,47 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
+    /// Reads those of `client`, and those of other clients whose filter `is_wanted`.
     pub(super) async fn read(
-        facts: &dyn Facts,
-        message: &PastMessage,
+        inquiry: &dyn Inquiry,
+        moments: &[Moment],
         client: Option<&ClientId>,
-    ) -> Result<Self, HistoryError> {
-        let (topic, client) = (message.message.view().topic.to_owned(), client.cloned());
+        is_wanted: impl Fn(&TopicFilter) -> bool + Send + Sync + 'static,
+    ) -> Result<Moments<Self>, HistoryError> {
+        let client = client.cloned();
         let select = move |key: &[u8]| match SubscriptionRow::parse_key(key) {
             Ok((client_id, _)) if Some(&client_id) == client.as_ref() => Want::Always,
-            Ok((_, filter)) if matches(filter.plain(), &topic) || may_replay(&filter, &topic) => {
-                Want::IfPresent
-            }
+            Ok((_, filter)) if is_wanted(&filter) => Want::IfPresent,
             Ok(_) | Err(_) => Want::No,
         };
-        let rows = facts.rows(message, Table::Subscriptions, Arc::new(select)).await?;
+        Moments::read(
+            inquiry,
+            moments,
+            Table::Subscriptions,
+            Arc::new(select),
+            Arc::new(Self::decode),
+        )
+        .await
+    }
+
+    /// Includes those whose row is not known.
+    pub(super) fn matching(&self, topic: &str) -> Vec<&Subscription> {
+        self.all.iter().filter(|it| it.row.then != Ok(None) && it.matches(topic)).collect()
+    }
+
+    fn decode(rows: &Rows, gap: Option<Gap>) -> Result<Self, StorageError> {
         let mut all = Vec::new();
         for row in &rows.rows {
             let (client_id, filter) = SubscriptionRow::parse_key(&row.key)?;
+            let requested = match &row.then {
+                RowState::Present(value) => SubscriptionRow::requested(value),
+                RowState::Absent | RowState::Unknown(_) => None,
+            };
+            let requested = requested.map(|it| it.filter().clone());
             let row = Past::decode(row, &SubscriptionRow::decode)?;
-            all.push(Subscription { client_id, filter, row });
+            all.push(Subscription { client_id, filter, requested, row });
         }
-        Ok(Self { all, is_truncated: rows.is_truncated, gap: rows.gap })
+        Ok(Self { all, is_truncated: rows.is_truncated, gap })
     }
 }
 
@@ -115,25 +154,29 @@ pub(super) struct Sessions {
 impl Sessions {
     /// Reads the sessions of `subscribers`, and those of `others` even if they had none then.
     pub(super) async fn read(
-        facts: &dyn Facts,
-        message: &PastMessage,
+        inquiry: &dyn Inquiry,
+        moments: &[Moment],
         decode: DecodeSession,
         subscribers: &BTreeSet<ClientId>,
         others: &BTreeSet<ClientId>,
-    ) -> Result<Self, HistoryError> {
+    ) -> Result<Moments<Self>, HistoryError> {
         let mut wanted = BTreeMap::new();
         for (clients, want) in [(subscribers, Want::IfPresent), (others, Want::Always)] {
             wanted.extend(clients.iter().map(|id| (id.as_str().as_bytes().to_vec(), want)));
         }
         let select = move |key: &[u8]| wanted.get(key).copied().unwrap_or(Want::No);
-        let rows = facts.rows(message, Table::Sessions, Arc::new(select)).await?;
+        let decode = move |rows: &Rows, gap| Self::decode(rows, gap, decode);
+        Moments::read(inquiry, moments, Table::Sessions, Arc::new(select), Arc::new(decode)).await
+    }
+
+    fn decode(rows: &Rows, gap: Option<Gap>, decode: DecodeSession) -> Result<Self, StorageError> {
         let mut by_client = BTreeMap::new();
         for row in &rows.rows {
             let client_id = ClientId::new(&String::from_utf8_lossy(&row.key));
             let session = Past::decode(row, &|value| decode(&client_id, value))?;
             by_client.insert(client_id, session);
         }
-        let then = rows.gap.or(rows.is_truncated.then_some(Gap::Overflow)).map_or(Ok(None), Err);
+        let then = gap.or(rows.is_truncated.then_some(Gap::Overflow)).map_or(Ok(None), Err);
         Ok(Self { by_client, missing: Past { before: Vec::new(), then, after: Vec::new() } })
     }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_telemetry::{DropReason, clock};
 
-use super::page::{Attachment, CopyEvent, CopyKey, CopyNote, JournalPage, Omitted, Refusal};
+use super::page::{
+    Attachment, CopyEvent, CopyKey, CopyNote, JournalPage, Omitted, Refusal, WillFate, WillNote,
+};
 use crate::ids::{AtomicLogOffset, Incarnation, LogOffset, Position};
 use crate::record::Batch;
 
@@ -24,6 +26,7 @@ const REFUSALS: usize = 64;
 const REFUSALS_PER_CLIENT: usize = 8;
 /// For the client ID and the topic of one refusal.
 const REFUSAL_BYTES: usize = 1024;
+const WILL_BYTES: usize = 16 * 1024;
 
 /// This many pages follow the last activity, to show that nothing else has happened.
 const QUIET_PAGES: u8 = 6;
@@ -59,6 +62,7 @@ struct Draft {
     exceptions: usize,
     taken: usize,
     note_bytes: usize,
+    will_bytes: usize,
 }
 
 #[derive(Default)]
@@ -108,6 +112,19 @@ impl Journal {
         }
     }
 
+    pub fn note_will(&self, client_id: &str, topic: &str, fate: WillFate) {
+        if !self.is_on() {
+            return;
+        }
+        let mut draft = self.0.draft.lock();
+        let will_bytes = draft.will_bytes + client_id.len() + topic.len() + NOTE_OVERHEAD;
+        if will_bytes <= WILL_BYTES {
+            draft.will_bytes = will_bytes;
+            let (client_id, topic) = (client_id.into(), topic.into());
+            draft.page.wills.push(WillNote { client_id, topic, fate, time_ms: clock::wall_ms() });
+        }
+    }
+
     /// Call this under the lock that the dispatcher takes to find the connection. It has no effect
     /// in a cluster.
     pub fn note_attachment(&self, session: Incarnation, is_attached: bool) {
@@ -149,8 +166,12 @@ impl Journal {
     /// Whether the next page may say that a copy was removed without an acknowledgement.
     pub fn has_drops(&self) -> bool {
         let page = &self.0.draft.lock().page;
-        let is_drop =
-            |note: &CopyNote| matches!(note.event, CopyEvent::Dropped(_) | CopyEvent::Filtered);
+        let is_drop = |note: &CopyNote| {
+            matches!(
+                note.event,
+                CopyEvent::Dropped(_) | CopyEvent::Filtered | CopyEvent::Rejected(_)
+            )
+        };
         page.omitted.is_some() || page.notes.values().flatten().any(is_drop)
     }
 
@@ -172,9 +193,11 @@ impl Journal {
         page.reached.extend(reached.iter().filter(|position| !series.reached.contains(position)));
         series.reached = reached.to_vec();
         let was_touched = self.0.is_active.swap(false, Ordering::Relaxed);
+        // No outcome follows from the lack of a note about a Will, so it needs no further pages.
+        let wills = std::mem::take(&mut page.wills);
         let is_quiet = !was_touched && !is_last && page == JournalPage::default();
         series.quiet_pages = if is_quiet { series.quiet_pages.saturating_add(1) } else { 0 };
-        if !self.is_on() || series.quiet_pages > QUIET_PAGES {
+        if !self.is_on() || (series.quiet_pages > QUIET_PAGES && wills.is_empty()) {
             return None;
         }
         series.pages += 1;
@@ -185,6 +208,7 @@ impl Journal {
             since_ms: std::mem::replace(&mut series.last_page_ms, time_ms),
             time_ms,
             is_last,
+            wills,
             ..page
         })
     }

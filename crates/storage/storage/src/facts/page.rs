@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use sluice_telemetry::DropReason;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::codec::{decode_row, encode_row};
+use crate::codec::{decode_leading_row, decode_row, encode_row};
 use crate::ids::{Epoch, GroupId, Incarnation, LogOffset, Position};
 use crate::operation::StorageError;
 use crate::record::Batch;
@@ -18,13 +18,18 @@ const HASHED_BYTES: usize = 128;
 
 /// Recognizes a message by its content, because a connection does not know its place in the log.
 /// Messages of the same millisecond can share a key, so a reader must look for such twins.
+/// It is packed, because a connection keeps one for each message in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[repr(C, packed(2))]
 pub struct CopyKey {
     received_ms: u64,
     hash: u32,
 }
 
 impl CopyKey {
+    /// Names no message.
+    pub const NONE: Self = Self { received_ms: 0, hash: 0 };
+
     /// `retain` is the RETAIN flag of the copy. It sets a later retained replay apart.
     pub fn of(batch: &Batch, index: usize, retain: bool) -> Self {
         // Unlike `Batch::view`, this does not validate the topic.
@@ -59,6 +64,8 @@ pub enum CopyEvent {
     Taken(GroupId),
     /// An integration's condition or template left the message out.
     Filtered,
+    /// The client has answered with this error code in its PUBACK or PUBREC.
+    Rejected(u8),
 }
 
 /// The copies for one recipient to which the same thing happened.
@@ -87,6 +94,12 @@ impl Omitted {
     pub fn may_include(self, received_ms: u64) -> bool {
         (self.oldest_ms..=self.newest_ms).contains(&received_ms)
     }
+
+    /// The same for any of these times, which must be sorted.
+    pub fn may_include_any(self, received_ms: &[u64]) -> bool {
+        let first = received_ms.partition_point(|time_ms| *time_ms < self.oldest_ms);
+        received_ms.get(first).is_some_and(|time_ms| self.may_include(*time_ms))
+    }
 }
 
 /// On a single node, the dispatcher has gained or lost the connection of a session. That happens
@@ -109,6 +122,27 @@ pub struct Refusal {
     pub count: u64,
     /// The time of the last one.
     pub time_ms: u64,
+}
+
+/// A Will that was not published when its connection ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WillNote {
+    pub client_id: Box<str>,
+    pub topic: Box<str>,
+    pub fate: WillFate,
+    pub time_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WillFate {
+    Delayed {
+        by_ms: u64,
+    },
+    /// The client has ended its connection with a normal DISCONNECT.
+    Disconnected,
+    /// The client has returned before the Will was due.
+    Reconnected,
+    Denied,
 }
 
 /// What one node has noted since its previous page.
@@ -137,15 +171,44 @@ pub struct JournalPage {
     pub omits_attachments: bool,
     pub refusals: Vec<Refusal>,
     pub omits_refusals: bool,
+    /// Those that fit, so a missing one proves nothing.
+    #[serde(skip)]
+    pub wills: Vec<WillNote>,
+}
+
+/// Follows a stored page, with the notes that release bfd615f7 cannot decode.
+#[derive(Serialize, Deserialize)]
+struct Appendix {
+    rejections: Vec<(Box<str>, CopyNote)>,
+    wills: Vec<WillNote>,
 }
 
 impl JournalPage {
     pub fn encode(&self) -> Bytes {
-        encode_row(self)
+        let is_rejection = |note: &CopyNote| matches!(note.event, CopyEvent::Rejected(_));
+        if self.wills.is_empty() && !self.notes.values().flatten().any(is_rejection) {
+            return encode_row(self);
+        }
+        let (mut page, mut rejections) = (self.clone(), Vec::new());
+        page.notes.retain(|recipient, notes| {
+            let own = notes.extract_if(.., |note| is_rejection(note));
+            rejections.extend(own.map(|note| (recipient.clone(), note)));
+            !notes.is_empty()
+        });
+        let appendix = Appendix { rejections, wills: std::mem::take(&mut page.wills) };
+        [encode_row(&page), encode_row(&appendix)].concat().into()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
-        decode_row(bytes, "journal page")
+        let (mut page, rest) = decode_leading_row::<Self>(bytes, "journal page")?;
+        if !rest.is_empty() {
+            let Appendix { rejections, wills } = decode_row(rest, "journal page")?;
+            for (recipient, note) in rejections {
+                page.notes.entry(recipient).or_default().push(note);
+            }
+            page.wills = wills;
+        }
+        Ok(page)
     }
 }
 
@@ -163,5 +226,25 @@ mod reason {
         let label = <&str>::deserialize(from)?;
         let reason = DropReason::ALL.into_iter().find(|reason| reason.text() == label);
         reason.ok_or_else(|| D::Error::custom("unknown drop reason"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_earlier_release_reads_a_page_without_its_appendix() {
+        let note = |event| CopyNote { event, copies: vec![CopyKey::NONE], omitted: None };
+        let mut earlier = JournalPage::default();
+        earlier.notes.insert("c".into(), vec![note(CopyEvent::Overdue)]);
+        let mut page = earlier.clone();
+        for client in ["c", "d"] {
+            page.notes.entry(client.into()).or_default().push(note(CopyEvent::Rejected(0x99)));
+        }
+        let fate = WillFate::Denied;
+        page.wills.push(WillNote { client_id: "c".into(), topic: "t".into(), fate, time_ms: 1 });
+        assert!(page.encode().starts_with(&encode_row(&earlier)));
+        assert_eq!(JournalPage::decode(&page.encode()).unwrap(), page);
     }
 }

@@ -1,16 +1,16 @@
 //! The response. Times are in milliseconds since 1970-01-01 UTC.
 
 use serde::Serialize;
-use sluice_history::explain::{Explanation, Found, Outcome, Recipient, Wanted};
-use sluice_mqtt::{ClientId, QoS};
+use sluice_history::explain::{Cause, Explanation, Found, Outcome, Recipient, Wanted};
+use sluice_mqtt::{ClientId, QoS, matches};
 use sluice_routing::DelayedMessage;
-use sluice_storage::facts::{Refusal, Rows};
+use sluice_storage::facts::{Cancellation, Refusal, Rows};
 use sluice_storage::{MessageKind, PastMessage};
 use sluice_telemetry::clock;
 use utoipa::ToSchema;
 
-use super::lookups::name;
-use super::sentences;
+use super::lookups::{holdup, name};
+use super::sentences::{self, Verdict};
 use crate::api::browsing::PastPayload;
 use crate::api::state::Api;
 
@@ -22,8 +22,9 @@ pub(super) struct ExplanationBody {
     /// The answer in one sentence: for `clientId`, or else for the whole message.
     summary: String,
     /// The outcome for `clientId`. Without a matching subscription: SUBSCRIBED_LATER, NEAR_MISS,
-    /// SUBSCRIBE_DENIED, UNSUBSCRIBED, CLEAN_START, SESSION_ENDED, NOT_SUBSCRIBED, NO_SESSION or
-    /// UNKNOWN. Without a message: DELAYED, PUBLISH_REFUSED, EXCLUDED or NO_MESSAGE.
+    /// SUBSCRIBE_DENIED, UNSUBSCRIBED, REWRITTEN, CLEAN_START, SESSION_ENDED, NOT_SUBSCRIBED,
+    /// NO_SESSION or UNKNOWN. Without a message: DELAYED, CANCELLED, PUBLISH_REFUSED, EXCLUDED or
+    /// NO_MESSAGE.
     outcome: Option<&'static str>,
     message: Option<ExplainedMessage>,
     /// The subscriptions that matched at that moment.
@@ -64,10 +65,12 @@ struct ExplainedRecipient {
     topic_filter: String,
     qos: Option<u8>,
     /// ACKNOWLEDGED, SENT, WAITING, EXPIRED, DROPPED, DENIED, OTHER_MEMBER, UNACKNOWLEDGED, OFFLINE,
-    /// NO_LOCAL, FILTERED or UNKNOWN.
+    /// REJECTED, NO_LOCAL, FILTERED or UNKNOWN.
     outcome: &'static str,
     /// Why the message was dropped, as in `/api/dropped-messages`.
     reason: Option<&'static str>,
+    /// For REJECTED: the MQTT reason code of the client's PUBACK or PUBREC.
+    reason_code: Option<u8>,
     /// For OTHER_MEMBER: the client that got the message.
     member: Option<String>,
     sentence: String,
@@ -88,8 +91,9 @@ struct RefusedPublish {
 impl ExplanationBody {
     pub(super) fn new(api: &Api, found: &Found, kept_since: u64) -> Self {
         let note = "More PUBLISH packets were refused in this period than Sluice can list.";
+        let refusals = found.refusals.iter().filter(|it| Cancellation::of(it).is_none());
         Self {
-            refusals: found.refusals.iter().map(|it| RefusedPublish::new(api, it)).collect(),
+            refusals: refusals.map(|it| RefusedPublish::new(api, it)).collect(),
             notes: Vec::from_iter(found.omits_refusals.then(|| note.to_owned())),
             kept_since,
             ..Self::default()
@@ -107,23 +111,47 @@ impl ExplanationBody {
         self
     }
 
-    pub(super) fn without_message(mut self, api: &Api, wanted: &Wanted) -> Self {
+    /// Adds the rule by which the message was found, and what has failed since.
+    pub(super) fn with_search(mut self, api: &Api, wanted: &Wanted, found: &Found) -> Self {
+        if wanted.rewritten.is_incomplete {
+            let note = "A rule may have rewritten some of these topics. Ask about a single topic.";
+            self.notes.push(note.to_owned());
+        }
+        let Some(ExplainedMessage { publisher, topic, time, .. }) = &self.message else {
+            return self;
+        };
+        if let Some(rule) = wanted.rewritten.rule(publisher, topic, *time)
+            && !matches(&wanted.topic, topic)
+        {
+            self.summary += &format!(" At that time, {rule} turned {} into {topic}.", wanted.topic);
+        }
+        let later = unpublished(api, found).filter(|(time_ms, _)| time_ms >= time);
+        let failure = turned_away(found).map(|failure| format!("{failure}."));
+        for sentence in later.map(|(_, (_, sentence))| sentence).into_iter().chain(failure) {
+            self.notes.push(format!("A newer message may be missing. {sentence}"));
+        }
+        self
+    }
+
+    pub(super) fn without_message(mut self, api: &Api, wanted: &Wanted, found: &Found) -> Self {
         let policy = api.explainer.history().policy();
         let topic = &wanted.topic;
-        let (outcome, summary) = if let Some(refusal) = self.refusals.first() {
-            ("PUBLISH_REFUSED", refusal.sentence.clone())
-        } else if policy.excludes(topic) || topic.starts_with("$SYS/") {
+        let new = api.sessions.rules().current().rewrites().topic(topic, None).ok().flatten();
+        let is_excluded = new.iter().chain([topic]).any(|it| policy.excludes(it));
+        let (outcome, summary) = if let Some((_, verdict)) = unpublished(api, found) {
+            verdict
+        } else if is_excluded || topic.starts_with("$SYS/") {
             ("EXCLUDED", format!("Messages on {topic} are excluded from the history."))
         } else {
             let from = wanted
                 .publisher
                 .as_ref()
                 .map_or_else(String::new, |id| format!(" from {}", name(api, id)));
-            ("NO_MESSAGE", format!("The history has no message on {topic}{from} in this period."))
+            let hint = hint(api, wanted, found).unwrap_or_default();
+            let none = format!("The history has no message on {topic}{from} in this period");
+            ("NO_MESSAGE", format!("{none}{hint}."))
         };
-        if let Ok(Some(new)) = api.sessions.rules().current().rewrites().topic(topic, None) {
-            self.notes.push(format!("A rule now rewrites this topic. Ask about {new}."));
-        }
+        self.notes.extend(new.map(|new| format!("A rule now rewrites this topic to {new}.")));
         if *wanted.period.start() < self.kept_since {
             let age = sentences::duration(clock::wall_ms().saturating_sub(self.kept_since));
             self.notes
@@ -145,10 +173,9 @@ impl ExplanationBody {
             explanation.recipients.iter().map(|it| ExplainedRecipient::new(api, it)).collect();
         let verdict = client.and_then(|client| {
             let shown = name(api, client.as_str());
-            let own = explanation.recipients.iter().filter(|it| it.client_id == *client);
             Some(match &explanation.absence {
                 Some(absence) => sentences::absence(&shown, absence, &past.message),
-                None => sentences::recipient(own.min_by_key(|it| rank(&it.outcome))?, &shown),
+                None => verdict(api, explanation.closest(client)?, &shown),
             })
         });
         self.outcome = verdict.as_ref().map(|(outcome, _)| *outcome);
@@ -159,6 +186,13 @@ impl ExplanationBody {
                 sentences::summary(explanation, all.iter().map(|it| it.outcome).collect())
             }
         };
+        if let Some(Cause::Rewritten { requested, .. }) =
+            explanation.absence.as_ref().map(|it| &it.cause)
+        {
+            let rules = api.sessions.rules().rewrites_until(u64::MAX);
+            let rule = rules.rule_for_filter(requested, message.time);
+            self.summary.extend(rule.map(|rule| format!(" That was {rule}.")));
+        }
         if explanation.is_truncated {
             let max = Rows::MAX;
             self.notes.push(format!("Only {max} subscriptions are listed. Ask about a client."));
@@ -175,15 +209,44 @@ impl ExplanationBody {
     }
 }
 
-/// Of several subscriptions, the one that came closest to a delivery speaks for the client.
-fn rank(outcome: &Outcome) -> u8 {
-    match outcome {
-        Outcome::Acknowledged => 0,
-        Outcome::Sent | Outcome::Unacknowledged => 1,
-        Outcome::Waiting | Outcome::Backlogged | Outcome::NotRouted | Outcome::Unknown(_) => 2,
-        Outcome::Dropped(_) | Outcome::Offline | Outcome::Filtered => 3,
-        Outcome::GivenTo(_) | Outcome::NoLocal => 4,
+pub(super) fn verdict(api: &Api, recipient: &Recipient, name: &str) -> Verdict {
+    if recipient.outcome == Outcome::Waiting
+        && let Some(holdup) = holdup(api, recipient.client_id.as_str())
+    {
+        return ("WAITING", format!("It is waiting for {name}, which {holdup}."));
     }
+    sentences::recipient(recipient, name)
+}
+
+/// A message that is known not to have reached the log, with its time.
+fn unpublished(api: &Api, found: &Found) -> Option<(u64, Verdict)> {
+    let refusal = found.refusals.first().map(|it| {
+        let outcome = if Cancellation::of(it).is_some() { "CANCELLED" } else { "PUBLISH_REFUSED" };
+        (it.time_ms, (outcome, sentences::refusal(it, &name(api, &it.client_id))))
+    });
+    let will = found.will.as_ref().and_then(|it| Some((it.time_ms, sentences::will(it)?)));
+    // A client that reports its state on its Will's topic discards the Will just after a refusal.
+    refusal.or(will)
+}
+
+fn turned_away(found: &Found) -> Option<String> {
+    let (client, away) = found.failed_publisher.as_ref()?;
+    sentences::turned_away(client, away)
+}
+
+/// Continues the sentence that there is no message.
+fn hint(api: &Api, wanted: &Wanted, found: &Found) -> Option<String> {
+    let similar = found.similar.as_ref().map(|(past, miss)| {
+        let publisher = name(api, past.message.batch().publisher().client_id.as_str());
+        let topic = past.message.view().topic;
+        let difference = sentences::near_miss(*miss, &wanted.topic, topic);
+        format!(", but {publisher} published to {topic}: {difference}")
+    });
+    let failure = turned_away(found).map(|failure| match wanted.publisher {
+        Some(_) => format!(", and {failure}"),
+        None => format!(". Its publisher is not known, but {failure}"),
+    });
+    if wanted.publisher.is_some() { failure.or(similar) } else { similar.or(failure) }
 }
 
 impl ExplainedMessage {
@@ -209,7 +272,7 @@ impl ExplainedMessage {
 impl ExplainedRecipient {
     fn new(api: &Api, recipient: &Recipient) -> Self {
         let name = name(api, recipient.client_id.as_str());
-        let (outcome, sentence) = sentences::recipient(recipient, &name);
+        let (outcome, sentence) = verdict(api, recipient, &name);
         let mut explained = Self {
             client_id: recipient.client_id.as_str().to_owned(),
             name,
@@ -217,11 +280,14 @@ impl ExplainedRecipient {
             qos: recipient.qos.map(QoS::bits),
             outcome,
             reason: None,
+            reason_code: None,
             member: None,
             sentence,
         };
         if let Outcome::Dropped(reason) = recipient.outcome {
             explained.reason = Some(reason.text());
+        } else if let Outcome::Rejected(code) = recipient.outcome {
+            explained.reason_code = Some(code);
         } else if let Outcome::GivenTo(member) = &recipient.outcome {
             explained.member = Some(member.as_str().to_owned());
         }

@@ -1,8 +1,11 @@
 //! What a question and its answer need from the broker's present state.
 
+use serde::Deserialize;
 use sluice_history::explain::{Recipient, Wanted};
 use sluice_mqtt::matches;
 use sluice_routing::DelayedMessage;
+use sluice_rules::RewrittenTopics;
+use sluice_server::integrations::{IntegrationState, StatusView, public_error};
 use sluice_storage::INTEGRATION_PREFIX;
 
 use crate::api::state::Api;
@@ -25,6 +28,35 @@ pub(super) fn name(api: &Api, client_id: &str) -> String {
     let integration = id.and_then(|id| api.integrations.get(id));
     integration
         .map_or_else(|| client_id.to_owned(), |it| format!("{INTEGRATION_PREFIX}{}", it.name))
+}
+
+/// Where the rewrite rules of each time have sent the messages of a topic or filter.
+pub(super) async fn rewritten(api: &Api, filter: &str) -> RewrittenTopics {
+    let (rules, filter) = (api.sessions.rules().rewrites_until(u64::MAX), filter.to_owned());
+    tokio::task::spawn_blocking(move || rules.topics(&filter)).await.unwrap_or_default()
+}
+
+/// Why an integration sends nothing at present, such as "is disabled".
+pub(super) fn holdup(api: &Api, client_id: &str) -> Option<String> {
+    let id = client_id.strip_prefix(INTEGRATION_PREFIX)?;
+    if !api.integrations.get(id)?.enabled {
+        return Some("is disabled".to_owned());
+    }
+    let status = api.integrations.supervisor().status(id).or_else(|| {
+        let mut reports = api.monitoring.reports().into_iter();
+        reports.find_map(|report| StatusView::deserialize(report.integrations.get(id)?).ok())
+    })?;
+    // Viewers can ask, and a target's response may contain secrets.
+    match status.state {
+        IntegrationState::Running => None,
+        IntegrationState::Paused => Some("is paused".to_owned()),
+        IntegrationState::Retrying { error, .. } => {
+            Some(format!("is retrying after an error ({})", public_error(&error)))
+        }
+        IntegrationState::Failed { error } => {
+            Some(format!("cannot run ({})", public_error(&error)))
+        }
+    }
 }
 
 /// Whether this is the replay of a whole stream that does not include the topic.

@@ -1,15 +1,16 @@
 //! Puts an explanation into words.
 
 use sluice_history::explain::{
-    Absence, Cause, Change, Doubt, Ending, Explanation, NearMiss, Outcome, Recipient,
+    Absence, Away, Cause, Change, Doubt, Ending, Explanation, NearMiss, Outcome, Recipient, WhyAway,
 };
+use sluice_mqtt::ReasonCode;
 use sluice_routing::DelayedMessage;
-use sluice_storage::facts::{Gap, Refusal};
+use sluice_storage::facts::{Cancellation, Gap, Refusal, WillFate, WillNote};
 use sluice_storage::{MessageRef, is_integration};
 use sluice_telemetry::{DropReason, clock};
 
 /// The name of an outcome in the REST API, and its sentence.
-type Verdict = (&'static str, String);
+pub(super) type Verdict = (&'static str, String);
 
 /// For any number of subscriptions but one. `outcomes` has the name of each subscription's outcome.
 pub(super) fn summary(explanation: &Explanation, mut outcomes: Vec<&str>) -> String {
@@ -34,18 +35,27 @@ pub(super) fn delayed(delayed: &DelayedMessage, publisher: &str) -> String {
 
 pub(super) fn recipient(recipient: &Recipient, client: &str) -> Verdict {
     let missed = |why: &str| format!("{client} did not get it: {why}.");
+    let offline = recipient.away.as_ref().map(away);
+    let after = after(recipient.away.as_ref());
     match &recipient.outcome {
         Outcome::Acknowledged if is_integration(client) => {
             ("ACKNOWLEDGED", format!("{client} passed it to its target."))
         }
         Outcome::Acknowledged => ("ACKNOWLEDGED", format!("{client} acknowledged it.")),
+        Outcome::Rejected(code) => {
+            let meaning = ReasonCode::from_byte(*code).map_or("unknown", ReasonCode::text);
+            ("REJECTED", format!("{client} rejected it with the code {code:#04X} ({meaning})."))
+        }
         Outcome::Sent if recipient.qos.is_none() => ("SENT", format!("It was sent to {client}.")),
         Outcome::Sent => {
             ("SENT", format!("It was sent to {client} at QoS 0, which has no acknowledgement."))
         }
-        Outcome::Waiting => {
-            ("WAITING", format!("It is waiting for {client} to take and acknowledge it."))
-        }
+        Outcome::Waiting => match offline {
+            Some(offline) => {
+                ("WAITING", format!("It is waiting for {client}, which is {offline}."))
+            }
+            None => ("WAITING", format!("It is waiting for {client} to take and acknowledge it.")),
+        },
         Outcome::Backlogged => ("WAITING", "It is waiting for a member of the group.".to_owned()),
         Outcome::NotRouted => ("WAITING", "It is stored, and waiting to be routed.".to_owned()),
         Outcome::Dropped(DropReason::MessageExpired) => {
@@ -62,16 +72,21 @@ pub(super) fn recipient(recipient: &Recipient, client: &str) -> Verdict {
                 true => format!("before {client} acknowledged it"),
                 false => format!("for {client}"),
             };
-            ("DROPPED", format!("It was dropped {when}: {why}."))
+            ("DROPPED", format!("It was dropped {when}: {why}{after}."))
         }
         Outcome::Unacknowledged => (
             "UNACKNOWLEDGED",
-            format!("It was sent to {client}, whose session ended without an acknowledgement."),
+            format!(
+                "It was sent to {client}, whose session ended without an acknowledgement{after}."
+            ),
         ),
         Outcome::GivenTo(member) => {
             ("OTHER_MEMBER", format!("It was given to {member}, another member of the group."))
         }
-        Outcome::Offline => ("OFFLINE", missed("it was offline, and QoS 0 is not queued")),
+        Outcome::Offline => {
+            let offline = offline.as_deref().unwrap_or("offline");
+            ("OFFLINE", missed(&format!("it was {offline}, and QoS 0 is not queued")))
+        }
         Outcome::NoLocal if is_integration(client) => {
             ("FILTERED", format!("{client} published it, and skips it to prevent a loop."))
         }
@@ -95,29 +110,40 @@ pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> 
         format!("it subscribed to {} {}", change.filter.as_str(), when(change, "later"))
     });
     let and_later = later.as_ref().map(|later| format!(", and {later}")).unwrap_or_default();
+    let was_offline = absence.away.as_ref().map(|it| format!("it was {}{and_later}", away(it)));
     let (outcome, why) = match (&absence.cause, later) {
         (Cause::Unknown(reason), _) => return unknown(client, gap(*reason)),
         (Cause::Replay(filter), _) => {
             let why = format!("the deliveries of its replay {} are not recorded", filter.as_str());
             return unknown(client, &why);
         }
+        (Cause::Retained, _) => return unknown(client, &doubt(Doubt::Retained)),
+        (Cause::Rewritten { requested, stored }, _) => {
+            let (old, new) = (requested.as_str(), stored.as_str());
+            ("REWRITTEN", format!("a rule had turned its filter {old} into {new}{and_later}"))
+        }
+        (Cause::RuleChange(what), _) => {
+            ("REWRITTEN", format!("its subscription was {what}{and_later}"))
+        }
         (Cause::Ended(change, how), _) => {
             let (outcome, what) = ending(*how, change.filter.as_str());
-            (outcome, format!("{what} {}{and_later}", when(change, "earlier")))
+            let after = after(absence.away.as_ref());
+            (outcome, format!("{what} {}{after}{and_later}", when(change, "earlier")))
         }
         (Cause::Denied { subscribe, reason }, _) => {
             let (filter, when) = (subscribe.filter.as_str(), when(subscribe, "earlier"));
             let why = format!("its SUBSCRIBE to {filter} was denied {when} ({reason}){and_later}");
             ("SUBSCRIBE_DENIED", why)
         }
-        (_, Some(later)) => ("SUBSCRIBED_LATER", later),
+        (_, Some(later)) => ("SUBSCRIBED_LATER", was_offline.unwrap_or(later)),
         (Cause::NearMiss(filter, miss), None) => {
             let but = near_miss(*miss, filter.plain(), message.view().topic);
             ("NEAR_MISS", format!("its filter {} nearly matches, but {but}", filter.as_str()))
         }
         (Cause::NoMatch, None) => ("NOT_SUBSCRIBED", "it had no matching subscription".to_owned()),
         (Cause::NoSession, None) => {
-            ("NO_SESSION", "no session with this client ID is on record for that moment".to_owned())
+            let unknown = "no session with this client ID is on record for that moment";
+            ("NO_SESSION", was_offline.unwrap_or_else(|| unknown.to_owned()))
         }
     };
     let then = if message.view().retain { " when it was published" } else { "" };
@@ -126,12 +152,69 @@ pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> 
 
 pub(super) fn refusal(refusal: &Refusal, publisher: &str) -> String {
     let Refusal { topic, reason, .. } = refusal;
+    if let Some((cause, topic)) = Cancellation::of(refusal) {
+        let why = cause.text();
+        return format!(
+            "The delayed message of {publisher} to {topic} was cancelled because {why}."
+        );
+    }
     let why = if *reason == DropReason::DeliveryFailed {
         "the topic is reserved or invalid"
     } else {
         dropped(*reason)
     };
     format!("The PUBLISH of {publisher} to {topic} was refused: {why}.")
+}
+
+/// `None` if the Will is due by now.
+pub(super) fn will(WillNote { client_id, topic, fate, time_ms }: &WillNote) -> Option<Verdict> {
+    let will = format!("The Will of {client_id} to {topic}");
+    let why = match fate {
+        WillFate::Delayed { by_ms } => {
+            let left = duration(time_ms.saturating_add(*by_ms).checked_sub(clock::wall_ms())?);
+            return Some(("DELAYED", format!("{will} is delayed, and is due in {left}.")));
+        }
+        WillFate::Disconnected => "the client disconnected normally",
+        WillFate::Reconnected => "the client reconnected before it was due",
+        WillFate::Denied => "the client was not allowed to publish it",
+    };
+    Some(("CANCELLED", format!("{will} was discarded because {why}.")))
+}
+
+/// Such as "pump-3 was turned away 5 s ago: its login was refused (…)".
+pub(super) fn turned_away(client: &str, away: &Away) -> Option<String> {
+    let age = duration(clock::wall_ms().saturating_sub(away.since_ms?));
+    Some(format!("{client} was turned away {age} ago: {}", why_away(&away.why)?))
+}
+
+/// Such as "offline after its keep-alive expired".
+pub(super) fn away(away: &Away) -> String {
+    let link = if matches!(away.why, WhyAway::LoginRefused(_)) { "because" } else { "after" };
+    why_away(&away.why).map_or_else(|| "offline".to_owned(), |why| format!("offline {link} {why}"))
+}
+
+/// Continues a sentence about the end of a session.
+fn after(away: Option<&Away>) -> String {
+    let Some(Away { why, .. }) = away else { return String::new() };
+    let link = if matches!(why, WhyAway::LoginRefused(_)) { "and" } else { "after" };
+    why_away(why).map(|why| format!(", {link} {why}")).unwrap_or_default()
+}
+
+fn why_away(why: &WhyAway) -> Option<String> {
+    let text: &str = match why {
+        WhyAway::LoginRefused(reason) => &format!("its login was refused ({reason})"),
+        WhyAway::Left => "it disconnected",
+        WhyAway::ConnectionLost => "its socket closed without a DISCONNECT",
+        WhyAway::KeepAlive => "its keep-alive expired",
+        WhyAway::Kicked => "an administrator disconnected it",
+        WhyAway::TakenOver => "another connection took over its client ID",
+        WhyAway::Shutdown => "its node shut down",
+        WhyAway::NodeFailed => "its node failed or restarted",
+        WhyAway::PacketTooLarge => "it sent a packet above the size limit",
+        WhyAway::Closed(reason) => &format!("Sluice disconnected it ({reason})"),
+        WhyAway::Unknown => return None,
+    };
+    Some(text.to_owned())
 }
 
 fn unknown(client: &str, why: &str) -> Verdict {
@@ -155,7 +238,7 @@ fn ending(ending: Ending, filter: &str) -> Verdict {
     }
 }
 
-fn near_miss(miss: NearMiss, filter: &str, topic: &str) -> String {
+pub(super) fn near_miss(miss: NearMiss, filter: &str, topic: &str) -> String {
     match miss {
         NearMiss::Case => "upper and lower case differ".to_owned(),
         NearMiss::Ends => "a slash or a space at one end differs".to_owned(),
@@ -196,6 +279,10 @@ fn doubt(doubt: Doubt) -> String {
             "identical copies of the same millisecond had different outcomes".to_owned()
         }
         Doubt::Replay => "the deliveries of a replay are not recorded".to_owned(),
+        Doubt::Retained => "it subscribed later, which normally delivers a retained message, but \
+                            such deliveries are not recorded"
+            .to_owned(),
+        Doubt::Restored => "a restored backup may have brought it back".to_owned(),
         Doubt::Race => "its connection began or ended while the message was routed".to_owned(),
         Doubt::ManyDropped(reason) => {
             format!("too many of its messages were dropped to list each ({})", dropped(reason))
