@@ -1,18 +1,21 @@
 //! `sluice ctl explain`.
 
 use clap::Args;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::client::{Client, CtlError};
 use super::output::{Output, TableColumn, text};
-use super::periods::parse_since;
+use super::periods::{parse_since, parse_until};
+
+const DELIVERIES: &str = "/api/messages/deliveries";
 
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// Explain the newest message of this topic or topic filter.
-    #[arg(long, short, required_unless_present = "message")]
+    /// A topic or topic filter. Its newest message is explained.
+    #[arg(long, short, required_unless_present_any = ["message", "client"])]
     topic: Option<String>,
-    /// The client, or the name of the integration, that should have received the message.
+    /// The client, or the name of the integration, that should have received the messages. With
+    /// --since or without --topic, lists all that it has missed.
     #[arg(long, value_name = "CLIENT_ID")]
     client: Option<String>,
     /// Only a message from this client.
@@ -22,7 +25,7 @@ pub(crate) struct ExplainArgs {
     #[arg(long, value_parser = parse_since)]
     since: Option<u64>,
     /// Ignore later messages. Takes the same values as --since.
-    #[arg(long, value_parser = parse_since)]
+    #[arg(long, value_parser = parse_until)]
     until: Option<u64>,
     /// Explain the message with this ID, which `sluice ctl messages` shows.
     #[arg(long, value_name = "ID", conflicts_with_all = ["topic", "publisher", "since", "until"])]
@@ -44,8 +47,46 @@ pub(crate) fn explain(
         ("until", &until),
     ];
     let query = query.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));
-    let body = client.get("/api/messages/explain", &query.collect::<Vec<_>>())?;
-    output.value(&body, |output| show(&body, output))
+    let query: Vec<_> = query.collect();
+    if args.topic.is_none() && args.message.is_none() {
+        let period = client.get(DELIVERIES, &query)?;
+        return output.value(&json!({ "period": period }), |output| show_period(&period, output));
+    }
+    let mut body = client.get("/api/messages/explain", &query)?;
+    if args.client.is_some() && args.since.is_some() {
+        match client.get(DELIVERIES, &query) {
+            Err(CtlError::NotFound(_)) => {
+                output.note(
+                    "This node has an earlier release, and explains only the newest message.",
+                )?;
+            }
+            period => body["period"] = period?,
+        }
+    }
+    output.value(&body, |output| {
+        if let Some(period) = body.get("period").filter(|_| !body["message"].is_null()) {
+            show_period(period, output)?;
+            output.line("")?;
+            output.line("The newest message:")?;
+        }
+        show(&body, output)
+    })
+}
+
+fn show_period(period: &Value, output: &Output) -> Result<(), CtlError> {
+    output.line(&text(&period["summary"]))?;
+    let columns: [TableColumn<'_>; 5] = [
+        ("FIRST", &|gap| output.time(&gap["since"])),
+        ("LAST", &|gap| output.time(&gap["until"])),
+        ("MESSAGES", &|gap| format!("{} {}", gap["count"], text(&gap["status"]).to_lowercase())),
+        ("FIRST TOPIC", &|gap| text(&gap["topic"])),
+        ("CAUSE", &|gap| text(&gap["sentence"])),
+    ];
+    if !period["gaps"][0].is_null() {
+        output.line("")?;
+        output.rows(&period["gaps"], &columns)?;
+    }
+    output.notes(period)
 }
 
 fn show(body: &Value, output: &Output) -> Result<(), CtlError> {

@@ -1,25 +1,34 @@
 //! Finds the message that a question means, and the PUBLISH packets that never became a message.
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_mqtt::matches;
-use sluice_storage::facts::{CopyKey, Facts, JournalPage, Refusal};
-use sluice_storage::{History, HistoryError, MessageRef, PastMessage, Seek, Selector};
+use sluice_rules::RewrittenTopics;
+use sluice_storage::facts::{Cancellation, CopyKey, Facts, JournalPage, Refusal, WillNote};
+use sluice_storage::{History, HistoryError, PastMessage, Seek, Selector};
 use sluice_telemetry::clock;
+
+use super::away::Away;
+use super::journals::key_of;
+use super::near_miss::NearMiss;
 
 /// How far a message may be from its place in the order of time, and a note from its page.
 const DISORDER_MS: u64 = 10_000;
 /// If there is a message, only the refusals from this long before it are of interest.
 const RECENT_REFUSALS_MS: u64 = 600_000;
 const MAX_REFUSALS: usize = 20;
+/// Seeking is slow, so a search for twins reads at most this many parts of the history.
+const TWIN_SEARCHES: u64 = 8;
 
 /// Describes a message by what its sender knows.
 #[derive(Clone, Debug)]
 pub struct Wanted {
     /// A topic or a topic filter.
     pub topic: String,
+    pub rewritten: RewrittenTopics,
     pub publisher: Option<String>,
     /// Unix times in milliseconds.
     pub period: RangeInclusive<u64>,
@@ -33,13 +42,24 @@ pub struct Found {
     pub refusals: Vec<Refusal>,
     /// There were more refusals than are recorded or listed.
     pub omits_refusals: bool,
+    /// The last note about a Will that fits, unless the message is newer.
+    pub will: Option<WillNote>,
+    /// A client that could not publish anything.
+    pub failed_publisher: Option<(Box<str>, Away)>,
+    /// If there is no message: one with nearly this topic.
+    pub similar: Option<(PastMessage, NearMiss)>,
 }
 
 impl Wanted {
     pub fn fits(&self, publisher: &str, topic: &str, time_ms: u64) -> bool {
+        self.covers(publisher, time_ms)
+            && (matches(without_delay(&self.topic), without_delay(topic))
+                || self.rewritten.rule(publisher, topic, time_ms).is_some())
+    }
+
+    pub(super) fn covers(&self, publisher: &str, time_ms: u64) -> bool {
         self.period.contains(&time_ms)
             && self.publisher.as_ref().is_none_or(|wanted| wanted == publisher)
-            && matches(without_delay(&self.topic), without_delay(topic))
     }
 
     pub(super) async fn find(
@@ -56,12 +76,18 @@ impl Wanted {
             let Ok(page) = JournalPage::decode(bytes) else { return };
             let mut found = shared.lock();
             found.omits_refusals |= page.omits_refusals;
+            let fits = |client_id: &str, topic: &str, time_ms| {
+                wanted.fits(client_id, topic, time_ms) && !policy.excludes(topic)
+            };
             for it in page.refusals {
-                if wanted.fits(&it.client_id, &it.topic, it.time_ms) && !policy.excludes(&it.topic)
-                {
+                let topic = Cancellation::of(&it).map_or(&*it.topic, |(_, topic)| topic);
+                if fits(&it.client_id, topic, it.time_ms) {
                     found.add(it);
                 }
             }
+            let wills = page.wills.into_iter().filter(|it| it.time_ms >= received_ms);
+            let wills = wills.filter(|it| fits(&it.client_id, &it.topic, it.time_ms));
+            found.will = found.will.take().into_iter().chain(wills).max_by_key(|it| it.time_ms);
         };
         let until_ms = clock::wall_ms().min(*self.period.end()) + DISORDER_MS;
         facts.pages(since_ms..=until_ms, Arc::new(visit)).await?;
@@ -73,16 +99,24 @@ impl Wanted {
         let select: Selector = Arc::new(move |batch, message| {
             wanted.fits(batch.publisher().client_id.as_str(), message.topic, batch.received_at_ms())
         });
-        let received_ms = |it: &PastMessage| it.message.batch().received_at_ms();
-        let start = history.seek(Seek::Time(*self.period.start())).await?;
-        let mut cursor = history.seek(after(*self.period.end())).await?;
-        loop {
-            let step = history.read_back(&cursor, Some(&start), &select).await?;
-            if step.is_last || !step.messages.is_empty() {
-                return Ok(step.messages.into_iter().rev().max_by_key(received_ms));
-            }
-            cursor = step.next;
+        newest(history, &self.period, &select).await
+    }
+}
+
+pub(super) async fn newest(
+    history: &dyn History,
+    period: &RangeInclusive<u64>,
+    select: &Selector,
+) -> Result<Option<PastMessage>, HistoryError> {
+    let received_ms = |it: &PastMessage| it.message.batch().received_at_ms();
+    let start = history.seek(Seek::Time(*period.start())).await?;
+    let mut cursor = history.seek(after(*period.end())).await?;
+    loop {
+        let step = history.read_back(&cursor, Some(&start), select).await?;
+        if step.is_last || !step.messages.is_empty() {
+            return Ok(step.messages.into_iter().rev().max_by_key(received_ms));
         }
+        cursor = step.next;
     }
 }
 
@@ -104,25 +138,34 @@ impl Found {
     }
 }
 
-/// Counts the messages that have the same [`CopyKey`] as this one, including itself.
+/// Counts the messages that have each of these keys.
 pub(super) async fn count_twins(
     history: &dyn History,
-    message: &MessageRef,
-) -> Result<usize, HistoryError> {
-    let key_of = |message: &MessageRef| CopyKey::of(message.batch(), message.index(), false);
-    let key = key_of(message);
-    let select: Selector = Arc::new(move |batch, _| batch.received_at_ms() == key.received_ms());
-    let mut cursor = history.seek(Seek::Time(key.received_ms())).await?;
-    let end = history.seek(after(key.received_ms())).await?;
-    let mut twins = 0;
-    loop {
-        let step = history.read(&cursor, Some(&end), &select).await?;
-        twins += step.messages.iter().filter(|it| key_of(&it.message) == key).count();
-        if step.is_last {
-            return Ok(twins.max(1));
+    keys: Vec<CopyKey>,
+) -> Result<HashMap<CopyKey, usize>, HistoryError> {
+    let mut times = Vec::from_iter(keys.iter().map(|key| key.received_ms()));
+    times.sort_unstable();
+    let span_ms = times.last().zip(times.first()).map_or(0, |(last, first)| last - first);
+    let is_near = |a: &u64, b: &u64| b - a <= DISORDER_MS.max(span_ms / TWIN_SEARCHES);
+    let parts = Vec::from_iter(times.chunk_by(is_near).map(<[u64]>::to_vec));
+    let mut twins: HashMap<_, _> = keys.into_iter().map(|key| (key, 0)).collect();
+    for times in parts {
+        let mut cursor = history.seek(Seek::Time(times[0])).await?;
+        let end = history.seek(after(times[times.len() - 1])).await?;
+        let select: Selector =
+            Arc::new(move |batch, _| times.binary_search(&batch.received_at_ms()).is_ok());
+        loop {
+            let step = history.read(&cursor, Some(&end), &select).await?;
+            for past in &step.messages {
+                twins.entry(key_of(&past.message)).and_modify(|count| *count += 1);
+            }
+            if step.is_last {
+                break;
+            }
+            cursor = step.next;
         }
-        cursor = step.next;
     }
+    Ok(twins)
 }
 
 /// A delayed message is published without its prefix, but may be refused or asked for with it.
@@ -132,7 +175,7 @@ fn without_delay(topic: &str) -> &str {
 }
 
 /// A place after the messages of this time.
-fn after(time_ms: u64) -> Seek {
+pub(super) fn after(time_ms: u64) -> Seek {
     let later_ms = time_ms.saturating_add(DISORDER_MS);
     if later_ms < clock::wall_ms() { Seek::Time(later_ms) } else { Seek::End }
 }

@@ -1,40 +1,34 @@
-//! Explains where a past message went: `/api/messages/explain`.
+//! Explains where past messages went: `/api/messages/explain` and `/api/messages/deliveries`.
 
 mod body;
+mod deliveries;
 mod lookups;
+mod question;
 mod sentences;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
 use serde::Deserialize;
-use sluice_history::explain::{Explainer, Explanation, Found, Outcome, Wanted};
-use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_storage::facts::{Gap, Journal};
-use sluice_storage::{HistoryError, PastMessage, SourceId};
+use sluice_history::explain::{Found, Wanted};
+use sluice_mqtt::ClientId;
+use sluice_storage::{HistoryError, SourceId};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::body::ExplanationBody;
 use super::access::{HistoryViewer, QueryParams};
-use super::browsing::history_error;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 /// Limits how many questions are answered at the same time. Further ones wait.
 static PERMITS: Semaphore = Semaphore::const_new(2);
-const TIME_LIMIT: Duration = Duration::from_secs(15);
-/// How long a question about a very recent message waits for its records.
-const RECORDING_TIME: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
-    OpenApiRouter::new().routes(routes!(explain_message))
+    OpenApiRouter::new().routes(routes!(explain_message)).merge(deliveries::routes())
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -61,25 +55,22 @@ enum Question {
 }
 
 impl ExplainParams {
-    fn question(self) -> Result<Question, ApiError> {
+    async fn question(self, api: &Api) -> Result<Question, ApiError> {
         if let Some(id) = self.message {
             let id = id.parse().map_err(|error| ApiError::invalid(format!("message: {error}")))?;
             return Ok(Question::Id(id));
         }
         let topic = self.topic.ok_or_else(|| ApiError::invalid("topic or message is required"))?;
-        let filter = TopicFilter::new(&topic)
-            .map_err(|_| ApiError::invalid("topic must be a topic or a topic filter"))?;
-        let period = self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX);
-        if period.is_empty() {
-            return Err(ApiError::invalid("since must not be later than until"));
-        }
-        let topic = filter.plain().to_owned();
-        Ok(Question::Newest(Wanted { topic, publisher: self.publisher, period }))
+        let (topic, period) =
+            (question::filter(&topic)?, question::period(self.since, self.until)?);
+        let rewritten = lookups::rewritten(api, &topic).await;
+        Ok(Question::Newest(Wanted { topic, rewritten, publisher: self.publisher, period }))
     }
 }
 
 /// Explains one past message: who sent it, and what happened to it for each subscription that
 /// matched at that moment. The payload needs the role ADMINISTRATOR or the grant `readHistory`.
+/// `/api/messages/deliveries` covers all messages of a period.
 #[utoipa::path(get, path = "/api/messages/explain", tag = "messages", params(ExplainParams),
     responses((status = 200, body = ExplanationBody),
         (status = 404, description = "No message has this ID", body = ErrorBody),
@@ -93,12 +84,8 @@ async fn explain_message(
     params.publisher = lookups::client_id(&api, params.publisher.take()).await;
     let client =
         lookups::client_id(&api, params.client_id.take()).await.map(|id| ClientId::new(&id));
-    let answer = answer(&api, &viewer, params.question()?, client.as_ref());
-    let too_slow = |_| {
-        let reason = "the search takes too long: shorten the period, or try again later";
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
-    };
-    let body = timeout(TIME_LIMIT, answer).await.map_err(too_slow)?.map_err(history_error)?;
+    let answer = answer(&api, &viewer, params.question(&api).await?, client.as_ref());
+    let body = question::in_time(answer).await?;
     body.map(Json).ok_or_else(|| ApiError::not_found("message"))
 }
 
@@ -119,7 +106,7 @@ async fn answer(
     let body = ExplanationBody::new(api, &found, kept_since);
     let mut body = match (&found.message, &question) {
         (Some(past), _) => {
-            let mut explanation = explain_when_recorded(explainer, past, client).await?;
+            let mut explanation = explainer.message(past, client).await?;
             let topic = past.message.view().topic;
             explanation.recipients.retain(|it| {
                 Some(&it.client_id) == client || !lookups::is_other_stream(api, it, topic)
@@ -127,29 +114,14 @@ async fn answer(
             let shows_payload = viewer.try_read_payloads("message explained", topic);
             body.with_message(api, past, shows_payload, &explanation, client)
         }
-        (None, Question::Newest(wanted)) => body.without_message(api, wanted),
+        (None, Question::Newest(wanted)) => body.without_message(api, wanted, &found),
         (None, Question::Id(_)) => return Ok(None),
     };
-    if let Question::Newest(wanted) = &question
-        && let Some(delayed) = lookups::delayed(api, wanted).await
-    {
-        body = body.with_delayed(api, &delayed);
+    if let Question::Newest(wanted) = &question {
+        body = body.with_search(api, wanted, &found);
+        if let Some(delayed) = lookups::delayed(api, wanted).await {
+            body = body.with_delayed(api, &delayed);
+        }
     }
     Ok(Some(body))
-}
-
-async fn explain_when_recorded(
-    explainer: &Explainer,
-    past: &PastMessage,
-    client: Option<&ClientId>,
-) -> Result<Explanation, HistoryError> {
-    let (started, early) = (Instant::now(), [Outcome::NotRouted, Gap::NotYet.into()]);
-    loop {
-        let explanation = explainer.message(past, client).await?;
-        let is_early = explanation.recipients.iter().any(|it| early.contains(&it.outcome));
-        if !is_early || started.elapsed() >= RECORDING_TIME {
-            return Ok(explanation);
-        }
-        sleep(Journal::PAGE_INTERVAL / 2).await;
-    }
 }

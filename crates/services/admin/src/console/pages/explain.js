@@ -1,4 +1,4 @@
-// Where one past message went, and why a client did not get it.
+// Where past messages went, and why a client did not get them.
 
 import { DROP_REASONS } from '../advice.js';
 import { get } from '../api.js';
@@ -8,6 +8,8 @@ import { live } from '../live.js';
 import { address } from '../router.js';
 import { grid } from '../table.js';
 import { badge, clientLink, empty, facts, field, icon, input, link, moment, notice, prose, topicLink } from '../ui.js';
+import { deliveries } from './deliveries.js';
+import { timeInput } from './message-search.js';
 
 /**
  * @typedef {{ id: string, time: number, topic: string, publisher: string, qos: number, retain: boolean,
@@ -28,6 +30,7 @@ const OUTCOMES = {
   SENT: ['ok', 'Sent'],
   WAITING: ['warning', 'Waiting'],
   UNACKNOWLEDGED: ['warning', 'Not acknowledged'],
+  REJECTED: ['error', 'Rejected'],
   EXPIRED: ['error', 'Expired'],
   DROPPED: ['error', 'Dropped'],
   DENIED: ['error', 'Denied'],
@@ -62,39 +65,55 @@ const REFUSALS = [
 ];
 
 /** @param {Record<string, string | undefined>} query */
-export function explain({ message, topic, clientId }) {
+export function explain(query) {
+  const { message, topic, clientId, since, until } = query;
+  const area = h('div', answers(query));
+  /** @param {SubmitEvent & { currentTarget: HTMLFormElement }} event */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const asked = Object.fromEntries(new FormData(event.currentTarget));
+    // The last second is included.
+    const period = { since: Date.parse(String(asked.since)), until: Date.parse(String(asked.until)) + 999 };
+    const isSameMessage = asked.topic === (topic ?? '') && !asked.since && !asked.until;
+    const next = address(['topics', 'explain'], { message: isSameMessage && message, ...asked, ...period });
+    if (next === location.hash) area.replaceChildren(answers(query));
+    location.hash = next;
+  };
+  return [
+    h('form.search.question', { onsubmit },
+      field('Topic', input('topic', { value: topic, placeholder: 'plant/7/temp' })),
+      field('Client ID', input('clientId', { value: clientId })),
+      field('Since', timeInput('since', since)),
+      field('Until', timeInput('until', until)),
+      h('button.primary', 'Explain')),
+    area,
+  ];
+}
+
+/** @param {Record<string, string | undefined>} query */
+function answers(query) {
+  const { message, topic, clientId, since, until } = query;
+  if (clientId && !message) {
+    return h('div.live', deliveries({ clientId, topic, since, until }),
+      topic && h('section', h('h2', 'The newest message'), oneMessage(query)));
+  }
+  return message || topic ? oneMessage(query) : empty('Where did my message go?',
+    h('p', 'Enter a topic to see who got its newest message, or a client ID to see what that client has missed.'));
+}
+
+/** @param {Record<string, string | undefined>} query */
+function oneMessage({ message, topic, clientId, since, until }) {
   /** @type {Explanation | undefined} */
   let shown;
   const load = async () => {
     // A refresh stays with the same message, although its topic may have a newer one.
     /** @type {Explanation} */
-    const loaded = await get('messages/explain', { message: shown?.message?.id ?? message, topic, clientId });
+    const loaded = await get('messages/explain', { message: shown?.message?.id ?? message, topic, clientId, since, until });
     shown = { ...loaded, refusals: (shown ?? loaded).refusals };
     return shown;
   };
   const pause = () => (shown?.recipients.some(({ outcome }) => outcome === 'WAITING') ? REFRESH_SECONDS : 0);
-  const area = message || topic
-    ? live(pause, load, (/** @type {Explanation} */ explanation) => view(explanation, clientId))
-    : empty('Where did my message go?',
-      h('p', 'Enter a topic to see who got its newest message. Add a client ID to learn why that client did not.'));
-  /** @param {SubmitEvent & { currentTarget: HTMLFormElement }} event */
-  const onsubmit = (event) => {
-    event.preventDefault();
-    const asked = Object.fromEntries(new FormData(event.currentTarget));
-    const next = address(['topics', 'explain'], { message: asked.topic === (topic ?? '') && message, ...asked });
-    if (next === location.hash) {
-      shown = undefined;
-      area.refresh();
-    }
-    location.hash = next;
-  };
-  return [
-    h('form.lookup', { onsubmit },
-      field('Topic', input('topic', { value: topic, placeholder: 'plant/7/temp', required: !message })),
-      field('Client ID (optional)', input('clientId', { value: clientId })),
-      h('button.primary', 'Explain')),
-    area,
-  ];
+  return live(pause, load, (/** @type {Explanation} */ explanation) => view(explanation, clientId));
 }
 
 /**

@@ -1,0 +1,301 @@
+//! Which messages of a period a client has missed, and why: `/api/messages/deliveries`.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+use sluice_history::explain::{Counts, Deliveries, DeliveryGap, Finding, Period, Status, Wanted};
+use sluice_mqtt::{ClientId, overlap};
+use sluice_storage::HistoryError;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::body::verdict;
+use super::{lookups, question, sentences};
+use crate::api::access::{QueryParams, Viewer};
+use crate::api::state::Api;
+use crate::http::error::{ApiError, ErrorBody};
+
+/// An answer needs much memory, so further questions wait for their turn.
+static TURN: Semaphore = Semaphore::const_new(1);
+/// Each message of the period is compared with each filter.
+const MAX_FILTERS: usize = 100;
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new().routes(routes!(count_deliveries))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DeliveriesParams {
+    /// The client, or the name of the integration, that should have received the messages.
+    client_id: String,
+    /// A topic or a topic filter. By default, all that the client has subscribed to in the history.
+    topic: Option<String>,
+    /// Only the messages from the client with this ID.
+    publisher: Option<String>,
+    /// The earliest time, in milliseconds since 1970-01-01 UTC. By default, the history's start.
+    since: Option<u64>,
+    /// The latest time.
+    until: Option<u64>,
+}
+
+/// Times are in milliseconds since 1970-01-01 UTC.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct DeliveriesBody {
+    /// The answer in words.
+    summary: String,
+    /// The filters whose messages are counted.
+    topic_filters: Vec<String>,
+    /// The start of the period that the answer covers.
+    since: u64,
+    until: u64,
+    /// False if the answer leaves out a part of the period or of the topics. `notes` says why.
+    complete: bool,
+    counts: DeliveryCounts,
+    /// Newest first, and up to 50 of each status.
+    gaps: Vec<ExplainedGap>,
+    /// Up to 60 equal parts of the period, oldest first.
+    intervals: Vec<DeliveryInterval>,
+    notes: Vec<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DeliveryCounts {
+    /// The sum of the others.
+    total: u64,
+    acknowledged: u64,
+    /// Passed to the connection at QoS 0, which has no acknowledgement.
+    sent: u64,
+    missed: u64,
+    /// Answered with an error code.
+    rejected: u64,
+    waiting: u64,
+    unknown: u64,
+    /// Given to another member of a group, or left out by No Local or an integration's condition.
+    skipped: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DeliveryInterval {
+    since: u64,
+    counts: DeliveryCounts,
+}
+
+/// Messages that were not delivered, or may not have been, for the same reason.
+#[derive(Serialize, ToSchema)]
+struct ExplainedGap {
+    /// MISSED, REJECTED, WAITING or UNKNOWN.
+    status: &'static str,
+    count: u64,
+    /// The time of the first message.
+    since: u64,
+    /// The time of the last one.
+    until: u64,
+    /// The ID of the first message, which the remaining fields describe.
+    message: String,
+    topic: String,
+    /// As in `/api/messages/explain`.
+    outcome: &'static str,
+    sentence: String,
+}
+
+/// Counts what became of the messages of a period for one client, and lists the gaps with their
+/// causes. Each message has the same outcome as in `/api/messages/explain`.
+#[utoipa::path(get, path = "/api/messages/deliveries", tag = "messages", params(DeliveriesParams),
+    responses((status = 200, body = DeliveriesBody),
+        (status = 409, description = "The history is off", body = ErrorBody)))]
+async fn count_deliveries(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(params): QueryParams<DeliveriesParams>,
+) -> Result<Json<DeliveriesBody>, ApiError> {
+    let times = question::period(params.since, params.until)?;
+    let topic = params.topic.as_deref().map(question::filter).transpose()?;
+    let client = lookups::client_id(&api, Some(params.client_id)).await;
+    let client = ClientId::new(&client.ok_or_else(|| ApiError::invalid("clientId is required"))?);
+    let publisher = lookups::client_id(&api, params.publisher).await;
+    let deadline = Instant::now() + question::PARTIAL_AFTER;
+    let answer = async {
+        let _turn = TURN.acquire().await;
+        let (filters, mut omission) = filters(&api, &client, topic).await?;
+        let mut wanted = Vec::new();
+        for topic in filters.clone() {
+            let rewritten = lookups::rewritten(&api, &topic).await;
+            if rewritten.is_incomplete {
+                omission = Some(format!("A rule may have rewritten some topics of {topic}."));
+            }
+            let (publisher, period) = (publisher.clone(), times.clone());
+            wanted.push(Wanted { topic, rewritten, publisher, period });
+        }
+        let found = api.explainer.deliveries(&client, Period { times, wanted }, deadline).await?;
+        let body = DeliveriesBody::new(&api, &client, filters, &found);
+        Ok(body.with_coverage(&found, params.since, omission))
+    };
+    question::in_time(answer).await.map(Json)
+}
+
+/// The filters of a question, and a note if some of their topics cannot be counted.
+async fn filters(
+    api: &Api,
+    client: &ClientId,
+    topic: Option<String>,
+) -> Result<(Vec<String>, Option<String>), HistoryError> {
+    let mut filters = match topic {
+        Some(topic) => vec![topic],
+        None => api.explainer.filters(client).await?.map_or(vec!["#".to_owned()], Vec::from_iter),
+    };
+    if filters.len() > MAX_FILTERS {
+        filters.truncate(MAX_FILTERS);
+        let note = format!("Only {MAX_FILTERS} of its filters are counted. Ask about a topic.");
+        return Ok((filters, Some(note)));
+    }
+    let policy = api.explainer.history().policy();
+    let excluded = policy.excluded.iter().map(String::as_str).chain(["$SYS/#"]);
+    let excluded = Vec::from_iter(excluded.filter(|it| filters.iter().any(|own| overlap(it, own))));
+    let note = format!("Messages on {} are excluded from the history.", excluded.join(", "));
+    Ok((filters, (!excluded.is_empty()).then_some(note)))
+}
+
+impl DeliveriesBody {
+    fn new(api: &Api, client: &ClientId, topic_filters: Vec<String>, found: &Deliveries) -> Self {
+        let (name, counts) =
+            (lookups::name(api, client.as_str()), DeliveryCounts::new(&found.counts));
+        let mut notes = Vec::new();
+        if counts.sent > 0 {
+            let note = "QoS 0 has no acknowledgement, so a message that was sent just before a \
+                        connection broke may not have arrived.";
+            notes.push(note.to_owned());
+        }
+        if found.unlisted > 0 {
+            let unlisted = messages(found.unlisted);
+            notes.push(format!(
+                "The list omits earlier gaps, with {unlisted}. Ask about an earlier period."
+            ));
+        }
+        let intervals = found
+            .intervals()
+            .map(|(since, counts)| DeliveryInterval { since, counts: DeliveryCounts::new(counts) });
+        Self {
+            summary: counts.summary(&name, &topic_filters),
+            topic_filters,
+            since: found.since_ms,
+            until: found.until_ms,
+            complete: true,
+            counts,
+            gaps: found.gaps.iter().map(|gap| ExplainedGap::new(api, &name, gap)).collect(),
+            intervals: intervals.collect(),
+            notes,
+        }
+    }
+
+    fn with_coverage(
+        mut self,
+        found: &Deliveries,
+        since: Option<u64>,
+        omission: Option<String>,
+    ) -> Self {
+        let is_before_history =
+            since.map_or(found.since_ms == found.until_ms, |it| it < found.since_ms);
+        if !found.is_finished || is_before_history {
+            self.complete = false;
+            match found.until_ms - found.since_ms {
+                0 if self.counts.total == 0 => {
+                    self.summary = "Sluice cannot tell what happened in this period.".to_owned();
+                }
+                covered_ms => {
+                    let covered = sentences::duration(covered_ms.max(1000));
+                    self.summary += &format!(" This covers only the last {covered} of the period.");
+                }
+            }
+            self.notes.push(String::from(match found.is_finished {
+                true => "The history does not go back to the start of the period.",
+                false => {
+                    "The period could not be read in time. Ask about a shorter or earlier one."
+                }
+            }));
+        }
+        if let Some(note) = omission {
+            self.complete = false;
+            self.summary += " Some topics are not counted.";
+            self.notes.push(note);
+        }
+        self
+    }
+}
+
+impl DeliveryCounts {
+    fn new(counts: &Counts) -> Self {
+        Self {
+            total: counts.total(),
+            acknowledged: counts[Status::Acknowledged],
+            sent: counts[Status::Sent],
+            missed: counts[Status::Missed],
+            rejected: counts[Status::Rejected],
+            waiting: counts[Status::Waiting],
+            unknown: counts[Status::Unknown],
+            skipped: counts[Status::Skipped],
+        }
+    }
+
+    /// Only an acknowledgement shows that the client *got* a message.
+    fn summary(&self, client: &str, filters: &[String]) -> String {
+        let topics = match filters {
+            [] => return format!("The history has no subscription of {client} to live messages."),
+            [only] => only.clone(),
+            all => format!("its {} topic filters", all.len()),
+        };
+        if self.total == 0 {
+            return format!("The history has no message for {client} on {topics} in this period.");
+        }
+        let verb = if self.sent > 0 { "was sent" } else { "got" };
+        let (delivered, total) = (self.acknowledged + self.sent, messages(self.total));
+        let others = [
+            (self.missed, "missed"),
+            (self.rejected, "rejected"),
+            (self.waiting, "waiting"),
+            (self.unknown, "unknown"),
+            (self.skipped, "not meant for it"),
+        ];
+        let others = others.iter().filter(|(count, _)| *count > 0);
+        let others: String = others.map(|(count, what)| format!("; {count} {what}")).collect();
+        format!("{client} {verb} {delivered} of {total} on {topics}{others}.")
+    }
+}
+
+impl ExplainedGap {
+    fn new(api: &Api, client: &str, gap: &DeliveryGap) -> Self {
+        let (outcome, sentence) = match &gap.finding {
+            Finding::Copy(copy) => verdict(api, copy, client),
+            Finding::Absence(absence) => sentences::absence(client, absence, &gap.first.message),
+        };
+        Self {
+            status: match gap.finding.status() {
+                Status::Acknowledged => "ACKNOWLEDGED",
+                Status::Sent => "SENT",
+                Status::Missed => "MISSED",
+                Status::Rejected => "REJECTED",
+                Status::Waiting => "WAITING",
+                Status::Unknown => "UNKNOWN",
+                Status::Skipped => "SKIPPED",
+            },
+            count: gap.count,
+            since: gap.since_ms(),
+            until: gap.until_ms,
+            message: gap.first.id.to_string(),
+            topic: gap.first.message.view().topic.to_owned(),
+            outcome,
+            sentence,
+        }
+    }
+}
+
+fn messages(count: u64) -> String {
+    format!("{count} message{}", if count == 1 { "" } else { "s" })
+}
