@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
+use sluice_mqtt::natural_order;
 use sluice_storage::{NodeReports, Peers, StorageError};
 use sluice_telemetry::clock;
 use tokio::sync::watch;
 
-use super::report::{Departure, NodeReport, Problem, Reporter};
+use super::listeners::ListenerReport;
+use super::report::{Departure, NodeReport, Problem, Reporter, SlowSubscriber};
 use super::series::{Measure, Recorder, TimeSeries};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,6 +34,7 @@ pub struct Monitoring {
     reports: RwLock<Vec<NodeReport>>,
     /// For the next report of this node.
     findings: Mutex<Vec<Value>>,
+    slow_subscribers: Mutex<Vec<SlowSubscriber>>,
     recorder: Mutex<Recorder>,
 }
 
@@ -49,6 +52,7 @@ impl Monitoring {
             peers,
             reports: RwLock::default(),
             findings: Mutex::default(),
+            slow_subscribers: Mutex::default(),
             recorder: Mutex::default(),
         }
     }
@@ -70,7 +74,8 @@ impl Monitoring {
                 report.set_stale(has_heartbeats);
             }
         }
-        reports.sort_by_key(|report| (report.node_id != *self.node, report.node_id.clone()));
+        reports.sort_by(|a, b| natural_order(&a.node_id, &b.node_id));
+        reports.sort_by_key(|report| report.node_id != *self.node);
         reports
     }
 
@@ -80,6 +85,10 @@ impl Monitoring {
 
     pub(crate) fn set_findings(&self, findings: Vec<Value>) {
         *self.findings.lock() = findings;
+    }
+
+    pub(crate) fn set_slow_subscribers(&self, clients: Vec<SlowSubscriber>) {
+        *self.slow_subscribers.lock() = clients;
     }
 
     /// Whether no node that still reports has joined the cluster before this one. While Redis is
@@ -142,6 +151,7 @@ impl Monitoring {
         self: Arc<Self>,
         problems: impl Fn() -> Vec<Problem> + Send + Sync + 'static,
         integrations: impl Fn() -> BTreeMap<String, Value> + Send + Sync + 'static,
+        listeners: impl Fn() -> Vec<ListenerReport> + Send + Sync + 'static,
     ) {
         let problems = Arc::new(problems);
         let mut reporter = Reporter::new(Arc::clone(&self.node));
@@ -162,7 +172,9 @@ impl Monitoring {
             }
             let mut own_report = reporter.report(found, *self.draining.borrow());
             own_report.integrations = integrations();
+            own_report.listeners = Some(listeners());
             own_report.findings = self.findings.lock().clone();
+            own_report.slow_subscribers = Some(self.slow_subscribers.lock().clone());
             let others = match &self.store {
                 Some(store) => self.exchange(&**store, &own_report).await,
                 None => Vec::new(),

@@ -9,6 +9,8 @@ use sluice_storage::cluster::Members;
 use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far, metrics};
 use tokio::time::Instant;
 
+use super::listeners::ListenerReport;
+
 /// The shortest period over which a rate is computed. It prevents a division by zero.
 const MIN_RATE_PERIOD_SECONDS: f64 = 0.1;
 
@@ -19,6 +21,17 @@ pub struct Problem {
     /// `DEGRADED` or `DOWN`.
     pub status: String,
     pub message: String,
+}
+
+/// A connected client whose messages wait.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SlowSubscriber {
+    pub client_id: String,
+    pub delay_ms: u64,
+    /// The unacknowledged messages, including those in flight.
+    pub messages: u64,
+    pub in_flight: u16,
 }
 
 /// The health and the load of one node. Times are in milliseconds since the Unix epoch.
@@ -46,9 +59,14 @@ pub struct NodeReport {
     /// versions.
     #[serde(default)]
     pub integrations: BTreeMap<String, Value>,
+    /// `None`: the report is too old, or comes from an older version.
+    pub listeners: Option<Vec<ListenerReport>>,
     /// What the node contributes to the list of problems.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Value>,
+    /// `None`: the report is too old, or comes from an older version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow_subscribers: Option<Vec<SlowSubscriber>>,
     /// Set in the last report before a clean shutdown: how many nodes ran, including this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) nodes_before_stop: Option<usize>,
@@ -114,7 +132,12 @@ impl NodeReport {
         self.departure == Some(Departure::Stopped)
     }
 
-    pub(crate) fn has_left(&self) -> bool {
+    pub(crate) fn started_or_left_at(&self) -> u64 {
+        if self.has_left() { self.updated_at } else { self.started_at }
+    }
+
+    /// Whether the node has stopped or failed.
+    pub fn has_left(&self) -> bool {
         self.departure.is_some()
     }
 
@@ -147,6 +170,8 @@ impl NodeReport {
         self.status = status.into();
         self.load = Load::default();
         self.integrations.clear();
+        self.slow_subscribers = None;
+        self.listeners = None;
         self.problems = vec![Problem {
             component: component.into(),
             status: status.into(),
@@ -249,7 +274,9 @@ impl Reporter {
                 storage_latency_ms: (now.log_sync_seconds - last.log_sync_seconds) * 1000.0 / syncs,
             },
             integrations: BTreeMap::new(),
+            listeners: None,
             findings: Vec::new(),
+            slow_subscribers: None,
             nodes_before_stop: None,
             departure: None,
             is_stale: false,

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
-use sluice_telemetry::problems::Severity;
+use sluice_telemetry::problems::{ProblemKind, Severity};
 
 use super::problem::Problem;
 
@@ -86,6 +86,11 @@ impl History {
 
     pub(super) fn open(&self, id: &str) -> Option<&Episode> {
         self.episodes.iter().find(|episode| episode.until.is_none() && episode.problem.id == id)
+    }
+
+    /// Returns the ongoing problem of this kind, if it began before `time_ms`.
+    pub(super) fn open_before(&self, kind: ProblemKind, time_ms: u64) -> Option<Problem> {
+        self.open(kind.text()).map(Episode::problem).filter(|open| open.since < time_ms).cloned()
     }
 
     /// Begins an episode for a current problem, or updates its open one.
@@ -169,7 +174,7 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use sluice_telemetry::problems::{Finding, ProblemKind};
+    use sluice_telemetry::problems::Finding;
 
     use super::*;
 

@@ -8,10 +8,15 @@ use tokio::time::Instant;
 
 use super::problem::Problem;
 
+/// How much later than this node another one can notice and report the same change.
+const REPORT_LAG: Duration = Duration::from_secs(15);
+
 #[derive(Default)]
 pub(super) struct List {
     /// By ID, with the time at which each was last found.
     problems: BTreeMap<String, (Problem, Instant)>,
+    /// The IDs that have cleared within [`REPORT_LAG`], and when.
+    cleared: BTreeMap<String, Instant>,
 }
 
 impl List {
@@ -29,7 +34,14 @@ impl List {
         }
         for (id, _) in self.problems.extract_if(.., |_, (_, found_at)| now - *found_at >= linger) {
             tracing::info!(id, "problem cleared");
+            self.cleared.insert(id, now);
         }
+        self.cleared.retain(|_, cleared_at| now - *cleared_at < REPORT_LAG);
+    }
+
+    /// Whether another node still reports a problem of the whole cluster that has just cleared.
+    pub(super) fn is_outdated(&self, reported: &Problem) -> bool {
+        reported.nodes.is_empty() && self.cleared.contains_key(&reported.id)
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
@@ -37,7 +49,7 @@ impl List {
     }
 }
 
-fn log_found(problem: &Problem) {
+pub(super) fn log_found(problem: &Problem) {
     let Problem { id, summary, affected, advice, .. } = problem;
     let [clients, nodes] = [&problem.clients, &problem.nodes]
         .map(|names| (!names.is_empty()).then(|| names.join(", ")));

@@ -8,7 +8,7 @@ use sluice_telemetry::problems::{Finding, ProblemKind, Severity};
 
 /// How many of the affected clients a problem names.
 pub(super) const MAX_CLIENTS: usize = 10;
-const MAX_NAME_BYTES: usize = 256;
+pub(super) const MAX_NAME_BYTES: usize = 256;
 const MAX_TEXT_BYTES: usize = 2048;
 
 /// See [`Finding`] for the fields that both have.
@@ -33,7 +33,7 @@ pub struct Problem {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Severity", rename_all = "lowercase")]
-enum SeverityName {
+pub(super) enum SeverityName {
     Warning,
     Critical,
 }
@@ -66,7 +66,7 @@ pub(super) fn kind_named(name: &str) -> Option<ProblemKind> {
     ProblemKind::ALL.into_iter().find(|kind| kind.text() == name)
 }
 
-fn shortened(text: String, max_bytes: usize) -> String {
+pub(super) fn shortened(text: String, max_bytes: usize) -> String {
     match text.len() > max_bytes {
         true => format!("{}…", &text[..text.floor_char_boundary(max_bytes)]),
         false => text,

@@ -7,16 +7,22 @@ use sluice_storage::is_integration;
 use sluice_telemetry::problems::{Finding, ProblemKind};
 use sluice_telemetry::{Direction, DropReason, clock, drop_stats, dropped_so_far};
 
-use super::timing::Growth;
+use super::timing::{Growth, Pace};
 use super::words::{Examples, count};
 
 /// How often the names are updated, which reads the whole list.
 const NAMES_INTERVAL_MS: u64 = 10_000;
+/// A sender or an operator has asked for these drops, so a problem needs this many in the window.
+const THRESHOLDS: [(DropReason, u64); 3] = [
+    (DropReason::MessageExpired, 100),
+    (DropReason::NotAuthorized, 20),
+    (DropReason::RateLimits, 20),
+];
 
 #[derive(Default)]
 pub(super) struct Drops {
     window_ms: u64,
-    counters: BTreeMap<DropReason, Growth>,
+    counters: BTreeMap<DropReason, (Growth, Pace)>,
     names: BTreeMap<DropReason, Examples>,
     named_at_ms: u64,
 }
@@ -31,8 +37,12 @@ impl Drops {
         for reason in DropReason::ALL {
             let directions = Direction::ALL.into_iter().filter(|way| is_loss(reason, *way));
             let total = directions.map(|direction| dropped_so_far(reason, direction)).sum();
-            let counter = self.counters.entry(reason).or_default();
-            lost.insert(reason, counter.update(total, now_ms, self.window_ms));
+            let (growth, pace) = self.counters.entry(reason).or_default();
+            let messages = growth.update(total, now_ms, self.window_ms);
+            let threshold = THRESHOLDS.iter().find(|(asked_for, _)| *asked_for == reason);
+            if threshold.is_none_or(|(_, min)| pace.is_high(total, *min, now_ms, self.window_ms)) {
+                lost.insert(reason, messages);
+            }
         }
         lost.retain(|_, messages| *messages > 0);
         self.names.retain(|reason, _| lost.contains_key(reason));
@@ -94,11 +104,13 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
         DropReason::PacketTooLarge => (
             "the subscribers of large messages",
             "Send smaller messages, or raise the subscriber's Maximum Packet Size or the \
-             listener's `max_payload_size`.",
+             listener's `max_payload_size`. A cluster needs a rolling restart for a size that no \
+             listener has allowed.",
         ),
         DropReason::QuotaExceeded => (
             "publishers of retained messages, or of many messages before CONNACK",
-            "Delete retained messages that nobody needs, or raise `mqtt.retain-msg`.",
+            "Delete retained messages that nobody needs, or raise `mqtt.retain-msg.max-count` or \
+             `mqtt.retain-msg.max-bytes`.",
         ),
         DropReason::InflightWindowExceeded | DropReason::ChannelNotWritable => (
             "slow subscribers",

@@ -7,7 +7,7 @@ use sluice_telemetry::problems::{Finding, MAX_PER_KIND, ProblemKind};
 
 use super::timing::{Growth, Lasting};
 use super::words::count;
-use crate::integrations::{IntegrationState, Integrations, StatusView, without_response_body};
+use crate::integrations::{IntegrationState, Integrations, StatusView, public_error};
 
 /// A target that is back within this time, for example after a restart, is no problem.
 const GRACE_MS: u64 = 10_000;
@@ -71,10 +71,10 @@ impl Watch {
         }
         match &status.state {
             IntegrationState::Failed { error } => {
-                faults.push(format!("has failed: {}", without_response_body(error)));
+                faults.push(format!("has failed: {}", public_error(error)));
             }
             IntegrationState::Retrying { error, .. } if keeps_retrying => {
-                faults.push(format!("keeps failing: {}", without_response_body(error)));
+                faults.push(format!("keeps failing: {}", public_error(error)));
             }
             IntegrationState::Running
             | IntegrationState::Paused

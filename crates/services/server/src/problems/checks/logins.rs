@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ahash::HashMap;
+use ahash::{HashMap, HashSet, RandomState};
 use sluice_events::history::{ClientEvent, ClientEventKind};
 use sluice_mqtt::ReasonCode;
 use sluice_telemetry::problems::{Finding, ProblemKind};
@@ -11,8 +11,12 @@ use super::words::{Examples, count, peak_note};
 
 /// Fewer failures are more likely a typing error than a fault.
 const MIN_FAILURES: u64 = 10;
-/// Further clients are not counted.
-const MAX_TRACKED: usize = 5000;
+/// The same for all clients together that have never connected. Every public port sees a few.
+const MIN_FAILURES_OF_STRANGERS: u64 = 100;
+/// Further clients are not counted. Strangers get only half of the room.
+const MAX_TRACKED: usize = 10_000;
+/// At least this many of the clients that were connected last count as known.
+const MIN_KNOWN: usize = 50_000;
 /// An administrator has asked for these refusals, or another check reports them.
 const EXPECTED: [ReasonCode; 3] =
     [ReasonCode::Banned, ReasonCode::UseAnotherServer, ReasonCode::QuotaExceeded];
@@ -21,6 +25,35 @@ struct Failing {
     attempts: u64,
     last_ms: u64,
     reason: Box<str>,
+    is_known: bool,
+}
+
+/// Hashes of the clients that have been connected, in two generations.
+#[derive(Default)]
+struct Known {
+    hasher: RandomState,
+    newer: HashSet<u64>,
+    older: HashSet<u64>,
+}
+
+impl Known {
+    fn add(&mut self, event: &ClientEvent) {
+        if self.newer.len() >= 2 * MIN_KNOWN {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.extend(self.hashes(event));
+    }
+
+    fn contains(&self, event: &ClientEvent) -> bool {
+        let [id, stand_in] = self.hashes(event);
+        let hash = if event.client_id.is_empty() { stand_in } else { id };
+        self.newer.contains(&hash) || self.older.contains(&hash)
+    }
+
+    fn hashes(&self, event: &ClientEvent) -> [u64; 2] {
+        let stand_in = (event.address, &event.username);
+        [self.hasher.hash_one(&event.client_id), self.hasher.hash_one(stand_in)]
+    }
 }
 
 /// Identifies a client that leaves its ID to the broker. No client ID contains U+0000.
@@ -34,11 +67,19 @@ pub(super) struct Logins {
     by_client: HashMap<Box<str>, Failing>,
     /// The most attempts and the most clients since the problem began.
     peak: (u64, u64),
+    known: Known,
 }
 
 impl Logins {
     pub(super) fn new(window_ms: u64) -> Self {
-        Self { window_ms, by_client: HashMap::default(), peak: (0, 0) }
+        Self { window_ms, by_client: HashMap::default(), peak: (0, 0), known: Known::default() }
+    }
+
+    /// Takes events of any age.
+    pub(super) fn learn(&mut self, event: &ClientEvent) {
+        if [ClientEventKind::Connected, ClientEventKind::Disconnected].contains(&event.kind) {
+            self.known.add(event);
+        }
     }
 
     pub(super) fn observe(&mut self, event: &ClientEvent, at_ms: u64) {
@@ -52,9 +93,11 @@ impl Logins {
             let key =
                 if event.client_id.is_empty() { stand_in(event) } else { event.client_id.clone() };
             let earlier = self.by_client.get(&key).map_or(0, |known| known.attempts);
-            if earlier > 0 || self.by_client.len() < MAX_TRACKED {
+            let is_known = self.known.contains(event);
+            let room = if is_known { MAX_TRACKED } else { MAX_TRACKED / 2 };
+            if earlier > 0 || self.by_client.len() < room {
                 let reason = event.reason.clone().unwrap_or_default();
-                let failing = Failing { attempts: earlier + 1, last_ms: at_ms, reason };
+                let failing = Failing { attempts: earlier + 1, last_ms: at_ms, reason, is_known };
                 self.by_client.insert(key, failing);
             }
         }
@@ -67,14 +110,18 @@ impl Logins {
             *reasons.entry(&failing.reason).or_default() += failing.attempts;
         }
         let attempts: u64 = reasons.values().sum();
-        if attempts < MIN_FAILURES {
+        let known = self.by_client.values().filter(|failing| failing.is_known);
+        let is_problem = known.clone().map(|failing| failing.attempts).sum::<u64>() >= MIN_FAILURES
+            || self.by_client.values().any(|failing| failing.attempts >= MIN_FAILURES)
+            || attempts >= MIN_FAILURES_OF_STRANGERS;
+        if !is_problem {
             self.peak = (0, 0);
             return None;
         }
         let (reason, _) = reasons.into_iter().max_by_key(|(_, attempts)| *attempts)?;
         let clients = self.by_client.len() as u64;
         self.peak = (self.peak.0.max(attempts), self.peak.1.max(clients));
-        let is_capped = self.by_client.len() == MAX_TRACKED;
+        let is_capped = self.by_client.len() >= MAX_TRACKED / 2;
         let at_least = if is_capped { "at least " } else { "" };
         let finding = Finding::new(
             ProblemKind::LoginsFailing,
@@ -84,7 +131,8 @@ impl Logins {
              a provider has changed. Block clients that should not connect.",
         );
         let ids = self.by_client.keys().map(|id| &**id).filter(|id| !id.starts_with('\0'));
-        let is_critical = is_capped || clients >= MIN_FAILURES.max(connected);
+        let is_critical =
+            known.count() as u64 >= connected.clamp(MIN_FAILURES, MAX_TRACKED as u64 / 2);
         Some(finding.critical_if(is_critical).with_clients(Examples::of(ids)))
     }
 }
@@ -98,10 +146,13 @@ mod tests {
         let mut logins = Logins::new(1000);
         let mut after = |kind: ClientEventKind, clients: u32| {
             for n in 0..clients {
-                logins.observe(&ClientEvent::new(1, kind, &n.to_string(), "node"), 1);
+                let event = ClientEvent::new(1, kind, &n.to_string(), "node");
+                logins.learn(&event);
+                logins.observe(&event, 1);
             }
             logins.check(0, 2)
         };
+        after(ClientEventKind::Connected, 100);
         after(ClientEventKind::Refused, 100);
         let receding = after(ClientEventKind::Connected, 80).unwrap();
         assert!(receding.summary.starts_with("100 logins"), "{receding:?}");

@@ -1,9 +1,12 @@
-//! Looks for problems. The checks read counters and events that the broker keeps anyway, so they
-//! add no work to a connection or a message.
+//! Looks for problems. The checks only read counters and events, so no connection or message
+//! waits for them.
 
+mod census;
 mod disconnects;
 mod drops;
 mod duplicates;
+mod fleet;
+mod gone_subscribers;
 mod handshakes;
 mod integrations;
 mod logins;
@@ -11,32 +14,42 @@ mod nodes;
 mod queues;
 mod redis;
 mod resources;
+mod slow_subscribers;
 mod timing;
 mod words;
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use sluice_events::history::History;
-use sluice_storage::NearlyFull;
+use sluice_routing::Subscriptions;
+use sluice_session::SessionViews;
+use sluice_storage::{EventLog, NearlyFull};
 use sluice_telemetry::problems::{self, Finding};
 use sluice_telemetry::{clock, metrics};
 
-use self::disconnects::Disconnects;
+use self::disconnects::{Disconnects, SavedFleet};
 use self::drops::Drops;
 use self::duplicates::Duplicates;
+use self::gone_subscribers::{GoneSubscribers, Vacancies};
 use self::handshakes::Handshakes;
 use self::integrations::IntegrationCheck;
 use self::logins::Logins;
 use self::nodes::Nodes;
 use self::queues::Queues;
 use self::resources::Resources;
+use self::slow_subscribers::SlowSubscribers;
 use super::config::Config;
 use super::problem::Problem;
 use crate::integrations::Integrations;
-use crate::monitoring::{NodeReport, Problem as UnhealthyComponent};
+use crate::monitoring::{NodeReport, Problem as UnhealthyComponent, SlowSubscriber};
 
+pub(super) use census::Census;
 pub(super) use redis::watch_redis_memory;
 pub use resources::{Certificate, DataDisk};
+
+/// A crash is reported for the window, but long enough for Prometheus to see it.
+const MIN_CRASH_NOTICE_MS: u64 = 120_000;
 
 /// Reads a current value. It may block briefly.
 pub type Probe<T> = Box<dyn Fn() -> T + Send + Sync>;
@@ -44,6 +57,10 @@ pub type Probe<T> = Box<dyn Fn() -> T + Send + Sync>;
 /// The parts of the broker that the checks look at.
 pub struct Sources {
     pub history: Arc<History>,
+    /// Keeps the state of the checks for the next run.
+    pub run_log: Arc<dyn EventLog>,
+    pub sessions: Arc<SessionViews>,
+    pub subscriptions: Arc<Subscriptions>,
     pub integrations: Arc<Integrations>,
     pub health: Probe<Vec<UnhealthyComponent>>,
     pub queues: Probe<NearlyFull>,
@@ -56,17 +73,35 @@ pub struct Sources {
     pub others: Probe<Vec<Finding>>,
 }
 
+/// The state that the checks cannot find again after a restart.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Saved {
+    fleet: SavedFleet,
+    vacancies: Vacancies,
+}
+
+impl Saved {
+    /// Adds the newer state of another node. All nodes see the same fleet, but different drops.
+    pub(super) fn then(mut self, newer: Self) -> Self {
+        gone_subscribers::merge(&mut self.vacancies, newer.vacancies);
+        Self { fleet: newer.fleet, ..self }
+    }
+}
+
 pub struct Checks {
     sources: Sources,
     window_ms: u64,
-    /// By the wall clock.
-    started_ms: u64,
+    census: Census,
+    is_restored: bool,
+    crash_notice_until_ms: u64,
     /// The last client event that the checks have seen.
     event_position: u64,
     logins: Logins,
     handshakes: Handshakes,
     duplicates: Duplicates,
     disconnects: Disconnects,
+    gone_subscribers: GoneSubscribers,
+    slow_subscribers: SlowSubscribers,
     drops: Drops,
     queues: Queues,
     integrations: IntegrationCheck,
@@ -78,9 +113,13 @@ impl Checks {
     pub fn new(config: &Config, sources: Sources) -> Self {
         let window_ms = config.window.as_millis() as u64;
         Self {
+            gone_subscribers: GoneSubscribers::new(window_ms, Arc::clone(&sources.subscriptions)),
+            slow_subscribers: SlowSubscribers::new(window_ms),
             sources,
             window_ms,
-            started_ms: clock::wall_ms(),
+            census: Census::default(),
+            is_restored: false,
+            crash_notice_until_ms: 0,
             event_position: 0,
             logins: Logins::new(window_ms),
             handshakes: Handshakes::new(window_ms),
@@ -94,6 +133,51 @@ impl Checks {
         }
     }
 
+    pub(super) fn run_log(&self) -> Arc<dyn EventLog> {
+        Arc::clone(&self.sources.run_log)
+    }
+
+    pub(super) fn save(&mut self) -> Saved {
+        let vacancies = self.gone_subscribers.save(clock::wall_ms());
+        Saved { fleet: self.disconnects.save(), vacancies }
+    }
+
+    /// Changes when an outage begins or ends.
+    pub(super) fn outages(&self) -> (bool, usize) {
+        (self.disconnects.has_outage(), self.gone_subscribers.missed())
+    }
+
+    /// Empty in a cluster.
+    pub(super) fn census(&mut self) -> Census {
+        if self.sources.disk.is_some() {
+            self.census.update(&self.sources.sessions);
+        }
+        self.census.clone()
+    }
+
+    /// `crash` is the last census of a run that has crashed. Only the first call has an effect.
+    pub(super) fn restore(&mut self, saved: Saved, crash: Option<Census>) {
+        if std::mem::replace(&mut self.is_restored, true) {
+            return;
+        }
+        let now_ms = clock::steady_ms();
+        if crash.is_some() {
+            self.crash_notice_until_ms = now_ms + self.window_ms.max(MIN_CRASH_NOTICE_MS);
+        }
+        let Census { connected, subscribers, .. } = crash.unwrap_or_default();
+        self.disconnects.restore(saved.fleet, connected, now_ms);
+        self.gone_subscribers.restore(saved.vacancies, subscribers, clock::wall_ms());
+    }
+
+    /// The checks of clients wait for their earlier state, and for the first reports.
+    pub(super) fn are_complete(&self, reports: &[NodeReport]) -> bool {
+        self.is_restored && !reports.is_empty()
+    }
+
+    pub(super) fn slow_subscribers(&self) -> Vec<SlowSubscriber> {
+        self.slow_subscribers.list()
+    }
+
     /// Returns the problems that this node finds.
     pub(super) fn run(&mut self, node: &str, reports: &[NodeReport]) -> Vec<Problem> {
         let (now_ms, wall_ms) = (clock::steady_ms(), clock::wall_ms());
@@ -102,9 +186,13 @@ impl Checks {
         let connected = connected.sum::<u64>() + metrics::CONNECTED_SESSIONS.get().max(0) as u64;
         let health = (self.sources.health)();
 
-        let mut of_cluster = self.check_clients(connected, now_ms);
-        of_cluster.extend(self.nodes.check(others(), &health, now_ms));
+        let mut of_cluster = self.nodes.check(others(), &health, now_ms);
         let mut of_node = self.check_node(now_ms);
+        if self.are_complete(reports) {
+            of_cluster.extend(self.check_clients(connected, now_ms));
+            of_node.extend(self.gone_subscribers.check(&self.sources.history, wall_ms));
+        }
+        of_node.extend((now_ms < self.crash_notice_until_ms).then(|| nodes::crash(node)));
         of_node.extend(health.iter().filter_map(nodes::of_component));
 
         let of_node = of_node.into_iter().map(|finding| Problem::new(finding, Some(node), wall_ms));
@@ -117,16 +205,14 @@ impl Checks {
         let wall_ms = clock::wall_ms();
         let events = &self.sources.history.clients;
         self.event_position = events.visit_after(self.event_position, |event| {
+            self.logins.learn(event);
+            self.disconnects.observe(event, now_ms);
             let age_ms = wall_ms.saturating_sub(event.time);
             if age_ms < self.window_ms + timing::EVENT_DELAY_MS {
                 let at_ms = now_ms.saturating_sub(age_ms.saturating_sub(timing::EVENT_DELAY_MS));
                 self.logins.observe(event, at_ms);
                 self.handshakes.observe(event);
                 self.duplicates.observe(event, at_ms);
-                self.disconnects.observe(event, at_ms);
-                if event.time < self.started_ms {
-                    self.disconnects.observe_earlier(event, now_ms);
-                }
             }
         });
         let mut found = Vec::from_iter(self.logins.check(connected, now_ms));
@@ -141,6 +227,7 @@ impl Checks {
         found.extend((sources.others)());
         found.extend(self.handshakes.check(now_ms));
         found.extend(self.drops.check(now_ms));
+        found.extend(self.slow_subscribers.check(|| sources.sessions.unacknowledged(), now_ms));
         found.extend(self.queues.check(&*sources.queues, now_ms));
         found.extend(self.integrations.check(&sources.integrations, now_ms));
         found.extend(resources::certificates((sources.certificates)()));

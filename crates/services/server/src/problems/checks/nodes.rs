@@ -28,7 +28,8 @@ pub(super) fn of_component(component: &UnhealthyComponent) -> Option<Finding> {
         "sessions" => (
             ProblemKind::SessionsFailing,
             "the clients of the node",
-            "Check the node's CPU and its disk, or Kafka in a cluster.",
+            "Check the node's CPU and its disk. In a cluster, check Kafka, and whether its fetch \
+             quota (`consumer_byte_rate`) is below the traffic.",
         ),
         REDIS_COMPONENT => (
             ProblemKind::RedisUnavailable,
@@ -39,6 +40,17 @@ pub(super) fn of_component(component: &UnhealthyComponent) -> Option<Finding> {
     };
     let finding = Finding::new(kind, &component.message, affected, advice);
     Some(finding.critical_if(kind != ProblemKind::RedisUnavailable))
+}
+
+pub(super) fn crash(node: &str) -> Finding {
+    Finding::new(
+        ProblemKind::NodeCrashed,
+        format!("the node {node} has restarted without a clean shutdown"),
+        "its clients, which lost their connections",
+        "Read the end of its previous log. If that gives no reason, check whether the system ran \
+         out of memory, lost power, or killed the process during its shutdown.",
+    )
+    .about(node)
 }
 
 pub(super) struct Nodes {

@@ -51,8 +51,7 @@ impl Resources {
             ProblemKind::DiskSpace,
             summary,
             "all publishers, once the disk is full",
-            "Free up space, remove sessions with long queues, or move `storage.embedded.path` to a \
-             larger disk.",
+            "Free up space, remove sessions with long queues, or enlarge the disk.",
         );
         Some(finding.critical_if(free.unwrap_or(0) < disk.min_free_bytes))
     }
@@ -102,7 +101,8 @@ impl Resources {
                 connections,
                 metrics::LIMITED_CONNECTIONS.get(),
                 "new connections per second",
-                "Let the clients wait longer between attempts, or raise the limit.",
+                "Let the clients wait longer between attempts, or raise \
+                 `listener.connection-rate`.",
             ),
             (
                 sessions,
