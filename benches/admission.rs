@@ -38,7 +38,7 @@ fn limits(runtime: &tokio::runtime::Runtime) -> RateLimits {
     drop(sluice_telemetry::task::spawn("quota", run));
     RateLimits {
         incoming: RateTable::new(&windows("4294967295:1,bytes:4294967295:1")),
-        throughput: Some(quota),
+        throughput: quota,
         ..RateLimits::default()
     }
 }

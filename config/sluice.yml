@@ -1154,6 +1154,9 @@ security:
     client-id: "${SECURITY_OIDC_CLIENT_ID:}"
     # [secret, default empty] The secret of that client. Leave it empty for a public client.
     client-secret: "${SECURITY_OIDC_CLIENT_SECRET:}"
+    # [auto, basic or post, default auto] How to send the secret: as `client_secret_basic` or
+    # `client_secret_post`. `auto` prefers the first, if the provider offers it.
+    client-authentication: "${SECURITY_OIDC_CLIENT_AUTHENTICATION:auto}"
     # [URL, default empty] The address at which browsers reach the console, exactly as registered at
     # the provider.
     redirect-uri: "${SECURITY_OIDC_REDIRECT_URI:}"
@@ -1193,7 +1196,8 @@ security:
 integrations:
   # [true or false, default true] Allow integrations to connect to this machine and to private
   # networks. If `false`, they can reach only public addresses, and Kafka integrations are disabled.
-  # The limit also applies to authentication providers that are configured through the REST API.
+  # The limit also applies to authentication providers and the webhook for problems, if they are
+  # configured through the REST API.
   allow-local-network-hosts: "${INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS:true}"
   files:
     # [text, default empty] Folder under which integrations may write files. If empty, they cannot
@@ -1211,10 +1215,16 @@ problems:
   # [bytes, 0 to 1125899906842624, or auto, default auto] Report a problem when the data folder has
   # less free space than this. `auto` means 10 % of the volume, up to 2 GiB.
   disk-free-bytes: "${PROBLEMS_DISK_FREE_BYTES:auto}"
+  # [s, 1 to 86400, default 60] Report a problem when a starting node still waits for Kafka or Redis
+  # after this time. Loading its data may take ten times as long.
+  startup-wait-s: "${PROBLEMS_STARTUP_WAIT_S:60}"
   webhook:
     # [secret, default empty] Sluice posts to this URL when a problem begins, becomes critical or
-    # clears. It can be a Slack incoming webhook. Use the same URL on all nodes.
+    # clears. It overrides a webhook from the console. Use the same URL on all nodes.
     url: "${PROBLEMS_WEBHOOK_URL:}"
+    # [auto, slack, teams, discord or google-chat, default auto] The format of the notifications.
+    # `auto` chooses by the host of the URL, and means `slack` for any other host.
+    format: "${PROBLEMS_WEBHOOK_FORMAT:auto}"
     # [text, default empty] PEM file with the certificate authorities to trust. If empty, Sluice
     # trusts those of the operating system.
     ca-file: "${PROBLEMS_WEBHOOK_CA_FILE:}"

@@ -10,7 +10,7 @@ use sluice_storage_embedded::Repair;
 
 use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
-use crate::transfer::as_folder_owner;
+use crate::transfer::{EncryptionArgs, as_folder_owner};
 
 #[derive(Debug, Args)]
 pub struct RepairArgs {
@@ -20,9 +20,15 @@ pub struct RepairArgs {
     /// For a cluster: the backup to write, or - for standard output. Kafka stays unchanged.
     #[arg(long, value_name = "FILE", conflicts_with = "dry_run")]
     output: Option<PathBuf>,
+    #[command(flatten)]
+    encryption: EncryptionArgs,
 }
 
 pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<(), BoxError> {
+    let encryption = args.encryption.load()?;
+    if encryption.is_enabled() && config.storage.engine == EngineKind::Embedded {
+        return Err("only the repair of a cluster writes a backup that can be encrypted".into());
+    }
     match (config.storage.engine, args.output.as_deref()) {
         (EngineKind::Embedded, None) => repair_folder(args, &config.storage.embedded.path, out),
         (EngineKind::Embedded, Some(_)) => {
@@ -30,7 +36,7 @@ pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<()
         }
         #[cfg(feature = "cluster")]
         (EngineKind::Cluster, file) if file.is_some() || args.dry_run => {
-            crate::transfer::repair::run(config, file, out)
+            crate::transfer::repair::run(config, file, &encryption, out)
         }
         (EngineKind::Cluster, _) => {
             Err("the repair of a cluster writes a backup: add --output FILE, or --dry-run".into())

@@ -179,7 +179,7 @@ fn credentials_are_managed_through_the_rest_api() {
         let items = page["data"].as_array().unwrap();
         items.iter().map(|credential| credential["name"].as_str().unwrap().to_owned()).collect()
     };
-    assert_eq!(names(&page), ["n12", "n11", "n10", "n1", "n0"]);
+    assert_eq!(names(&page), ["n4", "n3", "n2", "n1", "n0"]);
     let counted = (&page["totalElements"], &page["totalPages"], &page["hasNext"]);
     assert_eq!(counted, (&json!(25), &json!(3), &json!(false)));
     assert_eq!(

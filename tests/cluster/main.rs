@@ -23,6 +23,7 @@ mod contract;
 mod conversion;
 mod delayed;
 mod disk_use;
+mod event_order;
 mod explain;
 mod fail_points;
 mod fast_login;

@@ -9,15 +9,16 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use sluice_harness::problem_watcher::Watcher;
 use sluice_harness::services::{Services, services};
 use sluice_harness::support::{Client, Connect, Start, free_port};
 
 use crate::redis_server::RedisServer;
 
-/// The response of `/actuator/health`.
-fn health(port: u16) -> Option<String> {
+fn actuator(port: u16, page: &str) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    let request = "GET /actuator/health HTTP/1.1\r\nHost: sluice\r\nConnection: close\r\n\r\n";
+    let request =
+        format!("GET /actuator/{page} HTTP/1.1\r\nHost: sluice\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).ok()?;
@@ -41,13 +42,15 @@ fn a_node_waits_for_redis_and_kafka() {
             if name.starts_with("SERVICES") { start } else { start.env(&name, value) }
         },
     );
+    // The report of a long wait would repeat the log lines that are counted below.
+    let start = start.env("PROBLEMS_STARTUP_WAIT_S", 3600);
     let start = start.env("HTTP_BIND_PORT", http).allow_log("waiting for");
     let node = std::thread::spawn(move || start.start());
     let await_health = |text: &str| {
         let deadline = Instant::now() + Duration::from_secs(300);
         let is_waiting =
             |response: String| response.starts_with("HTTP/1.1 503") && response.contains(text);
-        while !health(http).is_some_and(is_waiting) {
+        while !actuator(http, "health").is_some_and(is_waiting) {
             assert!(Instant::now() < deadline, "the node is not {text}");
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -58,13 +61,43 @@ fn a_node_waits_for_redis_and_kafka() {
     services.control("start", "redis1");
     let node = node.join().expect("the node starts");
     Client::connect(&node, &Connect::v5("c").persistent()).ping();
-    let response = health(http).expect("the node responds");
+    let response = actuator(http, "health").expect("the node responds");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     node.eventually("the node is ready", |node| node.log().contains("ready to accept connections"));
     let log = node.log();
     for line in ["waiting for Redis", "waiting for Kafka"] {
         assert_eq!(log.matches(line).count(), 1, "{line}:\n{log}");
     }
+}
+
+#[test]
+fn a_node_that_cannot_start_is_a_critical_problem_until_it_starts() {
+    const ID: &str = "cannot-start:late";
+    let (watcher, mut redis, http) = (Watcher::new(), RedisServer::start(), free_port());
+    redis.kill();
+    let start = watcher
+        .setup()
+        .env("TB_SERVICE_ID", "late")
+        .env("PROBLEMS_STARTUP_WAIT_S", 1)
+        .env("REDIS_PORT", redis.port())
+        .env("HTTP_BIND_PORT", http)
+        .allow_log("Redis");
+    let node = std::thread::spawn(move || start.start());
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while watcher.told(ID).is_empty() && !node.is_finished() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let (told, page) = (watcher.told(ID), actuator(http, "prometheus").unwrap_or_default());
+    redis.run();
+    let node = node.join().expect("the node starts");
+    assert_eq!(told, ["critical"]);
+    for line in ["\nsluiceReady 0", r#"{kind="cannot-start",severity="critical"} 1"#] {
+        assert!(page.contains(line), "{line} is missing: {page}");
+    }
+    node.eventually("the problem clears", |_| watcher.told(ID) == ["critical", "cleared"]);
+    node.eventually("the node is ready", |_| {
+        actuator(http, "prometheus").is_some_and(|page| page.contains("\nsluiceReady 1"))
+    });
 }
 
 /// CLU-1: retrying cannot fix a wrong password, so the node stops at once and logs the reason.

@@ -23,6 +23,7 @@
 mod cluster;
 mod cluster_faults;
 mod connection;
+mod deliveries;
 mod exchanges;
 mod explanations;
 mod fault_injection;
@@ -33,6 +34,7 @@ mod one_shot_clients;
 mod power;
 mod publisher;
 mod qos2_read_back;
+mod rewrites;
 mod rng;
 mod run;
 mod scenario;

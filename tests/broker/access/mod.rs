@@ -5,7 +5,9 @@ mod audit_log;
 mod identity_provider;
 mod openapi_replies;
 mod reload;
+mod revocation;
 mod single_sign_on;
+mod stock_providers;
 
 use sluice_harness::operator::Operator;
 use sluice_harness::programs::text;

@@ -28,7 +28,6 @@ fn every_reply_matches_the_openapi_document() {
     let server = authority.server();
     let broker = identity_provider::setup(provider.port())
         .env("SECURITY_MQTT_BASIC_ENABLED", true)
-        .env("PROBLEMS_WEBHOOK_URL", &target_url)
         .env("LISTENER_SSL_ENABLED", true)
         .env("LISTENER_SSL_BIND_ADDRESS", "127.0.0.1")
         .env("LISTENER_SSL_BIND_PORT", 0)

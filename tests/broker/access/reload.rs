@@ -6,7 +6,6 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::operator::{self, Operator};
-use sluice_harness::services::on_cluster;
 use sluice_harness::support::{Broker, Client, Connect, Level, Start, free_port};
 use tempfile::NamedTempFile;
 
@@ -117,10 +116,8 @@ fn new_limits_apply_to_new_connections_and_sessions() {
     });
     node.apply("mqtt.sessions-max-bytes: 1");
     refused(&node.broker, &Connect::v5("new"), QUOTA_EXCEEDED);
-    if !on_cluster() {
-        node.apply("mqtt.sessions-limit: 1");
-        refused(&node.broker, &Connect::v5("new"), QUOTA_EXCEEDED);
-    }
+    node.apply("mqtt.sessions-limit: 1");
+    refused(&node.broker, &Connect::v5("new"), QUOTA_EXCEEDED);
     for limit in [
         "listener.max_connections_per_address: 1",
         "listener.connection-rate: { enabled: true, per-ip-config: '1:3600' }",

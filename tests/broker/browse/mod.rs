@@ -5,12 +5,19 @@ use sluice_harness::operator::{self, Operator};
 use sluice_harness::programs::Console;
 use sluice_harness::scenarios::browse as cases;
 use sluice_harness::scenarios::browse::{column, ctl, flood, try_ctl};
+use sluice_harness::scenarios::lookup;
 use sluice_harness::support::{Client, Connect};
 
 #[test]
 fn past_messages_can_be_browsed() {
     let broker = operator::setup().start();
     cases::run_all(&broker, &broker);
+}
+
+#[test]
+fn topics_clients_and_listeners_can_be_found() {
+    let broker = operator::setup().start();
+    lookup::run_all(&broker, &broker);
 }
 
 #[test]
@@ -66,6 +73,7 @@ fn the_console_browses_past_messages() {
     flood(&mut oven, 0, (0..60).map(|n| (format!("/{n:02}"), format!("value {n}"))));
     oven.retain("plant/state", "running");
     oven.publish("$delayed/900/lamp", "dimmed", 1);
+    oven.publish("$delayed/900/fan", "off", 1);
     console.run(&broker, "browse", "oven");
     let setting = Operator::login(&broker).get("/api/history").ok();
     assert_eq!(setting["maxAgeSeconds"], 5400);

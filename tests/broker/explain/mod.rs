@@ -1,5 +1,8 @@
 //! Sluice explains where a past message went.
 
+mod causes;
+mod deliveries;
+
 use serde_json::json;
 use sluice_harness::operator::{self, Operator, PASSWORD};
 use sluice_harness::scenarios::explain::outcomes as scenarios;
@@ -85,7 +88,7 @@ fn ctl_and_viewers_get_answers_and_bad_questions_are_refused() {
     ctl.log_in();
     let text =
         ctl.run(&["explain", "--topic", "plant/7/temp", "--client", "pump-3", "--since", "2h"]);
-    assert!(text.starts_with("sensor published plant/7/temp at 20"), "{text}");
+    assert!(text.contains("message:\nsensor published plant/7/temp at 20"), "{text}");
     assert!(text.contains("pump-3 did not get it: its filter plant/+ nearly matches"), "{text}");
 
     let message = &explain(&operator, "topic=plant/%23&publisher=sensor")["message"];

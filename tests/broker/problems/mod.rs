@@ -5,4 +5,7 @@ mod configuration;
 mod long;
 mod messages;
 mod notifications;
+mod outages;
+mod remedies;
 mod resources;
+mod webhook;

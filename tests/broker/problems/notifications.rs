@@ -17,7 +17,10 @@ fn a_silence_survives_a_restart_and_holds_until_it_expires() {
     let mut broker = watcher.setup().start();
     ctl(&Operator::login(&broker), &["problems", "silence", "memory", "--reason", "ordered"]);
     broker.change_setting("PROBLEMS_MEMORY_BYTES", 1);
+    ctl(&Operator::login(&broker), &["problems", "silence", "node-crashed"]);
     broker.kill_and_restart();
+    // This ends the report of the crash, which would count as a second silenced problem.
+    broker.restart();
     let operator = Operator::login(&broker);
     broker.eventually("a notification would have been due", |broker| {
         broker.metric("problemChecks_seconds_count") >= Some(4.0)

@@ -1,5 +1,8 @@
 //! Any node explains where a past message went, whichever node served its clients.
 
+mod causes;
+mod deliveries;
+
 use sluice_harness::scenarios::explain::outcomes as scenarios;
 use sluice_harness::scenarios::explain::stage;
 

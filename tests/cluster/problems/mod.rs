@@ -1,6 +1,7 @@
 //! All nodes show the same problems, and one of them notifies.
 
 mod long;
+mod remedies;
 
 use serde_json::json;
 use sluice_harness::operator::Operator;
@@ -21,6 +22,16 @@ fn cluster(count: usize, watcher: &Watcher, redis: &RedisServer) -> Vec<Broker> 
     ];
     settings.extend(more.map(|(name, value)| (name.to_owned(), value.to_string())));
     nodes_with_own_settings(&vec![settings; count], &["Redis", "missed its heartbeats"])
+}
+
+#[test]
+fn backends_that_hang_die_or_catch_up() {
+    use sluice_harness::scenarios::outages;
+    let watcher = Watcher::new();
+    let mut settings = watcher.settings(2);
+    settings.extend(outages::SETTINGS.map(|(name, value)| (name.into(), value.into())));
+    let nodes = nodes_with_own_settings(&vec![settings; 2], &[]);
+    outages::backends_that_hang_die_or_catch_up(&watcher, &nodes);
 }
 
 #[test]

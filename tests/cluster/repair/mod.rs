@@ -1,6 +1,7 @@
 //! `sluice repair` saves what is readable in a damaged cluster. Kafka takes long to start, so one
 //! test fills a cluster, and then damages it in one way after another.
 
+mod encrypted;
 mod long;
 mod segments;
 mod stage;

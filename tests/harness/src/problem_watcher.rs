@@ -25,11 +25,14 @@ impl Watcher {
         Self { notifier: OnceCell::new(), webhook }
     }
 
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}/hook?key=hidden", self.webhook.port())
+    }
+
     pub fn settings(&self, window_s: u64) -> Vec<(String, String)> {
-        let url = format!("http://127.0.0.1:{}/hook?key=hidden", self.webhook.port());
         let settings = [
             ("SECURITY_ADMIN_PASSWORD", PASSWORD.to_owned()),
-            ("PROBLEMS_WEBHOOK_URL", url),
+            ("PROBLEMS_WEBHOOK_URL", self.url()),
             ("PROBLEMS_WINDOW_S", window_s.to_string()),
             // The disk of the test machine may really be short of space.
             ("PROBLEMS_DISK_FREE_BYTES", "0".to_owned()),
@@ -143,6 +146,16 @@ pub fn await_checks(node: &Broker, count: f64) {
     let rounds = |node: &Broker| node.metric("problemChecks_seconds_count").unwrap_or(0.0);
     let before = rounds(node);
     node.eventually("the checks have run", |node| rounds(node) >= before + count);
+}
+
+/// Waits until the node's checks can see this many client events of a type.
+#[track_caller]
+pub fn await_events(node: &Broker, kind: &str, count: usize) {
+    let (operator, path) = (Operator::login(node), format!("/api/client-events?type={kind}"));
+    node.eventually(&format!("{count} events {kind}"), |_| {
+        pause();
+        operator.get(&path).ok()["data"].as_array().unwrap().len() >= count
+    });
 }
 
 pub fn listed(operator: &Operator, id: &str) -> Option<Value> {

@@ -86,9 +86,9 @@ impl Bookmarks {
         &self,
         partition: u32,
         number: RecordNumber,
-    ) -> Result<&Bookmark, HistoryError> {
-        let found = self.iter().rfind(|it| it.messages[partition as usize] <= number);
-        found.ok_or(HistoryError::Gone)
+    ) -> Result<&Arc<Bookmark>, HistoryError> {
+        let found = self.0.iter().rfind(|(_, it)| it.messages[partition as usize] <= number);
+        found.map(|(_, bookmark)| bookmark).ok_or(HistoryError::Gone)
     }
 
     pub(crate) fn bytes(&self) -> u64 {

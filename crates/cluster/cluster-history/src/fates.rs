@@ -1,14 +1,14 @@
-//! Applies the queue log again, from before a message until its copies have left their queues.
+//! Applies the queue log again, from before some messages until their copies have left their queues.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_cluster_control::{Control, StoredCheckpoint};
-use sluice_cluster_queues::{Queues, Tracer};
+use sluice_cluster_queues::{CopyName, Queues, Tracer};
 use sluice_cluster_services::{Layout, LogId, RecordNumber};
-use sluice_storage::facts::{GroupFate, QueueFate};
+use sluice_storage::facts::{Gap, GroupFate, QueueFate};
 use sluice_storage::{HistoryError, QueueKey};
 use tokio::sync::Mutex;
 
@@ -16,7 +16,10 @@ use crate::index::Index;
 use crate::origin::Origin;
 use crate::scan::{Scans, in_time};
 
-type Names = BTreeSet<Box<str>>;
+/// Copies, each with its index in the question and its origin.
+type Wanted<'a> = BTreeMap<CopyName, (usize, &'a Origin)>;
+
+const UNKNOWN: QueueFate = QueueFate::Unknown(Gap::NotRecorded);
 
 pub(crate) struct Fates {
     control: Control,
@@ -45,61 +48,60 @@ impl Fates {
 
     pub(crate) async fn in_queues(
         &self,
-        origin: &Origin,
-        queues: &[QueueKey],
+        copies: &[(Origin, QueueKey)],
     ) -> Result<Vec<QueueFate>, HistoryError> {
-        let mut fates = BTreeMap::new();
-        for (log, names) in self.by_log(queues) {
+        let mut fates = vec![UNKNOWN; copies.len()];
+        for (log, wanted) in self.by_log(copies) {
             let _turn = self.turn.lock().await;
-            let tracer = self.trace(origin, log, names.clone(), false).await?;
-            for name in names {
-                let fate = in_time(log, tracer.fate_in_queue(&name)).await?;
-                fates.insert(name, fate);
-            }
+            let tracer = self.trace(log, &wanted, false).await?;
+            let found = in_time(log, tracer.fates_in_queues()).await?;
+            wanted.values().zip(found).for_each(|((at, _), fate)| fates[*at] = fate);
         }
-        Ok(queues.iter().map(|queue| fates[queue.name()].clone()).collect())
+        Ok(fates)
     }
 
     pub(crate) async fn in_groups(
         &self,
-        origin: &Origin,
-        groups: &[QueueKey],
+        copies: &[(Origin, QueueKey)],
     ) -> Result<Vec<GroupFate>, HistoryError> {
-        let mut fates = BTreeMap::new();
-        for (log, names) in self.by_log(groups) {
+        let mut fates = vec![GroupFate::Unassigned(UNKNOWN); copies.len()];
+        for (log, wanted) in self.by_log(copies) {
             let _turn = self.turn.lock().await;
-            let tracer = self.trace(origin, log, names.clone(), true).await?;
-            fates.extend(names.iter().map(|name| (name.clone(), tracer.fate_in_group(name))));
+            let found = self.trace(log, &wanted, true).await?.fates_in_groups();
+            wanted.values().zip(found).for_each(|((at, _), fate)| fates[*at] = fate);
         }
-        Ok(groups.iter().map(|group| fates[group.name()].clone()).collect())
+        Ok(fates)
     }
 
-    fn by_log(&self, queues: &[QueueKey]) -> BTreeMap<LogId, Names> {
-        let mut names = BTreeMap::<_, Names>::new();
-        for queue in queues {
-            let log = self.control.layout().queue_log(queue);
-            names.entry(log).or_default().insert(queue.name().into());
+    fn by_log<'a>(&self, copies: &'a [(Origin, QueueKey)]) -> BTreeMap<LogId, Wanted<'a>> {
+        let (layout, mut wanted) = (self.control.layout(), BTreeMap::<_, Wanted<'a>>::new());
+        for (at, (origin, queue)) in copies.iter().enumerate() {
+            let name = (origin.source, queue.name().into());
+            wanted.entry(layout.queue_log(queue)).or_default().insert(name, (at, origin));
         }
-        names
+        wanted
     }
 
-    /// Starts in the log that had the queues of `current` at the bookmark, and follows its splits.
+    /// Starts in the log that had the queues of `current` at the first bookmark, and follows its
+    /// splits.
     async fn trace(
         &self,
-        origin: &Origin,
         current: LogId,
-        names: Names,
+        wanted: &Wanted<'_>,
         is_for_groups: bool,
     ) -> Result<Tracer, HistoryError> {
+        let bookmarks = Vec::from_iter(wanted.values().map(|(_, origin)| &*origin.bookmark));
+        let is_used = |layout| bookmarks.iter().any(|it| it.has_layout(layout));
         let past = self.control.past_layouts().into_iter();
-        let past: Vec<_> = past.skip_while(|it| !origin.bookmark.has_layout(it.layout)).collect();
+        let past: Vec<_> = past.skip_while(|it| !is_used(it.layout)).collect();
         let layout = |step: usize| past.get(step).map_or(self.control.layout(), |it| it.layout);
         let mut log = layout(0).parent_of(current);
         let mut earlier = self.checkpoints(layout(0), log).await?;
-        let before = origin.bookmark.position(log);
+        let before = bookmarks.iter().map(|it| it.position(log)).min().unwrap_or_default();
         let mut later = earlier.split_off(earlier.partition_point(|it| it.position() <= before));
         let (mut next, state) = self.load_last(log, &earlier).await?;
-        let mut tracer = Tracer::new(&self.queues, &state, origin.source, names, is_for_groups)?;
+        let names = wanted.keys().cloned().collect();
+        let mut tracer = Tracer::new(&self.queues, &state, names, is_for_groups)?;
         drop(state);
         for (step, past) in (1..).zip(&past) {
             let last = past.queue_ends[log.partition as usize];

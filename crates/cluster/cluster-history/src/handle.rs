@@ -1,21 +1,20 @@
 //! Connects the parts, and runs each request off the threads that serve clients.
 
-use std::future::ready;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use parking_lot::Mutex;
 use sluice_cluster_control::Control;
 use sluice_cluster_queues::Queues;
 use sluice_cluster_routing::Router;
 use sluice_storage::facts::{
-    Facts, Gap, GroupFate, Journal, PageVisitor, QueueFate, Routed, RowSelector, Rows,
+    Facts, Gap, GroupFate, Inquiry, Journal, PageVisitor, QueueFate, Routed, RowSelector, RowSpan,
+    Rows,
 };
 use sluice_storage::{
     BoxFuture, Cursor, History, HistoryError, HistoryFuture, HistoryPolicy, Incarnation, KeptRange,
-    PastMessage, QueueKey, Seek, Selector, SourceId, Step, StorageError, Table,
+    LogOffset, PastMessage, QueueKey, Seek, Selector, SourceId, Step, StorageError, Table,
 };
 use sluice_telemetry::task;
 use tokio::runtime::Handle;
@@ -27,9 +26,9 @@ use crate::fates::Fates;
 use crate::frontier::Frontier;
 use crate::index::Index;
 use crate::journal;
-use crate::messages::{Messages, message_of};
+use crate::messages::Messages;
 use crate::meter::MeteredLogs;
-use crate::origin::{Origin, Published};
+use crate::origin::{Origin, Origins};
 use crate::pages::Pages;
 use crate::retention::Retention;
 use crate::rows::rows_at;
@@ -54,8 +53,6 @@ struct Parts {
     pages: Arc<Pages>,
     messages: Messages,
     fates: Fates,
-    /// One explanation asks several questions about the same message.
-    last_origin: Mutex<Option<(SourceId, Arc<Origin>)>>,
 }
 
 impl ClusterHistory {
@@ -83,7 +80,6 @@ impl ClusterHistory {
             fates: Fates::new(control, queues, &scans, &index),
             control: control.clone(),
             router: router.clone(),
-            last_origin: Mutex::default(),
             runtime,
             scans,
             index,
@@ -143,23 +139,6 @@ impl ClusterHistory {
     }
 }
 
-impl Parts {
-    async fn origin(&self, id: SourceId) -> Result<Arc<Origin>, HistoryError> {
-        let last = self.last_origin.lock().clone();
-        if let Some((_, origin)) =
-            last.filter(|it| it.0 == id && id.incarnation == self.index.era())
-        {
-            return Ok(origin);
-        }
-        let published = self.messages.find(id, Published::of).await?.ok_or(HistoryError::Gone)?;
-        let bookmarks = self.index.bookmarks().await?;
-        let origin =
-            Arc::new(Origin::find(&self.scans, &self.router, &bookmarks, published).await?);
-        *self.last_origin.lock() = Some((id, Arc::clone(&origin)));
-        Ok(origin)
-    }
-}
-
 impl History for ClusterHistory {
     fn policy(&self) -> Arc<HistoryPolicy> {
         self.0.retention.policy()
@@ -209,7 +188,7 @@ impl History for ClusterHistory {
     fn message(&self, id: SourceId) -> HistoryFuture<'_, Option<PastMessage>> {
         self.run(|parts| {
             Box::pin(async move {
-                let message = parts.messages.find(id, message_of).await?;
+                let message = parts.messages.find(id).await?;
                 Ok(message.map(|message| PastMessage { id, message }))
             })
         })
@@ -230,55 +209,66 @@ impl Facts for ClusterHistory {
         })
     }
 
-    fn routed(&self, message: &PastMessage) -> HistoryFuture<'_, Routed> {
-        // The limit was lowered since, so a dispatcher may have dropped copies without a record.
-        if message.message.view().bytes() > self.0.router.log().max_message_bytes() {
-            return Box::pin(ready(Ok(Routed::Unknown(Gap::NotRecorded))));
-        }
-        let id = message.id;
+    fn inquire(&self, messages: Arc<[PastMessage]>) -> HistoryFuture<'_, Box<dyn Inquiry>> {
         self.run(|parts| {
             Box::pin(async move {
-                Ok(Routed::From(journal::position_of(parts.origin(id).await?.source)))
+                let Parts { scans, pages, router, index, .. } = &*parts;
+                let bookmarks = &index.bookmarks().await?;
+                if messages.iter().any(|it| it.id.incarnation != index.era()) {
+                    return Err(HistoryError::Gone);
+                }
+                let origins = Origins { scans, pages, router, bookmarks }.find(&messages).await?;
+                let inquiry = ClusterInquiry { history: Self(parts), messages, origins };
+                Ok(Box::new(inquiry) as Box<dyn Inquiry>)
             })
         })
     }
+}
 
-    fn rows(
-        &self,
-        message: &PastMessage,
-        table: Table,
-        select: RowSelector,
-    ) -> HistoryFuture<'_, Rows> {
-        let id = message.id;
-        self.run(|parts| {
+struct ClusterInquiry {
+    history: ClusterHistory,
+    messages: Arc<[PastMessage]>,
+    origins: Vec<Origin>,
+}
+
+impl Inquiry for ClusterInquiry {
+    fn routed(&self, message: usize) -> Routed {
+        // The limit was lowered since, so a dispatcher may have dropped copies without a record.
+        let limit = self.history.0.router.log().max_message_bytes();
+        if self.messages[message].message.view().bytes() > limit {
+            return Routed::Unknown(Gap::NotRecorded);
+        }
+        Routed::From(journal::position_of(self.origins[message].source))
+    }
+
+    fn matched_at(&self, message: usize) -> Result<LogOffset, Gap> {
+        Ok(self.origins[message].control)
+    }
+
+    fn rows(&self, table: Table, span: RowSpan, select: RowSelector) -> HistoryFuture<'_, Rows> {
+        let needed = self.origins.iter().map(|origin| origin.bookmark.rows).min();
+        self.history.run(|parts| {
             Box::pin(async move {
-                let origin = parts.origin(id).await?;
-                let from = parts.retention.kept().await?.oldest()?.rows.min(origin.bookmark.rows);
-                rows_at(&parts.control, &parts.scans, from, origin.control, table, select).await
+                let oldest = parts.retention.kept().await?.oldest()?.rows;
+                let from = needed.map_or(oldest, |needed| needed.min(oldest));
+                rows_at(&parts.control, &parts.scans, from, span, table, select).await
             })
         })
     }
 
     fn queued(
         &self,
-        message: &PastMessage,
-        queues: &[(QueueKey, Incarnation)],
+        copies: Vec<(usize, QueueKey, Incarnation)>,
     ) -> HistoryFuture<'_, Vec<QueueFate>> {
-        let (id, queues) = (message.id, Vec::from_iter(queues.iter().map(|(key, _)| key.clone())));
-        self.run(|parts| {
-            Box::pin(async move { parts.fates.in_queues(&*parts.origin(id).await?, &queues).await })
-        })
+        let copies = copies.into_iter().map(|(at, queue, _)| (self.origins[at].clone(), queue));
+        let copies: Vec<_> = copies.collect();
+        self.history.run(|parts| Box::pin(async move { parts.fates.in_queues(&copies).await }))
     }
 
-    fn shared(
-        &self,
-        message: &PastMessage,
-        groups: &[Arc<str>],
-    ) -> HistoryFuture<'_, Vec<GroupFate>> {
-        let groups: Vec<_> = groups.iter().cloned().map(QueueKey::DeviceGroup).collect();
-        let id = message.id;
-        self.run(|parts| {
-            Box::pin(async move { parts.fates.in_groups(&*parts.origin(id).await?, &groups).await })
-        })
+    fn shared(&self, copies: Vec<(usize, Arc<str>)>) -> HistoryFuture<'_, Vec<GroupFate>> {
+        let copy =
+            |(at, group): (usize, _)| (self.origins[at].clone(), QueueKey::DeviceGroup(group));
+        let copies: Vec<_> = copies.into_iter().map(copy).collect();
+        self.history.run(|parts| Box::pin(async move { parts.fates.in_groups(&copies).await }))
     }
 }

@@ -152,12 +152,8 @@ impl Messages {
         Ok(step)
     }
 
-    /// Passes a message to `convert`, unless there is no such message or it is hidden.
-    pub(crate) async fn find<T>(
-        &self,
-        id: SourceId,
-        convert: fn(Accepted<'_>) -> T,
-    ) -> Result<Option<T>, HistoryError> {
+    /// Returns `None` if there is no such message, or it is hidden.
+    pub(crate) async fn find(&self, id: SourceId) -> Result<Option<MessageRef>, HistoryError> {
         let (partition, number) = (id.position.partition, number_of(id.position.offset));
         if id.incarnation != self.index.era() {
             return Err(HistoryError::Gone);
@@ -175,7 +171,7 @@ impl Messages {
             return Err(HistoryError::Gone);
         }
         let topic = found.routed.batch.view(found.index).topic;
-        Ok((!self.retention.policy().excludes(topic)).then(|| convert(found)))
+        Ok((!self.retention.policy().excludes(topic)).then(|| message_of(found)))
     }
 
     /// A cursor precedes all records of the partitions that were added after it was made.
@@ -288,7 +284,7 @@ fn merge(
     Step { messages, next, scanned, is_last }
 }
 
-pub(crate) fn message_of(accepted: Accepted<'_>) -> MessageRef {
+fn message_of(accepted: Accepted<'_>) -> MessageRef {
     MessageRef::new(Arc::clone(&accepted.routed.batch), accepted.index)
 }
 
@@ -297,7 +293,7 @@ fn starts_of(numbers: &[RecordNumber]) -> Vec<Place> {
 }
 
 /// Cursors and IDs have numbers instead of positions, which is exact within an era.
-fn number_of(offset: LogOffset) -> RecordNumber {
+pub(crate) fn number_of(offset: LogOffset) -> RecordNumber {
     RecordNumber::new(offset.get())
 }
 

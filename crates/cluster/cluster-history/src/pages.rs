@@ -35,7 +35,8 @@ pub(crate) struct Routed {
     /// The control position at which a Will was matched.
     pub(crate) due_at: Option<LogOffset>,
     pub(crate) batch: Arc<Batch>,
-    first_index: u32,
+    /// The index of the first message in its [`Place`].
+    pub(crate) first_index: u32,
     skipped: Vec<u32>,
 }
 
@@ -77,16 +78,21 @@ impl Page {
                 && routed.skipped.binary_search(&(*index as u32)).is_err()
         })
     }
+}
 
-    /// Takes the record's rulings from the front of `rulings`.
-    fn add(&mut self, record: &Record, rulings: &mut VecDeque<Ruling>) -> Result<(), StorageError> {
-        let (log, position) = (Topic::Publish.partition(self.key.1), record.position);
+impl Routed {
+    /// All that was routed with a record. Takes its rulings from the front of `rulings`.
+    pub(crate) fn with(
+        log: LogId,
+        record: &Record,
+        rulings: &mut VecDeque<Ruling>,
+    ) -> Result<Vec<Self>, StorageError> {
+        let (position, mut all) = (record.position, Vec::new());
         let mut published = Outline::decode(&record.value)?.published;
         let mut first_index = 0;
         let mut push = |index, due_at, batch: Arc<Batch>, skipped| {
             let (source, count) = (Source { log, position, index, part: 0 }, batch.len() as u32);
-            self.memory += size_of::<Routed>() + batch.memory();
-            self.batches.push(Routed { source, due_at, batch, first_index, skipped });
+            all.push(Self { source, due_at, batch, first_index, skipped });
             first_index += count;
         };
         while let Some(ruling) = rulings.pop_front_if(|ruling| ruling.position <= position) {
@@ -99,7 +105,7 @@ impl Page {
         if let Some(batch) = published {
             push(0, None, batch, Vec::new());
         }
-        Ok(())
+        Ok(all)
     }
 }
 
@@ -189,14 +195,19 @@ impl Pages {
         let bookmarks = self.index.bookmarks().await?;
         let bookmark = bookmarks.before(partition, numbers.start)?;
         let records = self.records(partition, &mut numbers).await?;
-        let mut rulings = self.rulings(bookmark, partition, &mut numbers).await?;
+        let mut rulings = self.rulings(bookmark, partition, &mut numbers, |_| true).await?;
         let key = (bookmark.era, partition);
         let mut page = Page { key, numbers, batches: Vec::new(), memory: 0 };
         for record in &records {
             if RecordNumber::at(record.position) < page.numbers.end {
-                page.add(record, &mut rulings)?;
+                page.batches.extend(Routed::with(
+                    Topic::Publish.partition(partition),
+                    record,
+                    &mut rulings,
+                )?);
             }
         }
+        page.memory = page.batches.iter().map(|it| size_of::<Routed>() + it.batch.memory()).sum();
         let page = Arc::new(page);
         self.cache.lock().push_back((Instant::now(), Arc::clone(&page)));
         self.shrink_cache();
@@ -222,12 +233,13 @@ impl Pages {
         Ok(records)
     }
 
-    /// Shortens `numbers` if their rulings do not fit into a page.
-    async fn rulings(
+    /// Shortens `numbers` if the wanted rulings do not fit into a page.
+    pub(crate) async fn rulings(
         &self,
         bookmark: &Bookmark,
         partition: u32,
         numbers: &mut Range<RecordNumber>,
+        is_wanted: impl Fn(RecordNumber) -> bool,
     ) -> Result<VecDeque<Ruling>, HistoryError> {
         let from = bookmark.rulings[partition as usize];
         let mut scan = self.scans.open_from(LogId::rulings(partition), from).await?;
@@ -242,7 +254,10 @@ impl Pages {
                     return Ok(found);
                 }
                 // A dispatcher repeats the rulings since its checkpoint.
-                if number >= numbers.start && (ruling.position, ruling.index) > last {
+                if number >= numbers.start
+                    && is_wanted(number)
+                    && (ruling.position, ruling.index) > last
+                {
                     last = (ruling.position, ruling.index);
                     bytes += ruling.bytes();
                     found.push_back(ruling);

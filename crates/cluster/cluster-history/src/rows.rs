@@ -1,13 +1,15 @@
-//! Sessions and subscriptions at an earlier control position.
+//! Sessions and subscriptions at earlier control positions.
 //!
-//! A row had a value at that position if it still has it, or if a later change has replaced it.
+//! A row had a value at a position if it still has it, or if a later change has replaced it.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sluice_cluster_control::{Change, Control, Values};
 use sluice_cluster_services::{LogId, RecordNumber};
-use sluice_storage::facts::{Gap, RowChange, RowHistory, RowSelector, RowState, Rows, Want};
+use sluice_storage::facts::{
+    Gap, RowChange, RowHistory, RowSelector, RowSpan, RowState, Rows, Want,
+};
 use sluice_storage::{HistoryError, LogOffset, Position, Table};
 
 use crate::scan::{Scans, in_time};
@@ -15,24 +17,24 @@ use crate::scan::{Scans, in_time};
 /// How many rows are copied while the reader of the control log waits.
 const ROWS_PER_LOCK: usize = 1024;
 
-/// `from` must precede all changes after `position`. Each change moves from the current rows to the
+/// `from` must precede all changes in `span`. Each change moves from the current rows to the
 /// unsaved changes and then to the log, so reading in this order misses none.
 pub(crate) async fn rows_at(
     control: &Control,
     scans: &Scans,
     from: RecordNumber,
-    position: LogOffset,
+    span: RowSpan,
     table: Table,
     select: RowSelector,
 ) -> Result<Rows, HistoryError> {
     in_time(LogId::CONTROL, control.read_back()).await?;
-    let mut found = Found::new(position, table, select);
+    let mut found = Found::new(span, table, select);
     let mut last_key = None;
     loop {
         let rows = control.rows_after(table, last_key.take(), ROWS_PER_LOCK);
         let Some(last) = rows.last() else { break };
         last_key = Some(last.row.key.clone());
-        for saved in rows.into_iter().filter(|saved| saved.position <= position) {
+        for saved in rows.into_iter().filter(|saved| saved.position <= span.first) {
             found.set_then(&saved.row.key, saved.row.value);
         }
         tokio::task::yield_now().await;
@@ -44,11 +46,11 @@ pub(crate) async fn rows_at(
     }
     unsaved.into_iter().for_each(|change| found.add(change));
     let rows = found.always.into_values().chain(found.if_present.into_values()).collect();
-    Ok(Rows { rows, is_truncated: found.is_truncated, gap: None })
+    Ok(Rows { rows, is_truncated: found.is_truncated, known_until: found.span.last })
 }
 
 struct Found {
-    position: LogOffset,
+    span: RowSpan,
     table: Table,
     select: RowSelector,
     always: BTreeMap<Bytes, RowHistory>,
@@ -58,9 +60,9 @@ struct Found {
 }
 
 impl Found {
-    fn new(position: LogOffset, table: Table, select: RowSelector) -> Self {
+    fn new(span: RowSpan, table: Table, select: RowSelector) -> Self {
         Self {
-            position,
+            span,
             table,
             select,
             always: BTreeMap::new(),
@@ -103,26 +105,22 @@ impl Found {
             return;
         }
         self.last_change = (position, index);
-        let is_later = position > self.position;
+        let is_later = position > self.span.first;
         let Some(Values { before, after: value }) = values else {
-            if is_later
-                && let Some(row) = self.entry(&key, true).filter(|it| it.then == RowState::Absent)
-            {
-                row.then = RowState::Unknown(Gap::Overflow);
+            if is_later && let Some(row) = self.entry(&key, true) {
+                if row.then == RowState::Absent {
+                    row.then = RowState::Unknown(Gap::Overflow);
+                }
+                self.span.end_before(position);
             }
             return;
         };
-        let then = before.filter(|(since, _)| is_later && *since <= self.position);
+        let then = before.filter(|(since, _)| is_later && *since <= self.span.first);
         self.set_then(&key, then.map(|(_, value)| value));
-        let Some(row) = self.entry(&key, false) else { return };
+        let mut span = self.span;
+        let Some(row) = self.entry(&key, is_later && position <= span.last) else { return };
         let position = Position { partition: 0, offset: position };
-        let change = RowChange { position, time_ms, value };
-        if is_later {
-            row.after.push(change);
-            row.after.truncate(RowHistory::MAX_CHANGES);
-        } else {
-            row.before.push(change);
-            row.before.drain(..row.before.len().saturating_sub(RowHistory::MAX_CHANGES));
-        }
+        span.add(row, RowChange { position, time_ms, value });
+        self.span = span;
     }
 }

@@ -1,10 +1,11 @@
 //! All that a change may know and do outside its own part of the state.
 
 use std::collections::BTreeSet;
+use std::ops::RangeBounds;
 
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::Address;
-use sluice_storage::{LogOffset, MessageRef};
+use sluice_storage::{Epoch, LogOffset, MessageRef};
 use sluice_telemetry::DropReason;
 
 use crate::burst::Limited;
@@ -12,7 +13,7 @@ use crate::codec;
 use crate::drops::Drops;
 use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads, placeholder};
 use crate::record::{Header, Limits, OfPart, Part, Recipient, Source};
-use crate::trace::{Place, Trace, TracedCopy};
+use crate::trace::{Key, Trace, TracedCopy};
 
 /// The size of a queue, or a limit for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,25 +126,44 @@ impl<'a> Effects<'a> {
         }
     }
 
-    /// If a copy for this client or group is being traced, passes it to `note` with the time.
-    pub(crate) fn trace(&mut self, name: &str, note: impl FnOnce(&mut TracedCopy, u64)) {
-        if let Some(copy) = self.trace.as_mut().and_then(|trace| trace.open_copy(name)) {
-            note(copy, self.header.now_ms);
+    /// Passes those of these copies for a client or group that are traced to `note`, with the time.
+    pub(crate) fn trace(
+        &mut self,
+        name: &str,
+        keys: impl IntoIterator<Item = Key>,
+        note: impl Fn(&mut TracedCopy, u64),
+    ) {
+        if self.is_tracing() {
+            keys.into_iter().for_each(|key| self.trace_range(name, key..=key, &note));
         }
     }
 
-    /// Notes a drop, if the traced copy for this client or group is among the dropped ones.
+    pub(crate) fn trace_range(
+        &mut self,
+        name: &str,
+        keys: impl RangeBounds<Key>,
+        note: impl Fn(&mut TracedCopy, u64),
+    ) {
+        if let Some(trace) = &mut self.trace {
+            trace.update(name, keys, |copy| note(copy, self.header.now_ms));
+        }
+    }
+
     pub(crate) fn trace_drop(
         &mut self,
         name: &str,
         reason: DropReason,
-        is_dropped: impl FnOnce(&TracedCopy) -> bool,
+        keys: impl IntoIterator<Item = Key>,
     ) {
-        self.trace(name, |copy, now_ms| {
-            if is_dropped(copy) {
-                copy.discard(reason, now_ms);
-            }
-        });
+        self.trace(name, keys, |copy, now_ms| copy.discard(reason, now_ms));
+    }
+
+    pub(crate) fn trace_connection(&mut self, name: &str, epoch: Epoch) {
+        self.trace_range(name, .., |copy, now_ms| copy.connect(epoch, now_ms));
+    }
+
+    pub(crate) fn is_tracing(&self) -> bool {
+        self.trace.is_some()
     }
 
     /// The position of the record in the queue log, plus the ends of those that it was split from.
@@ -228,7 +248,7 @@ impl<'a> Effects<'a> {
 
     /// Like [`Self::dropped`], for a copy that reaches no queue.
     pub(crate) fn dropped_message(&mut self, reason: DropReason, name: &str, message: &MessageRef) {
-        self.trace_drop(name, reason, |copy| copy.place == Place::Arriving);
+        self.trace_drop(name, reason, [Key::Arriving]);
         self.drops.add(reason, name, message.view().topic, 1);
     }
 

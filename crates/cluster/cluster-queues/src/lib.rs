@@ -24,7 +24,7 @@
 //! | `snapshot`, `transfer` | backups |
 //! | `salvage` | reads the queues of a damaged cluster |
 //! | `split` | spreads the queues over more partitions |
-//! | `tracer` | what became of the copies of a past message |
+//! | `tracer` | what became of the copies of past messages |
 //! | `import` | builds a first checkpoint from the queues of an earlier format |
 //! | `describe` | records as text |
 //!
@@ -76,5 +76,6 @@ pub use record::{AppendRecord, Copies, GroupCopy, Limits, Recipient, SessionCopy
 pub use salvage::{Findings, ReadTopic, Salvage, VisitMessage, check_payload, check_record};
 pub use sessions::{DecodeSession, SessionState};
 pub use settings::Settings;
+pub use trace::CopyName;
 pub use tracer::Tracer;
 pub use transfer::ExportedSessions;

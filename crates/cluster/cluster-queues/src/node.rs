@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use sluice_cluster_control::{Assignment, Channel, Control, Watched};
 use sluice_cluster_services::RecordNumber;
-use sluice_storage::{BoxFuture, Leases, MessageRef, NearlyFull, QueueHandles, StorageError};
+use sluice_storage::{
+    BoxFuture, Leases, MessageRef, NearlyFull, QueueHandles, QueueSetting, StorageError,
+};
 
 use crate::application::{ApplicationNotice, ApplicationQueues, Topics};
 use crate::bundle::{Received, Receiver};
@@ -26,8 +28,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Clones refer to the same node.
 #[derive(Clone)]
 pub struct Queues {
-    limits: Limits,
-    burst_bytes: u64,
     requests: Requests,
     sessions: Sessions,
     devices: Arc<DeviceQueues>,
@@ -46,15 +46,13 @@ impl Queues {
         decode: DecodeSession,
         topics: Arc<dyn Topics>,
     ) -> Self {
-        let requests = Requests::new(control.clone(), settings.limits);
+        let requests = Requests::new(control.clone(), settings.into());
         let sessions = Sessions::new(control.clone(), decode);
         let groups = GroupClient::new(requests.clone());
         let applications = ApplicationQueues::new(requests.clone(), Arc::clone(&topics));
         let owners =
             Owners::new(requests.clone(), settings, sessions.clone(), groups.clone(), topics);
         let queues = Self {
-            limits: settings.limits,
-            burst_bytes: settings.burst_bytes,
             devices: Arc::new(DeviceQueues::new(requests.clone(), &settings)),
             applied: (0..requests.partitions()).map(|_| Watched::default()).collect(),
             owners: Arc::new(owners),
@@ -110,11 +108,27 @@ impl Queues {
         self.owners.nearly_full()
     }
 
+    /// Returns `false` if the limit is already higher, or is a property of Kafka's topics.
+    pub fn raise_limit(&self, setting: QueueSetting, value: u64) -> bool {
+        let mut settings = self.requests.settings().get();
+        let limit = match setting {
+            QueueSetting::DeviceMessages => &mut settings.limits.messages,
+            QueueSetting::DeviceBytes => &mut settings.limits.bytes,
+            QueueSetting::BurstBytes => &mut settings.burst_bytes,
+            QueueSetting::ApplicationBytes | QueueSetting::ApplicationGroupBytes => return false,
+        };
+        let is_raised = std::mem::replace(limit, value) <= value;
+        if is_raised {
+            self.requests.settings().set(settings);
+        }
+        is_raised
+    }
+
     /// For a dispatcher's next record. They leave room for the longest possible burst.
     pub fn limits(&self) -> Limits {
-        let mut limits = self.limits;
+        let Settings { mut limits, burst_bytes, .. } = self.requests.settings().get();
         if all_nodes_know_bursts(self.requests.control()) {
-            limits.messages += self.burst_bytes / OVERHEAD_BYTES;
+            limits.messages += burst_bytes / OVERHEAD_BYTES;
         }
         limits
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::Address;
 use sluice_cluster_services::{Layout, LogId, Record, Topic};
+use sluice_mqtt::ClientId;
 use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::DropReason;
 
@@ -194,11 +195,28 @@ impl Partition {
     }
 
     /// Leaves out APPLICATION queues, whose sizes only Kafka knows.
-    pub(crate) fn nearly_full(&self, limit: Size) -> NearlyFull {
-        let devices = self.parts.devices.sizes().map(|(name, size)| (name, size, limit));
+    pub(crate) fn nearly_full(&self, limit: Size, burst_budget: u64) -> NearlyFull {
+        let level = |queue: Limited| self.level(&queue, limit.messages);
+        let bursts = self.longer_than(limit.messages).filter_map(level);
+        let has_room = !NearlyFull::is_near(bursts.map(|b| b.burst_bytes()).sum(), burst_budget);
         let mut found = NearlyFull::default();
-        for (name, size, limit) in devices.chain(self.parts.groups.usage(limit)) {
-            found.offer(name, &[(size.messages, limit.messages), (size.bytes, limit.bytes)]);
+        let mut offer = |name: &str, size: Size, limit: Size, queue: fn(&str) -> Limited| {
+            let (messages, bytes) = ((size.messages, limit.messages), (size.bytes, limit.bytes));
+            if has_room
+                && NearlyFull::is_near(size.messages, limit.messages)
+                && !NearlyFull::is_near(size.bytes, limit.bytes)
+                && let Some(level) = level(queue(name)).filter(|level| level.has_reader)
+            {
+                found.offer_burst(name, messages, level.activity.taken);
+            } else {
+                found.offer(name, &[messages, bytes]);
+            }
+        };
+        for (name, size) in self.parts.devices.sizes() {
+            offer(name, size, limit, |name| Limited::Device(ClientId::new(name)));
+        }
+        for (filter, size, limit) in self.parts.groups.usage(limit) {
+            offer(filter, size, limit, |filter| Limited::Group(filter.into()));
         }
         found
     }

@@ -1,11 +1,11 @@
-//! Records what happens to the copies of one message while a part of the log is applied again. An
+//! Records what happens to the copies of some messages while a part of the log is applied again. An
 //! owner has no trace.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Range, RangeBounds};
 
 use sluice_storage::facts::{Gap, QueueFate};
-use sluice_storage::{Epoch, Incarnation, MemberId};
+use sluice_storage::{Epoch, Incarnation, LogOffset, MemberId};
 use sluice_telemetry::DropReason;
 
 use crate::payloads::PayloadId;
@@ -25,6 +25,24 @@ pub(crate) enum Place {
     Topic(Incarnation, Range<u64>),
 }
 
+/// Finds an open copy among those of its queue, so that a change need not visit all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Arriving,
+    Device(u64),
+    Group(PayloadId),
+    Staged(PayloadId),
+    Topic(PayloadId),
+}
+
+impl Key {
+    pub(crate) const FIRST_STAGED: Self = Self::Staged(PayloadId::new(LogOffset::ZERO, 0));
+    const FIRST_IN_TOPIC: Self = Self::Topic(PayloadId::new(LogOffset::ZERO, 0));
+}
+
+/// A message, and the client ID or the group's filter that names the queue of its copy.
+pub type CopyName = (Source, Box<str>);
+
 #[derive(Debug)]
 pub(crate) struct TracedCopy {
     pub payload: PayloadId,
@@ -34,6 +52,8 @@ pub(crate) struct TracedCopy {
     pub is_open: bool,
     /// The member of a group that has taken the copy, unless it did so at QoS 0.
     pub member: Option<MemberId>,
+    /// The last member that was sent the copy, and whose session ended with its connection.
+    pub abandoned_by: Option<MemberId>,
     queued_ms: u64,
     /// The newest connection of the queue, and when it began.
     connection: (Epoch, u64),
@@ -51,21 +71,10 @@ impl TracedCopy {
     }
 
     pub(crate) fn discard(&mut self, reason: DropReason, now_ms: u64) {
-        self.end(QueueFate::Dropped { reason, time_ms: Some(now_ms) });
-    }
-
-    pub(crate) fn enter(&mut self, place: Place) {
-        if self.place == Place::Arriving {
-            self.place = place;
+        if reason == DropReason::SessionEnded {
+            self.member = self.abandoned_by.take();
         }
-    }
-
-    pub(crate) fn is_staged(&self, payload: PayloadId) -> bool {
-        self.payload == payload && matches!(self.place, Place::Staged(..))
-    }
-
-    pub(crate) fn is_in_group(&self, payload: PayloadId) -> bool {
-        self.payload == payload && self.place == Place::Group
+        self.end(QueueFate::Dropped { reason, time_ms: Some(now_ms) });
     }
 
     pub(crate) fn connect(&mut self, epoch: Epoch, now_ms: u64) {
@@ -78,39 +87,73 @@ impl TracedCopy {
         if let Place::Device { seq } = self.place { Some(seq) } else { None }
     }
 
-    pub(crate) fn is_among(&self, seqs: &[u64]) -> bool {
-        self.seq().is_some_and(|seq| seqs.contains(&seq))
+    fn key(&self) -> Key {
+        match self.place {
+            Place::Arriving => Key::Arriving,
+            Place::Device { seq } => Key::Device(seq),
+            Place::Group => Key::Group(self.payload),
+            Place::Staged(..) => Key::Staged(self.payload),
+            Place::Topic(..) => Key::Topic(self.payload),
+        }
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Trace {
-    source: Source,
-    /// Client IDs, or else the filters of groups.
-    names: BTreeSet<Box<str>>,
     is_for_groups: bool,
-    copies: BTreeMap<Box<str>, TracedCopy>,
+    /// Sorted. A copy is `None` until it arrives.
+    copies: Vec<(CopyName, Option<TracedCopy>)>,
+    arrived: usize,
+    /// For each queue, the indices of its open copies.
+    open: BTreeMap<Box<str>, BTreeMap<Key, usize>>,
 }
 
 impl Trace {
-    pub(crate) fn new(source: Source, names: BTreeSet<Box<str>>, is_for_groups: bool) -> Self {
-        Self { source, names, is_for_groups, copies: BTreeMap::new() }
+    pub(crate) fn new(names: BTreeSet<CopyName>, is_for_groups: bool) -> Self {
+        let copies = names.into_iter().map(|name| (name, None)).collect();
+        Self { is_for_groups, copies, arrived: 0, open: BTreeMap::new() }
     }
 
     pub(crate) fn has_all(&self) -> bool {
-        self.copies.len() == self.names.len()
+        self.arrived == self.copies.len()
     }
 
-    pub(crate) fn copy(&self, name: &str) -> Option<&TracedCopy> {
-        self.copies.get(name)
+    pub(crate) fn copies(&self) -> &[(CopyName, Option<TracedCopy>)] {
+        &self.copies
     }
 
     pub(crate) fn open_copies(&self) -> impl Iterator<Item = (&str, &TracedCopy)> {
-        self.copies.iter().filter(|(_, copy)| copy.is_open).map(|(name, copy)| (&**name, copy))
+        self.open.values().flat_map(BTreeMap::values).filter_map(|index| self.copy(*index))
     }
 
-    pub(crate) fn open_copy(&mut self, name: &str) -> Option<&mut TracedCopy> {
-        self.copies.get_mut(name).filter(|copy| copy.is_open)
+    /// The oldest open copy in each topic.
+    pub(crate) fn first_in_topics(&self) -> impl Iterator<Item = (&str, &TracedCopy)> {
+        self.open
+            .values()
+            .filter_map(|open| self.copy(*open.range(Key::FIRST_IN_TOPIC..).next()?.1))
+    }
+
+    fn copy(&self, index: usize) -> Option<(&str, &TracedCopy)> {
+        let ((_, name), copy) = &self.copies[index];
+        Some((name, copy.as_ref()?))
+    }
+
+    /// Passes the open copies of a queue that have these keys to `change`.
+    pub(crate) fn update(
+        &mut self,
+        name: &str,
+        keys: impl RangeBounds<Key>,
+        mut change: impl FnMut(&mut TracedCopy),
+    ) {
+        let Some(open) = self.open.get_mut(name) else { return };
+        for (key, index) in Vec::from_iter(open.range(keys).map(|(key, index)| (*key, *index))) {
+            let Some(copy) = &mut self.copies[index].1 else { continue };
+            change(copy);
+            if !copy.is_open || copy.key() != key {
+                open.remove(&key);
+                open.extend(copy.is_open.then(|| (copy.key(), index)));
+            }
+        }
     }
 
     /// Call this before the copies are added to their queues.
@@ -121,7 +164,8 @@ impl Trace {
         payload: PayloadId,
         now_ms: u64,
     ) {
-        if (Source { part: 0, ..source }) != self.source {
+        let source = Source { part: 0, ..source };
+        if self.copies.binary_search_by_key(&source, |((source, _), _)| *source).is_err() {
             return;
         }
         for recipient in recipients {
@@ -135,19 +179,24 @@ impl Trace {
                     continue;
                 }
             };
+            let found = self.copies.binary_search_by(|(it, _)| (it.0, &*it.1).cmp(&(source, name)));
+            let Ok(index) = found else { continue };
             let mut copy = TracedCopy {
                 payload,
                 place,
                 fate: QueueFate::Waiting,
                 is_open: true,
                 member: None,
+                abandoned_by: None,
                 queued_ms: now_ms,
                 connection: (Epoch::NONE, now_ms),
             };
             if matches!(recipient, Recipient::RateLimited(_)) {
                 copy.discard(DropReason::RateLimits, now_ms);
+            } else {
+                self.open.entry(name.into()).or_default().insert(copy.key(), index);
             }
-            self.copies.extend(self.names.get(name).map(|name| (name.clone(), copy)));
+            self.arrived += usize::from(self.copies[index].1.replace(copy).is_none());
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Finds out what became of a message's copies, by applying an old part of the log again.
+//! Finds out what became of past copies, by applying an old part of the log again.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -16,12 +17,13 @@ use crate::node::Queues;
 use crate::partition::Partition;
 use crate::payloads::PayloadId;
 use crate::record::{Content, Source};
-use crate::trace::{Place, Trace, TracedCopy, UNTRACED};
+use crate::trace::{CopyName, Key, Place, Trace, TracedCopy, UNTRACED};
 
 /// A private copy of one partition's state.
 pub struct Tracer {
     topics: Arc<dyn Topics>,
-    source: Source,
+    /// The last traced message of each log.
+    last: BTreeMap<LogId, Source>,
     state: Partition,
     trace: Trace,
 }
@@ -36,25 +38,25 @@ enum Reader {
 }
 
 impl Tracer {
-    /// `checkpoint` must precede the copies of the message.
+    /// `checkpoint` must precede all the copies.
     pub fn new(
         queues: &Queues,
         checkpoint: &[u8],
-        source: Source,
-        names: BTreeSet<Box<str>>,
+        names: BTreeSet<CopyName>,
         is_for_groups: bool,
     ) -> Result<Self, StorageError> {
         Ok(Self {
             topics: Arc::clone(queues.applications().topics()),
-            source,
+            last: names.iter().map(|(source, _)| (source.log, *source)).collect(),
             state: Partition::decode(checkpoint)?,
-            trace: Trace::new(source, names, is_for_groups),
+            trace: Trace::new(names, is_for_groups),
         })
     }
 
     /// Whether no later record has further copies.
     pub fn has_all(&self) -> bool {
-        self.trace.has_all() || self.state.is_past(Source { part: u32::MAX, ..self.source })
+        let is_past = |last: &Source| self.state.is_past(Source { part: u32::MAX, ..*last });
+        self.trace.has_all() || self.last.values().all(is_past)
     }
 
     pub fn is_finished(&self) -> bool {
@@ -65,7 +67,7 @@ impl Tracer {
         let (header, _) =
             self.state.apply_traced(record, &mut Output::default(), Some(&mut self.trace))?;
         if header.content != Content::Copies {
-            self.follow_readers(header.now_ms)?;
+            while self.follow_readers(header.now_ms)? {}
         }
         Ok(())
     }
@@ -97,26 +99,27 @@ impl Tracer {
         Ok(true)
     }
 
-    /// The queue log has only the positions of the readers of topics.
-    fn follow_readers(&mut self, now_ms: u64) -> Result<(), StorageError> {
+    /// The queue log has only the positions of the readers of topics. This closes the oldest copy
+    /// of each topic if its fate is final, and returns whether there was one.
+    fn follow_readers(&mut self, now_ms: u64) -> Result<bool, StorageError> {
         let mut found = Vec::new();
-        for (name, copy) in self.trace.open_copies() {
+        for (name, copy) in self.trace.first_in_topics() {
             if let Place::Topic(session, records) = &copy.place {
                 let reader = self.reader(&self.state, name, *session, records, copy)?;
                 let has_ended = !self.state.applications().is_current(name, *session);
-                found.push((name.to_owned(), reader, has_ended));
+                if has_ended || matches!(reader, Reader::Past(_)) {
+                    found.push((name.to_owned(), Key::Topic(copy.payload), reader));
+                }
             }
         }
-        for (name, reader, has_ended) in found {
-            let Some(copy) = self.trace.open_copy(&name) else { continue };
-            match reader {
-                Reader::Past(epoch) => copy.consume(epoch, now_ms),
-                Reader::Before if has_ended => copy.discard(DropReason::SessionEnded, now_ms),
-                Reader::Before => copy.fate = QueueFate::Waiting,
-                Reader::Unclear => (copy.fate, copy.is_open) = (UNTRACED, !has_ended),
-            }
+        for (name, key, reader) in &found {
+            self.trace.update(name, *key..=*key, |copy| match reader {
+                Reader::Past(epoch) => copy.consume(*epoch, now_ms),
+                Reader::Before => copy.discard(DropReason::SessionEnded, now_ms),
+                Reader::Unclear => copy.end(UNTRACED),
+            });
         }
-        Ok(())
+        Ok(!found.is_empty())
     }
 
     fn reader(
@@ -143,28 +146,50 @@ impl Tracer {
         })
     }
 
-    pub async fn fate_in_queue(&self, name: &str) -> Result<QueueFate, StorageError> {
-        let Some(copy) = self.trace.copy(name) else { return Ok(UNTRACED) };
-        let Place::Topic(session, records) = &copy.place else { return Ok(copy.fate.clone()) };
-        // A reader also passes the records that the topic's retention has removed.
-        let queue = QueueKey::Application(ClientId::new(name));
-        Ok(match (self.topics.first_record(&queue, *session).await?, &copy.fate) {
-            (Some(first), fate) if first <= records.start => fate.clone(),
-            (_, fate @ QueueFate::Dropped { .. }) => fate.clone(),
-            (Some(first), QueueFate::Waiting) if first >= records.end => {
-                QueueFate::Dropped { reason: DropReason::QueueLimitExceeded, time_ms: None }
-            }
-            _ => QueueFate::Unknown(Gap::Gone),
-        })
+    /// In the order of the names.
+    pub async fn fates_in_queues(&self) -> Result<Vec<QueueFate>, StorageError> {
+        let (mut fates, mut first_records) = (Vec::new(), BTreeMap::new());
+        for ((_, name), copy) in self.trace.copies() {
+            let Some(copy @ TracedCopy { place: Place::Topic(session, records), .. }) = copy else {
+                fates.push(copy.as_ref().map_or(UNTRACED, |copy| copy.fate.clone()));
+                continue;
+            };
+            let is_unclear = copy.is_open
+                && self.reader(&self.state, name, *session, records, copy)? != Reader::Before;
+            // A reader also passes the records that the topic's retention has removed.
+            let first = match first_records.entry((name, session)) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => {
+                    let queue = QueueKey::Application(ClientId::new(name));
+                    *new.insert(self.topics.first_record(&queue, *session).await?)
+                }
+            };
+            fates.push(match (first, if is_unclear { UNTRACED } else { copy.fate.clone() }) {
+                (Some(first), fate) if first <= records.start => fate,
+                (_, fate @ QueueFate::Dropped { .. }) => fate,
+                (Some(first), QueueFate::Waiting) if first >= records.end => {
+                    QueueFate::Dropped { reason: DropReason::QueueLimitExceeded, time_ms: None }
+                }
+                _ => QueueFate::Unknown(Gap::Gone),
+            });
+        }
+        Ok(fates)
     }
 
-    pub fn fate_in_group(&self, filter: &str) -> GroupFate {
-        let Some(copy) = self.trace.copy(filter) else { return GroupFate::Unassigned(UNTRACED) };
-        let holder = self.state.groups().holder_of(filter, copy.payload).filter(|_| copy.is_open);
-        match (copy.member.clone().or(holder), copy.fate.clone()) {
-            (Some(member), fate) => GroupFate::Member(ClientId::new(&member.client_id), fate),
-            (None, QueueFate::Consumed { .. }) => GroupFate::Unqueued,
-            (None, fate) => GroupFate::Unassigned(fate),
-        }
+    /// In the order of the names.
+    pub fn fates_in_groups(&self) -> Vec<GroupFate> {
+        let mut holders = BTreeMap::new();
+        let fates = self.trace.copies().iter().map(|((_, filter), copy)| {
+            let Some(copy) = copy else { return GroupFate::Unassigned(UNTRACED) };
+            let holders =
+                holders.entry(filter).or_insert_with(|| self.state.groups().holders(filter));
+            let holder = holders.get(&copy.payload).filter(|_| copy.is_open);
+            match (copy.member.as_ref().or(holder), copy.fate.clone()) {
+                (Some(member), fate) => GroupFate::Member(ClientId::new(&member.client_id), fate),
+                (None, QueueFate::Consumed { .. }) => GroupFate::Unqueued,
+                (None, fate) => GroupFate::Unassigned(fate),
+            }
+        });
+        fates.collect()
     }
 }

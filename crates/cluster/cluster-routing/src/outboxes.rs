@@ -71,7 +71,8 @@ impl Outboxes {
 
     /// Delivers the copies of one record, which ends with the source `last`.
     pub(crate) fn deliver(&self, record: Vec<DirectCopies>, last: Source, bytes: usize) {
-        if self.limits.throughput.is_none() {
+        // Records can still be waiting for a quota that a reload has removed.
+        if self.limits.throughput.enabled().is_none() && self.waiting.lock().bytes == 0 {
             return self.offer(&record, last, &mut { TokenReservation::UNLIMITED });
         }
         // Tokens can take a round trip to Redis, for which the downlink must not wait.
@@ -94,7 +95,7 @@ impl Outboxes {
 
     /// Charges waiting copies to the throughput quota (QUO-4), if there is one.
     pub(crate) async fn run(&self) {
-        let Some(quota) = &self.limits.throughput else { return };
+        let quota = &self.limits.throughput;
         loop {
             self.has_waiting.notified().await;
             let records = std::mem::take(&mut self.waiting.lock().records);

@@ -240,6 +240,10 @@ impl ClusterRouting for Router {
         Box::pin(self.0.node.shortage.admit(cost))
     }
 
+    fn route_all(&self) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(self.0.node.requests.route_all())
+    }
+
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>> {
         Box::pin(async move {
             let Parts { node, replay_order, .. } = &*self.0;

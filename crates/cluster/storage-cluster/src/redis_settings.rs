@@ -90,8 +90,6 @@ pub struct RedisSettings {
     pub prefix: Arc<str>,
     /// The limits of the throughput quota (QUO-1). Empty: no limit.
     pub quota_windows: Vec<Window>,
-    /// The rate limit for messages that are added to DEVICE queues. Empty: no limit.
-    pub device_rate_windows: Vec<Window>,
 }
 
 impl Default for RedisSettings {
@@ -108,7 +106,6 @@ impl Default for RedisSettings {
             read_timeout: Duration::from_secs(3),
             prefix: Arc::from(""),
             quota_windows: Vec::new(),
-            device_rate_windows: Vec::new(),
         }
     }
 }

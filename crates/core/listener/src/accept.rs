@@ -13,6 +13,7 @@ use crate::bind::{Accepted, ListeningSocket};
 use crate::config::ListenerConfig;
 use crate::hibernation::Hibernation;
 use crate::limits::{ConnectionLimits, ListenerLimit};
+use crate::own_limits::OwnLimits;
 use crate::pending::{self, ListenerContext, PendingConnection};
 use crate::tls::{self, Certificates};
 
@@ -40,6 +41,19 @@ pub struct Listeners {
     reload_period: Duration,
 }
 
+/// A listener, as operators see it.
+#[derive(Debug)]
+pub struct ListenerState {
+    pub id: ListenerId,
+    pub address: String,
+    pub connections: usize,
+    pub max_connections: Option<usize>,
+    pub max_packet_bytes: usize,
+    pub proxy: bool,
+    /// The earliest end of its certificates, in seconds since 1970-01-01 UTC.
+    pub certificate_expires_s: Option<u64>,
+}
+
 struct Listener {
     socket: ListeningSocket,
     limit: Arc<ListenerLimit>,
@@ -62,7 +76,7 @@ impl Listeners {
                     error: error.to_string(),
                 })?;
             let context = ListenerContext {
-                max_packet_bytes: unix.max_packet_bytes,
+                max_packet_bytes: unix.max_packet_bytes.into(),
                 proxy: unix.proxy,
                 ..ListenerContext::new(&unix.id, config, &limits, &tls_permits)
             };
@@ -86,7 +100,7 @@ impl Listeners {
             }
             let context = ListenerContext {
                 hibernation: hibernation.clone().filter(|_| is_plain_tcp),
-                max_packet_bytes: tcp.max_packet_bytes,
+                max_packet_bytes: tcp.max_packet_bytes.into(),
                 so_keep_alive: tcp.so_keep_alive,
                 proxy: tcp.proxy,
                 tls,
@@ -115,6 +129,15 @@ impl Listeners {
         Arc::clone(&self.limits)
     }
 
+    pub fn own_limits(&self) -> Vec<OwnLimits> {
+        let of = |listener: &Listener| OwnLimits {
+            id: listener.context.id.clone(),
+            connections: Arc::clone(&listener.limit),
+            max_packet_bytes: listener.context.max_packet_bytes.clone(),
+        };
+        self.listeners.iter().map(of).collect()
+    }
+
     /// Returns a function that lists each connection limit: its setting, its use and its value.
     pub fn connection_usage(
         &self,
@@ -122,6 +145,13 @@ impl Listeners {
         let total = self.limits();
         let limits: Vec<_> = self.listeners.iter().map(|one| Arc::clone(&one.limit)).collect();
         move || limits.iter().filter_map(|limit| limit.usage()).chain(total.usage()).collect()
+    }
+
+    /// Returns a function that describes each listener.
+    pub fn states(&self) -> impl Fn() -> Vec<ListenerState> + Send + Sync + use<> {
+        let probe = |listener: &Listener| listener.state(self.certificates.clone());
+        let probes: Vec<_> = self.listeners.iter().map(probe).collect();
+        move || probes.iter().map(|state| state()).collect()
     }
 
     /// Accepts connections until the returned tasks are aborted.
@@ -153,6 +183,23 @@ impl Listener {
         Self { socket, limit, context: Arc::new(context) }
     }
 
+    fn state(&self, certificates: Certificates) -> impl Fn() -> ListenerState + use<> {
+        let (context, limit) = (Arc::clone(&self.context), Arc::clone(&self.limit));
+        let (address, section) = (self.socket.address(), context.id.key("config"));
+        move || {
+            let own = certificates.list().into_iter().filter(|one| one.section == section);
+            ListenerState {
+                id: context.id.clone(),
+                address: address.clone(),
+                connections: limit.open_connections(),
+                max_connections: limit.usage().map(|(_, _, limit)| limit),
+                max_packet_bytes: context.max_packet_bytes.get(),
+                proxy: context.proxy,
+                certificate_expires_s: own.map(|one| one.not_after).min(),
+            }
+        }
+    }
+
     /// Accepts connections, and starts a handshake task for each.
     ///
     /// At the total connection limit, this listener's limit or the handshake limit, the loop
@@ -168,7 +215,8 @@ impl Listener {
                 Accepted::Tcp(_, address) => Some(*address),
                 Accepted::Unix(_) => None,
             };
-            let pending = PendingConnection::new(&self.context, address, handshake_permit);
+            let port = self.socket.port();
+            let pending = PendingConnection::new(&self.context, port, address, handshake_permit);
             let sessions = sessions.clone();
             match (accepted, self.context.hibernation.clone()) {
                 (Accepted::Tcp(stream, _), Some(hibernation)) => {

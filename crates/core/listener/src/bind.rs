@@ -95,6 +95,13 @@ impl ListeningSocket {
         }
     }
 
+    pub(crate) fn port(&self) -> Option<u16> {
+        match self {
+            ListeningSocket::Tcp(_, address) => Some(address.port()),
+            ListeningSocket::Unix(..) => None,
+        }
+    }
+
     pub(crate) async fn accept(&self) -> io::Result<Accepted> {
         match self {
             ListeningSocket::Tcp(listener, _) => {

@@ -38,6 +38,7 @@ mod hibernation;
 mod http_stream;
 mod limits;
 mod networks;
+mod own_limits;
 mod pending;
 mod permits;
 mod proxy;
@@ -47,7 +48,7 @@ mod tls;
 mod transport;
 mod ws;
 
-pub use accept::{BindError, Listeners};
+pub use accept::{BindError, ListenerState, Listeners};
 pub use config::{
     ClientAuth, ListenerConfig, Secret, TcpListenerConfig, TlsConfig, TlsIdentity, TlsVersion,
     UnixListenerConfig, WsConfig,
@@ -56,6 +57,7 @@ pub use drain::poll_drain;
 pub use http_stream::http_stream;
 pub use limits::ConnectionLimits;
 pub use networks::Networks;
+pub use own_limits::OwnLimits;
 pub use rate::ConnectionRateConfig;
 pub use tls::{
     CertificateInfo, Certificates, TlsConfigError, TlsServer, check_tls, connect_to_own_server,

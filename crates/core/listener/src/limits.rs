@@ -101,9 +101,17 @@ impl ListenerLimit {
     }
 
     pub(crate) fn usage(&self) -> Option<(String, usize, usize)> {
-        let (setting, used, limit) = self.connections.usage()?;
+        let (setting, _, limit) = self.connections.usage()?;
+        Some((setting, self.open_connections(), limit))
+    }
+
+    pub(crate) fn open_connections(&self) -> usize {
         let reserved = usize::from(self.has_reserved.load(Ordering::Relaxed));
-        Some((setting, used.saturating_sub(reserved), limit))
+        self.connections.used().saturating_sub(reserved)
+    }
+
+    pub(crate) fn set(&self, max_connections: Option<usize>) {
+        self.connections.set_limit(max_connections);
     }
 
     /// Waits until this listener may accept another connection, and takes a permit for it.

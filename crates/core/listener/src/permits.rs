@@ -41,8 +41,11 @@ impl Permits {
     /// The setting, the permits in use, and the limit. `None`: there is no limit.
     pub(crate) fn usage(&self) -> Option<(String, usize, usize)> {
         let limit = self.limit.load(Ordering::Relaxed);
-        (limit != NO_LIMIT)
-            .then(|| (self.setting.clone(), self.used.load(Ordering::Relaxed), limit))
+        (limit != NO_LIMIT).then(|| (self.setting.clone(), self.used(), limit))
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
     }
 
     pub(crate) fn available(&self) -> usize {

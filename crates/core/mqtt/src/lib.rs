@@ -7,6 +7,7 @@ mod client_id;
 pub mod codec;
 mod event_type;
 mod message;
+mod natural_order;
 mod packet_id;
 mod prefixes;
 mod qos;
@@ -19,6 +20,7 @@ mod version;
 pub use client_id::{ByClientId, ClientId, HasClientId};
 pub use event_type::{EventType, is_integration_topic};
 pub use message::{Delivery, RetainHandling, SubscriptionOptions};
+pub use natural_order::natural_order;
 pub use packet_id::PacketId;
 pub use prefixes::{ReplayFilter, ReplayOffset};
 pub use qos::QoS;
@@ -26,6 +28,6 @@ pub use reason::ReasonCode;
 pub use requested_filter::RequestedFilter;
 pub use topic::{
     TopicError, TopicFilter, check_topic_name, covers, is_bridge_state, is_client_event,
-    is_reserved, matches,
+    is_reserved, matches, overlap,
 };
 pub use version::ProtocolVersion;

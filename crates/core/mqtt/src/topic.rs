@@ -166,6 +166,21 @@ pub fn matches(filter: &str, topic: &str) -> bool {
     }
 }
 
+/// Whether some topic matches both filters.
+pub fn overlap(a: &str, b: &str) -> bool {
+    if a.starts_with('$') != b.starts_with('$') {
+        return false;
+    }
+    let (mut a, mut b) = (a.split('/'), b.split('/'));
+    loop {
+        match (a.next(), b.next()) {
+            (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
+            (Some(a), Some(b)) if a == b || a == "+" || b == "+" => {}
+            _ => return false,
+        }
+    }
+}
+
 /// Whether `filter` matches a topic, or every topic that another filter matches.
 #[inline]
 pub fn covers(filter: &str, topic_or_filter: &str) -> bool {

@@ -31,6 +31,9 @@ pub trait ClusterRouting: Send + Sync {
     /// for Kafka, but only briefly for a dispatcher.
     fn mark_all(&self) -> BoxFuture<'_, Result<(), StorageError>>;
 
+    /// Waits until all messages that this node has appended have reached the queue logs.
+    fn route_all(&self) -> BoxFuture<'_, Result<(), StorageError>>;
+
     /// Waits until this node's retained table has every message that precedes the table row at
     /// `since`, and its outboxes have their live copies. The caller has [marked](Self::mark_all)
     /// the logs after that row.

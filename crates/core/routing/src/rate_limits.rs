@@ -3,24 +3,36 @@
 use std::sync::Arc;
 
 use sluice_limits::RateTable;
-use sluice_limits::quota::{Charge, Quota, QuotaDecision};
-use sluice_storage::LogOffset;
+use sluice_limits::quota::{Charge, Quota, QuotaDecision, QuotaKind};
+use sluice_storage::{LocalBucket, LogOffset};
 
-/// The configured rate limits. A quota is `None` if it is disabled.
-#[derive(Default)]
+/// The configured rate limits. A reload can enable, change or disable each of them.
 pub struct RateLimits {
     /// PUBLISH packets from each client (LIM-1).
     pub incoming: RateTable,
     /// QoS 0 messages to each client (OUT-5).
     pub outgoing: RateTable,
     /// PUBLISH packets of the whole cluster, inbound and outbound (QUO-1).
-    pub throughput: Option<Arc<Quota>>,
+    pub throughput: Arc<Quota>,
     /// Copies that are stored in DEVICE queues (DEV-7).
-    pub device_queues: Option<Arc<Quota>>,
+    pub device_queues: Arc<Quota>,
     /// The end of the log at startup. The `device_queues` limit does not apply to messages below
     /// this offset: an earlier run may have admitted their copies, and the replay must not refuse
     /// them.
     pub log_end_at_startup: LogOffset,
+}
+
+impl Default for RateLimits {
+    fn default() -> Self {
+        let disabled = |purpose| Quota::disabled(purpose, Arc::new(LocalBucket::new(&[])));
+        Self {
+            incoming: RateTable::default(),
+            outgoing: RateTable::default(),
+            throughput: disabled(QuotaKind::Throughput),
+            device_queues: disabled(QuotaKind::DeviceQueues),
+            log_end_at_startup: LogOffset::ZERO,
+        }
+    }
 }
 
 /// What a published message does if this node has leased too few tokens for it.
@@ -39,7 +51,7 @@ impl RateLimits {
     /// server, or is a Will (QUO-2). `cost` is called only if there is a quota.
     #[inline]
     pub fn charge(&self, on_shortage: OnShortage, cost: impl FnOnce() -> u64) -> QuotaDecision {
-        let Some(quota) = &self.throughput else {
+        let Some(quota) = self.throughput.enabled() else {
             return QuotaDecision::Admitted(Charge::default());
         };
         let cost = cost();
@@ -63,8 +75,8 @@ impl RateLimits {
         tables.into_iter().filter_map(RateTable::enabled).for_each(RateTable::sweep);
     }
 
-    /// The enabled quotas. Each needs a task that calls [`Quota::run`].
+    /// Each quota needs a task that calls [`Quota::run`].
     pub fn quotas(&self) -> impl Iterator<Item = &Arc<Quota>> {
-        [&self.throughput, &self.device_queues].into_iter().flatten()
+        [&self.throughput, &self.device_queues].into_iter()
     }
 }

@@ -13,6 +13,8 @@ use crate::admin::commands::SessionCommands;
 use crate::admin::empty_queue::QueueEmptier;
 use crate::admin::inspector::ClientInspector;
 use crate::admin::nodes::Nodes;
+use crate::admin::rewrite_node::RewriteNode;
+use crate::admin::rewrites::RewriteEditor;
 use crate::admin::shares::Shares;
 use crate::admin::views::SessionViews;
 use crate::claim::cluster::ClusterClaims;
@@ -69,6 +71,7 @@ pub(crate) struct Components {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) events: Arc<Events>,
     pub(crate) rules: Arc<RuleStore>,
+    pub(crate) rewrites: RewriteEditor,
     pub(crate) shares: Arc<Shares>,
     pub(crate) retained: Arc<RetainedMessages>,
     pub(crate) publisher: Arc<ServerPublisher>,
@@ -141,7 +144,8 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
     let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);
     let emptier = QueueEmptier::new(&registry, &deps.queues.session, &events, &deps.journal);
-    let nodes = Nodes::new(deps, Answers::new(&registry, &subscribing, emptier));
+    let rewrite_node = RewriteNode::new(deps, &registry, &subscribing);
+    let nodes = Nodes::new(deps, Answers::new(&registry, &subscribing, emptier, rewrite_node));
     Components {
         config: deps.config.clone(),
         loader: Loader::new(deps, &registry, &engine, &lifecycle),
@@ -155,6 +159,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         views: SessionViews::new(deps, &registry, &engine),
         inspector: ClientInspector::new(deps, &registry, &engine, &nodes),
         rules: Arc::clone(&deps.rules),
+        rewrites: RewriteEditor::new(deps, &engine, &nodes, &subscribing),
         shares: Shares::new(deps),
         retained: RetainedMessages::new(deps),
         integrations: IntegrationSessions::new(deps, &registry, &engine, &claims, &commands),

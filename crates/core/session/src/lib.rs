@@ -136,7 +136,9 @@ pub use admin::answers::{ClientState, ConnectionState};
 pub use admin::commands::{SessionCommands, SessionError};
 pub use admin::empty_queue::Emptied;
 pub use admin::inspector::{ClientCount, ClientInspector, DeliverySnapshot};
+pub use admin::rewrites::{RewriteEditor, RewriteError, RewriteReport};
 pub use admin::shares::{GroupView, MemberView, ShareDraft, ShareError, Shares};
+pub use admin::unacknowledged::Unacknowledged;
 pub use admin::views::{SessionView, SessionViews, SubscriptionView};
 pub use client::conn::EndReason;
 pub use client::incoming::{IncomingConnection, PeerInfo, TlsPeer};
@@ -149,6 +151,7 @@ pub use integrations::{
     INTEGRATION_SUBSCRIPTION, IntegrationQueue, IntegrationSessions, integration_client,
 };
 pub use orphan_topics::OrphanTopics;
+pub use publish::delayed_access::delayed_access_check;
 #[doc(hidden)]
 pub use publish::limiter::{LimitDecision, PublishLimiter};
 pub use publish::rules::Destination;
@@ -162,6 +165,7 @@ pub use row::will::WillView;
 pub use sessions::Sessions;
 pub use state::reporter::WantedEvents;
 pub use subscribe::edit::{EditError, SubscriptionEdit};
+pub use subscribe::moves::impact::{Affected, AffectedKind, AffectedList};
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use sluice_events::history::{self, ClientEvent, History};
+use sluice_events::history::{self, History};
 use sluice_events::system_topics::SystemTopics;
 use sluice_mqtt::TopicFilter;
 use sluice_routing::LiveSubscription;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::commands::SessionCommands;
 use crate::admin::inspector::ClientInspector;
+use crate::admin::rewrites::RewriteEditor;
 use crate::admin::shares::Shares;
 use crate::admin::views::SessionViews;
 use crate::assembly::{Components, assemble};
@@ -94,8 +95,8 @@ impl Sessions {
         config: history::Config,
         stop: CancellationToken,
     ) -> JoinHandle<()> {
-        let system_topics = Arc::clone(self.system_topics());
-        let publish = move |events: &[(u64, ClientEvent)]| system_topics.publish_events(events);
+        let is_cluster = self.components.directory.is_some();
+        let publish = Arc::clone(self.system_topics()).event_publisher(is_cluster);
         let run = history::run(Arc::clone(self.history()), logs, config, publish, stop);
         task::spawn("history", run)
     }
@@ -177,6 +178,10 @@ impl Sessions {
 
     pub fn commands(&self) -> &Arc<SessionCommands> {
         &self.components.commands
+    }
+
+    pub fn rewrites(&self) -> &RewriteEditor {
+        &self.components.rewrites
     }
 
     pub fn rules(&self) -> &Arc<RuleStore> {

@@ -30,6 +30,7 @@ struct HealthEndpoint {
 pub(crate) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>) -> Router {
     let mut router = Router::new();
     if config.health {
+        let source = Arc::clone(&source);
         let health = HealthEndpoint { source, show_components: config.health_details };
         router = router.route("/actuator/health", get(health_reply).with_state(health));
     }
@@ -37,7 +38,7 @@ pub(crate) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>)
         router = router.route("/actuator/info", get(info_reply).with_state(info));
     }
     if config.prometheus {
-        router = router.route("/actuator/prometheus", get(prometheus_reply));
+        router = router.route("/actuator/prometheus", get(prometheus_reply).with_state(source));
     }
     router
 }
@@ -56,10 +57,13 @@ async fn health_reply(State(health): State<HealthEndpoint>) -> Response {
             components.into_iter().map(|component| (component.name.into(), describe(component)));
         body.insert("components".into(), Value::Object(components.collect()));
     }
-    // DEGRADED returns 200, so that a health check does not restart a broker that works.
-    let is_ready = worst < Status::OutOfService;
-    let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let code = if is_ready(worst) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, Json(Value::Object(body))).into_response()
+}
+
+/// DEGRADED is ready, so that a health check does not restart a broker that works.
+fn is_ready(status: Status) -> bool {
+    status < Status::OutOfService
 }
 
 fn describe(component: Component) -> Value {
@@ -79,8 +83,12 @@ async fn info_reply(State(info): State<Info>) -> Json<Value> {
 }
 
 /// Counting open file descriptors can be slow, so this runs on a thread that may block.
-async fn prometheus_reply() -> Response {
-    match tokio::task::spawn_blocking(metrics::render).await {
+async fn prometheus_reply(State(health): State<Arc<dyn HealthSource>>) -> Response {
+    let render = move || {
+        metrics::READY.set(health.components().iter().all(|part| is_ready(part.status)).into());
+        metrics::render()
+    };
+    match tokio::task::spawn_blocking(render).await {
         Ok(Ok(page)) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response(),
         Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),

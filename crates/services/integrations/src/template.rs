@@ -56,6 +56,25 @@ impl Template {
         })
     }
 
+    /// Whether the message lacks a value that the template needs.
+    pub(crate) fn lacks_value(&self, context: &ExpressionContext<'_>) -> bool {
+        self.has_null(context, |_| true)
+    }
+
+    /// Like [`Self::lacks_value`], but only for values from the payload.
+    pub(crate) fn lacks_field(&self, context: &ExpressionContext<'_>) -> bool {
+        self.has_null(context, |expression| expression.uses_variable("payload"))
+    }
+
+    fn has_null(&self, context: &ExpressionContext<'_>, counts: fn(&Expression) -> bool) -> bool {
+        self.0.iter().any(|part| match part {
+            TemplatePart::Text(_) => false,
+            TemplatePart::Expression(expression) => {
+                counts(expression) && expression.output(context).is_ok_and(|value| value.is_null())
+            }
+        })
+    }
+
     /// The text before the first expression.
     pub(crate) fn prefix(&self) -> &str {
         match self.0.first() {

@@ -1,7 +1,9 @@
 //! Searches and sorts long lists for the REST API.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
+
+use sluice_mqtt::natural_order;
 
 /// A case-insensitive substring search.
 #[derive(Debug)]
@@ -36,7 +38,7 @@ pub fn is_listed(list: Option<&str>, item: &str) -> bool {
 }
 
 /// The value of the property that a list is sorted by.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SortKey {
     Number(u64),
     Text(String),
@@ -48,12 +50,29 @@ impl SortKey {
     }
 }
 
+impl Ord for SortKey {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Number(a), Self::Number(b)) => a.cmp(b),
+            (Self::Text(a), Self::Text(b)) => natural_order(a, b),
+            (Self::Number(_), Self::Text(_)) => Ordering::Less,
+            (Self::Text(_), Self::Number(_)) => Ordering::Greater,
+        }
+    }
+}
+
+impl PartialOrd for SortKey {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 /// The sort key of an entry, and its name (see [`entry_name`]). Entries with a lower rank come
 /// first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    Ascending((SortKey, String)),
-    Descending(Reverse<(SortKey, String)>),
+    Ascending((SortKey, SortKey)),
+    Descending(Reverse<(SortKey, SortKey)>),
 }
 
 /// Selects the first `limit` entries in sort order without sorting the whole list. It holds only
@@ -75,6 +94,7 @@ impl Ranking {
     /// entry that it replaces. Returns `None` if the entry is not among the first `limit` entries.
     /// `name` decides the order of entries with equal keys.
     pub fn offer(&mut self, key: SortKey, name: String) -> Option<usize> {
+        let name = SortKey::Text(name);
         let rank = match self.descending {
             true => Rank::Descending(Reverse((key, name))),
             false => Rank::Ascending((key, name)),

@@ -2,16 +2,17 @@
 //! after a queue has overflowed count against one budget for all queues.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use sluice_storage::QueueKey;
 use sluice_storage::burst::{self, ACK_TIMEOUT, FIRST_ACK_TIMEOUT};
+use sluice_storage::{NearlyFull, QueueKey};
 use tokio::time::Instant;
 
 /// The queues that are in a burst, and their use of the budget.
 #[derive(Debug)]
 pub(super) struct Bursts {
-    budget: u64,
+    budget: AtomicU64,
     /// Never lock a shard of the queues while holding this lock.
     state: Mutex<State>,
 }
@@ -32,11 +33,21 @@ struct Burst {
 
 impl Bursts {
     pub(super) fn new(budget: u64) -> Self {
-        Self { budget, state: Mutex::default() }
+        Self { budget: budget.into(), state: Mutex::default() }
     }
 
     pub(super) fn are_enabled(&self) -> bool {
-        self.budget > 0
+        self.budget.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns `false` if the budget is already larger.
+    pub(super) fn raise_budget(&self, bytes: u64) -> bool {
+        self.budget.fetch_max(bytes, Ordering::Relaxed) <= bytes
+    }
+
+    /// Whether the budget is far from used up.
+    pub(super) fn have_room(&self) -> bool {
+        !NearlyFull::is_near(self.state.lock().total_bytes, self.budget.load(Ordering::Relaxed))
     }
 
     /// The bytes that a queue may use. A larger one shrinks at its next append, or at the next
@@ -46,7 +57,7 @@ impl Bursts {
         let own = state.by_queue_number.get(&queue_number).map(|burst| burst.bytes);
         let queues = state.by_queue_number.len() + usize::from(own.is_none());
         let used_by_others = state.total_bytes - own.unwrap_or(0);
-        burst::allowance(self.budget, used_by_others, queues)
+        burst::allowance(self.budget.load(Ordering::Relaxed), used_by_others, queues)
     }
 
     /// Starts the timeout of a new burst. `is_recovered`: the burst began before the last restart.

@@ -67,7 +67,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_storage::{NearlyFull, StorageError};
+use sluice_storage::{NearlyFull, QueueSetting, StorageError};
 
 pub use self::backup::{
     Backup, BackupError, BackupInfo, BackupReader, Backups, ClusterBackupWriter, ClusterItem,
@@ -127,6 +127,12 @@ impl Embedded {
     /// Returns a handle for making backups. `folder` must be the data folder of this storage.
     pub fn backups(&self, folder: &Path) -> Backups {
         Backups::new(Arc::clone(&self.checkpointer), folder)
+    }
+
+    /// Returns a function that raises a limit, or returns `false` if the limit is already higher.
+    pub fn limit_raiser(&self) -> impl Fn(QueueSetting, u64) -> bool + Send + Sync + use<> {
+        let queues = Arc::clone(&self.checkpointer.queues);
+        move |setting, value| queues.raise_limit(setting, value)
     }
 
     /// Returns a function that visits all queues.

@@ -77,6 +77,8 @@ pub(super) struct Queue {
     pub(super) acked: u64,
     /// The reader has acknowledged an entry since the burst began or was last checked.
     pub(super) has_acked: bool,
+    /// Changes whenever the reader takes entries.
+    pub(super) progress: u16,
     /// Packet IDs were reserved since the queue was loaded.
     has_reserved: bool,
     /// The queue differs from the database.
@@ -145,6 +147,7 @@ impl Queue {
             scan_due: false,
             acked: 0,
             has_acked: false,
+            progress: 0,
             has_reserved: false,
             dirty: false,
             removal_pending: false,
@@ -504,6 +507,7 @@ impl Queue {
     pub(super) fn mark_progress(&mut self) {
         self.meta.has_reader = true;
         self.has_acked = true;
+        self.progress = self.progress.wrapping_add(1);
     }
 
     /// Removes the oldest entries until the queue is within `max_bytes` or within `limit`. In the

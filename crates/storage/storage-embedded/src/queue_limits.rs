@@ -5,6 +5,7 @@
 //! entries that are no longer in memory.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sluice_storage::QueueKey;
@@ -32,22 +33,55 @@ pub(super) enum QueueLimit {
     },
 }
 
-impl EmbeddedSettings {
+/// The limits of all queues. A reload can raise the sizes.
+#[derive(Debug)]
+pub(super) struct Limits {
+    pub(super) device: Bounds,
+    pub(super) application: Bounds,
+    pub(super) application_group: Bounds,
+}
+
+#[derive(Debug)]
+pub(super) struct Bounds {
+    /// In messages for DEVICE queues, and otherwise in bytes.
+    size: AtomicU64,
+    ttl_ms: Option<u64>,
+}
+
+impl Bounds {
+    fn new(size: Option<u64>, ttl: Option<Duration>) -> Self {
+        Self { size: size.unwrap_or(u64::MAX).into(), ttl_ms: ttl.map(millis) }
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.size.load(Ordering::Relaxed)
+    }
+
+    /// Returns `false` if the size is already larger.
+    pub(super) fn raise(&self, size: u64) -> bool {
+        self.size.fetch_max(size, Ordering::Relaxed) <= size
+    }
+}
+
+impl Limits {
+    pub(super) fn new(settings: &EmbeddedSettings) -> Self {
+        Self {
+            device: Bounds::new(Some(settings.queue_limit), Some(settings.queue_ttl)),
+            application: Bounds::new(settings.application_bytes, settings.application_ttl),
+            application_group: Bounds::new(settings.shared_bytes, settings.shared_ttl),
+        }
+    }
+
     /// Returns the queue's limit, and the time to live (in ms) for messages that have no expiry
     /// time.
-    pub(super) fn limits_of(&self, queue: &QueueKey) -> (QueueLimit, Option<u64>) {
+    pub(super) fn of(&self, queue: &QueueKey) -> (QueueLimit, Option<u64>) {
+        let in_bytes = |bounds: &Bounds| (QueueLimit::Bytes(bounds.size()), bounds.ttl_ms);
         match queue {
             QueueKey::Device(_) | QueueKey::DeviceGroup(_) => {
-                (QueueLimit::Messages(self.queue_limit), Some(millis(self.queue_ttl)))
+                (QueueLimit::Messages(self.device.size()), self.device.ttl_ms)
             }
-            QueueKey::Application(_) => {
-                let bytes = self.application_bytes.unwrap_or(u64::MAX);
-                (QueueLimit::Bytes(bytes), self.application_ttl.map(millis))
-            }
-            QueueKey::ApplicationGroup(_) => {
-                let bytes = self.shared_bytes.unwrap_or(u64::MAX);
-                (QueueLimit::Bytes(bytes), self.shared_ttl.map(millis))
-            }
+            QueueKey::Application(_) => in_bytes(&self.application),
+            QueueKey::ApplicationGroup(_) => in_bytes(&self.application_group),
         }
     }
 }
@@ -206,11 +240,12 @@ mod tests {
             shared_ttl: None,
             ..EmbeddedSettings::default()
         };
-        let group = settings.limits_of(&QueueKey::ApplicationGroup(Arc::from("$share/g/t")));
+        let limits = Limits::new(&settings);
+        let group = limits.of(&QueueKey::ApplicationGroup(Arc::from("$share/g/t")));
         assert_eq!(group, (QueueLimit::Bytes(7), None));
-        let client = settings.limits_of(&QueueKey::Application(ClientId::new("$share/g/t")));
+        let client = limits.of(&QueueKey::Application(ClientId::new("$share/g/t")));
         assert_eq!(client, (QueueLimit::Bytes(1_048_576_000), Some(604_800_000)));
-        let device = settings.limits_of(&QueueKey::DeviceGroup(Arc::from("$share/g/t")));
+        let device = limits.of(&QueueKey::DeviceGroup(Arc::from("$share/g/t")));
         assert_eq!(device.0, QueueLimit::Messages(10_000));
     }
 

@@ -13,7 +13,7 @@ use ahash::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use sluice_storage::{
     Appended, AtomicLogOffset, Incarnation, IntegrationProgress, LogBatch, LogOffset, NearlyFull,
-    QueueAppend, QueueKey, QueuePointer, QueueState, QueuedMessage, StorageError,
+    QueueAppend, QueueKey, QueuePointer, QueueSetting, QueueState, QueuedMessage, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
@@ -22,7 +22,7 @@ use super::chunks::{Chunk, PageSources};
 use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
 use super::losses::QueueLosses;
 use super::queue::Queue;
-use super::queue_limits::{QueueLimit, reached_limit};
+use super::queue_limits::{Limits, QueueLimit, reached_limit};
 use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
 use super::settings::EmbeddedSettings;
 use super::wal::FrameKind;
@@ -52,6 +52,7 @@ pub(super) struct Queues {
     shards: Vec<Mutex<QueueShard>>,
     hasher: RandomState,
     settings: EmbeddedSettings,
+    limits: Limits,
     bursts: Bursts,
     /// Bytes of messages in memory.
     hot_bytes: AtomicI64,
@@ -127,6 +128,7 @@ impl Queues {
         Self {
             shards: (0..SHARDS).map(|_| shard()).collect(),
             hasher: hasher.clone(),
+            limits: Limits::new(&settings),
             bursts: Bursts::new(settings.burst_bytes.unwrap_or(settings.max_log_bytes / 2)),
             settings,
             hot_bytes: AtomicI64::new(0),
@@ -357,7 +359,7 @@ impl Queues {
         now_ms: u64,
     ) -> Appended {
         let QueueAppend { queue: key, incarnation, mut entries } = append;
-        let (limit, ttl_ms) = self.settings.limits_of(&key);
+        let (limit, ttl_ms) = self.limits.of(&key);
         for entry in entries.iter_mut().filter(|entry| entry.expires_at_ms.is_none()) {
             let received_at_ms = entry.message.batch().received_at_ms();
             entry.expires_at_ms = ttl_ms.map(|ttl_ms| received_at_ms.saturating_add(ttl_ms));
@@ -409,7 +411,7 @@ impl Queues {
         if first.offset < self.replay_end.load(Ordering::Relaxed) {
             return None;
         }
-        let (_, ttl_ms) = self.settings.limits_of(key);
+        let (_, ttl_ms) = self.limits.of(key);
         let mut shard = self.shard(key);
         let queue = shard.find_and_mark_dirty(key, incarnation)?;
         let delta = queue.append_pointers(batch, pointers, ttl_ms, log_range)?;
@@ -518,8 +520,19 @@ impl Queues {
         self.modify(key, incarnation, |queue| queue.mark_sent(sent_below));
     }
 
+    pub(super) fn raise_limit(&self, setting: QueueSetting, value: u64) -> bool {
+        match setting {
+            QueueSetting::DeviceMessages => self.limits.device.raise(value),
+            // Only a cluster has this limit.
+            QueueSetting::DeviceBytes => true,
+            QueueSetting::BurstBytes => self.bursts.raise_budget(value),
+            QueueSetting::ApplicationBytes => self.limits.application.raise(value),
+            QueueSetting::ApplicationGroupBytes => self.limits.application_group.raise(value),
+        }
+    }
+
     pub(super) fn message_limit(&self, key: &QueueKey) -> Option<u64> {
-        match self.settings.limits_of(key).0 {
+        match self.limits.of(key).0 {
             QueueLimit::Messages(messages) | QueueLimit::Burst { messages, .. } => Some(messages),
             QueueLimit::Bytes(_) => None,
         }
@@ -550,7 +563,7 @@ impl Queues {
 
     /// Ends the bursts of stalled readers, and shrinks the others to their share of the budget.
     pub(super) fn check_bursts(&self, now_ms: u64) {
-        let limit = self.settings.queue_limit;
+        let limit = self.limits.device.size();
         for (key, number) in self.bursts.queues() {
             let mut scan_due = false;
             self.update(&key, number, |queue| {
@@ -695,18 +708,21 @@ impl Queues {
 
     /// Leaves out the queues of integrations, which report their own backlog.
     pub(super) fn nearly_full(&self) -> NearlyFull {
-        let mut found = NearlyFull::default();
+        let (mut found, has_room) = (NearlyFull::default(), self.bursts.have_room());
         for shard in &self.shards {
             let shard = shard.lock();
             let queues = shard.queues.iter().filter(|(_, queue)| queue.depth() > 0);
             for (key, queue) in queues.filter(|(key, _)| !key.is_integration()) {
-                let usage = match self.settings.limits_of(key).0 {
+                let usage = match self.limits.of(key).0 {
                     QueueLimit::Messages(messages) | QueueLimit::Burst { messages, .. } => {
                         (queue.depth(), messages)
                     }
                     QueueLimit::Bytes(bytes) => (queue.meta.extents.bytes(), bytes),
                 };
-                found.offer(key.name(), &[usage]);
+                match has_room && queue.meta.has_reader && !key.is_application() {
+                    true => found.offer_burst(key.name(), usage, queue.progress.into()),
+                    false => found.offer(key.name(), &[usage]),
+                }
             }
         }
         found
@@ -744,7 +760,7 @@ impl Queues {
     /// Ends the scan of a full queue: calls [`Queue::expire`] with the expiry times of its cold
     /// entries.
     pub(super) fn expire(&self, key: &QueueKey, queue_number: u64, cold: &[Expiry], now_ms: u64) {
-        let (QueueLimit::Messages(limit), _) = self.settings.limits_of(key) else { return };
+        let (QueueLimit::Messages(limit), _) = self.limits.of(key) else { return };
         self.update(key, queue_number, |queue| (queue.expire(cold, now_ms, limit), true));
     }
 

@@ -79,8 +79,6 @@ pub struct EmbeddedSettings {
     pub cache_bytes: u64,
     /// The limits of the throughput quota (QUO-1). Empty: no limit.
     pub quota_windows: Vec<Window>,
-    /// Rate limits for messages that are added to DEVICE queues (DEV-7).
-    pub device_rate_windows: Vec<Window>,
 }
 
 impl Default for EmbeddedSettings {
@@ -111,7 +109,6 @@ impl Default for EmbeddedSettings {
             history_min_free_bytes: 0,
             cache_bytes: 4 << 20,
             quota_windows: Vec::new(),
-            device_rate_windows: Vec::new(),
         }
     }
 }

@@ -276,7 +276,7 @@ fn create_stores(
         queues: QueueHandles::new(Arc::new(queues)),
         leases: None,
         quota_bucket: Arc::new(LocalBucket::new(&settings.quota_windows)),
-        device_bucket: Arc::new(LocalBucket::new(&settings.device_rate_windows)),
+        device_bucket: Arc::new(LocalBucket::new(&[])),
         peers: None,
     }
 }

@@ -20,6 +20,9 @@ pub trait TokenBucket: Send + Sync {
 
     /// Puts unused tokens back into the bucket, up to its capacity.
     fn refund(&self, n: u64) -> BoxFuture<'_, Result<(), StorageError>>;
+
+    /// Replaces the limit for this node's later draws. Without windows, there is no limit.
+    fn set_windows(&self, windows: &[Window]);
 }
 
 /// A rate limit: `capacity` tokens, which are refilled evenly over `period`.
@@ -99,6 +102,10 @@ impl TokenBucket for LocalBucket {
             }
             Ok(())
         })
+    }
+
+    fn set_windows(&self, windows: &[Window]) {
+        *self.windows.lock() = Self::new(windows).windows.into_inner();
     }
 }
 

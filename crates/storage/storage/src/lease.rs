@@ -243,9 +243,12 @@ pub trait Leases: Send + Sync {
         holder: Weak<dyn LeaseHolder>,
     ) -> Arc<dyn GroupLink>;
 
-    /// How many messages wait in each group. Leaves out the groups in which none waits, and those
-    /// that do not answer in time.
+    /// How many messages wait in each group. Leaves out the groups that have neither waiting nor
+    /// leased messages, and those that do not answer in time.
     fn backlogs(&self) -> BoxFuture<'_, BTreeMap<Arc<str>, u64>>;
+
+    /// Like [`Self::backlogs`], but waits for all answers. The caller limits the wait.
+    fn busy_groups(&self) -> BoxFuture<'_, Result<BTreeMap<Arc<str>, u64>, StorageError>>;
 
     /// Call this once the tables are loaded.
     fn set_roster(&self, roster: Weak<dyn GroupRoster>);

@@ -74,8 +74,8 @@ pub use peers::{PartitionStatus, Peers};
 pub use queue::{
     Appended, IntegrationProgress, IntegrationQueues, NearlyFull, PacketIdRange, Page, QueueAppend,
     QueueAppender, QueueEntry, QueueHandles, QueueInspector, QueueLifecycle, QueuePointer,
-    QueueReader, QueueState, QueueSummary, QueuedMessage, RetentionLimits, SeqSet, SessionQueues,
-    burst,
+    QueueReader, QueueSetting, QueueState, QueueSummary, QueuedMessage, RetentionLimits, SeqSet,
+    SessionQueues, burst,
 };
 pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
 pub use stores::Stores;

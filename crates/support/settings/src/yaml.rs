@@ -122,7 +122,8 @@ fn flatten(
                 continue;
             }
             Value::Sequence(items) => {
-                let texts: Option<Vec<String>> = items.into_iter().map(scalar).collect();
+                let texts: Option<Vec<String>> =
+                    items.into_iter().map(|item| list_item(&key, item)).collect();
                 texts.map_or(Content::InvalidList, |texts| Content::Text(texts.join(",")))
             }
             // Do not show the tag: it may be a password that starts with `!`.
@@ -139,6 +140,13 @@ fn flatten(
         entries.push((key, content));
     }
     Ok(())
+}
+
+/// Only the names of roles can contain commas. They are then quoted as in CSV.
+fn list_item(key: &str, item: Value) -> Option<String> {
+    let text = scalar(item)?;
+    let needs_quotes = key.ends_with("-roles") && text.contains(',') && !text.contains("${");
+    Some(if needs_quotes { format!("\"{}\"", text.replace('"', "\"\"")) } else { text })
 }
 
 fn scalar(value: Value) -> Option<String> {

@@ -119,6 +119,8 @@ pub struct Changes {
 #[derive(Clone, Copy, Debug, Default)]
 struct RowTotals {
     count: u64,
+    /// The part of `count` that is not new to [`take_new_topics`].
+    taken: u64,
     first_ms: u64,
     last_ms: u64,
 }
@@ -134,7 +136,7 @@ impl RowTotals {
     }
 
     fn row(&self, client: &str, topic: &str, (reason, direction): DropKind) -> DroppedRow {
-        let RowTotals { count, first_ms, last_ms } = *self;
+        let RowTotals { count, first_ms, last_ms, .. } = *self;
         let client = client.into();
         let topic = topic.into();
         DroppedRow { client, topic, reason, direction, count, first_ms, last_ms }
@@ -258,6 +260,7 @@ impl DropTable {
             false => self.rows.entry(DropKey { client, topic, reason, direction }).or_default(),
         };
         totals.add(count, first_ms, last_ms);
+        totals.taken += count;
     }
 
     /// The drops keep their times, so that they do not look like new ones.
@@ -332,7 +335,7 @@ impl DropTable {
             let totals = self.unattributed.entry(kind).or_default();
             if count != totals.count {
                 let first_ms = if totals.count == 0 { now_ms } else { totals.first_ms };
-                *totals = RowTotals { count, first_ms, last_ms: now_ms };
+                *totals = RowTotals { count, taken: 0, first_ms, last_ms: now_ms };
             }
         }
     }
@@ -404,6 +407,20 @@ pub fn visit_clients_since(from_ms: u64, visit: &mut dyn FnMut(&str, DropReason,
     for (key, _) in STATS.table.lock().rows.iter().filter(|(_, row)| row.last_ms >= from_ms) {
         visit(&key.client, key.reason, key.direction);
     }
+}
+
+/// Returns the topics with drops for `reason` since the last call, and the numbers of these drops.
+/// A topic appears once for each client. Reads the whole table.
+pub fn take_new_topics(reason: DropReason) -> Vec<(Box<str>, u64)> {
+    STATS.merge(clock::wall_ms());
+    let mut topics = Vec::new();
+    for (key, row) in &mut STATS.table.lock().rows {
+        if key.reason == reason && row.taken < row.count {
+            topics.push((key.topic.clone(), row.count - row.taken));
+            row.taken = row.count;
+        }
+    }
+    topics
 }
 
 /// Selects rows by their client and their topic.

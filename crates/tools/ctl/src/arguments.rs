@@ -68,7 +68,7 @@ pub(crate) enum CtlCommand {
     Topics(TopicsCommand),
     /// Search and export past messages, and browse the topic tree.
     Messages(MessagesArgs),
-    /// Show where a past message went, or why a client did not get it.
+    /// Show where a past message went, or which messages a client has missed and why.
     Explain(ExplainArgs),
     /// Show or change which past messages are kept.
     History {
@@ -170,7 +170,7 @@ pub(crate) enum ProblemsCommand {
     Unsilence { id: String },
     /// List the silences.
     Silences,
-    /// Send a test message to `problems.webhook.url`.
+    /// Send a test message to the webhook for problems.
     TestWebhook,
 }
 
@@ -338,7 +338,7 @@ pub(crate) enum ApiKeysCommand {
         #[arg(long, conflicts_with = "expires_in")]
         no_expiry: bool,
     },
-    /// Delete a key. It stops working on all nodes.
+    /// Delete a key, and the keys that were created with it. They stop working on all nodes.
     Delete { name: String },
 }
 

@@ -343,6 +343,10 @@ fn show_dead_letter(letter: &Value, output: &Output) -> Result<()> {
     let payload = STANDARD.decode(text(&letter["payload"])).unwrap_or_default();
     let is_complete = letter["payloadSize"] == payload.len();
     let payload_title = if is_complete { "payload" } else { "start of payload" };
+    let payload = match letter["payload"] {
+        Value::Null => ("payload", "(needs the grant to read past payloads)".to_owned()),
+        _ => (payload_title, String::from_utf8_lossy(&payload).into_owned()),
+    };
     let facts = [
         ("reason", text(&letter["reason"])),
         ("rejected", output.time(&letter["rejectedTime"])),
@@ -350,7 +354,7 @@ fn show_dead_letter(letter: &Value, output: &Output) -> Result<()> {
         ("topic", text(&letter["topic"])),
         ("client", text(&letter["clientId"])),
         ("size (bytes)", text(&letter["payloadSize"])),
-        (payload_title, String::from_utf8_lossy(&payload).into_owned()),
+        payload,
     ];
     show_facts(&facts, output)
 }

@@ -27,6 +27,7 @@ pub mod private_file;
 mod problems;
 mod providers;
 mod reload;
+mod rewrite_changes;
 mod rules;
 mod security;
 

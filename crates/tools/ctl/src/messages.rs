@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::client::{Client, CtlError};
 use super::commands::field;
 use super::output::{Output, TableColumn, client_name, text};
-use super::periods::parse_since;
+use super::periods::{parse_since, parse_until};
 
 /// The largest page of `/api/messages`.
 const PAGE_SIZE: usize = 5000;
@@ -31,7 +31,7 @@ enum MessagesCommand {
     Search(SearchArgs),
     /// Print all matching messages as JSON Lines, oldest first.
     Export(Selection),
-    /// List one level of the topic tree, with last values and rates.
+    /// List one level of the topic tree, or find topics by name, with last values and rates.
     Tree(TreeArgs),
     /// List the course of a topic's number or JSON field, in up to 500 points.
     Values(ValuesArgs),
@@ -66,11 +66,11 @@ struct Selection {
 
 #[derive(Debug, Args)]
 struct Period {
-    /// How far to go back, for example 30m or 2h, or a time such as 2026-12-20T08:00:00+01:00.
+    /// How far to go back, for example 30m or 2h, or a time such as '2026-12-20 08:00:00'.
     #[arg(long, value_parser = parse_since)]
     since: Option<u64>,
     /// Where to end, in the same form [default: now]
-    #[arg(long, value_parser = parse_since)]
+    #[arg(long, value_parser = parse_until)]
     until: Option<u64>,
 }
 
@@ -78,6 +78,9 @@ struct Period {
 struct TreeArgs {
     /// List the level below this topic [default: the first level]
     parent: Option<String>,
+    /// List the topics of all levels that contain this text, in upper or lower case.
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    find: Option<String>,
     /// Begin at this name.
     #[arg(long, value_name = "NAME")]
     start: Option<String>,
@@ -223,6 +226,7 @@ fn preview(message: &Value) -> String {
 fn tree(client: &mut Client, args: TreeArgs, output: &Output) -> Result<(), CtlError> {
     let parameters = [
         ("parent", args.parent),
+        ("textSearch", args.find),
         ("start", args.start),
         ("limit", Some(args.limit.to_string())),
         ("scanSeconds", Some(SCAN_SECONDS.into())),

@@ -1,5 +1,6 @@
 //! Failures of nodes, Kafka and Redis, and the problems that a single node has too.
 
+mod outages;
 mod restarts;
 
 use std::process::Command;

@@ -14,7 +14,7 @@ use crate::codec;
 use crate::effects::{Effects, Size};
 use crate::group::GroupEntry;
 use crate::payloads::{NewPayload, PayloadId};
-use crate::trace::{Place, UNTRACED};
+use crate::trace::{Key, Place, UNTRACED};
 
 /// The limit for the staged entries of a topic that does not accept them. Owners must agree on it,
 /// so it is part of the log's format.
@@ -131,10 +131,11 @@ impl Queue {
     ) {
         let for_group = matches!(self.id.name, Name::Group(_)).then(|| group_entry(payload).into());
         let (payload, bytes) = (payload.id, payload.info.bytes);
-        fx.trace(self.id.name.as_str(), |copy, _| match copy.is_in_group(payload) {
-            // A message comes back from an overflow as another payload.
-            true => copy.end(UNTRACED),
-            false => copy.enter(Place::Staged(self.id.incarnation, self.end)),
+        let TopicId { name, incarnation } = &self.id;
+        // A message comes back from an overflow as another payload.
+        fx.trace(name.as_str(), [Key::Group(payload)], |copy, _| copy.end(UNTRACED));
+        fx.trace(name.as_str(), [Key::Arriving], |copy, _| {
+            copy.place = Place::Staged(*incarnation, self.end);
         });
         fx.hold(payload);
         let subscription_ids = subscription_ids.into();
@@ -155,7 +156,7 @@ impl Queue {
                 self.staged_bytes -= u64::from(entry.bytes);
                 fx.release(entry.payload);
                 let (name, reason) = (self.id.name.as_str(), DropReason::StorageDamaged);
-                fx.trace_drop(name, reason, |copy| copy.is_staged(entry.payload));
+                fx.trace_drop(name, reason, [Key::Staged(entry.payload)]);
                 fx.dropped(reason, name, 1);
             }
             !is_lost
@@ -172,10 +173,9 @@ impl Queue {
         let is_next = |queue: &Self| queue.staged.front().map(|entry| entry.payload) <= through;
         self.unstage_while(is_next, are_rejected.then_some(DropReason::DeliveryFailed), fx);
         self.end = self.end.max(end);
-        fx.trace(self.id.name.as_str(), |copy, _| {
-            if let Place::Staged(session, start) = copy.place
-                && Some(copy.payload) <= through
-            {
+        let forwarded = Key::FIRST_STAGED..=through.map_or(Key::FIRST_STAGED, Key::Staged);
+        fx.trace_range(self.id.name.as_str(), forwarded, |copy, _| {
+            if let Place::Staged(session, start) = copy.place {
                 copy.place = Place::Topic(session, start.min(self.end - 1)..self.end);
             }
         });
@@ -202,7 +202,7 @@ impl Queue {
             self.staged_bytes -= u64::from(entry.bytes);
             fx.release(entry.payload);
             if let Some(reason) = dropped_as {
-                fx.trace_drop(self.id.name.as_str(), reason, |copy| copy.is_staged(entry.payload));
+                fx.trace_drop(self.id.name.as_str(), reason, [Key::Staged(entry.payload)]);
             }
             count += 1;
         }

@@ -16,6 +16,7 @@ use crate::effects::{Effects, Output, Size};
 use crate::group::{GroupEntry, Groups, Holder};
 use crate::payloads::{NewPayload, PayloadId, Payloads};
 use crate::record::{GroupCopy, SessionCopy};
+use crate::trace::Key;
 
 /// An APPLICATION group with a larger backlog overflows. Owners must agree on this size, so it is
 /// part of the log's format.
@@ -104,7 +105,7 @@ impl Applications {
         let writer = fx.writer();
         match op {
             ApplicationOp::Claim { topic, epoch } => {
-                fx.trace(topic.name.as_str(), |copy, now_ms| copy.connect(epoch, now_ms));
+                fx.trace_connection(topic.name.as_str(), epoch);
                 let queue = self.get_or_create(topic, fx);
                 let status =
                     queue.and_then(|queue| queue.claim(epoch, writer).then(|| queue.status()));
@@ -204,7 +205,10 @@ impl Applications {
     }
 
     fn clear_groups(&mut self, groups: &mut Groups, fx: &mut Effects<'_>) {
-        std::mem::take(groups).entries().for_each(|(_, entry, _)| fx.release(entry.payload()));
+        for (filter, entry, _) in std::mem::take(groups).entries() {
+            fx.trace_drop(filter, DropReason::SessionEnded, [Key::Group(entry.payload())]);
+            fx.release(entry.payload());
+        }
         let overflows = self.queues.keys().filter(|name| matches!(name, Name::Group(_)));
         for name in overflows.cloned().collect::<Vec<_>>() {
             self.end(&name, fx);

@@ -19,7 +19,7 @@ use crate::effects::{Effects, Output, Size};
 use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads};
 use crate::record::SessionCopy;
 use crate::sessions::Sessions;
-use crate::trace::{Place, TracedCopy};
+use crate::trace::{Key, Place};
 
 /// How many queues one step of the sweep compares with their sessions.
 const SWEEP_QUEUES: usize = 128;
@@ -58,7 +58,7 @@ impl Devices {
             && (!queue.is_far_behind() || is_live && payload.message.view().retain);
         let (seq, expires_at_ms) = (queue.status().next_seq, payload.info.expires_at_ms);
         let entry = Listed { seq, delivery, subscription_ids, expires_at_ms, has_pubrec: false };
-        fx.trace(name, |copy, _| copy.enter(Place::Device { seq }));
+        fx.trace(name, [Key::Arriving], |copy, _| copy.place = Place::Device { seq });
         fx.hold(payload.id);
         queue.push(&entry, payload.id, payload.info.bytes);
         queue.trim(name, Size { messages: fx.limits().messages, bytes: fx.limits().bytes }, fx);
@@ -101,7 +101,7 @@ impl Devices {
             Some(_) | None => None,
         };
         let Some(queue) = queue else { return fx.answer(&None::<()>, Vec::new()) };
-        fx.trace(name, |copy, now_ms| trace_change(copy, &change, epoch, now_ms));
+        trace_change(name, &change, epoch, fx);
         match change {
             Change::Open => {
                 let opened = queue.open(name, epoch, fx);
@@ -265,13 +265,12 @@ impl Devices {
     }
 }
 
-fn trace_change(copy: &mut TracedCopy, change: &Change, epoch: Epoch, now_ms: u64) {
-    if let Change::Ack { seqs, .. } | Change::Received(seqs) = change
-        && copy.is_among(seqs)
-    {
-        copy.consume(epoch, now_ms);
+fn trace_change(name: &str, change: &Change, epoch: Epoch, fx: &mut Effects<'_>) {
+    if let Change::Ack { seqs, .. } | Change::Received(seqs) = change {
+        let keys = seqs.iter().copied().map(Key::Device);
+        fx.trace(name, keys, |copy, now_ms| copy.consume(epoch, now_ms));
     } else if matches!(change, Change::Open) {
-        copy.connect(epoch, now_ms);
+        fx.trace_connection(name, epoch);
     }
 }
 

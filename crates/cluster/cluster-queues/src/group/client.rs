@@ -184,6 +184,11 @@ impl Leases for GroupClient {
         Box::pin(async { answers.await.into_iter().flatten().flatten().collect() })
     }
 
+    fn busy_groups(&self) -> BoxFuture<'_, Result<BTreeMap<Arc<str>, u64>, StorageError>> {
+        let answers = try_join_all(self.ask_all(Query::Backlogs));
+        Box::pin(async { Ok(answers.await?.into_iter().flatten().collect()) })
+    }
+
     fn set_roster(&self, roster: Weak<dyn GroupRoster>) {
         self.roster.get_or_init(|| roster);
     }

@@ -111,7 +111,7 @@ impl Groups {
                     let backlog = group.backlog().messages + overflow(filter);
                     let is_found = match query {
                         Query::GroupsOf(member) => group.knows(member),
-                        Query::Backlogs => backlog > 0,
+                        Query::Backlogs => backlog > 0 || group.entries().next().is_some(),
                     };
                     is_found.then(|| (Arc::clone(filter), backlog))
                 });
@@ -235,11 +235,10 @@ impl Groups {
         Some(Backlog { messages, bytes, application: group.is_application() })
     }
 
-    /// The member that has a lease on this payload.
-    pub(crate) fn holder_of(&self, filter: &str, payload: PayloadId) -> Option<MemberId> {
-        let (.., holder) =
-            self.groups.get(filter)?.entries().find(|(_, entry, _)| entry.payload == payload)?;
-        Some(holder?.member)
+    /// The payloads of a group on which a member has a lease.
+    pub(crate) fn holders(&self, filter: &str) -> BTreeMap<PayloadId, MemberId> {
+        let entries = self.groups.get(filter).into_iter().flat_map(|group| group.entries());
+        entries.filter_map(|(_, entry, holder)| Some((entry.payload, holder?.member))).collect()
     }
 
     /// All messages, group by group and oldest first.

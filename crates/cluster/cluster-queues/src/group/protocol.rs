@@ -61,7 +61,7 @@ pub(super) enum Correction {
 pub(super) enum Query {
     /// The groups that know this member.
     GroupsOf(MemberId),
-    /// The groups in which messages wait.
+    /// The groups in which messages wait, or are leased.
     Backlogs,
 }
 

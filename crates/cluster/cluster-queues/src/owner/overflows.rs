@@ -37,9 +37,15 @@ pub(super) struct Overflows {
 
 impl Overflows {
     pub(super) fn new(settings: &Settings) -> Self {
+        let mut overflows = Self { limit: 0, budget: 0, readers: BTreeMap::new() };
+        overflows.set_limits(settings);
+        overflows
+    }
+
+    pub(super) fn set_limits(&mut self, settings: &Settings) {
+        self.limit = settings.limits.messages;
         // No client can acknowledge while a command runs.
-        let budget = if settings.is_command { 0 } else { settings.burst_bytes };
-        Self { limit: settings.limits.messages, budget, readers: BTreeMap::new() }
+        self.budget = if settings.is_command { 0 } else { settings.burst_bytes };
     }
 
     /// `None` if this owner leaves the limit to the dispatchers.

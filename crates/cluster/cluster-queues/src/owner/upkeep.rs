@@ -18,6 +18,7 @@ use crate::burst::all_nodes_know_bursts;
 use crate::effects::Size;
 use crate::group::Sweep;
 use crate::partition::{Partition, Upkeep};
+use crate::settings::Settings;
 
 /// The shortest time between two records that count drops.
 const COUNT_PAUSE: Duration = Duration::from_millis(50);
@@ -67,11 +68,12 @@ pub(super) async fn tick(
 
 /// Visits the queues again only if the largest one is half full.
 fn report_nearly_full(owner: &Owner, state: &Partition, largest: Size) {
-    let limits = owner.node.settings.limits;
+    let Settings { limits, burst_bytes, .. } = owner.node.requests.settings().get();
+    let burst_budget = || if all_nodes_know_bursts(owner.control()) { burst_bytes } else { 0 };
     let limit = Size { messages: limits.messages, bytes: limits.bytes };
     let found = match largest.exceeds(Size { messages: limit.messages / 2, bytes: limit.bytes / 2 })
     {
-        true => state.nearly_full(limit),
+        true => state.nearly_full(limit, burst_budget()),
         false => NearlyFull::default(),
     };
     owner.node.nearly_full.lock().insert(owner.log.partition, found);
@@ -123,6 +125,7 @@ pub(super) async fn cut_until_stopped(owner: &Owner, assignment: &Assignment) {
     while timeout(TICK, assignment.stopped()).await.is_err() {
         let due = {
             let Core { overflows, state, .. } = &mut *owner.core.borrow();
+            overflows.set_limits(&owner.node.requests.settings().get());
             overflows.check(state, TICK)
         };
         let Some(cuts) = due.filter(|_| all_nodes_know_bursts(owner.control())) else { continue };

@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{LogWriter, Topic, WriteError, write};
+use sluice_limits::Adjustable;
 use sluice_storage::cluster::hash_name;
 use sluice_storage::{AppendOutcome, MessageRef, Position, StorageError};
 use sluice_telemetry::clock;
@@ -22,7 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::lane::{Answer, Lane, OnAnswer, OnStored};
 use crate::codec;
-use crate::record::{Content, Header, Limits, OfPart};
+use crate::record::{Content, Header, OfPart};
+use crate::settings::Settings;
 
 /// How long a caller waits who can try again.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_secs(10);
@@ -38,15 +40,20 @@ pub(crate) struct Requests(Arc<Inner>);
 
 struct Inner {
     control: Control,
-    limits: Limits,
+    settings: Adjustable<Settings>,
     lanes: Vec<Watched<Lane>>,
     next_question: AtomicU64,
 }
 
 impl Requests {
-    pub(crate) fn new(control: Control, limits: Limits) -> Self {
+    pub(crate) fn new(control: Control, settings: Adjustable<Settings>) -> Self {
         let lanes = (0..control.layout().queue).map(|_| Watched::default()).collect();
-        Self(Arc::new(Inner { control, limits, lanes, next_question: AtomicU64::new(1) }))
+        Self(Arc::new(Inner { control, settings, lanes, next_question: AtomicU64::new(1) }))
+    }
+
+    /// The node's settings, including the limits that a reload has raised.
+    pub(crate) fn settings(&self) -> &Adjustable<Settings> {
+        &self.0.settings
     }
 
     pub(crate) fn start(&self) {
@@ -290,12 +297,12 @@ impl LaneWriter {
     }
 
     async fn write_all(&self, writer: &dyn LogWriter) -> Result<(), WriteError> {
-        let Inner { control, limits, .. } = &*self.requests.0;
+        let Inner { control, settings, .. } = &*self.requests.0;
         let header = |serial| Header {
             writer: control.address(),
             now_ms: clock::expiry_ms(),
             control: control.position(),
-            limits: *limits,
+            limits: settings.get().limits,
             content: Content::Requests { serial },
         };
         let records: Vec<_> = self

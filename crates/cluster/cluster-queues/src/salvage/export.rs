@@ -1,7 +1,7 @@
 //! Visits the readable messages of all queues, and counts the others.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use sluice_cluster_control::Control;
@@ -53,7 +53,7 @@ type Forwarded = BTreeMap<QueueKey, LogOffset>;
 
 impl<'a> Salvage<'a> {
     /// No queue owner may run. This blocks while it uses `scratch` and the callbacks.
-    pub async fn run(mut self, scratch: &File) -> Result<(), StorageError> {
+    pub async fn run(mut self, scratch: &dyn FileExt) -> Result<(), StorageError> {
         for log in self.control.layout().logs(Topic::Queue) {
             let replay = Replay::run(self.control, log, scratch).await?;
             self.findings.without_checkpoint.extend((!replay.has_checkpoint).then_some(log));

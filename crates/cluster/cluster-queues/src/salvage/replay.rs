@@ -1,7 +1,7 @@
 //! Replays a queue log up to its first gap, and collects the payloads of that state.
 
 use std::collections::VecDeque;
-use std::fs::File;
+use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use sluice_cluster_control::salvage::last_intact_state;
@@ -88,7 +88,7 @@ impl<'a> Replay<'a> {
     pub(super) async fn run(
         control: &Control,
         log: LogId,
-        scratch: &'a File,
+        scratch: &'a dyn FileExt,
     ) -> Result<Self, StorageError> {
         let decode = |saved: Checkpoint| Ok((Partition::decode(&saved.state)?, saved.position));
         let (state, position) = match control.load_checkpoint(log).await.and_then(decode) {

@@ -1,7 +1,6 @@
 //! Keeps the payloads of one partition in a file, so that only their index needs memory.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -11,7 +10,7 @@ use crate::codec::decode_message;
 use crate::payloads::PayloadId;
 
 pub(super) struct Spool<'a> {
-    file: &'a File,
+    file: &'a dyn FileExt,
     end: u64,
     /// The offset and the length of each payload.
     index: BTreeMap<PayloadId, (u64, usize)>,
@@ -19,7 +18,7 @@ pub(super) struct Spool<'a> {
 
 impl<'a> Spool<'a> {
     /// Overwrites the file.
-    pub(super) fn new(file: &'a File) -> Self {
+    pub(super) fn new(file: &'a dyn FileExt) -> Self {
         Self { file, end: 0, index: BTreeMap::new() }
     }
 

@@ -10,10 +10,10 @@ use crate::effects::Output;
 use crate::partition::Partition;
 use crate::{Recipient, Tracer};
 
-/// Follows the message with this number for the client `a`, to the current end of the log.
-fn tracer(cluster: &Cluster, node: &Node, number: u64) -> Tracer {
-    let source = copies(number, "", Vec::new()).source;
-    let mut tracer = Tracer::new(&node.queues, &[], source, ["a".into()].into(), false).unwrap();
+/// Follows the messages with these numbers for the client `a`, to the current end of the log.
+fn tracer(cluster: &Cluster, node: &Node, numbers: impl IntoIterator<Item = u64>) -> Tracer {
+    let names = numbers.into_iter().map(|it| (copies(it, "", Vec::new()).source, "a".into()));
+    let mut tracer = Tracer::new(&node.queues, &[], names.collect(), false).unwrap();
     cluster.servers.records(QUEUE_LOG).iter().for_each(|record| tracer.apply(record).unwrap());
     tracer
 }
@@ -21,8 +21,8 @@ fn tracer(cluster: &Cluster, node: &Node, number: u64) -> Tracer {
 async fn fates(cluster: &Cluster, node: &Node, count: u64) -> Vec<String> {
     pass(1).await;
     let mut fates = Vec::new();
-    for number in 1..=count {
-        fates.push(match tracer(cluster, node, number).fate_in_queue("a").await.unwrap() {
+    for fate in tracer(cluster, node, 1..=count).fates_in_queues().await.unwrap() {
+        fates.push(match fate {
             QueueFate::Consumed { .. } => "Consumed".into(),
             QueueFate::Dropped { reason, .. } => format!("{reason:?}"),
             other @ (QueueFate::Waiting | QueueFate::Unknown(_)) => format!("{other:?}"),
@@ -54,7 +54,7 @@ async fn each_copy_for_a_device_has_its_own_fate() {
         ["QueueLimitExceeded", "Consumed", "Waiting", "Unknown(NotRecorded)", "RateLimits"];
     assert_eq!(fates(&cluster, &node, 5).await, expected);
 
-    let mut waiting = tracer(&cluster, &node, 3);
+    let mut waiting = tracer(&cluster, &node, [3]);
     cluster.publish(&node, &["a"], "m").await;
     assert!(waiting.skip_to(&checkpoint(&cluster)).unwrap());
     node.handles.session.remove(&device_queue("a"), FIRST);

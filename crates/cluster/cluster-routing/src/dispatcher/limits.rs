@@ -20,7 +20,7 @@ pub(super) async fn limit_device_copies(
     round: &mut Round,
     first_new: RecordNumber,
 ) {
-    let Some(quota) = &node.limits.device_queues else { return };
+    let Some(quota) = node.limits.device_queues.enabled() else { return };
     let mut copies = Vec::new();
     for part in round.queued.values_mut().flatten() {
         if part.is_live && RecordNumber::at(part.source.position) >= first_new {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use redis::Pipeline;
 use sluice_storage::{BoxFuture, StorageError, TokenBucket, Window};
 
@@ -13,24 +14,25 @@ use super::shared_keys::SharedKeys;
 pub(super) struct RedisBucket {
     keys: SharedKeys,
     key: Vec<u8>,
-    windows: Vec<Window>,
+    windows: Mutex<Vec<Window>>,
 }
 
 impl RedisBucket {
     pub(super) fn new(shards: Arc<Shards>, name: &str, windows: Vec<Window>) -> Self {
         let keys = SharedKeys::new(shards);
-        Self { key: keys.key(name), keys, windows }
+        Self { key: keys.key(name), keys, windows: Mutex::new(windows) }
     }
 
     /// Puts `returned` tokens back and takes up to `wanted`. Returns how many were taken.
     async fn return_and_take(&self, wanted: u64, returned: u64) -> Result<u64, StorageError> {
-        if self.windows.is_empty() {
+        let windows = self.windows.lock().clone();
+        if windows.is_empty() {
             return Ok(wanted);
         }
         let mut call = Pipeline::new();
         call.cmd("EVALSHA").arg(script::bucket_sha()).arg(1).arg(&self.key);
         call.arg(wanted).arg(returned);
-        for window in &self.windows {
+        for window in windows {
             let micros = window.period.as_micros().max(1);
             call.arg(window.capacity).arg(u64::try_from(micros).unwrap_or(u64::MAX));
         }
@@ -46,5 +48,9 @@ impl TokenBucket for RedisBucket {
 
     fn refund(&self, n: u64) -> BoxFuture<'_, Result<(), StorageError>> {
         Box::pin(async move { self.return_and_take(0, n).await.map(|_| ()) })
+    }
+
+    fn set_windows(&self, windows: &[Window]) {
+        *self.windows.lock() = windows.to_vec();
     }
 }

@@ -118,8 +118,7 @@ impl Redis {
 
     /// The cluster-wide rate limit for messages that are stored in DEVICE queues (DEV-7).
     pub fn device_bucket(&self) -> Arc<dyn TokenBucket> {
-        let windows = self.shards.settings.device_rate_windows.clone();
-        Arc::new(RedisBucket::new(Arc::clone(&self.shards), "device-bucket", windows))
+        Arc::new(RedisBucket::new(Arc::clone(&self.shards), "device-bucket", Vec::new()))
     }
 
     /// Dropped-message statistics shared by all nodes.

@@ -48,6 +48,19 @@ pub struct EventSubscription {
     pub no_local: bool,
 }
 
+/// The details of a connect or disconnect that only `$SYS` needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EventConnection {
+    /// Later connections of a client have higher epochs.
+    pub epoch: u64,
+    pub connected_ms: Option<u64>,
+    /// The listener's port.
+    pub port: Option<u16>,
+    pub keep_alive_s: Option<u64>,
+    pub expiry_s: Option<u32>,
+}
+
 /// What one connection has carried. *In* is from the client. Bytes are those of all MQTT packets
 /// after the CONNECT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +107,9 @@ pub struct ClientEvent {
     /// The totals of a connection that has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traffic: Option<Box<Traffic>>,
+    /// This is stored, but not kept in memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<Box<EventConnection>>,
 }
 
 impl ClientEvent {
@@ -117,11 +133,17 @@ impl ClientEvent {
             persistent: None,
             subscription: None,
             traffic: None,
+            connection: None,
         }
     }
 
     pub fn is_client_disconnect(&self) -> bool {
         self.reason.as_ref().is_some_and(|reason| reason.starts_with(Self::CLIENT_DISCONNECT))
+    }
+
+    /// Whether the connection has ended because its node failed. Only then are its totals unknown.
+    pub fn is_node_failure(&self) -> bool {
+        self.kind == ClientEventKind::Disconnected && self.traffic.is_none()
     }
 
     /// Whether the event is about this client. Compares only the first 256 bytes of the ID, because
@@ -173,6 +195,10 @@ impl EventList<ClientEvent> {
 impl Event for ClientEvent {
     fn time_ms(&self) -> u64 {
         self.time
+    }
+
+    fn shrink(&mut self) {
+        self.connection = None;
     }
 
     fn truncate(&mut self) {

@@ -25,6 +25,9 @@ pub trait Event: Serialize + DeserializeOwned + Clone + Send + Sync {
 
     /// Truncates strings from clients, so that they cannot fill the memory and the disk.
     fn truncate(&mut self) {}
+
+    /// Removes the details that no query needs, before a loaded event is kept in memory.
+    fn shrink(&mut self) {}
 }
 
 #[derive(Debug)]
@@ -86,7 +89,7 @@ impl<E: Event> EventList<E> {
     }
 
     /// Periodically stores pending events and loads new ones, until `stop` is cancelled. Calls
-    /// `on_new` with the events that were loaded, and their positions.
+    /// `on_new` with the events that were loaded, and their positions, and then with none.
     pub(super) async fn run(
         &self,
         log: &dyn EventLog,
@@ -101,10 +104,12 @@ impl<E: Event> EventList<E> {
                 && let Some((position, _)) = page.last()
             {
                 last_position = *position;
-                let events = decode(page);
+                let mut events = decode(page);
                 on_new(&events);
+                events.iter_mut().for_each(|(_, event)| event.shrink());
                 self.stored.write().extend(events);
             }
+            on_new(&[]);
             self.remove_old(config);
             let wait = tokio::time::timeout(SYNC_INTERVAL, self.batch_ready.notified());
             stop.run_until_cancelled(wait).await;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 pub use audit::{AuditCursor, AuditEntry, AuditKind, AuditLog, AuditStorage};
-pub use client_event::{ClientEvent, ClientEventKind, EventSubscription, Traffic};
+pub use client_event::{ClientEvent, ClientEventKind, EventConnection, EventSubscription, Traffic};
 pub use event_list::{Event, EventList};
 
 /// How many events are kept, and for how long. Applies to the event history and to the audit log
@@ -40,7 +40,7 @@ pub struct EventLogs {
 
 /// Stores and loads events until `stop` is cancelled. Calls `on_client_events` with the client
 /// events from all nodes, each with its position in the event log: first with all stored ones, then
-/// with new ones.
+/// with new ones. A call without events ends each round of loading.
 pub async fn run(
     history: Arc<History>,
     logs: EventLogs,

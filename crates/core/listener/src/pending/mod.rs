@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_limits::{DEFAULT_WRITE_BUFFER_LOW_BYTES, KB};
+use sluice_limits::{Adjustable, DEFAULT_WRITE_BUFFER_LOW_BYTES, KB};
 use sluice_session::{IncomingConnection, PeerInfo, Sessions};
 use sluice_telemetry::{ListenerId, RejectReason, task};
 use socket2::{SockRef, TcpKeepalive};
@@ -41,7 +41,7 @@ pub(crate) struct ListenerContext {
     /// or an HTTP header such as `X-Forwarded-For`.
     pub(crate) trusted: Networks,
     pub(crate) connect_timeout: Duration,
-    pub(crate) max_packet_bytes: usize,
+    pub(crate) max_packet_bytes: Adjustable<usize>,
     pub(crate) so_keep_alive: bool,
     pub(crate) so_send_buffer_bytes: Option<usize>,
     /// Whether each connection starts with a PROXY header.
@@ -68,7 +68,7 @@ impl ListenerContext {
             limits: Arc::clone(limits),
             trusted: config.trusted.clone(),
             connect_timeout: config.connect_timeout,
-            max_packet_bytes: 0,
+            max_packet_bytes: Adjustable::default(),
             so_keep_alive: false,
             so_send_buffer_bytes: config.so_send_buffer_bytes,
             proxy: false,
@@ -160,12 +160,13 @@ pub(crate) async fn serve_other(
 impl PendingConnection {
     pub(crate) fn new(
         context: &Arc<ListenerContext>,
+        local_port: Option<u16>,
         address: Option<SocketAddr>,
         handshake_permit: HandshakePermit,
     ) -> Box<Self> {
         let address = address.map(canonical);
         let listener = context.id.clone();
-        let peer = PeerInfo { listener, address, may_be_remote: false, tls: None };
+        let peer = PeerInfo { listener, local_port, address, may_be_remote: false, tls: None };
         tracing::trace!(step = 1, %peer, "accepted");
         let connect_by = Instant::now() + context.connect_timeout;
         Box::new(Self { context: Arc::clone(context), peer, connect_by, handshake_permit })
@@ -238,7 +239,7 @@ impl PendingConnection {
         let PendingConnection { context, peer, connect_by, handshake_permit } = self;
         Box::new(IncomingConnection {
             peer,
-            max_packet_bytes: context.max_packet_bytes as u32,
+            max_packet_bytes: context.max_packet_bytes.get() as u32,
             connect_by,
             socket: None,
             evicted: Box::pin(async move { handshake_permit.evicted().await }),
@@ -340,7 +341,7 @@ async fn accept_ws<S: AsyncRead + AsyncWrite + Unpin>(
     peer: &mut PeerInfo,
     stream: S,
 ) -> Result<Ws<S>, Rejected> {
-    let max_packet_bytes = context.max_packet_bytes;
+    let max_packet_bytes = context.max_packet_bytes.get();
     let accepted =
         Ws::accept(stream, config, &context.trusted, peer.address, max_packet_bytes).await;
     let (ws, address, may_be_remote) =

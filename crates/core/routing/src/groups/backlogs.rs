@@ -95,7 +95,7 @@ impl GroupBacklogs {
 
     /// Whether messages may be waiting for the group. If so, a new message at QoS 1 or 2 has to
     /// wait as well.
-    pub(crate) fn may_have_messages(&self, filter: &str) -> bool {
+    pub fn may_have_messages(&self, filter: &str) -> bool {
         self.nonempty.load(Ordering::Acquire) > 0
             && self.backlogs.lock().get(filter).is_some_and(|backlog| backlog.may_have_messages)
     }

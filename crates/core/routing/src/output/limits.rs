@@ -145,7 +145,9 @@ impl OutputLimits {
         range: &Range<usize>,
         matches: &MatchedCopies,
     ) -> QueueAdmission {
-        let Some(quota) = &self.limits.device_queues else { return QueueAdmission::default() };
+        let Some(quota) = self.limits.device_queues.enabled() else {
+            return QueueAdmission::default();
+        };
         let first_offset = batch.items[range.clone()].first().map(|(position, _)| position.offset);
         if first_offset.is_none_or(|offset| offset < self.limits.log_end_at_startup) {
             return QueueAdmission::default();
@@ -191,14 +193,16 @@ impl OutputLimits {
     /// Whether several threads should deliver these copies. Throughput tokens cannot be shared
     /// between threads, so a quota rules this out.
     pub(super) fn allows_parallel(&self, matches: &MatchedCopies) -> bool {
-        self.limits.throughput.is_none()
+        self.limits.throughput.enabled().is_none()
             && parallel::is_large_fan_out(matches.iter().len(), matches.copies())
     }
 
     /// Reserves throughput tokens for the copies that are sent to connected clients directly: those
     /// that are neither stored in a queue nor for a shared group.
     pub(super) async fn reserve_tokens(&self, matches: &MatchedCopies) -> TokenReservation {
-        let Some(quota) = &self.limits.throughput else { return TokenReservation::UNLIMITED };
+        let Some(quota) = self.limits.throughput.enabled() else {
+            return TokenReservation::UNLIMITED;
+        };
         let mut copies = 0;
         for recipient in matches.iter() {
             let handle = self
@@ -215,8 +219,6 @@ impl OutputLimits {
     }
 
     pub(super) fn release_tokens(&self, tokens: TokenReservation) {
-        if let Some(quota) = &self.limits.throughput {
-            quota.release(tokens);
-        }
+        self.limits.throughput.release(tokens);
     }
 }

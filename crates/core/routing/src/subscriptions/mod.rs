@@ -1,5 +1,6 @@
 //! The subscriptions of all sessions.
 //!
+//! * `ended`: the subscriptions that have just ended with their sessions.
 //! * `notes`: the data that only few subscriptions have.
 //! * `row`: the stored form of a subscription.
 //! * `shared_group`: the members of each shared group, and the policies that choose among them.
@@ -7,6 +8,7 @@
 //! * `index`: finds the subscriptions and groups that match a topic.
 //! * `table`: keeps the index in step with the log.
 
+pub(crate) mod ended;
 pub(crate) mod index;
 pub(crate) mod notes;
 pub(crate) mod row;

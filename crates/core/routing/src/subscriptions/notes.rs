@@ -9,54 +9,61 @@ use sluice_mqtt::{RequestedFilter, TopicFilter};
 /// Estimated memory of a note, here and in the client's connection, without its texts.
 const NOTE_BYTES: u64 = 512;
 
-#[derive(Clone, Debug)]
-pub(super) enum Note {
-    /// A rule has rewritten the filter.
-    Requested(RequestedFilter),
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Note {
     /// How far a replay has come.
-    Bookmark(String),
+    pub bookmark: Option<String>,
+    /// The client's own filter, if a rule has rewritten it.
+    pub requested: Option<RequestedFilter>,
+    /// The rewritten filters that the subscription had before it was moved, oldest first. Their
+    /// messages may still be queued, and must arrive under the client's topics.
+    pub former: Vec<(TopicFilter, RequestedFilter)>,
 }
 
+/// A stored note is a sequence of parts. Earlier releases read only the first, if they know it.
 #[derive(Serialize, Deserialize)]
-enum StoredNote<'a> {
+enum Part<'a> {
     Requested(&'a str, Vec<Option<u16>>),
     Bookmark(&'a str),
+    Former(&'a str, &'a str, Vec<Option<u16>>),
 }
 
 impl Note {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let stored = match self {
-            Self::Requested(own) => {
-                StoredNote::Requested(own.filter().as_str(), own.wildcard_levels().to_vec())
-            }
-            Self::Bookmark(text) => StoredNote::Bookmark(text),
-        };
+        let levels = |own: &RequestedFilter| own.wildcard_levels().to_vec();
+        let mut parts = Vec::from_iter(self.bookmark.as_deref().map(Part::Bookmark));
+        if let Some(own) = &self.requested {
+            parts.push(Part::Requested(own.filter().as_str(), levels(own)));
+        }
+        for (filter, own) in &self.former {
+            parts.push(Part::Former(filter.as_str(), own.filter().as_str(), levels(own)));
+        }
         // Serializing these types to memory cannot fail.
-        postcard::to_stdvec(&stored).unwrap_or_default()
+        parts.iter().flat_map(|part| postcard::to_stdvec(part).unwrap_or_default()).collect()
     }
 
-    pub(super) fn decode(encoded: &[u8]) -> Option<Self> {
-        Some(match postcard::from_bytes(encoded).ok()? {
-            StoredNote::Requested(filter, levels) => {
-                Self::Requested(RequestedFilter::new(TopicFilter::new(filter).ok()?, levels))
+    pub(super) fn decode(mut encoded: &[u8]) -> Option<Self> {
+        let parse = |filter| TopicFilter::new(filter).ok();
+        let mut note = Self::default();
+        while let Ok((part, rest)) = postcard::take_from_bytes(encoded) {
+            match part {
+                Part::Requested(own, levels) => {
+                    note.requested = Some(RequestedFilter::new(parse(own)?, levels));
+                }
+                Part::Bookmark(text) => note.bookmark = Some(text.to_owned()),
+                Part::Former(filter, own, levels) => {
+                    note.former.push((parse(filter)?, RequestedFilter::new(parse(own)?, levels)));
+                }
             }
-            StoredNote::Bookmark(text) => Self::Bookmark(text.to_owned()),
-        })
-    }
-
-    pub(super) fn requested(&self) -> Option<RequestedFilter> {
-        if let Self::Requested(requested) = self { Some(requested.clone()) } else { None }
-    }
-
-    pub(super) fn bookmark(&self) -> Option<String> {
-        if let Self::Bookmark(text) = self { Some(text.clone()) } else { None }
+            encoded = rest;
+        }
+        (note != Self::default()).then_some(note)
     }
 
     fn bytes(&self, filter: &TopicFilter) -> u64 {
-        match self {
-            Self::Requested(requested) => rewrite_bytes(filter, requested),
-            Self::Bookmark(text) => NOTE_BYTES + text.len() as u64,
-        }
+        self.bookmark.as_ref().map_or(0, |text| NOTE_BYTES + text.len() as u64)
+            + self.requested.as_ref().map_or(0, |own| rewrite_bytes(filter, own))
+            + self.former.iter().map(|(filter, own)| rewrite_bytes(filter, own)).sum::<u64>()
     }
 }
 

@@ -90,17 +90,10 @@ impl SubscriptionRow {
 
     /// If a rule has rewritten the subscription, returns the filter that the client has requested.
     pub fn requested(value: &[u8]) -> Option<RequestedFilter> {
-        Self::note(value)?.requested()
+        Self::note(value)?.requested
     }
 
-    /// Adds an epoch, and the position of a replay, to a row that has no trailer.
-    pub fn with_bookmark(row: Row, epoch: Epoch, bookmark: &str) -> Row {
-        let (epoch, note) = (epoch.get().to_le_bytes(), Note::Bookmark(bookmark.into()).encode());
-        let value = row.value.map(|fields| [&fields[..], &epoch, &note].concat().into());
-        Row { value, ..row }
-    }
-
-    pub(super) fn note(value: &[u8]) -> Option<Note> {
+    pub fn note(value: &[u8]) -> Option<Note> {
         Note::decode(Self::trailer(value)?.get(ANY_EPOCH.len()..)?)
     }
 
@@ -111,10 +104,12 @@ impl SubscriptionRow {
         }
     }
 
-    /// Like [`Self::encode`], with the filter that [`Self::requested`] returns.
-    pub fn encode_with(&self, requested: Option<&RequestedFilter>) -> Bytes {
-        let Some(requested) = requested else { return self.encode() };
-        let note = Note::Requested(requested.clone()).encode();
+    /// Like [`Self::encode`], with a note.
+    pub fn encode_with(&self, note: &Note) -> Bytes {
+        let note = note.encode();
+        if note.is_empty() {
+            return self.encode();
+        }
         [&self.encode()[..], &ANY_EPOCH, &note].concat().into()
     }
 

@@ -11,7 +11,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use sluice_delivery::{HandleId, SessionHandles};
 use sluice_limits::SUBSCRIPTION_BYTES;
 use sluice_mqtt::{ClientId, QoS, RequestedFilter, SubscriptionOptions, TopicFilter};
@@ -21,6 +21,7 @@ use sluice_storage::{
 use sluice_telemetry::metrics;
 use sluice_topic_index::{Subscriber, Subscribers};
 
+use super::ended::{Ended, EndedSubscription};
 use super::index::{SubscriptionIndex, group_bytes};
 use super::notes::{Note, Notes};
 use super::row::SubscriptionRow;
@@ -48,6 +49,7 @@ pub struct Subscriptions {
     session_handles: Arc<SessionHandles>,
     shared: Arc<SharedSubscriptions>,
     state: RwLock<SubscriptionState>,
+    ended: Mutex<Ended>,
     /// Increases whenever the recipients of a message may have changed, to invalidate caches.
     version: AtomicU64,
 }
@@ -134,6 +136,7 @@ impl Subscriptions {
             session_handles,
             shared: Arc::default(),
             state: RwLock::default(),
+            ended: Mutex::default(),
             version: AtomicU64::new(0),
         }
     }
@@ -239,12 +242,28 @@ impl Subscriptions {
 
     /// If this subscription is rewritten, returns the filter that the client has requested.
     pub fn requested(&self, handle: HandleId, filter: &TopicFilter) -> Option<RequestedFilter> {
-        self.state.read().notes.of(handle)?.get(filter)?.requested()
+        self.state.read().notes.of(handle)?.get(filter)?.requested.clone()
     }
 
-    /// See [`SubscriptionRow::with_bookmark`].
-    pub fn bookmark(&self, handle: HandleId, filter: &TopicFilter) -> Option<String> {
-        self.state.read().notes.of(handle)?.get(filter)?.bookmark()
+    pub fn note(&self, handle: HandleId, filter: &TopicFilter) -> Note {
+        let state = self.state.read();
+        state.notes.of(handle).and_then(|notes| notes.get(filter)).cloned().unwrap_or_default()
+    }
+
+    /// The argument for [`Outbox::set_former_filters`](sluice_delivery::Outbox::set_former_filters).
+    pub fn former(&self, client_id: &ClientId) -> Vec<(TopicFilter, Option<RequestedFilter>)> {
+        let Some(handle) = self.session_handles.by_client(client_id.as_str()) else {
+            return Vec::new();
+        };
+        let mut all = Vec::new();
+        for note in self.state.read().notes.of(handle.id()).into_iter().flat_map(HashMap::values) {
+            all.extend(note.former.iter().cloned().map(|(filter, own)| (filter, Some(own))));
+        }
+        if !all.is_empty() {
+            all.sort_by(|(a, _), (b, _)| a.cmp(b));
+            all.extend(self.filters(handle.id()).into_iter().map(|filter| (filter, None)));
+        }
+        all
     }
 
     /// The rewritten subscriptions of a client.
@@ -252,7 +271,7 @@ impl Subscriptions {
         let handle = self.session_handles.by_client(client_id.as_str());
         let state = self.state.read();
         let notes = handle.and_then(|handle| state.notes.of(handle.id())).into_iter().flatten();
-        notes.filter_map(|(filter, note)| Some((filter.clone(), note.requested()?))).collect()
+        notes.filter_map(|(filter, note)| Some((filter.clone(), note.requested.clone()?))).collect()
     }
 
     pub fn shared_filters(&self, handle: HandleId) -> Vec<TopicFilter> {
@@ -411,8 +430,14 @@ impl Subscriptions {
         self.increase_version();
     }
 
+    /// Returns the subscriptions that [`Self::remove_all`] has removed since the last call.
+    pub fn take_ended(&self) -> Vec<EndedSubscription> {
+        self.ended.lock().take()
+    }
+
     /// Removes all subscriptions of a session that has ended, without waiting for the dispatcher.
     pub fn remove_all(&self, handle: HandleId) {
+        let session = self.session_handles.by_id(handle);
         let mut state = self.state.write();
         state.notes.remove_all(handle);
         let SubscriptionState { index, filters, bytes, pending_by_handle, .. } = &mut *state;
@@ -422,10 +447,12 @@ impl Subscriptions {
         let changes = pending_by_handle.remove(&handle);
         let changed = changes.iter().flat_map(|changes| changes.by_filter.keys());
         for filter in removed.all.as_slice().iter().map(|filter| &filter.key).chain(changed) {
-            if let Some(entry) = index.unsubscribe(filter, &handle)
-                && let Some(group) = index.group_mut(filter)
-            {
+            let Some(entry) = index.unsubscribe(filter, &handle) else { continue };
+            if let Some(group) = index.group_mut(filter) {
                 group.add_former_member(entry.since);
+            }
+            if let Some(session) = session.as_ref().filter(|_| removed.all.get(filter).is_some()) {
+                self.ended.lock().note(session.client_id(), filter, entry.options.qos);
             }
         }
         state.update_metrics();

@@ -12,6 +12,7 @@ use sluice_security::{ClientType, Grant};
 use sluice_storage::{NodeId, QueueInspector, QueueKey, is_integration};
 use sluice_telemetry::clock;
 
+use super::unacknowledged::{self, Unacknowledged};
 use crate::client::conn::Conn;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
@@ -150,6 +151,11 @@ impl SessionViews {
         if let Ok(Ok(summary)) = tokio::time::timeout(LAG_TIMEOUT, summary).await {
             view.lag = Some(summary.messages);
         }
+    }
+
+    /// The clients of this node that have messages to acknowledge. Visits every connection.
+    pub fn unacknowledged(&self) -> Vec<Unacknowledged> {
+        unacknowledged::find(&self.registry, &*self.queues)
     }
 
     pub fn subscriptions_count(&self, client_id: &ClientId) -> usize {

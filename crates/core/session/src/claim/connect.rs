@@ -30,7 +30,7 @@ use crate::engine::Engine;
 use crate::lifecycle::groups::GroupMembers;
 use crate::lifecycle::panic::EndOnPanic;
 use crate::lifecycle::transitions::Lifecycle;
-use crate::lifecycle::wills::inherit_wills;
+use crate::lifecycle::wills::{inherit_wills, note_discarded_will};
 use crate::limits::{Permits, SessionLimits};
 use crate::readiness::Rejections;
 use crate::state::counter::SessionLimit;
@@ -211,6 +211,9 @@ impl Connector {
         if old.as_ref().is_some_and(|old| inherit_wills(session, old)) {
             self.engine.store(client_id, session);
         }
+        if let Some(old) = &old {
+            note_discarded_will(client_id, session, old, &self.journal);
+        }
         self.lifecycle.displace(client_id, old, session_present);
         self.lifecycle.publish_wills_now(client_id, session);
         let snapshot =
@@ -237,6 +240,7 @@ impl Connector {
         connack.session_present =
             session_present && request.settings.version != ProtocolVersion::V31;
         if session_present {
+            conn.outbox.set_former_filters(self.subscriptions.former(client_id));
             for (filter, requested) in self.subscriptions.rewritten(client_id) {
                 conn.outbox.set_requested_filter(&filter, Some(requested));
             }

@@ -10,9 +10,32 @@ pub(crate) struct Activity {
     /// The minute of the last subscription event in the high 24 bits, and the number of events in
     /// that minute in the low 8.
     subscription_events: AtomicU32,
+    /// Counts the beginnings and ends of batches, so it is odd while a batch is not appended yet.
+    batches: AtomicU32,
 }
 
 impl Activity {
+    /// Call this before reading the message rules. A change of the rules then either applies to
+    /// the message, or finds its batch open.
+    #[inline]
+    pub(crate) fn begin_batch(&self) {
+        let count = self.batches.load(Ordering::Relaxed);
+        if count & 1 == 0 {
+            self.batches.store(count + 1, Ordering::SeqCst);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn end_batch(&self) {
+        let count = self.batches.load(Ordering::Relaxed);
+        self.batches.store(count.wrapping_add(count & 1), Ordering::Release);
+    }
+
+    /// Identifies the batch that is not appended yet, if there is one.
+    pub(crate) fn open_batch(&self) -> Option<u32> {
+        Some(self.batches.load(Ordering::SeqCst)).filter(|count| count & 1 == 1)
+    }
+
     #[inline]
     pub(crate) fn count_packet(&self, is_publish: bool, bytes: usize) {
         self.messages.store(self.messages() + u64::from(is_publish), Ordering::Relaxed);

@@ -21,6 +21,8 @@ pub struct TlsPeer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     pub listener: ListenerId,
+    /// The listener's port. `None` for a UNIX socket.
+    pub local_port: Option<u16>,
     /// The client's own address, even behind a load balancer that forwards it. `None` for a UNIX
     /// socket.
     pub address: Option<SocketAddr>,

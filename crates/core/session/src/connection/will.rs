@@ -6,6 +6,7 @@ use sluice_mqtt::codec::{Connect, Will};
 use sluice_mqtt::{ClientId, ReasonCode, is_bridge_state, is_reserved};
 use sluice_rules::{Client, RuleStore, sender};
 use sluice_security::{Grant, Security};
+use sluice_storage::facts::{Journal, WillFate};
 use sluice_telemetry::{Throttle, clock, metrics};
 
 use super::authentication::Refusal;
@@ -19,6 +20,7 @@ pub(super) struct WillChecks {
     config: Config,
     security: Arc<Security>,
     rules: Arc<RuleStore>,
+    journal: Journal,
 }
 
 impl WillChecks {
@@ -27,6 +29,7 @@ impl WillChecks {
             config: dependencies.config.clone(),
             security: Arc::clone(&dependencies.security),
             rules: Arc::clone(&dependencies.rules),
+            journal: dependencies.journal.clone(),
         }
     }
 
@@ -63,6 +66,7 @@ impl WillChecks {
             metrics::AUTHORIZATION_PUBLISH.inc();
             // A Mosquitto bridge has a Will on its state topic by default, which few rules allow.
             if self.security.config().ignore_denied_will || is_bridge_state(denied) {
+                self.journal.note_will(id, &will.topic, WillFate::Denied);
                 return Ok(None);
             }
             let reason = "the client's topic rules deny it";

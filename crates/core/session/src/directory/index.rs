@@ -4,17 +4,27 @@
 //! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, no matter how many claims are in
 //! progress. A claim that exceeds a limit is not counted, and the claiming node then ends the
 //! session.
+//!
+//! While nodes have different limits, as during a reload, one accepts claims that another does not
+//! count. Such a session shows itself by staying, and is counted then.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
+use std::time::Duration;
 
 use bytes::Bytes;
+use sluice_limits::Adjustable;
 use sluice_mqtt::{ByClientId, ClientId, HasClientId};
 use sluice_storage::Epoch;
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::row::format::SessionRow;
 use crate::state::counter::{SessionLimit, session_bytes};
+
+/// A node normally ends a refused session within this time. If it is slower, the session occupies a
+/// place until it has ended.
+const WITHDRAWAL_TIME: Duration = Duration::from_secs(2);
 
 /// A session. Its row stays encoded to save memory: the bytes are shared with the sessions table,
 /// and most sessions are offline or on other nodes, so their rows are rarely read.
@@ -49,12 +59,12 @@ impl HasClientId for Box<IndexEntry> {
 #[derive(Debug, Default)]
 struct LimitedCount {
     current: u64,
-    limit: Option<u64>,
+    limit: Adjustable<Option<u64>>,
 }
 
 impl LimitedCount {
     fn is_full(&self) -> bool {
-        self.limit.is_some_and(|limit| self.current >= limit)
+        self.limit.get().is_some_and(|limit| self.current >= limit)
     }
 }
 
@@ -65,6 +75,8 @@ pub(super) struct SessionIndex {
     entries: BTreeSet<ByClientId<Box<IndexEntry>>>,
     sessions: LimitedCount,
     applications: LimitedCount,
+    /// The claims that have exceeded a limit within [`WITHDRAWAL_TIME`], the oldest first.
+    uncounted: VecDeque<(Instant, ClientId, Epoch)>,
     /// The estimated memory of all sessions, including those that exceed a limit.
     bytes: u64,
 }
@@ -72,10 +84,10 @@ pub(super) struct SessionIndex {
 impl SessionIndex {
     pub(super) fn new(config: &Config) -> Self {
         Self {
-            sessions: LimitedCount { current: 0, limit: config.sessions_limit.get() },
+            sessions: LimitedCount { current: 0, limit: config.sessions_limit.clone() },
             applications: LimitedCount {
                 current: 0,
-                limit: config.application_clients_limit.get(),
+                limit: config.application_clients_limit.clone(),
             },
             ..Self::default()
         }
@@ -93,7 +105,8 @@ impl SessionIndex {
         self.entry(client_id).map(|entry| entry.epoch)
     }
 
-    pub(super) fn count(&self) -> u64 {
+    pub(super) fn count(&mut self) -> u64 {
+        self.count_survivors();
         self.sessions.current
     }
 
@@ -126,6 +139,7 @@ impl SessionIndex {
         session: &SessionRow,
         row: Bytes,
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
+        self.count_survivors();
         let before = self.take(client_id);
         let counted = before.as_ref().filter(|before| before.is_counted);
         let application = session.is_application();
@@ -140,7 +154,23 @@ impl SessionIndex {
             None
         };
         self.put(client_id, session, row, exceeded_limit.is_none());
+        if exceeded_limit.is_some() {
+            self.uncounted.push_back((Instant::now(), client_id.clone(), session.epoch));
+        }
         (before.and_then(|before| before.decode()), exceeded_limit)
+    }
+
+    /// Counts the sessions that another node has accepted under a higher limit.
+    fn count_survivors(&mut self) {
+        let due = self.uncounted.partition_point(|(at, ..)| at.elapsed() >= WITHDRAWAL_TIME);
+        for (_, client_id, epoch) in self.uncounted.drain(..due) {
+            let Some(mut entry) = self.entries.take(client_id.as_str()) else { continue };
+            if entry.0.epoch == epoch && !std::mem::replace(&mut entry.0.is_counted, true) {
+                self.sessions.current += 1;
+                self.applications.current += u64::from(entry.0.application);
+            }
+            self.entries.insert(entry);
+        }
     }
 
     /// Adds a stored session. It is counted even if it exceeds a limit, which may have been lowered
@@ -217,8 +247,8 @@ mod tests {
 
     fn limited(sessions: u64, applications: u64) -> SessionIndex {
         let mut index = SessionIndex::default();
-        index.sessions.limit = Some(sessions);
-        index.applications.limit = Some(applications);
+        index.sessions.limit = Some(sessions).into();
+        index.applications.limit = Some(applications).into();
         index
     }
 
@@ -229,8 +259,8 @@ mod tests {
     /// QTA-5: claims are accepted in the order of the log until the limit is reached. Rejected
     /// claims are not counted, existing sessions can be claimed again, and a new claim is accepted
     /// once a session has ended.
-    #[test]
-    fn the_first_claims_in_the_log_are_accepted() {
+    #[tokio::test(start_paused = true)]
+    async fn the_first_claims_in_the_log_are_accepted() {
         let mut index = limited(2, 9);
         let exceeded_limit: Vec<Option<SessionLimit>> = ["a", "b", "c", "d"]
             .iter()
@@ -256,8 +286,8 @@ mod tests {
     }
 
     /// An APPLICATION session counts towards both limits, even if it replaces a DEVICE session.
-    #[test]
-    fn applications_are_counted_among_the_sessions() {
+    #[tokio::test(start_paused = true)]
+    async fn applications_are_counted_among_the_sessions() {
         let mut index = limited(3, 1);
         assert_eq!(claim(&mut index, "a", row(1, true)), None);
         assert_eq!(claim(&mut index, "b", row(2, false)), None);

@@ -15,6 +15,7 @@ use sluice_delivery::SessionHandles;
 use sluice_events::history::ClientEventKind;
 use sluice_mqtt::codec::{Disconnect, Packet};
 use sluice_mqtt::{ClientId, ReasonCode};
+use sluice_storage::facts::{Journal, WillFate};
 use sluice_storage::{Epoch, NodeId, Row, StorageError, is_integration};
 use sluice_telemetry::{clock, metrics, task};
 use tokio::runtime::Handle;
@@ -54,6 +55,7 @@ pub(crate) struct Lifecycle {
     events: Arc<Events>,
     drain: Arc<Drain>,
     session_handles: Arc<SessionHandles>,
+    journal: Journal,
     timers: Timers,
 }
 
@@ -77,6 +79,7 @@ impl Lifecycle {
             events: Arc::clone(events),
             drain: Arc::clone(drain),
             session_handles: Arc::clone(&dependencies.session_handles),
+            journal: dependencies.journal.clone(),
             timers: Timers::default(),
         })
     }
@@ -166,8 +169,9 @@ impl Lifecycle {
         session.conn = None;
         session.offline_since_ms = Some(clock::steady_ms());
         if let EndReason::Disconnect(_) = end
-            && session.will.take().is_some()
+            && let Some(will) = session.will.take()
         {
+            self.journal.note_will(client_id.as_str(), will.topic(), WillFate::Disconnected);
             metrics::LAST_WILL_CLIENTS.dec();
         }
         if let EndReason::Disconnect(requested) | EndReason::DisconnectWithWill(requested) = end
@@ -227,8 +231,11 @@ impl Lifecycle {
             self.engine.store(client_id, session);
         }
         if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
-            make_will_pending(session);
+            make_will_pending(client_id, session, &self.journal);
             row_changed = true;
+        } else if let Some((will, due_ms)) = session.will.as_ref().zip(session.will_due_ms()) {
+            let fate = WillFate::Delayed { by_ms: due_ms.saturating_sub(clock::steady_ms()) };
+            self.journal.note_will(client_id.as_str(), will.topic(), fate);
         }
         self.publish_wills(client_id, session);
         // In a cluster, the row has made the events due, as it does with Wills.

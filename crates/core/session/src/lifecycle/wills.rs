@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
 use sluice_storage::PendingAppend;
+use sluice_storage::facts::{Journal, WillFate};
 use sluice_telemetry::{Direction, DropReason, clock, metrics};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -31,10 +32,11 @@ use crate::state::will_in_progress::{WillInProgress, WillRetry};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Makes the session's Will pending, or drops it if the client may no longer publish it.
-pub(crate) fn make_will_pending(session: &mut Session) {
+pub(crate) fn make_will_pending(client_id: &ClientId, session: &mut Session, journal: &Journal) {
     let Some(will) = session.will.take() else { return };
     metrics::LAST_WILL_CLIENTS.dec();
     if !is_allowed(session, &will) {
+        journal.note_will(client_id.as_str(), will.topic(), WillFate::Denied);
         return count_denied();
     }
     let incarnation = session.incarnation;
@@ -69,6 +71,16 @@ pub(crate) fn inherit_wills(session: &mut Session, old: &Session) -> bool {
         count_denied();
     }
     is_removed
+}
+
+/// Notes the Will of `old` if the claim that led to `new` has discarded it.
+pub(crate) fn note_discarded_will(id: &ClientId, new: &Session, old: &Session, journal: &Journal) {
+    if let Some(will) = &old.will
+        && new.pending_wills.iter().all(|pending| pending.epoch != old.epoch)
+    {
+        let fate = if is_allowed(old, will) { WillFate::Reconnected } else { WillFate::Denied };
+        journal.note_will(id.as_str(), will.topic(), fate);
+    }
 }
 
 /// Appends pending Wills to the log, and retries until they are stored.

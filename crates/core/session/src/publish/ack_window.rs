@@ -36,7 +36,7 @@ pub(crate) struct AckWindow {
     conn: Arc<Conn>,
     budget: Arc<Budget>,
     retained: Arc<RetainedTable>,
-    quota: Option<Arc<Quota>>,
+    quota: Arc<Quota>,
     /// An append that is in doubt can be stored behind later ones, as in a cluster.
     log_can_reorder: bool,
     inner: Mutex<Inner>,
@@ -121,7 +121,7 @@ impl AckWindow {
         conn: &Arc<Conn>,
         budget: &Arc<Budget>,
         retained: &Arc<RetainedTable>,
-        quota: Option<Arc<Quota>>,
+        quota: Arc<Quota>,
         log_can_reorder: bool,
     ) -> Arc<Self> {
         // QoS 2 exchanges that earlier connections have left open still count.
@@ -319,10 +319,10 @@ impl AppendCallback for AckWindow {
             None => metrics::PUBLISHED_SUCCESSFUL.add(append.publishes),
             Some(_) => metrics::PUBLISHED_FAILED.add(append.publishes),
         }
-        if let (Some(AppendOutcome::NotStored), Some(quota)) = (pending.failed, &self.quota) {
+        if let Some(AppendOutcome::NotStored) = pending.failed {
             // Refund the quota (QUO-2). If the append is in doubt instead, the message may still be
             // routed and stays charged (docs/decisions/021).
-            quota.refund(append.charge);
+            self.quota.refund(append.charge);
         }
         if pending.failed.is_some() {
             for message in &append.retained {

@@ -5,7 +5,7 @@
 //! durably, it is rejected with a reason code, or the connection ends.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use sluice_delivery::OutgoingAck;
 use sluice_limits::quota::Charge;
@@ -26,8 +26,10 @@ use super::ack_window::{AckWindow, Append, PendingTotals};
 use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
 use super::current_read::{CurrentRead, FinishedBatch};
+use super::delayed::Delay;
 use super::flow::FlowControl;
 use super::limiter::{LimitDecision, PublishLimiter};
+use super::polling::UnlessQuota;
 use super::refusal::Refusal;
 use super::rules::ConnectionRules;
 use super::sparkplug::admit_certificate;
@@ -64,6 +66,7 @@ pub(crate) struct Publishing {
     delayed: Arc<DelayedMessages>,
     events: Arc<Events>,
     journal: Journal,
+    append_source: OnceLock<Arc<dyn AppendSource>>,
 }
 
 impl Publishing {
@@ -84,6 +87,7 @@ impl Publishing {
             delayed: Arc::clone(&dependencies.delayed),
             events: Arc::clone(events),
             journal: dependencies.journal.clone(),
+            append_source: OnceLock::new(),
         })
     }
 
@@ -91,8 +95,10 @@ impl Publishing {
     pub(crate) fn set_append_source(&self, source: Weak<dyn AppendSource>) {
         // Charging a message to the throughput quota means counting its subscribers, which can take
         // too long for the log thread.
-        if self.limits.throughput.is_none() {
-            self.log.set_source(source);
+        let quota = Arc::clone(&self.limits.throughput);
+        if quota.enabled().is_none() {
+            let source = self.append_source.get_or_init(|| Arc::new(UnlessQuota { source, quota }));
+            self.log.set_source(Arc::downgrade(source));
         }
     }
 }
@@ -170,7 +176,7 @@ impl Inbound {
             conn,
             shared.flow.budget(),
             &shared.retained,
-            shared.limits.throughput.clone(),
+            Arc::clone(&shared.limits.throughput),
             gate.is_some(),
         );
         let may_have_moved = resumed && gate.is_some();
@@ -200,6 +206,7 @@ impl Inbound {
     /// Adds a PUBLISH to the batch, rejects it, or acknowledges it as a duplicate.
     pub(crate) fn publish(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
         self.has_published = true;
+        self.conn.activity.begin_batch();
         let resolved = self.resolve_alias(publish)?;
         if let Some(topic) = &resolved {
             // A short alias can stand for a long topic, so the size of a read does not limit the
@@ -240,7 +247,9 @@ impl Inbound {
             return self.admit(denied, publish, Err(Refusal::Denied));
         }
         let new = Publish { properties, subscription_ids: Vec::new(), ..*publish };
-        let bytes = view_of(destination.topic(), &new).bytes();
+        let delay = Delay::of(&destination, &self.conn);
+        let sender_bytes = delay.as_ref().map_or(0, |delay| delay.sender.len());
+        let bytes = view_of(destination.topic(), &new).bytes() + sender_bytes;
         // A record has room for a full batch and one more packet, but the message may have grown.
         if bytes > view_of(topic, publish).bytes() {
             let Some(room) = self.shared.log.max_message_bytes().checked_sub(bytes) else {
@@ -250,16 +259,16 @@ impl Inbound {
                 return Ok(PublishResult::Yield);
             }
         }
-        self.admit(destination.topic(), &new, Ok(destination.due_ms()))
+        self.admit(destination.topic(), &new, Ok(delay.as_ref()))
     }
 
-    /// `plan` is the due time of a delayed message, or a refusal. Even a refused message has to
+    /// `plan` is the delay of the message, if any, or a refusal. Even a refused message has to
     /// pass through here, because it may repeat an accepted one.
     fn admit(
         &mut self,
         topic: &str,
         publish: &Publish<'_>,
-        plan: Result<Option<u64>, Refusal>,
+        plan: Result<Option<&Delay>, Refusal>,
     ) -> Result<PublishResult, DecodeError> {
         let exchange = qos2_id(publish).and_then(|id| self.exchange_state(id));
         if let Some(id) = publish.packet_id {
@@ -283,10 +292,10 @@ impl Inbound {
         if matches!(plan, Ok(Some(_))) && self.skip_delayed_repeat(publish, exchange) {
             return Ok(PublishResult::Done);
         }
-        let due_ms = match plan {
+        let delay = match plan {
             Ok(_) if self.is_denied(topic) => return self.reject(topic, publish, Refusal::Denied),
             Err(refusal) => return self.reject(topic, publish, refusal),
-            Ok(due_ms) => due_ms,
+            Ok(delay) => delay,
         };
         if self.is_invalid_topic(topic) {
             return self.reject(topic, publish, Refusal::InvalidTopic);
@@ -301,8 +310,8 @@ impl Inbound {
                 return Ok(PublishResult::WaitForQuota);
             }
         };
-        let added = match due_ms {
-            Some(due_ms) => self.add_delayed(topic, publish, due_ms),
+        let added = match delay {
+            Some(delay) => self.add_delayed(topic, publish, delay),
             None => self.add_to_batch(topic, publish, exchange),
         };
         if let Err(refusal) = added {
@@ -417,9 +426,7 @@ impl Inbound {
     }
 
     fn refund(&self, charge: Charge) {
-        if let Some(quota) = &self.shared.limits.throughput {
-            quota.refund(charge);
-        }
+        self.shared.limits.throughput.refund(charge);
     }
 
     /// LIM-2, QUO-5: rejects a message that exceeds a rate limit. QoS 1 and 2 messages of v5
@@ -547,16 +554,17 @@ impl Inbound {
         &mut self,
         topic: &str,
         publish: &Publish<'_>,
-        due_ms: u64,
+        Delay { due_ms, sender }: &Delay,
     ) -> Result<(), Refusal> {
         let now_ms = clock::wall_ms();
         let message = view_of(topic, publish);
-        let admitted = self.shared.delayed.admit(&self.publisher, &message, now_ms, due_ms);
-        let (row, reservation) = admitted.ok_or(Refusal::DelayedLimit)?;
+        let (table, sender) = (&self.shared.delayed, Some(sender.clone()));
+        let admitted = table.admit(&self.publisher, &message, sender, now_ms, *due_ms);
+        let admitted = admitted.ok_or(Refusal::DelayedLimit)?;
         let rows = self.current.get_or_insert_default().delayed.get_or_insert_default();
-        rows.push(row, Some(reservation));
+        rows.push_message(admitted);
         if let Some(id) = qos2_id(publish).filter(|_| self.conn.persistent) {
-            rows.push(DelayedMessages::receipt(&self.publisher, id, now_ms), None);
+            rows.push(DelayedMessages::receipt(&self.publisher, id, now_ms));
         }
         Ok(())
     }
@@ -617,7 +625,7 @@ impl Inbound {
         batch.push_release(id);
         current.needs_sync = true;
         if let Some(deletion) = self.shared.delayed.find_receipt(&self.publisher, id) {
-            current.delayed.get_or_insert_default().push(deletion, None);
+            current.delayed.get_or_insert_default().push(deletion);
         }
     }
 
@@ -677,6 +685,7 @@ impl Inbound {
     /// owns the session.
     fn append(&mut self, bytes: usize) -> Result<(), EndReason> {
         if self.current.is_none() {
+            self.conn.activity.end_batch();
             return Ok(());
         }
         let conn = Arc::clone(&self.conn);
@@ -687,6 +696,7 @@ impl Inbound {
         if let Some(current) = self.current.take() {
             self.append_batch(*current);
         }
+        conn.activity.end_batch();
         Ok(())
     }
 

@@ -101,10 +101,10 @@ impl PublishLimiter {
 
     /// Waits until the quota admits or refuses the waiting packet. Cancel safe: yes.
     pub async fn wait_for_quota(&mut self, limits: &RateLimits) {
-        if let (Some(waiting), Some(quota)) = (&mut self.waiting, &limits.throughput)
+        if let Some(waiting) = &mut self.waiting
             && waiting.answer.is_none()
         {
-            waiting.answer = Some(quota.take(waiting.cost).await);
+            waiting.answer = Some(limits.throughput.take(waiting.cost).await);
         }
     }
 

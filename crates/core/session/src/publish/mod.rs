@@ -8,6 +8,7 @@
 //! * `ack_window`, `cluster_append`: acknowledge messages once they are stored
 //! * `rules`: decides the topic, the time and the properties of a message
 //! * `sparkplug`, `delayed`: what births and delayed messages store outside their batch
+//! * `delayed_access`: checks the sender of a delayed message when it is due
 //! * `refusal`: why a message is refused
 //! * `current_read`: what one socket read has to store and to acknowledge
 //! * `inbound`: handles the PUBLISH and PUBREL packets of one connection
@@ -20,10 +21,12 @@ pub(crate) mod budget;
 mod cluster_append;
 mod current_read;
 mod delayed;
+pub(crate) mod delayed_access;
 pub(crate) mod flow;
 mod gate;
 pub(crate) mod inbound;
 pub(crate) mod limiter;
+mod polling;
 mod refusal;
 pub(crate) mod rules;
 pub(crate) mod server;

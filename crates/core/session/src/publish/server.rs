@@ -159,9 +159,9 @@ impl ServerPublisher {
         if topic.len() + properties.len() + payload.len() > self.log.max_message_bytes() {
             return Some(DropReason::PacketTooLarge);
         }
-        let windows = self.config.total_rate.windows.as_ref()?.windows();
+        let capacity = self.limits.throughput.enabled()?.capacity();
         let cost = self.subscriptions.quota_cost(topic, *qos, publisher);
-        windows.iter().any(|window| cost > window.limit).then_some(DropReason::RateLimits)
+        (cost > capacity).then_some(DropReason::RateLimits)
     }
 
     /// Appends a message to the log at once, as if a client had published it. The returned future
@@ -187,6 +187,7 @@ impl ServerPublisher {
         message: &ServerMessage,
     ) -> Result<(impl Future<Output = Result<(), PublishError>> + Send + use<>, u64), PublishError>
     {
+        let _publishing = self.rules.publishing();
         let (destination, properties) = self.apply_rules(&publisher.client_id, message)?;
         let message = MessageView {
             kind: MessageKind::Publish,
@@ -242,13 +243,13 @@ impl ServerPublisher {
 
     fn store_delayed(&self, batch: &Batch, due_ms: u64) -> Result<PendingAppend, PublishError> {
         let now_ms = batch.received_at_ms();
-        let admitted = self.delayed.admit(batch.publisher(), &batch.view(0), now_ms, due_ms);
-        let (row, reservation) = admitted.ok_or(PublishError::DelayedLimit)?;
+        let admitted = self.delayed.admit(batch.publisher(), &batch.view(0), None, now_ms, due_ms);
+        let admitted = admitted.ok_or(PublishError::DelayedLimit)?;
         if !self.try_charge_quota(batch) {
             return Err(PublishError::QuotaExceeded);
         }
         let mut rows = DelayedRows::default();
-        rows.push(row, Some(reservation));
+        rows.push_message(admitted);
         let (callback, pending) = pending_append();
         rows.store(&*self.tables, callback, 0);
         Ok(pending)

@@ -1,7 +1,7 @@
 //! The row of a subscription, and its effect in a cluster's log.
 
-use sluice_mqtt::{ClientId, RequestedFilter, TopicFilter};
-use sluice_routing::SubscriptionRow;
+use sluice_mqtt::{ClientId, TopicFilter};
+use sluice_routing::{Note, SubscriptionRow};
 use sluice_storage::{Row, Table};
 
 use super::format::SessionRow;
@@ -10,10 +10,10 @@ pub(crate) fn subscription_row(
     client_id: &ClientId,
     filter: &TopicFilter,
     fields: &SubscriptionRow,
-    requested: Option<&RequestedFilter>,
+    note: &Note,
 ) -> Row {
     let key = SubscriptionRow::key(client_id, filter);
-    Row { table: Table::Subscriptions, key, value: Some(fields.encode_with(requested)) }
+    Row { table: Table::Subscriptions, key, value: Some(fields.encode_with(note)) }
 }
 
 /// Returns the row to store, or `None` if the row has no effect. `session` is the client's session

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_events::history::{ClientEvent, ClientEventKind, EventSubscription, History};
+use sluice_events::history::{
+    ClientEvent, ClientEventKind, EventConnection, EventSubscription, History,
+};
 use sluice_mqtt::{ClientId, ReasonCode, SubscriptionOptions, TopicFilter};
 use sluice_storage::NodeId;
 use sluice_telemetry::{Throttle, clock, metrics};
@@ -59,6 +61,13 @@ impl Events {
             mqtt_version: Some(conn.version.level()),
             address: conn.peer.address.map(|address| address.ip()),
             username: username.map(Into::into),
+            connection: Some(Box::new(EventConnection {
+                epoch: conn.epoch.get(),
+                connected_ms: Some(conn.connected_ms),
+                port: conn.peer.local_port,
+                keep_alive_s: Some(conn.keep_alive_s()),
+                expiry_s: Some(conn.expiry_s),
+            })),
             ..self.event(kind, &conn.client_id)
         }
     }
@@ -108,6 +117,20 @@ impl Events {
     ) {
         self.record_limited(client_id, conn, ClientEventKind::Unsubscribed, |event| {
             event.reason = reason.map(Into::into);
+            event.subscription = Some(about(filter).into());
+        });
+    }
+
+    /// A subscription cannot follow new rewrite rules to `filter`.
+    pub(crate) fn record_unmoved(
+        &self,
+        client_id: &ClientId,
+        conn: Option<&Conn>,
+        filter: &TopicFilter,
+        reason: &str,
+    ) {
+        self.record_limited(client_id, conn, ClientEventKind::SubscribeDenied, |event| {
+            event.reason = Some(reason.into());
             event.subscription = Some(about(filter).into());
         });
     }
@@ -186,6 +209,11 @@ impl Events {
             address,
             username: username.map(Into::into),
             reason: Some(format!("connection lost: node {} failed", row.node).into()),
+            connection: Some(Box::new(EventConnection {
+                epoch: row.epoch.get(),
+                connected_ms: client.map(|client| client.connected_ms),
+                ..EventConnection::default()
+            })),
             ..self.event(ClientEventKind::Disconnected, client_id)
         });
     }

@@ -240,6 +240,7 @@ async fn a_panic_during_the_handshake_ends_the_session() {
     let peer = PeerInfo {
         listener: ListenerKind::Tcp.into(),
         address: None,
+        local_port: None,
         may_be_remote: false,
         tls: None,
     };

@@ -1,7 +1,7 @@
 //! Stored subscriptions whose prefix had no meaning for the release that stored them.
 
 use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
-use sluice_routing::SubscriptionRow;
+use sluice_routing::{Note, SubscriptionRow};
 
 use super::support::{PINGREQ, PINGRESP};
 use crate::row::subscriptions::subscription_row;
@@ -16,7 +16,8 @@ async fn a_stored_queue_filter_becomes_shared_when_its_client_connects() {
     let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
     for filter in ["$queue/t", "$queue/", "$stream/s"] {
         let fields = SubscriptionRow { options, incarnation, since: None };
-        let row = subscription_row(&client_id, &TopicFilter::new(filter).unwrap(), &fields, None);
+        let filter = TopicFilter::new(filter).unwrap();
+        let row = subscription_row(&client_id, &filter, &fields, &Note::default());
         TableWriter::new(&node.dependencies).put_durably(row).await.expect("the row is stored");
     }
     let node = node.restart();

@@ -98,6 +98,7 @@ impl Node {
         let peer = PeerInfo {
             listener: ListenerKind::Tcp.into(),
             address: None,
+            local_port: None,
             may_be_remote: false,
             tls: None,
         };

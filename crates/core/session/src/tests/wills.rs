@@ -308,6 +308,7 @@ async fn a_panic_of_the_session_task_publishes_the_will_and_ends_the_session() {
     let peer = PeerInfo {
         listener: ListenerKind::Tcp.into(),
         address: None,
+        local_port: None,
         may_be_remote: false,
         tls: None,
     };

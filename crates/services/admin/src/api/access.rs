@@ -12,7 +12,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::{Json, RequestPartsExt};
 use serde::de::DeserializeOwned;
-use sluice_accounts::{Caller, Role};
+use sluice_accounts::{Caller, KeyHash, Privileges, Role};
 use sluice_events::history::{AuditEntry, AuditKind, History};
 use sluice_security::raw_value_key;
 
@@ -22,7 +22,7 @@ use crate::http::error::ApiError;
 
 /// The header in which clients of TBMQ's REST API send the token. It takes precedence over
 /// `Authorization`.
-const TOKEN_HEADER: &str = "x-authorization";
+pub(super) const TOKEN_HEADER: &str = "x-authorization";
 
 /// How often an event stream checks that its token is still valid.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,6 +64,16 @@ impl Administrator {
         self.caller.name()
     }
 
+    pub(super) fn api_key(&self) -> Option<&KeyHash> {
+        self.caller.api_key()
+    }
+
+    /// Adds a read of stored payloads to the audit log.
+    pub(super) fn log_read(&self, action: &'static str, target: &str) {
+        let entry = AuditEntry::new(self.username(), self.address, action, target);
+        self.history.audit.record_read(entry);
+    }
+
     /// Logs a change, and adds it to the audit log. `target` is what was changed, for example the
     /// name of a credential.
     pub(super) fn log_change(&self, action: &'static str, target: &str) {
@@ -88,6 +98,10 @@ pub(super) struct HistoryViewer {
 }
 
 impl HistoryViewer {
+    pub(super) fn privileges(&self) -> Privileges {
+        self.caller.privileges()
+    }
+
     /// Returns whether the caller may read past payloads, and if so, adds the read to the audit
     /// log. `target` names the messages, for example by their topic filter.
     pub(super) fn try_read_payloads(&self, action: &'static str, target: &str) -> bool {

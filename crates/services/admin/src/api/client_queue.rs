@@ -95,7 +95,7 @@ struct EmptiedBody {
     responses((status = 200, body = QueuePage), (status = 404, body = ErrorBody)))]
 async fn queued_messages(
     State(api): State<Arc<Api>>,
-    _: Administrator,
+    administrator: Administrator,
     QueryParams(ClientParams { client_id }): QueryParams<ClientParams>,
     QueryParams(QueuePageParams { after, limit }): QueryParams<QueuePageParams>,
 ) -> Result<Json<QueuePage>, ApiError> {
@@ -105,6 +105,9 @@ async fn queued_messages(
     }
     let page = api.sessions.inspector().queued_messages(&client_id, after.unwrap_or(0), limit);
     let page = page.await.map_err(|error| session_error(error, "persistent session"))?;
+    if !page.messages.is_empty() {
+        administrator.log_read("queued messages read", &client_id);
+    }
     let next = page.messages.last().map(|last| last.seq).filter(|seq| seq + 1 < page.next_seq);
     Ok(Json(QueuePage { data: page.messages.iter().map(QueuedBody::of).collect(), next }))
 }

@@ -183,7 +183,8 @@ pub(super) fn subscription_times(api: &Api, views: &[SubscriptionView]) -> Vec<O
 }
 
 fn subscriptions_of(api: &Api, client_id: &str, dialect: Dialect) -> Vec<SubscriptionBody> {
-    let views = api.sessions.views().subscriptions(client_id);
+    let mut views = api.sessions.views().subscriptions(client_id);
+    views.sort_by(|a, b| sluice_mqtt::natural_order(a.filter.as_str(), b.filter.as_str()));
     let times = subscription_times(api, &views);
     views
         .iter()

@@ -21,7 +21,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[utoipa::path(get, path = "/api/license/throughput", tag = "throughput",
     responses((status = 200, body = Value)))]
 async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {
-    let reached_since_ms = api.throughput.as_ref().and_then(|quota| quota.alert().since_ms());
+    let reached_since_ms = api.throughput.enabled().and_then(|quota| quota.alert().since_ms());
     let plan = api.plan.as_ref().map(|plan| {
         json!({
             "name": plan.name,
@@ -31,10 +31,10 @@ async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {
         })
     });
     Json(json!({
-        "limited": api.throughput.is_some(),
+        "limited": api.throughput.enabled().is_some(),
         "reached": reached_since_ms.is_some(),
         "reachedSince": reached_since_ms,
-        "leasedTokens": api.throughput.as_ref().map(|quota| quota.leased()),
+        "leasedTokens": api.throughput.enabled().map(|quota| quota.leased()),
         "plan": plan,
     }))
 }
@@ -43,7 +43,7 @@ async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {
 #[utoipa::path(post, path = "/api/license/throughput/acknowledge", tag = "throughput",
     responses((status = 200)))]
 async fn acknowledge(administrator: Administrator, State(api): State<Arc<Api>>) -> StatusCode {
-    if let Some(quota) = &api.throughput {
+    if let Some(quota) = api.throughput.enabled() {
         quota.alert().acknowledge();
         administrator.log_change("throughput alert acknowledged", "");
     }

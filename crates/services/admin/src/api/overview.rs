@@ -24,7 +24,7 @@ use super::access::{QueryParams, StreamViewer, Viewer};
 use super::problems::ProblemDetails;
 use super::state::Api;
 use crate::http::connection::ConnectionInfo;
-use sluice_server::integrations::without_response_body;
+use sluice_server::integrations::public_error;
 
 /// The default and the maximum length of a time series.
 const DEFAULT_PERIOD_S: u64 = 15 * 60;
@@ -61,7 +61,8 @@ struct OverviewBody {
     silenced_problems: usize,
     /// `embedded` or `cluster`.
     storage: &'static str,
-    /// All nodes, beginning with the one that handled the request.
+    /// All nodes, beginning with the one that handled the request. Each has its `listeners`, which
+    /// are null if the node does not report them.
     #[schema(value_type = Vec<Object>)]
     nodes: Vec<NodeReport>,
     /// The node that also copies table rows to their compacted Kafka topics, and deletes old
@@ -125,6 +126,7 @@ fn build_overview(api: &Api) -> OverviewBody {
     let mut nodes = api.monitoring.reports();
     nodes.iter_mut().for_each(hide_response_bodies);
     nodes.iter_mut().for_each(|node| node.findings.clear());
+    nodes.iter_mut().for_each(|node| node.slow_subscribers = None);
     let mut problems = api.problems.current();
     let all_problems = problems.len();
     problems.retain(|problem| api.problems.silences().of(&problem.id).is_none());
@@ -163,7 +165,7 @@ fn hide_response_bodies(node: &mut NodeReport) {
         if let IntegrationState::Retrying { error, .. } | IntegrationState::Failed { error } =
             &mut status.state
         {
-            error.truncate(without_response_body(error).len());
+            error.truncate(public_error(error).len());
         }
         *reported = json!(status);
         true

@@ -30,7 +30,8 @@ pub(super) struct PageParams {
     pub(super) page: Option<usize>,
     /// Only entries that contain this text. Case-insensitive.
     pub(super) text_search: Option<String>,
-    /// The property to sort by. The error for an unknown one lists those of this list.
+    /// The property to sort by. The error for an unknown one lists those of this list. Numbers
+    /// within a text are sorted by their value.
     pub(super) sort_property: Option<String>,
     /// `ASC` (default) or `DESC`.
     #[param(pattern = "^(ASC|DESC|asc|desc)$")]

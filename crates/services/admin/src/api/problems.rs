@@ -24,7 +24,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(list))
         .routes(routes!(history))
         .routes(routes!(silences, silence, unsilence))
-        .routes(routes!(test_webhook))
+        .merge(super::problem_webhook::routes())
 }
 
 #[derive(Serialize, ToSchema)]
@@ -69,7 +69,7 @@ struct CurrentProblem {
 #[serde(rename_all = "camelCase")]
 struct ProblemsBody {
     data: Vec<CurrentProblem>,
-    /// Whether `problems.webhook.url` is set.
+    /// Whether problems are sent to a webhook.
     has_webhook: bool,
 }
 
@@ -81,7 +81,8 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<ProblemsBody> {
         silenced: api.problems.silences().of(&problem.id).is_some(),
         details: problem.into(),
     });
-    Json(ProblemsBody { data: data.collect(), has_webhook: api.problems.webhook().is_some() })
+    let has_webhook = api.problems.webhook().current().is_some();
+    Json(ProblemsBody { data: data.collect(), has_webhook })
 }
 
 #[derive(Serialize, ToSchema)]
@@ -210,19 +211,4 @@ fn api_error(error: SilenceError) -> ApiError {
         SilenceError::NotFound => ApiError::not_found("silence"),
         SilenceError::Storage => ApiError::storage(),
     }
-}
-
-/// Sends a test message to the webhook. Returns 409 if there is no webhook, or if it fails.
-#[utoipa::path(post, path = "/api/problems/webhook/test", tag = "problems",
-    responses((status = 200), (status = 409, body = ErrorBody)))]
-async fn test_webhook(
-    State(api): State<Arc<Api>>,
-    administrator: Administrator,
-) -> Result<StatusCode, ApiError> {
-    let failed = |text: &str| ApiError::new(StatusCode::CONFLICT, text);
-    let webhook =
-        api.problems.webhook().ok_or_else(|| failed("problems.webhook.url is not set"))?;
-    administrator.log_change("webhook tested", "");
-    webhook.send_test().await.map_err(|error| failed(&format!("the webhook failed: {error}")))?;
-    Ok(StatusCode::OK)
 }

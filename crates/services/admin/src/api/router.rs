@@ -18,7 +18,7 @@ use super::{
     credential_import, credentials, delayed_messages, dropped_messages, explain, filters, history,
     history_setting, integrations, license, log_level, message_rules, message_search,
     message_series, messages, nodes, oidc, openapi, overview, partitions, problems,
-    provider_configuration, retained, settings, shares, storage, subscriptions, tbmq, topic_tree,
+    provider_configuration, retained, settings, shares, slow_subscribers, storage, subscriptions, tbmq, topic_tree,
     topics,
 };
 use crate::config::Dialect;
@@ -109,6 +109,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(license::routes())
         .merge(overview::routes())
         .merge(problems::routes())
+        .merge(slow_subscribers::routes())
         .merge(storage::routes())
         .merge(nodes::routes())
         .merge(partitions::routes())

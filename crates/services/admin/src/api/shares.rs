@@ -136,7 +136,8 @@ impl From<MemberView> for MemberBody {
 impl From<GroupView> for GroupBody {
     fn from(group: GroupView) -> Self {
         let application = group.is_application();
-        let members: Vec<MemberBody> = group.members.into_iter().map(Into::into).collect();
+        let mut members: Vec<MemberBody> = group.members.into_iter().map(Into::into).collect();
+        members.sort_by(|a, b| sluice_mqtt::natural_order(&a.client_id, &b.client_id));
         Self {
             share_name: group.filter.share_name().unwrap_or_default().to_owned(),
             topic_filter: group.filter.plain().to_owned(),

@@ -41,8 +41,8 @@ pub struct Api {
     pub history_setting: Arc<HistorySetting>,
     pub delayed: Arc<DelayedScheduler>,
     pub explainer: Explainer,
-    /// The throughput quota. `None`: there is no limit.
-    pub throughput: Option<Arc<Quota>>,
+    /// The throughput quota.
+    pub throughput: Arc<Quota>,
     /// The signed license, if one is installed.
     pub plan: Option<PlanInfo>,
     /// Statistics of the messages that other nodes have dropped. `None`: there is only one node.

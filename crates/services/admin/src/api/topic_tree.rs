@@ -33,6 +33,10 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 struct TreeParams {
     /// Omit it for the first level. An empty parent is that of topics such as `/a`.
     parent: Option<String>,
+    /// List the topics of all levels that contain this text, in upper or lower case. Each entry
+    /// then describes a single topic, and its name is all that follows the parent.
+    #[param(max_length = 256)]
+    text_search: Option<String>,
     /// Begin at this name, for example at `next` of the previous response.
     start: Option<String>,
     /// 1 to 200. Default: 50.
@@ -45,7 +49,7 @@ struct TreeParams {
 
 #[derive(Serialize, ToSchema)]
 struct TreeLevel {
-    /// Sorted by name.
+    /// Sorted by name, and numbers in names by their value.
     data: Vec<TreeBranch>,
     /// The first name of the next page. Null: there is none.
     next: Option<String>,
@@ -109,17 +113,18 @@ async fn topic_tree(
     if let Some(Err(error)) = parent.filter(|parent| !parent.is_empty()).map(check_topic_name) {
         return Err(ApiError::invalid(format!("parent {error}")));
     }
-    if start.contains(['/', '\0']) {
+    let search = params.text_search.as_deref().filter(|text| !text.is_empty());
+    if search.is_none() && start.contains(['/', '\0']) {
         return Err(ApiError::invalid("start must be the name of a single level"));
     }
     let limit = between_one_and(MAX_LIMIT, "limit", params.limit.unwrap_or(DEFAULT_LIMIT))?;
     let time_limit = scan_time(params.scan_seconds)?;
-    let empty = || Level::new(parent, start, limit, clock::wall_ms());
+    let empty = || Level::new(parent, start, limit, clock::wall_ms()).search(search);
     api.sessions.retained().wait_until_visible().await;
-    let scanned = browse::add_history(empty(), &*api.message_history, time_limit).await;
+    let scanned = browse::add_history(empty()?, &*api.message_history, time_limit).await;
     let (mut level, coverage) = match scanned {
         Ok((level, coverage)) => (level, Some(coverage)),
-        Err(HistoryError::Off) => (empty(), None),
+        Err(HistoryError::Off) => (empty()?, None),
         Err(error) => return Err(history_error(error)),
     };
     let body = blocking(api, move |api| {
@@ -136,7 +141,7 @@ fn describe(
     coverage: Option<Coverage>,
 ) -> TreeLevel {
     let with_payloads = level.branches().any(|(_, branch)| branch.last().is_some())
-        && viewer.try_read_payloads("last values read", &level.topic("+"));
+        && viewer.try_read_payloads("last values read", &level.filter());
     let branches = level.branches().map(|(name, branch)| {
         let topic = level.topic(name);
         let (publishers, recent) = branch.publishers();
@@ -157,7 +162,7 @@ fn describe(
     let (next, coverage) = (level.next().map(str::to_owned), coverage.map(CoverageBody::from));
     let data: Vec<TreeBranch> = branches.collect();
     let topics: Vec<&str> = data.iter().map(|branch| branch.topic.as_str()).collect();
-    let hints = TopicHints::new(api, Some(&level.topic("+")), data.is_empty())
+    let hints = TopicHints::new(api, Some(&level.filter()), data.is_empty())
         .with_subscribers_of(api, &topics);
     TreeLevel { data, next, coverage, hints }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::check_topic_name;
+use sluice_mqtt::{check_topic_name, natural_order};
 use sluice_session::SubscriptionView;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -76,7 +76,8 @@ async fn subscribers(
     let limit = query.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, MAX_LIMIT);
     let topic = query.topic.clone();
     let found = blocking(Arc::clone(&api), move |api| {
-        let (total, views) = api.sessions.views().subscribers(&topic, limit);
+        let (total, mut views) = api.sessions.views().subscribers(&topic, limit);
+        views.sort_by(|a, b| natural_order(a.client_id.as_str(), b.client_id.as_str()));
         (total, subscription_times(api, &views), views)
     });
     let (total, times, views) = found.await?;

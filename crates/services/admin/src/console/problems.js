@@ -17,6 +17,8 @@ import { ago, badge, clientLink, icon, link, prose } from './ui.js';
  */
 const PAGES = {
   'messages-lost': ['dropped'],
+  'subscriber-gone': ['dropped'],
+  'slow-subscriber': ['clients'],
   'mass-disconnect': ['clients'],
   'queue-nearly-full': ['clients'],
   'logins-failing': ['access'],
@@ -25,6 +27,7 @@ const PAGES = {
   'disk-space': ['cluster'],
   'queue-memory': ['cluster'],
   'node-down': ['cluster'],
+  'node-crashed': ['cluster'],
 };
 
 /** @param {Problem} problem */
@@ -46,9 +49,15 @@ export const problemsOf = ({ problems }) => [...new Map(problems.map(({ details 
 export const problemList = (problems, actions) => h('ul.findings.problems', problems.map((problem) => {
   const { id, kind, subject, since, summary, affected, advice, clients, nodes, silenced } = problem;
   const page = PAGES[kind];
+  /** @type {Record<string, object | undefined>} */
+  const queries = {
+    'messages-lost': { reason: subject },
+    'subscriber-gone': { reason: 'No subscribers' },
+    'slow-subscriber': { view: 'slow' },
+  };
   const title = sentence(summary);
   return h(`li.${toneOf(problem)}`, { 'data-key': id }, icon(toneOf(problem)), h('div',
-    h('strong', page ? link(page, kind === 'messages-lost' ? { reason: subject } : {}, title) : title),
+    h('strong', page ? link(page, queries[kind] ?? {}, title) : title),
     h('p', `Affects ${affected}`, clients.map((client, index) => [index ? ', ' : ': ', clientLink(client)]), '.'),
     h('p', prose(advice)),
     h('p.about', severityBadge(problem), silenced && badge('muted', 'Silenced'),

@@ -14,7 +14,7 @@ use sluice_telemetry::DropReason;
 
 use super::answer::{Doubt, Outcome};
 use super::fate::{Evidence, Subject};
-use super::records::Records;
+use super::journals::Journals;
 use super::tables::{Session, Version};
 
 const SESSION: Incarnation = Incarnation::new(1);
@@ -68,9 +68,11 @@ fn outcomes_with(
     during: Option<RangeInclusive<u64>>,
     reconnected_ms: Option<u64>,
 ) -> [Outcome; 2] {
-    let mut records = Records::new(&message(received_ms), POSITION);
-    records.track("c", Some(SESSION));
-    pages.iter().for_each(|page| records.add(page));
+    let mut journals = Journals::default();
+    journals.track_message(&message(received_ms), POSITION);
+    journals.track("c", Some(SESSION));
+    pages.iter().for_each(|page| journals.add(page));
+    let records = journals.records(key(received_ms), POSITION, &[SESSION]);
     let route = SessionRoute {
         incarnation: SESSION,
         epoch: SESSION.first_epoch(),

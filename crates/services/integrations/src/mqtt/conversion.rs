@@ -115,6 +115,13 @@ impl Converter {
         }
         let (rename, max_qos) = self.topics.for_sending(&message.topic);
         let topic = rename.apply(&message.topic);
+        let is_deletion = message.payload.is_empty()
+            && self.format.is_raw_payload()
+            && self.retain.unwrap_or(message.retain);
+        // Without the field, this would delete the retained message of another topic.
+        if is_deletion && topic.as_ref().is_err_and(|template| template.lacks_field(context)) {
+            return Ok(None);
+        }
         let topic = topic.or_else(|template| template.fill(context, Escape::No))?;
         check_topic_name(&topic).map_err(|error| format!("the topic {topic:?} {error}"))?;
         let payload = self.format.body(context)?;

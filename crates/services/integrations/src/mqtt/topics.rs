@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::Value;
-use sluice_mqtt::{QoS, TopicFilter, check_topic_name, is_integration_topic, is_reserved, matches};
+use sluice_mqtt::{
+    QoS, TopicFilter, check_topic_name, is_integration_topic, is_reserved, matches, overlap,
+};
 
 use crate::config_reader::ConfigReader;
 use crate::template::Template;
@@ -274,18 +276,6 @@ fn choose<'a>(routes: &'a [Route], topic: &str) -> Option<(&'a Rename, QoS)> {
     matching.map(|route| (&route.rename, route.qos)).reduce(|(first, qos), (next, next_qos)| {
         (if matches!(first, Rename::No) { next } else { first }, qos.max(next_qos))
     })
-}
-
-/// Whether some topic matches both filters.
-fn overlap(a: &str, b: &str) -> bool {
-    let (mut a, mut b) = (a.split('/'), b.split('/'));
-    loop {
-        match (a.next(), b.next()) {
-            (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
-            (Some(a), Some(b)) if a == b || a == "+" || b == "+" => {}
-            _ => return false,
-        }
-    }
 }
 
 /// The topic filters with which an integration subscribes on another broker.

@@ -127,7 +127,7 @@ impl Integrations {
                 let Message { topic, payload, .. } = &messages[0];
                 let payload = String::from_utf8_lossy(payload);
                 let reason = format!(
-                    "nothing was sent, because the condition excludes the example message \
+                    "nothing was sent, because the settings exclude the example message \
                      (topic {topic}, payload {payload})"
                 );
                 Err(invalid("condition", reason))

@@ -15,21 +15,25 @@
 //!
 //! | name | number | job |
 //! |---|---|---|
-//! | problems | 1 | runs the checks once a second, stores the history, and calls the webhook |
+//! | problems | 1 | runs the checks once a second, stores their state and the history, and calls the webhook |
 
 mod checks;
 mod config;
 mod history;
 mod list;
 mod problem;
+mod runs;
 mod service;
 mod silences;
+mod startup;
 mod webhook;
 
 pub use checks::{Certificate, Checks, DataDisk, Probe, Sources};
 pub use config::Config;
 pub use history::{Episode, STORED_RECORDS};
 pub use problem::Problem;
+pub use runs::STORED_RUNS;
 pub use service::Problems;
 pub use silences::{Silence, SilenceError, Silences};
-pub use webhook::Webhook;
+pub use startup::StartupAlarm;
+pub use webhook::{Format, Target, Webhook, WebhookChoice, WebhookConfig, WebhookError};

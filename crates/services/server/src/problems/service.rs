@@ -198,7 +198,8 @@ impl Problems {
         self.monitoring.set_findings(found.iter().map(|problem| json!(problem)).collect());
         let others = reports.iter().filter(|other| other.node_id != node && !other.has_left());
         let reported = others.flat_map(|other| &other.findings);
-        found.extend(reported.filter_map(|problem| Problem::deserialize(problem).ok()));
+        let reported = reported.filter_map(|problem| Problem::deserialize(problem).ok());
+        found.extend(reported.filter(|problem| !self.list.lock().is_outdated(problem)));
         let held = self.held_over_restart(&reports);
         found.extend(held.filter(|held| found.iter().all(|other| other.id != held.id)));
         self.list.lock().update(merge(found), LINGER.min(self.config.window));

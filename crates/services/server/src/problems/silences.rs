@@ -128,7 +128,7 @@ fn deletion(id: &str) -> Row {
     Row { table: Table::Settings, key: format!("{KEY_PREFIX}{id}").into(), value: None }
 }
 
-async fn put(tables: &dyn TableStore, rows: Vec<Row>) -> Result<(), SilenceError> {
+pub(super) async fn put(tables: &dyn TableStore, rows: Vec<Row>) -> Result<(), SilenceError> {
     let (callback, mut pending) = pending_append();
     tables.put(rows, Durability::Durable, callback, 0);
     match tokio::time::timeout(WRITE_TIMEOUT, pending.outcome()).await {

@@ -202,6 +202,10 @@ impl Backup {
         for entry in entries {
             let path = entry?.path();
             let Some(name) = event_file_name(&path) else { continue };
+            // These say that the node is running, which a restored node would take for a crash.
+            if name.starts_with("runs-") {
+                continue;
+            }
             let file = match File::open(&path) {
                 // The event log has deleted its oldest file in the meantime.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

@@ -1,4 +1,4 @@
-//! Follows the copies of a message through the routing decisions in the log, and through queues.
+//! Follows the copies of messages through the routing decisions in the log, and through queues.
 
 use std::ops::Range;
 
@@ -85,25 +85,36 @@ impl Decisions {
     }
 }
 
+fn first_offset(messages: &[PastMessage]) -> LogOffset {
+    messages.iter().map(|past| past.id.position.offset).min().unwrap_or_default()
+}
+
+/// Returns those of each message, in the same order.
 pub(super) fn decisions(
     history: &EmbeddedHistory,
-    past: &PastMessage,
-) -> Result<Decisions, HistoryError> {
-    let batch = past.message.batch();
+    messages: &[PastMessage],
+) -> Result<Vec<Decisions>, HistoryError> {
+    let mut by_time = AHashMap::<u64, Vec<usize>>::new();
+    for (at, past) in messages.iter().enumerate() {
+        by_time.entry(past.message.batch().received_at_ms()).or_default().push(at);
+    }
+    let (first, newest_ms) = (first_offset(messages), by_time.keys().copied().max().unwrap_or(0));
     let parts: Vec<_> = history.engine.recorder.read(|index| {
-        let blocks = index.blocks_from(past.id.position.offset);
-        let blocks = blocks.filter(|(.., block)| block.oldest_copy_ms <= batch.received_at_ms());
+        let blocks = index.blocks_from(first);
+        let blocks = blocks.filter(|(.., block)| block.oldest_copy_ms <= newest_ms);
         blocks.map(|(_, offsets, _)| offsets).collect()
     })?;
-    let mut decisions = Decisions::default();
+    let mut decisions: Vec<_> = messages.iter().map(|_| Decisions::default()).collect();
     for part in parts {
         history.scan(part, &mut |offset, kind, metadata, body| {
             if kind == FrameKind::Addressed
                 && let LogItem::Addressed(record) = log_item(kind, metadata, &body, None)?
-                && record.batch().received_at_ms() == batch.received_at_ms()
-                && record.batch().publisher() == batch.publisher()
             {
-                decisions.add(offset, &record, past);
+                for &at in by_time.get(&record.batch().received_at_ms()).into_iter().flatten() {
+                    if record.batch().publisher() == messages[at].message.batch().publisher() {
+                        decisions[at].add(offset, &record, &messages[at]);
+                    }
+                }
             }
             Ok(true)
         })?;
@@ -111,26 +122,37 @@ pub(super) fn decisions(
     Ok(decisions)
 }
 
-/// The fates of copies whose messages are at `offset` or later.
+/// The fates of some copies of these messages.
 pub(super) fn fates(
     history: &EmbeddedHistory,
-    offset: LogOffset,
+    messages: &[PastMessage],
     copies: &[QueuedCopy],
 ) -> Result<Vec<QueueFate>, HistoryError> {
+    let (offset, mut places) = (first_offset(messages), Places::new());
     // The queues come first: an entry that has left its queue by now has its note saved below.
-    let mut found: Vec<(QueueFate, Range<u64>)> =
-        copies.iter().map(|copy| (look_in_queue(&history.engine, copy), 0..0)).collect();
+    let mut found: Vec<(QueueFate, Range<u64>)> = copies
+        .iter()
+        .map(|copy| (look_in_queue(&history.engine, copy, &mut places), 0..0))
+        .collect();
     let mut by_name = AHashMap::<&str, Vec<usize>>::new();
     for (at, copy) in copies.iter().enumerate().filter(|(at, _)| found[*at].0 != QueueFate::Waiting)
     {
         by_name.entry(copy.queue.name()).or_default().push(at);
     }
+    by_name.values_mut().for_each(|all| all.sort_by_key(|at| copies[*at].place));
     if !by_name.is_empty() {
         history.save_notes()?;
         let blocks = history.block_at(offset)?.0..u64::MAX;
         notes::scan(&*history.engine.database, Kind::Loss, blocks, &mut |record| {
             let note: LossNote<'_> = notes::take(record)?;
-            for &at in by_name.get(note.queue).into_iter().flatten() {
+            let mut affected = by_name.get(note.queue).map_or(&[][..], Vec::as_slice);
+            if !matches!(note.cause, Cause::LateAck | Cause::Closed) {
+                affected =
+                    &affected[affected.partition_point(|at| copies[*at].place < note.first)..];
+                affected =
+                    &affected[..affected.partition_point(|at| copies[*at].place <= note.last)];
+            }
+            for &at in affected {
                 apply_note(&note, &copies[at], &mut found[at]);
             }
             Ok(())
@@ -171,9 +193,12 @@ fn apply_note(note: &LossNote<'_>, copy: &QueuedCopy, (fate, seqs): &mut (QueueF
     }
 }
 
+/// The entries that earlier searches have read, by queue number and sequence number.
+type Places = AHashMap<(u64, u64), Option<Place>>;
+
 /// Searches the queue, whose entries are in the order of the log. A copy that has left it counts as
 /// consumed.
-fn look_in_queue(engine: &Checkpointer, copy: &QueuedCopy) -> QueueFate {
+fn look_in_queue(engine: &Checkpointer, copy: &QueuedCopy, places: &mut Places) -> QueueFate {
     if copy.place.0 >= engine.recorder.routed() {
         return QueueFate::Waiting;
     }
@@ -191,7 +216,11 @@ fn look_in_queue(engine: &Checkpointer, copy: &QueuedCopy) -> QueueFate {
         let (middle, number) = (seqs.start.midpoint(seqs.end), queue.meta.number);
         let entry = queue.waiting_from(middle).filter(|(seq, _)| *seq < seqs.end);
         drop(shard);
-        match entry.map(|(seq, entry)| (seq, entry.resolve(&*engine.database, number))) {
+        let entry = entry.map(|(seq, entry)| {
+            let resolve = || entry.resolve(&*engine.database, number);
+            (seq, *places.entry((number, seq)).or_insert_with(resolve))
+        });
+        match entry {
             Some((_, None)) => return QueueFate::Unknown(Gap::Lost),
             Some((_, Some(place))) if place == copy.place => return QueueFate::Waiting,
             Some((seq, Some(place))) if place < copy.place => seqs.start = seq + 1,

@@ -4,7 +4,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use sluice_storage::facts::{
-    Facts, Gap, GroupFate, Journal, PageVisitor, QueueFate, Routed, RowSelector, Rows,
+    Facts, Gap, GroupFate, Inquiry, Journal, PageVisitor, QueueFate, Routed, RowSelector, RowSpan,
+    Rows,
 };
 use sluice_storage::{
     DecisionSubject, GroupId, HistoryError, HistoryFuture, Incarnation, LogOffset, PastMessage,
@@ -46,49 +47,58 @@ impl Facts for EmbeddedHistory {
         })
     }
 
+    fn inquire(&self, messages: Arc<[PastMessage]>) -> HistoryFuture<'_, Box<dyn Inquiry>> {
+        self.blocking(move |history| {
+            history.save_notes()?;
+            let rows_from = history.engine.recorder.read(Index::header)?.rows_from;
+            let inquiry = EmbeddedInquiry { history: history.clone(), messages, rows_from };
+            Ok(Box::new(inquiry) as Box<dyn Inquiry>)
+        })
+    }
+}
+
+struct EmbeddedInquiry {
+    history: EmbeddedHistory,
+    messages: Arc<[PastMessage]>,
+    rows_from: Option<LogOffset>,
+}
+
+impl Inquiry for EmbeddedInquiry {
     /// The history returns only messages that are routed.
-    fn routed<'a>(&'a self, message: &'a PastMessage) -> HistoryFuture<'a, Routed> {
-        Box::pin(std::future::ready(Ok(Routed::From(message.id.position))))
+    fn routed(&self, message: usize) -> Routed {
+        Routed::From(self.messages[message].id.position)
     }
 
-    fn rows<'a>(
-        &'a self,
-        message: &'a PastMessage,
-        table: Table,
-        select: RowSelector,
-    ) -> HistoryFuture<'a, Rows> {
-        let offset = message.id.position.offset;
-        self.blocking(move |history| {
-            let engine = &history.engine;
+    fn matched_at(&self, message: usize) -> Result<LogOffset, Gap> {
+        let offset = self.messages[message].id.position.offset;
+        (offset >= self.rows_from.ok_or(Gap::NotYet)?).then_some(offset).ok_or(Gap::NotRecorded)
+    }
+
+    fn rows(&self, table: Table, span: RowSpan, select: RowSelector) -> HistoryFuture<'_, Rows> {
+        self.history.blocking(move |history| {
             history.save_notes()?;
-            let gap = match engine.recorder.read(Index::header)?.rows_from {
-                None => Some(Gap::NotYet),
-                Some(from) => (offset < from).then_some(Gap::NotRecorded),
-            };
-            if gap.is_some() {
-                return Ok(Rows { gap, ..Rows::default() });
-            }
-            let _base = engine.saver.keep_base();
-            let rows = rows_at(&*engine.database, table, offset, &select)?;
-            history.block_at(offset).map(|_| rows)
+            let _base = history.engine.saver.keep_base();
+            let rows = rows_at(&*history.engine.database, table, span, &select)?;
+            history.block_at(span.first).map(|_| rows)
         })
     }
 
-    fn queued<'a>(
-        &'a self,
-        message: &'a PastMessage,
-        queues: &'a [(QueueKey, Incarnation)],
-    ) -> HistoryFuture<'a, Vec<QueueFate>> {
-        let (message, place) = (message.clone(), (message.id.position.offset, message.id.index));
-        let copy =
-            |(queue, incarnation)| QueuedCopy { queue, incarnation: Some(incarnation), place };
-        let copies: Vec<_> = queues.iter().cloned().map(copy).collect();
-        self.blocking(move |history| {
-            let refused = decisions(history, &message)?.refused;
-            let mut fates = fates(history, place.0, &copies)?;
-            for (copy, fate) in copies.iter().zip(&mut fates) {
-                let subject = copy.queue.client().map(DecisionSubject::client);
-                if subject.is_some_and(|subject| refused.contains(&subject)) {
+    fn queued(
+        &self,
+        copies: Vec<(usize, QueueKey, Incarnation)>,
+    ) -> HistoryFuture<'_, Vec<QueueFate>> {
+        let messages = Arc::clone(&self.messages);
+        self.history.blocking(move |history| {
+            let decisions = decisions(history, &messages)?;
+            let queued = copies.iter().map(|(message, queue, incarnation)| QueuedCopy {
+                queue: queue.clone(),
+                incarnation: Some(*incarnation),
+                place: (messages[*message].id.position.offset, messages[*message].id.index),
+            });
+            let mut fates = fates(history, &messages, &Vec::from_iter(queued))?;
+            for ((message, queue, _), fate) in copies.iter().zip(&mut fates) {
+                let subject = queue.client().map(DecisionSubject::client);
+                if subject.is_some_and(|subject| decisions[*message].refused.contains(&subject)) {
                     *fate = REFUSED;
                 }
             }
@@ -96,30 +106,29 @@ impl Facts for EmbeddedHistory {
         })
     }
 
-    fn shared<'a>(
-        &'a self,
-        message: &'a PastMessage,
-        groups: &'a [Arc<str>],
-    ) -> HistoryFuture<'a, Vec<GroupFate>> {
-        let groups: Vec<_> = groups.iter().map(|filter| GroupId::of(filter)).collect();
-        let message = message.clone();
-        self.blocking(move |history| group_fates(history, &message, &groups))
+    fn shared(&self, copies: Vec<(usize, Arc<str>)>) -> HistoryFuture<'_, Vec<GroupFate>> {
+        let messages = Arc::clone(&self.messages);
+        let groups = copies.into_iter().map(|(message, filter)| (message, GroupId::of(&filter)));
+        self.history
+            .blocking(move |history| group_fates(history, &messages, &Vec::from_iter(groups)))
     }
 }
 
 fn group_fates(
     history: &EmbeddedHistory,
-    message: &PastMessage,
-    groups: &[GroupId],
+    messages: &[PastMessage],
+    groups: &[(usize, GroupId)],
 ) -> Result<Vec<GroupFate>, HistoryError> {
-    let before = decisions(history, message)?;
-    let last_copy = |group: &GroupId| before.groups.get(group)?.last.clone();
+    let before = decisions(history, messages)?;
+    let last_copy =
+        |(message, group): &(usize, GroupId)| before[*message].groups.get(group)?.last.clone();
     let copies: Vec<_> = groups.iter().filter_map(last_copy).collect();
-    let mut fates = fates(history, message.id.position.offset, &copies)?.into_iter();
+    let mut fates = fates(history, messages, &copies)?.into_iter();
     // A copy that has moved in the meantime would look as if it had been consumed.
-    let after = decisions(history, message)?;
-    let fate_of = |group: &GroupId| {
-        let found = last_copy(group).and_then(|copy| Some((copy.queue, fates.next()?)));
+    let after = decisions(history, messages)?;
+    let fate_of = |asked @ (message, group): &(usize, GroupId)| {
+        let found = last_copy(asked).and_then(|copy| Some((copy.queue, fates.next()?)));
+        let (before, after) = (&before[*message], &after[*message]);
         let trail = after.groups.get(group);
         if after.refused.contains(&DecisionSubject::group(*group)) {
             GroupFate::Unassigned(REFUSED)

@@ -1,17 +1,17 @@
-//! Reconstructs the sessions or subscriptions at the time of a message, from the base and the
+//! Reconstructs the sessions or subscriptions at the time of past messages, from the base and the
 //! changes after it.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sluice_storage::facts::{RowChange, RowHistory, RowSelector, RowState, Rows, Want};
+use sluice_storage::facts::{RowChange, RowHistory, RowSelector, RowSpan, RowState, Rows, Want};
 use sluice_storage::{LogOffset, Position, StorageError, Table};
 use sluice_storage_io::Database;
 
 use super::notes::{self, ALL_BLOCKS, Change, RowNote, TABLES};
 
 struct Search<'a> {
-    message: LogOffset,
+    span: RowSpan,
     select: &'a RowSelector,
     always: BTreeMap<Bytes, Found>,
     if_present: BTreeMap<Bytes, Found>,
@@ -26,11 +26,11 @@ struct Found {
 pub(super) fn rows_at(
     database: &dyn Database,
     table: Table,
-    message: LogOffset,
+    span: RowSpan,
     select: &RowSelector,
 ) -> Result<Rows, StorageError> {
     let (always, if_present, is_truncated) = Default::default();
-    let mut search = Search { message, select, always, if_present, is_truncated };
+    let mut search = Search { span, select, always, if_present, is_truncated };
     for (_, changes, base) in TABLES.into_iter().filter(|kinds| kinds.0 == table) {
         notes::scan(database, base, ALL_BLOCKS, &mut |record| {
             notes::take(record).map(|note| search.apply(note))
@@ -44,18 +44,20 @@ pub(super) fn rows_at(
     }
     let found = search.always.into_values().chain(search.if_present.into_values());
     let rows = found.map(|found| found.history).collect();
-    Ok(Rows { rows, is_truncated: search.is_truncated, gap: None })
+    Ok(Rows { rows, is_truncated: search.is_truncated, known_until: search.span.last })
 }
 
 impl Search<'_> {
     fn apply(&mut self, note: RowNote<'_>) {
-        let is_before = note.offset <= self.message;
+        let is_before = note.offset <= self.span.first;
         let rows = match (self.select)(note.key) {
             Want::Always => &mut self.always,
             Want::IfPresent if is_before && note.value.is_none() => {
                 return drop(self.if_present.remove(note.key));
             }
-            Want::IfPresent if is_before || self.if_present.contains_key(note.key) => {
+            Want::IfPresent
+                if note.offset <= self.span.last || self.if_present.contains_key(note.key) =>
+            {
                 &mut self.if_present
             }
             Want::IfPresent | Want::No => return,
@@ -75,14 +77,10 @@ impl Search<'_> {
             time_ms: note.time_ms,
             value: note.value.map(Bytes::copy_from_slice),
         };
-        let RowHistory { before, then, after, .. } = &mut found.history;
         if is_before {
-            *then = change.value.clone().map_or(RowState::Absent, RowState::Present);
-            before.push(change);
-            before.drain(..before.len().saturating_sub(RowHistory::MAX_CHANGES));
-        } else if after.len() < RowHistory::MAX_CHANGES {
-            after.push(change);
+            found.history.then = change.value.clone().map_or(RowState::Absent, RowState::Present);
         }
+        self.span.add(&mut found.history, change);
     }
 
     fn restart(&mut self, offset: LogOffset) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sluice_storage::facts::{QueueFate, RowState, Want};
+use sluice_storage::facts::{QueueFate, RowSpan, RowState, Want};
 use sluice_storage::{
     Cursor, Durability, HistoryError, HistoryPolicy, PastMessage, Row, Seek, Selector, Table,
     pending_append,
@@ -177,9 +177,10 @@ async fn put(engine: &Harness, key: &'static str, value: &'static str, durabilit
 /// The values of the sessions table at the time of the newest message.
 async fn sessions(engine: &Harness) -> Vec<RowState> {
     let message = read_all(engine).await.pop().unwrap();
-    let rows = engine.stores.facts.rows(&message, Table::Sessions, Arc::new(|_| Want::IfPresent));
-    let rows = rows.await.unwrap();
-    assert_eq!(rows.gap, None);
+    let inquiry = engine.stores.facts.inquire([message].into()).await.unwrap();
+    let offset = inquiry.matched_at(0).unwrap();
+    let span = RowSpan::new(offset, offset);
+    let rows = inquiry.rows(Table::Sessions, span, Arc::new(|_| Want::IfPresent)).await.unwrap();
     rows.rows.into_iter().map(|row| row.then).collect()
 }
 
@@ -217,9 +218,12 @@ async fn a_new_history_survives_an_early_power_failure() {
 
 /// One letter for each message.
 async fn fates(engine: &Harness) -> String {
-    let (queues, mut letters) = ([(engine.queue.clone(), FIRST)], String::new());
-    for message in read_all(engine).await {
-        letters.push(match engine.stores.facts.queued(&message, &queues).await.unwrap()[0] {
+    let (messages, mut letters) = (read_all(engine).await, String::new());
+    let copies =
+        (0..messages.len()).map(|message| (message, engine.queue.clone(), FIRST)).collect();
+    let inquiry = engine.stores.facts.inquire(messages.into()).await.unwrap();
+    for fate in inquiry.queued(copies).await.unwrap() {
+        letters.push(match fate {
             QueueFate::Waiting => 'w',
             QueueFate::Consumed { .. } => 'c',
             QueueFate::Dropped { reason: DropReason::QueueLimitExceeded, .. } => 'l',

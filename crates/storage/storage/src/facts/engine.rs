@@ -1,4 +1,4 @@
-//! What an engine knows about a past message.
+//! What an engine knows about past messages.
 
 use std::future::ready;
 use std::ops::RangeInclusive;
@@ -10,7 +10,7 @@ use sluice_telemetry::DropReason;
 
 use super::journal::Journal;
 use crate::history::{HistoryError, HistoryFuture, PastMessage};
-use crate::ids::{Incarnation, Position, QueueKey};
+use crate::ids::{Incarnation, LogOffset, Position, QueueKey};
 use crate::tables::Table;
 
 /// Chooses rows by their keys.
@@ -18,7 +18,7 @@ pub type RowSelector = Arc<dyn Fn(&[u8]) -> Want + Send + Sync>;
 /// Receives encoded pages of the journal.
 pub type PageVisitor = Arc<dyn Fn(&[u8]) + Send + Sync>;
 
-/// Answers questions about a message that [`History`](crate::History) has returned.
+/// Answers questions about messages that [`History`](crate::History) has returned.
 ///
 /// An answer is certain, also after a crash, or else it names a [`Gap`]. Any node can ask. Scans
 /// run off the network threads, and all futures are cancel safe. Times are Unix times in
@@ -31,33 +31,33 @@ pub trait Facts: Send + Sync {
     /// Visits at least the pages that any node has written in this period, in order for each node.
     fn pages(&self, period: RangeInclusive<u64>, visit: PageVisitor) -> HistoryFuture<'_, ()>;
 
-    fn routed<'a>(&'a self, message: &'a PastMessage) -> HistoryFuture<'a, Routed>;
+    /// Prepares questions about one or more different messages, in any order.
+    fn inquire(&self, messages: Arc<[PastMessage]>) -> HistoryFuture<'_, Box<dyn Inquiry>>;
+}
 
-    /// The rows of sessions or subscriptions, as the dispatcher saw them when it matched the
-    /// message. The values are those that took effect: claims are evaluated, ignored rows are left
-    /// out, and each kind of deletion is `None`.
-    fn rows<'a>(
-        &'a self,
-        message: &'a PastMessage,
-        table: Table,
-        select: RowSelector,
-    ) -> HistoryFuture<'a, Rows>;
+/// The [`Facts`] about some messages, which are named by their index. Each call reads the records
+/// once for all of them.
+pub trait Inquiry: Send + Sync {
+    fn routed(&self, message: usize) -> Routed;
 
-    /// The fate of the copy for each of these queues of clients and integrations, in the same order.
+    /// When the dispatcher matched the message, it had seen each [`RowChange`] up to this offset.
+    fn matched_at(&self, message: usize) -> Result<LogOffset, Gap>;
+
+    /// The rows of sessions or subscriptions during a span of [such offsets](Self::matched_at). The
+    /// values are those that took effect: claims are evaluated, ignored rows are left out, and each
+    /// kind of deletion is `None`.
+    fn rows(&self, table: Table, span: RowSpan, select: RowSelector) -> HistoryFuture<'_, Rows>;
+
+    /// The fate of each of these copies in the queues of clients and integrations, in the same order.
     /// The caller has established that a subscription that is not shared called for the copy.
-    fn queued<'a>(
-        &'a self,
-        message: &'a PastMessage,
-        queues: &'a [(QueueKey, Incarnation)],
-    ) -> HistoryFuture<'a, Vec<QueueFate>>;
+    fn queued(
+        &self,
+        copies: Vec<(usize, QueueKey, Incarnation)>,
+    ) -> HistoryFuture<'_, Vec<QueueFate>>;
 
-    /// The fate of the copy for each of these shared groups, which are named by their complete
-    /// filters. The caller has established that each had a member.
-    fn shared<'a>(
-        &'a self,
-        message: &'a PastMessage,
-        groups: &'a [Arc<str>],
-    ) -> HistoryFuture<'a, Vec<GroupFate>>;
+    /// The fate of each of these copies for shared groups, which are named by their complete
+    /// filters. The caller has established that each group had a member.
+    fn shared(&self, copies: Vec<(usize, Arc<str>)>) -> HistoryFuture<'_, Vec<GroupFate>>;
 }
 
 /// Why a fact is not known.
@@ -89,7 +89,7 @@ pub enum Routed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Want {
     No,
-    /// Unless the row was [absent](RowState::Absent) at the time of the message.
+    /// Unless the row was [absent](RowState::Absent) during the whole span.
     IfPresent,
     /// Also if the row existed only earlier or later.
     Always,
@@ -100,8 +100,8 @@ pub struct Rows {
     pub rows: Vec<RowHistory>,
     /// Rows were left out because of [`Self::MAX`].
     pub is_truncated: bool,
-    /// Set if rows that existed at the time of the message may be missing for another reason.
-    pub gap: Option<Gap>,
+    /// The end of the span, or an earlier offset if there were too many changes.
+    pub known_until: LogOffset,
 }
 
 impl Rows {
@@ -112,16 +112,55 @@ impl Rows {
 #[derive(Clone, Debug)]
 pub struct RowHistory {
     pub key: Bytes,
-    /// The last changes before the message, as far as they are kept, oldest first.
+    /// The last changes up to the start of the span, as far as they are kept, oldest first.
     pub before: Vec<RowChange>,
+    /// At the start of the span.
     pub then: RowState,
-    /// The first changes after the message, oldest first.
+    /// All changes during the span, and the first ones after it, oldest first.
     pub after: Vec<RowChange>,
 }
 
 impl RowHistory {
-    /// The limit for each list of changes.
+    /// The limit for the changes on each side of the span.
     pub const MAX_CHANGES: usize = 16;
+}
+
+/// The offsets for which rows are wanted. It ends earlier if their changes need too much memory.
+#[derive(Clone, Copy, Debug)]
+pub struct RowSpan {
+    pub first: LogOffset,
+    pub last: LogOffset,
+    bytes: usize,
+}
+
+impl RowSpan {
+    const MAX_BYTES: usize = 16 << 20;
+
+    pub fn new(first: LogOffset, last: LogOffset) -> Self {
+        Self { first, last, bytes: 0 }
+    }
+
+    /// Call this for each change of a wanted row, in order.
+    pub fn add(&mut self, row: &mut RowHistory, change: RowChange) {
+        if change.position.offset <= self.first {
+            row.before.push(change);
+            row.before.drain(..row.before.len().saturating_sub(RowHistory::MAX_CHANGES));
+            return;
+        }
+        self.bytes += size_of::<RowChange>() + change.value.as_ref().map_or(0, Bytes::len);
+        if self.bytes > Self::MAX_BYTES {
+            self.end_before(change.position.offset);
+        }
+        let later = row.after.iter().rev().take_while(|it| it.position.offset > self.last);
+        if later.count() < RowHistory::MAX_CHANGES {
+            row.after.push(change);
+        }
+    }
+
+    /// `offset` must be above the first one.
+    pub fn end_before(&mut self, offset: LogOffset) {
+        self.last = self.last.min(offset - 1);
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,23 +222,7 @@ impl Facts for NoFacts {
         Box::pin(ready(Err(HistoryError::Off)))
     }
 
-    fn routed(&self, _: &PastMessage) -> HistoryFuture<'_, Routed> {
-        Box::pin(ready(Err(HistoryError::Off)))
-    }
-
-    fn rows(&self, _: &PastMessage, _: Table, _: RowSelector) -> HistoryFuture<'_, Rows> {
-        Box::pin(ready(Err(HistoryError::Off)))
-    }
-
-    fn queued(
-        &self,
-        _: &PastMessage,
-        _: &[(QueueKey, Incarnation)],
-    ) -> HistoryFuture<'_, Vec<QueueFate>> {
-        Box::pin(ready(Err(HistoryError::Off)))
-    }
-
-    fn shared(&self, _: &PastMessage, _: &[Arc<str>]) -> HistoryFuture<'_, Vec<GroupFate>> {
+    fn inquire(&self, _: Arc<[PastMessage]>) -> HistoryFuture<'_, Box<dyn Inquiry>> {
         Box::pin(ready(Err(HistoryError::Off)))
     }
 }

@@ -23,6 +23,7 @@ mod nearly_full;
 mod read;
 mod seq_set;
 mod session;
+mod setting;
 
 pub use append::{Appended, QueueAppend, QueueAppender, QueueEntry, QueuePointer};
 pub use handles::QueueHandles;
@@ -33,3 +34,4 @@ pub use nearly_full::NearlyFull;
 pub use read::{Page, QueueReader, QueuedMessage};
 pub use seq_set::SeqSet;
 pub use session::SessionQueues;
+pub use setting::QueueSetting;

@@ -186,6 +186,8 @@ catalogue! {
         Counter DELIVERED_QOS0 ["qos" = "0"],
         Counter DELIVERED_QOS1 ["qos" = "1"],
         Counter DELIVERED_QOS2 ["qos" = "2"];
+    "sluiceReady", "1 if the node passes its health check, and 0 while it starts, drains or is down." =>
+        Gauge READY;
     "problemsSilenced", "Current problems that an administrator has silenced." =>
         Gauge PROBLEMS_SILENCED;
     "problemChecks_seconds", "Time that one round of the checks for problems takes." =>

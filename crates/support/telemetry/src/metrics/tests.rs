@@ -109,6 +109,7 @@ const SECTIONS: [(&str, &[&str]); 12] = [
         "Problems",
         &[
             "sluiceProblems",
+            "sluiceReady",
             "problemsSilenced",
             "problemChecks_seconds",
             "certificateExpiryTimeSeconds",

@@ -76,7 +76,7 @@ fn queued(stage: &mut Stage<'_>) {
         stage.expect("queued/1", id, "WAITING", "waiting for away");
     }
     for id in ["away", "back"] {
-        stage.expect("queued/0", id, "OFFLINE", "it was offline, and QoS 0");
+        stage.expect("queued/0", id, "OFFLINE", "offline after it disconnected, and QoS 0");
     }
 }
 

@@ -10,6 +10,7 @@ use crate::burst::{Activity, Level};
 use crate::device::entries::Entry;
 use crate::effects::{Effects, Size};
 use crate::payloads::PayloadId;
+use crate::trace::Key;
 
 impl Queue {
     /// The size that limits apply to: the number of unsent entries, and the bytes of all.
@@ -81,11 +82,9 @@ impl Queue {
     fn drop_over_limit(&mut self, name: &str, mut seqs: Vec<u64>, fx: &mut Effects<'_>) {
         let removed = self.evict(&seqs, fx);
         let may_be_in_flight = |seq: &u64| self.reader.is_some() && self.has_packet_id(*seq);
-        fx.trace(name, |copy, now_ms| {
-            if copy.is_among(&seqs) {
-                copy.discard(DropReason::QueueLimitExceeded, now_ms);
-                copy.is_open = copy.seq().as_ref().is_some_and(may_be_in_flight);
-            }
+        fx.trace(name, seqs.iter().copied().map(Key::Device), |copy, now_ms| {
+            copy.discard(DropReason::QueueLimitExceeded, now_ms);
+            copy.is_open = copy.seq().as_ref().is_some_and(may_be_in_flight);
         });
         seqs.retain(may_be_in_flight);
         fx.dropped(DropReason::QueueLimitExceeded, name, removed - seqs.len() as u64);
@@ -136,7 +135,8 @@ impl Queue {
         self.count_trimmed_from(0, name, fx);
         self.entries.starting_at(0).for_each(|entry| fx.release(entry.payload));
         let uncounted = self.entries.starting_at(0).filter(|entry| !entry.is_dropped).count();
-        fx.trace_drop(name, DropReason::SessionEnded, |copy| copy.seq().is_some());
+        let all = Key::Device(0)..=Key::Device(u64::MAX);
+        fx.trace_range(name, all, |copy, now_ms| copy.discard(DropReason::SessionEnded, now_ms));
         fx.dropped(DropReason::SessionEnded, name, uncounted as u64);
     }
 
@@ -155,14 +155,14 @@ impl Queue {
             return false;
         };
         fx.dropped(reason, name, u64::from(!entry.has_pubrec));
-        fx.trace_drop(name, reason, |copy| copy.seq() == Some(seq));
+        fx.trace_drop(name, reason, [Key::Device(seq)]);
         self.entries.drop_payload(seq, fx);
         self.evicted += 1;
         true
     }
 
     fn drop_entries(&mut self, name: &str, seqs: &[u64], reason: DropReason, fx: &mut Effects<'_>) {
-        fx.trace_drop(name, reason, |copy| copy.is_among(seqs));
+        fx.trace_drop(name, reason, seqs.iter().copied().map(Key::Device));
         let removed = self.evict(seqs, fx);
         fx.dropped(reason, name, removed);
     }
@@ -175,9 +175,7 @@ impl Queue {
 
     pub(super) fn count_trimmed_from(&mut self, seq: u64, name: &str, fx: &mut Effects<'_>) {
         let dropped = self.trimmed.split_off(&seq);
-        fx.trace(name, |copy, _| {
-            copy.is_open = copy.seq().is_none_or(|seq| !dropped.contains(&seq))
-        });
+        fx.trace(name, dropped.iter().copied().map(Key::Device), |copy, _| copy.is_open = false);
         fx.dropped(DropReason::QueueLimitExceeded, name, dropped.len() as u64);
     }
 }

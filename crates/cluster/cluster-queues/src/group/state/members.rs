@@ -7,7 +7,7 @@ use super::Group;
 use crate::group::member::{Leased, Member};
 use crate::group::policy::Slot;
 use crate::group::protocol::{Context, Correction};
-use crate::trace::{TracedCopy, UNTRACED};
+use crate::trace::{Key, UNTRACED};
 
 impl Group {
     pub(in crate::group) fn request(
@@ -22,9 +22,9 @@ impl Group {
         }
         let Some(&slot) = self.slots.get(id) else { return };
         let Some(member) = self.members.get_mut(&slot) else { return };
-        context.effects.trace(context.group, |copy, now_ms| {
-            trace_request(copy, member, epoch, request, now_ms)
-        });
+        if context.effects.is_tracing() {
+            trace_request(member, epoch, request, context);
+        }
         let take = |member: &mut Member, numbers: &[u64]| -> Vec<Leased> {
             numbers.iter().filter_map(|number| member.take_lease(*number)).collect()
         };
@@ -160,11 +160,8 @@ impl Group {
                 self.wait(seq, entry);
             } else {
                 // Only the client knows whether it has received the message.
-                context.effects.trace(context.group, |copy, _| {
-                    if copy.is_in_group(entry.payload) {
-                        copy.end(UNTRACED);
-                    }
-                });
+                let key = Key::Group(entry.payload);
+                context.effects.trace(context.group, [key], |copy, _| copy.end(UNTRACED));
                 let reason = (!exchange.has_pubrec).then_some(DropReason::SessionEnded);
                 self.discard(seq, entry, reason, context);
             }
@@ -208,20 +205,33 @@ impl Group {
 }
 
 fn trace_request(
-    copy: &mut TracedCopy,
     member: &Member,
     epoch: Epoch,
     request: &MemberRequest,
-    now_ms: u64,
+    context: &mut Context<'_, '_>,
 ) {
-    if let MemberRequest::Ack(numbers) | MemberRequest::Received(numbers) = request
-        && let Some((number, leased)) =
-            member.numbered_leases().find(|(_, leased)| copy.is_in_group(leased.entry.payload))
-        && numbers.contains(number)
+    if let MemberRequest::Ack(numbers) | MemberRequest::Received(numbers) = request {
+        for (_, leased) in member.numbered_leases().filter(|(number, _)| numbers.contains(number)) {
+            let key = Key::Group(leased.entry.payload);
+            context.effects.trace(context.group, [key], |copy, now_ms| {
+                copy.member = leased.exchange.packet_id.map(|_| member.id.clone());
+                copy.consume(epoch, now_ms);
+            });
+        }
+    } else if let MemberRequest::Close { sent_below, ends_session: true } = request
+        && epoch == member.epoch()
     {
-        copy.member = leased.exchange.packet_id.map(|_| member.id.clone());
-        copy.consume(epoch, now_ms);
+        let sent = member.numbered_leases().filter(|(number, _)| *number < sent_below);
+        for (_, leased) in sent.filter(|(_, leased)| leased.exchange.packet_id.is_some()) {
+            let key = Key::Group(leased.entry.payload);
+            context.effects.trace(context.group, [key], |copy, now_ms| {
+                copy.abandoned_by = Some(member.id.clone());
+                if !leased.exchange.may_repeat() {
+                    copy.discard(DropReason::SessionEnded, now_ms);
+                }
+            });
+        }
     } else if matches!(request, MemberRequest::Join { .. }) && epoch > member.epoch() {
-        copy.connect(epoch, now_ms);
+        context.effects.trace_connection(context.group, epoch);
     }
 }

@@ -15,7 +15,7 @@ use super::policy::{LARGE_SHARE, Picker, Slot};
 use super::protocol::{Context, Exchange, Filter};
 use crate::burst::Activity;
 use crate::effects::{Output, Size};
-use crate::trace::UNTRACED;
+use crate::trace::{Key, UNTRACED};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Group {
@@ -245,10 +245,11 @@ impl Group {
         context: &mut Context<'_, '_>,
     ) {
         self.picker.forget_message(seq);
-        context.effects.trace(context.group, |copy, now_ms| match reason {
-            _ if !copy.is_in_group(entry.payload) => {}
-            Some(reason) => copy.discard(reason, now_ms),
-            None => copy.end(UNTRACED),
+        context.effects.trace(context.group, [Key::Group(entry.payload)], |copy, now_ms| {
+            match reason {
+                Some(reason) => copy.discard(reason, now_ms),
+                None => copy.end(UNTRACED),
+            }
         });
         context.effects.release(entry.payload);
         if let Some(reason) = reason {

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_events::history::{AuditCursor, AuditKind};
-use sluice_server::integrations::{Integration, StatusView, without_response_body};
+use sluice_server::integrations::{Integration, StatusView, public_reason};
 use sluice_telemetry::problems::ProblemKind;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -114,7 +114,7 @@ fn failures(api: &Api, integration: &Integration) -> Found {
         }
     }
     for letter in api.integrations.dead_letters().list(&integration.id) {
-        let error = body(without_response_body(&letter.reason));
+        let error = body(public_reason(&letter.reason));
         found.push((format!("rejected-{}", letter.number), letter.failed_ms, error));
     }
     found

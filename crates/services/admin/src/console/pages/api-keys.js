@@ -83,7 +83,7 @@ const createKey = (onDone) => ask({
  */
 const deleteKey = (name, onDone) => ask({
   title: `Delete the API key ${name}?`,
-  content: h('p', 'Scripts that use it stop working at once.'),
+  content: h('p', 'Scripts that use it stop working at once. Keys that were created with it are deleted too.'),
   submit: 'Delete',
   danger: true,
   async run() {

@@ -123,7 +123,7 @@ function testResult({ example, warning }) {
   if (typeof example.rejected === 'string') {
     return notice('warning', `${reached} The example message would be rejected: ${example.rejected}`);
   }
-  if (example.skipped === true) return notice('warning', `${reached} The condition excludes the example message.`);
+  if (example.skipped === true) return notice('warning', `${reached} The settings exclude the example message.`);
   const lines = Object.entries(example).map(([name, value]) => `${name}: ${typeof value === 'string' ? value : JSON.stringify(value)}`);
   return notice(warning ? 'warning' : 'ok', `${reached} For an example message, it would get:`,
     h('pre.wrapped', { tabindex: 0 }, lines.join('\n')));

@@ -180,7 +180,7 @@ function deadLetterList(path, onDone) {
       { title: 'Reason', cell: ({ reason }) => h('span.reason', reason) },
       { title: 'Topic', cell: ({ topic }) => topicLink(topic) },
       { title: 'Client', class: 'wide', cell: ({ clientId }) => clientLink(clientId) },
-      { title: 'Payload', class: 'wide', cell: (row) => payloadButton(row) },
+      { title: 'Payload', class: 'wide', cell: (row) => ('payload' in row ? payloadButton(row) : h('span.muted', 'Hidden')) },
       canChange() && { title: 'Actions', class: 'buttons', cell: ({ number: key }) => [
         button('Send', () => send({ number: key })),
         button('Delete', () => forget({ number: key })),

@@ -12,7 +12,7 @@ import { messageList } from './message-list.js';
  * @param {string} name
  * @param {string | undefined} ms
  */
-function timeInput(name, ms) {
+export function timeInput(name, ms) {
   const value = new Date(Number(ms)).getTime() ? moment(Number(ms)).replace(' ', 'T') : '';
   return input(name, { type: 'datetime-local', step: 1, min: '1971-01-01T00:00', value });
 }

@@ -43,6 +43,7 @@ use self::probe::Prober;
 use self::send_queue::{Conditions, Request, SendQueue};
 pub(super) use self::sender::IntegrationSender;
 use self::sender::SendResult;
+use super::public_errors::HOLDING;
 use super::settings::IntegrationSettings;
 
 /// Limits how far the worker reads ahead of the oldest unsent message that is not held: this many
@@ -280,9 +281,7 @@ impl Worker {
     }
 
     fn report_result(&self, index: usize, result: SendResult) {
-        let rejection = result.rejection.map(|reason| {
-            format!("holding messages, because all recent ones were rejected: {reason}")
-        });
+        let rejection = result.rejection.map(|reason| format!("{HOLDING}: {reason}"));
         let error = result.error.map(|error| error.message).or(rejection);
         if let Some(error) = error.filter(|_| !self.sender.stop.is_cancelled()) {
             let next = self.send_queues[index].next_retry().max(self.paused_until);
