@@ -49,8 +49,12 @@ fn each_problem_is_on_every_node_and_is_sent_once() {
     }
     let ids = [NEED, "queue-nearly-full", "duplicate-client-id"];
     let mut twins = Vec::new();
-    let mut take_over =
-        || twins.push(Client::connect(&nodes[twins.len() % 2], &Connect::v5("twin")));
+    // After a stall, a new series of take-overs must be complete before the problem clears.
+    let mut take_over = || {
+        for _ in 0..3 {
+            twins.push(Client::connect(&nodes[twins.len() % 2], &Connect::v5("twin")));
+        }
+    };
     for (node, id) in nodes.iter().flat_map(|node| ids.map(|id| (node, id))) {
         watcher.finds_while(node, id, "warning", &mut take_over);
     }

@@ -117,6 +117,13 @@ pub fn a_small_site_stays_missing_across_restarts(watcher: &Watcher, nodes: &mut
 
     let _meters = site(&nodes[last]);
     watcher.sees_clear(&nodes[0], FLEET);
+    // Otherwise the next run would take the new outage for the old one, and not send it.
+    nodes[0].eventually("the end of the outage is stored", |node| {
+        let file = |n: u32| node.data().join(format!("events/problems-{n}.jsonl"));
+        let records: String = (1..).map_while(|n| std::fs::read_to_string(file(n)).ok()).collect();
+        let is_end = |line: &str| line.contains(FLEET) && line.contains(r#""told":"cleared""#);
+        on_cluster() || records.lines().any(is_end)
+    });
     crash_all(nodes, r#""connected":4"#);
     watcher.finds(&nodes[0], "node-crashed:a", "warning");
     watcher.finds(&nodes[0], FLEET, "critical");

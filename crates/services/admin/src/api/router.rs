@@ -18,8 +18,8 @@ use super::{
     credential_import, credentials, delayed_messages, dropped_messages, explain, filters, history,
     history_setting, integrations, license, log_level, message_rules, message_search,
     message_series, messages, nodes, oidc, openapi, overview, partitions, problems,
-    provider_configuration, retained, settings, shares, slow_subscribers, storage, subscriptions, tbmq, topic_tree,
-    topics,
+    provider_configuration, retained, settings, shares, slow_subscribers, storage, subscriptions,
+    tbmq, topic_tree, topics,
 };
 use crate::config::Dialect;
 use crate::http::error::ApiError;
