@@ -20,6 +20,7 @@
 //! | `auto_subscribe` | subscriptions that each client gets when it connects |
 //! | `snapshot` | [`Kind`] and [`Rules`] |
 //! | `rewrite_change` | what new rewrite rules mean for existing filters |
+//! | `stored_rewrite` | a form of rewrite rules that all releases can read |
 //! | `store` | [`RuleStore`] |
 
 mod auto_subscribe;
@@ -30,6 +31,7 @@ mod rewrite_change;
 pub mod sender;
 mod snapshot;
 mod store;
+mod stored_rewrite;
 mod streams;
 mod template;
 #[cfg(test)]

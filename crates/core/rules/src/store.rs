@@ -14,6 +14,7 @@ use sluice_telemetry::clock;
 use crate::list::RuleError;
 use crate::past::PastRewrites;
 use crate::snapshot::{Kind, Rules};
+use crate::stored_rewrite;
 
 /// The number is the version of the format.
 const KEY_PREFIX: &str = "message-rules/1/";
@@ -141,7 +142,8 @@ impl RuleStore {
     }
 
     fn set(&self, kind: Kind, value: Option<&[u8]>) -> Result<(), Box<dyn std::error::Error>> {
-        let list = value.map(serde_json::from_slice).transpose()?.unwrap_or_default();
+        let list: Vec<Value> = value.map(serde_json::from_slice).transpose()?.unwrap_or_default();
+        let list: Vec<Value> = list.into_iter().map(stored_rewrite::decode).collect();
         let rules = Arc::new(self.current().with(kind, list)?);
         // Whoever sees the new rules can rely on all connections seeing their version.
         let mut current = self.current.write();
@@ -178,7 +180,8 @@ pub fn checked_row(kind: Kind, list: Vec<Value>) -> Result<Row, RuleError> {
     if json.len() > MAX_LIST_BYTES {
         return Err(RuleError::TooLarge(MAX_LIST_BYTES));
     }
-    let value = (!list.is_empty()).then(|| json.into());
+    let stored: Value = list.iter().cloned().map(stored_rewrite::encode).collect();
+    let value = (!list.is_empty()).then(|| stored.to_string().into());
     Rules::default().with(kind, list)?.rewrites().check_expressions()?;
     Ok(Row { table: Table::Settings, key: format!("{KEY_PREFIX}{}", kind.name()).into(), value })
 }

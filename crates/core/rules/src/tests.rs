@@ -1,9 +1,9 @@
 //! Tests of rewrites. `tests/broker/message_rules` covers invalid rules, and the other kinds.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use sluice_mqtt::{TopicError, TopicFilter};
 
-use crate::{Client, FillError, Rewrites};
+use crate::{Client, FillError, Kind, Rewrites, checked_row, stored_rewrite};
 
 const CLIENT: Client<'static> = Client { id: "c", username: None, address: None };
 
@@ -61,4 +61,19 @@ fn a_delivered_topic_matches_the_requested_filter() {
 fn a_filter_stays_if_its_wildcard_would_be_misplaced() {
     let rules = rewrites("all", &[["a/+", "a/(.+)", "$1/b"]]);
     assert_eq!(rules.filter(&TopicFilter::new("a/#").expect("valid"), &CLIENT), Ok(None));
+}
+
+#[test]
+fn a_rule_for_a_replay_is_stored_as_one_without_effect() {
+    let re = "\n|(a)";
+    let rule = |to: &str| json!({ "action": "subscribe", "source_topic": "#", "re": re, "dest_topic": to });
+    let list = ["$s/earliest/$1", "$stream/all/$1", "b/$1"].map(rule);
+    let row = checked_row(Kind::Rewrite, list.to_vec()).expect("the rules are valid");
+    let stored: Vec<Value> = serde_json::from_slice(&row.value.expect("a list")).expect("JSON");
+    assert!(stored[..2].iter().all(|rule| rule["dest_topic"] == "$0"));
+    assert_eq!(stored[2], list[2]);
+    let undecoded = Rewrites::read(&stored).expect("the stored rules are valid");
+    undecoded.check_expressions().expect("the stored expressions are valid");
+    assert_eq!(undecoded.filter(&TopicFilter::new("a/1").expect("valid"), &CLIENT), Ok(None));
+    assert_eq!(Vec::from_iter(stored.into_iter().map(stored_rewrite::decode)), list);
 }
