@@ -130,11 +130,11 @@ impl RewriteEditor {
         // Once this node has read a row of its own, it knows all sessions from before step 1.
         self.rules.edit(Kind::Rewrite, Edit::Replace(old)).await?;
         let add = |clients| Order::Move { id: id.clone(), step: Step::AddNew, clients };
-        let (impact, integrations) = self.visit_all(add).await?;
+        let (mut impact, integrations) = self.visit_all(add).await?;
         fail_point::hit("rewrite.added");
         self.rules.edit(Kind::Rewrite, Edit::Replace(new.clone())).await?;
         fail_point::hit("rewrite.saved");
-        let drained = self.remove_old(id, new, &impact).await.unwrap_or_else(|error| {
+        let drained = self.remove_old(id, new, &mut impact).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "the rewrite rules are saved, but the move is unfinished");
             report.warnings.push(format!(
                 "The rules are saved, but the move is unfinished: {error}. Save them again."
@@ -144,12 +144,12 @@ impl RewriteEditor {
         Ok(self.complete(report, &change, impact, &integrations, &drained).await)
     }
 
-    /// Returns the groups that their members have left.
+    /// Returns the groups that their members have left. Adds to `impact` what has come up since.
     async fn remove_old(
         &self,
         id: &TransitionId,
         new: Vec<Value>,
-        impact: &Impact,
+        impact: &mut Impact,
     ) -> Result<BTreeSet<String>, RewriteError> {
         self.order(Order::Settle { id: id.clone(), new }).await?;
         let drained = self.drained.among(impact.groups.keys().collect()).await;
@@ -157,7 +157,9 @@ impl RewriteEditor {
         let remove = |clients| Order::Move { id: id.clone(), step: step.clone(), clients };
         // New subscriptions must stop getting both filters before the sessions are listed.
         self.order(remove(Vec::new())).await?;
-        self.visit_all(remove).await?;
+        let (late, _) = self.visit_all(remove).await?;
+        impact.groups.extend(late.groups);
+        impact.staying.merge(late.staying);
         Ok(drained)
     }
 
@@ -249,8 +251,8 @@ impl RewriteEditor {
         for (old, new) in &impact.groups {
             let name = old.split('/').nth(1).unwrap_or_default();
             if !drained.contains(old) {
-                let reason = "it has a backlog, so its members are in both groups until you save \
-                              the rules again";
+                let reason = "it has a backlog or is new, so its members are in both groups until \
+                              you save the rules again";
                 report.staying.push(AffectedKind::Group, name, old, reason);
             }
             if policy(old) != policy(new) {

@@ -121,7 +121,10 @@ impl SubscribeHandler<'_> {
             let filter = filter.unwrap_or_else(|| own.clone());
             let is_free = !change.has(&filter) || self.stored_as(change, own).contains(&filter);
             if filter != *added && is_free && !filter.is_replay() {
-                let request = Request { filter, options, requested, offset: None, succeeds: &[] };
+                // Both forms take one place in the client's limits.
+                let succeeds: &[TopicFilter] =
+                    if change.has(&filter) { &[] } else { std::slice::from_ref(added) };
+                let request = Request { filter, options, requested, offset: None, succeeds };
                 // The last step of the change tries again, and records a denial.
                 change.add_moved(request).await.ok();
             }

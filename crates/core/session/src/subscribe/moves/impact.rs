@@ -52,6 +52,18 @@ impl AffectedList {
         self.first.sort_by_key(|entry| entry.kind);
         self.first.truncate(MAX_LISTED);
     }
+
+    /// Adds what only a later visit of the same sessions has found. Entries that are not listed
+    /// cannot be compared, so the total is then a lower bound.
+    pub(crate) fn merge(&mut self, mut later: Self) {
+        later.first.retain(|new| {
+            let key = (new.kind, &new.name, &new.filter);
+            self.first.iter().all(|old| (old.kind, &old.name, &old.filter) != key)
+        });
+        let listed = (self.first.len() + later.first.len()) as u64;
+        later.total = later.total.max(listed).saturating_sub(self.total);
+        self.append(later);
+    }
 }
 
 fn shortened(text: &str) -> String {
@@ -74,5 +86,24 @@ impl Impact {
         self.moved.append(other.moved);
         self.staying.append(other.staying);
         self.groups.extend(other.groups);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_visit_adds_only_new_entries() {
+        let [mut list, later] = [["a", "b"], ["b", "c"]].map(|names| {
+            let mut list = AffectedList::default();
+            for name in names {
+                list.push(AffectedKind::Subscription, name, "old/#", "denied");
+            }
+            list
+        });
+        list.merge(later);
+        assert_eq!(Vec::from_iter(list.first.iter().map(|it| it.name.as_str())), ["a", "b", "c"]);
+        assert_eq!(list.total, 3);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use sluice_mqtt::{RequestedFilter, TopicFilter, overlap};
 use sluice_rules::{Client, RewriteChange};
-use sluice_security::{AccessQuery, Operation};
+use sluice_security::{AccessDecision, AccessQuery, Operation};
 use tokio::task::coop::consume_budget;
 
 use super::impact::{AffectedKind, AffectedList};
@@ -13,6 +13,7 @@ use crate::subscribe::denial::Denial;
 use crate::subscribe::resolve::rewrite;
 
 const DENIED: &str = "the client's topic rules deny the new filter";
+const UNCHECKED: &str = "it moves, but the offline client's topic rules may deny the new filter";
 
 /// A subscription that is not stored as the new rules would store it.
 pub(super) struct Move {
@@ -74,6 +75,8 @@ pub(super) struct Planner<'a> {
     pub(super) rules: &'a RewriteChange,
     pub(super) client: Client<'a>,
     pub(super) is_connected: bool,
+    /// The session belongs to an authenticated client.
+    pub(super) has_owner: bool,
 }
 
 impl Planner<'_> {
@@ -112,7 +115,9 @@ impl Planner<'_> {
             next.obstacle = self.obstacle(change, &next, &taken);
             if next.obstacle.is_none() {
                 taken.insert(&next.target, &own);
-                self.rules.diverted(own.plain(), next.target.plain(), client).as_deref().map(name);
+                let diverted = self.rules.diverted(own.plain(), next.target.plain(), client);
+                let is_unchecked = next.target != own && self.is_unchecked(change, &next.target);
+                diverted.as_deref().or(is_unchecked.then_some(UNCHECKED)).map(name);
             }
             moves.push(next);
         }
@@ -144,13 +149,25 @@ impl Planner<'_> {
 
     /// A session that was loaded from storage has no grant, so this asks the stored credentials.
     fn may_read(&self, change: &Change<'_>, filter: &TopicFilter) -> bool {
+        match change.grant() {
+            Some(grant) => grant.may_receive(filter.plain()),
+            None if self.is_connected => true,
+            None => self.stored_access(filter).is_some_and(|it| it.allowed),
+        }
+    }
+
+    /// The rules of a token, a certificate or the HTTP service are not stored.
+    fn is_unchecked(&self, change: &Change<'_>, filter: &TopicFilter) -> bool {
+        let is_sure =
+            |it: AccessDecision| it.allowed && (it.credential.is_some() || !self.has_owner);
+        let has_grant = self.is_connected || change.grant().is_some();
+        !(has_grant || self.stored_access(filter).is_some_and(is_sure))
+    }
+
+    fn stored_access(&self, filter: &TopicFilter) -> Option<AccessDecision> {
         let (Client { id: client_id, username, .. }, topic) = (self.client, filter.plain());
         let query = AccessQuery { client_id, username, operation: Operation::Subscribe, topic };
-        match change.grant() {
-            Some(grant) => grant.may_receive(topic),
-            None if self.is_connected => true,
-            None => self.shared.security.explain_rules(&query).is_ok_and(|it| it.allowed),
-        }
+        self.shared.security.explain_rules(&query).ok()
     }
 }
 

@@ -32,6 +32,7 @@ pub(crate) enum Step {
 struct Details {
     conn: Option<Arc<Conn>>,
     username: Option<String>,
+    has_owner: bool,
     will_topic: Option<String>,
 }
 
@@ -53,7 +54,8 @@ impl Subscribing {
         let client = Client { id, username: details.username.as_deref(), address };
 
         let mut impact = impact_on_publishing(&change, rules, &client, &details);
-        let planner = Planner { shared: self, rules, client, is_connected: conn.is_some() };
+        let (is_connected, has_owner) = (conn.is_some(), details.has_owner);
+        let planner = Planner { shared: self, rules, client, is_connected, has_owner };
         for next in planner.plan(&mut change, &mut impact.staying).await {
             let Move { own, target, .. } = &next;
             let (kind, origin) = (AffectedKind::Subscription, next.origin().as_str());
@@ -88,6 +90,7 @@ impl Subscribing {
         Some(Details {
             conn: session.conn.clone(),
             username: username.map(str::to_owned),
+            has_owner: session.owner.is_some(),
             will_topic: session.will.as_ref().map(|will| will.view().topic),
         })
     }
