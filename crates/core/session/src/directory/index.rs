@@ -6,7 +6,8 @@
 //! session.
 //!
 //! While nodes have different limits, as during a reload, one accepts claims that another does not
-//! count. Such a session shows itself by staying, and is counted then.
+//! count. Such a session shows itself by staying, or by resuming with subscriptions, and is counted
+//! then.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;

@@ -71,10 +71,21 @@ impl RowObserver {
 
     /// A connection has claimed the session. The connection's epoch is the log offset of the claim.
     fn session_claimed(&self, client_id: &ClientId, new_row: SessionRow, encoded: Bytes) {
-        let (before, exceeded_limit) = self.directory.apply_claim(client_id, &new_row, encoded);
+        let (before, mut exceeded_limit) =
+            self.directory.apply_claim(client_id, &new_row, encoded.clone());
         let is_local = self.directory.is_own_claim(&new_row);
         let handle = self.session_handles.ensure(client_id);
         let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
+        // Subscriptions prove that a node with a higher limit has accepted the session. Refusing it
+        // now would end it, with its queue.
+        if exceeded_limit.is_some()
+            && resumed
+            && before.as_ref().is_some_and(|old| old.is_application() == new_row.is_application())
+            && !self.subscriptions.filters(handle.id()).is_empty()
+        {
+            self.directory.load(client_id, &new_row, encoded);
+            exceeded_limit = None;
+        }
         if let Some(old) = before.as_ref().filter(|_| !resumed) {
             match is_local {
                 true => self.discard(client_id, &handle, old),
