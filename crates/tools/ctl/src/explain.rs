@@ -60,7 +60,12 @@ pub(crate) fn explain(
                     "This node has an earlier release, and explains only the newest message.",
                 )?;
             }
-            period => body["period"] = period?,
+            Err(error) => {
+                output.note(&format!(
+                    "Only the newest message is explained. The period failed: {error}"
+                ))?;
+            }
+            Ok(period) => body["period"] = period,
         }
     }
     output.value(&body, |output| {
