@@ -194,11 +194,19 @@ impl Accounts {
     /// most during an outage.
     async fn use_link(&self, login: &Login, link: Link) -> Result<(), RefreshError> {
         let Login { sub: username, sid, .. } = login;
+        if self.renewals.is_new(username, sid, link) {
+            self.renewals.wait_for_turn(username).await;
+        }
+        // In this order, a row that arrives in between cannot hide a reuse.
+        let is_new = self.renewals.is_new(username, sid, link);
         if self.renewals.is_replaced(username, sid, link) {
             if let Err(error) = self.end_login(login).await {
                 tracing::warn!(username, %error, "cannot end a login whose token was copied");
             }
             return Err(RefreshError::Reused { username: username.clone() });
+        }
+        if !is_new {
+            return Ok(());
         }
         let rows = self.renewals.rows(username, sid, link, self.end_of_rows_ms(login));
         if let Err(error) = self.security.store(rows).await {
