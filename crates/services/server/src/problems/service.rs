@@ -34,6 +34,8 @@ const WARM_UP: Duration = Duration::from_secs(30);
 const SLOW_AGAIN: Duration = Duration::from_secs(150);
 /// Unavailable storage delays a notification or a shutdown by at most this long.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a notification waits for the end of its problem to be stored.
+const END_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// The problems of the whole cluster, as this node knows them.
@@ -164,12 +166,17 @@ impl Problems {
         timeout(STORAGE_TIMEOUT, self.monitoring.report_stop()).await.ok();
     }
 
-    async fn exchange_records(&self) -> Result<(), StorageError> {
+    async fn store_records(&self) -> Result<(), StorageError> {
         let records = self.history.lock().unstored();
         if !records.is_empty() {
             self.log.append(records.clone()).await?;
             self.history.lock().set_stored(&records);
         }
+        Ok(())
+    }
+
+    async fn exchange_records(&self) -> Result<(), StorageError> {
+        self.store_records().await?;
         loop {
             let page = self.log.read(self.log_position.load(Ordering::Relaxed)).await?;
             let Some((position, _)) = page.last() else { return Ok(()) };
@@ -277,6 +284,10 @@ impl Problems {
                 && current.iter().any(|other| other.id == problem.id)
                 && self.silences.of(&problem.id).is_none()
         });
+        // If a crash lost an end that was sent, the next occurrence would count as already told.
+        if untold.iter().any(|episode| episode.until().is_some()) {
+            timeout(END_TIMEOUT, self.store_records()).await.ok();
+        }
         let (mut failed, mut outcome) = (Vec::new(), Ok(()));
         for episode in untold {
             let id = episode.problem().id.clone();
