@@ -57,6 +57,9 @@ pub use inbox::{Inbox, LocalPublisher, NotPublished, RetainedMessage, StoreFutur
 pub use message::{Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
 
+/// In an error, the words of a database function follow this. They can quote a payload.
+pub const TRIGGER_FAILED: &str = "a trigger or function of the database has failed";
+
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Returns whether the caller wants to stop sending.

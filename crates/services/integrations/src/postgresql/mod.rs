@@ -116,6 +116,15 @@ fn describe(error: &tokio_postgres::Error) -> String {
     error.as_db_error().map_or_else(|| error.to_string(), |error| error.message().to_owned())
 }
 
+/// Marks the words of a trigger, so that the status can hide them from viewers.
+fn describe_retry(error: &tokio_postgres::Error) -> String {
+    let context = error.as_db_error().and_then(|error| error.where_());
+    if context.is_some_and(|context| context.contains("PL/")) {
+        return format!("{}: {}", crate::TRIGGER_FAILED, describe(error));
+    }
+    describe(error)
+}
+
 impl PostgresqlTarget {
     pub(crate) fn open(
         settings: &mut ConfigReader<'_>,
@@ -257,9 +266,9 @@ impl PostgresqlTarget {
                     return Err(Failure::Rejected(describe(&error)));
                 }
                 if is_suspect(&error) {
-                    return Err(Failure::Suspect(describe(&error)));
+                    return Err(Failure::Suspect(describe_retry(&error)));
                 }
-                Err(Failure::temporary(describe(&error)))
+                Err(Failure::temporary(describe_retry(&error)))
             }
             Err(error) => Err(Failure::temporary(error)),
         }

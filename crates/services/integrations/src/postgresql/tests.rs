@@ -302,6 +302,7 @@ async fn messages_wait_while_the_server_refuses_all_writes() {
     connect(&server).await.batch_execute(setup).await.expect("the table is created");
     let target = target(&server, "secret", "t", json!({"a": "payload"}));
     let error = target.deliver(&[message(1, "good")]).await.expect_err("the message waits");
+    assert!(error.message.contains(crate::TRIGGER_FAILED), "{}", error.message);
     assert_eq!(error.outcomes, [None]);
 }
 
