@@ -60,15 +60,20 @@ fn a_stored_session_keeps_its_user_and_its_former_topics() {
     let mut broker = setup().start();
     let admin = Operator::login(&broker);
     let users = ["eve", "joe"].map(|name| restricted_user(&admin, name, &["home/eve/#"]));
-    for user in &users {
+    let rules = json!({ "rules": [{ "action": "allow", "operation": "all", "filter": "#" }] });
+    let guest = admin.credential("guest", &json!({ "userName": "guest", "authRules": rules }));
+    for user in users.iter().chain([&Connect::v311("guest").user("guest").persistent()]) {
         let mut client = Client::connect(&broker, user);
         client.subscribe("my/+", 1);
         client.disconnect();
     }
     broker.restart();
     let admin = Operator::login(&broker);
+    // Like a client with a token, this one now matches no stored credential.
+    admin.change_credential(&guest, "guest", &json!({ "userName": "other", "authRules": rules }));
     let report = change(&admin, &json!({ "add": rename("my", "home/${username}") }));
     assert_stays(&report, "SUBSCRIPTION", "eve", "topic rules");
+    assert_stays(&report, "SUBSCRIPTION", "guest", "may deny");
     Client::connect(&broker, &Connect::v5("")).publish("home/joe/lamp", "", 1);
     change(&admin, &json!({ "remove": 1 }));
     broker.restart();

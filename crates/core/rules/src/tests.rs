@@ -65,8 +65,8 @@ fn a_filter_stays_if_its_wildcard_would_be_misplaced() {
 
 #[test]
 fn a_rule_for_a_replay_is_stored_as_one_without_effect() {
-    let re = "\n|(a)";
-    let rule = |to: &str| json!({ "action": "subscribe", "source_topic": "#", "re": re, "dest_topic": to });
+    let (kind, re) = ("subscribe", "\n|(a)");
+    let rule = |to| json!({ "action": kind, "source_topic": "#", "re": re, "dest_topic": to });
     let list = ["$s/earliest/$1", "$stream/all/$1", "b/$1"].map(rule);
     let row = checked_row(Kind::Rewrite, list.to_vec()).expect("the rules are valid");
     let stored: Vec<Value> = serde_json::from_slice(&row.value.expect("a list")).expect("JSON");
