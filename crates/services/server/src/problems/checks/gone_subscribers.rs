@@ -4,16 +4,17 @@
 //! sessions, and compares the dropped topics with them. Times are by the wall clock.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use sluice_events::history::{ClientEvent, ClientEventKind, History};
 use sluice_mqtt::{ClientId, QoS, TopicFilter};
-use sluice_routing::{SubscriptionIndex, Subscriptions};
+use sluice_routing::{EndedSubscription, SubscriptionIndex};
+use sluice_rules::{Client, Rewrites};
 use sluice_telemetry::problems::{Finding, ProblemKind};
 use sluice_telemetry::{Direction, DropReason, drop_stats, dropped_so_far};
 
+use super::Sources;
 use super::timing::{DAY_MS, EVENT_DELAY_MS, HOUR_MS, Lasting, RESTART_GRACE_MS};
 use super::words::count;
 
@@ -28,6 +29,7 @@ const QUIET_MS: u64 = 300_000;
 const MAX_TRACKED: usize = 2048;
 pub(super) const MAX_SAVED: usize = 64;
 const MAX_REPORTED: usize = 10;
+const MAX_LOST_TOPICS: usize = 8;
 /// Each search can read all client events.
 const MAX_SEARCHES_PER_CHECK: usize = 4;
 
@@ -38,6 +40,8 @@ pub(super) type Vacancies = BTreeMap<String, Vacancy>;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Vacancy {
     client_id: String,
+    /// The filter that the client had asked for, if a rule had rewritten it.
+    requested: Option<String>,
     /// The subscription had QoS 1 or 2.
     is_reliable: bool,
     since_ms: u64,
@@ -47,31 +51,38 @@ pub(super) struct Vacancy {
     is_missed: bool,
     #[serde(skip)]
     filled: Lasting,
+    /// The filter that the client would get under the current rules.
+    #[serde(skip)]
+    target: String,
+    /// The topics of the latest losses.
+    #[serde(skip)]
+    lost_topics: VecDeque<Box<str>>,
 }
 
 pub(super) struct GoneSubscribers {
     window_ms: u64,
-    subscriptions: Arc<Subscriptions>,
     vacancies: Vacancies,
     started_ms: u64,
     total_drops: u64,
 }
 
 impl GoneSubscribers {
-    pub(super) fn new(window_ms: u64, subscriptions: Arc<Subscriptions>) -> Self {
-        let vacancies = Vacancies::new();
-        Self { window_ms, subscriptions, vacancies, started_ms: 0, total_drops: 0 }
+    pub(super) fn new(window_ms: u64) -> Self {
+        Self { window_ms, vacancies: Vacancies::new(), started_ms: 0, total_drops: 0 }
     }
 
     pub(super) fn missed(&self) -> usize {
-        self.vacancies.values().filter(|vacancy| vacancy.is_missed && vacancy.lost > 0).count()
+        let open = self.vacancies.values().filter(|vacancy| !vacancy.filled.holds());
+        open.filter(|vacancy| vacancy.is_missed && vacancy.lost > 0).count()
     }
 
-    pub(super) fn save(&mut self, now_ms: u64) -> Vacancies {
-        self.update(now_ms);
+    pub(super) fn save(&mut self, sources: &Sources, now_ms: u64) -> Vacancies {
+        self.update(sources, &[], now_ms);
         let mut saved = self.vacancies.clone();
-        for quiet in saved.values_mut().filter(|one| one.last_loss_ms + QUIET_MS <= now_ms) {
-            quiet.lost = 0;
+        for vacancy in saved.values_mut() {
+            if vacancy.filled.holds() || vacancy.last_loss_ms + QUIET_MS <= now_ms {
+                vacancy.lost = 0;
+            }
         }
         shorten(&mut saved, MAX_SAVED);
         saved
@@ -87,11 +98,14 @@ impl GoneSubscribers {
         self.started_ms = now_ms;
     }
 
-    pub(super) fn check(&mut self, history: &History, now_ms: u64) -> Vec<Finding> {
+    pub(super) fn check(&mut self, sources: &Sources, now_ms: u64) -> Vec<Finding> {
         // In this order, the end of a subscription is known before the drops that follow it.
         let drops = self.new_drops();
-        self.update(now_ms);
-        self.count_losses(&drops, now_ms);
+        self.update(sources, &drops, now_ms);
+        self.findings(&sources.history, now_ms)
+    }
+
+    fn findings(&mut self, history: &History, now_ms: u64) -> Vec<Finding> {
         let (mut found, mut searches) = (Vec::new(), 0);
         self.vacancies.retain(|filter, vacancy| {
             if !vacancy.is_overdue(self.window_ms, now_ms) {
@@ -123,23 +137,48 @@ impl GoneSubscribers {
         }
     }
 
-    /// Adds the subscriptions that have ended, and removes those that have a successor.
-    fn update(&mut self, now_ms: u64) {
-        for ended in self.subscriptions.take_ended() {
-            let vacancy = self.vacancies.entry(ended.filter.plain().to_owned()).or_default();
-            if !vacancy.is_missed {
-                *vacancy = Vacancy::new(&ended.client_id, ended.qos, now_ms);
+    fn update(&mut self, sources: &Sources, drops: &[(Box<str>, u64)], now_ms: u64) {
+        for ended in sources.subscriptions.take_ended() {
+            self.add(ended, now_ms);
+        }
+        self.follow(sources.rules.current().rewrites());
+        self.count_losses(drops, now_ms);
+        self.remove_filled(|topic| sources.subscriptions.count_matching(topic) > 0, now_ms);
+    }
+
+    fn add(&mut self, ended: EndedSubscription, now_ms: u64) {
+        let vacancy = self.vacancies.entry(ended.filter.plain().to_owned()).or_default();
+        if !vacancy.is_missed && !vacancy.outlasts_return(now_ms) {
+            *vacancy = Vacancy::new(&ended.client_id, ended.qos, now_ms);
+            vacancy.requested = ended.requested.map(|filter| filter.plain().to_owned());
+        }
+    }
+
+    /// A vacancy keeps its name when the rules change, so that its problem goes on.
+    fn follow(&mut self, rewrites: &Rewrites) {
+        for (filter, vacancy) in &mut self.vacancies {
+            let target = vacancy.target_under(rewrites, filter);
+            let target = target.as_ref().map_or(filter.as_str(), |target| target.plain());
+            if vacancy.target != target {
+                vacancy.target = target.to_owned();
+                vacancy.lost_topics.clear();
             }
         }
-        self.vacancies.retain(|filter, vacancy| {
-            let is_filled = self.subscriptions.count_matching(&unlikely_topic(filter)) > 0;
-            if is_filled {
+    }
+
+    fn remove_filled(&mut self, has_subscriber: impl Fn(&str) -> bool, now_ms: u64) {
+        self.vacancies.retain(|_, vacancy| {
+            let topics = &vacancy.lost_topics;
+            let is_filled = has_subscriber(&unlikely_topic(&vacancy.target))
+                || (!topics.is_empty() && topics.iter().all(|topic| has_subscriber(topic)));
+            let has_recovered = is_filled && !vacancy.outlasts_return(now_ms);
+            if has_recovered {
                 (vacancy.lost, vacancy.since_ms) = (0, now_ms);
             }
             // During an outage, the new subscriber may be an operator who only takes a look.
             let probation_ms = if vacancy.is_missed { self.window_ms } else { 0 };
-            !vacancy.filled.update(is_filled, now_ms, probation_ms)
-                && now_ms < vacancy.since_ms + DAY_MS
+            let is_over = vacancy.filled.update(is_filled, now_ms, probation_ms) && has_recovered;
+            !is_over && now_ms < vacancy.since_ms + DAY_MS
         });
         shorten(&mut self.vacancies, MAX_TRACKED);
     }
@@ -148,18 +187,16 @@ impl GoneSubscribers {
         if drops.is_empty() {
             return;
         }
-        let (mut index, mut vacancies) = (SubscriptionIndex::default(), Vec::new());
-        for (filter, vacancy) in &mut self.vacancies {
-            if let Ok(filter) = TopicFilter::new(filter) {
+        let mut index = SubscriptionIndex::default();
+        let mut vacancies: Vec<&mut Vacancy> = Vec::new();
+        for vacancy in self.vacancies.values_mut() {
+            if let Ok(filter) = TopicFilter::new(&vacancy.target) {
                 index.subscribe(&filter, vacancies.len(), ());
                 vacancies.push(vacancy);
             }
         }
         for (topic, messages) in drops {
-            let mut add_to = |vacancy: usize| {
-                vacancies[vacancy].lost += messages;
-                vacancies[vacancy].last_loss_ms = now_ms;
-            };
+            let mut add_to = |vacancy: usize| vacancies[vacancy].lose(topic, *messages, now_ms);
             index.matches(topic, &mut |found| add_to(found.key), &mut |_| {});
         }
     }
@@ -171,9 +208,34 @@ impl Vacancy {
         Self { client_id, is_reliable, since_ms, ..Self::default() }
     }
 
+    /// `None` if that is unknown, for example because the rule needs the client's user name.
+    fn target_under(&self, rewrites: &Rewrites, filter: &str) -> Option<TopicFilter> {
+        let own = TopicFilter::new(self.requested.as_deref().unwrap_or(filter)).ok()?;
+        let client = Client { id: &self.client_id, username: None, address: None };
+        let rewritten = rewrites.filter(&own, &client).ok()?;
+        Some(rewritten.map_or(own, |(target, _)| target))
+    }
+
+    fn lose(&mut self, topic: &str, messages: u64, now_ms: u64) {
+        self.lost += messages;
+        self.last_loss_ms = now_ms;
+        if self.lost_topics.iter().all(|known| **known != *topic) {
+            self.lost_topics.truncate(MAX_LOST_TOPICS - 1);
+            self.lost_topics.push_front(topic.into());
+        }
+    }
+
+    /// A subscriber that returns may be in a crash loop. So its losses count until they have paused
+    /// for as long as they went on, or for [`GRACE_MS`].
+    fn outlasts_return(&self, now_ms: u64) -> bool {
+        let pause_ms = self.last_loss_ms.saturating_sub(self.since_ms).min(GRACE_MS);
+        self.lost >= MIN_MESSAGES && now_ms < self.last_loss_ms + pause_ms
+    }
+
     fn is_overdue(&self, window_ms: u64, now_ms: u64) -> bool {
         let grace_ms = if self.lost >= MANY_MESSAGES { GRACE_MS.min(window_ms) } else { window_ms };
         self.lost >= MIN_MESSAGES
+            && !self.filled.holds()
             && (self.since_ms + grace_ms..self.last_loss_ms + QUIET_MS).contains(&now_ms)
     }
 
@@ -230,5 +292,121 @@ fn shorten(vacancies: &mut Vacancies, max: usize) {
             (!one.is_missed, fixed_levels(filter), Reverse(one.since_ms))
         });
         vacancies.extend(ranked.into_iter().take(max));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use sluice_rules::{Kind, Rules};
+
+    use super::*;
+
+    /// Runs the check once a second.
+    struct Site {
+        check: GoneSubscribers,
+        rules: Rules,
+        history: History,
+        now_ms: u64,
+    }
+
+    impl Site {
+        fn new() -> Self {
+            let check = GoneSubscribers::new(300_000);
+            Self { check, rules: Rules::default(), history: History::default(), now_ms: DAY_MS }
+        }
+
+        fn end(&mut self, filter: &str, requested: Option<&str>) {
+            let ended = EndedSubscription {
+                client_id: ClientId::new("backend"),
+                filter: TopicFilter::new(filter).unwrap(),
+                requested: requested.map(|own| TopicFilter::new(own).unwrap()),
+                qos: QoS::AtLeastOnce,
+            };
+            self.check.add(ended, self.now_ms);
+        }
+
+        /// Each topic in `lost` loses four messages a second, and those that start with one of
+        /// `heard` have a subscriber. Returns the number of seconds with a problem.
+        fn run(&mut self, seconds: usize, lost: &[&str], heard: &[&str]) -> usize {
+            let drops: Vec<(Box<str>, u64)> = lost.iter().map(|&topic| (topic.into(), 4)).collect();
+            let is_heard = |topic: &str| heard.iter().any(|&start| topic.starts_with(start));
+            let mut found = 0;
+            for _ in 0..seconds {
+                self.now_ms += 1000;
+                self.check.follow(self.rules.rewrites());
+                self.check.count_losses(&drops, self.now_ms);
+                self.check.remove_filled(is_heard, self.now_ms);
+                found += self.check.findings(&self.history, self.now_ms).len();
+            }
+            found
+        }
+
+        fn reconnect(&mut self, away_s: usize, up_s: usize) -> usize {
+            self.end("jobs/#", None);
+            self.run(away_s, &["jobs/1"], &[]) + self.run(up_s, &[], &["jobs/"])
+        }
+    }
+
+    #[test]
+    fn a_crash_loop_is_a_problem_until_the_subscriber_stays() {
+        // A return can also fall between two checks.
+        for (up_s, second_round) in [(0, 11), (1, 12)] {
+            let mut site = Site::new();
+            for expected in [0, second_round, 20, 20] {
+                assert_eq!(site.reconnect(20, up_s), expected);
+            }
+            assert_eq!(site.run(40, &[], &["jobs/"]), 0);
+            assert_eq!(site.reconnect(10, 1), 0);
+        }
+    }
+
+    #[test]
+    fn short_absences_do_not_add_up() {
+        let mut site = Site::new();
+        for _ in 0..50 {
+            assert_eq!(site.reconnect(5, 15), 0);
+        }
+    }
+
+    #[test]
+    fn the_few_losses_of_a_sleeping_device_do_not_add_up() {
+        let mut site = Site::new();
+        for _ in 0..50 {
+            site.end("commands/7", None);
+            assert_eq!(site.run(60, &[], &[]), 0);
+            assert_eq!(site.run(1, &["commands/7"], &[]), 0);
+            assert_eq!(site.run(1, &[], &["commands/7"]), 0);
+        }
+    }
+
+    #[test]
+    fn a_vacancy_follows_a_new_rule() {
+        let mut site = Site::new();
+        site.end("old/#", None);
+        assert_eq!(site.run(30, &["old/1"], &[]), 1);
+        let rule = json!({
+            "action": "all", "source_topic": "old/#", "re": "^old/(.+)$", "dest_topic": "plant/$1",
+        });
+        site.rules = site.rules.with(Kind::Rewrite, vec![rule]).unwrap();
+        assert_eq!(site.run(400, &["plant/1"], &[]), 400);
+        assert_eq!(site.run(1, &[], &["plant/"]), 0);
+    }
+
+    #[test]
+    fn a_vacancy_returns_to_the_requested_filter_without_its_rule() {
+        let mut site = Site::new();
+        site.end("plant/#", Some("old/#"));
+        assert_eq!(site.run(30, &["old/1"], &[]), 1);
+        assert_eq!(site.run(1, &[], &["old/"]), 0);
+    }
+
+    #[test]
+    fn narrower_filters_end_the_problem_once_they_cover_the_lost_topics() {
+        let mut site = Site::new();
+        site.end("orders/#", None);
+        assert_eq!(site.run(30, &["orders/1", "orders/2"], &[]), 1);
+        assert_eq!(site.run(5, &["orders/2"], &["orders/1"]), 5);
+        assert_eq!(site.run(60, &[], &["orders/1", "orders/2"]), 0);
     }
 }

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_events::history::History;
 use sluice_routing::Subscriptions;
+use sluice_rules::RuleStore;
 use sluice_session::SessionViews;
 use sluice_storage::{EventLog, NearlyFull};
 use sluice_telemetry::problems::{self, Finding};
@@ -61,6 +62,7 @@ pub struct Sources {
     pub run_log: Arc<dyn EventLog>,
     pub sessions: Arc<SessionViews>,
     pub subscriptions: Arc<Subscriptions>,
+    pub rules: Arc<RuleStore>,
     pub integrations: Arc<Integrations>,
     pub health: Probe<Vec<UnhealthyComponent>>,
     pub queues: Probe<NearlyFull>,
@@ -113,7 +115,7 @@ impl Checks {
     pub fn new(config: &Config, sources: Sources) -> Self {
         let window_ms = config.window.as_millis() as u64;
         Self {
-            gone_subscribers: GoneSubscribers::new(window_ms, Arc::clone(&sources.subscriptions)),
+            gone_subscribers: GoneSubscribers::new(window_ms),
             slow_subscribers: SlowSubscribers::new(window_ms),
             sources,
             window_ms,
@@ -138,7 +140,7 @@ impl Checks {
     }
 
     pub(super) fn save(&mut self) -> Saved {
-        let vacancies = self.gone_subscribers.save(clock::wall_ms());
+        let vacancies = self.gone_subscribers.save(&self.sources, clock::wall_ms());
         Saved { fleet: self.disconnects.save(), vacancies }
     }
 
@@ -190,7 +192,7 @@ impl Checks {
         let mut of_node = self.check_node(now_ms);
         if self.are_complete(reports) {
             of_cluster.extend(self.check_clients(connected, now_ms));
-            of_node.extend(self.gone_subscribers.check(&self.sources.history, wall_ms));
+            of_node.extend(self.gone_subscribers.check(&self.sources, wall_ms));
         }
         of_node.extend((now_ms < self.crash_notice_until_ms).then(|| nodes::crash(node)));
         of_node.extend(health.iter().filter_map(nodes::of_component));

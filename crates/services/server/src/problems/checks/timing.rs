@@ -63,6 +63,10 @@ impl Pace {
 pub(super) struct Lasting(Option<u64>);
 
 impl Lasting {
+    pub(super) fn holds(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns whether the condition has held for `min_ms` without a break.
     pub(super) fn update(&mut self, holds: bool, now_ms: u64, min_ms: u64) -> bool {
         self.0 = holds.then_some(self.0.unwrap_or(now_ms));
