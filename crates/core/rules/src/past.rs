@@ -1,6 +1,7 @@
 //! The rewrite rules of the recent past. A message is stored only under its new topic, so finding it
 //! by its publisher's topic takes the rules of its time.
 
+use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
 use regex::Regex;
@@ -98,16 +99,18 @@ impl PastRewrites {
 }
 
 impl RewrittenTopics {
-    /// Names the rule that led to `topic` at this time, such as `rewrite rule 1 (old/#)`.
-    pub fn rule(&self, publisher: &str, topic: &str, time_ms: u64) -> Option<&str> {
+    /// Names the rule that last led to `topic` in this period, such as `rewrite rule 1 (old/#)`.
+    pub fn rule(&self, publisher: &str, topic: &str, times: RangeInclusive<u64>) -> Option<&str> {
         let fits = |route: &&Route| {
-            route.period.contains(&time_ms)
+            route.period.start() <= times.end()
+                && times.start() <= route.period.end()
                 && route.topics.is_match(topic)
                 && route.topics.captures(topic).is_some_and(|groups| {
                     groups.iter().skip(1).flatten().all(|id| id.as_str() == publisher)
                 })
         };
-        self.routes.iter().find(fits).map(|route| &*route.rule)
+        let last = self.routes.iter().filter(fits).min_by_key(|it| Reverse(*it.period.start()));
+        last.map(|route| &*route.rule)
     }
 }
 

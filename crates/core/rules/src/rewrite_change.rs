@@ -60,7 +60,10 @@ impl RewriteChange {
             };
             overlap(rule.source(), own) && !(covers(stored, results) || is_safe() || is_shadowed())
         })?;
-        Some(format!("{} sends messages to topics outside this filter", self.after().name(*index)))
+        Some(format!(
+            "{} may send messages to topics outside this filter",
+            self.after().name(*index)
+        ))
     }
 
     /// Like [`Self::diverted`], for a subscription that does not move. It may also depend on a rule
@@ -76,6 +79,17 @@ impl RewriteChange {
                 format!("it may no longer get the messages of {}", self.before().name(*index))
             })
         })
+    }
+
+    /// If the change affects the retained message of a topic, returns how.
+    pub fn retained(&self, topic: &str) -> Option<&'static str> {
+        let filter = TopicFilter::new(topic).ok()?;
+        let is_visible = |list: &Rewrites| matches!(list.filter(&filter, &ANY_CLIENT), Ok(None));
+        match (is_visible(self.before()), is_visible(self.after())) {
+            (true, false) => Some("new subscribers of this topic no longer get it"),
+            (false, true) => Some("new subscribers get it again, and it may be outdated"),
+            _ => self.cut_off(topic, topic, None).map(|_| "it keeps this topic"),
+        }
     }
 
     /// Looks for a topic that a client may publish to, but whose new form it may not. Returns both.

@@ -100,9 +100,8 @@ impl Client<'_> {
             return Cause::Rewritten { requested: requested.clone(), stored: stored.clone() };
         }
         if let Some((_, change, ending)) = ended {
-            let event = self.unsubscribe_event(&change.filter, ended_ms);
-            if let Some(moved) = event.and_then(rule_change) {
-                return moved;
+            if let Some(moved) = self.moved(&change) {
+                return self.end_after_move(&change.filter).unwrap_or(moved);
             }
             return Cause::Ended(change, ending);
         }
@@ -118,6 +117,22 @@ impl Client<'_> {
             }
             None => Cause::NoMatch,
         }
+    }
+
+    fn moved(&self, end: &Change) -> Option<Cause> {
+        self.unsubscribe_event(&end.filter, end.time_ms?).and_then(rule_change)
+    }
+
+    /// How a subscription that was moved from this filter has ended since, if it has.
+    fn end_after_move(&self, filter: &TopicFilter) -> Option<Cause> {
+        let own = &self.subscriptions.iter().find(|it| it.filter == *filter)?.own;
+        let forms = self.subscriptions.iter().filter(|it| it.own == *own);
+        if !forms.clone().all(|it| it.was_absent(self.session)) {
+            return None;
+        }
+        let (_, end, ending) = forms.filter_map(|it| self.end_of(it)).max_by_key(|end| end.0)?;
+        let change = Change { filter: own.clone(), time_ms: end.time_ms };
+        self.moved(&end).is_none().then_some(Cause::Ended(change, ending))
     }
 
     /// Returns `None` if no earlier form of the subscription is on record.

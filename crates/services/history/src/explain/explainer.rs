@@ -1,6 +1,6 @@
 //! The questions that can be asked about past messages.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,11 +59,11 @@ impl Explainer {
     }
 
     /// The filters that a client has had at any time in the history, without replays and the names
-    /// of groups. `None` if they are not known.
+    /// of groups, each with the time from which it counts. `None` if they are not known.
     pub async fn filters(
         &self,
         client: &ClientId,
-    ) -> Result<Option<BTreeSet<String>>, HistoryError> {
+    ) -> Result<Option<BTreeMap<String, u64>>, HistoryError> {
         let any: Selector = Arc::new(|_, _| true);
         let Some(message) = newest(self.history(), &(0..=u64::MAX), &any).await? else {
             return Ok(None);
@@ -72,9 +72,15 @@ impl Explainer {
         let moment = inquiry.matched_at(0);
         let mut own = Subscriptions::read(&*inquiry, &[moment], Some(client), |_| false).await?;
         let Subscriptions { all, gap, .. } = own.at(moment)?;
-        let filters = all.iter().flat_map(|it| it.requested.iter().chain([&it.filter]));
-        let filters = filters.filter(|it| !it.is_replay()).map(|it| it.plain().to_owned());
-        Ok(gap.is_none().then(|| filters.collect()))
+        let mut filters = BTreeMap::<String, u64>::new();
+        for it in all {
+            let both = [(&it.own, 0), (&it.filter, it.moved_at_ms(all).unwrap_or(0))];
+            for (filter, since_ms) in both.into_iter().filter(|(filter, _)| !filter.is_replay()) {
+                let earliest_ms = filters.entry(filter.plain().to_owned()).or_insert(since_ms);
+                *earliest_ms = since_ms.min(*earliest_ms);
+            }
+        }
+        Ok(gap.is_none().then_some(filters))
     }
 
     /// Explains the messages of a period for one client, newest first. If that takes too long, or

@@ -46,10 +46,8 @@ impl Parts {
         let reached_ms = Arc::new(AtomicU64::new(u64::MAX));
         let oldest_ms = Arc::clone(&reached_ms);
         let select: Selector = Arc::new(move |batch, message| {
-            let (publisher, time_ms) =
-                (batch.publisher().client_id.as_str(), batch.received_at_ms());
-            oldest_ms.fetch_min(time_ms, Ordering::Relaxed);
-            wanted.iter().any(|it| it.fits(publisher, message.topic, time_ms))
+            oldest_ms.fetch_min(batch.received_at_ms(), Ordering::Relaxed);
+            wanted.iter().any(|it| it.selects(batch, message))
         });
         Ok(Self { start, cursor, rest: Vec::new().into_iter(), select, reached_ms })
     }

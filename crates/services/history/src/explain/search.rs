@@ -8,7 +8,10 @@ use parking_lot::Mutex;
 use sluice_mqtt::matches;
 use sluice_rules::RewrittenTopics;
 use sluice_storage::facts::{Cancellation, CopyKey, Facts, JournalPage, Refusal, WillNote};
-use sluice_storage::{History, HistoryError, PastMessage, Seek, Selector};
+use sluice_storage::{
+    Batch, Epoch, History, HistoryError, MessageKind, MessageView, PastMessage, Seek, Selector,
+    is_integration,
+};
 use sluice_telemetry::clock;
 
 use super::away::Away;
@@ -19,6 +22,8 @@ use super::near_miss::NearMiss;
 const DISORDER_MS: u64 = 10_000;
 /// If there is a message, only the refusals from this long before it are of interest.
 const RECENT_REFUSALS_MS: u64 = 600_000;
+/// A list of rules stays in force after its recorded end, until each node has read the next one.
+const RULE_CHANGE_MS: u64 = 2000;
 const MAX_REFUSALS: usize = 20;
 /// Seeking is slow, so a search for twins reads at most this many parts of the history.
 const TWIN_SEARCHES: u64 = 8;
@@ -52,9 +57,24 @@ pub struct Found {
 
 impl Wanted {
     pub fn fits(&self, publisher: &str, topic: &str, time_ms: u64) -> bool {
+        self.fits_since(publisher, topic, time_ms, time_ms)
+    }
+
+    /// A Will or a delayed message got its topic at an earlier time, which the log does not have.
+    pub(super) fn selects(&self, batch: &Batch, message: &MessageView<'_>) -> bool {
+        let (from, time_ms) = (batch.publisher(), batch.received_at_ms());
+        // A message from the REST API looks the same.
+        let was_delayed = from.epoch == Epoch::NONE && !is_integration(from.client_id.as_str());
+        let since_ms = if was_delayed || message.kind == MessageKind::Will { 0 } else { time_ms };
+        self.fits_since(from.client_id.as_str(), message.topic, since_ms, time_ms)
+    }
+
+    /// Tries all rules that were in force from `since_ms` to `time_ms`.
+    fn fits_since(&self, publisher: &str, topic: &str, since_ms: u64, time_ms: u64) -> bool {
+        let times = since_ms.saturating_sub(RULE_CHANGE_MS)..=time_ms;
         self.covers(publisher, time_ms)
             && (matches(without_delay(&self.topic), without_delay(topic))
-                || self.rewritten.rule(publisher, topic, time_ms).is_some())
+                || self.rewritten.rule(publisher, topic, times).is_some())
     }
 
     pub(super) fn covers(&self, publisher: &str, time_ms: u64) -> bool {
@@ -96,9 +116,7 @@ impl Wanted {
 
     async fn newest(&self, history: &dyn History) -> Result<Option<PastMessage>, HistoryError> {
         let wanted = self.clone();
-        let select: Selector = Arc::new(move |batch, message| {
-            wanted.fits(batch.publisher().client_id.as_str(), message.topic, batch.received_at_ms())
-        });
+        let select: Selector = Arc::new(move |batch, message| wanted.selects(batch, message));
         newest(history, &self.period, &select).await
     }
 }

@@ -45,6 +45,10 @@ impl<T> Past<T> {
         })
     }
 
+    fn changes(&self) -> impl Iterator<Item = &Version<T>> {
+        self.before.iter().chain(&self.after)
+    }
+
     pub(super) fn value(&self) -> Option<&T> {
         self.then.as_ref().ok()?.as_ref()
     }
@@ -70,12 +74,29 @@ pub(super) struct Subscription {
     pub(super) filter: TopicFilter,
     /// The client's own filter at the time of the message, if a rule had rewritten it.
     pub(super) requested: Option<TopicFilter>,
+    /// The client's own filter, even if the subscription had ended or not yet begun. A move to new
+    /// rewrite rules keeps it.
+    pub(super) own: TopicFilter,
     pub(super) row: Past<SubscriptionRow>,
 }
 
 impl Subscription {
     pub(super) fn matches(&self, topic: &str) -> bool {
         !self.filter.is_replay() && matches(self.filter.plain(), topic)
+    }
+
+    /// When it began, if it replaced another of the client's subscriptions because of a rule.
+    pub(super) fn moved_at_ms(&self, all: &[Self]) -> Option<u64> {
+        if self.own == self.filter || self.row.before.len() >= RowHistory::MAX_CHANGES {
+            return None;
+        }
+        let first = self.row.changes().next().filter(|it| it.value.is_some())?;
+        let mut others = all.iter().filter(|it| it.own == self.own && it.filter != self.filter);
+        let has_replaced = others.any(|other| {
+            let next = other.row.changes().find(|it| it.position > first.position);
+            next.is_some_and(|it| it.value.is_none())
+        });
+        first.time_ms.filter(|_| has_replaced)
     }
 
     /// Whether it was not in effect. A row can outlast its session.
@@ -133,13 +154,17 @@ impl Subscriptions {
         let mut all = Vec::new();
         for row in &rows.rows {
             let (client_id, filter) = SubscriptionRow::parse_key(&row.key)?;
-            let requested = match &row.then {
-                RowState::Present(value) => SubscriptionRow::requested(value),
-                RowState::Absent | RowState::Unknown(_) => None,
+            let nearest = match &row.then {
+                RowState::Present(value) => Some(&value[..]),
+                RowState::Absent | RowState::Unknown(_) => {
+                    row.before.iter().rev().chain(&row.after).find_map(|it| it.value.as_deref())
+                }
             };
-            let requested = requested.map(|it| it.filter().clone());
+            let own = nearest.and_then(SubscriptionRow::requested).map(|it| it.filter().clone());
+            let requested = own.clone().filter(|_| matches!(row.then, RowState::Present(_)));
+            let own = own.unwrap_or_else(|| filter.clone());
             let row = Past::decode(row, &SubscriptionRow::decode)?;
-            all.push(Subscription { client_id, filter, requested, row });
+            all.push(Subscription { client_id, filter, requested, own, row });
         }
         Ok(Self { all, is_truncated: rows.is_truncated, gap })
     }

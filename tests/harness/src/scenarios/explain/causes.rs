@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::stage::{Stage, clean, explain};
 use crate::http_service::HttpService;
 use crate::operator::Operator;
+use crate::scenarios::rewrite_moves::{assert_stays, change, rename};
 use crate::support::{Broker, Client, Connect, Level, Will, wire};
 
 /// The warnings that these scenarios cause.
@@ -16,7 +17,9 @@ pub fn run(home: &Broker, other: &Broker) {
     let target = HttpService::start(|_| (503, "a secret".to_owned()));
     let mut stage = Stage::new(home, other);
     failing_integration(&mut stage, &target);
-    for scenario in [rewrites, retained, rejected, abandoned, away, unpublished] {
+    for scenario in
+        [rewrites, rule_changes, hidden_retained, retained, rejected, abandoned, away, unpublished]
+    {
         scenario(&mut stage);
     }
     wills(&mut stage, other);
@@ -81,10 +84,56 @@ fn rewrites(stage: &mut Stage<'_>) {
     ] {
         stage.expect(topic, "legacy", "NOT_SUBSCRIBED", words);
     }
+    await_period(stage, "legacy&topic=v1/7/rpm", [2, 1], "rewrite rule 1 (v1/+/rpm) turned");
     stage.expect("v1/8/rpm", "legacy", "NO_MESSAGE", "no message");
     stage.expect("inbox/1", "reader", "REWRITTEN", "inbox/+ into mail/+");
     for topic in ["inbox/1", "mail/1"] {
         stage.expect(topic, "reader", "REWRITTEN", "rewrite rule 3 (inbox/#)");
+    }
+}
+
+/// Waits for the number of all messages and of the missed ones, and for words in the gaps.
+fn await_period(stage: &Stage<'_>, question: &str, counts: [u64; 2], words: &str) {
+    stage.home.eventually(&format!("{question} has {counts:?} and {words:?}"), |_| {
+        let body =
+            stage.operator.get(&format!("/api/messages/deliveries?clientId={question}")).body;
+        ["total", "missed"].map(|name| body["counts"][name].as_u64()) == counts.map(Some)
+            && body["gaps"].to_string().contains(words)
+    });
+}
+
+fn rule_changes(stage: &mut Stage<'_>) {
+    let [mut stayer, mut leaver] =
+        ["stayer", "leaver"].map(|id| stage.subscriber(&clean(id), "lift/#", 1));
+    stage.publish("hoist/unrelated", 1);
+    set_rewrites(stage, &[["all", "lift/#", "^lift/(.+)$", "hoist/$1"]]);
+    let cabin = stage.connect(&clean("cabin").will(Will::new("lift/1", "gone")));
+    stage.publish("lift/1", 1);
+    stayer.recv_and_ack();
+    leaver.recv_and_ack();
+    await_period(stage, "stayer", [1, 0], "[]");
+    leaver.unsubscribe(&[b"lift/#"]);
+    // Its Will Delay outlasts the time for which any message is tried against a removed rule.
+    let will = Will::new("lift/1", "gone").delay(3);
+    let motor = stage.connect(&clean("motor").expiry(9000).will(will));
+    set_rewrites(stage, &[]);
+    cabin.reset();
+    motor.reset();
+    await_period(stage, "stayer&topic=lift/1", [3, 2], "Earlier, rewrite rule 1 (lift/#)");
+    stage.publish("lift/2", 1);
+    stage.expect("lift/2", "leaver", "UNSUBSCRIBED", "unsubscribed from lift/#");
+    stage.keep(stayer);
+    stage.keep(leaver);
+}
+
+fn hidden_retained(stage: &mut Stage<'_>) {
+    stage.publisher.retain("dial/1", "old");
+    let add = json!({ "add": rename("dial", "knob") });
+    stage.home.eventually("the preview names the retained message", |_| {
+        stage.operator.post("/api/rewrite-preview", &add).text.contains("RETAINED_MESSAGE")
+    });
+    for (edit, words) in [(add, "no longer get it"), (json!({ "remove": 1 }), "may be outdated")] {
+        assert_stays(&change(&stage.operator, &edit), "RETAINED_MESSAGE", "publisher", words);
     }
 }
 

@@ -120,10 +120,8 @@ impl ExplanationBody {
         let Some(ExplainedMessage { publisher, topic, time, .. }) = &self.message else {
             return self;
         };
-        if let Some(rule) = wanted.rewritten.rule(publisher, topic, *time)
-            && !matches(&wanted.topic, topic)
-        {
-            self.summary += &format!(" At that time, {rule} turned {} into {topic}.", wanted.topic);
+        if !matches(&wanted.topic, topic) {
+            self.summary.extend(rewrite(wanted, publisher, topic, *time));
         }
         let later = unpublished(api, found).filter(|(time_ms, _)| time_ms >= time);
         let failure = turned_away(found).map(|failure| format!("{failure}."));
@@ -216,6 +214,19 @@ pub(super) fn verdict(api: &Api, recipient: &Recipient, name: &str) -> Verdict {
         return ("WAITING", format!("It is waiting for {name}, which {holdup}."));
     }
     sentences::recipient(recipient, name)
+}
+
+/// A further sentence, about the rule by which a message was found.
+pub(super) fn rewrite(
+    wanted: &Wanted,
+    publisher: &str,
+    topic: &str,
+    time_ms: u64,
+) -> Option<String> {
+    [("At that time", time_ms), ("Earlier", 0)].into_iter().find_map(|(when, since_ms)| {
+        let rule = wanted.rewritten.rule(publisher, topic, since_ms..=time_ms)?;
+        Some(format!(" {when}, {rule} turned {} into {topic}.", wanted.topic))
+    })
 }
 
 /// A message that is known not to have reached the log, with its time.

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sluice_history::explain::{Counts, Deliveries, DeliveryGap, Finding, Period, Status, Wanted};
-use sluice_mqtt::{ClientId, overlap};
+use sluice_mqtt::{ClientId, matches, overlap};
 use sluice_storage::HistoryError;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -14,7 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::body::verdict;
+use super::body::{rewrite, verdict};
 use super::{lookups, question, sentences};
 use crate::api::access::{QueryParams, Viewer};
 use crate::api::state::Api;
@@ -126,30 +126,34 @@ async fn count_deliveries(
         let _turn = TURN.acquire().await;
         let (filters, mut omission) = filters(&api, &client, topic).await?;
         let mut wanted = Vec::new();
-        for topic in filters.clone() {
+        for (topic, since_ms) in filters {
             let rewritten = lookups::rewritten(&api, &topic).await;
             if rewritten.is_incomplete {
                 omission = Some(format!("A rule may have rewritten some topics of {topic}."));
             }
-            let (publisher, period) = (publisher.clone(), times.clone());
+            let (publisher, period) =
+                (publisher.clone(), since_ms.max(*times.start())..=*times.end());
             wanted.push(Wanted { topic, rewritten, publisher, period });
         }
-        let found = api.explainer.deliveries(&client, Period { times, wanted }, deadline).await?;
-        let body = DeliveriesBody::new(&api, &client, filters, &found);
+        let period = Period { times, wanted: wanted.clone() };
+        let found = api.explainer.deliveries(&client, period, deadline).await?;
+        let body = DeliveriesBody::new(&api, &client, &wanted, &found);
         Ok(body.with_coverage(&found, params.since, omission))
     };
     question::in_time(answer).await.map(Json)
 }
 
-/// The filters of a question, and a note if some of their topics cannot be counted.
+/// The filters of a question with their start times, and a note if some topics cannot be counted.
 async fn filters(
     api: &Api,
     client: &ClientId,
     topic: Option<String>,
-) -> Result<(Vec<String>, Option<String>), HistoryError> {
+) -> Result<(Vec<(String, u64)>, Option<String>), HistoryError> {
     let mut filters = match topic {
-        Some(topic) => vec![topic],
-        None => api.explainer.filters(client).await?.map_or(vec!["#".to_owned()], Vec::from_iter),
+        Some(topic) => vec![(topic, 0)],
+        None => {
+            api.explainer.filters(client).await?.map_or(vec![("#".to_owned(), 0)], Vec::from_iter)
+        }
     };
     if filters.len() > MAX_FILTERS {
         filters.truncate(MAX_FILTERS);
@@ -158,13 +162,15 @@ async fn filters(
     }
     let policy = api.explainer.history().policy();
     let excluded = policy.excluded.iter().map(String::as_str).chain(["$SYS/#"]);
-    let excluded = Vec::from_iter(excluded.filter(|it| filters.iter().any(|own| overlap(it, own))));
+    let excluded =
+        Vec::from_iter(excluded.filter(|it| filters.iter().any(|(own, _)| overlap(it, own))));
     let note = format!("Messages on {} are excluded from the history.", excluded.join(", "));
     Ok((filters, (!excluded.is_empty()).then_some(note)))
 }
 
 impl DeliveriesBody {
-    fn new(api: &Api, client: &ClientId, topic_filters: Vec<String>, found: &Deliveries) -> Self {
+    fn new(api: &Api, client: &ClientId, wanted: &[Wanted], found: &Deliveries) -> Self {
+        let topic_filters = Vec::from_iter(wanted.iter().map(|it| it.topic.clone()));
         let (name, counts) =
             (lookups::name(api, client.as_str()), DeliveryCounts::new(&found.counts));
         let mut notes = Vec::new();
@@ -189,7 +195,7 @@ impl DeliveriesBody {
             until: found.until_ms,
             complete: true,
             counts,
-            gaps: found.gaps.iter().map(|gap| ExplainedGap::new(api, &name, gap)).collect(),
+            gaps: found.gaps.iter().map(|gap| ExplainedGap::new(api, &name, wanted, gap)).collect(),
             intervals: intervals.collect(),
             notes,
         }
@@ -261,7 +267,7 @@ impl DeliveryCounts {
             (self.rejected, "rejected"),
             (self.waiting, "waiting"),
             (self.unknown, "unknown"),
-            (self.skipped, "not meant for it"),
+            (self.skipped, "given to other members or filtered out"),
         ];
         let others = others.iter().filter(|(count, _)| *count > 0);
         let others: String = others.map(|(count, what)| format!("; {count} {what}")).collect();
@@ -270,11 +276,16 @@ impl DeliveryCounts {
 }
 
 impl ExplainedGap {
-    fn new(api: &Api, client: &str, gap: &DeliveryGap) -> Self {
-        let (outcome, sentence) = match &gap.finding {
+    fn new(api: &Api, client: &str, wanted: &[Wanted], gap: &DeliveryGap) -> Self {
+        let (outcome, mut sentence) = match &gap.finding {
             Finding::Copy(copy) => verdict(api, copy, client),
             Finding::Absence(absence) => sentences::absence(client, absence, &gap.first.message),
         };
+        let message = &gap.first.message;
+        let (topic, from) = (message.view().topic, message.batch().publisher().client_id.as_str());
+        if !wanted.iter().any(|it| matches(&it.topic, topic)) {
+            sentence.extend(wanted.iter().find_map(|it| rewrite(it, from, topic, gap.since_ms())));
+        }
         Self {
             status: match gap.finding.status() {
                 Status::Acknowledged => "ACKNOWLEDGED",
@@ -289,7 +300,7 @@ impl ExplainedGap {
             since: gap.since_ms(),
             until: gap.until_ms,
             message: gap.first.id.to_string(),
-            topic: gap.first.message.view().topic.to_owned(),
+            topic: topic.to_owned(),
             outcome,
             sentence,
         }
