@@ -35,6 +35,7 @@ pub(super) fn checks(
         run_log,
         sessions: Arc::clone(node.sessions().views()),
         subscriptions: Arc::clone(node.subscriptions()),
+        rules: Arc::clone(node.sessions().rules()),
         integrations: Arc::clone(node.integrations()),
         health: Box::new(move || health.problems()),
         queues,

@@ -13,6 +13,8 @@ const MAX_NAME_BYTES: usize = 512;
 pub struct EndedSubscription {
     pub client_id: ClientId,
     pub filter: TopicFilter,
+    /// The filter that the client had asked for, if a rule had rewritten it.
+    pub requested: Option<TopicFilter>,
     pub qos: QoS,
 }
 
@@ -20,14 +22,21 @@ pub struct EndedSubscription {
 pub(super) struct Ended(Vec<EndedSubscription>);
 
 impl Ended {
-    pub(super) fn note(&mut self, client_id: &ClientId, filter: &TopicFilter, qos: QoS) {
+    pub(super) fn note(
+        &mut self,
+        client_id: &ClientId,
+        filter: &TopicFilter,
+        requested: Option<&TopicFilter>,
+        qos: QoS,
+    ) {
         let room = if filter.plain().contains(['+', '#']) { MAX_ENDED } else { MAX_ENDED / 2 };
         if self.0.len() < room
             && client_id.as_str().len() + filter.as_str().len() <= MAX_NAME_BYTES
             && !is_integration(client_id.as_str())
         {
             let (client_id, filter) = (client_id.clone(), filter.clone());
-            self.0.push(EndedSubscription { client_id, filter, qos });
+            let requested = requested.filter(|own| own.as_str().len() <= MAX_NAME_BYTES).cloned();
+            self.0.push(EndedSubscription { client_id, filter, requested, qos });
         }
     }
 

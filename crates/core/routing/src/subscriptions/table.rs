@@ -439,8 +439,7 @@ impl Subscriptions {
     pub fn remove_all(&self, handle: HandleId) {
         let session = self.session_handles.by_id(handle);
         let mut state = self.state.write();
-        state.notes.remove_all(handle);
-        let SubscriptionState { index, filters, bytes, pending_by_handle, .. } = &mut *state;
+        let SubscriptionState { index, filters, notes, bytes, pending_by_handle, .. } = &mut *state;
         let removed = filters.remove(&handle).unwrap_or_default();
         *bytes -= removed.bytes;
         // The index may also contain subscriptions of this session whose removal is still pending.
@@ -452,9 +451,12 @@ impl Subscriptions {
                 group.add_former_member(entry.since);
             }
             if let Some(session) = session.as_ref().filter(|_| removed.all.get(filter).is_some()) {
-                self.ended.lock().note(session.client_id(), filter, entry.options.qos);
+                let note = notes.of(handle).and_then(|notes| notes.get(filter));
+                let own = note.and_then(|note| note.requested.as_ref()).map(|own| own.filter());
+                self.ended.lock().note(session.client_id(), filter, own, entry.options.qos);
             }
         }
+        notes.remove_all(handle);
         state.update_metrics();
         self.increase_version();
     }

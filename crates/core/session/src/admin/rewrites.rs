@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::{DelayedMessages, Subscriptions};
+use sluice_routing::{DelayedMessages, RetainedTable, Subscriptions};
 use sluice_rules::{Edit, Kind, RewriteChange, RuleStore, SaveError, checked_row};
 use sluice_storage::{NodeId, is_integration};
 use sluice_telemetry::{clock, fail_point};
@@ -73,6 +73,7 @@ pub struct RewriteEditor {
     subscribing: Arc<Subscribing>,
     subscriptions: Arc<Subscriptions>,
     delayed: Arc<DelayedMessages>,
+    retained: Arc<RetainedTable>,
     drained: DrainedGroups,
     /// Previews take turns too, because each visits all sessions.
     turn: Mutex<()>,
@@ -93,6 +94,7 @@ impl RewriteEditor {
             subscribing: Arc::clone(subscribing),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             delayed: Arc::clone(&dependencies.delayed),
+            retained: Arc::clone(&dependencies.retained),
             drained: DrainedGroups::new(dependencies),
             turn: Mutex::default(),
         }
@@ -262,7 +264,26 @@ impl RewriteEditor {
         }
         report.staying.append(impact.staying);
         report.staying.append(self.delayed_messages(change).await);
+        report.staying.append(self.retained_messages(change).await);
         RewriteReport { moved: impact.moved, ..report }
+    }
+
+    async fn retained_messages(&self, change: &RewriteChange) -> AffectedList {
+        let (mut staying, mut cursor) = (AffectedList::default(), None);
+        loop {
+            let (page, next) = self.retained.page(None, cursor.as_ref());
+            for message in &page {
+                let (topic, from) = (message.view().topic, &message.batch().publisher().client_id);
+                if let Some(reason) = change.retained(topic) {
+                    staying.push(AffectedKind::RetainedMessage, from.as_str(), topic, reason);
+                }
+            }
+            if next.is_none() {
+                return staying;
+            }
+            cursor = next;
+            yield_now().await;
+        }
     }
 
     async fn delayed_messages(&self, change: &RewriteChange) -> AffectedList {

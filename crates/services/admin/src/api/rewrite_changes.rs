@@ -74,7 +74,8 @@ struct MovedSubscription {
 
 #[derive(Serialize, ToSchema)]
 struct StayingEntry {
-    /// `SUBSCRIPTION`, `PUBLISHER`, `WILL`, `DELAYED_MESSAGE`, `GROUP`, `INTEGRATION` or `STREAM`.
+    /// `SUBSCRIPTION`, `PUBLISHER`, `WILL`, `DELAYED_MESSAGE`, `RETAINED_MESSAGE`, `GROUP`,
+    /// `INTEGRATION` or `STREAM`.
     kind: &'static str,
     /// A client ID, or the name of the group, integration or stream.
     name: String,
@@ -93,6 +94,7 @@ fn impact(api: &Api, report: RewriteReport) -> Json<RewriteImpact> {
             AffectedKind::Publisher => "PUBLISHER",
             AffectedKind::Will => "WILL",
             AffectedKind::DelayedMessage => "DELAYED_MESSAGE",
+            AffectedKind::RetainedMessage => "RETAINED_MESSAGE",
             AffectedKind::Group => "GROUP",
             AffectedKind::Integration => "INTEGRATION",
             AffectedKind::Stream => "STREAM",

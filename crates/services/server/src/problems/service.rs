@@ -32,6 +32,7 @@ const LINGER: Duration = Duration::from_secs(10);
 const WARM_UP: Duration = Duration::from_secs(30);
 /// After a restart, a subscriber needs this long to reconnect and to be found slow again.
 const SLOW_AGAIN: Duration = Duration::from_secs(150);
+const BEFORE_RESTART: &str = "from before the restart: ";
 /// Unavailable storage delays a notification or a shutdown by at most this long.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a notification waits for the end of its problem to be stored.
@@ -227,7 +228,11 @@ impl Problems {
         let restart_ms = reports.iter().map(NodeReport::started_or_left_at).max()?;
         let elapsed = Duration::from_millis(clock::wall_ms().abs_diff(restart_ms));
         let open = self.history.lock().open_before(ProblemKind::SlowSubscriber, restart_ms);
-        open.filter(|_| elapsed < SLOW_AGAIN.min(3 * self.config.window))
+        let mut held = open.filter(|_| elapsed < SLOW_AGAIN.min(3 * self.config.window))?;
+        if !held.summary.contains(BEFORE_RESTART) {
+            held.summary.insert_str(0, BEFORE_RESTART);
+        }
+        Some(held)
     }
 
     async fn keep_history(&self) {

@@ -18,6 +18,7 @@ pub enum AffectedKind {
     Publisher,
     Will,
     DelayedMessage,
+    RetainedMessage,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

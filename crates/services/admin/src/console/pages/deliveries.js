@@ -25,7 +25,7 @@ const MIN_HEIGHT = 5;
 const STATUSES = {
   acknowledged: ['ok', 'acknowledged'],
   sent: ['ok', 'sent at QoS 0'],
-  skipped: ['muted', 'not meant for it'],
+  skipped: ['muted', 'given to other members or filtered out'],
   unknown: ['warning', 'unknown'],
   waiting: ['warning', 'waiting'],
   rejected: ['error', 'rejected'],
