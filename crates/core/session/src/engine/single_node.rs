@@ -241,6 +241,8 @@ impl Engine for SingleNode {
         } else if self.journal.is_on() {
             let mut rows = self.subscription_tombstones(client_id, session);
             rows.push(tombstone(client_id));
+            // These rows wait for no sync. If they came first, they would look like an UNSUBSCRIBE.
+            self.data.delete_subscriptions(client_id);
             self.delete_unsynced(rows);
         }
         self.data.delete(client_id, session);

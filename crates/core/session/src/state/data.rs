@@ -35,11 +35,15 @@ impl SessionData {
     /// Deletes the in-memory subscriptions, the queue and the QoS 2 exchanges of an ended session,
     /// but not its table rows.
     pub(crate) fn delete(&self, client_id: &ClientId, session: &Session) {
+        self.delete_subscriptions(client_id);
+        self.queues.remove(&session.queue(client_id), session.incarnation);
+        self.close_exchanges(client_id, session);
+    }
+
+    pub(crate) fn delete_subscriptions(&self, client_id: &ClientId) {
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
             self.subscriptions.remove_all(handle.id());
         }
-        self.queues.remove(&session.queue(client_id), session.incarnation);
-        self.close_exchanges(client_id, session);
     }
 
     /// QoS 2 exchanges end with the session (MQTT-3.1.2-4). This appends a PUBREL record to the log
