@@ -127,7 +127,7 @@ fn rule_changes(stage: &mut Stage<'_>) {
 }
 
 fn hidden_retained(stage: &mut Stage<'_>) {
-    stage.publisher.retain("dial/1", "old");
+    stage.publisher.retain("dial/a", "old");
     let add = json!({ "add": rename("dial", "knob") });
     stage.home.eventually("the preview names the retained message", |_| {
         stage.operator.post("/api/rewrite-preview", &add).text.contains("RETAINED_MESSAGE")
