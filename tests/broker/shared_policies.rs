@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator};
+use sluice_harness::services::on_cluster;
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
@@ -245,15 +246,16 @@ fn the_least_loaded_member_gets_the_next_message() {
     let connect = |id: &str| Client::connect(&broker, &Connect::v5(id));
     let (mut stalled, mut fast) = (connect("stalled"), connect("fast"));
     stalled.subscribe("$share/g/t", 1);
-    fast.subscribe("$share/g/t", 1);
     let mut publisher = connect("publisher");
+    // In a cluster, the next messages can reach the group before an acknowledgement does.
+    for _ in 0..if on_cluster() { 10 } else { 1 } {
+        publisher.publish("t", "held", 1);
+        stalled.expect_publish();
+    }
+    fast.subscribe("$share/g/t", 1);
     for number in 0..50 {
         publisher.publish("t", number.to_string(), 1);
-        if number == 0 {
-            stalled.expect_publish();
-            continue;
-        }
-        // `stalled` never acknowledges its message, so `fast` always has fewer in flight.
+        // `stalled` never acknowledges, so `fast` always has fewer in flight.
         assert_eq!(fast.recv_and_ack().payload(), number.to_string());
         fast.ping();
     }
