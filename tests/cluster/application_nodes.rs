@@ -66,8 +66,10 @@ fn an_application_client_continues_on_another_node() {
     let mut next = 0;
     for round in 0..3 {
         publish(&mut publishers[round % 2], next..next + 2, 2);
+        // PUBCOMP precedes routing, so the other publisher could overtake these messages.
+        let mut sent: Vec<Publish> = (0..2).map(|_| old.expect_publish()).collect();
         publish(&mut publishers[(round + 1) % 2], next + 2..next + 20, 1);
-        let sent: Vec<Publish> = (0..10).map(|_| old.expect_publish()).collect();
+        sent.extend((2..10).map(|_| old.expect_publish()));
         assert_eq!(sent[9].payload(), (next + 9).to_string(), "round {round}");
         old.send(&wire::ack(5, sent[1].id));
         assert_eq!(old.wait_for_ack(AckKind::Pubrel, sent[1].id), 0);
