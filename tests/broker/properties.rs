@@ -54,6 +54,8 @@ fn messages_above_the_clients_packet_size_are_dropped() {
     persistent_client.disconnect();
     client.disconnect();
     publish_round(&mut publisher);
+    // The QoS 0 messages must be routed while the client is offline.
+    (0..12).for_each(|_| _ = large.recv_and_ack());
     let mut persistent_client = Client::connect(&broker, &queued);
     assert_eq!(sizes(&mut persistent_client, 4), fitting_sizes[2..], "QoS 0 is not queued");
     broker.await_dropped("Packet too large", 12 + 4);

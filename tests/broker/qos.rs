@@ -255,8 +255,9 @@ fn every_message_is_delivered_or_counted_as_dropped() {
     // When the probe message arrives, all earlier ones are in the queue.
     let mut probe = Client::connect(&broker, &Connect::v311("probe"));
     probe.subscribe("probe", 1);
-    probe.publish("probe", "", 1);
+    publisher.publish("probe", "", 1);
     probe.recv_and_ack();
+    broker.await_dropped("Queue limit exceeded", MESSAGES - LIMIT);
     let mut sub = Client::connect(&broker, &connect);
     let received = sub.drain_at_least(LIMIT, Duration::from_millis(300));
     let expected: Vec<String> =

@@ -71,7 +71,9 @@ fn v5_clients_are_told_of_each_publish_over_the_limit() {
         }
         client.ping();
     }
-    let received = take_until_end(&broker, &mut subscriber);
+    // In a cluster, the last message can overtake those of other publishers.
+    let mut received: Vec<Publish> = (0..30).map(|_| subscriber.recv_and_ack()).collect();
+    received.extend(take_until_end(&broker, &mut subscriber));
     let count = |topic: &str| received.iter().filter(|publish| publish.topic() == topic).count();
     assert_eq!((count("t/1"), count("t/2"), count("t/0")), (10, 10, 10));
     broker.await_dropped("Rate limits", 270);

@@ -79,6 +79,7 @@ fn a_will_over_the_retained_limit_is_sent_but_not_retained() {
 #[test]
 fn memory_limits_are_enabled_by_default() {
     let broker = Broker::start();
+    broker.eventually("the limits are logged", |broker| broker.log().contains("memory limits"));
     let log = broker.log();
     let line =
         log.lines().find(|line| line.contains("memory limits")).expect("the limits are logged");

@@ -212,6 +212,7 @@ fn shared_subscriptions_receive_no_retained_messages() {
     }
     members.iter_mut().for_each(|member| member.expect_silence(QUIET));
     publisher.retain("t", "live");
+    broker.await_metric("deliveredMsgs_total", 1.0);
     let received: Vec<_> = members.iter_mut().flat_map(|member| member.drain(QUIET)).collect();
     assert_eq!(received.iter().map(|publish| publish.payload()).collect::<Vec<_>>(), ["live"]);
 }

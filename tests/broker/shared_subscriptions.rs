@@ -15,9 +15,9 @@ fn client(broker: &Broker, id: &str) -> Client {
     Client::connect(broker, &Connect::v5(id))
 }
 
-fn received_topics(client: &mut Client) -> Vec<String> {
+fn received_topics(client: &mut Client, count: usize) -> Vec<String> {
     let mut topics: Vec<String> =
-        client.drain(QUIET).iter().map(|publish| publish.topic()).collect();
+        client.drain_at_least(count, QUIET).iter().map(|publish| publish.topic()).collect();
     topics.sort();
     topics
 }
@@ -41,8 +41,11 @@ fn members_take_turns() {
     }
     let mut all_numbers: Vec<u8> = Vec::new();
     for member in &mut members {
-        let received: Vec<u8> =
-            member.drain(QUIET).iter().map(|publish| publish.payload().parse().unwrap()).collect();
+        let received: Vec<u8> = member
+            .drain_at_least(30, QUIET)
+            .iter()
+            .map(|publish| publish.payload().parse().unwrap())
+            .collect();
         assert_eq!(received.len(), 30, "a quarter of the messages");
         assert!(received.is_sorted());
         all_numbers.extend(received);
@@ -197,7 +200,7 @@ fn wildcards_match_in_shared_subscriptions() {
         let mut expected: Vec<&str> =
             published.into_iter().filter(|topic| matches(plain, topic)).collect();
         expected.sort_unstable();
-        assert_eq!(received_topics(&mut member), expected, "{filter}");
+        assert_eq!(received_topics(&mut member, expected.len()), expected, "{filter}");
     }
 }
 
@@ -347,7 +350,8 @@ fn a_kill_returns_the_messages_of_a_non_persistent_member() {
     let mut reader = Client::connect(&broker, &Connect::v5("reads"));
     reader.subscribe("$share/g/t", 1);
     publish(&mut publisher, "t", 1, 0..MESSAGES);
-    assert_eq!(reader.drain(QUIET).len() + persistent_member.drain(QUIET).len(), MESSAGES);
+    let take_share = |member: &mut Client| member.drain_at_least(MESSAGES / 2, QUIET).len();
+    assert_eq!(take_share(&mut reader) + take_share(&mut persistent_member), MESSAGES);
     reader.disconnect();
 
     let slow = Connect::v5("slow").with(prop::receive_maximum(10));
@@ -356,7 +360,7 @@ fn a_kill_returns_the_messages_of_a_non_persistent_member() {
     publish(&mut publisher, "t", 1, 0..MESSAGES);
     let first = slow.expect_publish();
     slow.send(&wire::ack(4, first.id));
-    let received = persistent_member.drain(QUIET).len();
+    let received = take_share(&mut persistent_member);
     // Wait until the dispatcher has committed its position, and a checkpoint has stored it.
     std::thread::sleep(Duration::from_secs(2));
     broker.kill_and_restart();
