@@ -310,7 +310,7 @@ fn regular_expressions_match_as_in_tbmq() {
     for topic in ["in/1", "in", "sensors/1/t"] {
         publisher.publish(topic, "m", 1);
     }
-    let topics: Vec<String> = client.drain(QUIET).iter().map(Publish::topic).collect();
+    let topics: Vec<String> = client.drain_at_least(2, QUIET).iter().map(Publish::topic).collect();
     assert_eq!(topics, ["in/1", "sensors/1/t"], "`in` matches in/#, but not in/.*");
 }
 

@@ -167,7 +167,9 @@ fn revoked_certificates_are_rejected() {
     });
     before.ping();
     tls.connect(&kept, &Connect::v5("kept")).disconnect();
-    assert!(tls.broker.metric("listenerHandshakeFailures_total").unwrap() >= 1.0);
+    tls.broker.eventually("the failure is counted", |broker| {
+        broker.metric("listenerHandshakeFailures_total").unwrap() >= 1.0
+    });
     tls.operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
     before.expect_disconnect(&[0x87]);
     assert_eq!(tls.connack(Some(&kept), &Connect::new(Level::V311, "c")), Some(5));

@@ -220,7 +220,9 @@ fn an_unavailable_service_is_retried() {
     for _ in 0..20 {
         refused(&broker, &user("valid"), 0x88);
     }
-    assert!(broker.log().contains("HTTP authentication service failed"));
+    broker.eventually("the failure is logged", |broker| {
+        broker.log().contains("HTTP authentication service failed")
+    });
     Client::connect(&broker, &Connect::v5("local").user("local")).disconnect();
     let _service = HttpService::start_at(port, respond);
     broker.eventually("clients can connect again", |broker| can_connect(broker, &user("valid")));

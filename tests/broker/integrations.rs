@@ -378,7 +378,7 @@ fn the_retention_limit_drops_the_oldest_messages() {
     let service = accepting(&received);
     let broker = operator::setup().start();
     let operator = Operator::login(&broker);
-    let mut draft = integration(&service, "#");
+    let mut draft = integration(&service, "t");
     draft["enabled"] = json!(false);
     draft["configuration"]["retention"] = json!({ "maxBytes": 1 << 20 });
     let path = create(&operator, &draft);
@@ -387,6 +387,10 @@ fn the_retention_limit_drops_the_oldest_messages() {
     for number in 0..MESSAGES {
         publisher.publish("t", format!("{number:050000}"), 1);
     }
+    // A new subscription gets a retained message only after all earlier ones are routed.
+    publisher.retain("routed", "m");
+    publisher.subscribe("routed", 1);
+    publisher.recv_and_ack();
     let dropped = broker.dropped("Queue limit exceeded");
     assert!((MESSAGES / 4..MESSAGES * 3 / 4).contains(&dropped), "{dropped}");
     operator.post(&format!("{path}/resume"), &json!({})).ok();

@@ -109,6 +109,7 @@ fn all_listeners_share_the_same_sessions() {
     listeners.broker.await_metric("connectedSslSessions", 0.0);
     let moved = listeners.client(Transport::Wss, b"", &Connect::v5("Tcp").persistent().resume());
     assert!(moved.session_present, "the session is resumed over another transport");
+    listeners.broker.await_metric("listenerOpenConnections", 1.0);
     let page = listeners.broker.scrape();
     for transport in TRANSPORTS {
         let listener = name(transport);
@@ -271,7 +272,7 @@ fn incomplete_connections_time_out() {
     assert!(incomplete.iter_mut().all(is_closed));
     assert!(opened.elapsed() > Duration::from_secs(1), "closed before the timeout");
     for listener in ["tcp", "ssl", "ws", "wss"] {
-        assert!(listeners.rejected(listener, "timeout") >= 12.0, "{listener}");
+        listeners.broker.eventually(listener, |_| listeners.rejected(listener, "timeout") >= 12.0);
     }
     listeners.broker.eventually("files are closed", |broker| broker.open_files() <= files);
 }

@@ -23,8 +23,12 @@ fn qos_0_messages_are_not_queued_for_offline_clients() {
                 broker.kill_and_restart();
                 publisher = Client::connect(&broker, &Connect::v311("pub"));
             }
+            // A new subscription gets a retained message only after all earlier ones are routed.
+            publisher.retain("routed", "m");
+            publisher.subscribe("routed", 1);
+            publisher.recv_and_ack();
             let mut sub = Client::connect(&broker, &connect);
-            let received = sub.drain(Duration::from_millis(100));
+            let received = sub.drain_at_least(1, Duration::from_millis(100));
             // After the crash, the last acknowledged message can be repeated with DUP=1.
             let limit = if round == 1 { 2 } else { 1 };
             assert!((1..=limit).contains(&received.len()), "{received:?}");
@@ -177,7 +181,7 @@ fn acknowledged_messages_survive_kills_while_publishing() {
             }
         }
         let mut sub = Client::connect(&broker, &sub);
-        let received = sub.drain(Duration::from_millis(300));
+        let received = sub.drain_at_least(usize::from(MESSAGES), Duration::from_millis(300));
         let mut next = 1;
         for publish in &received {
             let number: u16 = publish.payload().parse().unwrap();
