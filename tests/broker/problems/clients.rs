@@ -1,6 +1,6 @@
 //! Clients that cannot connect, or cannot stay connected.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use sluice_harness::operator::Operator;
 use sluice_harness::problem_watcher::{Watcher, ctl};
 use sluice_harness::support::{Client, Connect, Level};
@@ -22,17 +22,20 @@ fn a_fleet_that_a_new_password_locks_out() {
     broker.eventually("the fleet counts as normal", |_| rounds() >= before + 6.0);
 
     operator.change_credential(&credential, "fleet", &login("new"));
-    let logins = watcher.finds_while(&broker, "logins-failing", "critical", || {
+    let fail_logins = || {
         for n in 0..12 {
             let mut client = Client::open(&broker, Level::V5);
             client.send(&device(n).password("old").bytes());
             client.expect_connect_refused(&[0x86]);
         }
+    };
+    let mut logins = Value::Null;
+    // The problem is already critical after the tenth refusal.
+    broker.eventually("a check has counted all 12 clients", |_| {
+        logins = watcher.finds_while(&broker, "logins-failing", "critical", fail_logins);
+        logins["affected"] == "12 clients"
     });
-    assert_eq!(
-        (&logins["affected"], &logins["clients"][0]),
-        (&json!("12 clients"), &json!("device-00"))
-    );
+    assert_eq!(logins["clients"][0], "device-00");
     assert_eq!(
         watcher.finds(&broker, "mass-disconnect", "critical")["affected"],
         "12 of 12 clients"
