@@ -8,6 +8,7 @@ use rdkafka::config::{ClientConfig, FromClientConfig};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::KafkaError;
 use rdkafka::message::Message;
+use rdkafka::producer::{BaseProducer, Producer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use sluice_harness::services::services;
 use sluice_harness::support::{Client, Connect};
@@ -95,6 +96,29 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     assert!(values.last().is_some_and(|value| value.contains("newest")), "{values:?}");
     client.retain("k", "next");
     wait_until("the successor continues", || last_value_contains(&topic, "k", "next"));
+}
+
+/// A command such as `add-partitions` joins a running cluster for a moment before it gives up. It
+/// can replace the table writer unnoticed.
+#[test]
+fn a_briefly_replaced_table_writer_continues_without_a_warning() {
+    let prefix = services().prefix();
+    let settings = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.into(), prefix.clone()));
+    let nodes = nodes_with_own_settings(&[settings.to_vec()], &[]);
+    let topic = format!("{prefix}tbmq.msg.retained");
+    let mut client = Client::connect(&nodes[0], &Connect::v5("client"));
+    let mut save = |value: &str| {
+        client.retain("k", value);
+        nodes[0].eventually(value, |_| last_value_contains(&topic, "k", value));
+    };
+    save("before");
+    let other: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", services().kafka())
+        .set("transactional.id", format!("{prefix}dispatcher-rows"))
+        .create()
+        .unwrap();
+    other.init_transactions(TIMEOUT).unwrap();
+    save("after");
 }
 
 /// Every CONNECT writes a session row, so new rows may never stop arriving. The table writer

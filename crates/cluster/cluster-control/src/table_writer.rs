@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sluice_cluster_services::SavedRow;
 use sluice_storage::{LogOffset, StorageError};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::record::Body;
 use crate::run::Run;
@@ -17,33 +17,46 @@ use crate::tables::{SavedState, changes};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn write_tables(run: Arc<Run>) {
-    let mut last_error = None;
+    let mut failures = Failures::default();
     loop {
         sleep(INTERVAL).await;
         if !run.peers.is_table_writer() {
+            failures = Failures::default();
             continue;
         }
-        let error = match write_while_responsible(&run).await {
+        match write_while_responsible(&run, &mut failures).await {
             // A starting node recovers lost rows from the control log.
             Err(error @ StorageError::Damaged(_)) => return run.fence(&error.to_string()),
-            outcome => outcome.err().map(|error| error.to_string()),
-        };
-        if error.is_some() && error != last_error && is_still_responsible(&run).await {
-            tracing::warn!(error, "cannot write the table topics; will retry");
+            Err(error) if !run.peers.is_fenced() => failures.add(error.to_string()),
+            Err(_) | Ok(()) => {}
         }
-        last_error = error;
     }
 }
 
-/// Kafka can refuse a replaced writer before that node has read of its replacement.
-async fn is_still_responsible(run: &Run) -> bool {
-    drop(timeout(INTERVAL, run.appender.read_back()).await);
-    run.peers.is_table_writer() && !run.peers.is_fenced()
+/// The failures since the last save.
+#[derive(Default)]
+struct Failures {
+    has_failed: bool,
+    logged: Option<String>,
 }
 
-async fn write_while_responsible(run: &Run) -> Result<(), StorageError> {
+impl Failures {
+    /// One failure is normal. Kafka refuses this writer after another node has had its role, however
+    /// briefly, and the next attempt takes over again.
+    fn add(&mut self, error: String) {
+        if std::mem::replace(&mut self.has_failed, true) && self.logged.as_ref() != Some(&error) {
+            tracing::warn!(error, "cannot write the table topics; will retry");
+            self.logged = Some(error);
+        }
+    }
+}
+
+async fn write_while_responsible(run: &Run, failures: &mut Failures) -> Result<(), StorageError> {
     // A node with an outdated view must not keep fencing the real writer.
     run.appender.read_back().await?;
+    if !run.peers.is_table_writer() {
+        return Ok(());
+    }
     let (mut writer, saved) = run.services.tables.take_over().await?;
     let mut saved = saved.as_ref().map(SavedState::decode).transpose()?;
     saved.iter().try_for_each(|saved| run.check_layout(saved.cluster.layout()))?;
@@ -61,6 +74,7 @@ async fn write_while_responsible(run: &Run) -> Result<(), StorageError> {
             changes::append(&*run.services.logs, changes).await?;
             run.rows.lock().forget_changes_up_to(state.up_to().control);
             writer.save(rows, state.encode()).await?;
+            *failures = Failures::default();
             run.unsaved.lock().forget_up_to(state.up_to().control);
             run.appender.announce(Body::Saved(state.up_to()));
             (saved, due) = (Some(state), Instant::now() + run.settings.retention / 4);
