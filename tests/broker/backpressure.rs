@@ -139,11 +139,15 @@ fn tcp_backpressure_slows_fast_publishers() {
     });
     let growth = peak.saturating_sub(before);
     assert!(growth < 48 * 1024, "grew by {growth} KiB for {} KiB sent", PUBLISHERS * MESSAGES * 60);
-    let received = client.drain(QUIET).len();
-    let dropped = broker.dropped("Channel not writable");
-    assert_eq!(received + dropped, PUBLISHERS * MESSAGES, "delivered or counted as dropped");
+    let dropped = || broker.dropped("Channel not writable");
+    let received = client.drain_until(QUIET, |count| count + dropped() >= PUBLISHERS * MESSAGES);
+    assert_eq!(
+        received.len() + dropped(),
+        PUBLISHERS * MESSAGES,
+        "delivered or counted as dropped"
+    );
     // Each message counts in two series, for all messages and for successful ones.
-    assert_eq!(broker.metric("incomingPublishMsg_consumed_total"), Some(4000.0));
+    broker.await_metric("incomingPublishMsg_consumed_total", 4000.0);
 }
 
 /// IN-5: the broker pauses reading from a connection until the log has stored its messages, and

@@ -124,9 +124,10 @@ fn kills_while_publishing_lose_nothing() {
     let mut client = Client::connect(&broker, &connect);
     assert!(client.session_present);
     let mut received: Vec<String> = Vec::new();
-    while let Some(publish) = client.recv_and_ack_within(SECOND) {
-        received.push(publish.payload());
+    while received.last() != acked.last() {
+        received.push(client.recv_and_ack().payload());
     }
+    received.extend(client.drain(SECOND).iter().map(|publish| publish.payload()));
     received.retain(|payload| !payload.contains("unacked"));
     assert_eq!(received, acked, "every acknowledged message once, in order");
 }

@@ -254,7 +254,9 @@ fn a_new_retained_message_does_not_expire_with_the_one_it_replaced() {
         publisher.retain(format!("t/{age_ms}"), "stays");
     }
     std::thread::sleep(QUIET);
-    assert_eq!(retained_topics(&broker, "late", "t/#").len(), 8);
+    let mut late = client(&broker, "late");
+    late.subscribe("t/#", 1);
+    assert_eq!(late.drain_at_least(8, QUIET).len(), 8);
 }
 
 /// RET-10, MQTT-3.3.2-5: retained and queued messages keep their expiry time across a restart.

@@ -80,13 +80,10 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     let mut first = members.remove(0);
     // The member changes to QoS 0. It still acknowledges the messages that were sent at QoS 1.
     assert_eq!(first.subscribe("$share/g/t", 0), 0);
-    while let Some(publish) = first.recv_and_ack_within(QUIET) {
-        received.record(0, &publish);
-    }
+    received.collect(std::slice::from_mut(&mut first), 100);
     publish(&mut publisher, "t", 1, 100..110);
-    while let Some(publish) = first.recv_and_ack_within(QUIET) {
-        received.record(0, &publish);
-    }
+    received.collect(std::slice::from_mut(&mut first), 110);
+    first.expect_silence(QUIET);
     first.ping();
     first.reset();
     broker.await_metric("connectedSessions", 1.0);

@@ -126,7 +126,8 @@ fn a_stalled_member_misses_only_its_own_messages() {
     publish(10);
     broker.await_dropped("Channel not writable", dropped + 10);
     assert_eq!(broker.dropped("No subscribers"), 0);
-    assert_eq!(slow.drain(QUIET).len() + dropped, MESSAGES / 2, "delivered or counted as dropped");
+    let received = slow.drain_at_least(MESSAGES / 2 - dropped, QUIET);
+    assert_eq!(received.len() + dropped, MESSAGES / 2, "delivered or counted as dropped");
     broker.await_dropped("Channel not writable", dropped + 10);
 }
 
@@ -170,9 +171,8 @@ fn a_persistent_group_queues_messages_while_it_is_offline() {
     let mut received: Vec<usize> = Vec::new();
     for connect in &connects {
         let mut member = Client::connect(&broker, connect);
-        received.extend(
-            member.drain(QUIET).iter().map(|publish| publish.payload().parse::<usize>().unwrap()),
-        );
+        let messages = member.drain_until(QUIET, |count| received.len() + count >= 20);
+        received.extend(messages.iter().map(|publish| publish.payload().parse::<usize>().unwrap()));
     }
     received.sort_unstable();
     assert!(received.into_iter().eq(0..20), "each message went to one member");

@@ -39,13 +39,14 @@ fn a_subscriber_that_stops_reading_affects_no_other() {
     }
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 48 * 1024, "the broker grew by {growth} KiB with one slow reader");
+    let dropped = || broker.metric("droppedMsgs_total").unwrap_or(0.0) as usize;
     let arrived: Vec<usize> = slow
-        .drain(Duration::from_millis(500))
+        .drain_until(Duration::from_millis(500), |count| count + dropped() >= MESSAGES)
         .iter()
         .map(|publish| publish.payload().trim().parse().unwrap())
         .collect();
     assert!(arrived.is_sorted(), "{arrived:?}");
-    let dropped = broker.metric("droppedMsgs_total").unwrap_or(0.0) as usize;
+    let dropped = dropped();
     assert!(dropped > 0, "all messages for the slow subscriber were buffered");
     assert_eq!(arrived.len() + dropped, MESSAGES, "delivered or counted as dropped");
 }

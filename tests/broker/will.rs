@@ -207,12 +207,14 @@ fn a_will_follows_the_last_message_of_its_client() {
 fn a_retained_will_is_kept() {
     let broker = Broker::start();
     let mut watcher = watcher(&broker);
-    let retained = |number: usize| {
+    let subscriber = |number: usize| {
         let mut late = Client::connect(&broker, &Connect::v5(format!("late{number}")));
         late.subscribe("w/r", 2);
-        late.ping();
-        let received = late.recv_and_ack_within(Duration::from_millis(300));
-        received.map(|publish| (publish.payload(), publish.qos, publish.retain))
+        late
+    };
+    let retained = |number: usize| {
+        let publish = subscriber(number).recv_and_ack();
+        (publish.payload(), publish.qos, publish.retain)
     };
     for level in Level::ALL {
         for qos in 0..3 {
@@ -221,17 +223,17 @@ fn a_retained_will_is_kept() {
             Client::connect(&broker, &Connect::new(level, "x").will(will)).reset();
             let live = watcher.recv_and_ack();
             assert_eq!((live.payload(), live.retain), (payload.clone(), false));
-            assert_eq!(retained(usize::from(qos)), Some((payload, qos, true)));
+            assert_eq!(retained(usize::from(qos)), (payload, qos, true));
         }
     }
     let not_retained = Will::new("w/r", "not retained").qos(1);
     Client::connect(&broker, &Connect::v5("x").will(not_retained)).reset();
     assert_eq!(watcher.recv_and_ack().payload(), "not retained");
-    assert_eq!(retained(7), Some(("V5 2".into(), 2, true)));
+    assert_eq!(retained(7), ("V5 2".into(), 2, true));
     let empty = Will::new("w/r", "").qos(1).retain();
     Client::connect(&broker, &Connect::v5("x").will(empty)).reset();
     assert_eq!(watcher.recv_and_ack().payload(), "");
-    assert_eq!(retained(8), None);
+    subscriber(8).expect_silence(Duration::from_millis(300));
 }
 
 /// WIL-9, MQTT-4.5.0-1: a Will is stored and queued like any message, with its properties.

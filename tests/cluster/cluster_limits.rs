@@ -140,16 +140,18 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
     let dropped = || nodes.iter().map(|node| node.dropped("Rate limits")).sum::<usize>();
     nodes[0].eventually("the rejected copies are counted", |_| dropped() == 20 - TOKENS);
     drop(clients);
-    let mut received = 0;
-    for (connect, node) in connects.iter().zip([&nodes[1], &nodes[0]]) {
-        let mut client = Client::connect(node, connect);
-        assert!(client.session_present);
-        let copies = client.drain(Duration::from_secs(1));
-        let numbers: Vec<usize> =
-            copies.iter().map(|publish| publish.payload().parse().unwrap()).collect();
-        assert!(numbers.is_sorted(), "{numbers:?}");
-        received += numbers.len();
-    }
+    let mut clients = [0, 1].map(|index| Client::connect(&nodes[1 - index], &connects[index]));
+    let mut numbers = [Vec::<usize>::new(), Vec::new()];
+    nodes[0].eventually("the admitted copies arrive", |_| {
+        for (client, numbers) in clients.iter_mut().zip(&mut numbers) {
+            assert!(client.session_present);
+            let copies = client.drain(Duration::from_secs(1));
+            numbers.extend(copies.iter().map(|copy| copy.payload().parse::<usize>().unwrap()));
+            assert!(numbers.is_sorted(), "{numbers:?}");
+        }
+        numbers.concat().len() >= TOKENS
+    });
+    let received = numbers.concat().len();
     assert_eq!((received, dropped()), (TOKENS, 20 - TOKENS), "each copy takes one token");
 }
 

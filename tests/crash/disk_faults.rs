@@ -120,8 +120,8 @@ fn subscribe(broker: &Broker) -> Connect {
 fn assert_received(broker: &Broker, connect: &Connect, acked: &[String], refused: &[String]) {
     let mut sub = Client::connect(broker, connect);
     assert!(sub.session_present);
-    let received: Vec<String> =
-        sub.drain(Duration::from_millis(300)).iter().map(|publish| publish.payload()).collect();
+    let received = sub.drain_at_least(acked.len(), Duration::from_millis(300));
+    let received: Vec<String> = received.iter().map(|publish| publish.payload()).collect();
     let missing: Vec<_> = acked.iter().filter(|text| !received.contains(text)).collect();
     assert!(missing.is_empty(), "acknowledged and not received: {missing:?}");
     let wrong: Vec<_> = refused.iter().filter(|text| received.contains(text)).collect();

@@ -168,7 +168,10 @@ fn count_lost_messages(sync: &str) -> usize {
     disk.lose_unsynced(Loss::Everything, &mut random);
     broker.start_again();
     let mut offline = Client::connect(&broker, &connect);
-    100 - offline.drain(Duration::from_millis(300)).len()
+    Client::connect(&broker, &Connect::v311("publisher")).publish("t", "end", 1);
+    100 - std::iter::repeat_with(|| offline.recv_and_ack())
+        .take_while(|it| it.payload != b"end")
+        .count()
 }
 
 /// INV-2: a simulated power failure loses acknowledged messages without syncs, but not with syncs.

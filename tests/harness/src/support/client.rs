@@ -348,6 +348,20 @@ impl Client {
         messages
     }
 
+    /// Repeats [`Self::drain`] until the number of messages is enough, or for [`TIMEOUT`].
+    #[track_caller]
+    pub fn drain_until(
+        &mut self,
+        quiet: Duration,
+        is_enough: impl Fn(usize) -> bool,
+    ) -> Vec<Publish> {
+        let (mut messages, deadline) = (self.drain(quiet), Instant::now() + TIMEOUT);
+        while !is_enough(messages.len()) && Instant::now() < deadline {
+            messages.extend(self.drain(quiet));
+        }
+        messages
+    }
+
     #[track_caller]
     fn acknowledge(&mut self, publish: &Publish) {
         match publish.qos {
