@@ -7,7 +7,7 @@ COPY . .
 # another checkout, so `touch` forces it to rebuild this repository's crates.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     find . -path ./target -prune -o -type f -exec touch {} + \
-    && cargo build --profile dist --locked --features kafka-tls,postgresql \
+    && cargo build --profile dist --locked --features kafka-tls,databases \
     && install -D target/dist/sluice /image/usr/local/bin/sluice
 # The image contains the binary, the libraries that it needs, and the CA certificates. Any user
 # can write to /data, because OpenShift chooses the user.

@@ -66,7 +66,7 @@ COPY --from=program --chmod=755 sluice /usr/local/bin/prebuilt-sluice
 COPY --chmod=755 <<'SH' /usr/local/bin/cargo
 #!/bin/sh
 set -e
-[ "$*" = "build --profile dist --locked --features kafka-tls,postgresql" ]
+[ "$*" = "build --profile dist --locked --features kafka-tls,databases" ]
 [ ! -e target/dist/sluice ] || echo "reusing the compiled dependencies"
 install -D /usr/local/bin/prebuilt-sluice target/dist/sluice
 SH
