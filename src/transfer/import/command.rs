@@ -4,14 +4,15 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
-use sluice_ctl::{CtlError, RestClient};
-use sluice_migration::{Import, ImportError, emqx, mosquitto, tbmq};
+use clap::Args;
+use sluice_ctl::printable;
+use sluice_migration::Import;
+use sluice_migration::live::adapt_to_bridge;
 use sluice_security::CredentialValue;
-use sluice_telemetry::clock;
 
 use super::config_file::ConfigFile;
 use super::report::Report;
+use super::source::ImportSource;
 use super::{bridges, next_steps, store};
 use crate::config::{Config, ConfigErrors, EngineKind};
 use crate::error::BoxError;
@@ -33,86 +34,21 @@ pub struct ImportArgs {
     /// Replace users, sessions, rules and retained messages that already exist.
     #[arg(long, global = true)]
     overwrite: bool,
+    /// The other broker keeps running while the clients move, and Sluice has a bridge to it with
+    /// this client ID (see docs/migration-live.md).
+    #[arg(long, value_name = "CLIENT_ID", global = true)]
+    via_bridge: Option<String>,
     #[command(subcommand)]
     source: ImportSource,
-}
-
-#[derive(Debug, Subcommand)]
-enum ImportSource {
-    /// Import users, topic rules, banned clients, retained messages and message rules from an
-    /// export of EMQX 5 or later (`emqx ctl data export`). Stop Sluice first.
-    Emqx {
-        /// The archive, for example emqx-export-2026-01-31-12-00-00.000.tar.gz.
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-    },
-    /// Import settings, users, topic rules, bridges, sessions, and retained and queued messages
-    /// from the files of Mosquitto 1.6 or later. Stop Mosquitto and Sluice first.
-    Mosquitto {
-        /// Mosquitto's configuration file.
-        #[arg(value_name = "FILE", default_value = "/etc/mosquitto/mosquitto.conf")]
-        file: PathBuf,
-    },
-    /// Import credentials, topic rules, blocked clients and retained messages from the REST API of
-    /// a running TBMQ. Stop Sluice first.
-    Tbmq(TbmqArgs),
-}
-
-#[derive(Debug, Args)]
-struct TbmqArgs {
-    /// Address of TBMQ's web console, for example http://localhost:8083.
-    #[arg(value_name = "URL")]
-    url: String,
-    /// User name of a TBMQ administrator. The command prompts for the password, or reads it from
-    /// standard input.
-    #[arg(long, default_value = "sysadmin@thingsboard.org")]
-    username: String,
-    /// PEM file with the CA certificates to trust.
-    #[arg(long, value_name = "FILE")]
-    ca: Option<PathBuf>,
-    /// File with TBMQ's credentials table, one JSON object per line. Needed for TBMQ 2.2 and later,
-    /// whose REST API does not return password hashes.
-    #[arg(long, value_name = "FILE")]
-    credentials: Option<PathBuf>,
-}
-
-struct TbmqApi(RestClient);
-
-impl tbmq::RestApi for TbmqApi {
-    fn get(&mut self, path: &str) -> Result<Option<serde_json::Value>, String> {
-        match self.0.get(path) {
-            Ok(value) => Ok(Some(value)),
-            Err(CtlError::NotFound(_)) => Ok(None),
-            Err(error) => Err(error.to_string()),
-        }
-    }
-}
-
-impl TbmqArgs {
-    fn read(&self, now_s: u64) -> Result<Import, ImportError> {
-        let client = RestClient::log_in(&self.url, self.ca.clone(), &self.username);
-        let client = client.map_err(|error| ImportError::Api(error.to_string()))?;
-        tbmq::read(&mut TbmqApi(client), self.credentials.as_deref(), now_s)
-    }
-}
-
-impl ImportSource {
-    fn read(&self) -> Result<Import, ImportError> {
-        let now_s = clock::wall_ms() / 1000;
-        match self {
-            ImportSource::Emqx { file } => emqx::read(file, now_s),
-            ImportSource::Mosquitto { file } => mosquitto::read(file, now_s),
-            ImportSource::Tbmq(args) => args.read(now_s),
-        }
-    }
 }
 
 pub fn run(config_file: Option<PathBuf>, args: &ImportArgs) -> ExitCode {
     let Err(error) = import(config_file.unwrap_or(DEFAULT_CONFIG_FILE.into()), args) else {
         return ExitCode::SUCCESS;
     };
+    let lines: Vec<String> = error.to_string().lines().map(printable).collect();
     // If standard error is closed, the exit code has to be enough.
-    let _written = writeln!(io::stderr(), "sluice: {error}");
+    let _written = writeln!(io::stderr(), "sluice: {}", lines.join("\n"));
     let is_config_error = error.is::<ConfigErrors>() || error.is::<InvalidSettings>();
     ExitCode::from(if is_config_error { EXIT_INVALID_CONFIG } else { EXIT_FAILURE })
 }
@@ -142,6 +78,9 @@ fn port_advice(errors: &ConfigErrors) -> &'static str {
 fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
     let mut file = ConfigFile::read(&config_file)?;
     let mut import = args.source.read()?;
+    if let Some(client_id) = &args.via_bridge {
+        adapt_to_bridge(&mut import, client_id)?;
+    }
     check_users(&import)?;
     file.merge(&import.settings);
     let config = file.validate();

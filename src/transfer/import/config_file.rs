@@ -1,19 +1,19 @@
 //! Adds the imported settings to Sluice's configuration file.
 //!
-//! The import only appends to the file, so its settings, comments, owner and mode stay as they are.
-//! It writes dotted keys, such as `listener.tcp.bind_port`, because YAML does not allow a second
-//! `listener` section.
+//! The import only appends to the file, so its settings, comments and owner stay as they are. So
+//! does its mode, unless everybody could read an imported secret. The import writes dotted keys,
+//! such as `listener.tcp.bind_port`, because YAML does not allow a second `listener` section.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write as _};
 use std::net::IpAddr;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 use rustix::process::geteuid;
-use sluice_settings::{Setting, process_env};
+use sluice_settings::{Setting, Settings, process_env, redact};
 use sluice_user_files::{read_text, read_text_from};
 
 use crate::config::{self, Config, ConfigErrors, Env, Origin};
@@ -24,6 +24,9 @@ use crate::transfer::folder_owner::FolderOwner;
 const SERVICE_CONFIG_FILE: &str = "/etc/sluice/sluice.yml";
 const SERVICE_ENV_FILE: &str = "/etc/default/sluice";
 const DATA_FOLDER_KEY: &str = "storage.embedded.path";
+/// Bits of a file's mode.
+const OTHERS: u32 = 0o007;
+const GROUP_WRITE: u32 = 0o020;
 
 pub(super) struct ConfigFile {
     /// An absolute path.
@@ -38,8 +41,8 @@ pub(super) struct ConfigFile {
     /// The settings before the import. `merge` removes those that it writes to a new file, so that
     /// `needed_variables` does not list their environment variables.
     current: BTreeMap<String, Setting>,
-    /// The settings to append, as lines of YAML.
-    pub(super) added: Vec<String>,
+    /// The settings to append, with their literal values.
+    added: Vec<(String, String)>,
     /// Describes the imported settings for which the operator has set another value, except for
     /// those in `access_conflicts`.
     pub(super) conflicts: Vec<String>,
@@ -102,27 +105,45 @@ impl ConfigFile {
             }
         }
         for (key, value) in imported {
-            let line = format!("{key}: {}", to_yaml(&value));
             match self.current.get(&key) {
                 Some(Setting { text, default, .. }) if *text == value => {
                     // Write the value to a new file even if an environment variable already sets
                     // it. The variable is then no longer needed.
                     if is_new && (text != default || key == DATA_FOLDER_KEY) {
                         self.current.remove(&key);
-                        self.added.push(line);
+                        self.added.push((key, value));
                     }
                 }
-                None | Some(Setting { origin: Origin::Default, .. }) => self.added.push(line),
-                Some(Setting { text, origin, .. }) if breaks_access_control(&key, text, &value) => {
-                    let conflict =
-                        format!("{key} is {text:?} (from {origin}), but must be {value:?}");
-                    self.access_conflicts.push(conflict);
+                None | Some(Setting { origin: Origin::Default, .. }) => {
+                    self.added.push((key, value))
                 }
-                Some(Setting { text, origin, .. }) => self.conflicts.push(format!(
-                    "{key} stays {text:?} (from {origin}); the import would set {value:?}"
-                )),
+                Some(Setting { text, origin, .. }) => {
+                    let (own, new) = (shown(&key, text), shown(&key, &value));
+                    if breaks_access_control(&key, text, &value) {
+                        let conflict =
+                            format!("{key} is {own:?} (from {origin}), but must be {new:?}");
+                        self.access_conflicts.push(conflict);
+                    } else {
+                        self.conflicts.push(format!(
+                            "{key} stays {own:?} (from {origin}); the import would set {new:?}"
+                        ));
+                    }
+                }
             }
         }
+    }
+
+    /// The settings to append as lines of YAML, without their secrets.
+    pub(super) fn shown_lines(&self) -> Vec<String> {
+        let line = |(key, value): &(String, String)| match shown(key, value) {
+            hidden if hidden != value => format!("{key}: {hidden}"),
+            _ => yaml_line(key, value),
+        };
+        self.added.iter().map(line).collect()
+    }
+
+    pub(super) fn adds_secrets(&self) -> bool {
+        self.added.iter().any(|(key, value)| shown(key, value) != value)
     }
 
     /// The environment variables that must stay set, because the file does not contain their
@@ -138,7 +159,14 @@ impl ConfigFile {
     /// Returns the configuration that Sluice will have after the import.
     pub(super) fn validate(&self) -> Result<Config, ConfigErrors> {
         let text = self.text.clone().unwrap_or_default() + &self.appended_text();
-        if config::schema().load_text(Some(&self.path), &text, &self.env).is_err() {
+        let is_read_back = |read: Settings| {
+            let has = |(key, value): &(String, String)| {
+                read.by_key.get(key).is_some_and(|setting| setting.text == *value)
+            };
+            // An error, such as an unknown key, gets its own message below.
+            !read.errors.is_empty() || self.added.iter().all(has)
+        };
+        if !config::schema().load_text(Some(&self.path), &text, &self.env).is_ok_and(is_read_back) {
             return Err(ConfigErrors(vec![format!(
                 "{}: the import cannot append to this style of YAML; add the settings above by hand",
                 self.path.display()
@@ -156,7 +184,8 @@ impl ConfigFile {
             text if text.ends_with('\n') => "\n",
             _ => "\n\n",
         };
-        let lines = self.added.join("\n");
+        let lines: Vec<_> = self.added.iter().map(|(key, value)| yaml_line(key, value)).collect();
+        let lines = lines.join("\n");
         format!("{separator}# Added by `sluice import`. You can edit these settings.\n{lines}\n")
     }
 
@@ -176,7 +205,7 @@ impl ConfigFile {
                  Use sudo, choose another file with --config, or add these settings yourself and \
                  repeat the command:\n{}",
                 self.path.display(),
-                self.added.join("\n")
+                self.shown_lines().join("\n")
             )
             .into()
         };
@@ -185,11 +214,14 @@ impl ConfigFile {
             (_, Some(error)) => return Err(failed(error)),
             (Some(file), None) => file,
             (None, None) => {
-                created = File::create_new(&self.path).map_err(|error| failed(&error))?;
+                let mode = if self.adds_secrets() { 0o600 } else { 0o666 };
+                let new =
+                    OpenOptions::new().write(true).create_new(true).mode(mode).open(&self.path);
+                created = new.map_err(|error| failed(&error))?;
                 &created
             }
         };
-        let original_len = file.metadata()?.len();
+        let original = file.metadata()?;
         let appended = self.append(file, config).map_err(|error| failed(&error));
         appended.and_then(|()| store()).map_err(|error| {
             if error.is::<super::store::IncompleteImport>() {
@@ -197,7 +229,7 @@ impl ConfigFile {
             }
             let is_new = self.text.is_none();
             let restored =
-                if is_new { fs::remove_file(&self.path) } else { file.set_len(original_len) };
+                if is_new { fs::remove_file(&self.path) } else { restore(file, &original) };
             match restored {
                 Ok(()) => error,
                 Err(cause) => {
@@ -211,14 +243,39 @@ impl ConfigFile {
     /// Appends the settings. If root has just created the file, makes the user who runs the broker
     /// its owner.
     fn append(&self, mut file: &File, config: &Config) -> io::Result<()> {
-        if self.text.is_none()
-            && let Some(owner) = FolderOwner::required_for(&config.storage.embedded.path)
-        {
+        let owner = FolderOwner::required_for(&config.storage.embedded.path);
+        if let (None, Some(owner)) = (&self.text, owner) {
             fchown(file, Some(owner.user), Some(owner.group))?;
+        }
+        if self.adds_secrets() {
+            hide_from_others(file, owner)?;
         }
         file.write_all(self.appended_text().as_bytes())?;
         file.sync_all()
     }
+}
+
+fn hide_from_others(file: &File, broker: Option<FolderOwner>) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if metadata.mode() & OTHERS == 0 {
+        return Ok(());
+    }
+    let mut mode = metadata.mode() & !OTHERS;
+    // The file of the Debian package belongs to root, so the broker is one of the others.
+    if let Some(broker) = broker.filter(|_| metadata.uid() == 0 && metadata.gid() == 0) {
+        fchown(file, None, Some(broker.group))?;
+        mode &= !GROUP_WRITE;
+    }
+    file.set_permissions(Permissions::from_mode(mode))
+}
+
+fn restore(file: &File, original: &Metadata) -> io::Result<()> {
+    file.set_len(original.len())?;
+    if file.metadata()?.mode() != original.mode() {
+        fchown(file, None, Some(original.gid()))?;
+        file.set_permissions(original.permissions())?;
+    }
+    Ok(())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -253,12 +310,17 @@ fn breaks_access_control(key: &str, existing: &str, imported: &str) -> bool {
         "enabled" if key.starts_with("security.") => imported == "true",
         "enabled" if key.starts_with("listener.") => imported == "false",
         "allow-anonymous" | "allow_anonymous" => imported != "true" && existing != "false",
-        "anonymous_credential"
+        "allowed_origins"
+        | "anonymous_credential"
         | "auth_providers"
         | "realm"
         | "type"
         | "unverified_user_credential" => true,
         "ipv6_only" | "use_username_as_client_id" => imported == "true",
+        // How a database or an HTTP service is asked, and what its answers mean.
+        "convention" | "dialect" | "hash" | "login-query" | "no-match" | "pbkdf2-iterations"
+        | "pbkdf2-mac" | "rules-after" | "rules-before" | "rules-query" | "salt-encoding"
+        | "salt-position" | "superuser-query" | "superusers" => key.starts_with("security.mqtt."),
         "client_auth" => imported == "required",
         // Compare contents: the operator may have copied the file to a folder that Sluice can read.
         "ca_file" | "crl_file" => {
@@ -282,13 +344,30 @@ fn parse_env_file(text: &str) -> impl Iterator<Item = (String, String)> {
     })
 }
 
-fn to_yaml(value: &str) -> String {
+/// An empty value is no secret.
+fn shown<'a>(key: &str, value: &'a str) -> &'a str {
+    if value.is_empty() { value } else { redact(key, value) }
+}
+
+/// Returns a line from which Sluice reads exactly `value`.
+fn yaml_line(key: &str, value: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "./_-,".contains(c);
-    if !value.is_empty() && !value.starts_with(['-', ',']) && value.chars().all(is_plain) {
-        return value.to_owned();
+    // The parser refuses a number that exceeds 64 bits, and a password can look like one.
+    let is_long_number = value.len() > 18 && value.starts_with(|c: char| c.is_ascii_digit());
+    let is_null = value.is_empty() || value.eq_ignore_ascii_case("null");
+    if !is_null && !is_long_number && !value.starts_with(['-', ',']) && value.chars().all(is_plain)
+    {
+        return format!("{key}: {value}");
     }
-    // A JSON string is also a YAML string. Sluice would read `${` as an environment variable.
-    serde_json::Value::from(value.replace("${", "$${")).to_string()
+    let escape = |c: char| match c {
+        '"' | '\\' | '\n' | '\t' => c.escape_default().to_string(),
+        _ if c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric() => c.to_string(),
+        // YAML forbids some of these characters, and reads others as line breaks.
+        _ => format!("\\U{:08X}", u32::from(c)),
+    };
+    // Sluice would read `${` as an environment variable.
+    let escaped: String = value.replace("${", "$${").chars().map(escape).collect();
+    format!("{key}: \"{escaped}\"")
 }
 
 #[cfg(test)]
@@ -298,7 +377,7 @@ mod tests {
     #[test]
     fn values_round_trip_through_yaml() {
         for value in ["/a/b.pem", "a,b", "::", "a: b # c", "", "-", "${HOME}"] {
-            let text = format!("listener.unix.path: {}", to_yaml(value));
+            let text = yaml_line("listener.unix.path", value);
             let settings =
                 config::schema().load_text(Some("f".as_ref()), &text, &Env::new()).unwrap();
             assert_eq!(settings.by_key["listener.unix.path"].text, value);

@@ -84,6 +84,11 @@ pub(super) fn start(file: &ConfigFile, config: &Config) -> String {
         let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.clone());
         text += &section("The data is in", &[folder.display().to_string()]);
     }
+    if file.adds_secrets() {
+        let heading = "This file now contains secrets, so other users cannot read it. Make sure \
+                       that Sluice's user can";
+        text += &section(heading, &[file.path.display().to_string()]);
+    }
     if !file.is_for_service() {
         text += &section("Keep these environment variables set", &file.needed_variables());
     }

@@ -1,11 +1,13 @@
 //! Describes what an import has found.
 
+use sluice_ctl::printable;
 use sluice_migration::Import;
 use sluice_security::CredentialValue;
 
 use super::config_file::ConfigFile;
 
 pub(super) struct Report<'a> {
+    stops: Vec<String>,
     counts: Vec<String>,
     file: &'a ConfigFile,
     notes: Vec<String>,
@@ -37,7 +39,8 @@ impl<'a> Report<'a> {
         ];
         let counts = counts.into_iter().chain(of_emqx.into_iter().filter(|(_, count)| *count > 0));
         let counts = counts.map(|(name, count)| format!("{name}: {count}")).collect();
-        Self { counts, file, notes: import.notes.iter().map(|note| format!("* {note}")).collect() }
+        let bullets = |lines: &[String]| lines.iter().map(|line| format!("* {line}")).collect();
+        Self { stops: bullets(&import.stops), counts, file, notes: bullets(&import.notes) }
     }
 
     /// The report for a dry run, or for an import that was rejected.
@@ -56,8 +59,12 @@ impl<'a> Report<'a> {
 
     fn text(&self, counts_heading: &str, file_heading: &str) -> String {
         let text = [
+            section("Will stop working", &self.stops),
             section(counts_heading, &self.counts),
-            section(&format!("{file_heading} {}", self.file.path.display()), &self.file.added),
+            section(
+                &format!("{file_heading} {}", self.file.path.display()),
+                &self.file.shown_lines(),
+            ),
             section("Different in Sluice, or not imported", &self.notes),
             section("Check these conflicts with your own settings", &self.file.conflicts),
         ];
@@ -66,10 +73,12 @@ impl<'a> Report<'a> {
 }
 
 /// Returns an empty line, the heading and the indented lines, or nothing if there are no lines.
+/// The lines can contain text that clients have chosen, such as their IDs.
 pub(super) fn section(heading: &str, lines: &[String]) -> String {
     if lines.is_empty() {
         String::new()
     } else {
+        let lines: Vec<String> = lines.iter().map(|line| printable(line)).collect();
         format!("\n{heading}:\n  {}\n", lines.join("\n  "))
     }
 }

@@ -4,6 +4,7 @@
 //! the storage of Sluice.
 
 pub mod emqx;
+pub mod live;
 pub mod mosquitto;
 pub mod tbmq;
 
@@ -29,8 +30,11 @@ pub struct Import {
     pub integrations: Vec<ImportedIntegration>,
     /// Lists of message rules, as in the REST API.
     pub rules: Vec<(sluice_rules::Kind, Vec<serde_json::Value>)>,
-    /// Keys of Sluice's configuration file, with their values.
+    /// Keys of Sluice's configuration file, with their literal values: nothing is escaped.
     pub settings: Vec<(String, String)>,
+    /// What works with the other broker, but will not with Sluice. Each entry names the cause, the
+    /// clients that it affects, and the remedy.
+    pub stops: Vec<String>,
     /// Notes on features that Sluice lacks or handles differently.
     pub notes: Vec<String>,
 }
@@ -73,6 +77,8 @@ pub struct ImportedSession {
     pub client_id: ClientId,
     /// The user or certificate that may resume the session. If it is `None`, any client may.
     pub owner: Option<String>,
+    /// The client type is APPLICATION instead of DEVICE.
+    pub is_application: bool,
     /// The Session Expiry Interval, or `None` if the session never expires.
     pub expiry_s: Option<u32>,
     /// When the client disconnected, in seconds since the epoch, if this is known.
@@ -112,9 +118,15 @@ pub enum ImportError {
     Line { path: PathBuf, line: usize, problem: String },
     #[error("{}: {problem}", path.display())]
     File { path: PathBuf, problem: String },
-    /// A problem with the REST API of TBMQ.
-    #[error("{0}")]
+    /// A problem with the REST API of the other broker.
+    #[error("nothing was imported: {0}")]
     Api(String),
+    #[error(
+        "nothing was imported, because the old broker's sessions include no subscription of a \
+         bridge with the client ID {0:?}; let the bridge connect first, and then make Mosquitto \
+         save its database, or give EMQX's --url (docs/migration-live.md)"
+    )]
+    NoBridge(String),
 }
 
 fn sudo_hint(error: &std::io::Error) -> &'static str {

@@ -14,7 +14,8 @@ use sluice_security::{
     ImportedPassword, Scram, ScramHash, as_filter,
 };
 
-use super::{RestApi, json_problem, pages};
+use super::pages;
+use crate::live::rest::{RestApi, get, json_problem};
 use crate::{Import, ImportError, read_text};
 
 const CREDENTIALS: &str = "/api/mqtt/client/credentials";
@@ -78,14 +79,12 @@ pub(super) fn read(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Str
         id: String,
     }
     let mut skipped = Skipped::default();
-    for ListEntry { id } in pages(api, CREDENTIALS)? {
+    for ListEntry { id } in pages(api, CREDENTIALS, Some("id"), import)? {
         // An administrator may have deleted it since the list was read.
-        let Some(body) = api.get(&format!("{CREDENTIALS}/{id}"))? else { continue };
-        let credential = serde_json::from_value(body)
-            .map_err(|error| format!("{CREDENTIALS}/{id}: {}", json_problem(&error)))?;
+        let Some(credential) = get(api, &format!("{CREDENTIALS}/{id}"))? else { continue };
         add(credential, import, &mut skipped);
     }
-    skipped.add_notes(import);
+    skipped.report(import);
     Ok(())
 }
 
@@ -100,7 +99,7 @@ pub(super) fn read_file(path: &Path, import: &mut Import) -> Result<(), ImportEr
         })?;
         add(credential, import, &mut skipped);
     }
-    skipped.add_notes(import);
+    skipped.report(import);
     Ok(())
 }
 
@@ -114,15 +113,15 @@ struct Skipped {
 }
 
 impl Skipped {
-    fn add_notes(self, import: &mut Import) {
+    fn report(self, import: &mut Import) {
         if !self.missing_hashes.is_empty() {
-            import.notes.push(format!(
+            import.stops.push(format!(
                 "this TBMQ release does not return password hashes, so these credentials were \
                  not imported: {}; add --credentials (docs/migration.md)",
                 self.missing_hashes.join(", ")
             ));
         }
-        import.notes.extend(self.invalid);
+        import.stops.extend(self.invalid);
     }
 }
 
@@ -359,8 +358,8 @@ mod tests {
 
         std::fs::write(file.path(), row.to_string()).expect("writes");
         read_file(file.path(), &mut import).expect("the row is valid");
-        let notes = &import.notes;
-        assert!(notes.len() == 1 && !notes[0].contains("secret"), "{notes:?}");
+        let stops = &import.stops;
+        assert!(stops.len() == 1 && !stops[0].contains("secret"), "{stops:?}");
 
         std::fs::write(file.path(), Value::String(row.to_string()).to_string()).expect("writes");
         let error = read_file(file.path(), &mut import).expect_err("the row is a string");
@@ -389,12 +388,12 @@ mod tests {
             row["credentialsValue"] = value.to_string().into();
             let (mut import, mut skipped) = Default::default();
             add(serde_json::from_value(row).unwrap(), &mut import, &mut skipped);
-            skipped.add_notes(&mut import);
+            skipped.report(&mut import);
             assert!(
                 import.credentials.is_empty() && import.other_credentials.is_empty(),
                 "{value}"
             );
-            assert!(import.notes.concat().contains(named), "{:?}", import.notes);
+            assert!(import.stops.concat().contains(named), "{:?}", import.stops);
         }
     }
 }

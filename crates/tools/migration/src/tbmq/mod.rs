@@ -1,5 +1,5 @@
-//! Reads credentials, blocked clients, retained messages and authentication settings from the REST
-//! API of TBMQ.
+//! Reads credentials, blocked clients, retained messages, sessions and authentication settings from
+//! the REST API of TBMQ.
 
 mod credentials;
 
@@ -16,20 +16,15 @@ use sluice_mqtt::{ClientId, QoS};
 use sluice_security::{Block, BlockType, CredentialValue, MatchTarget};
 
 use super::{Import, ImportError, ImportedMessage};
+use crate::live::rest::{PagedList, Paging, RestApi};
+use crate::live::tbmq::read_sessions;
 
-const PAGE_SIZE: usize = 500;
 /// The names of authentication providers in TBMQ and in `security.mqtt.auth-order`.
 const PROVIDERS: [(&str, &str); 4] =
     [("MQTT_BASIC", "basic"), ("X_509", "x509"), ("JWT", "jwt"), ("HTTP", "http")];
 
-/// The REST API of a running TBMQ.
-pub trait RestApi {
-    /// Returns the JSON of a resource, or `None` if it does not exist.
-    fn get(&mut self, path: &str) -> Result<Option<Value>, String>;
-}
-
-/// Reads the data and settings of TBMQ. A blocked client is left out if its block has expired at
-/// `now_s`, in seconds since the Unix epoch.
+/// Reads the data and settings of TBMQ. Blocks and sessions that have expired at `now_s`, in
+/// seconds since the Unix epoch, are left out.
 ///
 /// `credentials` is a dump of TBMQ's credentials table, with one JSON object per line. It is needed
 /// for TBMQ 2.2 and later, whose REST API does not return password hashes.
@@ -51,11 +46,7 @@ pub fn read(
          accounts in Sluice; shared subscriptions need no registration"
             .into(),
     );
-    import.notes.push(
-        "sessions and queued messages: TBMQ does not export them; clients must subscribe again \
-         when they connect"
-            .into(),
-    );
+    read_sessions(api, now_s, &mut import).map_err(ImportError::Api)?;
     Ok(import)
 }
 
@@ -64,7 +55,7 @@ fn read_all_but_credentials(
     now_s: u64,
     import: &mut Import,
 ) -> Result<(), String> {
-    for block in pages::<BlockedClient>(api, "/api/blockedClient")? {
+    for block in pages::<BlockedClient>(api, "/api/blockedClient", None, import)? {
         let Some(block) = block.translate(now_s) else { continue };
         match block.invalid_reason() {
             None => import.blocks.push(block),
@@ -72,7 +63,7 @@ fn read_all_but_credentials(
         }
     }
     let mut binary_topics = Vec::new();
-    for message in pages::<RetainedMessage>(api, "/api/retained-msg")? {
+    for message in pages::<RetainedMessage>(api, "/api/retained-msg", Some("topic"), import)? {
         match message.translate() {
             Ok(message) => import.retained.push(Arc::new(message)),
             Err(topic) => binary_topics.push(topic),
@@ -94,10 +85,10 @@ fn note_integrations(api: &mut dyn RestApi, import: &mut Import) -> Result<(), S
     struct TbmqIntegration {
         name: String,
     }
-    let integrations = pages::<TbmqIntegration>(api, "/api/integrations")?;
+    let integrations = pages::<TbmqIntegration>(api, "/api/integrations", Some("id"), import)?;
     let names: Vec<String> = integrations.into_iter().map(|integration| integration.name).collect();
     if !names.is_empty() {
-        import.notes.push(format!(
+        import.stops.push(format!(
             "integrations, not imported: {}; create them in Sluice (docs/integrations.md)",
             names.join(", ")
         ));
@@ -105,39 +96,16 @@ fn note_integrations(api: &mut dyn RestApi, import: &mut Import) -> Result<(), S
     Ok(())
 }
 
-/// Returns the elements of all pages. A missing resource counts as empty, because older releases
-/// lack some of them.
-fn pages<T: DeserializeOwned>(api: &mut dyn RestApi, path: &str) -> Result<Vec<T>, String> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct TbmqPage<T> {
-        data: Vec<T>,
-        has_next: bool,
-    }
-    let mut elements = Vec::new();
-    for page in 0.. {
-        let Some(body) = api.get(&format!("{path}?pageSize={PAGE_SIZE}&page={page}"))? else {
-            break;
-        };
-        let page: TbmqPage<T> = serde_json::from_value(body)
-            .map_err(|error| format!("{path}: {}", json_problem(&error)))?;
-        elements.extend(page.data);
-        if !page.has_next {
-            break;
-        }
-    }
-    Ok(elements)
-}
-
-/// Describes the error without the unexpected value that serde quotes, because that value may
-/// contain a password.
-fn json_problem(error: &serde_json::Error) -> String {
-    let text = error.to_string();
-    let quotes_value = text.starts_with("invalid type") || text.starts_with("invalid value");
-    match text.rsplit_once(", expected ") {
-        Some((_, expected)) if quotes_value => format!("expected {expected}"),
-        _ => text,
-    }
+/// Returns the elements of all pages, which their field `key` tells apart. A missing resource counts
+/// as empty, because older releases lack some of them.
+fn pages<T: DeserializeOwned>(
+    api: &mut dyn RestApi,
+    path: &str,
+    key: Option<&str>,
+    import: &mut Import,
+) -> Result<Vec<T>, String> {
+    let list = PagedList { paging: Paging::Tbmq, path, key };
+    Ok(list.read(api, &mut import.stops, |_, element| Ok(Some(element)))?.unwrap_or_default())
 }
 
 #[derive(Deserialize)]
@@ -244,7 +212,7 @@ fn apply_basic_strategy(api: &mut dyn RestApi, import: &mut Import) -> Result<()
 /// Returns the types of the enabled providers. If TBMQ does not report any providers, returns
 /// `MQTT_BASIC` and the types of the imported credentials.
 fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<String>, String> {
-    let providers = pages::<TbmqProvider>(api, "/api/mqtt/auth/providers")?;
+    let providers = pages::<TbmqProvider>(api, "/api/mqtt/auth/providers", Some("type"), import)?;
     if !providers.is_empty() {
         let enabled = providers.into_iter().filter(|provider| provider.enabled);
         return Ok(enabled.map(|provider| provider.kind).collect());
@@ -284,13 +252,17 @@ fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Stri
             "MQTT_BASIC" => set("security.mqtt.basic.enabled", "true".into()),
             "X_509" => {
                 set("security.mqtt.ssl.enabled", "true".into());
-                import.notes.push(
-                    "client certificates: set listener.ssl.config.client_auth and the trusted CAs; \
-                     Sluice matches common names differently (docs/migration.md)".into());
+                import.stops.push(
+                    "client certificates: their clients are refused until you set \
+                     listener.ssl.config.client_auth and the trusted CAs; Sluice matches common \
+                     names differently (docs/migration.md)"
+                        .into(),
+                );
             }
             "SCRAM" => set("security.mqtt.scram.enabled", "true".into()),
-            _ => import.notes.push(format!(
-                "authentication with {kind}: configure it in Sluice (security.mqtt.{})",
+            _ => import.stops.push(format!(
+                "authentication with {kind}: its clients are refused until you configure it in \
+                 Sluice (security.mqtt.{})",
                 kind.to_lowercase()
             )),
         }

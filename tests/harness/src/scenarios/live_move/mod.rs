@@ -1,0 +1,6 @@
+//! Moves from a broker that keeps running (docs/migration-live.md).
+
+pub mod apis;
+mod fleet;
+pub mod guide;
+pub mod sessions;
