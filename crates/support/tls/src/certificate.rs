@@ -8,6 +8,7 @@ use pkcs8::der::asn1::{GeneralizedTime, UintRef, UtcTime};
 use pkcs8::spki::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef};
 use rustls::pki_types::alg_id;
 
+use crate::algorithms::ALGORITHMS;
 use crate::der::{Signed, Value, tag};
 
 pub(crate) const BASIC_CONSTRAINTS: Oid = Oid::new_unwrap("2.5.29.19");
@@ -28,8 +29,10 @@ pub enum UnacceptedAlgorithm {
     BrokenHash,
     #[error("has an RSA key of fewer than 2048 bits; create a longer key")]
     ShortRsaKey,
-    #[error("has an unsupported type of key; use RSA, P-256, P-384 or Ed25519")]
+    #[error("has an unsupported type of key; use RSA, P-256, P-384, P-521 or Ed25519")]
     KeyType,
+    #[error("has an unsupported type of signature; sign it again with SHA-256")]
+    SignatureType,
 }
 
 /// A certificate that has not been verified.
@@ -126,10 +129,18 @@ impl<'a> Certificate<'a> {
         self.check_key()
     }
 
-    pub(crate) fn check_key(&self) -> Result<(), UnacceptedAlgorithm> {
+    /// Whether Sluice can verify the kind of signature that the issuer has made.
+    pub fn check_signature_type(&self) -> Result<(), UnacceptedAlgorithm> {
+        let mut known = ALGORITHMS.all.iter().map(|algorithm| algorithm.signature_alg_id());
+        let is_known = known.any(|id| *id == *self.algorithm.content);
+        if is_known { Ok(()) } else { Err(UnacceptedAlgorithm::SignatureType) }
+    }
+
+    pub fn check_key(&self) -> Result<(), UnacceptedAlgorithm> {
         let fields = self.public_key.children().unwrap_or_default();
         let is = |id: &[u8]| fields.first().is_some_and(|algorithm| algorithm.content == id);
-        if is(&alg_id::ECDSA_P256) || is(&alg_id::ECDSA_P384) || is(&alg_id::ED25519) {
+        let curves = [alg_id::ECDSA_P256, alg_id::ECDSA_P384, alg_id::ECDSA_P521, alg_id::ED25519];
+        if curves.iter().any(|curve| is(curve)) {
             return Ok(());
         }
         match self.modulus_bits().filter(|_| is(&alg_id::RSA_ENCRYPTION)) {

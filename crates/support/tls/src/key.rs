@@ -7,8 +7,9 @@ use pkcs8::der::{Decode, Encode};
 use pkcs8::spki::SubjectPublicKeyInfoRef;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 
+use crate::algorithms::P521Key;
 use crate::certificate::Certificate;
 use crate::der::{Value, encode, tag};
 use crate::source::Pem;
@@ -20,8 +21,10 @@ pub fn certified_key(
 ) -> Result<CertifiedKey, String> {
     let own = chain.first().and_then(|der| Certificate::parse(der)).ok_or("no certificate")?;
     own.check_key().map_err(|error| format!("the certificate {error}"))?;
-    let key = any_supported_type(&add_public_key(&key, &own).unwrap_or(key)).map_err(
-        |_| "unsupported private key; use RSA with 2048, 3072 or 4096 bits, P-256, P-384 or Ed25519",
+    let key = add_public_key(&key, &own).unwrap_or(key);
+    let key = any_supported_type(&key).ok().or_else(|| p521_key(&key)).ok_or(
+        "unsupported private key; use RSA with 2048, 3072 or 4096 bits, P-256, P-384, P-521 or \
+         Ed25519",
     )?;
     if key.public_key().as_deref() != Some(own.public_key()) {
         return Err("the private key does not belong to the certificate".to_owned());
@@ -33,6 +36,15 @@ pub fn certified_key(
 pub fn client_identity(chain: &Pem, key: &Pem) -> Result<Arc<SingleCertAndKey>, String> {
     let certified = certified_key(chain.certificates()?, key.private_key(None)?);
     Ok(Arc::new(certified.map_err(|error| chain.error(error))?.into()))
+}
+
+/// Reads an ECPrivateKey (RFC 5915). A key for another curve will not match its certificate.
+fn p521_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    let wrapped = PrivateKeyInfoRef::try_from(key.secret_der());
+    let der = wrapped.map_or(key.secret_der(), |info| info.private_key.as_bytes());
+    let secret = *Value::parse(der)?.children()?.get(1)?;
+    let key = p521::ecdsa::SigningKey::from_slice(secret.content).ok()?;
+    Some(Arc::new(P521Key(key)))
 }
 
 /// Keys exported from Java key stores lack the public key, which the `ring` crate requires for

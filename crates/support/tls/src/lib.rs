@@ -7,7 +7,7 @@
 //!
 //! A module uses only those listed before it:
 //!
-//! * `der` splits and joins DER values
+//! * `der` splits and joins DER values, and `algorithms` lists the signature algorithms
 //! * `certificate` reads the fields of a certificate
 //! * `rewrite` converts certificates and revocation lists into the form that webpki accepts
 //! * `source` reads PEM files and texts, and `key` pairs a private key with its certificate
@@ -16,6 +16,7 @@
 //! * `hello` reads the parts of a ClientHello that rustls does not expose
 //! * `explain` describes why a handshake has failed
 
+mod algorithms;
 mod certificate;
 mod der;
 mod explain;
@@ -37,4 +38,4 @@ pub use key::{certified_key, client_identity};
 pub use revocation::RevocationLists;
 pub use source::{Pem, certificate_files};
 pub use trust::{Peer, Trust, verify_name};
-pub use verifiers::{any_server, client_verifier, server_verifier};
+pub use verifiers::{any_name, any_server, client_verifier, server_verifier};

@@ -10,6 +10,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertRevocationListError, CertificateError, DistinguishedName, Error, OtherError};
 use webpki::{EndEntityCert, KeyUsage, RevocationOptionsBuilder, UnknownStatusPolicy};
 
+use crate::algorithms::ALGORITHMS;
 use crate::certificate::{Certificate, UnacceptedAlgorithm};
 use crate::revocation::RevocationLists;
 use crate::rewrite::{OverOriginals, Rewritten};
@@ -109,7 +110,7 @@ impl Trust {
     ) -> Result<Vec<Vec<u8>>, webpki::Error> {
         let copies: Vec<_> = [own].into_iter().chain(self.revoked.copies()).collect();
         let wrap = |&algorithm| OverOriginals { algorithm, copies: &copies };
-        let wrapped: Vec<_> = webpki::ALL_VERIFICATION_ALGS.iter().map(wrap).collect();
+        let wrapped: Vec<_> = ALGORITHMS.all.iter().map(wrap).collect();
         let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
             wrapped.iter().map(|algorithm| algorithm as _).collect();
         let lists = self.revoked.lists();

@@ -1,25 +1,21 @@
 //! The certificate verifiers for rustls.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{
-    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
-};
+use rustls::crypto::{ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
+use crate::algorithms::ALGORITHMS;
 use crate::rewrite::Rewritten;
 use crate::source::Pem;
 use crate::trust::{Peer, Trust, parse, verify_name};
 
 /// A longer list of CA names is not sent, because small devices cannot receive it.
 const MAX_HINT_BYTES: usize = 8192;
-
-static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
-    LazyLock::new(|| ring::default_provider().signature_verification_algorithms);
 
 /// Trusts the certificates in `ca`. Without them, it trusts the CAs of the system, under the
 /// stricter rules of the public web. Performs blocking I/O.
@@ -29,9 +25,16 @@ pub fn server_verifier(ca: Option<&Pem>) -> Result<Arc<dyn ServerCertVerifier>, 
     }
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let provider = Arc::new(ring::default_provider());
+    let mut provider = ring::default_provider();
+    provider.signature_verification_algorithms = *ALGORITHMS;
+    let provider = Arc::new(provider);
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
     Ok(verifier.map_err(|_| "the system has no trusted certificates: configure a CA file")?)
+}
+
+/// Trusts the certificates in `ca`, whichever server they name. Performs blocking I/O.
+pub fn any_name(ca: &Pem) -> Result<Arc<dyn ServerCertVerifier>, String> {
+    Ok(Arc::new(ServerVerifier::AnyName(Trust::read(ca)?)))
 }
 
 /// Accepts every certificate, so the server is not authenticated.
@@ -56,6 +59,7 @@ fn readable(certificate: &[u8]) -> Result<CertificateDer<'static>, Error> {
 #[derive(Debug)]
 enum ServerVerifier {
     Trusted(Trust),
+    AnyName(Trust),
     Any,
 }
 
@@ -72,6 +76,9 @@ impl ServerCertVerifier for ServerVerifier {
             Self::Trusted(trust) => {
                 trust.verify(Peer::Server, own, others, now)?;
                 verify_name(own, name)?;
+            }
+            Self::AnyName(trust) => {
+                trust.verify(Peer::Server, own, others, now)?;
             }
             Self::Any => {}
         }
