@@ -12,8 +12,11 @@ use super::expression::{EXPRESSION_NESTING, EXPRESSIONS_BYTES, unsupported_expre
 use super::json_row::{decode, encode};
 use super::rules::{AuthRules, RULE_BYTES, RULES_PER_LIST};
 
-/// Size of a stored credential or blocked client. Larger ones are refused.
+/// Size of a stored blocked client, or of a credential without its rules. Larger ones are refused.
 pub(crate) const ENTITY_BYTES: usize = 64 * KB;
+/// Size of a stored credential's rules, as JSON. The whole row must stay below 512 KiB, which a
+/// cluster's Kafka topics accept even if they were created for the smallest packets.
+const STORED_RULES_BYTES: usize = 440 * KB;
 
 /// Determines how messages for a client are stored: an application is a backend service whose queue
 /// can be much larger than that of a device. The client's credential sets the type.
@@ -206,7 +209,7 @@ impl Credential {
         if self.name.trim().is_empty() {
             return Some("name must not be empty".into());
         }
-        if self.encode().len() > ENTITY_BYTES {
+        if self.encode().len().saturating_sub(stored_bytes(self.value.rule_sets())) > ENTITY_BYTES {
             return Some(format!("the credential is larger than {ENTITY_BYTES} bytes"));
         }
         match &self.value {
@@ -214,12 +217,12 @@ impl Credential {
                 if basic.client_id.is_none() && basic.username.is_none() {
                     return Some("clientId or userName must be given".into());
                 }
-                basic.rules.invalid_reason()
+                basic.rules.unstorable_reason()
             }
             CredentialValue::Scram(scram) if scram.username.is_empty() => {
                 Some("userName must be given".into())
             }
-            CredentialValue::Scram(scram) => scram.rules.invalid_reason(),
+            CredentialValue::Scram(scram) => scram.rules.unstorable_reason(),
             CredentialValue::Certificate(certificate) => certificate.invalid_reason(),
         }
     }
@@ -290,7 +293,8 @@ impl Certificate {
         if self.rules.len() > RULES_PER_LIST {
             return Some(format!("authRulesMapping has more than {RULES_PER_LIST} entries"));
         }
-        self.rules.iter().find_map(|(_, rules)| rules.invalid_reason())
+        let mut sets = self.rules.iter().map(|(_, rules)| rules);
+        size_error(sets.clone()).or_else(|| sets.find_map(AuthRules::invalid_reason))
     }
 
     /// If no keyword matches, everything is denied. If there are no keywords, everything is
@@ -305,6 +309,22 @@ impl Certificate {
             None => AuthRules { rules: Some(Vec::new()), ..AuthRules::default() },
         }
     }
+}
+
+impl AuthRules {
+    /// Like [`Self::invalid_reason`], but the rules must also fit into a stored credential.
+    pub fn unstorable_reason(&self) -> Option<String> {
+        self.invalid_reason().or_else(|| size_error([self]))
+    }
+}
+
+fn stored_bytes<'a>(sets: impl IntoIterator<Item = &'a AuthRules>) -> usize {
+    sets.into_iter().map(|rules| encode(rules).len()).sum()
+}
+
+fn size_error<'a>(sets: impl IntoIterator<Item = &'a AuthRules>) -> Option<String> {
+    let error = || format!("the rules are larger than {STORED_RULES_BYTES} bytes; use wildcards");
+    (stored_bytes(sets) > STORED_RULES_BYTES).then(error)
 }
 
 /// Compiles a regular expression that has to match the whole text. Its size is limited.

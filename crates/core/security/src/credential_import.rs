@@ -12,6 +12,7 @@ use super::credential::{
     Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name,
 };
 use super::hashing::hash_error;
+use super::imported_hashes::go_auth_hash;
 use super::management::{ManageError, check_password_length};
 use super::open_access::OpenAccess;
 use super::rules::{AuthRules, Rule};
@@ -60,7 +61,7 @@ impl ImportedCredential {
         }
         let publish = self.publish.clone();
         let subscribe = self.subscribe.clone();
-        AuthRules { publish, subscribe, rules: self.rules.clone() }.invalid_reason()
+        AuthRules { publish, subscribe, rules: self.rules.clone() }.unstorable_reason()
     }
 }
 
@@ -281,7 +282,7 @@ impl Security {
                 if let Some(error) = hash_error(&hash) {
                     return Err(ManageError::Invalid(error));
                 }
-                basic.password = Some(hash);
+                basic.password = Some(go_auth_hash(&hash, false).unwrap_or(hash));
             }
             Some(ImportedPassword::Plain(plain)) if !plain.is_empty() || !merges => {
                 check_password_length(&plain)?;

@@ -9,7 +9,6 @@
 //! An expression is split only where a topic can be divided in just one way, so matching never
 //! backtracks. `.*/meter-17/.*` therefore remains one fragment.
 
-use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
@@ -22,6 +21,8 @@ use regex_syntax::hir::translate::Translator;
 use regex_syntax::hir::{Class, Hir, HirKind};
 use sluice_limits::KB;
 
+use super::shared_cache::SharedCache;
+
 /// Size of one compiled list of regular expressions, and of its cache per thread. Above this, the
 /// credential is refused. If the list exceeds the limit only when it is compiled for a specific
 /// client, that client is refused.
@@ -29,10 +30,8 @@ pub(crate) const EXPRESSIONS_BYTES: usize = 1024 * KB;
 /// Nesting depth of a regular expression. A credential with a deeper one is refused.
 pub(crate) const EXPRESSION_NESTING: u32 = 32;
 
-/// Fragments that no client uses are kept until the cache has at least this size.
-const MIN_CACHE_BYTES: usize = EXPRESSIONS_BYTES;
-
-static FRAGMENTS: LazyLock<Mutex<FragmentCache>> = LazyLock::new(Mutex::default);
+static FRAGMENTS: LazyLock<Mutex<SharedCache<Box<str>, Regex>>> =
+    LazyLock::new(|| Mutex::new(SharedCache::new(EXPRESSIONS_BYTES)));
 
 /// Matches a topic if one of its expressions matches all of it.
 #[derive(Debug)]
@@ -217,8 +216,8 @@ fn fragment(text: &str, bytes_left: &mut usize) -> Option<Arc<Regex>> {
 }
 
 fn find_or_compile(text: &str) -> Option<Arc<Regex>> {
-    if let Some(regex) = FRAGMENTS.lock().by_text.get(text) {
-        return Some(Arc::clone(regex));
+    if let Some(regex) = FRAGMENTS.lock().get(text) {
+        return Some(regex);
     }
     let config = Regex::config()
         .which_captures(WhichCaptures::Implicit)
@@ -227,27 +226,8 @@ fn find_or_compile(text: &str) -> Option<Arc<Regex>> {
         .nfa_size_limit(Some(EXPRESSIONS_BYTES))
         .hybrid_cache_capacity(EXPRESSIONS_BYTES);
     let regex = Regex::builder().configure(config).build(&format!("^(?:{text})$")).ok()?;
-    Some(FRAGMENTS.lock().insert(text, regex))
-}
-
-/// Removes the fragments that no client uses whenever its size has doubled.
-#[derive(Default)]
-struct FragmentCache {
-    by_text: HashMap<Box<str>, Arc<Regex>>,
-    bytes: usize,
-    bytes_after_cleanup: usize,
-}
-
-impl FragmentCache {
-    fn insert(&mut self, text: &str, regex: Regex) -> Arc<Regex> {
-        if self.bytes >= MIN_CACHE_BYTES.max(2 * self.bytes_after_cleanup) {
-            self.by_text.retain(|_, regex| Arc::strong_count(regex) > 1);
-            self.bytes = self.by_text.values().map(|regex| regex.memory_usage()).sum();
-            self.bytes_after_cleanup = self.bytes;
-        }
-        self.bytes += regex.memory_usage();
-        Arc::clone(self.by_text.entry(text.into()).or_insert_with(|| Arc::new(regex)))
-    }
+    let bytes = regex.memory_usage();
+    Some(FRAGMENTS.lock().insert(text.into(), regex, bytes))
 }
 
 /// Returns a one-line error message for a regular expression that cannot be compiled.
@@ -337,17 +317,5 @@ mod tests {
         let list = ExpressionList::compile(&texts).unwrap();
         assert!(matches!(list, ExpressionList::Whole(_)));
         assert!(list.matches(&"a/".repeat(100)) && !list.matches(&"a/".repeat(101)));
-    }
-
-    #[test]
-    fn a_full_cache_keeps_only_the_fragments_in_use() {
-        let regex = Regex::new(r"\w").unwrap();
-        let mut cache = FragmentCache::default();
-        let used = cache.insert("used", regex.clone());
-        for number in 0..1000 {
-            cache.insert(&number.to_string(), regex.clone());
-            assert!(cache.by_text.len() <= MIN_CACHE_BYTES / regex.memory_usage() + 1);
-        }
-        assert!(Arc::ptr_eq(&used, &cache.by_text["used"]));
     }
 }

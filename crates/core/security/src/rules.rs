@@ -1,5 +1,5 @@
 //! Decides which topics a client may publish and subscribe to. A credential's rules are compiled
-//! separately for each client.
+//! for each client, but clients with the same long list share it.
 //!
 //! A credential can have two kinds of rules: *ordered rules*, which allow or deny an MQTT filter,
 //! and regular expressions. The ordered rules are checked first, and the first match wins. Then the
@@ -11,14 +11,26 @@
 //! clients. Only rules whose text contains `$SYS` apply to them, so that a rule like `.*` does not
 //! reveal them.
 
+use std::sync::{Arc, LazyLock};
+
+use parking_lot::Mutex;
 use regex::RegexBuilder;
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::{TopicFilter, covers, is_client_event, sparkplug};
+use sluice_mqtt::{QoS, TopicFilter, covers, has_reserved_prefix, is_client_event, sparkplug};
 
 use super::expression::{EXPRESSION_NESTING, ExpressionList, unsupported_expression};
+use super::filter_index::FilterIndex;
+use super::requests::Requests;
+use super::shared_cache::SharedCache;
 use super::template::PlaceholderTemplate;
 
-/// Entries in one list of authorization rules. A credential with more is refused.
+/// Ordered rules of one client. A longer list is refused.
+pub const MAX_RULES: usize = 10_000;
+/// A client tries up to this many ordered rules one by one. A longer list gets an index.
+const UNINDEXED_RULES: usize = 32;
+/// Indexes that no client uses are kept up to this size, for clients that reconnect.
+const INDEX_CACHE_BYTES: usize = 4 << 20;
+/// Entries in one list of regular expressions. A credential with more is refused.
 pub(crate) const RULES_PER_LIST: usize = 128;
 /// Length of one rule, and of a credential's pattern for a certificate's common name. Longer ones
 /// are refused.
@@ -27,7 +39,7 @@ pub(crate) const RULE_BYTES: usize = 1024;
 /// The rules of a credential, as they are stored and as the REST API shows them. `publish` and
 /// `subscribe` use the format of TBMQ, another MQTT broker: a list of regular expressions, one of
 /// which has to match the whole topic or filter.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuthRules {
     #[serde(rename = "pubAuthRulePatterns", default)]
@@ -40,7 +52,7 @@ pub struct AuthRules {
 }
 
 /// An ordered rule.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
     pub action: Action,
@@ -50,14 +62,14 @@ pub struct Rule {
     pub filter: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
     Allow,
     Deny,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Operation {
     Publish,
@@ -69,6 +81,9 @@ pub enum Operation {
     Receive,
     /// Only subscribing to exactly the rule's filter.
     SubscribeLiteral,
+    /// Only some requests, such as those with one QoS. Providers create it; it is never stored.
+    #[serde(skip)]
+    Only(Requests),
 }
 
 /// The values that replace the placeholders when rules are compiled for a client.
@@ -97,10 +112,26 @@ struct OperationRules(Option<RuleList>);
 
 #[derive(Debug)]
 struct RuleList {
-    /// The ordered rules, followed by the regular expressions that are written like filters, as
-    /// TBMQ users often do.
+    indexed: Option<Box<IndexedRules>>,
+    /// The ordered rules, unless they are `indexed`, followed by the regular expressions that are
+    /// written like filters, as TBMQ users often do.
     filters: Box<[(Action, Operation, Box<str>)]>,
     expressions: ExpressionList,
+}
+
+/// A long list of ordered rules, as it applies to one client.
+#[derive(Debug)]
+struct IndexedRules {
+    shared: Arc<SharedRules>,
+    /// The client's value for each of [`PLACEHOLDERS`] that the rules use.
+    values: [Box<str>; 3],
+}
+
+#[derive(Debug)]
+struct SharedRules {
+    rules: Box<[Rule]>,
+    index: FilterIndex,
+    uses_placeholder: [bool; 3],
 }
 
 impl AuthRules {
@@ -158,29 +189,61 @@ impl AuthRules {
             }
         }
         let rules = self.rules.as_deref().unwrap_or_default();
-        if rules.len() > RULES_PER_LIST {
-            return Some(format!("rules has more than {RULES_PER_LIST} entries"));
+        if rules.len() > MAX_RULES {
+            return Some(format!("rules has more than {MAX_RULES} entries"));
         }
-        rules.iter().find_map(|rule| filter_error(&rule.filter)).or_else(|| {
+        rules.iter().find_map(Rule::invalid_reason).or_else(|| {
             // Compile with long sample values, to check that the rules stay within the size limit.
             let long = "x".repeat(64);
             let values =
                 PlaceholderValues { client_id: &long, username: Some(&long), cn: Some(&long) };
-            Permissions::compile(self, &values).err()
+            let (publish, subscribe) = (self.publish.clone(), self.subscribe.clone());
+            Permissions::compile(&Self { publish, subscribe, rules: None }, &values).err()
         })
     }
 }
 
+impl Operation {
+    fn requests(self) -> Requests {
+        match self {
+            Self::Publish => Requests::PUBLISH,
+            Self::Subscribe => Requests::READ,
+            Self::All => Requests::ALL,
+            Self::Receive => Requests::RECEIVE,
+            Self::SubscribeLiteral => Requests::SUBSCRIBE_LITERAL,
+            Self::Only(requests) => requests,
+        }
+    }
+
+    pub(crate) fn limited_to(self, limits: Requests, action: Action) -> Self {
+        let requests = self.requests().limited_to(limits);
+        let requests = if action == Action::Deny { requests.for_denial() } else { requests };
+        if requests == self.requests() { self } else { Self::Only(requests) }
+    }
+
+    /// Whether a rule with this operation decides a check, if its filter matches. A check of
+    /// several requests asks whether any of them may be allowed.
+    fn decides(self, action: Action, checked: Requests) -> bool {
+        match action {
+            Action::Allow => self.requests().has_any(checked),
+            Action::Deny => self.requests().has_all(checked),
+        }
+    }
+
+    /// Whether the rule's filter matches only itself.
+    fn is_literal(self) -> bool {
+        self.requests().is_literal
+    }
+}
+
 impl Rule {
+    pub fn invalid_reason(&self) -> Option<String> {
+        filter_error(&self.filter)
+    }
+
     /// Whether the rule belongs to the list for publishing, or to that for subscribing.
     fn applies_to(&self, operation: Operation) -> bool {
-        match self.operation {
-            Operation::All => true,
-            Operation::Publish => operation == Operation::Publish,
-            Operation::Subscribe | Operation::Receive | Operation::SubscribeLiteral => {
-                operation == Operation::Subscribe
-            }
-        }
+        self.operation.requests().overlaps(operation.requests())
     }
 }
 
@@ -265,7 +328,11 @@ impl Permissions {
     }
 
     pub fn may_publish(&self, topic: &str) -> bool {
-        self.publish.allows(Operation::Publish, topic)
+        self.may_publish_with(topic, Requests::PUBLISH.with_payload(0))
+    }
+
+    pub fn may_publish_with(&self, topic: &str, message: Requests) -> bool {
+        self.publish.allows(message, topic)
     }
 
     /// Whether a message with this topic may be delivered.
@@ -274,9 +341,9 @@ impl Permissions {
             return self
                 .client_events
                 .as_ref()
-                .is_some_and(|rules| rules.allows(Operation::Receive, topic));
+                .is_some_and(|rules| rules.allows(Requests::RECEIVE, topic));
         }
-        self.subscribe.allows(Operation::Receive, topic)
+        self.subscribe.allows(Requests::RECEIVE, topic)
     }
 
     /// Whether the client may subscribe to a filter (without `$share`). The first ordered rule that
@@ -284,13 +351,16 @@ impl Permissions {
     /// match the filter's text, or be written like a filter that covers it (see [`as_filter`]).
     /// [`Self::may_receive`] still checks the topic of each message.
     pub fn may_subscribe(&self, filter: &str) -> bool {
+        self.may_subscribe_with(filter, None)
+    }
+
+    /// `None` stands for any QoS.
+    pub fn may_subscribe_with(&self, filter: &str, qos: Option<QoS>) -> bool {
+        let checked = qos.map_or(Requests::SUBSCRIBE, Requests::subscribe);
         if is_client_event(filter) {
-            return self
-                .client_events
-                .as_ref()
-                .is_some_and(|rules| rules.allows(Operation::Subscribe, filter));
+            return self.client_events.as_ref().is_some_and(|rules| rules.allows(checked, filter));
         }
-        self.subscribe.allows(Operation::Subscribe, filter)
+        self.subscribe.allows(checked, filter)
     }
 
     pub fn restricts_publish(&self) -> bool {
@@ -334,8 +404,14 @@ impl OperationRules {
         }
         let fill = |filter: &str| values.fill(filter, str::to_owned).map(String::into_boxed_str);
         let mut filters = Vec::new();
-        for rule in rules.unwrap_or_default().iter().filter(|rule| rule.applies_to(operation)) {
-            filters.push((rule.action, rule.operation, fill(&rule.filter)?));
+        let rules = rules.unwrap_or_default().iter().filter(|rule| rule.applies_to(operation));
+        let mut indexed = None;
+        if rules.clone().nth(UNINDEXED_RULES).is_some() {
+            indexed = Some(Box::new(IndexedRules::new(&rules.collect::<Vec<_>>(), values)?));
+        } else {
+            for rule in rules {
+                filters.push((rule.action, rule.operation, fill(&rule.filter)?));
+            }
         }
         let mut texts = Vec::new();
         for text in expressions.unwrap_or_default() {
@@ -345,33 +421,101 @@ impl OperationRules {
             }
         }
         let expressions = ExpressionList::compile(&texts)?;
-        Ok(Self(Some(RuleList { filters: filters.into(), expressions })))
+        Ok(Self(Some(RuleList { indexed, filters: filters.into(), expressions })))
     }
 
-    fn allows(&self, checked: Operation, topic_or_filter: &str) -> bool {
+    fn allows(&self, checked: Requests, topic_or_filter: &str) -> bool {
         self.0.as_ref().is_none_or(|rules| rules.allows(checked, topic_or_filter))
     }
 }
 
 impl RuleList {
-    fn allows(&self, checked: Operation, topic_or_filter: &str) -> bool {
+    fn allows(&self, checked: Requests, topic_or_filter: &str) -> bool {
+        match self.first_action(checked, topic_or_filter) {
+            Some(action) => action == Action::Allow,
+            None => {
+                self.expressions.matches(topic_or_filter)
+                    && !self.wildcard_denies(checked, topic_or_filter)
+            }
+        }
+    }
+
+    /// `#` does not match `$aws/…`, but `.*` must not get around `deny #` for that reason.
+    fn wildcard_denies(&self, checked: Requests, topic: &str) -> bool {
+        let rest = topic.strip_prefix('$').filter(|_| !has_reserved_prefix(topic));
+        // Only a wildcard matches a level with NUL.
+        rest.and_then(|rest| self.first_action(checked, &format!("\0{rest}"))) == Some(Action::Deny)
+    }
+
+    fn first_action(&self, checked: Requests, topic_or_filter: &str) -> Option<Action> {
         // A rule that denies a Sparkplug birth also denies its retained copy.
         let birth = sparkplug::birth_topic(topic_or_filter);
-        let applies = |action: &Action, filter: &str| {
-            covers(filter, topic_or_filter)
-                || (*action == Action::Deny && birth.is_some_and(|birth| covers(filter, birth)))
+        let decides = |action, operation: Operation| operation.decides(action, checked);
+        let applies = |(action, operation, filter): &&(Action, Operation, Box<str>)| {
+            let denies_birth =
+                || *action == Action::Deny && birth.is_some_and(|birth| covers(filter, birth));
+            decides(*action, *operation)
+                && if operation.is_literal() {
+                    **filter == *topic_or_filter
+                } else {
+                    covers(filter, topic_or_filter) || denies_birth()
+                }
         };
-        let first = self.filters.iter().find(|(action, operation, filter)| match operation {
-            Operation::Publish | Operation::Subscribe | Operation::All => applies(action, filter),
-            Operation::Receive => checked == Operation::Receive && applies(action, filter),
-            Operation::SubscribeLiteral => {
-                checked == Operation::Subscribe && **filter == *topic_or_filter
+        let first =
+            self.indexed.as_ref().and_then(|rules| rules.first(topic_or_filter, birth, decides));
+        first.or_else(|| self.filters.iter().find(applies).map(|(action, ..)| *action))
+    }
+}
+
+impl IndexedRules {
+    fn new(rules: &[&Rule], client: &PlaceholderValues<'_>) -> Result<Self, String> {
+        let shared = SharedRules::find_or_index(rules)?;
+        let mut values: [Box<str>; 3] = Default::default();
+        for (number, name) in PLACEHOLDERS.into_iter().enumerate() {
+            if shared.uses_placeholder[number] {
+                values[number] = client.value_of(name)?.into();
             }
-        });
-        match first {
-            Some((action, ..)) => *action == Action::Allow,
-            None => self.expressions.matches(topic_or_filter),
         }
+        Ok(Self { shared, values })
+    }
+
+    fn first(
+        &self,
+        topic_or_filter: &str,
+        birth: Option<&str>,
+        decides: impl Fn(Action, Operation) -> bool,
+    ) -> Option<Action> {
+        let SharedRules { rules, index, .. } = &*self.shared;
+        let counts = |at: usize| decides(rules[at].action, rules[at].operation);
+        let denies = |at: usize| {
+            rules[at].action == Action::Deny && !rules[at].operation.is_literal() && counts(at)
+        };
+        let for_birth = birth.and_then(|birth| index.first(birth, &self.values, denies));
+        let first = index.first(topic_or_filter, &self.values, counts);
+        first.into_iter().chain(for_birth).min().map(|at| rules[at].action)
+    }
+}
+
+impl SharedRules {
+    fn find_or_index(rules: &[&Rule]) -> Result<Arc<Self>, String> {
+        static HASHER: LazyLock<ahash::RandomState> = LazyLock::new(ahash::RandomState::new);
+        static BY_HASH: LazyLock<Mutex<SharedCache<u64, SharedRules>>> =
+            LazyLock::new(|| Mutex::new(SharedCache::new(INDEX_CACHE_BYTES)));
+        let hash = HASHER.hash_one(rules);
+        let found = BY_HASH.lock().get(&hash);
+        if let Some(found) = found.filter(|found| found.rules.iter().eq(rules.iter().copied())) {
+            return Ok(found);
+        }
+        let filters = rules.iter().map(|rule| (&*rule.filter, !rule.operation.is_literal()));
+        let index = FilterIndex::new(filters, &PLACEHOLDERS)?;
+        let uses_placeholder = PLACEHOLDERS.map(|name| {
+            let placeholder = format!("${{{name}}}");
+            rules.iter().any(|rule| rule.filter.contains(&placeholder))
+        });
+        // The rules take about as much memory as their index.
+        let bytes = 2 * index.bytes();
+        let rules = rules.iter().copied().cloned().collect();
+        Ok(BY_HASH.lock().insert(hash, Self { rules, index, uses_placeholder }, bytes))
     }
 }
 

@@ -226,6 +226,20 @@ fn the_rules_of_a_connection_take_less_than_one_kib() {
 }
 
 #[test]
+fn clients_share_a_long_list_even_if_it_has_placeholders() {
+    let rules = (0..5000).map(|number| rule(Action::Allow, &format!("${{clientId}}/{number}")));
+    let rules = AuthRules { rules: Some(rules.collect()), ..AuthRules::default() };
+    let compile =
+        |client_id| Permissions::compile(&rules, &PlaceholderValues { client_id, ..CLIENT });
+    let _first = compile("one").unwrap();
+    let mut second = None;
+    let memory = allocation_counter::measure(|| second = compile("two").ok());
+    assert!(memory.bytes_current < 1024, "{memory:?}");
+    assert!(second.is_some_and(|two| two.may_publish("two/7") && !two.may_publish("one/7")));
+    assert!(compile("a/b").is_err());
+}
+
+#[test]
 fn a_filter_in_a_csv_file_allows_the_same_as_an_ordered_rule() {
     for name in ["a", "spBv1.0", "$SYS", "hall (north)", "a[", "*", "1.${clientId}"] {
         let shapes = ["N/#", "+/N", "N/+/x", "+/+/N/#", "N/+"];
