@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use sluice_mqtt::TopicFilter;
 use sluice_security::{Action, AuthRules, Operation, Rule};
 
+use super::go_auth;
+use super::narrowing::usable_filter;
 use crate::{ImportError, read_text};
 
 /// A regular expression that allows every subscription with a wildcard. It allows no messages,
@@ -16,69 +17,90 @@ use crate::{ImportError, read_text};
 const FILTERS_WITH_WILDCARDS: &str = ".*[+#].*";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Permission {
+pub(super) enum Dialect {
+    Mosquitto,
+    GoAuth,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Permission {
     Deny,
     Allow(Operation),
+    /// go-auth's `subscribe`, which does not allow receiving.
+    OnlySubscribe,
 }
 
 #[derive(Clone, Debug)]
-struct AclEntry {
-    permission: Permission,
-    filter: String,
+pub(super) struct AclEntry {
+    pub(super) permission: Permission,
+    pub(super) filter: String,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Acl {
+    dialect: Dialect,
     /// For clients without a user name.
     anonymous: Vec<AclEntry>,
-    users: BTreeMap<String, Vec<AclEntry>>,
+    pub(super) users: BTreeMap<String, Vec<AclEntry>>,
     /// The `pattern` lines, which apply to all clients. They can contain the placeholders `%u` and
     /// `%c`.
-    patterns: Vec<AclEntry>,
+    pub(super) patterns: Vec<AclEntry>,
 }
 
 impl Acl {
-    pub(super) fn read(path: &Path) -> Result<Self, ImportError> {
-        let mut acl = Self::default();
+    pub(super) fn new(dialect: Dialect) -> Self {
+        Self { dialect, anonymous: Vec::new(), users: BTreeMap::new(), patterns: Vec::new() }
+    }
+
+    /// An unusable filter costs only its line. A wrong keyword is an error, as in Mosquitto: the
+    /// line may have been meant to start the section of another user.
+    pub(super) fn read(
+        path: &Path,
+        dialect: Dialect,
+        stops: &mut Vec<String>,
+    ) -> Result<Self, ImportError> {
+        let mut acl = Self::new(dialect);
         let mut user = None;
-        for (index, line) in read_text(path)?.lines().enumerate() {
-            acl.add(line, &mut user).map_err(|problem| ImportError::Line {
-                path: path.into(),
-                line: index + 1,
-                problem,
-            })?;
+        for (line, text) in (1..).zip(read_text(path)?.lines()) {
+            let report = |effect| stops.push(format!("{}:{line}: {effect}", path.display()));
+            let added = acl.add(text, &mut user, report);
+            added.map_err(|problem| ImportError::Line { path: path.into(), line, problem })?;
         }
         Ok(acl)
     }
 
     /// Adds one line. `user` is the name in the last `user` line.
-    fn add(&mut self, line: &str, user: &mut Option<String>) -> Result<(), String> {
+    fn add(
+        &mut self,
+        line: &str,
+        user: &mut Option<String>,
+        report: impl FnOnce(String),
+    ) -> Result<(), String> {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             return Ok(());
         }
-        let (key, value) = line.split_once(' ').unwrap_or((line, ""));
-        match (key, value.trim()) {
-            ("user" | "topic" | "pattern", "") => Err(format!("{key} has no value")),
-            ("user", name) => {
-                self.users.entry(name.to_owned()).or_default();
-                *user = Some(name.to_owned());
-                Ok(())
+        let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
+        let entries = match (key, user.as_ref()) {
+            ("user" | "topic" | "pattern", _) if value.is_empty() => {
+                return Err(format!("{key} has no value"));
             }
-            ("topic", value) => {
-                let entry = AclEntry::parse(value)?;
-                match user {
-                    Some(name) => self.users.entry(name.clone()).or_default().push(entry),
-                    None => self.anonymous.push(entry),
-                }
-                Ok(())
+            ("user", _) => {
+                self.users.entry(user.insert(value.trim().into()).clone()).or_default();
+                return Ok(());
             }
-            ("pattern", value) => {
-                self.patterns.push(AclEntry::parse(value)?);
-                Ok(())
-            }
-            _ => Err(format!("expected user, topic or pattern, but found {key:?}")),
+            ("topic", Some(name)) => self.users.entry(name.clone()).or_default(),
+            ("topic", None) if self.dialect == Dialect::Mosquitto => &mut self.anonymous,
+            ("topic" | "pattern", _) => &mut self.patterns,
+            _ => return Err(format!("expected user, topic or pattern, but found {key:?}")),
+        };
+        let (permission, filter) = parse_entry(value.trim(), self.dialect)?;
+        // The topics of messages never have this prefix.
+        if !filter.starts_with("$share/") {
+            let filter = usable_filter(filter, permission == Permission::Deny, report);
+            entries.extend(filter.map(|filter| AclEntry { permission, filter }));
         }
+        Ok(())
     }
 
     pub(super) fn users(&self) -> impl Iterator<Item = &str> {
@@ -88,41 +110,47 @@ impl Acl {
     /// The rules of clients without a user name. Patterns with `%u` do not apply to them.
     pub(super) fn anonymous_rules(&self) -> AuthRules {
         let patterns = self.patterns.iter().filter(|entry| !entry.filter.contains("%u"));
-        Self::rules(&self.anonymous, &patterns.cloned().collect::<Vec<_>>(), "")
+        mosquitto_rules(&self.anonymous, &patterns.cloned().collect::<Vec<_>>(), "")
     }
 
-    /// The rules of one user. In both brokers, the first matching rule wins, and everything else is
-    /// denied. Mosquitto checks the user's entries before the patterns, and within each of these
-    /// groups, it checks `deny` first.
     pub(super) fn rules_of(&self, username: &str) -> AuthRules {
-        let user_entries = self.users.get(username).map(Vec::as_slice).unwrap_or_default();
-        // Skip the patterns if `%u` would insert `${`, which Sluice would read as a placeholder.
-        let patterns = if username.contains("${") { &[] } else { &self.patterns[..] };
-        Self::rules(user_entries, patterns, username)
+        let own = self.users.get(username).map(Vec::as_slice).unwrap_or_default();
+        self.rules(own, Some(username).filter(|name| !name.contains("${")))
     }
 
     /// The rules of a user who has no section in the file. `username` can be a placeholder such
     /// as `${cn}`.
     pub(super) fn patterns_for(&self, username: &str) -> AuthRules {
-        Self::rules(&[], &self.patterns, username)
+        self.rules(&[], Some(username))
     }
 
-    fn rules(user_entries: &[AclEntry], patterns: &[AclEntry], username: &str) -> AuthRules {
-        // Mosquitto ignores patterns if the user name contains `+` or `#`, which would act as
-        // wildcards.
-        let patterns = if username.contains(['+', '#']) { &[] } else { patterns };
-        // Replace `%c` before `%u`, so that a `%c` in the user name is left unchanged.
-        let fill = |filter: &str| filter.replace("%c", "${clientId}").replace("%u", username);
-        let user_entries =
-            denials_first(user_entries).map(|entry| entry.rule(entry.filter.clone()));
-        let patterns = denials_first(patterns).map(|entry| entry.rule(fill(&entry.filter)));
-        // Mosquitto compares the entries with the topics of messages, which never have this prefix.
-        let rules = user_entries.chain(patterns).filter(|rule| !rule.filter.starts_with("$share/"));
-        AuthRules {
-            publish: None,
-            subscribe: Some(vec![FILTERS_WITH_WILDCARDS.to_owned()]),
-            rules: Some(rules.collect()),
+    /// `username` is `None` if Sluice would mistake it for a placeholder. Such a name gets what
+    /// Mosquitto gives a name with wildcards: no patterns, and nothing at all from a plugin.
+    fn rules(&self, own: &[AclEntry], username: Option<&str>) -> AuthRules {
+        match (self.dialect, username.filter(|name| !name.contains(['+', '#']))) {
+            (Dialect::Mosquitto, Some(name)) => mosquitto_rules(own, &self.patterns, name),
+            (Dialect::Mosquitto, None) => mosquitto_rules(own, &[], ""),
+            (Dialect::GoAuth, Some(name)) => go_auth::rules_of(self, own, name),
+            (Dialect::GoAuth, None) => {
+                AuthRules { rules: Some(Vec::new()), ..AuthRules::default() }
+            }
         }
+    }
+}
+
+/// In both brokers, the first matching rule wins, and everything else is denied. Mosquitto checks
+/// the user's entries before the patterns, and within each of these groups, it checks `deny` first.
+fn mosquitto_rules(own: &[AclEntry], patterns: &[AclEntry], username: &str) -> AuthRules {
+    let patterns = denials_first(patterns).map(|entry| entry.filled(username));
+    let rule = |AclEntry { permission, filter }| match permission {
+        Permission::Deny => Some(Rule { action: Action::Deny, operation: Operation::All, filter }),
+        Permission::Allow(operation) => Some(Rule { action: Action::Allow, operation, filter }),
+        Permission::OnlySubscribe => None,
+    };
+    AuthRules {
+        publish: None,
+        subscribe: Some(vec![FILTERS_WITH_WILDCARDS.to_owned()]),
+        rules: Some(denials_first(own).cloned().chain(patterns).filter_map(rule).collect()),
     }
 }
 
@@ -132,43 +160,32 @@ fn denials_first(entries: &[AclEntry]) -> impl Iterator<Item = &AclEntry> {
 }
 
 impl AclEntry {
-    /// Parses `[read|write|readwrite|deny] FILTER`.
-    fn parse(text: &str) -> Result<Self, String> {
-        let (permission, filter) = match text.split_once(' ') {
-            // Mosquitto would allow a topic with this name, and deny nothing.
-            None if text.split_whitespace().next() == Some("deny") => {
-                return Err("expected a space and a topic after deny".into());
-            }
-            None => (Permission::Allow(Operation::All), text),
-            Some(("read", filter)) => (Permission::Allow(Operation::Subscribe), filter),
-            Some(("write", filter)) => (Permission::Allow(Operation::Publish), filter),
-            Some(("readwrite", filter)) => (Permission::Allow(Operation::All), filter),
-            Some(("deny", filter)) => (Permission::Deny, filter),
-            Some((other, _)) => {
-                return Err(format!(
-                    "expected read, write, readwrite or deny, but found {other:?}"
-                ));
-            }
-        };
-        let filter = filter.trim().to_owned();
-        if filter.contains("${") {
-            return Err(format!(
-                "Sluice would read the `${{` in {filter:?} as a placeholder; remove this line from \
-                 a copy of the file, and import the copy"
-            ));
-        }
-        match TopicFilter::new(&filter) {
-            Err(error) if !filter.starts_with("$share/") => Err(format!("{filter:?} {error}")),
-            Ok(_) | Err(_) => Ok(Self { permission, filter }),
-        }
+    /// Replaces `%c` before `%u`, so that a `%c` in the user name is left unchanged.
+    pub(super) fn filled(&self, username: &str) -> Self {
+        Self { filter: self.filter.replace("%c", "${clientId}").replace("%u", username), ..*self }
     }
+}
 
-    fn rule(&self, filter: String) -> Rule {
-        match self.permission {
-            Permission::Deny => Rule { action: Action::Deny, operation: Operation::All, filter },
-            Permission::Allow(operation) => Rule { action: Action::Allow, operation, filter },
+/// Parses `[read|write|readwrite|deny] FILTER`.
+fn parse_entry(text: &str, dialect: Dialect) -> Result<(Permission, &str), String> {
+    let (permission, filter) = match text.split_once(' ') {
+        // Mosquitto would allow a topic with this name, and deny nothing.
+        None if text.split_whitespace().next() == Some("deny") => {
+            return Err("expected a space and a topic after deny".into());
         }
-    }
+        None => (Permission::Allow(Operation::All), text),
+        Some(("read", filter)) => (Permission::Allow(Operation::Subscribe), filter),
+        Some(("write", filter)) => (Permission::Allow(Operation::Publish), filter),
+        Some(("readwrite", filter)) => (Permission::Allow(Operation::All), filter),
+        Some(("deny", filter)) => (Permission::Deny, filter),
+        Some(("subscribe", filter)) if dialect == Dialect::GoAuth => {
+            (Permission::OnlySubscribe, filter)
+        }
+        Some((other, _)) => {
+            return Err(format!("expected read, write, readwrite or deny, but found {other:?}"));
+        }
+    };
+    Ok((permission, filter.trim()))
 }
 
 #[cfg(test)]
@@ -176,8 +193,8 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Acl, String> {
-        let (mut acl, mut user) = (Acl::default(), None);
-        text.lines().try_for_each(|line| acl.add(line, &mut user)).map(|()| acl)
+        let (mut acl, mut user) = (Acl::new(Dialect::Mosquitto), None);
+        text.lines().try_for_each(|line| acl.add(line, &mut user, drop)).map(|()| acl)
     }
 
     fn rules(acl: &Acl, username: &str) -> Vec<(Action, Operation, String)> {
@@ -221,7 +238,6 @@ mod tests {
             ("user", "user has no value"),
             ("topics a", "expected user, topic or pattern"),
             ("topic reed a", "expected read, write, readwrite or deny"),
-            ("topic read a/#/b", "a/#/b"),
         ] {
             let error = parse(line).expect_err("the line is invalid");
             assert!(error.contains(expected), "{line}: {error}");
@@ -233,8 +249,8 @@ mod tests {
     fn literal_text_does_not_become_a_placeholder() {
         let acl = parse("pattern u/%u/#").expect("the file is valid");
         assert_eq!(rules(&acl, "${clientId}"), []);
-        let error = parse("topic a/${clientId}").expect_err("the line is refused");
-        assert!(error.contains("placeholder"), "{error}");
+        let acl = parse("pattern a/${clientId}").expect("only the line is skipped");
+        assert_eq!(rules(&acl, "a"), []);
     }
 
     #[test]
@@ -250,7 +266,7 @@ mod tests {
     #[test]
     fn a_denial_without_a_topic_is_an_error() {
         for line in ["topic deny", "pattern deny ", "topic deny\tsecret/#"] {
-            assert!(Acl::default().add(line, &mut None).is_err(), "{line}");
+            assert!(parse(line).is_err(), "{line}");
         }
     }
 }

@@ -8,27 +8,42 @@ use crate::{ImportError, read_text};
 
 /// The boolean settings that affect the import. Mosquitto reads only the first word of their value,
 /// so a comment can follow it.
-const BOOLEANS: [&str; 15] = [
+const BOOLEANS: [&str; 28] = [
     "allow_anonymous",
+    "allow_duplicate_messages",
+    "allow_zero_length_clientid",
+    "bridge_attempt_unsubscribe",
     "bridge_insecure",
     "bridge_outgoing_retain",
+    "bridge_require_ocsp",
     "bridge_tls_use_os_certs",
+    "check_retain_source",
     "cleansession",
+    "disable_client_cert_date_checks",
+    "enable_control_api",
     "listener_allow_anonymous",
+    "local_cleansession",
     "notifications",
     "notifications_local_only",
     "per_listener_settings",
     "persistence",
+    "proxy_protocol_v2_require_tls",
+    "queue_qos0_messages",
     "require_certificate",
+    "retain_available",
+    "round_robin",
     "try_private",
+    "upgrade_outgoing_qos",
     "use_identity_as_username",
     "use_subject_as_username",
     "use_username_as_clientid",
 ];
 /// Mosquitto also reads only the first word of these settings, and of all limits (`max_…`).
-const SINGLE_WORDS: [&str; 13] = [
+const SINGLE_WORDS: [&str; 17] = [
+    "bind_interface",
     "bridge_protocol_version",
     "connection",
+    "global_max_clients",
     "global_max_connections",
     "keepalive_interval",
     "message_size_limit",
@@ -39,12 +54,13 @@ const SINGLE_WORDS: [&str; 13] = [
     "socket_domain",
     "start_type",
     "sys_interval",
+    "tls_keyform",
     "tls_version",
+    "websockets_origin",
 ];
 /// The settings that name a file or a folder, apart from the database.
-const PATHS: [&str; 16] = [
+const PATHS: [&str; 13] = [
     "acl_file",
-    "auth_opt_config_file",
     "bridge_cafile",
     "bridge_capath",
     "bridge_certfile",
@@ -56,20 +72,37 @@ const PATHS: [&str; 16] = [
     "include_dir",
     "keyfile",
     "password_file",
-    "plugin_opt_acl_file",
-    "plugin_opt_config_file",
-    "plugin_opt_password_file",
+    "psk_file",
+];
+/// The same for plugins: how the names of such options end.
+const PLUGIN_PATHS: [&str; 8] = [
+    "_acl_file",
+    "_acl_path",
+    "_config_file",
+    "_password_file",
+    "_password_path",
+    "_sslcert",
+    "_sslkey",
+    "_sslrootcert",
 ];
 /// Old names of settings, and their current names.
-const ALIASES: [(&str, &str); 4] = [
+const ALIASES: [(&str, &str); 5] = [
     ("clientid", "remote_clientid"),
+    ("maximum_qos", "max_qos"),
     ("password", "remote_password"),
     ("retained_persistence", "persistence"),
     ("username", "remote_username"),
 ];
 
 /// If one of these settings were overlooked, clients would get more access than they had.
-const ACCESS_SETTINGS: [&str; 3] = ["acl_file", "password_file", "require_certificate"];
+const ACCESS_SETTINGS: [&str; 6] = [
+    "acl_file",
+    "auth_opt_files_acl_path",
+    "auth_opt_mysql_aclquery",
+    "auth_opt_pg_aclquery",
+    "password_file",
+    "require_certificate",
+];
 /// The number of edits up to which an unknown name counts as a typing mistake.
 const TYPO_DISTANCE: usize = 2;
 
@@ -134,6 +167,12 @@ impl MosquittoConfig {
         !self.configures_default_listener() && self.last("listener").is_none()
     }
 
+    /// Like [`Self::last`], among the settings of the same listener as `line`.
+    pub(super) fn on_listener(&self, line: &ConfigLine, key: &str) -> Option<&str> {
+        let is_it = |other: &&ConfigLine| other.listener == line.listener && other.key == key;
+        self.settings.iter().rfind(is_it).map(|found| found.value.as_str())
+    }
+
     /// Returns a single-valued setting. If it is repeated, the last occurrence wins.
     pub(super) fn last(&self, key: &str) -> Option<&str> {
         self.settings.iter().rev().find(|line| line.key == key).map(|line| line.value.as_str())
@@ -142,7 +181,7 @@ impl MosquittoConfig {
 
 fn read_file(path: &Path, paths: &mut PathFinder) -> Result<Vec<ConfigLine>, ImportError> {
     let mut settings = parse(path, &read_text(path)?)?;
-    for line in settings.iter_mut().filter(|line| PATHS.contains(&line.key.as_str())) {
+    for line in settings.iter_mut().filter(|line| line.names_a_file()) {
         let found = paths.find(&line.value).map_err(|problem| line.error(&problem))?;
         line.value = found.display().to_string();
     }
@@ -208,6 +247,17 @@ fn included_files(folder: &Path) -> Result<Vec<PathBuf>, ImportError> {
 }
 
 impl ConfigLine {
+    /// The name under which a plugin gets this option.
+    pub(super) fn plugin_option(&self) -> Option<&str> {
+        self.key.strip_prefix("plugin_opt_").or(self.key.strip_prefix("auth_opt_"))
+    }
+
+    fn names_a_file(&self) -> bool {
+        PATHS.contains(&self.key.as_str())
+            || (self.plugin_option().is_some()
+                && PLUGIN_PATHS.iter().any(|end| self.key.ends_with(end)))
+    }
+
     pub(super) fn error(&self, problem: &str) -> ImportError {
         let problem = format!("{}: {problem}", self.key);
         ImportError::Line { path: self.path.clone(), line: self.line, problem }

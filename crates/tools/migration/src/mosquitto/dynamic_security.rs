@@ -1,17 +1,17 @@
 //! Reads the file of Mosquitto's dynamic security plugin, and translates roles to topic rules.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use serde::Deserialize;
+use sluice_mqtt::has_reserved_prefix;
 use sluice_security::definition::parse_json;
 use sluice_security::{Action, Operation, Rule};
 
-use crate::{ImportError, read_text};
+use super::narrowing::usable_filter;
+use crate::{Import, ImportError, read_text};
 
-/// Together, these filters cover the topics that exist in both brokers.
-pub(super) const ALL_TOPICS: [&str; 2] = ["#", "$SYS/broker/#"];
 /// The types of entries, in the order in which the plugin checks them within a role.
 const ENTRY_TYPES: [(&str, Operation); 4] = [
     ("publishClientSend", Operation::Publish),
@@ -111,22 +111,32 @@ impl Client {
 }
 
 impl DynamicSecurity {
-    pub(super) fn read(path: &Path, notes: &mut Vec<String>) -> Result<Self, ImportError> {
+    pub(super) fn read(path: &Path, import: &mut Import) -> Result<Self, ImportError> {
         let parsed = parse_json(read_text(path)?.as_bytes()).and_then(Self::new);
-        let security =
+        let mut security =
             parsed.map_err(|problem| ImportError::File { path: path.into(), problem })?;
-        for (name, role) in &security.roles {
-            let note = |text| format!("{}: role {name:?}: {text}", path.display());
-            notes.extend(role.differences().map(note));
+        for (name, role) in &mut security.roles {
+            let locate = |text: &str| format!("{}: role {name:?}: {text}", path.display());
+            import.notes.extend(role.differences().map(locate));
+            role.acls.retain(|entry| {
+                entry.type_index().is_some()
+                    && !entry.topic.is_empty()
+                    && !entry.topic.starts_with("$share/")
+            });
+            role.acls.retain_mut(|entry| {
+                let report = |effect: String| import.stops.push(locate(&effect));
+                let Some(usable) = usable_filter(&entry.topic, !entry.allow, report) else {
+                    return false;
+                };
+                entry.topic = usable;
+                true
+            });
         }
         Ok(security)
     }
 
     fn new(mut file: PluginFile) -> Result<Self, String> {
         for role in &mut file.roles {
-            if let Some(problem) = role.acls.iter().find_map(Entry::problem) {
-                return Err(format!("role {:?}: {problem}", role.rolename));
-            }
             role.acls.sort_by_key(|entry| (entry.type_index(), Reverse(entry.priority)));
         }
         let anonymous = file.anonymous_group.map(|name| Reference { name, priority: None });
@@ -169,6 +179,7 @@ impl DynamicSecurity {
             let translated = role.acls.iter().filter_map(|entry| entry.rule(username));
             rules.extend(translated.filter(|rule| allows_wildcards || !grants_wildcards(rule)));
         }
+        let topics = all_topics(&rules);
         for (operation, is_allowed) in [
             (Operation::Publish, self.defaults.publish_client_send),
             (Operation::Receive, self.defaults.publish_client_receive),
@@ -176,10 +187,20 @@ impl DynamicSecurity {
         ] {
             let allow =
                 |filter: &str| Rule { action: Action::Allow, operation, filter: filter.into() };
-            rules.extend(ALL_TOPICS.into_iter().filter(|_| is_allowed).map(allow));
+            rules.extend(topics.iter().map(String::as_str).filter(|_| is_allowed).map(allow));
         }
         Some(rules)
     }
+}
+
+/// Filters for a default, which also applies to the topics that start with `$`. No single filter
+/// covers those, so this lists the usual ones, and those that the rules name.
+pub(super) fn all_topics(rules: &[Rule]) -> BTreeSet<String> {
+    let roots = rules.iter().filter_map(|rule| rule.filter.split('/').next());
+    let roots = roots
+        .filter(|root| root.starts_with('$') && !root.contains("${") && !has_reserved_prefix(root));
+    let roots = roots.chain(["$SYS/broker", "$aws", "$iothub"]);
+    roots.map(|root| format!("{root}/#")).chain(["#".into()]).collect()
 }
 
 fn grants_wildcards(rule: &Rule) -> bool {
@@ -232,6 +253,10 @@ impl Role {
                 has(|entry| entry.is_for_unsubscribe() && !entry.allow),
                 "in Sluice, a client may always unsubscribe",
             ),
+            (
+                has(|entry| entry.type_index().is_none() && !entry.is_for_unsubscribe()),
+                "rules with an unknown acltype are ignored, as in Mosquitto",
+            ),
         ];
         differences.into_iter().filter_map(|(applies, note)| applies.then_some(note))
     }
@@ -246,21 +271,9 @@ impl Entry {
         self.acltype.to_ascii_lowercase().starts_with("unsubscribe")
     }
 
-    /// Like the plugin, the import ignores an entry of an unknown type, unless it is a denial.
-    fn problem(&self) -> Option<String> {
-        if self.topic.contains("${") {
-            return Some(format!("Sluice would read `${{` in {:?} as a placeholder", self.topic));
-        }
-        let is_unknown = self.type_index().is_none() && !self.is_for_unsubscribe();
-        (is_unknown && !self.allow).then(|| format!("unknown acltype {:?}", self.acltype))
-    }
-
     /// `None`: the entry cannot match for this client.
     fn rule(&self, username: Option<&str>) -> Option<Rule> {
         let (_, operation) = ENTRY_TYPES[self.type_index()?];
-        if self.topic.is_empty() || self.topic.starts_with("$share/") {
-            return None;
-        }
         let levels = self.topic.split('/').map(|level| match level {
             _ if operation == Operation::SubscribeLiteral => Some(level),
             "%c" => Some("${clientId}"),

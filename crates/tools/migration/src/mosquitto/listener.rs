@@ -6,17 +6,13 @@ use std::path::absolute;
 
 use super::access::Access;
 use super::config::ConfigLine;
+use super::tls::unusable_identity;
+use crate::Import;
 
 const DEFAULT_PORT: &str = "1883";
 
-/// Settings that restrict clients, and that Sluice lacks. A listener with one of them is skipped.
-const RESTRICTIONS: [&str; 5] = [
-    "bind_interface",
-    "clientid_prefixes",
-    "enable_proxy_protocol",
-    "mount_point",
-    "websockets_origin",
-];
+const PROXY: &str = "proxy_enabled";
+const LOOPBACK_INTERFACES: [&str; 2] = ["lo", "lo0"];
 
 /// Keys in the section of a TLS listener in Sluice's configuration.
 const CERT_FILE: &str = "config.credentials.pem.cert_file";
@@ -52,15 +48,17 @@ pub(super) struct MosquittoListener {
     /// The name in Sluice's configuration. It is empty if the listener is not imported.
     pub(super) name: String,
     address: Address,
-    /// The names of the enabled client certificate options, such as `require_certificate`.
+    /// The names of the enabled options for TLS, such as `require_certificate`.
     flags: BTreeSet<String>,
     uses_websockets: bool,
-    is_http_api: bool,
+    /// The value of `bind_interface`.
+    interface: Option<String>,
+    origins: Vec<String>,
     uses_pre_shared_keys: bool,
     /// `ipv4`, `ipv6`, or empty for both.
     socket_domain: String,
-    /// The name of a setting in [`RESTRICTIONS`], if the listener has any.
-    restriction: Option<String>,
+    /// Why one of its settings keeps the listener from being imported.
+    obstacle: Option<&'static str>,
     /// The translated settings. Their keys are relative to the listener's section in Sluice's
     /// configuration.
     settings: Vec<(&'static str, String)>,
@@ -75,10 +73,11 @@ impl MosquittoListener {
             address,
             flags: BTreeSet::new(),
             uses_websockets: false,
-            is_http_api: false,
+            interface: None,
+            origins: Vec::new(),
             uses_pre_shared_keys: false,
             socket_domain: String::new(),
-            restriction: None,
+            obstacle: None,
             settings: Vec::new(),
         }
     }
@@ -110,61 +109,93 @@ impl MosquittoListener {
         Self::at(format!("{} {value}", setting.location()), address)
     }
 
-    /// Applies a setting to this listener. Returns `false` if the caller should report that Sluice
-    /// has no such setting. Returns `true` for [`RESTRICTIONS`], which have their own note.
+    /// Applies a setting to this listener. Returns `false` if Sluice has nothing like it.
     pub(super) fn set(&mut self, setting: &ConfigLine) -> bool {
         let value = setting.value.clone();
-        let has_cas = self.has(CA_FILE);
-        let translated = match (setting.key.as_str(), &mut self.address) {
-            ("port", Address::Tcp { port, .. }) => {
-                *port = value;
-                return true;
+        match (setting.key.as_str(), &mut self.address) {
+            ("port", Address::Tcp { port, .. }) => *port = value,
+            ("bind_address", Address::Tcp { host, .. }) => *host = value,
+            ("bind_interface", _) => self.interface = Some(value),
+            ("protocol", _) if value == "http_api" => {
+                self.obstacle = Some("it serves Mosquitto's HTTP API, not MQTT")
             }
-            ("bind_address", Address::Tcp { host, .. }) => {
-                *host = value;
-                return true;
+            ("protocol", _) => self.uses_websockets = value == "websockets",
+            ("socket_domain", _) => self.socket_domain = value,
+            ("websockets_origin", _) => self.origins.push(value),
+            ("psk_hint", _) => self.uses_pre_shared_keys = true,
+            ("mount_point", _) => {
+                self.obstacle = Some("Sluice has no mount_point, and they would reach all topics");
             }
-            ("protocol", _) => {
-                self.uses_websockets = value == "websockets";
-                self.is_http_api = value == "http_api";
-                return true;
+            ("tls_keyform", _) if value == "engine" => {
+                self.obstacle = Some("Sluice reads keys only from files (tls_keyform)");
             }
-            ("socket_domain", _) => {
-                self.socket_domain = value;
-                return true;
-            }
-            ("use_username_as_clientid", _) => ("use_username_as_client_id", value),
-            (key, _) if RESTRICTIONS.contains(&key) => {
-                self.restriction = Some(setting.key.clone());
-                return true;
-            }
-            ("psk_hint", _) => {
-                self.uses_pre_shared_keys = true;
-                return false;
-            }
-            ("require_certificate" | "use_identity_as_username" | "use_subject_as_username", _) => {
+            (
+                "proxy_protocol_v2_require_tls"
+                | "require_certificate"
+                | "use_identity_as_username"
+                | "use_subject_as_username",
+                _,
+            ) => {
                 if value == "true" {
                     self.flags.insert(setting.key.clone());
                 } else {
                     self.flags.remove(&setting.key);
                 }
-                return true;
             }
-            // -1 means unlimited.
-            ("max_connections", _) if value == "-1" => return true,
-            ("max_connections", _) => ("max_connections", value),
-            ("certfile", _) => (CERT_FILE, value),
-            ("keyfile", _) => ("config.credentials.pem.key_file", value),
-            ("cafile", _) => (CA_FILE, value),
-            ("capath", _) if !has_cas => (CA_FILE, value),
-            ("crlfile", _) => ("config.credentials.pem.crl_file", value),
-            ("tls_version", _) if value == "tlsv1.3" => ("config.protocol", "TLSv1.3".into()),
-            // The value is a minimum. By default, Sluice accepts TLS 1.2 and 1.3.
-            ("tls_version", _) => return true,
+            (key, _) => return self.translate(key, value),
+        }
+        true
+    }
+
+    fn translate(&mut self, key: &str, value: String) -> bool {
+        let translated = match key {
+            "use_username_as_clientid" => ("use_username_as_client_id", value),
+            "enable_proxy_protocol" => (PROXY, "true".into()),
+            // A negative number means unlimited.
+            "max_connections" if value.starts_with('-') => return true,
+            "max_connections" => ("max_connections", value),
+            "certfile" => (CERT_FILE, value),
+            "keyfile" => ("config.credentials.pem.key_file", value),
+            // See `tls::report`.
+            "ciphers" | "ciphers_tls1.3" => return true,
+            "capath" if self.has(CA_FILE) => return true,
+            "cafile" | "capath" => (CA_FILE, value),
+            "crlfile" => ("config.credentials.pem.crl_file", value),
+            "tls_version" if value == "tlsv1.3" => ("config.protocol", "TLSv1.3".into()),
             _ => return false,
         };
         self.settings.push(translated);
         true
+    }
+
+    /// Reports how the imported listener differs.
+    pub(super) fn report(&self, import: &mut Import) {
+        let location = &self.location;
+        if let Some(name) =
+            self.interface.as_deref().filter(|name| !LOOPBACK_INTERFACES.contains(name))
+        {
+            import.stops.push(format!(
+                "{location}: Sluice has no bind_interface, so remote clients cannot connect until \
+                 you change the listener's bind_address to the address of {name}"
+            ));
+        }
+        if self.has(PROXY) {
+            import.notes.push(format!(
+                "{location}: if the proxy has a public address, add it to \
+                 listener.proxy_trusted_networks"
+            ));
+        }
+        if !self.origins.is_empty() {
+            let note = "clients that send no origin, unlike browsers, may connect";
+            import.notes.push(format!("{location}: {note}"));
+        }
+    }
+
+    /// The rules of Mosquitto's own ACL file cannot be applied to the users of a database.
+    pub(super) fn uses_database(&self) -> bool {
+        self.login() == Login::Password
+            && self.access.acl_file.is_none()
+            && self.access.go_auth_logins().is_some_and(|plugin| plugin.database().is_some())
     }
 
     pub(super) fn port(&self) -> Option<u16> {
@@ -184,6 +215,7 @@ impl MosquittoListener {
         let Address::Tcp { port, host } = &self.address else { return None };
         let is_needed = host == "localhost"
             && self.socket_domain.is_empty()
+            && self.interface.is_none()
             && self.unsupported_reason().is_none();
         let address = Address::Tcp { port: port.clone(), host: Ipv6Addr::LOCALHOST.to_string() };
         (is_needed && can_bind(Ipv6Addr::LOCALHOST)).then(|| Self { address, ..self.clone() })
@@ -251,25 +283,27 @@ impl MosquittoListener {
         }
     }
 
-    /// Returns why the listener would give clients more access in Sluice than it did in Mosquitto,
-    /// or `None` if it would not.
+    /// Returns why Sluice cannot serve the listener, or would give its clients more access.
     pub(super) fn unsupported_reason(&self) -> Option<String> {
-        if let Some(key) = &self.restriction {
-            Some(format!(
-                "Sluice has no {key} setting, so the listener's clients would have more access"
-            ))
+        let reason = if let Some(obstacle) = self.obstacle {
+            obstacle
         } else if self.uses_pre_shared_keys && !self.uses_tls() {
-            Some("Sluice does not support pre-shared keys".into())
+            "Sluice does not support pre-shared keys"
+        } else if self.has(PROXY) && !self.uses_tls() && !self.flags.is_empty() {
+            "Sluice does not check TLS or certificates in a PROXY header"
         } else if self.login() != Login::Password && !self.requires_certificate() {
-            Some("it takes user names from certificates, but does not require certificates".into())
-        } else if self.is_http_api {
-            Some("it serves Mosquitto's HTTP API, not MQTT".into())
+            "it takes user names from certificates, but does not require certificates"
+        } else if self.kind() == "unix" && (self.uses_tls() || self.uses_websockets) {
+            "Sluice has neither TLS nor WebSocket on a UNIX socket"
         } else {
-            None
-        }
+            let (_, file) = self.settings.iter().rfind(|(key, _)| *key == CERT_FILE)?;
+            return unusable_identity(file);
+        };
+        Some(reason.into())
     }
 
     fn bind_address(&self, host: &str) -> String {
+        let host = if self.interface.is_some() { "localhost" } else { host };
         let address = match (host, self.socket_domain.as_str()) {
             ("", "ipv6") => "::",
             ("", "") if can_bind(Ipv6Addr::UNSPECIFIED) => "::",
@@ -297,6 +331,8 @@ impl MosquittoListener {
                 settings.push(("bind_port", port.clone()));
                 if self.uses_websockets {
                     settings.push(("any_path", "true".into()));
+                    let origins = Some(self.origins.join(",")).filter(|list| !list.is_empty());
+                    settings.extend(origins.map(|list| ("allowed_origins", list)));
                 }
             }
         }

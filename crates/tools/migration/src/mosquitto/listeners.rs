@@ -22,9 +22,13 @@ pub(super) fn translate(
     let mut names = BTreeSet::new();
     for (index, listener) in listeners.iter_mut().enumerate() {
         if let Some(reason) = listener.unsupported_reason() {
-            import.notes.push(format!("{}: not imported, because {reason}", listener.location));
+            let location = &listener.location;
+            import.stops.push(format!(
+                "{location}: not imported, so none of its clients can connect, because {reason}"
+            ));
             continue;
         }
+        listener.report(import);
         let kind = listener.kind();
         let with_port = format!("{kind}-{}", listener.port().unwrap_or(0));
         let with_index = format!("{with_port}-{index}");

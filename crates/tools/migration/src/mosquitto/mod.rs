@@ -3,12 +3,17 @@
 mod access;
 mod acl;
 mod bridges;
+#[cfg(test)]
+mod bridges_tests;
 mod certificates;
 mod config;
 mod database;
 mod dynamic_security;
+mod go_auth;
 mod listener;
 mod listeners;
+mod narrowing;
+mod options;
 mod passwords;
 mod paths;
 mod realm;
@@ -16,6 +21,7 @@ mod rights;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod users;
 
 use std::collections::HashSet;
@@ -51,15 +57,17 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let config = MosquittoConfig::read(path, &mut paths)?;
     let mut import = Import::default();
     let listeners = settings::translate(&config, &mut import);
+    tls::report(&config, now_s, &mut import);
     if !listeners.iter().any(|listener| listener.is_imported()) {
         let problem = format!(
             "no listener can be imported; fix the problems below in a copy of the file, and import \
              the copy:\n  {}",
-            import.notes.join("\n  ")
+            import.stops.join("\n  ")
         );
         return Err(ImportError::File { path: path.to_owned(), problem });
     }
     let users = Users::read(&listeners, &mut import)?;
+    import.blocks.extend(users::block_other_prefixes(&config, now_s)?);
     let bridges = Bridge::all_of(&config)?;
     if config.last("persistence") == Some("true") {
         let database = database_file(&config, &mut paths);
@@ -75,6 +83,7 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     // Several listeners can use the same file.
     let mut seen = HashSet::new();
     import.notes.retain(|note| seen.insert(note.clone()));
+    import.stops.retain(|stop| seen.insert(stop.clone()));
     Ok(import)
 }
 

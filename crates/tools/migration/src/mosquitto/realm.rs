@@ -7,7 +7,10 @@ use sluice_security::{
 };
 
 use super::access::Access;
+use super::go_auth::GoAuth;
 use super::listener::{Login, MosquittoListener};
+use super::narrowing::fit;
+use super::passwords::{NO_LOGIN, checked_hash, lock_out};
 use super::rights::Rights;
 use super::{certificates, passwords};
 use crate::{Import, ImportError};
@@ -15,8 +18,6 @@ use crate::{Import, ImportError};
 /// The credentials that hold the rules of clients that are not authenticated.
 const ANONYMOUS: &str = "(anonymous clients)";
 const UNVERIFIED: &str = "(other user names)";
-/// A hash that consists of zeros, so that no password matches it.
-const NO_LOGIN: &str = "$6$AAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA==";
 
 pub(super) struct Realm<'a> {
     /// Empty for the first realm of each provider, and otherwise the name of its first listener.
@@ -63,10 +64,11 @@ impl<'a> Realm<'a> {
                     listener.location
                 )
             };
-            import.notes.extend(self.listeners.iter().map(note));
+            import.stops.extend(self.listeners.iter().map(note));
             return Ok(Vec::new());
         }
-        let rights = Rights::read(&self.first().access, &mut import.notes)?;
+        let rights = Rights::read(&self.first().access, import)?;
+        self.add_go_auth(&rights, import);
         if self.first().login() == Login::Password {
             self.add_users(&rights, import)?;
             self.add_anonymous_clients(&rights, import);
@@ -78,10 +80,9 @@ impl<'a> Realm<'a> {
 
     fn why_nobody_can_connect(&self) -> Option<&'static str> {
         let access = &self.first().access;
-        let has_rules = access.acl_file.is_some() || access.dynamic_security_file.is_some();
         match self.first().login() {
             _ if access.has_unknown_plugin => Some("a plugin may have restricted them"),
-            Login::Subject if has_rules => Some(
+            Login::Subject if access.has_rules() => Some(
                 "Sluice selects rules by the common name, not by the subject (use_subject_as_username)",
             ),
             Login::Password if !access.allows_anonymous && !access.checks_passwords() => Some(
@@ -91,31 +92,58 @@ impl<'a> Realm<'a> {
         }
     }
 
+    fn add_go_auth(&self, rights: &Rights, import: &mut Import) {
+        let listener = self.first();
+        let Access { go_auth: Some(plugin), password_file, acl_file, .. } = &listener.access else {
+            return;
+        };
+        plugin.report(!listener.uses_database() || plugin.password_file().is_some(), import);
+        if listener.uses_database() {
+            plugin.add_database(rights.acl(), import);
+        }
+        for (key, file, lost) in [
+            ("password_file", password_file, "logins"),
+            ("acl_file", acl_file, "topics, and the logins from a database,"),
+        ] {
+            import.stops.extend(file.is_some().then(|| {
+                format!(
+                    "{key} overrides go-auth, as in Mosquitto 2.0, so clients lose the {lost} that \
+                     only go-auth grants; to keep those instead, import a copy without {key}"
+                )
+            }));
+        }
+    }
+
     fn add_users(&self, rights: &Rights, import: &mut Import) -> Result<(), ImportError> {
         let access = &self.first().access;
-        let user = |name: &str, hash| self.credential(name, hash, rights.of_user(name));
-        let mut users = BTreeMap::new();
+        let go_auth = access.go_auth_logins();
+        let hashes = if let Some(file) = &access.password_file {
+            passwords::read(file, checked_hash, import)?
+        } else if let Some((plugin, file)) = go_auth.zip(go_auth.and_then(GoAuth::password_file)) {
+            passwords::read(file, |hash| plugin.hash(hash), import)?
+        } else {
+            BTreeMap::new()
+        };
+        // The hash and the client ID of each user.
+        let mut users: BTreeMap<_, _> =
+            hashes.into_iter().map(|(name, hash)| (name, (Some(hash), None))).collect();
         if access.accepts_any_username() {
-            users
-                .extend(rights.users().into_iter().map(|name| (name.to_owned(), user(name, None))));
-        }
-        if let Some(file) = &access.password_file {
-            for (name, hash) in passwords::read(file, &mut import.notes)? {
-                users.insert(name.clone(), user(&name, Some(hash)));
-            }
+            users.extend(rights.users().into_iter().map(|name| (name.to_owned(), (None, None))));
         }
         // The plugin decides on the users that it knows, even if they are in the password file.
         for client in rights.plugin_clients() {
-            let (name, client_id) = (&client.username, client.clientid.clone());
+            let name = &client.username;
             users.remove(name);
             if let Some(hash) = client.password_hash() {
-                users.insert(
-                    name.clone(),
-                    ImportedCredential { client_id, ..user(name, Some(hash)) },
-                );
+                let hash = checked_hash(&hash)
+                    .unwrap_or_else(|| lock_out("dynamic security", name, import));
+                users.insert(name.clone(), (Some(hash), client.clientid.clone()));
             }
         }
-        import.credentials.extend(users.into_values());
+        for (name, (hash, client_id)) in users {
+            let user = self.credential(&name, hash, rights.of_user(&name), &mut import.stops);
+            import.credentials.push(ImportedCredential { client_id, ..user });
+        }
         Ok(())
     }
 
@@ -125,7 +153,12 @@ impl<'a> Realm<'a> {
             return;
         }
         let mut add = |key, name, rules| {
-            import.credentials.push(self.credential(name, Some(NO_LOGIN.into()), rules));
+            import.credentials.push(self.credential(
+                name,
+                Some(NO_LOGIN.into()),
+                rules,
+                &mut import.stops,
+            ));
             let name = self.credential_name(name);
             import.settings.extend(open.clone().map(|listener| listener.setting(key, &name)));
         };
@@ -136,7 +169,11 @@ impl<'a> Realm<'a> {
     }
 
     fn add_certificates(&self, rights: &Rights, import: &mut Import) {
-        for (name, certificate) in certificates::credentials(rights) {
+        for (name, mut certificate) in certificates::credentials(rights) {
+            certificate
+                .rules
+                .iter_mut()
+                .for_each(|(_, rules)| fit(rules, &name, &mut import.stops));
             import.other_credentials.push(CredentialDraft {
                 id: None,
                 name: self.credential_name(&name),
@@ -152,13 +189,16 @@ impl<'a> Realm<'a> {
         &self,
         username: &str,
         hash: Option<String>,
-        rules: AuthRules,
+        mut rules: AuthRules,
+        stops: &mut Vec<String>,
     ) -> ImportedCredential {
+        fit(&mut rules, username, stops);
         ImportedCredential {
             name: Some(self.credential_name(username)),
             realm: Some(self.name.into()),
             username: Some(username.into()),
             password: hash.map(ImportedPassword::Hash),
+            publish: rules.publish,
             subscribe: rules.subscribe,
             rules: rules.rules,
             ..ImportedCredential::default()

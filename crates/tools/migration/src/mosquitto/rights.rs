@@ -1,14 +1,14 @@
 //! Combines the two sources of topic rules. Mosquitto asks the dynamic security plugin first, and
-//! the ACL file if the plugin has no decision.
+//! the ACL file if the plugin has no decision. go-auth is asked only if there is no ACL file.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use sluice_security::{Action, AuthRules, Operation, Rule};
 
 use super::access::Access;
-use super::acl::Acl;
-use super::dynamic_security::{ALL_TOPICS, Client, DynamicSecurity};
-use crate::ImportError;
+use super::acl::{Acl, Dialect};
+use super::dynamic_security::{Client, DynamicSecurity, all_topics};
+use crate::{Import, ImportError};
 
 pub(super) struct Rights {
     plugin: Option<DynamicSecurity>,
@@ -16,12 +16,20 @@ pub(super) struct Rights {
 }
 
 impl Rights {
-    pub(super) fn read(access: &Access, notes: &mut Vec<String>) -> Result<Self, ImportError> {
+    pub(super) fn read(access: &Access, import: &mut Import) -> Result<Self, ImportError> {
         let plugin_file = access.dynamic_security_file.as_deref();
         Ok(Self {
-            plugin: plugin_file.map(|path| DynamicSecurity::read(path, notes)).transpose()?,
-            acl: access.acl_file.as_deref().map(Acl::read).transpose()?,
+            plugin: plugin_file.map(|path| DynamicSecurity::read(path, import)).transpose()?,
+            acl: match (&access.acl_file, &access.go_auth) {
+                (Some(file), _) => Some(Acl::read(file, Dialect::Mosquitto, &mut import.stops)?),
+                (None, Some(plugin)) => plugin.acl(&mut import.stops)?,
+                (None, None) => None,
+            },
         })
+    }
+
+    pub(super) fn acl(&self) -> Option<&Acl> {
+        self.acl.as_ref()
     }
 
     pub(super) fn are_restricted(&self) -> bool {
@@ -63,8 +71,10 @@ impl Rights {
         if let Some(from_acl) = from_acl {
             // An ACL file allows every subscription, and checks each message.
             rules.extend(from_acl.rules.into_iter().flatten().flat_map(for_messages));
-            rules
-                .extend(ALL_TOPICS.map(|filter| rule(Action::Allow, Operation::Subscribe, filter)));
+            let topics = all_topics(&rules);
+            rules.extend(
+                topics.iter().map(|filter| rule(Action::Allow, Operation::Subscribe, filter)),
+            );
         }
         AuthRules { rules: Some(with_receive_rules_first(rules)), ..AuthRules::default() }
     }
@@ -86,17 +96,12 @@ fn for_messages(Rule { action, operation, filter }: Rule) -> impl Iterator<Item 
 fn with_receive_rules_first(rules: Vec<Rule>) -> Vec<Rule> {
     let (mut receive, others): (Vec<_>, Vec<_>) =
         rules.into_iter().partition(|rule| rule.operation == Operation::Receive);
-    for filter in ["#", "$SYS/#"] {
+    for filter in all_topics(&others).iter().map(String::as_str).chain(["$SYS/#"]) {
         if !receive.iter().any(|rule| rule.filter == filter) {
             receive.push(rule(Action::Deny, Operation::Receive, filter));
         }
     }
     // Several roles often have the same rule, and the number of rules is limited.
-    let mut distinct = Vec::new();
-    for rule in receive.into_iter().chain(others) {
-        if !distinct.contains(&rule) {
-            distinct.push(rule);
-        }
-    }
-    distinct
+    let mut seen = HashSet::new();
+    receive.into_iter().chain(others).filter(|rule| seen.insert(rule.clone())).collect()
 }

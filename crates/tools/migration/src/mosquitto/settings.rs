@@ -1,41 +1,32 @@
 //! Translates the settings of Mosquitto to those of Sluice.
 
-use super::access::{Access, is_access_key, plugin_notes};
+use super::access::{Access, is_access_line, report_plugins};
 use super::bridges::is_bridge_key;
 use super::config::{ConfigLine, MosquittoConfig};
 use super::listener::MosquittoListener;
-use super::listeners;
+use super::{listeners, options};
 use crate::Import;
 
-/// Settings that are not configurable in Sluice, each with the value that matches its behaviour.
-const FIXED_BEHAVIOUR: [(&str, &str); 3] = [
-    ("allow_zero_length_clientid", "true"),
-    ("queue_qos0_messages", "false"),
-    ("upgrade_outgoing_qos", "false"),
-];
-
-/// Settings that need no counterpart: Sluice logs to standard error, persists every change
-/// immediately, and leaves process management to systemd. The import itself still reads
-/// `per_listener_settings` and the `persistence*` settings.
-const NOT_NEEDED: [&str; 16] = [
-    "autosave_interval",
-    "autosave_on_changes",
-    "connection_messages",
-    "log_dest",
-    "log_facility",
-    "log_timestamp",
-    "log_timestamp_format",
-    "log_type",
-    "memory_limit",
+/// Settings that other functions look up, because they affect several of Sluice's, or the import.
+const READ_ELSEWHERE: [&str; 10] = [
+    "clientid_prefixes",
+    "max_packet_size",
+    "max_queued_messages",
+    "max_topic_alias",
+    "message_size_limit",
     "per_listener_settings",
     "persistence",
     "persistence_file",
     "persistence_location",
-    "pid_file",
-    "set_tcp_nodelay",
-    "user",
+    "persistent_client_expiration",
 ];
 
+/// The range of a listener's `max_payload_size`, which limits whole packets.
+const PACKET_BYTES: (u64, u64) = (128, 268_435_460);
+/// Room for the topic and the properties beside a payload of `message_size_limit`.
+const HEADER_BYTES: u64 = 1024;
+/// The default of both brokers.
+const TOPIC_ALIASES: u16 = 10;
 /// The highest value of `mqtt.persistent-session.device.persisted-messages.limit`.
 const MAX_QUEUE_LIMIT: usize = 100_000_000;
 /// Mosquitto's defaults for `max_queued_messages` and `max_inflight_messages`.
@@ -45,14 +36,14 @@ const DEFAULT_IN_FLIGHT: usize = 20;
 /// Adds the translated settings to `import`, and a note for the user about each Mosquitto setting
 /// that has no counterpart. Returns all listeners, including those that are not imported.
 pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<MosquittoListener> {
-    import.notes.extend(plugin_notes(config));
+    report_plugins(config, import);
     let mut listeners = read_listeners(config, import);
-    // This restriction applies to all listeners, wherever it appears.
-    for setting in config.settings.iter().filter(|line| line.key == "clientid_prefixes") {
-        listeners.iter_mut().for_each(|listener| set_on_listener(listener, setting, import));
-    }
+    // Even without topic rules, Mosquitto acknowledges and discards messages to `$SYS`.
+    import.settings.push(("security.mqtt.ignore-denied-publish".into(), "true".into()));
     set_expiry(config, import);
-    listeners::translate(&mut listeners, max_packet(config), import);
+    set_topic_aliases(config, import);
+    let max_packet = max_packet(config, import);
+    listeners::translate(&mut listeners, max_packet.as_deref(), import);
     listeners
 }
 
@@ -64,14 +55,10 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
     for setting in &config.settings {
         match setting.key.as_str() {
             "listener" => listeners.push(MosquittoListener::new(setting)),
-            key if is_access_key(key) || is_bridge_key(key) || NOT_NEEDED.contains(&key) => {}
-            key if FIXED_BEHAVIOUR.contains(&(key, setting.value.as_str())) => {}
+            key if is_access_line(setting)
+                || is_bridge_key(key)
+                || READ_ELSEWHERE.contains(&key) => {}
             "port" | "bind_address" => set_on_listener(&mut listeners[0], setting, import),
-            // See `max_packet`, `set_expiry` and `set_queue_limit`.
-            "max_packet_size"
-            | "message_size_limit"
-            | "persistent_client_expiration"
-            | "max_queued_messages" => {}
             _ => match translate_global(setting) {
                 Some(translated) => import.settings.push(translated),
                 None => set_on_listener(&mut listeners[setting.listener], setting, import),
@@ -93,7 +80,7 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
             let note = "port 1883: not imported; Mosquitto may listen on it, because some listener \
                         settings precede the first `listener` line; if clients use it, add \
                         `port 1883`";
-            import.notes.push(note.into());
+            import.stops.push(note.into());
         }
     }
     listeners
@@ -108,8 +95,13 @@ fn translate_global(setting: &ConfigLine) -> Option<(String, String)> {
         ("max_inflight_messages", value) => (IN_FLIGHT, value),
         ("global_max_connections", "-1") => ("listener.max_connections", "0"),
         ("global_max_connections", value) => ("listener.max_connections", value),
+        ("global_max_clients", "-1") => ("mqtt.sessions-limit", "0"),
+        ("global_max_clients", value) => ("mqtt.sessions-limit", value),
         ("max_keepalive", value) => ("mqtt.keep-alive.max-keep-alive", value),
-        ("sys_interval", value) => ("mqtt.sys-topics.interval-seconds", value),
+        ("sys_interval", value) => {
+            let is_too_long = value.parse().is_ok_and(|seconds: u64| seconds > 3600);
+            ("mqtt.sys-topics.interval-seconds", if is_too_long { "3600" } else { value })
+        }
         _ => return None,
     };
     Some((key.to_owned(), value.to_owned()))
@@ -117,16 +109,37 @@ fn translate_global(setting: &ConfigLine) -> Option<(String, String)> {
 
 fn set_on_listener(listener: &mut MosquittoListener, setting: &ConfigLine, import: &mut Import) {
     if !listener.set(setting) {
-        import.notes.push(format!("{}: Sluice has no such setting", setting.location()));
+        options::report(setting, import);
     }
 }
 
-/// Returns the lower of Mosquitto's packet and payload size limits. Sluice applies it to the whole
-/// packet. In both settings, 0 means unlimited.
-fn max_packet(config: &MosquittoConfig) -> Option<&str> {
-    let limits = ["max_packet_size", "message_size_limit"].map(|key| config.last(key));
-    let limits = limits.into_iter().flatten().filter(|bytes| *bytes != "0");
-    limits.min_by_key(|bytes| bytes.parse::<u64>().ok())
+/// Returns the lower of Mosquitto's packet and payload size limits, in which 0 means unlimited.
+fn max_packet(config: &MosquittoConfig, import: &mut Import) -> Option<String> {
+    let limit = |key| config.last(key)?.parse::<u64>().ok().filter(|bytes| *bytes > 0);
+    let for_payload = limit("message_size_limit").map(|bytes| bytes.saturating_add(HEADER_BYTES));
+    let Some(bytes) = limit("max_packet_size").into_iter().chain(for_payload).min() else {
+        let note = "clients cannot send packets above 10 MiB, unless you raise max_payload_size";
+        let key = ["max_packet_size", "message_size_limit"]
+            .into_iter()
+            .find(|key| config.last(key).is_some());
+        import.stops.extend(key.map(|key| format!("{key}: {note}")));
+        return None;
+    };
+    if for_payload == Some(bytes) {
+        import.notes.push(format!(
+            "message_size_limit: Sluice disconnects clients that send a packet above {bytes} bytes, \
+             instead of discarding the message"
+        ));
+    }
+    Some(bytes.clamp(PACKET_BYTES.0, PACKET_BYTES.1).to_string())
+}
+
+/// Sluice has one limit for all listeners, so it takes the highest.
+fn set_topic_aliases(config: &MosquittoConfig, import: &mut Import) {
+    let lines = config.settings.iter().filter(|line| line.key == "max_topic_alias");
+    let highest = lines.filter_map(|line| line.value.parse::<u16>().ok()).max();
+    let raised = highest.filter(|count| *count > TOPIC_ALIASES);
+    import.settings.extend(raised.map(|count| ("mqtt.topic.alias-max".into(), count.to_string())));
 }
 
 /// Translates `persistent_client_expiration`. Without it, Mosquitto keeps sessions forever, which
@@ -189,7 +202,7 @@ mod tests {
         let mut import = Import::default();
         let access = translate(&config, &mut import).swap_remove(0).access;
         let pairs = import.settings.iter().map(|(key, value)| format!("{key}={value}"));
-        (pairs.collect(), import.notes, access)
+        (pairs.collect(), [import.stops, import.notes].concat(), access)
     }
 
     #[test]
@@ -220,8 +233,8 @@ mod tests {
 
     #[test]
     fn the_lower_size_limit_applies() {
-        let (settings, ..) = translated("max_packet_size 1000\nmessage_size_limit 200");
-        assert!(settings.contains(&"listener.tcp.netty.max_payload_size=200".to_owned()));
+        let (settings, ..) = translated("max_packet_size 2000\nmessage_size_limit 200");
+        assert!(settings.contains(&"listener.tcp.netty.max_payload_size=1224".to_owned()));
     }
 
     #[test]
@@ -293,7 +306,7 @@ mod tests {
     fn a_listener_with_pre_shared_keys_is_not_imported() {
         let (settings, notes, _) = translated("listener 8883\npsk_hint h\nlistener 1884");
         assert!(settings.contains(&"listener.tcp.bind_port=1884".to_owned()), "{settings:?}");
-        assert!(notes[1].contains("pre-shared keys"), "{notes:?}");
+        assert!(notes[0].contains("pre-shared keys"), "{notes:?}");
     }
 
     #[test]

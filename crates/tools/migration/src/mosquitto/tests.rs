@@ -37,7 +37,8 @@ fn allows_anonymous(import: &Import) -> bool {
 
 #[track_caller]
 fn assert_note(import: &Import, text: &str) {
-    assert!(import.notes.concat().contains(text), "{text}: {:?}", import.notes);
+    let report = [&import.stops[..], &import.notes].concat();
+    assert!(report.concat().contains(text), "{text}: {report:?}");
 }
 
 #[test]
@@ -127,8 +128,7 @@ fn included_files_are_read_as_in_mosquitto() {
 fn a_listener_with_a_restriction_that_sluice_lacks_is_skipped() {
     for config in [
         "listener 1\nmount_point a/",
-        "listener 1\nbind_interface lo",
-        "clientid_prefixes a\nlistener 1",
+        "listener 1\nenable_proxy_protocol 2\nrequire_certificate true",
         "listener 1\nprotocol http_api",
     ] {
         let error = try_read(config, &[]).err().expect("no listener is left").to_string();
@@ -226,29 +226,4 @@ fn no_line_of_a_password_file_disappears_silently() {
     let import = read("password_file @/users", &[("users", "a:$6$x$y\n\nb\na:$6$x$z")]);
     assert_note(&import, "users:3: ignored");
     assert_note(&import, "users:4: replaces an earlier password");
-}
-
-#[test]
-fn a_bridge_is_translated() {
-    let import = read(
-        "connection north\naddresses a.test:8883 b.test\nclientid edge\nusername u\npassword p w\n\
-         bridge_cafile ca\nbridge_protocol_version mqttv50\ncleansession true\nnotifications 0\n\
-         topic \"a b/#\" BOTH 1 \"\" site/ # comment\ntopic #\n\
-         connection south\naddress c.test\nbridge_psk 00\ntopic #",
-        &[("ca", "CA")],
-    );
-    let topic = |pattern, direction, qos, remote| {
-        json!({ "pattern": pattern, "direction": direction, "qos": qos, "localPrefix": "",
-            "remotePrefix": remote })
-    };
-    let expected = json!({
-        "host": "a.test", "port": 8883, "ssl": true, "clientId": "edge", "mqttVersion": 5,
-        "singleConnection": true, "cleanSession": true,
-        "credentials": { "type": "basic", "username": "u", "password": "p w", "caCert": "CA" },
-        "topics": [topic("a b/#", "both", 1, "site/"), topic("#", "out", 0, "")],
-    });
-    assert_eq!(import.bridges.len(), 1);
-    assert_eq!(import.bridges[0].configuration["clientConfiguration"], expected);
-    assert_note(&import, "only the first address");
-    assert_note(&import, "connection south: not imported");
 }

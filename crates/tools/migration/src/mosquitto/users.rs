@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use sluice_security::{AuthRules, CredentialValue, owner_of_certificate, owner_of_user};
+use sluice_security::{
+    AuthRules, Block, BlockType, CredentialValue, MatchTarget, owner_of_certificate, owner_of_user,
+};
 
+use super::config::MosquittoConfig;
 use super::listener::{Login, MosquittoListener};
 use super::realm::Realm;
 use crate::{Import, ImportError};
@@ -22,6 +25,8 @@ pub(super) struct Users {
     login: Option<Login>,
     /// Whether any listener of Mosquitto accepts anonymous clients.
     allows_anonymous: bool,
+    /// Whether there are more users, in a database.
+    has_database: bool,
 }
 
 impl Users {
@@ -45,15 +50,16 @@ impl Users {
         // If certificate users were imported, assume that the remaining names belong to them.
         let unknown: Vec<_> =
             names_with_rules.into_iter().filter(|name| !names.contains(name)).collect();
-        if !unknown.is_empty() && import.other_credentials.is_empty() {
+        let has_database = imported.iter().any(|listener| listener.uses_database());
+        if !unknown.is_empty() && !has_database && import.other_credentials.is_empty() {
             import.notes.push(format!(
                 "these users have rules, but are not imported, because they have no password or \
                  are disabled: {}",
                 unknown.join(", ")
             ));
         }
-        adapt_to_rules(import);
-        Ok(Self { names, login, allows_anonymous })
+        adapt_to_rules(has_database, import);
+        Ok(Self { names, login, allows_anonymous, has_database })
     }
 
     /// Returns the owner of a session whose client last connected as `username`. If it is unclear
@@ -65,7 +71,11 @@ impl Users {
             // The session may be anonymous despite its user name: Mosquitto 2.0.11 stores an
             // anonymous session with the user name of an earlier session.
             Login::Password if self.allows_anonymous => None,
-            Login::Password => self.names.contains(username).then(|| owner_of_user(username)),
+            Login::Password => {
+                let is_known =
+                    self.names.contains(username) || (self.has_database && !username.is_empty());
+                is_known.then(|| owner_of_user(username))
+            }
             Login::CommonName => (!username.is_empty()).then(|| owner_of_certificate(username)),
             Login::Subject => None,
         }
@@ -78,12 +88,43 @@ fn set_providers(listeners: &[&MosquittoListener], import: &mut Import) {
     import
         .settings
         .extend(providers.iter().flatten().map(|(_, key)| ((*key).into(), "true".into())));
+    let has_database = listeners.iter().any(|listener| listener.uses_database());
+    import
+        .settings
+        .extend(has_database.then(|| ("security.mqtt.database.enabled".into(), "true".into())));
     for listener in listeners {
         // A client with a certificate is anonymous only on a listener that does not use `x509`.
-        if providers.len() > 1 || listener.requires_certificate() {
+        if providers.len() > 1 || has_database || listener.requires_certificate() {
             let name = listener.provider().map_or("none", |(name, _)| name);
-            import.settings.push(listener.setting("auth_providers", name));
+            let database = if listener.uses_database() { ",database" } else { "" };
+            import.settings.push(listener.setting("auth_providers", &format!("{name}{database}")));
         }
+    }
+}
+
+/// Translates `clientid_prefixes` to a block of all other client IDs.
+pub(super) fn block_other_prefixes(
+    config: &MosquittoConfig,
+    now_s: u64,
+) -> Result<Option<Block>, ImportError> {
+    let Some(line) = config.settings.iter().rfind(|line| line.key == "clientid_prefixes") else {
+        return Ok(None);
+    };
+    // Each alternative matches the IDs that end, or differ from the prefix, at one position.
+    let alternatives = line.value.chars().enumerate().map(|(position, character)| {
+        format!(".{{{position}}}([^{}].*)?", regex::escape(&character.to_string()))
+    });
+    let block = Block {
+        kind: BlockType::Regex,
+        value: alternatives.collect::<Vec<_>>().join("|"),
+        target: Some(MatchTarget::ByClientId),
+        description: Some(format!("client IDs that do not start with {}", line.value)),
+        expires_at_ms: None,
+        created_ms: now_s * 1000,
+    };
+    match block.invalid_reason() {
+        Some(_) => Err(line.error("the prefix is empty or too long")),
+        None => Ok(Some(block)),
     }
 }
 
@@ -102,7 +143,7 @@ fn set_anonymous_access(listeners: &[&MosquittoListener], import: &mut Import) {
 }
 
 /// Adds the setting and the notes that only clients with topic rules need.
-fn adapt_to_rules(import: &mut Import) {
+fn adapt_to_rules(has_database: bool, import: &mut Import) {
     let mut lists: Vec<_> =
         import.credentials.iter().filter_map(|user| user.rules.as_ref()).collect();
     for draft in &import.other_credentials {
@@ -112,32 +153,26 @@ fn adapt_to_rules(import: &mut Import) {
             );
         }
     }
-    if lists.is_empty() {
+    if lists.is_empty() && !has_database {
         return;
     }
     import.settings.push(("security.mqtt.ignore-denied-will".into(), "true".into()));
-    let note = "Sluice disconnects an MQTT 3 client that publishes to a denied topic at QoS 1 or 2; \
-                Mosquitto acknowledges such a message, and discards it";
-    import.notes.push(note.into());
     if lists.into_iter().flatten().any(|rule| rule.filter.contains("${clientId}")) {
         import.notes.push(CLIENT_ID_NOTE.into());
     }
 }
 
-/// Adds the clients that are known to be affected to the note on client IDs.
+/// Names the clients that are known to be affected by the note on client IDs.
 pub(super) fn note_refused_client_ids(import: &mut Import) {
     let ids = import.sessions.iter().map(|session| session.client_id.as_str());
     let refused: Vec<&str> = ids.filter(|id| id.contains(['/', '+', '#'])).collect();
-    if let Some(note) = import.notes.iter_mut().find(|note| *note == CLIENT_ID_NOTE)
-        && !refused.is_empty()
-    {
-        *note += &format!(": {}", refused.join(", "));
+    if !refused.is_empty() && import.notes.iter().any(|note| note == CLIENT_ID_NOTE) {
+        import.stops.push(format!("{CLIENT_ID_NOTE}: {}", refused.join(", ")));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::config::MosquittoConfig;
     use super::super::settings;
     use super::*;
 
@@ -187,7 +222,7 @@ mod tests {
         ] {
             let (_, import) = read(&lines);
             assert_eq!(import.other_credentials.is_empty(), skip_reason.is_some(), "{lines}");
-            assert!(import.notes.concat().contains(skip_reason.unwrap_or_default()), "{lines}");
+            assert!(import.stops.concat().contains(skip_reason.unwrap_or_default()), "{lines}");
         }
     }
 

@@ -1,0 +1,108 @@
+//! The options of `mosquitto.conf` that Sluice has no setting for, and what this means for clients.
+
+use super::config::ConfigLine;
+use crate::Import;
+
+/// Clients do not notice these options. Sluice logs to standard error, persists every change
+/// immediately, and leaves process management to systemd. The list includes those of Mosquitto 1.
+const WITHOUT_EFFECT: [&str; 21] = [
+    "autosave_interval",
+    "autosave_on_changes",
+    "connection_messages",
+    "log_facility",
+    "log_timestamp",
+    "log_timestamp_format",
+    "log_type",
+    "max_topic_alias_broker",
+    "memory_limit",
+    "pid_file",
+    "retain_expiry_interval",
+    "retry_interval",
+    "set_tcp_nodelay",
+    "store_clean_interval",
+    "user",
+    "websockets_log_level",
+    // Sluice never lets a name act as a wildcard.
+    "auth_plugin_deny_special_chars",
+    // These matter only together with an option that is reported.
+    "psk_file",
+    "tls_engine",
+    "tls_engine_kpass_sha1",
+    "tls_keyform",
+];
+/// Sluice's limit for the HTTP request that opens a WebSocket.
+const UPGRADE_BYTES: u64 = 8192;
+
+enum Effect {
+    None,
+    Differs(&'static str),
+    Stops(&'static str),
+}
+
+/// Adds the line to the report, unless Sluice behaves like Mosquitto without it.
+pub(super) fn report(line: &ConfigLine, import: &mut Import) {
+    match effect(&line.key, line.value.split_whitespace().next().unwrap_or_default()) {
+        Effect::None => {}
+        Effect::Differs(text) => import.notes.push(format!("{}: {text}", line.location())),
+        Effect::Stops(text) => import.stops.push(format!("{}: {text}", line.location())),
+    }
+}
+
+fn effect(key: &str, value: &str) -> Effect {
+    let differs = |applies, text| if applies { Effect::Differs(text) } else { Effect::None };
+    let stops = |applies, text| if applies { Effect::Stops(text) } else { Effect::None };
+    let is_on = value == "true";
+    match key {
+        "accept_protocol_versions" => Effect::Differs("clients may use every version of MQTT"),
+        "allow_duplicate_messages" => {
+            differs(is_on, "clients with overlapping subscriptions get each message only once")
+        }
+        "allow_zero_length_clientid" => differs(!is_on, "clients without an ID may connect"),
+        "auto_id_prefix" | "listener_auto_id_prefix" => {
+            Effect::Differs("clients without an ID get one without this prefix")
+        }
+        "check_retain_source" => {
+            differs(is_on, "clients still get a retained message whose publisher has lost access")
+        }
+        "max_inflight_bytes" | "max_queued_bytes" => differs(
+            value != "0",
+            "the number of messages is limited, so clients can get more bytes",
+        ),
+        "max_qos" => differs(value != "2", "clients may use every QoS"),
+        "retain_available" => differs(!is_on, "clients may retain messages"),
+        "dhparamfile" => Effect::Stops(
+            "clients that have DHE cipher suites, but none with ECDHE, cannot connect",
+        ),
+        "disable_client_cert_date_checks" => stops(
+            is_on,
+            "clients whose certificate has expired or is not valid yet cannot connect; renew it",
+        ),
+        "enable_control_api" => {
+            stops(is_on, "clients of $CONTROL/broker/v1 get no answers; use the REST API")
+        }
+        "http_dir" => Effect::Stops("HTTP clients cannot load these files; use a web server"),
+        "log_dest" => stops(
+            value == "topic",
+            "clients that subscribe to $SYS/broker/log/# get nothing; use client events \
+             (docs/sys-topics.md)",
+        ),
+        "packet_buffer_size" | "websockets_headers_size" => stops(
+            value.parse().is_ok_and(|bytes: u64| bytes > UPGRADE_BYTES),
+            "WebSocket clients that send more than 8 KiB of headers and cookies cannot connect",
+        ),
+        "queue_qos0_messages" => stops(
+            is_on,
+            "clients miss QoS 0 messages while they are offline; publish and subscribe with QoS 1",
+        ),
+        "tls_version" => stops(
+            value != "tlsv1.2",
+            "clients without TLS 1.2 or 1.3 cannot connect; end their TLS at a proxy",
+        ),
+        "upgrade_outgoing_qos" => stops(
+            is_on,
+            "clients get messages with at most the publisher's QoS, and can miss those with QoS 0; \
+             publish with QoS 1",
+        ),
+        _ => differs(!WITHOUT_EFFECT.contains(&key), "ignored, because it is an unknown option"),
+    }
+}

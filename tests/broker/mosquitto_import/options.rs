@@ -1,0 +1,190 @@
+//! Every option of `mosquitto.conf` in Mosquitto 2.0 and 2.1, and what the import does with it.
+//!
+//! In the lists, `;` separates options. `A & B` tests the option B in a file that also has A.
+
+use std::fs;
+
+use sluice_migration::{Import, mosquitto};
+use tempfile::TempDir;
+
+use crate::migration::valid_user;
+
+const BASE: &str = "listener 1\nlistener 2\ncertfile pem\n";
+const BRIDGE: &str = "listener 1\nconnection c\naddress h\ntopic # out\nbridge_cafile pem\n";
+
+const IMPORTED: &str = "
+    password_file passwd & acl_file acl; allow_anonymous true; bind_address 127.0.0.1;
+    bind_interface lo; cafile pem; capath cas; certfile cas/00000000.0; clientid_prefixes a;
+    crlfile pem; enable_proxy_protocol 2; global_max_clients 5; global_max_connections 5;
+    include_dir more; keyfile pem; listener 3; listener_allow_anonymous true; max_connections 5;
+    max_inflight_messages 5; max_keepalive 5; max_packet_size 500; max_queued_messages 5;
+    max_topic_alias 50; message_size_limit 500; password_file passwd;
+    allow_anonymous true & per_listener_settings true; persistence true; retained_persistence true;
+    persistence true & persistence_file none; persistence_file other.db & persistence true & persistence_location more;
+    persistent_client_expiration 1d; port 3; protocol websockets; require_certificate true;
+    socket_domain ipv6; sys_interval 5; tls_version tlsv1.3; use_username_as_clientid true;
+    require_certificate true & use_identity_as_username true;
+    require_certificate true & use_subject_as_username true;
+    protocol websockets & websockets_origin https://example.org;
+    plugin mosquitto_password_file.so & plugin_opt_password_file passwd;
+    global_plugin mosquitto_password_file.so & plugin_opt_password_file passwd;
+    auth_plugin go-auth.so & auth_opt_backends files & auth_opt_password_path go-passwd;
+    plugin_load p mosquitto_password_file.so & plugin_opt_password_file passwd & plugin_use p";
+
+const WITHOUT_EFFECT: &str = "
+    allow_duplicate_messages false; allow_zero_length_clientid true;
+    auth_plugin_deny_special_chars true; autosave_interval 5; autosave_on_changes true;
+    check_retain_source false; ciphers ECDHE-RSA-AES128-GCM-SHA256:!aNULL;
+    ciphers_tls1.3 TLS_AES_128_GCM_SHA256; connection_messages true;
+    disable_client_cert_date_checks false; enable_control_api 0; log_dest stdout; log_facility 1;
+    log_timestamp true; log_timestamp_format %s; log_type all; max_inflight_bytes 0; max_qos 2;
+    max_queued_bytes 0; max_topic_alias_broker 5; memory_limit 5; packet_buffer_size 4096;
+    pid_file p; psk_file keys; queue_qos0_messages false; retain_available true;
+    retain_expiry_interval 5; retry_interval 5; set_tcp_nodelay true; tls_engine e;
+    tls_engine_kpass_sha1 0; tls_keyform pem; tls_version tlsv1.2; upgrade_outgoing_qos false;
+    user u; websockets_headers_size 4096; websockets_log_level 1";
+
+const DIFFERENT: &str = "
+    accept_protocol_versions 5; allow_duplicate_messages true; allow_zero_length_clientid false;
+    auto_id_prefix a; check_retain_source true; listener_auto_id_prefix a; max_inflight_bytes 5;
+    max_qos 1; maximum_qos 1; max_queued_bytes 5; plugin mosquitto_sparkplug_aware.so;
+    retain_available false";
+
+const STOPPING: &str = "
+    bind_interface eth0; require_certificate true & cafile pem & capath cas; ciphers AES128-SHA;
+    ciphers HIGH; ciphers_tls1.3 TLS_AES_128_CCM_SHA256; dhparamfile d;
+    disable_client_cert_date_checks true; enable_control_api true; http_dir d; log_dest topic;
+    message_size_limit 0; mount_point a/; packet_buffer_size 9000; plugin other.so;
+    plugin mosquitto_persist_sqlite.so; plugin mosquitto_message_timestamp.so; protocol http_api;
+    listener 3 & enable_proxy_protocol 2 & proxy_protocol_v2_require_tls true; psk_hint h;
+    queue_qos0_messages true; tls_keyform engine; tls_version tlsv1.1; upgrade_outgoing_qos true;
+    websockets_headers_size 9000";
+
+const IMPORTED_FOR_BRIDGES: &str = "
+    address i; addresses i; bridge_alpn a; bridge_cafile cas/00000000.0; bridge_capath cas;
+    bridge_keyfile pem & bridge_certfile pem; bridge_certfile pem & bridge_keyfile pem;
+    bridge_insecure true; bridge_outgoing_retain false; bridge_protocol_version mqttv31;
+    bridge_protocol_version mqttv50 & bridge_session_expiry_interval 5;
+    connection d & address h & topic a & bridge_tls_use_os_certs true; cleansession true;
+    clientid a; keepalive_interval 9; topic a out 1 & local_cleansession true; notification_topic a;
+    notifications false; notifications_local_only true; username u & password p; remote_clientid a;
+    remote_username u & remote_password p; remote_username u; topic a in; try_private false";
+
+const WITHOUT_EFFECT_ON_BRIDGES: &str = "
+    bridge_attempt_unsubscribe false; bridge_max_topic_alias 5; bridge_receive_maximum 5;
+    bridge_reload_type lazy; bridge_tcp_keepalive 1 1 1; bridge_tcp_user_timeout 5;
+    bridge_tls_version tlsv1.2; idle_timeout 5; local_clientid a; local_password p;
+    local_username u; restart_timeout 5; round_robin true; start_type automatic; threshold 5";
+
+const DIFFERENT_FOR_BRIDGES: &str =
+    "bridge_max_packet_size 500; bridge_require_ocsp true; start_type lazy";
+
+const STOPPING_BRIDGES: &str = "
+    addresses h i; bridge_bind_address 127.0.0.1; bridge_ciphers AES128-SHA;
+    bridge_ciphers_tls1.3 TLS_AES_128_CCM_SHA256; bridge_identity a; bridge_psk 00;
+    bridge_tls_version tlsv1.1";
+
+#[derive(Debug, PartialEq)]
+enum Outcome {
+    Imported,
+    WithoutEffect,
+    Different,
+    Stopping,
+}
+
+struct Files(TempDir);
+
+impl Files {
+    fn new() -> Self {
+        let folder = TempDir::new().unwrap();
+        let database =
+            include_bytes!("../../../crates/tools/migration/src/mosquitto/testdata/mosquitto.db");
+        let files: [(&str, &[u8]); 9] = [
+            ("acl", b"pattern a"),
+            ("cas/00000000.0", include_bytes!("../../data/tls/rsa.pem")),
+            (
+                "go-passwd",
+                b"a:PBKDF2$sha256$9$c2FsdA==$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=",
+            ),
+            ("keys", b"boiler:c0ffee\ngate:c0ffee"),
+            ("more/a.conf", b"max_keepalive 9"),
+            ("more/other.db", database),
+            ("mosquitto.db", database),
+            ("passwd", &valid_user().into_bytes()),
+            ("pem", include_bytes!("../../data/tls/ec.pem")),
+        ];
+        for (name, content) in files {
+            let path = folder.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        }
+        Self(folder)
+    }
+
+    fn read(&self, config: &str) -> Import {
+        let path = self.0.path().join("conf");
+        fs::write(&path, config.replace(" & ", "\n")).unwrap();
+        mosquitto::read(&path, 0).unwrap_or_else(|error| panic!("{config}: {error}"))
+    }
+
+    fn outcome(&self, base: &str, case: &str) -> Outcome {
+        let context = case.rsplit_once(" & ").map_or("", |(context, _)| context);
+        let [before, after] = [context, case].map(|lines| self.read(&format!("{base}{lines}")));
+        assert!(!after.notes.concat().contains("unknown"), "{case}: {:?}", after.notes);
+        // Most of these files have no users.
+        let is_new =
+            |stop: &&String| !before.stops.contains(stop) && !stop.contains("neither passwords");
+        if let Some(stop) = after.stops.iter().find(is_new) {
+            assert!(stop.contains("clients") || base == BRIDGE, "{stop}");
+            Outcome::Stopping
+        } else if content(&before) != content(&after) {
+            Outcome::Imported
+        } else if after
+            .notes
+            .iter()
+            .any(|note| !before.notes.contains(note) && !note.contains("; using "))
+        {
+            Outcome::Different
+        } else {
+            Outcome::WithoutEffect
+        }
+    }
+}
+
+pub(super) fn read(config: &str) -> Import {
+    Files::new().read(config)
+}
+
+fn content(import: &Import) -> String {
+    let users: Vec<_> = import.credentials.iter().map(|user| &user.rules).collect();
+    let bridges: Vec<_> = import.bridges.iter().map(|bridge| &bridge.configuration).collect();
+    format!("{:?}", (&import.settings, users, bridges, &import.blocks, import.sessions.len()))
+}
+
+#[test]
+fn every_option_is_imported_or_has_no_effect_or_is_reported() {
+    let files = Files::new();
+    let mut wrong = Vec::new();
+    for (expected, general, of_bridges) in [
+        (Outcome::Imported, IMPORTED, IMPORTED_FOR_BRIDGES),
+        (Outcome::WithoutEffect, WITHOUT_EFFECT, WITHOUT_EFFECT_ON_BRIDGES),
+        (Outcome::Different, DIFFERENT, DIFFERENT_FOR_BRIDGES),
+        (Outcome::Stopping, STOPPING, STOPPING_BRIDGES),
+    ] {
+        for (base, list) in [(BASE, general), (BRIDGE, of_bridges)] {
+            let outcomes =
+                list.split(';').map(str::trim).map(|case| (case, files.outcome(base, case)));
+            wrong.extend(outcomes.filter(|(_, outcome)| *outcome != expected));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+#[test]
+fn the_report_names_the_clients_of_pre_shared_keys_and_cbc_suites() {
+    let lines = "ciphers ECDHE-ECDSA-AES256-SHA384 & listener 3 & psk_hint h & psk_file keys";
+    let stops = read(&format!("{BASE}{lines}")).stops.concat();
+    for expected in ["no CBC", "(ECDHE-ECDSA-AES256-SHA384)", "clients boiler, gate cannot"] {
+        assert!(stops.contains(expected) && !stops.contains("c0ffee"), "{expected}: {stops}");
+    }
+}
