@@ -1,6 +1,7 @@
 //! Authenticates clients with an external HTTP service. A slow or unavailable service delays only
 //! the clients that reach this provider, and only for a limited time.
 
+mod emqx;
 mod request;
 mod response;
 mod stored;
@@ -10,12 +11,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use emqx::EmqxDialect;
 use hmac::{Hmac, KeyInit, Mac};
 use hyper::Method;
 use hyper::body::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use hyper::header::HeaderMap;
 use parking_lot::Mutex;
-use request::RequestTemplate;
+use request::{FilledRequest, RequestTemplate};
 use response::{Decision, Defaults, check_available, decision};
 use sha2::Sha256;
 use sluice_limits::{self as limits, KB};
@@ -82,6 +84,7 @@ struct HttpConfig {
     cache_ttl: Duration,
     require_rules: bool,
     defaults: Defaults,
+    emqx: Option<EmqxDialect>,
 }
 
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
@@ -112,6 +115,7 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
     HttpConfig {
         method: if is_post { Method::POST } else { Method::GET },
         defaults: Defaults::default(),
+        emqx: EmqxDialect::read(r),
         body: r.text("security.mqtt.http.body").map(str::to_owned),
         content_type: text(r, "security.mqtt.http.content-type"),
         max_parallel,
@@ -140,6 +144,7 @@ struct HttpAuthenticator {
     client: HttpClient,
     template: RequestTemplate,
     defaults: Defaults,
+    emqx: Option<EmqxDialect>,
     require_rules: bool,
     /// One permit for each simultaneous request.
     permits: Semaphore,
@@ -226,6 +231,7 @@ impl HttpAuthenticator {
             client: HttpClient::new(&config.service).map_err(|error| error.to_string())?,
             template,
             defaults: config.defaults.clone(),
+            emqx: config.emqx.clone(),
             require_rules: config.require_rules,
             permits: Semaphore::new(config.max_parallel),
             waiting: Mutex::default(),
@@ -242,7 +248,7 @@ impl HttpAuthenticator {
         if let Some(decision) = self.cached(&key) {
             return Ok(outcome(decision, attempt, &self.template));
         }
-        let (method, path, body) = match self.template.fill(attempt) {
+        let request = match self.template.fill(attempt) {
             Ok(request) => request,
             Err(reason) => return Ok(AuthOutcome::Skipped(reason)),
         };
@@ -254,14 +260,11 @@ impl HttpAuthenticator {
         let Ok(probe_permit) = self.pass_circuit_breaker() else {
             return Ok(AuthOutcome::Unavailable("the service is unavailable".into()));
         };
-        let result = self.send(method, &path, body).await;
+        let result = self.send(request).await;
         drop((probe_permit, waiting_client));
         Ok(match result {
             Ok(response) => {
-                let mut decision = decision(&response, &self.defaults);
-                if let Decision::Success { rules, .. } = &mut decision {
-                    MISSING_RULES.deny_or_log(rules, self.require_rules, attempt.client_id);
-                }
+                let decision = self.interpret(&response, attempt);
                 self.add_to_cache(key, &decision);
                 outcome(decision, attempt, &self.template)
             }
@@ -269,16 +272,20 @@ impl HttpAuthenticator {
         })
     }
 
-    async fn send(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<(HeaderValue, Vec<u8>)>,
-    ) -> Result<HttpResponse, String> {
-        let (content_type, body) = body.unzip();
-        let headers = content_type.map(|value| (CONTENT_TYPE, value)).into_iter().collect();
-        let body = Bytes::from(body.unwrap_or_default());
-        let result = self.client.request(method, path, headers, body).await;
+    fn interpret(&self, response: &HttpResponse, attempt: &ConnectAttempt<'_>) -> Decision {
+        if let Some(emqx) = &self.emqx {
+            return emqx.decision(response, attempt);
+        }
+        let mut decision = decision(response, &self.defaults);
+        if let Decision::Success { rules, .. } = &mut decision {
+            MISSING_RULES.deny_or_log(rules, self.require_rules, attempt.client_id);
+        }
+        decision
+    }
+
+    async fn send(&self, request: FilledRequest) -> Result<HttpResponse, String> {
+        let FilledRequest { method, path, headers, body } = request;
+        let result = self.client.request(method, &path, headers, body.into()).await;
         if matches!(result, Err(RequestError::InvalidPath)) {
             // The client's values made the URL too long, so nothing was sent. If this counted as a
             // failure, any client could open the circuit breaker.

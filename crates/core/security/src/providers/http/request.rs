@@ -4,7 +4,7 @@
 //! unchanged.
 
 use hyper::Method;
-use hyper::header::HeaderValue;
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use serde_json::json;
 use sluice_outbound::{percent_encode, split_url};
 
@@ -23,6 +23,9 @@ pub(super) struct RequestTemplate {
     body: Option<PlaceholderTemplate>,
     content_type: HeaderValue,
     body_escaping: Escaping,
+    url_escaping: Escaping,
+    /// Only in EMQX's dialect. Otherwise, headers are plain text.
+    headers: Vec<(HeaderName, PlaceholderTemplate)>,
 }
 
 pub(super) const PLACEHOLDERS: [&str; 5] =
@@ -33,11 +36,18 @@ pub(super) const PLACEHOLDERS: [&str; 5] =
 enum Escaping {
     Json,
     PercentEncoded,
+    /// With `+` for a space, as EMQX writes it even in a path.
+    Form,
     Plain,
 }
 
-/// The method, the path with its query, and except for GET the content type and the body.
-pub(super) type FilledRequest = (Method, String, Option<(HeaderValue, Vec<u8>)>);
+pub(super) struct FilledRequest {
+    pub(super) method: Method,
+    /// With the query.
+    pub(super) path: String,
+    pub(super) headers: HeaderMap,
+    pub(super) body: String,
+}
 
 impl RequestTemplate {
     pub(super) fn new(config: &HttpConfig) -> Result<Self, String> {
@@ -47,10 +57,17 @@ impl RequestTemplate {
         if PlaceholderTemplate::parse(host, &PLACEHOLDERS)?.has_placeholders() {
             return Err("the URL may only contain placeholders after the host".into());
         }
+        let url_escaping =
+            if config.emqx.is_some() { Escaping::Form } else { Escaping::PercentEncoded };
+        let mut headers = Vec::new();
+        for (name, value) in config.service.headers.iter().filter(|_| config.emqx.is_some()) {
+            let name = name.parse().map_err(|_| "invalid header name")?;
+            headers.push((name, PlaceholderTemplate::parse(value, &PLACEHOLDERS)?));
+        }
         let content_type = config.content_type.to_ascii_lowercase();
         let body_escaping = match content_type.as_str() {
             text if text.contains("json") => Escaping::Json,
-            text if text.contains("x-www-form-urlencoded") => Escaping::PercentEncoded,
+            text if text.contains("x-www-form-urlencoded") => url_escaping,
             _ => Escaping::Plain,
         };
         let body =
@@ -69,6 +86,8 @@ impl RequestTemplate {
             content_type: HeaderValue::from_str(&config.content_type)
                 .map_err(|_| "invalid content type")?,
             body_escaping,
+            url_escaping,
+            headers,
         })
     }
 
@@ -77,6 +96,7 @@ impl RequestTemplate {
         let has_it = |part: &PlaceholderTemplate| part.uses("username");
         has_it(&self.path)
             || has_it(&self.query)
+            || self.headers.iter().any(|(_, value)| has_it(value))
             || (self.method != Method::GET && self.body.as_ref().is_none_or(has_it))
     }
 
@@ -114,17 +134,35 @@ impl RequestTemplate {
             })
             .to_string(),
         };
-        let body =
-            (self.method != Method::GET).then(|| (self.content_type.clone(), body().into_bytes()));
+        let mut headers = HeaderMap::new();
+        for (name, template) in &self.headers {
+            let text = fill(template, Escaping::Plain);
+            // The service would drop outer spaces, and so verify another name than the client's.
+            let has_outer_space = |placeholder: &&str| {
+                template.uses(placeholder)
+                    && value(placeholder).is_some_and(|it| it != it.trim_ascii())
+            };
+            let header = HeaderValue::from_str(&text)
+                .ok()
+                .filter(|_| !PLACEHOLDERS.iter().any(has_outer_space));
+            headers.insert(
+                name,
+                header.ok_or_else(|| format!("a value does not fit into the header {name}"))?,
+            );
+        }
+        let has_body = self.method != Method::GET;
+        headers.extend(has_body.then(|| (CONTENT_TYPE, self.content_type.clone())));
+        let body = if has_body { body() } else { String::new() };
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
             // Without this check, a client could get accepted by selecting a path that always
             // returns 200.
             text if changes_path(text) => {
                 Err(format!("{name} is not a valid segment of a URL path"))
             }
-            text => Ok(percent_encode(text)),
+            text => Ok(self.url_escaping.escape(text)),
         })?;
-        Ok((self.method.clone(), path + &fill(&self.query, Escaping::PercentEncoded), body))
+        let path = path + &fill(&self.query, self.url_escaping);
+        Ok(FilledRequest { method: self.method.clone(), path, headers, body })
     }
 }
 
@@ -141,6 +179,7 @@ impl Escaping {
         match self {
             Escaping::Plain => value.to_owned(),
             Escaping::PercentEncoded => percent_encode(value),
+            Escaping::Form => form_urlencoded::byte_serialize(value.as_bytes()).collect(),
             Escaping::Json => {
                 let quoted = serde_json::Value::from(value).to_string();
                 quoted[1..quoted.len() - 1].to_owned()
@@ -170,9 +209,8 @@ mod tests {
             peer: &peer,
         };
         let template = RequestTemplate::new(&config).expect("the settings are valid");
-        let (_, path, body) = template.fill(&attempt).expect("the password is valid UTF-8");
-        let (_, body) = body.expect("a POST request has a body");
-        (path, String::from_utf8(body).expect("the body is valid UTF-8"))
+        let request = template.fill(&attempt).expect("the password is valid UTF-8");
+        (request.path, request.body)
     }
 
     #[test]

@@ -62,6 +62,7 @@ pub(crate) fn from_json(json: &str, only_public_addresses: bool) -> Built {
         // Like TBMQ, ask at each login, and deny an operation that the service's rules omit.
         cache_ttl: Duration::ZERO,
         require_rules: true,
+        emqx: None,
         defaults: Defaults {
             client_type: stored.default_client_type.unwrap_or_default(),
             rules: stored.auth_rules.0.checked()?,
