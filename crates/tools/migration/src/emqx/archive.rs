@@ -35,6 +35,7 @@ pub(super) struct Archive {
     pub(super) config: Value,
     /// The rows of each table. The first element of each row is the name of the table.
     pub(super) tables: BTreeMap<String, Vec<Term>>,
+    pub(super) other_files: Vec<String>,
 }
 
 impl Archive {
@@ -55,14 +56,21 @@ impl Archive {
         let version = meta["version"]
             .as_str()
             .ok_or("is not an export of EMQX 5 or later, because it contains no META.hocon file")?;
-        let mut tables = BTreeMap::new();
+        let (mut tables, mut other_files) = (BTreeMap::new(), Vec::new());
         for (name, bytes) in files {
             if let Some(table) = name.strip_prefix("mnesia/") {
                 let rows = rows(bytes).map_err(|error| format!("{name}: {error}"))?;
                 tables.insert(table.to_owned(), rows);
+            } else if name != "META.hocon" && name != "cluster.hocon" {
+                other_files.push(name.clone());
             }
         }
-        Ok(Self { version: version.to_owned(), config: config("cluster.hocon")?, tables })
+        Ok(Self {
+            version: version.to_owned(),
+            config: config("cluster.hocon")?,
+            tables,
+            other_files,
+        })
     }
 
     pub(super) fn rows(&self, table: &str) -> &[Term] {
@@ -101,7 +109,8 @@ fn rows(bytes: &[u8]) -> Result<Vec<Term>, String> {
         let after = after.strip_prefix(RECORD_MAGIC).ok_or("the file is damaged")?;
         let hash_bytes = if length < MIN_HASHED_BYTES { 0 } else { HASH_BYTES };
         let record = after.get(hash_bytes..hash_bytes + length).ok_or(ends_early)?;
-        let term = Term::decode(record).map_err(|error| format!("a record {error}"))?;
+        // The reader of each table reports the rows that it does not understand.
+        let term = Term::decode(record).unwrap_or(Term::Opaque);
         let kind = term.as_tuple().first();
         if !kind.is_some_and(|kind| kind.is_atom("log_header") || kind.is_atom("schema")) {
             rows.push(term);

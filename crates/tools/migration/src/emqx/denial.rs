@@ -27,6 +27,10 @@ pub(super) fn covering_denial(rule: &Term) -> Option<(&Term, Rule)> {
 
 fn cover_topic(operation: Operation, topic: &Term) -> Option<(Operation, String)> {
     let text = topic.as_tuple().last().unwrap_or(topic).as_text()?;
+    // EMQX checks a shared subscription without its prefix, so such a rule never matches.
+    if text.starts_with("$share/") || text.starts_with("$queue/") {
+        return None;
+    }
     let has_eq = topic.as_tuple().first().is_some_and(|tag| tag.is_atom("eq"));
     let Some(exact) = text.strip_prefix("eq ").or(has_eq.then_some(&text)) else {
         return Some((operation, covering_filter(&text, |_| true)));
@@ -42,7 +46,7 @@ fn cover_topic(operation: Operation, topic: &Term) -> Option<(Operation, String)
 
 /// Replaces the first unsupported level, and those after it, with `#`. A `+` would not do, because
 /// the value of a placeholder may contain slashes.
-fn covering_filter(text: &str, is_usable: fn(&String) -> bool) -> String {
+pub(super) fn covering_filter(text: &str, is_usable: impl Fn(&String) -> bool) -> String {
     let shortened = text.rmatch_indices('/').map(|(slash, _)| format!("{}/#", &text[..slash]));
     let mut candidates = std::iter::once(text.to_owned()).chain(shortened).filter(is_usable);
     candidates.find_map(|text| translate_filter(&text)).unwrap_or_else(|| "#".into())

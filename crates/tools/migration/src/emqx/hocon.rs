@@ -15,6 +15,17 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
     }
 }
 
+/// A repeated key adds to an object, and replaces any other value.
+fn merge(old: &mut Value, new: Value) {
+    match (old, new) {
+        (Value::Object(old), Value::Object(new)) => {
+            new.into_iter()
+                .for_each(|(key, value)| merge(old.entry(key).or_insert(Value::Null), value));
+        }
+        (old, new) => *old = new,
+    }
+}
+
 struct HoconParser<'a> {
     text: &'a str,
     at: usize,
@@ -57,16 +68,21 @@ impl<'a> HoconParser<'a> {
 
     /// Parses fields up to a closing brace or the end.
     fn fields(&mut self, depth_left: usize) -> Result<Value, String> {
-        let mut fields = Map::new();
+        let mut fields = Value::Object(Map::new());
         while !matches!(self.peek(), None | Some('}')) {
-            let key = self.text(|c| c.is_whitespace() || "={:}".contains(c))?;
+            let mut path = Vec::new();
+            while path.is_empty() || self.skip(".") {
+                path.push(self.text(|c| c.is_whitespace() || "={:}.".contains(c))?);
+            }
             self.skip_ignored();
             if !self.skip("=") && !self.skip(":") && !self.rest().starts_with('{') {
                 return Err(self.expected("= or {"));
             }
-            fields.insert(key, self.value(depth_left)?);
+            let value = self.value(depth_left.saturating_sub(path.len() - 1))?;
+            let nest = |value, key| Value::from_iter([(key, value)]);
+            merge(&mut fields, path.into_iter().rev().fold(value, nest));
         }
-        Ok(Value::Object(fields))
+        Ok(fields)
     }
 
     fn value(&mut self, depth_left: usize) -> Result<Value, String> {
@@ -86,7 +102,7 @@ impl<'a> HoconParser<'a> {
                 self.at += 1;
                 Ok(Value::Array(values))
             }
-            _ => Ok(Value::String(self.text(|c| "\n,]}".contains(c))?)),
+            _ => Ok(Value::String(self.text(|c| "\n,]}#".contains(c))?)),
         }
     }
 

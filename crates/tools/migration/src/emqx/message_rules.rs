@@ -1,29 +1,40 @@
-//! Translates the sections `rewrite`, `auto_subscribe`, `delayed` and `streams`.
+//! Translates the sections `rewrite`, `auto_subscribe` and `delayed`.
 
 use serde_json::Value;
 use sluice_rules::{Kind, RuleError, checked_row};
 
 use super::archive::Archive;
 use super::names::NameOverrides;
-use super::rules::is_enabled;
 use super::users;
+use super::values::{entries, is_enabled};
 use crate::Import;
 
-pub(super) fn translate(archive: &Archive, import: &mut Import) {
+pub(super) fn translate(archive: &Archive, has_anonymous: bool, import: &mut Import) {
     let config = &archive.config;
     let rewrites = entries(&config["rewrite"]);
     if !rewrites.is_empty() {
+        import.settings.push(("security.mqtt.check-rewritten-topics".into(), "false".into()));
         import.notes.push(
-            "rewrite: clients need permission for both the old and the new topic, and receive \
-             messages under the topic that they subscribed to; the list is reversed, because \
-             Sluice tries the first rule first (docs/message-rules.md)"
+            "rewrite: clients receive messages under the topic that they subscribed to; the list \
+             is reversed, because Sluice tries the first rule first (docs/message-rules.md)"
                 .into(),
         );
     }
     // `emqx_rewrite:compile/1` reverses the list, so the last matching rule decides.
-    add(Kind::Rewrite, rewrites.into_iter().rev().collect(), archive, import);
-    let subscriptions = entries(&config["auto_subscribe"]["topics"]).into_iter().map(with_numbers);
+    add(Kind::Rewrite, rewrites.iter().rev().cloned().collect(), archive, import);
+    let subscriptions =
+        entries(&config["auto_subscribe"]["topics"]).iter().cloned().map(with_numbers);
     add(Kind::AutoSubscribe, subscriptions.collect(), archive, import);
+    let mut rules = import.rules.iter().flat_map(|(_, rules)| rules);
+    if (has_anonymous || users::are_client_ids(archive))
+        && rules.any(|rule| rule.to_string().contains("${username}"))
+    {
+        import.stops.push(
+            "rewrite and auto_subscribe rules with ${username} need a verified name: anonymous \
+             clients, and those that log in by client ID, cannot use these topics"
+                .into(),
+        );
+    }
 
     if !is_enabled(&config["delayed"]) {
         import.settings.push(("mqtt.delayed-publish.max-bytes".into(), "0".into()));
@@ -33,22 +44,6 @@ pub(super) fn translate(archive: &Archive, import: &mut Import) {
              Sluice has the limit mqtt.delayed-publish.max-bytes"
                 .into(),
         );
-    }
-    if matches!(config["streams"]["enable"].as_str(), Some("true" | "auto")) {
-        import.notes.push(
-            "streams: EMQX exports neither them nor their messages; create each with `sluice ctl \
-             rules add streams NAME FILTER` (docs/replay.md)"
-                .into(),
-        );
-    }
-}
-
-/// A value that is not a list becomes one entry, so that it is either imported or named.
-fn entries(list: &Value) -> Vec<Value> {
-    match list {
-        Value::Null => Vec::new(),
-        Value::Array(entries) => entries.clone(),
-        other => vec![other.clone()],
     }
 }
 
@@ -68,13 +63,15 @@ fn add(kind: Kind, rules: Vec<Value>, archive: &Archive, import: &mut Import) {
     for rule in rules {
         match adapt(kind, rule.clone(), archive) {
             Ok(rule) => valid.push(rule),
-            Err(reason) => import.notes.push(format!("{name} rule {rule}: not imported: {reason}")),
+            Err(reason) => import.stops.push(format!(
+                "{name} rule {rule}: not imported: {reason}; clients miss its messages"
+            )),
         }
     }
     match checked_row(kind, valid.clone()) {
         Ok(_) if valid.is_empty() => {}
         Ok(_) => import.rules.push((kind, valid)),
-        Err(error) => import.notes.push(format!("{name} rules: none imported: {error}")),
+        Err(error) => import.stops.push(format!("{name} rules: none imported: {error}")),
     }
 }
 

@@ -1,133 +1,99 @@
 //! Reads the output of `emqx ctl data export`: users, topic rules, banned clients, retained
 //! messages, rules and settings of EMQX 5 and later. EMQX does not export sessions.
 
+mod anonymous;
 mod archive;
+mod authentication;
+mod database;
 mod denial;
 mod hocon;
+mod http_login;
+mod listeners;
 mod message_rules;
 mod names;
 mod retained;
 mod rule_engine;
 mod rule_fields;
 mod rules;
+mod sections;
 mod settings;
 mod sql;
 mod term;
 mod users;
+mod values;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use super::{Import, ImportError};
 use archive::Archive;
+use authentication::Chain;
 use names::NameOverrides;
 use rules::Rules;
 
 pub use rule_engine::translate as translate_rules;
 
-/// Tables that are not imported, each with a description.
-const SKIPPED_TABLES: [(&str, &str); 8] = [
-    ("emqx_acl_ns", "namespaced topic rules"),
-    ("emqx_admin", "dashboard users"),
-    ("emqx_app", "API keys"),
-    ("emqx_authn_mnesia_ns", "namespaced users"),
-    ("emqx_authn_scram_mnesia", "users who authenticate with SCRAM"),
-    ("emqx_authn_scram_mnesia_ns", "namespaced SCRAM users"),
-    ("emqx_enhanced_authn_scram_mnesia", "users who authenticate with SCRAM"),
-    ("emqx_psk", "pre-shared keys"),
-];
-
 /// Reads the archive. Messages and bans that have expired at `now_s`, in seconds since the epoch,
 /// are left out.
 pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let archive = Archive::read(path)?;
-    let file_error = |problem| ImportError::File { path: path.into(), problem };
+    translate(&archive, now_s).map_err(|problem| ImportError::File { path: path.into(), problem })
+}
+
+/// Translates the text of `cluster.hocon`, as if the archive contained nothing else.
+pub fn translate_config(text: &str) -> Result<Import, String> {
+    translate(&Archive { config: hocon::parse(text)?, ..Archive::default() }, 0)
+}
+
+fn translate(archive: &Archive, now_s: u64) -> Result<Import, String> {
     let mut import = Import::default();
     settings::translate(&archive.config, &mut import);
-    message_rules::translate(&archive, &mut import);
-    translate_rules(&archive.config, &mut import);
-    let rules = Rules::read(&archive, &mut import.notes).map_err(file_error)?;
-    users::read(&archive, &rules, &mut import);
-    users::read_banned(&archive, now_s, &mut import);
-    retained::read(&archive, now_s, &mut import).map_err(file_error)?;
-    note_differences(&archive, &rules, &mut import);
-
-    let names = NameOverrides::read(&archive.config);
-    if names.client_id_is_username {
-        import.notes.push(
-            "mqtt.use_username_as_clientid: users, rules and bans for client IDs now apply to user \
-             names; Sluice does not replace client IDs, so each client must send a unique one"
-                .into(),
-        );
-    }
-    let mut restrictions = settings::listener_restrictions(&archive.config);
-    restrictions.extend(names.client_id_settings);
-    restrictions.extend(names.username_settings);
-    if !restrictions.is_empty() {
-        import.notes.push(format!(
-            "settings that restrict clients, not translated: {}; the settings above refuse \
-             anonymous clients, but users have more access than before until you replace these \
-             restrictions (docs/migration.md)",
-            restrictions.join(", ")
-        ));
-    }
-    // EMQX lets everybody connect until an authenticator is enabled. Their topic rules are not
-    // translated, so Sluice must refuse them if a topic rule or a listener setting may have
-    // restricted them in EMQX.
-    let allows_anonymous = users::allows_anonymous(&archive)
-        && !rules.restricts_anonymous_clients()
-        && restrictions.is_empty();
-    import.settings.push(("security.allow-anonymous".into(), allows_anonymous.to_string()));
-    if allows_anonymous {
-        import.notes.push(
-            "the export contains no authentication, so the settings above let everybody connect; \
-             check whether emqx.conf or a listener requires authentication"
-                .into(),
-        );
-    }
+    let listeners = listeners::translate(&archive.config, &mut import);
+    let chain = Chain::read(archive, &mut import);
+    let rules = Rules::read(archive, chain.database_source, &mut import)?;
+    chain.add_to(&rules, &mut import);
+    users::read(archive, &rules, &mut import);
     let has_users = !import.credentials.is_empty();
     import.settings.push(("security.mqtt.basic.enabled".into(), has_users.to_string()));
+    let has_anonymous = anonymous::translate(archive, &listeners, &rules, &mut import);
+    if has_users || has_anonymous {
+        report_unused_rules(&rules, has_anonymous, &mut import);
+    }
+    if chain.database_source.is_some() && (has_users || has_anonymous || chain.has("http")) {
+        import.stops.push(
+            "topic rules in the database apply only to clients that log in with it: all others \
+             may use only the topics that an earlier source allows (docs/migration-emqx.md)"
+                .into(),
+        );
+    }
+    NameOverrides::read(&archive.config).report(&mut import);
+    users::read_banned(archive, now_s, &mut import);
+    retained::read(archive, now_s, &mut import);
+    message_rules::translate(archive, has_anonymous, &mut import);
+    translate_rules(&archive.config, &mut import);
+    sections::report(archive, &mut import);
     Ok(import)
 }
 
-/// Adds notes for the rules, tables and sessions that are not imported.
-fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
+/// A stored credential has only the rules for the name with which its clients log in.
+fn report_unused_rules(rules: &Rules, has_anonymous: bool, import: &mut Import) {
     let known: HashSet<_> = import
         .credentials
         .iter()
         .map(|credential| (credential.username.as_deref(), credential.client_id.as_deref()))
         .collect();
-    let mut without_credential: Vec<&str> = rules
+    let unused: BTreeSet<&str> = rules
         .names()
-        .filter(|names| !known.contains(names))
+        .filter(|names| has_anonymous || !known.contains(names))
         .filter_map(|(username, client_id)| username.or(client_id))
         .collect();
-    without_credential.sort_unstable();
-    without_credential.dedup();
-    if !without_credential.is_empty() {
-        import.notes.push(format!(
-            "topic rules for user names or client IDs without a password: {}; not imported",
-            without_credential.join(", ")
+    if !unused.is_empty() {
+        import.stops.push(format!(
+            "topic rules for user names or client IDs without a password: {}; they neither allow \
+             nor deny topics for anonymous clients, or for built-in users with another login",
+            Vec::from_iter(unused).join(", ")
         ));
     }
-    if users::allows_anonymous(archive) && rules.restricts_anonymous_clients() {
-        import.notes.push(
-            "topic rules for clients without credentials: not supported, so the settings above \
-             refuse these clients; see anonymous_credential in docs/security-credentials.md"
-                .into(),
-        );
-    }
-    for (table, description) in SKIPPED_TABLES {
-        let count = archive.rows(table).len();
-        if count > 0 {
-            import.notes.push(format!("{description}: {count} not imported"));
-        }
-    }
-    import.notes.push(
-        "sessions and queued messages: EMQX does not export them; clients must subscribe again \
-         when they connect"
-            .into(),
-    );
 }
 
 #[cfg(test)]
@@ -144,10 +110,11 @@ mod tests {
         let sources = json!([{ "type": "file", "rules": rules }]);
         let config = json!({ "authorization": { "sources": sources } });
         let archive = Archive { config, ..Archive::default() };
-        let rules = Rules::read(&archive, &mut Vec::new()).expect("the rules are valid");
+        let rules =
+            Rules::read(&archive, None, &mut Import::default()).expect("the rules are valid");
         let mut import = Import::default();
-        note_differences(&archive, &rules, &mut import);
-        let note = &import.notes[0];
-        assert!(note.ends_with("without a password: a, b; not imported"), "{note}");
+        report_unused_rules(&rules, false, &mut import);
+        let note = &import.stops[0];
+        assert!(note.contains("without a password: a, b; "), "{note}");
     }
 }

@@ -1,7 +1,10 @@
 //! Reads the settings with which EMQX replaces the client ID or the user name in CONNECT. Sluice
-//! has no such settings, so a client chooses both freely unless its credential specifies them.
+//! can only use the user name as the ID, so a client chooses what its credential does not specify.
 
 use serde_json::Value;
+
+use super::values::is_set;
+use crate::Import;
 
 const USERNAME_AS_CLIENT_ID: &str = "use_username_as_clientid";
 
@@ -10,9 +13,9 @@ pub(super) struct NameOverrides {
     /// Whether the user name replaces the client ID on all listeners.
     pub(super) client_id_is_username: bool,
     /// The keys of the settings that replace the client ID, and are not translated.
-    pub(super) client_id_settings: Vec<String>,
+    client_id_settings: Vec<String>,
     /// The keys of the settings that replace the user name. They are not translated either.
-    pub(super) username_settings: Vec<String>,
+    username_settings: Vec<String>,
 }
 
 impl NameOverrides {
@@ -47,8 +50,27 @@ impl NameOverrides {
             (!self.client_id_settings.is_empty()).then_some("${clientId}")
         }
     }
-}
 
-fn is_set(value: &Value) -> bool {
-    value.as_str().is_some_and(|text| !matches!(text, "" | "false" | "disabled"))
+    /// The placeholders whose values EMQX replaces, but Sluice takes from CONNECT.
+    pub(super) fn replaced(&self) -> Vec<&'static str> {
+        [false, true].into_iter().filter_map(|by_id| self.forgeable_placeholder(by_id)).collect()
+    }
+
+    pub(super) fn report(self, import: &mut Import) {
+        if self.client_id_is_username {
+            import.notes.push(
+                "mqtt.use_username_as_clientid: users, rules and bans for client IDs now apply to \
+                 user names, and clients without a user name cannot connect"
+                    .into(),
+            );
+        }
+        let keys = [self.client_id_settings, self.username_settings].concat();
+        if !keys.is_empty() {
+            import.stops.push(format!(
+                "{}: Sluice takes these names from CONNECT, so clients without a password cannot \
+                 connect, and others can evade rules and bans (docs/migration-emqx.md)",
+                keys.join(", ")
+            ));
+        }
+    }
 }

@@ -13,27 +13,29 @@ use crate::{Import, ImportedMessage};
 const TABLE: &str = "emqx_retainer_message";
 
 /// Adds the retained messages, except for `$SYS` topics and messages that have expired at `now_s`.
-pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) -> Result<(), String> {
+pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) {
     if !archive.tables.contains_key(TABLE) {
         import.notes.push(
             "retained messages: the export does not contain them (EMQX exports them since 5.6.1); \
-             copy them through a bridge (docs/migration.md)"
+             copy them through a bridge (docs/migration-live.md)"
                 .into(),
         );
     }
     for row in archive.rows(TABLE) {
-        let message = message(row).ok_or_else(|| {
+        let Some(message) = message(row) else {
             // Show only the topic, because the payload may be confidential.
             let levels = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
-            format!("cannot decode the retained message of the topic {levels}")
-        })?;
+            import.stops.push(format!(
+                "the retained message of {levels} cannot be decoded: new subscribers miss it"
+            ));
+            continue;
+        };
         let has_expired = message.expires_at_s.is_some_and(|expires_at_s| expires_at_s <= now_s);
         // Skip `$SYS` topics, which hold EMQX's own status.
         if !has_expired && !message.topic.starts_with("$SYS/") {
             import.retained.push(Arc::new(message));
         }
     }
-    Ok(())
 }
 
 /// Reads `{emqx_retainer_message, Levels, Message, ExpiresAt}`. A message is
@@ -90,10 +92,10 @@ mod tests {
     #[test]
     fn a_missing_table_produces_a_note_but_an_empty_one_does_not() {
         let (mut archive, mut import) = (Archive::default(), Import::default());
-        read(&archive, 0, &mut import).expect("the archive is valid");
+        read(&archive, 0, &mut import);
         assert_eq!(import.notes.len(), 1);
         archive.tables.insert(TABLE.into(), Vec::new());
-        read(&archive, 0, &mut import).expect("the archive is valid");
+        read(&archive, 0, &mut import);
         assert_eq!(import.notes.len(), 1);
     }
 
@@ -102,7 +104,9 @@ mod tests {
         let row = r#"{emqx_retainer_message, ["plant"], {message, "secret"}, 0}."#;
         let rows = super::super::term::parse(row).expect("the term is valid");
         let archive = Archive { tables: [(TABLE.to_owned(), rows)].into(), ..Archive::default() };
-        let error = read(&archive, 0, &mut Import::default()).expect_err("the row is invalid");
+        let mut import = Import::default();
+        read(&archive, 0, &mut import);
+        let error = import.stops.concat();
         assert!(error.contains("plant") && !error.contains("secret"), "{error}");
     }
 }

@@ -1,9 +1,12 @@
 //! Turns each action of EMQX's rule engine that republishes or calls a webhook into an integration.
 
-use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
-use super::rules::is_enabled;
+use serde_json::{Value, json};
+use sluice_rules::{Kind, checked_row};
+
 use super::sql::{Fields, Statement};
+use super::values::{entries, fields, is_enabled, text};
 use crate::{Import, ImportedIntegration};
 
 /// The values of `user_properties` that add none.
@@ -13,10 +16,11 @@ const NO_NEW_PROPERTIES: [&str; 4] =
 /// Adds an integration or a note for each action.
 pub fn translate(config: &Value, import: &mut Import) {
     for (id, rule) in config["rule_engine"]["rules"].as_object().into_iter().flatten() {
-        let statement = match is_enabled(rule) {
-            true => Statement::parse(text(&rule["sql"])),
-            false => Err("it is disabled".into()),
-        };
+        if !is_enabled(rule) {
+            import.notes.push(format!("rule {id}: not imported: it is disabled"));
+            continue;
+        }
+        let statement = Statement::parse(text(&rule["sql"]));
         let actions = rule["actions"].as_array().map(Vec::as_slice).unwrap_or_default();
         for (action, number) in actions.iter().zip(1..) {
             let name = if actions.len() == 1 { id.clone() } else { format!("{id}-{number}") };
@@ -25,10 +29,13 @@ pub fn translate(config: &Value, import: &mut Import) {
                 Ok((r#type, configuration)) => {
                     import.integrations.push(ImportedIntegration { name, r#type, configuration });
                 }
-                Err(reason) => import.notes.push(format!("rule {name}: not imported: {reason}")),
+                Err(reason) => import.stops.push(format!(
+                    "rule {name}: not imported: {reason}; its target gets no messages"
+                )),
             }
         }
     }
+    add_sender_rules(import);
     if !import.integrations.is_empty() {
         import.notes.push(
             "imported rules are integrations now, so test them: SELECT * has fewer fields, \
@@ -36,6 +43,33 @@ pub fn translate(config: &Value, import: &mut Import) {
              names, and republished messages keep their user properties"
                 .into(),
         );
+    }
+}
+
+/// An integration learns the user name of a publisher only from a sender rule.
+fn add_sender_rules(import: &mut Import) {
+    let uses_username = |configuration: &&Value| {
+        text(&configuration["condition"]).split(' ').any(|token| token == "username")
+            || fields(&configuration["fields"]).any(|(_, expression)| expression == "username")
+            || configuration["clientConfiguration"].to_string().contains("${username}")
+    };
+    let configurations =
+        import.integrations.iter().map(|it| &it.configuration).filter(uses_username);
+    let filters: BTreeSet<&str> =
+        configurations.flat_map(|it| entries(&it["topicFilters"])).map(text).collect();
+    let mut rules: Vec<Value> = filters.iter().map(|it| json!({ "topic_filter": it })).collect();
+    rules.retain(|rule| checked_row(Kind::Sender, vec![rule.clone()]).is_ok());
+    match checked_row(Kind::Sender, rules.clone()) {
+        Ok(_) if rules.is_empty() => {}
+        Ok(_) => {
+            import.notes.push(format!(
+                "rules that use username: they get only verified names, through sender rules, so \
+                 MQTT 5 subscribers also see who has sent a message to {} (docs/message-rules.md)",
+                Vec::from_iter(filters).join(", ")
+            ));
+            import.rules.push((Kind::Sender, rules));
+        }
+        Err(error) => import.stops.push(format!("rules that use username get none: {error}")),
     }
 }
 
@@ -143,8 +177,4 @@ fn template(text: &str, fields: &Fields) -> Result<String, String> {
         translated.extend(["${", expression, "}", rest]);
     }
     Ok(translated)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

@@ -2,8 +2,7 @@
 
 use std::sync::LazyLock;
 
-use sluice_mqtt::TopicFilter;
-use sluice_security::Operation;
+use sluice_security::{Action, Operation, Rule};
 
 use super::term::Term;
 
@@ -67,9 +66,6 @@ pub(super) fn filter(topic: &Term) -> Option<String> {
 /// Renames the placeholders. `None`: one of them is not supported, or the filter is invalid.
 pub(super) fn translate_filter(text: &str) -> Option<String> {
     let filter = text.replace("${clientid}", "${clientId}").replace("${cert_common_name}", "${cn}");
-    let expanded = ["${clientId}", "${username}", "${cn}"]
-        .iter()
-        .fold(filter.clone(), |text, placeholder| text.replace(placeholder, "x"));
-    let is_valid = !expanded.contains("${") && TopicFilter::new(&expanded).is_ok();
-    is_valid.then_some(filter)
+    let rule = Rule { action: Action::Allow, operation: Operation::All, filter };
+    rule.invalid_reason().is_none().then_some(rule.filter)
 }

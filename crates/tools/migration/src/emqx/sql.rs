@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 use serde_json::Value;
+use sluice_mqtt::has_reserved_prefix;
 
 /// The topics of events below `$events/` (the dot is `_` or `/`), and their types in Sluice.
 const EVENTS: [(&str, &str); 4] = [
@@ -28,6 +29,7 @@ const MESSAGE_FIELDS: &[(&str, &str)] = &[
     ("qos", "qos"),
     ("timestamp", "ts"),
     ("topic", "topic"),
+    ("username", "username"),
 ];
 
 const EVENT_FIELDS: &[(&str, &str)] = &[
@@ -131,7 +133,7 @@ impl Statement {
                     };
                     self.event_types.push(event_type);
                 }
-                None if topic.starts_with('$') => return Err(unsupported(source)),
+                None if is_internal(topic) => return Err(unsupported(source)),
                 None => self.filters.push(topic.to_owned()),
             }
         }
@@ -144,6 +146,11 @@ impl Statement {
         let fields = fields.map(|(name, expression)| (name.to_owned(), expression.to_owned()));
         Ok(Fields(fields.chain([("event".to_owned(), event_name)]).collect()))
     }
+}
+
+fn is_internal(topic: &str) -> bool {
+    let mut prefixes = ["$events/", "$bridges/", "$sources/"].into_iter();
+    has_reserved_prefix(topic) || prefixes.any(|prefix| topic.starts_with(prefix))
 }
 
 /// The operators have the same precedence in both languages. The integration checks the syntax.
@@ -213,7 +220,7 @@ mod tests {
         for (sql, part) in [
             ("FOREACH payload.a FROM \"t\"", "only SELECT"),
             ("SELECT upper(topic) AS t FROM \"t\"", "upper"),
-            ("SELECT * FROM \"t\" WHERE username = 'a'", "username"),
+            ("SELECT * FROM \"t\" WHERE peerhost = 'a'", "peerhost"),
             ("SELECT * FROM \"t\" WHERE topic =~ 'a/#'", "=~"),
             ("SELECT * FROM \"t\" WHERE payload.a[1] = 1", "["),
             ("SELECT * FROM \"$events/message_acked\"", "message_acked"),

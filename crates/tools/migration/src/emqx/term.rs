@@ -309,13 +309,12 @@ impl TextTermParser<'_> {
     fn quoted(&mut self, quote: char) -> Result<String, String> {
         self.expect(quote)?;
         let mut text = String::new();
-        let mut characters = self.0.char_indices();
-        while let Some((offset, character)) = characters.next() {
+        let mut characters = self.0.chars();
+        while let Some(character) = characters.next() {
             match character {
-                '\\' => text
-                    .extend(characters.next().map(|(_, escaped)| unescape(escaped)).transpose()?),
+                '\\' => text.push(unescape(&mut characters).ok_or("an escape is invalid")?),
                 end if end == quote => {
-                    self.0 = &self.0[offset + 1..];
+                    self.0 = characters.as_str();
                     return Ok(text);
                 }
                 other => text.push(other),
@@ -337,10 +336,20 @@ impl TextTermParser<'_> {
     }
 }
 
-/// Decodes the character after a backslash. Character codes are refused, because a rule with a
-/// misread topic or name could allow too much.
-fn unescape(escaped: char) -> Result<char, String> {
-    Ok(match escaped {
+/// Decodes the sequence after a backslash.
+fn unescape(characters: &mut std::str::Chars<'_>) -> Option<char> {
+    let text = characters.as_str();
+    let octal_digits = text.chars().take(3).take_while(|digit| digit.is_digit(8)).count();
+    let code = match (text.strip_prefix("x{"), text.strip_prefix('x')) {
+        (Some(rest), _) => Some((rest.split_once('}')?, 16)),
+        (None, Some(rest)) => Some((rest.split_at_checked(2)?, 16)),
+        (None, None) => (octal_digits > 0).then(|| (text.split_at(octal_digits), 8)),
+    };
+    if let Some(((digits, rest), radix)) = code {
+        *characters = rest.chars();
+        return char::from_u32(u32::from_str_radix(digits, radix).ok()?);
+    }
+    Some(match characters.next()? {
         'b' => '\x08',
         'd' => '\x7f',
         'e' => '\x1b',
@@ -350,9 +359,7 @@ fn unescape(escaped: char) -> Result<char, String> {
         's' => ' ',
         't' => '\t',
         'v' => '\x0b',
-        'x' | '^' | '0'..='7' => {
-            return Err(format!("\\{escaped} is not supported: write the character itself"));
-        }
+        '^' => char::from_u32(u32::from(characters.next()?) % 32)?,
         other => other,
     })
 }
@@ -422,7 +429,8 @@ mod tests {
     #[test]
     fn escape_sequences_are_decoded_or_refused() {
         assert_eq!(parse(r#""a\sb\t\\\."."#), Ok(vec![Term::Binary(b"a b\t\\.".to_vec())]));
-        assert!(parse(r#""caf\x{e9}"."#).is_err_and(|error| error.contains(r"\x")));
+        assert_eq!(parse(r#""\x{e9}\xe9\351\^A"."#), Ok(vec![Term::Binary("ééé\x01".into())]));
+        assert!(parse(r#""\x{d800}"."#).is_err());
     }
 
     #[test]

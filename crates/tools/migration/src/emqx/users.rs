@@ -4,13 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::Value;
 use sluice_security::{
-    AuthRules, Block, BlockType, ImportedCredential, ImportedPassword, MatchTarget,
+    Action, Block, BlockType, ImportedCredential, ImportedPassword, MatchTarget, Operation, Rule,
 };
 
 use super::archive::Archive;
 use super::names::NameOverrides;
-use super::rules::{Rules, is_enabled};
+use super::rules::Rules;
 use super::term::Term;
+use super::values::{entries, is_enabled, text};
 use crate::Import;
 
 /// The table that contains the users of the built-in database.
@@ -31,16 +32,7 @@ pub(super) fn allows_anonymous(archive: &Archive) -> bool {
 }
 
 fn enabled_authenticators(archive: &Archive) -> impl Iterator<Item = &Value> {
-    let config = &archive.config["authentication"];
-    let list = match config {
-        Value::Array(list) => list.as_slice(),
-        Value::Null => &[],
-        // A value of the wrong type counts as an unknown authenticator, and not as none.
-        Value::Object(_) | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-            std::slice::from_ref(config)
-        }
-    };
-    list.iter().filter(|config| is_enabled(config))
+    entries(&archive.config["authentication"]).iter().filter(|config| is_enabled(config))
 }
 
 fn is_built_in(config: &Value) -> bool {
@@ -56,18 +48,11 @@ pub(super) fn are_client_ids(archive: &Archive) -> bool {
 
 /// Adds a credential for each user that Sluice can authenticate, and notes for the others.
 pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
-    for other in enabled_authenticators(archive).filter(|config| !is_built_in(config)) {
-        let names = ["mechanism", "backend"].iter().filter_map(|key| other[key].as_str());
-        import.notes.push(format!(
-            "authentication with {}: configure it in Sluice (docs/security-credentials.md)",
-            names.collect::<Vec<_>>().join(", ")
-        ));
-    }
     let rows = archive.rows(USERS_TABLE);
     let authenticator = enabled_authenticators(archive).find(|config| is_built_in(config));
     let Some(authenticator) = authenticator else {
         if !rows.is_empty() {
-            import.notes.push(format!(
+            import.stops.push(format!(
                 "{} users: the export does not say how their passwords are hashed, because the \
                  built-in database is not enabled in the dashboard; enable it there, and repeat \
                  the export",
@@ -76,6 +61,9 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
         }
         return;
     };
+    if !text(&authenticator["precondition"]).is_empty() {
+        return;
+    }
     let passwords = PasswordSettings {
         algorithm: &authenticator["password_hash_algorithm"],
         users_are_client_ids: are_client_ids(archive),
@@ -94,10 +82,10 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
         }
     }
     if unknown_rows > 0 {
-        import.notes.push(format!("users in an unknown format: {unknown_rows} not imported"));
+        import.stops.push(format!("users in an unknown format: {unknown_rows} not imported"));
     }
     if !skipped.is_empty() {
-        import.notes.push(format!(
+        import.stops.push(format!(
             "users who have an unsupported password hash, belong to a single listener, or have a \
              name, password or salt that is not UTF-8: {}; not imported",
             skipped.join(", ")
@@ -105,13 +93,26 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     }
 }
 
+/// Without rules, a user would get all topics except for the client events under `$SYS`.
+fn superuser() -> ImportedCredential {
+    let allow = |filter: &str| Rule {
+        action: Action::Allow,
+        operation: Operation::All,
+        filter: filter.into(),
+    };
+    let all = Some(vec![".*".to_owned()]);
+    let rules = Some(vec![allow("#"), allow("$SYS/#")]);
+    ImportedCredential { rules, publish: all.clone(), subscribe: all, ..Default::default() }
+}
+
 fn add_if_valid(credential: ImportedCredential, import: &mut Import) {
-    let rules = AuthRules { rules: credential.rules.clone(), ..AuthRules::default() };
-    match rules.invalid_reason() {
+    let is_empty =
+        matches!(&credential.password, Some(ImportedPassword::Plain(it)) if it.is_empty());
+    match credential.invalid_reason().or(is_empty.then(|| "the password is empty".into())) {
         None => import.credentials.push(credential),
         Some(problem) => {
             let name = credential.username.or(credential.client_id).unwrap_or_default();
-            import.notes.push(format!("user {name}: {problem}; not imported"));
+            import.stops.push(format!("user {name}: {problem}; not imported"));
         }
     }
 }
@@ -137,14 +138,11 @@ impl PasswordSettings<'_> {
         let (username, client_id) =
             if self.users_are_client_ids { (None, Some(name)) } else { (Some(name), None) };
         let is_superuser = row.as_tuple().get(4).is_some_and(|value| value.is_atom("true"));
-        let rules = rules.for_client(username.as_deref(), client_id.as_deref());
-        Ok(ImportedCredential {
-            username,
-            client_id,
-            password: Some(password),
-            rules: rules.filter(|_| !is_superuser),
-            ..Default::default()
-        })
+        let rights = match is_superuser {
+            true => superuser(),
+            false => rules.credential(username.as_deref(), client_id.as_deref()),
+        };
+        Ok(ImportedCredential { username, client_id, password: Some(password), ..rights })
     }
 
     /// Converts a hash to the format that Sluice stores. Returns `None` if Sluice does not support
@@ -187,8 +185,8 @@ pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
             Some(block) => import.blocks.push(block),
             None => {
                 let subject = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
-                import.notes.push(format!(
-                    "banned {subject}: Sluice does not support this ban; use a firewall"
+                import.stops.push(format!(
+                    "banned {subject}: these clients can connect again; use a firewall"
                 ));
             }
         }
@@ -285,11 +283,12 @@ mod tests {
                 tables: [(USERS_TABLE.to_owned(), vec![row])].into(),
                 ..Archive::default()
             };
-            let rules = Rules::read(&archive, &mut Vec::new()).expect("there are no rules");
+            let rules =
+                Rules::read(&archive, None, &mut Import::default()).expect("there are no rules");
             let mut import = Import::default();
             read(&archive, &rules, &mut import);
             assert!(import.credentials.is_empty(), "{algorithm} {fields:?}");
-            let notes = import.notes.concat();
+            let notes = import.stops.concat();
             assert!(notes.ends_with("not imported"), "{notes}");
             assert_eq!(notes.contains("pump"), fields[0] == valid, "{notes}");
         }
@@ -306,10 +305,11 @@ mod tests {
             tables: [(USERS_TABLE.to_owned(), rows)].into(),
             ..Archive::default()
         };
-        let rules = Rules::read(&archive, &mut Vec::new()).expect("there are no rules");
+        let rules =
+            Rules::read(&archive, None, &mut Import::default()).expect("there are no rules");
         let mut import = Import::default();
         read(&archive, &rules, &mut import);
-        let notes = import.notes;
+        let notes = import.stops;
         assert!(notes.len() == 1 && !notes[0].contains("secret"), "{notes:?}");
     }
 }

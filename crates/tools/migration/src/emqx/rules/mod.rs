@@ -8,15 +8,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
-use sluice_security::{Action, Operation, Rule};
+use serde_json::{Value, json};
+use sluice_security::{Action, ImportedCredential, Operation, Rule};
 
 use super::archive::Archive;
-use super::denial::{Condition, covering_denial};
+use super::authentication::Settings;
+use super::denial::{Condition, covering_denial, covering_filter};
 use super::names::NameOverrides;
 use super::rule_fields::{fields, filter, operation};
 use super::term::{self, Term};
-use super::users;
+use super::values::{entries, is_enabled, text};
+use super::{database, users};
+use crate::Import;
 
 /// The first EMQX release that, by default, denies access if no rule matches.
 const DENIES_BY_DEFAULT_SINCE: (u32, u32) = (6, 0);
@@ -41,21 +44,31 @@ pub(super) struct Rules {
     default_allow: bool,
     /// Whether a rule that Sluice does not support may have denied access to anonymous clients.
     has_skipped_restriction: bool,
+    /// Whether a rule allows the topic `all` for everybody. Unlike `#`, it includes `$` topics.
+    has_allow_all: bool,
+    /// See [`NameOverrides::replaced`].
+    replaced_names: Vec<&'static str>,
+    /// A query for more rules, and the rules that follow. Only the users of the database get them.
+    database: Option<(String, Box<Rules>)>,
 }
 
 impl Rules {
-    /// Translates the rules in `archive`, and adds notes for those that are not imported.
-    pub(super) fn read(archive: &Archive, notes: &mut Vec<String>) -> Result<Self, String> {
+    /// Translates the rules in `archive`, and reports those that are not imported.
+    pub(super) fn read(
+        archive: &Archive,
+        database_source: Option<usize>,
+        import: &mut Import,
+    ) -> Result<Self, String> {
         let config = &archive.config["authorization"];
         check_types(config)?;
         let sources = config["sources"].as_array();
-        let mut default_allow = match config["no_match"].as_str() {
+        let default_allow = match config["no_match"].as_str() {
             Some(action) => action == "allow",
             // The database has rules, but EMQX uses them only if the database is listed in
             // `sources`. So `sources` is probably set in `emqx.conf`, which is not exported. Deny
             // by default, to be safe.
             None if sources.is_none() && !archive.rows("emqx_acl").is_empty() => {
-                notes.push(
+                import.stops.push(
                     "authorization settings: the export does not contain them, so users may use \
                      only the topics that a rule allows; save the settings in the dashboard, and \
                      repeat the export"
@@ -69,41 +82,57 @@ impl Rules {
                 sources.is_none() || major_and_minor(&archive.version) < DENIES_BY_DEFAULT_SINCE
             }
         };
-        let mut translation = Translation::default();
-        for source in sources.into_iter().flatten().filter(|source| is_enabled(source)) {
-            match (source["type"].as_str().unwrap_or_default(), source["rules"].as_str()) {
-                ("built_in_database", _) => translation.add_table(archive.rows("emqx_acl")),
-                ("file", Some(rules)) => {
-                    let rules = term::parse(rules).map_err(|error| {
-                        format!("cluster.hocon: the rules of acl.conf: {error}")
-                    })?;
-                    rules.iter().for_each(|rule| translation.add(&Principal::Everybody, rule));
-                }
-                // This source cannot be imported, and may deny any topic. So later sources and
-                // `no_match` must not allow anything.
-                (other, _) => {
-                    notes.push(format!(
-                        "topic rules of type {other}, and those of all later sources: not \
-                         imported, so users may use only the topics that an earlier source \
-                         allows; add the missing rules to their credentials (docs/migration.md)"
-                    ));
-                    default_allow = false;
-                    break;
-                }
-            }
-        }
         if sources.is_none() {
             // EMQX exports only what was configured in its dashboard or with its API.
-            notes.push(
+            import.notes.push(
                 "topic rules in the file acl.conf: the export does not contain them, because they \
                  were never changed in the dashboard"
                     .into(),
             );
             // If the database has rules, assume that `emqx.conf` enables it as a source.
-            translation.add_table(archive.rows("emqx_acl"));
+            let sources = [json!({ "type": "built_in_database" })];
+            return Self::of_sources(archive, &sources, default_allow, import);
         }
-        translation.add_notes(notes);
-        translation.adapt_to_name_overrides(archive, notes);
+        let sources = entries(&config["sources"]);
+        let can_skip_to = |index: &usize| !sources[..*index].iter().any(is_external);
+        let Some(index) = database_source.filter(can_skip_to) else {
+            return Self::of_sources(archive, sources, default_allow, import);
+        };
+        let before = Self::of_sources(archive, &sources[..index], false, import)?;
+        let after = Self::of_sources(archive, &sources[index + 1..], default_allow, import)?;
+        let query = database::query(&sources[index]).to_owned();
+        Ok(Self { database: Some((query, Box::new(after))), ..before })
+    }
+
+    fn of_sources(
+        archive: &Archive,
+        sources: &[Value],
+        mut default_allow: bool,
+        import: &mut Import,
+    ) -> Result<Self, String> {
+        let mut translation = Translation::default();
+        for source in sources.iter().filter(|source| is_enabled(source)) {
+            // Such a source may deny any topic, so later ones and `no_match` must not allow any.
+            if is_external(source) {
+                import.stops.push(format!(
+                    "topic rules of type {}, and those of all later sources: not imported, so \
+                     clients may use only the topics that an earlier source allows; see \
+                     \"Topic rules\" in docs/migration-emqx.md",
+                    text(&source["type"])
+                ));
+                default_allow = false;
+                break;
+            }
+            if source["type"] == "file" {
+                let rules = term::parse(text(&source["rules"]))
+                    .map_err(|error| format!("cluster.hocon: the rules of acl.conf: {error}"))?;
+                rules.iter().for_each(|rule| translation.add(&Principal::Everybody, rule));
+            } else {
+                translation.add_table(archive.rows("emqx_acl"));
+            }
+        }
+        translation.report(import);
+        translation.adapt_to_name_overrides(archive, &mut import.stops);
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for (position, (principal, rule)) in translation.rules.into_iter().enumerate() {
             rules.entry(principal).or_default().push((position, rule));
@@ -113,16 +142,95 @@ impl Rules {
             conditions: translation.conditions,
             default_allow,
             has_skipped_restriction: translation.has_skipped_restriction,
+            has_allow_all: translation.has_allow_all,
+            replaced_names: NameOverrides::read(&archive.config).replaced(),
+            database: None,
         })
+    }
+
+    /// A credential that has only the rules of this client.
+    pub(super) fn credential(
+        &self,
+        username: Option<&str>,
+        client_id: Option<&str>,
+    ) -> ImportedCredential {
+        let rules = self.for_client(username, client_id);
+        let is_open =
+            rules.as_ref().is_some_and(|rules| self.allows_rest() && !rules.iter().any(denies_all));
+        // Only a regular expression matches all topics that start with `$`.
+        let rest = is_open.then(|| vec![".*".to_owned()]);
+        ImportedCredential { rules, publish: rest.clone(), subscribe: rest, ..Default::default() }
+    }
+
+    /// Sluice would refuse a client that has no value for one of the `missing` placeholders.
+    pub(super) fn anonymous_credential(&self, missing: &[&str]) -> ImportedCredential {
+        let mut credential = self.credential(None, None);
+        let is_usable = |filter: &String| !missing.iter().any(|name| filter.contains(name));
+        if let Some(rules) = &mut credential.rules {
+            rules.retain(|rule| rule.action == Action::Deny || is_usable(&rule.filter));
+            rules
+                .iter_mut()
+                .for_each(|rule| rule.filter = covering_filter(&rule.filter, is_usable));
+        }
+        credential
+    }
+
+    pub(super) fn count(&self) -> usize {
+        let later = self.database.as_ref().map_or(0, |(_, after)| after.count());
+        self.rules.values().map(Vec::len).sum::<usize>() + later
+    }
+
+    fn allows_rest(&self) -> bool {
+        self.default_allow || self.has_allow_all
+    }
+
+    pub(super) fn http_settings(&self) -> Settings {
+        vec![("rules-after", self.to_json()), ("no-match", no_match(&[self]))]
+    }
+
+    pub(super) fn database_settings(&self) -> Settings {
+        let Some((query, after)) = &self.database else { return self.http_settings() };
+        vec![
+            ("rules-before", self.to_json()),
+            ("rules-query", query.clone()),
+            ("rules-after", after.to_json()),
+            ("no-match", no_match(&[self, after])),
+        ]
+    }
+
+    /// The rules in the form that providers apply to each client.
+    fn to_json(&self) -> String {
+        let mut list = BTreeMap::new();
+        for (principal, rules) in &self.rules {
+            let (placeholder, condition) = match principal {
+                // Providers would take an empty name for no condition.
+                Principal::Username(name) | Principal::ClientId(name) if name.is_empty() => {
+                    continue;
+                }
+                Principal::Username(name) => ("${username}", json!({ "username": name })),
+                Principal::ClientId(id) => ("${clientId}", json!({ "clientid": id })),
+                Principal::Everybody | Principal::Matching(_) => ("", json!({})),
+            };
+            for (position, Rule { action, operation, filter }) in rules {
+                let is_used = |name: &&str| *name == placeholder || filter.contains(name);
+                if *action == Action::Allow && self.replaced_names.iter().any(is_used) {
+                    continue;
+                }
+                let topic = filter.replace("${clientId}", "${clientid}");
+                let mut rule = condition.clone();
+                rule["permission"] = json!(action);
+                rule["action"] = json!(operation);
+                rule["topic"] = json!(topic.replace("${cn}", "${cert_common_name}"));
+                list.insert(position, rule);
+            }
+        }
+        let rest = json!({ "permission": "allow", "action": "all", "topic": "#" });
+        Value::from_iter(list.into_values().chain(self.default_allow.then_some(rest))).to_string()
     }
 
     /// The rules of one client, in the order in which they are checked. `None`: it may use all
     /// topics.
-    pub(super) fn for_client(
-        &self,
-        username: Option<&str>,
-        client_id: Option<&str>,
-    ) -> Option<Vec<Rule>> {
+    fn for_client(&self, username: Option<&str>, client_id: Option<&str>) -> Option<Vec<Rule>> {
         let matching = (0..self.conditions.len())
             .filter(|index| self.conditions[*index].may_hold(username, client_id))
             .map(Principal::Matching);
@@ -170,6 +278,25 @@ impl Rules {
     }
 }
 
+/// Whether a source is in use, and the export does not say what it decides.
+fn is_external(source: &Value) -> bool {
+    let is_exported = source["type"] == "built_in_database"
+        || (source["type"] == "file" && source["rules"].is_string());
+    is_enabled(source) && !(is_exported && text(&source["precondition"]).is_empty())
+}
+
+/// Such a rule may stand for the topic `all`, so nothing after it may allow `$` topics.
+fn denies_all(rule: &Rule) -> bool {
+    rule.action == Action::Deny && rule.filter == "#"
+}
+
+fn no_match(lists: &[&Rules]) -> String {
+    let mut rules = lists.iter().flat_map(|list| list.rules.values()).flatten();
+    let is_open =
+        lists.iter().any(|list| list.allows_rest()) && !rules.any(|(_, rule)| denies_all(rule));
+    if is_open { "allow" } else { "deny" }.into()
+}
+
 /// A setting of the wrong type must not count as missing, because the defaults allow all topics.
 fn check_types(authorization: &Value) -> Result<(), String> {
     let problem = if !authorization.is_null() && !authorization.is_object() {
@@ -182,12 +309,6 @@ fn check_types(authorization: &Value) -> Result<(), String> {
         return Ok(());
     };
     Err(format!("cluster.hocon: {problem}"))
-}
-
-/// Whether a listener, authenticator or source of rules is enabled, which is the default.
-pub(super) fn is_enabled(config: &Value) -> bool {
-    // A default listener that was deleted remains in the configuration as this string.
-    config != "marked_for_deletion" && config["enable"] != "false" && config["enabled"] != "false"
 }
 
 fn major_and_minor(text: &str) -> (u32, u32) {
@@ -207,17 +328,21 @@ struct Translation {
     malformed: Vec<String>,
     /// See [`Rules::has_skipped_restriction`].
     has_skipped_restriction: bool,
+    has_allow_all: bool,
 }
 
 impl Translation {
-    fn add_notes(&self, notes: &mut Vec<String>) {
+    fn report(&self, import: &mut Import) {
+        let filters = self.rules.iter().map(|(_, rule)| &rule.filter);
+        let with_cn = filters.filter(|filter| filter.contains("${cn}")).cloned().collect();
         for (rules, outcome) in [
-            (&self.unsupported, "Sluice does not support, so check who may use their topics"),
-            (&self.widened, "Sluice cannot apply exactly, and that may now deny more"),
+            (&self.unsupported, "Sluice does not support, and that no longer apply to any client"),
+            (&self.widened, "Sluice cannot apply exactly, and that may now deny more clients"),
             (&self.malformed, "cannot be read, and now deny all topics"),
+            (&with_cn, "lock out built-in users without a certificate"),
         ] {
             if !rules.is_empty() {
-                notes.push(format!("topic rules that {outcome}: {}", rules.join("; ")));
+                import.stops.push(format!("topic rules that {outcome}: {}", rules.join("; ")));
             }
         }
     }
@@ -266,7 +391,7 @@ impl Translation {
         if !skipped.is_empty() {
             notes.push(format!(
                 "allow rules with {placeholder}: {}; not imported, because clients can choose this \
-                 name in Sluice, but could not in EMQX (docs/migration.md)",
+                 name in Sluice, but could not in EMQX (docs/migration-emqx.md)",
                 skipped.into_iter().collect::<Vec<_>>().join(", ")
             ));
         }
@@ -282,7 +407,12 @@ impl Translation {
     fn add(&mut self, principal: &Principal, rule: &Term) {
         for rule in split_by_topic(rule) {
             match translate(principal, &rule) {
-                Some(translated) => self.rules.push(translated),
+                Some((principal, new)) => {
+                    self.has_allow_all |= principal == Principal::Everybody
+                        && (new.action, new.operation) == (Action::Allow, Operation::All)
+                        && fields(&rule).is_some_and(|[.., topic]| topic.is_atom("all"));
+                    self.rules.push((principal, new));
+                }
                 None if is_malformed_restriction(&rule) => self.add_malformed(principal, &rule),
                 None => self.add_unsupported(principal, &rule),
             }
@@ -408,212 +538,4 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn read(rules: &str, no_match: &str) -> (Rules, Vec<String>) {
-        let sources = json!([{ "type": "file", "enable": "true", "rules": rules },
-            { "type": "http", "enable": "false" }]);
-        read_sources(&sources, no_match)
-    }
-
-    fn read_sources(sources: &Value, no_match: &str) -> (Rules, Vec<String>) {
-        let config = json!({ "authorization": { "no_match": no_match, "sources": sources } });
-        let archive = Archive { config, version: "5.8.1".into(), ..Archive::default() };
-        let mut notes = Vec::new();
-        (Rules::read(&archive, &mut notes).expect("the rules are valid"), notes)
-    }
-
-    fn shown(rules: Option<Vec<Rule>>) -> Vec<String> {
-        let describe =
-            |rule: Rule| format!("{:?} {:?} {}", rule.action, rule.operation, rule.filter);
-        rules.expect("there are rules").into_iter().map(describe).collect()
-    }
-
-    #[test]
-    fn rules_keep_their_order() {
-        let (rules, notes) = read(
-            r##"{allow, {username, "a"}, subscribe, ["$SYS/#", "${clientid}/${username}"]}.
-               {deny, {client, "c"}, {publish, [{qos, [2, 1, 0]}, {retain, all}]}, [{eq, "x"}]}.
-               {deny, {ipaddr, "10.0.0.0/8"}, all, all}.
-               {deny, all, subscribe, [{eq, "#"}]}.
-               {deny, all, {publish, [{qos, 1}]}, ["y"]}.
-               {allow, all, publish, ["${client_attrs.group}/#"]}.
-               {deny, all}."##,
-            "allow",
-        );
-        let others = ["Deny All #", "Deny Publish y", "Deny All #", "Allow All #"];
-        assert_eq!(shown(rules.for_client(None, Some("b"))), others);
-        let user_rules = ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}"];
-        assert_eq!(shown(rules.for_client(Some("a"), None)), [&user_rules[..], &others].concat());
-        assert_eq!(shown(rules.for_client(None, Some("c")))[0], "Deny Publish x");
-        let [skipped, widened] = &notes[..] else { panic!("{notes:?}") };
-        assert!(skipped.contains(r##": {deny, all, subscribe, {eq, "#"}}; {allow"##), "{skipped}");
-        assert!(widened.contains(r#"{ipaddr, "10.0.0.0/8"}, all, all}; {deny"#), "{widened}");
-        assert_eq!(notes.concat().matches("; ").count(), 2, "{notes:?}");
-    }
-
-    #[test]
-    fn an_unsupported_deny_rule_still_denies() {
-        for (fields, denial, spares_others) in [
-            (r#"{ipaddr, "10.0.0.0/8"}, publish, ["a"]"#, "Publish a", false),
-            (r#"{user, {re, "^gu"}}, all, ["a"]"#, "All a", true),
-            (r#"{user, {re, "^(?!x)"}}, all, ["a"]"#, "All a", false),
-            (r#"{client, {re, "^gu"}}, all, ["a"]"#, "All a", false),
-            (r#"{'and', [{user, "guest"}, {zone, "z"}]}, all, all"#, "All #", true),
-            (r#"{'or', [{user, "guest"}, {user, "b"}]}, all, all"#, "All #", true),
-            (r#"{'or', [{user, "guest"}, {zone, "z"}]}, all, all"#, "All #", false),
-            (r#"{user, "guest"}, {publish, [{retain, true}]}, ["a/+"]"#, "Publish a/+", true),
-            (r#"all, all, ["a/${clientid}/${zone}/b"]"#, "All a/${clientId}/#", false),
-            (r#"all, all, ["eq a/+"]"#, "Subscribe a/+", false),
-            (r#"all, all, [{eq, "a/${username}"}]"#, "All a/#", false),
-        ] {
-            let (rules, _) = read(&format!("{{deny, {fields}}}."), "allow");
-            let expected = [&format!("Deny {denial}"), "Allow All #"];
-            assert_eq!(shown(rules.for_client(Some("guest"), None)), expected, "{fields}");
-            assert_eq!(rules.for_client(Some("pump"), None).is_none(), spares_others, "{fields}");
-        }
-    }
-
-    #[test]
-    fn a_condition_does_not_extend_an_allow_rule_to_other_clients() {
-        let terms = term::parse(r#"{allow, {clientid, "c"}, all, "t"}."#).expect("a valid rule");
-        assert!(translate(&Principal::Username("u".into()), &terms[0]).is_none());
-        assert!(translate(&Principal::ClientId("c".into()), &terms[0]).is_some());
-    }
-
-    fn rules_of_pump(mut config: Value) -> (Vec<String>, Vec<String>) {
-        let rules = r#"{deny, {clientid, "pump"}, all, ["x"]}.
-            {allow, all, all, ["c/${clientid}", "u/${username}"]}."#;
-        let sources = json!([{ "type": "file", "rules": rules }]);
-        config["authorization"] = json!({ "no_match": "deny", "sources": sources });
-        let archive = Archive { config, ..Archive::default() };
-        let mut notes = Vec::new();
-        let rules = Rules::read(&archive, &mut notes).expect("the rules are valid");
-        (shown(rules.for_client(Some("pump"), None)), notes)
-    }
-
-    #[test]
-    fn rules_for_client_ids_use_the_user_name_if_it_replaces_the_client_id() {
-        let (rules, _) = rules_of_pump(json!({ "mqtt": { "use_username_as_clientid": "true" } }));
-        assert_eq!(rules, ["Deny All x", "Allow All c/${username}", "Allow All u/${username}"]);
-
-        let mqtt =
-            json!({ "use_username_as_clientid": "false", "peer_cert_as_clientid": "disabled" });
-        let (rules, _) = rules_of_pump(json!({ "mqtt": mqtt }));
-        assert_eq!(rules, ["Allow All c/${clientId}", "Allow All u/${username}"]);
-    }
-
-    #[test]
-    fn allow_rules_with_a_forgeable_placeholder_are_not_imported() {
-        for config in [
-            json!({ "mqtt": { "peer_cert_as_clientid": "cn" } }),
-            json!({ "mqtt": { "clientid_override": "username" } }),
-            json!({ "zones": { "a": { "mqtt": { "use_username_as_clientid": "true" } } } }),
-        ] {
-            let (rules, notes) = rules_of_pump(config);
-            assert_eq!(rules, ["Allow All u/${username}"]);
-            assert!(notes.concat().contains("c/${clientId}"), "{notes:?}");
-        }
-        let authenticator = json!({
-            "backend": "built_in_database",
-            "mechanism": "password_based",
-            "user_id_type": "clientid"
-        });
-        let mqtt = json!({ "peer_cert_as_username": "cn" });
-        let (rules, _) = rules_of_pump(json!({ "mqtt": mqtt, "authentication": [authenticator] }));
-        assert_eq!(rules, ["Allow All c/${clientId}"]);
-    }
-
-    /// The external source may deny any topic before EMQX reaches later rules or `no_match`.
-    #[test]
-    fn only_rules_before_an_external_source_allow_topics() {
-        let sources = json!([
-            { "type": "file", "rules": r#"{allow, {user, "a"}, all, ["a"]}."# },
-            { "type": "mysql" },
-            { "type": "file", "rules": "{allow, all}." },
-        ]);
-        for no_match in ["allow", "deny"] {
-            let (rules, notes) = read_sources(&sources, no_match);
-            assert_eq!(shown(rules.for_client(Some("a"), None)), ["Allow All a"]);
-            assert!(shown(rules.for_client(Some("b"), None)).is_empty());
-            assert!(rules.restricts_anonymous_clients());
-            assert_eq!(notes.len(), 1, "{notes:?}");
-            assert!(notes[0].contains("mysql"), "{notes:?}");
-        }
-    }
-
-    #[test]
-    fn anonymous_clients_are_restricted_only_if_topics_are_denied_to_them() {
-        let rules = "{allow, all}.";
-        assert!(!read(rules, "allow").0.restricts_anonymous_clients());
-        assert!(read("", "deny").0.restricts_anonymous_clients());
-        let open = read(r#"{deny, {user, "a"}, all, ["b"]}."#, "allow").0;
-        assert!(!open.restricts_anonymous_clients() && open.for_client(Some("a"), None).is_some());
-    }
-
-    #[test]
-    fn a_skipped_deny_rule_restricts_anonymous_clients() {
-        for rule in [
-            r#"{deny, {ipaddr, "10.0.0.0/8"}, all, all}."#,
-            r#"{deny, {ipaddr, "10.0.0.0/8"}}."#,
-            r#"{deny, {clientid, {re, "^guest"}}, publish, ["a"]}."#,
-            r#"{deny, all, {publish, [{retain, true}]}, ["a"]}."#,
-            r##"{deny, all, subscribe, [{eq, "a/#"}]}."##,
-            r##"{deny, all, all, ["${client_attrs.group}/#"]}."##,
-        ] {
-            assert!(read(rule, "allow").0.restricts_anonymous_clients(), "{rule}");
-            let rules = format!("{rule} {{allow, all}}.");
-            assert!(read(&rules, "deny").0.restricts_anonymous_clients(), "{rules}");
-        }
-    }
-
-    #[test]
-    fn a_row_in_an_unknown_format_restricts_anonymous_clients() {
-        let rows = term::parse("{emqx_acl, 0, [{deny, all, all}], extra}.").expect("valid terms");
-        let sources = json!([{ "type": "built_in_database" }]);
-        let config = json!({ "authorization": { "no_match": "allow", "sources": sources } });
-        let tables = BTreeMap::from([("emqx_acl".to_owned(), rows)]);
-        let archive = Archive { config, tables, ..Archive::default() };
-        let mut notes = Vec::new();
-        let rules = Rules::read(&archive, &mut notes).expect("the rules are valid");
-        assert!(rules.restricts_anonymous_clients());
-        assert_eq!(notes.len(), 1, "{notes:?}");
-    }
-
-    #[test]
-    fn the_default_rules_of_emqx_do_not_restrict_anonymous_clients() {
-        let rules = r##"{allow, {username, {re, "^dashboard$"}}, subscribe, ["$SYS/#"]}.
-            {allow, {ipaddr, "127.0.0.1"}, all, ["$SYS/#", "#"]}.
-            {deny, all, subscribe, ["$SYS/#", {eq, "#"}, {eq, "+/#"}]}.
-            {allow, all}."##;
-        let (rules, _) = read(rules, "deny");
-        assert!(!rules.restricts_anonymous_clients());
-        let expected = ["Deny Subscribe $SYS/#", "Allow All #"];
-        assert_eq!(shown(rules.for_client(Some("pump"), None)), expected);
-    }
-
-    #[test]
-    fn a_damaged_deny_rule_denies_all_topics() {
-        for field in 0..4 {
-            for mistake in ["dny", "null", "5", r#""""#] {
-                let mut fields = ["deny", "all", "publish", r#"["a"]"#];
-                fields[field] = mistake;
-                let (rules, notes) = read(&format!("{{{}}}.", fields.join(", ")), "allow");
-                assert_eq!(shown(rules.for_client(Some("u"), None))[0], "Deny All #", "{fields:?}");
-                assert!(notes[0].contains("cannot be read"), "{notes:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn a_setting_of_the_wrong_type_is_an_error() {
-        for settings in [json!("deny"), json!({ "sources": {} }), json!({ "no_match": ["deny"] })] {
-            let config = json!({ "authorization": settings });
-            let archive = Archive { config, ..Archive::default() };
-            assert!(Rules::read(&archive, &mut Vec::new()).is_err(), "{settings}");
-        }
-    }
-}
+mod tests;

@@ -1,5 +1,9 @@
 //! `sluice import emqx`, with an archive like those of `emqx ctl data export`.
 
+mod clients;
+mod logins;
+mod sections;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -176,11 +180,11 @@ fn everything_is_imported_from_an_emqx_export() {
     for line in ["users: 2", "blocked clients: 1", "retained messages: 1"] {
         assert!(report.contains(line), "{line} is missing in: {report}");
     }
-    let (settings, notes) = settings_and_notes(&report);
+    let (settings, _) = settings_and_notes(&report);
     assert!(settings.contains("allow-anonymous: false"), "{settings}");
     assert!(settings.contains("ttl: 86400"), "{settings}");
-    for note in ["API keys: 1", "rule_engine (rules)", "without a password: former", "sessions"] {
-        assert!(notes.contains(note), "{note} is missing in: {notes}");
+    for note in ["API keys", "rule rule_rk1g", "without a password: former", "sessions"] {
+        assert!(stops(&report).contains(note), "{note} is missing in: {report}");
     }
     let repeated = text(&run_import(&broker, "emqx", &archive, &[]));
     assert!(repeated.contains("--overwrite"), "{repeated}");
@@ -241,6 +245,53 @@ fn import(config: &str, replaced: &[(&str, &[u8])]) -> (Broker, String) {
     assert!(output.status.success(), "{}", text(&output));
     broker.start_again();
     (broker, text(&output))
+}
+
+/// A broker that also runs with the imported settings.
+struct Moved {
+    broker: Broker,
+    report: String,
+    _folder: TempDir,
+}
+
+impl Moved {
+    fn from(config: &str, tables: &[(&str, &[u8])]) -> Self {
+        let folder = TempDir::new().unwrap();
+        let archive =
+            export(folder.path(), &[tables, &[("../cluster.hocon", config.as_bytes())]].concat());
+        let file = folder.path().join("sluice.yml");
+        std::fs::write(&file, "").unwrap();
+        let mut broker = Start::new()
+            .config_file(&file)
+            .allow_log("anonymous access is allowed on this listener")
+            .allow_log("the service responded with status 500")
+            .start();
+        broker.stop();
+        let output = run_import(&broker, "emqx", &archive, &["--config", file.to_str().unwrap()]);
+        assert!(output.status.success(), "{}", text(&output));
+        broker.start_again();
+        Self { broker, report: text(&output), _folder: folder }
+    }
+}
+
+/// Returns the report, without the name of the temporary folder.
+fn dry_run(config: &str, tables: &[(&str, &[u8])]) -> String {
+    let folder = TempDir::new().unwrap();
+    let archive =
+        export(folder.path(), &[tables, &[("../cluster.hocon", config.as_bytes())]].concat());
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    command.env_clear().current_dir(&folder).args(["import", "emqx", "--dry-run"]).arg(archive);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+    text(&output).replace(folder.path().to_str().unwrap(), "")
+}
+
+fn stops(report: &str) -> &str {
+    report.split("\n\n").find(|part| part.starts_with("Will stop working")).unwrap_or_default()
+}
+
+fn login(name: &str) -> Connect {
+    Connect::v5(name).user(name).password("s3cret")
 }
 
 fn with_rules(rules: &str) -> String {
@@ -324,7 +375,8 @@ fn a_user_with_a_long_pbkdf2_hash_can_connect() {
 
 #[test]
 fn a_user_with_too_many_rules_is_listed_and_does_not_stop_the_import() {
-    let (_, report) = import(&with_rules(&r#"{allow,{user,"pump"},all,["a"]}."#.repeat(129)), &[]);
+    let (_, report) =
+        import(&with_rules(&r#"{allow,{user,"pump"},all,["a"]}."#.repeat(10_001)), &[]);
     assert!(
         report.contains("users: 1") && report.contains("user pump: rules has more"),
         "{report}"
@@ -362,37 +414,32 @@ fn without_authorization_settings_topics_without_a_rule_are_denied() {
 fn report_for_listeners(listeners: &str) -> String {
     let empty = table([]);
     let tables = [("emqx_authn_mnesia", &empty[..]), ("emqx_acl", &empty[..])];
-    import(&format!("listeners {{\n{listeners}\n}}"), &tables).1
+    dry_run(&format!("listeners {{\n{listeners}\n}}"), &tables)
 }
 
-/// The export does not contain the certificate files of a TLS listener, so the operator has to add
-/// their paths to `sluice.yml`.
 #[test]
 fn listeners_stay_disabled_and_keep_requiring_certificates() {
     let config = "listeners {
-         tcp {default = marked_for_deletion}
+         tcp {default = marked_for_deletion, other {bind = 1884}}
          ws {default {enabled = false}}
          ssl {default {ssl_options {verify = verify_peer, fail_if_no_peer_cert = true}}}
     }";
-    let mut broker = Broker::start();
-    broker.stop();
-    let archive = export(broker.folder(), &[("../cluster.hocon", config.as_bytes())]);
-    let output = run_import(&broker, "emqx", &archive, &[]);
-    let report = text(&output);
-    assert!(output.status.code() == Some(2) && report.contains("pem.cert_file: "), "{report}");
+    let report = dry_run(config, &[]);
+    assert!(
+        stops(&report).contains("pem.cert_file") && !report.contains("ssl.enabled: true"),
+        "{report}"
+    );
 
     let authority = Authority::new();
-    let files = [("cert", "server.pem"), ("key", "server_key.pem"), ("ca", "ca.pem")];
+    let files = [("cert", "server.pem"), ("key", "server_key.pem"), ("cacert", "ca.pem")];
     let lines = files.map(|(key, name)| {
-        format!("listener.ssl.config.credentials.pem.{key}_file: {:?}\n", authority.path(name))
+        format!("listeners.ssl.default.ssl_options.{key}file = {:?}\n", authority.path(name))
     });
-    let file = broker.folder().join("sluice.yml");
-    std::fs::write(&file, lines.concat()).unwrap();
-    let output = run_import(&broker, "emqx", &archive, &[]);
-    assert!(output.status.success(), "{}", text(&output));
-    let settings = std::fs::read_to_string(file).unwrap();
-    for setting in ["tcp.enabled: false", "ws.enabled: false", "client_auth: required"] {
-        assert!(settings.contains(setting), "{setting} is missing in: {settings}");
+    let report = dry_run(&(lines.concat() + config), &[]);
+    for setting in
+        ["tcp.enabled: false", "ws.enabled: false", "ssl.enabled: true", "client_auth: required"]
+    {
+        assert!(report.contains(setting), "{setting} is missing in: {report}");
     }
 }
 

@@ -1,0 +1,67 @@
+//! Decides where clients connect without credentials, and which topics they get. In EMQX, they can
+//! do so until an authenticator is enabled, and on each listener with `enable_authn = false`.
+
+use sluice_security::{ImportedCredential, ImportedPassword};
+
+use super::archive::Archive;
+use super::listeners::Listener;
+use super::names::NameOverrides;
+use super::rules::Rules;
+use super::users;
+use crate::Import;
+
+/// A listener's setting, the credential that it names, and the values that its clients may lack.
+const CREDENTIALS: [(&str, &str, &[&str]); 2] = [
+    ("anonymous_credential", "(anonymous clients)", &["${cn}", "${username}"]),
+    ("unverified_user_credential", "(other user names)", &["${cn}"]),
+];
+
+/// Returns whether any listener accepts such clients.
+pub(super) fn translate(
+    archive: &Archive,
+    listeners: &[Listener<'_>],
+    rules: &Rules,
+    import: &mut Import,
+) -> bool {
+    let is_open = users::allows_anonymous(archive);
+    let has_rules = rules.restricts_anonymous_clients();
+    let keeps_names = NameOverrides::read(&archive.config).replaced().is_empty();
+    let is_unrestricted =
+        |listener: &Listener<'_>| keeps_names && listener.restrictions().is_empty();
+    let is_open_everywhere = is_open && !has_rules && listeners.iter().all(is_unrestricted);
+    import.settings.push(("security.allow-anonymous".into(), is_open_everywhere.to_string()));
+    let open: Vec<_> = listeners
+        .iter()
+        .filter(|one| one.is_imported() && is_unrestricted(one))
+        .filter(|one| is_open || one.skips_authentication())
+        .collect();
+    if open.is_empty() && !is_open_everywhere {
+        return false;
+    }
+    if is_open {
+        import.notes.push(
+            "the export contains no authentication, so the settings above let everybody connect; \
+             check whether emqx.conf or the environment requires authentication"
+                .into(),
+        );
+    }
+    for listener in &open {
+        if !is_open_everywhere {
+            listener.set("allow_anonymous", true, import);
+        }
+        if listener.skips_authentication() {
+            listener.set("auth_providers", "none", import);
+        }
+    }
+    for (key, name, missing) in CREDENTIALS.into_iter().filter(|_| has_rules) {
+        open.iter().for_each(|listener| listener.set(key, name, import));
+        // No password has a hash that consists of zeros.
+        let hash = format!("$emqx-sha256$prefix$0${}", "0".repeat(64));
+        import.credentials.push(ImportedCredential {
+            username: Some(name.into()),
+            password: Some(ImportedPassword::Hash(hash)),
+            ..rules.anonymous_credential(missing)
+        });
+    }
+    true
+}
