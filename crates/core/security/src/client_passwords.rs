@@ -10,9 +10,9 @@ use super::config::FastLogin;
 use super::credential::Credential;
 use super::durable_put::put_cache_rows;
 use super::hashing::{Busy, Lane};
-use super::keyed_hashes::Lookup;
+use super::keyed_hashes::{DATABASE_PREFIX, Lookup};
 use super::login_key::LoginKey;
-use super::providers::BASIC;
+use super::providers::{BASIC, database};
 
 impl Security {
     /// Makes keyed hashes valid after a restart, and on all nodes that have this key. Call it once,
@@ -21,9 +21,9 @@ impl Security {
         self.keyed_hashes.set_key(key);
     }
 
-    /// Whether the provider for passwords is enabled.
+    /// Whether a provider that checks password hashes is enabled.
     pub fn checks_passwords(&self) -> bool {
-        self.enabled_providers().ordered.iter().any(|provider| provider.name == BASIC)
+        [BASIC, database::NAME].iter().any(|name| self.enabled_providers().contains(name))
     }
 
     /// Returns the first of `candidates` that has this password, or requires none.
@@ -90,6 +90,31 @@ impl Security {
         self.pool.run(Lane::Passwords, address, job).await
     }
 
+    /// Checks a password against the hash that the login database has just returned for `user`.
+    pub(super) async fn check_database_password(
+        &self,
+        address: Option<IpAddr>,
+        user: &str,
+        hash: &str,
+        password: &[u8],
+    ) -> Result<bool, Busy> {
+        if self.keyed_hashes.knows_from_database(hash, password) {
+            return Ok(true);
+        }
+        let Some(check) = self.pool.check(hash, password) else { return Ok(false) };
+        let (keyed_hashes, tables) = (Arc::clone(&self.keyed_hashes), Arc::clone(&self.tables));
+        let (user, hash) = (user.to_owned(), hash.to_owned());
+        let job = move || {
+            let password = check.password();
+            let is_correct = keyed_hashes.knows_from_database(&hash, password) || check.run();
+            if is_correct {
+                put_cache_rows(&*tables, &keyed_hashes.learn_from_database(&user, &hash, password));
+            }
+            is_correct
+        };
+        self.pool.run(Lane::Passwords, address, job).await
+    }
+
     /// Returns the rows that store a credential. `password` is its plain password, if known.
     pub(super) fn credential_rows(
         &self,
@@ -104,7 +129,9 @@ impl Security {
     /// credential, which remain if a login coincides with the credential's deletion.
     pub(super) fn delete_unused_keyed_hashes(&self) {
         let is_on = self.config.fast_login != FastLogin::Off;
-        let rows = self.keyed_hashes.tombstones(|id| is_on && self.credentials.get(id).is_some());
+        let is_used =
+            |id: &str| id.starts_with(DATABASE_PREFIX) || self.credentials.get(id).is_some();
+        let rows = self.keyed_hashes.tombstones(|id| is_on && is_used(id));
         put_cache_rows(&*self.tables, &rows);
     }
 }

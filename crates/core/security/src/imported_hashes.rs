@@ -11,35 +11,32 @@
 //!
 //! Mosquitto encodes salt and hash in Base64. EMQX stores the salt as it is, and the hash in
 //! hexadecimal. `POSITION` says where EMQX adds the salt to the password: `prefix`, `suffix` or
-//! `disable` (the salt is ignored).
+//! `disable` (the salt is ignored). `pbkdf2_hash.rs` describes the hashes of mosquitto-go-auth.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use subtle::ConstantTimeEq;
 
-use super::credential::ScramHash;
+use super::hash_function::{HashFunction, from_hex};
+use super::pbkdf2_hash::{MIN_HASH_BYTES, Pbkdf2Hash};
 
 /// Iterations of an imported PBKDF2 hash. Other password checks wait while one is computed, so
 /// hashes with more are refused.
-const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
+pub(crate) const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
 /// The cost of an imported bcrypt hash; each increment doubles the time. See
 /// [`IMPORTED_HASH_ITERATIONS`].
 const IMPORTED_HASH_COST: u32 = 14;
 
-/// A parsed hash. [`ScramHash`] only selects SHA-256 or SHA-512 here; SCRAM is not involved.
+/// A parsed hash.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ImportedHash {
     /// The hash of a salt and the password.
     Digest {
-        function: ScramHash,
+        function: HashFunction,
         salt_is_first: bool,
         stored: SaltAndHash,
     },
-    Pbkdf2 {
-        function: ScramHash,
-        iterations: u32,
-        stored: SaltAndHash,
-    },
+    Pbkdf2(Pbkdf2Hash),
     Bcrypt {
         cost: u32,
         /// The whole hash, including its prefix and cost.
@@ -56,10 +53,13 @@ pub(super) struct SaltAndHash {
 impl ImportedHash {
     /// Returns `None` if the text has none of the formats above.
     pub(super) fn parse(text: &str) -> Option<Self> {
+        if let Some(hash) = Pbkdf2Hash::of_go_auth(text.as_bytes(), false) {
+            return Some(Self::Pbkdf2(hash));
+        }
         let parts = split_fields(text.strip_prefix('$')?)?;
         let positive = |text: &str| text.parse().ok().filter(|number: &u32| *number > 0);
-        let sha256 = ScramHash::Sha256;
-        let sha512 = ScramHash::Sha512;
+        let sha256 = HashFunction::Sha256;
+        let sha512 = HashFunction::Sha512;
         let digest = |function, position, salt, hash| {
             let salt_is_first = position == "prefix";
             let salt = if position == "disable" { "" } else { salt };
@@ -69,9 +69,8 @@ impl ImportedHash {
                 stored: SaltAndHash::hexadecimal(salt, hash)?,
             })
         };
-        let pbkdf2 = |function, iterations, stored| {
-            let iterations = positive(iterations)?;
-            Some(Self::Pbkdf2 { function, iterations, stored })
+        let pbkdf2 = |function, iterations, SaltAndHash { salt, hash }| {
+            Pbkdf2Hash::new(function, positive(iterations)?, salt, hash).map(Self::Pbkdf2)
         };
         match parts[..] {
             ["6", salt, hash] => {
@@ -106,9 +105,7 @@ impl ImportedHash {
                 };
                 stored.matches(&function.digest(&parts.concat()))
             }
-            Self::Pbkdf2 { function, iterations, stored } => {
-                stored.matches(&function.pbkdf2(password, &stored.salt, *iterations))
-            }
+            Self::Pbkdf2(hash) => hash.matches(password),
             Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
         }
     }
@@ -117,14 +114,21 @@ impl ImportedHash {
     pub(super) fn cost_error(&self) -> Option<String> {
         let (name, cost, max) = match self {
             Self::Digest { .. } => return None,
-            Self::Pbkdf2 { iterations, .. } => {
-                ("iterations", *iterations, IMPORTED_HASH_ITERATIONS)
-            }
+            Self::Pbkdf2(hash) => ("iterations", hash.iterations.get(), IMPORTED_HASH_ITERATIONS),
             Self::Bcrypt { cost, .. } => ("cost", *cost, IMPORTED_HASH_COST),
         };
         let text =
             format!("the password hash is too expensive: {name}={cost}, the maximum is {max}");
         (cost > max).then_some(text)
+    }
+}
+
+/// Returns a hash of mosquitto-go-auth in the form in which a credential stores it, or `None` if it
+/// has none of the plugin's formats.
+pub fn go_auth_hash(text: &str, salt_is_utf8: bool) -> Option<String> {
+    match Pbkdf2Hash::of_go_auth(text.as_bytes(), salt_is_utf8) {
+        Some(hash) => Some(hash.to_string()),
+        None => (text.starts_with("$2") || text.starts_with("$argon2id$")).then(|| text.into()),
     }
 }
 
@@ -141,9 +145,6 @@ fn split_fields(text: &str) -> Option<Vec<&str>> {
 /// Combined length of the salt and the digest in a bcrypt string.
 const BCRYPT_HASH_CHARACTERS: usize = 53;
 
-/// Shorter hashes are rejected, because a wrong password could match them by chance.
-const MIN_HASH_BYTES: usize = 16;
-
 impl SaltAndHash {
     fn base64(salt: &str, hash: &str) -> Option<Self> {
         let decode = |text| BASE64_STANDARD.decode(text).ok();
@@ -151,17 +152,13 @@ impl SaltAndHash {
     }
 
     fn hexadecimal(salt: &str, hash: &str) -> Option<Self> {
-        let byte = |start| u8::from_str_radix(hash.get(start..start + 2)?, 16).ok();
-        let hash = (0..hash.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-        Self { salt: salt.into(), hash }.if_long_enough()
+        Self { salt: salt.into(), hash: from_hex(hash.as_bytes())? }.if_long_enough()
     }
 
     fn if_long_enough(self) -> Option<Self> {
         (self.hash.len() >= MIN_HASH_BYTES).then_some(self)
     }
 
-    /// Compares only as many bytes as are stored, because a shorter PBKDF2 output is a prefix of
-    /// the longer one.
     fn matches(&self, computed: &[u8]) -> bool {
         computed.get(..self.hash.len()).is_some_and(|computed| computed.ct_eq(&self.hash).into())
     }

@@ -6,6 +6,7 @@
 //! disabling for all providers. `fixed_token.rs` is a small example.
 
 mod basic;
+pub(crate) mod database;
 #[cfg(test)]
 mod fixed_token;
 mod http;
@@ -63,6 +64,11 @@ pub(super) trait Authenticator: Send + Sync {
     /// Checks that the service which decides about clients responds, if there is one.
     fn check_connection(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// Only the database provider can look a client up without its password.
+    fn database(&self) -> BoxFuture<'_, Option<&database::Database>> {
+        Box::pin(async { None })
     }
 }
 

@@ -12,6 +12,7 @@ use sluice_telemetry::clock;
 use sluice_telemetry::metrics::Authentications;
 use tokio::sync::OnceCell;
 
+use super::database::{self, Database};
 use super::{AuthOutcome, Authenticator, Built, ConfiguredProvider, http, jwt};
 use crate::Security;
 use crate::hashing::Busy;
@@ -22,10 +23,11 @@ use crate::identity::ConnectAttempt;
 pub enum Configurable {
     Jwt,
     Http,
+    Database,
 }
 
 impl Configurable {
-    pub const ALL: [Self; 2] = [Self::Jwt, Self::Http];
+    pub const ALL: [Self; 3] = [Self::Jwt, Self::Http, Self::Database];
 
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
@@ -35,6 +37,7 @@ impl Configurable {
         match self {
             Self::Jwt => jwt::NAME,
             Self::Http => http::NAME,
+            Self::Database => database::NAME,
         }
     }
 }
@@ -65,11 +68,12 @@ impl StoredProvider {
     }
 
     pub(crate) async fn build(&self, kind: Configurable, only_public_addresses: bool) -> Built {
-        let json = self.configuration.to_string();
+        let json = self.configuration.clone();
         // This compiles regular expressions, and reads the system's CA certificates.
         let built = tokio::task::spawn_blocking(move || match kind {
-            Configurable::Jwt => jwt::from_json(&json, only_public_addresses),
-            Configurable::Http => http::from_json(&json, only_public_addresses),
+            Configurable::Jwt => jwt::from_json(&json.to_string(), only_public_addresses),
+            Configurable::Http => http::from_json(&json.to_string(), only_public_addresses),
+            Configurable::Database => database::from_json(&json, only_public_addresses),
         });
         built.await.map_err(|error| error.to_string())?
     }
@@ -86,6 +90,7 @@ impl StoredProvider {
             enabled_by: match kind {
                 Configurable::Jwt => jwt::ENABLED,
                 Configurable::Http => http::ENABLED,
+                Configurable::Database => database::ENABLED,
             },
             authenticator: Arc::new(Lazy { kind, stored, only_public_addresses, built }),
             results: Authentications::of(kind.name()),
@@ -121,6 +126,10 @@ impl Authenticator for Lazy {
                 Err(error) => Ok(AuthOutcome::Unavailable(error.clone())),
             }
         })
+    }
+
+    fn database(&self) -> BoxFuture<'_, Option<&Database>> {
+        Box::pin(async move { self.get().await.as_ref().ok()?.database().await })
     }
 
     fn run(&self) -> BoxFuture<'_, ()> {

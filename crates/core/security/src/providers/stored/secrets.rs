@@ -4,9 +4,16 @@ use serde_json::Value;
 
 /// JSON pointers to the objects that describe a service, and to their URLs.
 const SERVICES: [&str; 2] = ["", "/jwtVerifierConfiguration"];
-const URLS: [&str; 2] = ["/restEndpointUrl", "/jwtVerifierConfiguration/endpoint"];
-const SECRETS: [&str; 3] =
-    ["credentials/password", "credentials/privateKey", "jwtSignAlgorithmConfiguration/secret"];
+const URLS: [&str; 3] = ["/restEndpointUrl", "/jwtVerifierConfiguration/endpoint", "/url"];
+/// These decide which server counts as the database.
+const DATABASE_TRUST: [&str; 3] = ["/tls", "/tlsServerName", "/caCert"];
+const SECRETS: [&str; 5] = [
+    "credentials/password",
+    "credentials/privateKey",
+    "jwtSignAlgorithmConfiguration/secret",
+    "password",
+    "privateKey",
+];
 /// Any other header may contain a key.
 const PUBLIC_HEADERS: [&str; 3] = ["accept", "content-type", "host"];
 
@@ -20,7 +27,11 @@ fn destination(configuration: &Value) -> Vec<&str> {
     let urls = URLS.iter().filter_map(|url| configuration.pointer(url));
     let all = SERVICES.iter().flat_map(|service| headers(configuration, service));
     let hosts = all.filter(|(name, _)| name.eq_ignore_ascii_case("host")).map(|(_, host)| host);
-    urls.chain(hosts).filter_map(Value::as_str).collect()
+    let trust = DATABASE_TRUST.map(|field| {
+        let value = configuration.pointer(field).and_then(Value::as_str);
+        value.filter(|value| *value != "off").unwrap_or_default()
+    });
+    urls.chain(hosts).filter_map(Value::as_str).chain(trust).collect()
 }
 
 /// The places at which `configuration` can have a secret.
