@@ -20,14 +20,14 @@ fn draft(name: &str, r#type: &str, configuration: &Value) -> Draft {
     }
 }
 
-/// Replaces each bridge and rule that Sluice would refuse by a note.
+/// Removes and reports each bridge and rule that Sluice would refuse.
 pub(super) fn remove_invalid(import: &mut Import, config: &Config) {
     import.bridges.retain(|bridge| {
         let draft = draft(&bridge.name, "MQTT", &bridge.configuration);
         let checked = OfflineIntegrations::check(&draft, &config.integrations);
         if let Err(error) = &checked {
             let (name, queued) = (&bridge.name, bridge.queue.len());
-            import.notes.push(format!(
+            import.stops.push(format!(
                 "bridge {name} and its {queued} queued messages: not imported: {error}"
             ));
         }
@@ -35,7 +35,7 @@ pub(super) fn remove_invalid(import: &mut Import, config: &Config) {
     });
     import.integrations.retain(|ImportedIntegration { name, r#type, configuration }| {
         OfflineIntegrations::check(&draft(name, r#type, configuration), &config.integrations)
-            .map_err(|error| import.notes.push(format!("rule {name}: not imported: {error}")))
+            .map_err(|error| import.stops.push(format!("rule {name}: not imported: {error}")))
             .is_ok()
     });
 }
@@ -72,6 +72,7 @@ fn prepare(
     let session = ImportedSession {
         client_id: integration_client(&id),
         owner: None,
+        is_application: true,
         expiry_s: None,
         offline_since_s: None,
         subscriptions: filters

@@ -1,4 +1,4 @@
-//! INT-6: a bridge stays within the limits of AWS IoT Core and Azure IoT Hub.
+//! INT-6: a bridge stays within the limits of AWS IoT Core, Azure IoT Hub and Azure Event Grid.
 
 use serde_json::{Value, json};
 
@@ -65,6 +65,48 @@ fn a_bridge_to_aws_has_many_filters_and_shows_the_session_expiry() {
     site.await_count("rejected", 2);
     site.await_count("sent", 1);
     assert_eq!(aws.record().accepted, ["fits"]);
+}
+
+#[test]
+fn a_retained_topic_can_change_faster_than_aws_retains() {
+    let (aws, mut site) = (CloudMock::start(Cloud::Aws), Site::start());
+    site.bridge(
+        aws.port,
+        json!({"service": "AWS_IOT_CORE", "topics": [{"pattern": "#", "qos": 0}]}),
+    );
+    let mut local = site.client("local");
+    local.retain("level", "0");
+    site.await_count("sent", 1);
+    for number in 1..40 {
+        local.retain(["level", "flow"][number % 2], number.to_string());
+    }
+    site.await_count("sent", 40);
+    let record = aws.record();
+    assert_eq!(record.accepted, Vec::from_iter((0..40).map(|number| number.to_string())));
+    assert_eq!(["level", "flow"].map(|topic| record.retained[topic].last().unwrap()), ["38", "39"]);
+}
+
+#[test]
+fn a_bridge_to_event_grid_sends_and_receives_in_its_only_session() {
+    let (grid, mut site) = (CloudMock::start(Cloud::EventGrid), Site::start());
+    // A bridge with two connections leaves this session behind.
+    grid.record().session = Some("site-receiver".into());
+    site.bridge(grid.port, json!({"service": "AZURE_EVENT_GRID", "topics": azure_topics()}));
+    site.await_count("received", 1);
+    site.client("local").publish("up/t", "reading", 2);
+    site.await_count("sent", 1);
+    assert_eq!(grid.record().accepted, ["reading"]);
+}
+
+#[test]
+fn the_connection_test_opens_both_sessions_at_once() {
+    let (grid, site) = (CloudMock::start(Cloud::EventGrid), Site::start());
+    site.broker.eventually("the test names the setting", |_| {
+        let response = site.try_bridge(grid.port, json!({"topics": azure_topics()}));
+        let is_named = response.text.contains("singleConnection");
+        response.refused(400);
+        is_named
+    });
 }
 
 fn azure_topics() -> Value {

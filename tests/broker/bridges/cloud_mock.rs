@@ -1,6 +1,7 @@
-//! A local server that enforces the published limits of AWS IoT Core or Azure IoT Hub. It accepts
-//! only the client ID `site`, and sends one message for each filter of a SUBSCRIBE.
+//! A local server that enforces the published limits of a cloud service. It sends one message for
+//! each filter of a SUBSCRIBE. Except as Event Grid, it accepts only the client ID `site`.
 
+use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -18,6 +19,7 @@ const MESSAGES_PER_SECOND: f64 = 100.0;
 pub(super) enum Cloud {
     Aws,
     Azure,
+    EventGrid,
 }
 
 #[derive(Default)]
@@ -27,6 +29,10 @@ pub(super) struct Record {
     /// The number of messages above the rate limit.
     pub(super) throttled: usize,
     pub(super) connections: usize,
+    /// For each topic, the payloads that were retained.
+    pub(super) retained: HashMap<String, Vec<String>>,
+    /// The client ID of Event Grid's only session.
+    pub(super) session: Option<String>,
     current: Option<TcpStream>,
 }
 
@@ -48,11 +54,13 @@ impl CloudMock {
                     stream,
                     record,
                     version: None,
+                    has_clean_session: false,
                     messages: 0.0,
                     opened: Instant::now(),
                 };
                 thread::spawn(move || {
                     peer.serve();
+                    peer.record.lock().session.take_if(|_| peer.has_clean_session);
                     peer.stream.shutdown(Shutdown::Both).ok();
                 });
             }
@@ -70,6 +78,7 @@ struct Connection {
     stream: TcpStream,
     record: Arc<Mutex<Record>>,
     version: Option<ProtocolVersion>,
+    has_clean_session: bool,
     messages: f64,
     opened: Instant,
 }
@@ -108,10 +117,15 @@ impl Connection {
         if connect.is_bridge || (self.cloud == Cloud::Azure && connect.version.is_v5()) {
             return refusal(1);
         }
-        if connect.client_id != "site" {
+        let mut record = self.record.lock();
+        if self.cloud == Cloud::EventGrid {
+            if *record.session.get_or_insert(connect.client_id.clone()) != connect.client_id {
+                return Some(vec![0x20, 3, 0, 0x97, 0]);
+            }
+            self.has_clean_session = connect.clean_start;
+        } else if connect.client_id != "site" {
             return refusal(5);
         }
-        let mut record = self.record.lock();
         record.connections += 1;
         if let Some(previous) = record.current.replace(self.stream.try_clone().ok()?) {
             previous.shutdown(Shutdown::Both).ok();
@@ -125,6 +139,7 @@ impl Connection {
     fn publish(&mut self, publish: &Publish<'_>) -> Option<Vec<u8>> {
         let (max_bytes, is_valid_topic) = match self.cloud {
             Cloud::Aws => (128 << 10, publish.topic.matches('/').count() <= 7),
+            Cloud::EventGrid => (512 << 10, true),
             Cloud::Azure => (256 << 10, publish.topic.starts_with("devices/site/messages/events/")),
         };
         if publish.payload.len() > max_bytes || !is_valid_topic {
@@ -138,12 +153,19 @@ impl Connection {
             id.map_or_else(Vec::new, |id| wire::frame(0x40, &[&id[..], reason].concat()))
         };
         // The rate is an average over the connection, so a delay of this thread throttles nothing.
-        if self.messages >= MESSAGES_PER_SECOND * (1.0 + self.opened.elapsed().as_secs_f64()) {
-            self.record.lock().throttled += 1;
+        let seconds = 1.0 + self.opened.elapsed().as_secs_f64();
+        let mut record = self.record.lock();
+        let retained = record.retained.entry(publish.topic.into()).or_default();
+        if self.messages >= MESSAGES_PER_SECOND * seconds
+            || (publish.retain && retained.len() >= seconds as usize)
+        {
+            record.throttled += 1;
             return Some(if self.level().is_v5() { puback(&[0x97]) } else { Vec::new() });
         }
         self.messages += 1.0;
-        self.record.lock().accepted.push(String::from_utf8_lossy(publish.payload).into());
+        let payload = String::from_utf8_lossy(publish.payload).into_owned();
+        retained.extend(publish.retain.then(|| payload.clone()));
+        record.accepted.push(payload);
         Some(puback(&[]))
     }
 

@@ -2,6 +2,10 @@
 
 mod cloud;
 mod cloud_mock;
+mod dollar_topics;
+mod imported;
+mod order;
+mod outage;
 mod retained;
 mod setup;
 mod single_connection;

@@ -34,7 +34,7 @@ fn changes_during_a_pause_reach_both_brokers(version: u8) {
     }
     local.retain("t/f", "1");
     let topics = json!([{"pattern": "t/#", "direction": "both"}]);
-    site.bridge(port, json!({"mqttVersion": version, "topics": topics}));
+    site.bridge(port, json!({"mqttVersion": version, "syncDeletions": true, "topics": topics}));
     for client in [&mut local, &mut remote] {
         await_retained(&site, client, "a=1 b=1 c=1 d=1 e=1 f=1");
     }
@@ -114,18 +114,20 @@ fn an_incomplete_replay_deletes_only_what_the_other_broker_has_deleted() {
     await_retained(&site, &mut local, &remaining.join(" "));
 }
 
+/// After a power cut, the other broker likewise has the session, but lacks its newest messages.
 #[test]
 #[ignore = "needs mosquitto: use `tests/run`"]
-fn a_bridge_with_receive_topic_filters_infers_no_deletions_by_default() {
+fn a_bridge_infers_no_deletions_by_default() {
     let port = free_port();
     let mosquitto = mosquitto(port);
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    remote.retain("t/old", "1");
     remote.retain("t/remote", "1");
     let mut site = Site::start();
     let mut local = site.client("local");
     local.retain("t/local", "1");
-    site.bridge(port, json!({"receiveTopicFilters": ["t/#"], "topics": [{"pattern": "t/#"}]}));
-    await_retained(&site, &mut remote, "local=1 remote=1");
+    site.bridge(port, json!({"topics": [{"pattern": "t/#", "direction": "both"}]}));
+    await_retained(&site, &mut remote, "local=1 old=1 remote=1");
     site.pause();
     for topic in ["t/local", "t/remote"] {
         remote.publish_with(topic, "", RETAIN, &[]);
@@ -133,8 +135,8 @@ fn a_bridge_with_receive_topic_filters_infers_no_deletions_by_default() {
     remote.ping();
     site.resume();
     // The bridge would delete before it sends.
-    await_retained(&site, &mut remote, "local=1");
-    await_retained(&site, &mut local, "local=1 remote=1");
+    await_retained(&site, &mut remote, "local=1 old=1");
+    await_retained(&site, &mut local, "local=1 old=1 remote=1");
 }
 
 /// Returns the port of a proxy for an MQTT 3.1.1 broker, which behaves as in [`pause_messages`].
@@ -197,7 +199,10 @@ fn a_retained_message_that_is_only_late_is_not_deleted() {
         remote.retain(format!("t/{name}"), "1");
     }
     let topics = json!([{"pattern": "t/#", "direction": "in"}]);
-    site.bridge(slow_proxy(port), json!({"mqttVersion": 4, "topics": topics}));
+    site.bridge(
+        slow_proxy(port),
+        json!({"mqttVersion": 4, "syncDeletions": true, "topics": topics}),
+    );
     await_retained(&site, &mut local, "a=1 b=1 c=1");
     site.pause();
     remote.publish_with("t/c", "", RETAIN, &[]);

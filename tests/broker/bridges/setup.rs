@@ -1,5 +1,9 @@
 //! The two ends of a bridge.
 
+use std::io::{self, Read};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread;
+
 use serde_json::{Value, json};
 use sluice_harness::mosquitto::Mosquitto;
 use sluice_harness::operator::{self, Operator, Response};
@@ -17,10 +21,33 @@ pub(super) fn mosquitto_with(port: u16, more: &str) -> Mosquitto {
     Mosquitto::start(TempDir::new().unwrap(), &settings)
 }
 
+/// Returns the port of a proxy for the broker at `port`. For each connection, `budget` says after
+/// how many bytes from the client the proxy closes it.
+pub(super) fn proxy(port: u16, mut budget: impl FnMut() -> u64 + Send + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let own_port = listener.local_addr().unwrap().port();
+    let forward = |from: &TcpStream, to: &TcpStream, bytes| {
+        let (from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        thread::spawn(move || {
+            to.set_nodelay(true).ok();
+            io::copy(&mut from.take(bytes), &mut to).ok();
+            to.shutdown(Shutdown::Write)
+        });
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let Ok(broker) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+            forward(&client, &broker, budget());
+            forward(&broker, &client, u64::MAX);
+        }
+    });
+    own_port
+}
+
 /// A Sluice with at most one bridge.
 pub(super) struct Site {
     pub(super) broker: Broker,
-    operator: Operator,
+    pub(super) operator: Operator,
     path: String,
 }
 

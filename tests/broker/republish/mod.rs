@@ -1,5 +1,7 @@
 //! The integration target that publishes messages in Sluice again.
 
+mod username;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

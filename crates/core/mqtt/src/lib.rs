@@ -27,7 +27,7 @@ pub use qos::QoS;
 pub use reason::ReasonCode;
 pub use requested_filter::RequestedFilter;
 pub use topic::{
-    TopicError, TopicFilter, check_topic_name, covers, is_bridge_state, is_client_event,
-    is_reserved, matches, overlap,
+    TopicError, TopicFilter, check_topic_name, covers, has_reserved_prefix, is_bridge_state,
+    is_client_event, is_reserved, matches, overlap,
 };
 pub use version::ProtocolVersion;

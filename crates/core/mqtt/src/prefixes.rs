@@ -3,10 +3,12 @@
 
 use std::fmt;
 
-use crate::topic::{TopicError, TopicFilter};
+use crate::topic::{TopicError, TopicFilter, has_reserved_prefix};
 
 /// The first levels of the reserved topics on which Sluice publishes.
 const SERVED_ROOTS: [&str; 2] = ["$SYS", "$sparkplug"];
+/// The first levels with which a subscriber asks EMQX for a feature that Sluice lacks.
+const EMQX_ROOTS: [&str; 3] = ["$events", "$exclusive", "$q"];
 
 /// The parts of a filter that asks for a replay. They have not been validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,12 +90,12 @@ impl TopicFilter {
         }
     }
 
-    /// The first level of an [expanded](Self::expanded) filter that no message can match, such as
-    /// `$exclusive`.
+    /// The first level of an [expanded](Self::expanded) filter that asks for something that
+    /// Sluice does not offer, such as `$exclusive`.
     pub fn unserved_prefix(&self) -> Option<&str> {
         let root = self.plain().split('/').next()?;
-        (root.starts_with('$') && !SERVED_ROOTS.contains(&root) && !self.is_replay())
-            .then_some(root)
+        let is_special = has_reserved_prefix(root) || EMQX_ROOTS.contains(&root);
+        (is_special && !SERVED_ROOTS.contains(&root) && !self.is_replay()).then_some(root)
     }
 }
 
@@ -143,6 +145,7 @@ mod tests {
     fn only_unknown_prefixes_are_unserved() {
         assert_eq!(filter("$exclusive/a").unserved_prefix(), Some("$exclusive"));
         assert_eq!(filter("$share/g/$q/n").unserved_prefix(), Some("$q"));
+        assert_eq!(filter("$aws/things/#").unserved_prefix(), None);
         for text in ["#", "a/$b", "$SYS/#", "$sparkplug/#", "$share/g/a", "$queue/a", "$s/0/a"] {
             assert_eq!(filter(text).expanded().expect("valid").unserved_prefix(), None, "{text}");
         }

@@ -42,11 +42,31 @@ pub fn check_topic_name(text: &str) -> Result<&str, TopicError> {
     Ok(text)
 }
 
-/// Whether clients must not publish to `topic`. Names that start with `$` are reserved for the
-/// server (MQTT 5 section 4.7.2), except for the topics below `$SYS` to which Mosquitto bridges
-/// publish their state.
+/// The first levels that have a meaning in Sluice (MQTT 5 section 4.7.2). `$CONTROL` has none, but
+/// Mosquitto's tools send passwords to it, which must not reach subscribers.
+const RESERVED_ROOTS: [&str; 9] = [
+    "$CONTROL",
+    "$SYS",
+    "$delayed",
+    "$integration",
+    "$queue",
+    "$s",
+    "$share",
+    "$sparkplug",
+    "$stream",
+];
+
+/// Whether the first level is reserved. Others that start with `$`, such as `$aws`, are not.
+#[inline]
+pub fn has_reserved_prefix(topic_or_filter: &str) -> bool {
+    topic_or_filter.starts_with('$')
+        && topic_or_filter.split('/').next().is_some_and(|root| RESERVED_ROOTS.contains(&root))
+}
+
+/// Whether clients must not publish to `topic`. Of the topics with a reserved prefix, they may use
+/// only those to which Mosquitto bridges publish their state.
 pub fn is_reserved(topic: &str) -> bool {
-    topic.starts_with('$') && !is_bridge_state(topic)
+    has_reserved_prefix(topic) && !is_bridge_state(topic)
 }
 
 /// Whether a topic or filter refers only to the connect and disconnect events under `$SYS`. These
@@ -204,12 +224,15 @@ pub fn covers(filter: &str, topic_or_filter: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// PAR-9: clients can publish to only one kind of topic that starts with `$`.
+    /// PAR-9
     #[test]
-    fn dollar_topics_are_reserved_except_for_bridge_state() {
+    fn own_prefixes_are_reserved_except_for_bridge_state() {
         for topic in [
             "a",
             "a/$SYS",
+            "$aws/things/a",
+            "$sys/a",
+            "$streams",
             "$SYS/broker/connection/site.cloud/state",
             "$SYS/broker/connection/site/gw1/state",
         ] {

@@ -277,6 +277,7 @@ pub(crate) fn connect_error(address_field: &str, error: &ConnectError) -> FieldE
         | ConnectError::Connect(_)
         | ConnectError::Proxy(_)
         | ConnectError::NotTls(_)
+        | ConnectError::TlsDeclined
         | ConnectError::ServerName => address_field,
     };
     FieldError { field: field.into(), reason: error.to_string() }

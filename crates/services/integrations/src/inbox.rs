@@ -43,7 +43,11 @@ pub struct LocalPublisher {
     pub integration_id: String,
     /// Appends the message at once.
     pub publish: Box<dyn Fn(ReceivedMessage) -> Result<StoreFuture, NotPublished> + Send + Sync>,
+    /// Selects the messages that are not the current retained message of their topic.
+    pub no_longer_retained: Box<dyn Fn(Vec<Message>) -> Selection + Send + Sync>,
 }
+
+type Selection = BoxFuture<'static, Vec<Message>>;
 
 /// Why Sluice has refused a message.
 pub enum NotPublished {

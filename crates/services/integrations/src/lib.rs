@@ -72,6 +72,8 @@ pub enum Outcome {
     /// The integration's settings exclude this message. An MQTT bridge also skips expired messages,
     /// and messages that have already crossed it and would otherwise loop.
     Skipped,
+    /// A bridge was disconnected after the message was published, and is set not to keep it.
+    Outdated,
     /// The target will never accept this message. The string gives the reason.
     Rejected(String),
 }
@@ -88,6 +90,9 @@ pub struct TemporaryError {
     /// The index of a message that may have caused the error. The caller should not make other
     /// clients' messages wait for it.
     pub suspect: Option<usize>,
+    /// Nothing has failed: the unsent messages wait for a rate limit. The caller should offer them
+    /// again soon, followed by newer ones, which may pass them.
+    pub is_deferral: bool,
 }
 
 impl TemporaryError {
@@ -115,8 +120,8 @@ pub trait Target: Send + Sync {
         self.deliver_until(messages, &|| false)
     }
 
-    /// Like [`Target::deliver`], but starts no further request once `is_stopped` returns `true`. It
-    /// then returns an error that contains the outcomes so far.
+    /// Like [`Target::deliver`], for messages from the queue. Starts no further request once
+    /// `is_stopped` returns `true`, and then returns an error that contains the outcomes so far.
     fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],

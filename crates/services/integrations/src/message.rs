@@ -44,6 +44,8 @@ pub struct Message {
     pub retain: bool,
     /// The client ID of the publisher.
     pub client_id: Arc<str>,
+    /// The verified user name of the publisher, if a sender rule has recorded it.
+    pub username: Option<String>,
     /// Unix time in milliseconds.
     pub received_ms: u64,
     /// Unix time in milliseconds. Compare it with [`sluice_telemetry::clock::expiry_ms`].

@@ -61,7 +61,7 @@ const FUNCTIONS: [&str; 15] = [
 const TYPE_NAMES: [&str; 9] =
     ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint"];
 /// The variables available in expressions.
-pub(crate) const VARIABLES: [&str; 17] = [
+pub(crate) const VARIABLES: [&str; 18] = [
     "topic",
     "levels",
     "payload",
@@ -69,6 +69,7 @@ pub(crate) const VARIABLES: [&str; 17] = [
     "payloadText",
     "payloadEncoding",
     "clientId",
+    "username",
     "qos",
     "retain",
     "ts",
@@ -177,6 +178,7 @@ impl<'a> ExpressionContext<'a> {
             "topic" => message.topic.as_str().into(),
             "levels" => message.topic.split('/').collect(),
             "clientId" => (*message.client_id).into(),
+            "username" => message.username.clone().into(),
             "eventType" => message.event_name().into(),
             "qos" => message.qos.into(),
             "retain" => message.retain.into(),

@@ -307,7 +307,7 @@ impl HttpTarget {
         let Ok(Some(items)) = batch.next_part(&|| false) else {
             return match batch.into_outcomes().pop() {
                 Some(Outcome::Rejected(reason)) => Err(reason),
-                Some(Outcome::Delivered | Outcome::Skipped) | None => {
+                Some(Outcome::Delivered | Outcome::Skipped | Outcome::Outdated) | None => {
                     Ok(json!({ "skipped": true }))
                 }
             };

@@ -1,5 +1,6 @@
 //! Converts the messages that cross the bridge, and marks them to prevent loops.
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
@@ -40,6 +41,53 @@ pub(super) struct Publication {
     /// The encoded properties of MQTT 5.
     pub(super) properties: Vec<u8>,
     pub(super) payload: Bytes,
+    /// The client that has published it in Sluice.
+    pub(super) publisher: Arc<str>,
+    /// If set, the message is outdated on a connection that began after this Unix time.
+    pub(super) live_at_ms: Option<u64>,
+}
+
+/// Messages stay in order if they have one of these in common.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum OrderKey<'a> {
+    Publisher(&'a str),
+    Topic(&'a str),
+}
+
+impl Publication {
+    /// A message without properties, which comes from no client.
+    pub(super) fn plain(topic: &str, qos: QoS, payload: Bytes) -> Self {
+        Self {
+            topic: topic.to_owned(),
+            qos,
+            retain: false,
+            expiry_s: None,
+            properties: Vec::new(),
+            payload,
+            publisher: Arc::default(),
+            live_at_ms: None,
+        }
+    }
+
+    pub(super) fn order_keys(&self) -> [OrderKey<'_>; 2] {
+        [OrderKey::Publisher(&self.publisher), OrderKey::Topic(&self.topic)]
+    }
+}
+
+/// The topics and publishers whose later messages must follow an unsent one.
+#[derive(Default)]
+pub(super) struct Unsent<'a>(HashSet<OrderKey<'a>>);
+
+impl<'a> Unsent<'a> {
+    /// Call this for each message in order. Returns whether it is unsent, or must follow one that is.
+    pub(super) fn includes(&mut self, message: &'a Publication, is_unsent: bool) -> bool {
+        let keys = message.order_keys();
+        let is_included = is_unsent || keys.iter().any(|key| self.0.contains(key));
+        if is_included {
+            self.0.extend(keys);
+        }
+        is_included
+    }
 }
 
 pub(super) struct Converter {
@@ -137,6 +185,8 @@ impl Converter {
             expiry_s,
             properties: self.properties(message, id)?,
             payload,
+            publisher: Arc::clone(&message.client_id),
+            live_at_ms: None,
         }))
     }
 

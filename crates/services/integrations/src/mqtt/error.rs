@@ -21,6 +21,10 @@ pub(super) enum BridgeError {
     /// A message was the likely cause, but the broker does not say which one.
     #[error("the broker closed the connection: {0}")]
     ClosedByMessage(&'static str),
+    /// The connection ended before any message could be its cause, as with a proxy whose broker is
+    /// down.
+    #[error("no answer to CONNECT: {0}")]
+    NoConnack(Box<Self>),
     #[error("the bridge closed the connection")]
     Abandoned,
     #[error("connection failed: {0}")]
@@ -59,6 +63,10 @@ impl BridgeError {
     /// because a broker that closes a connection with unread data resets it.
     pub(super) fn is_unexplained_close(&self) -> bool {
         matches!(self, Self::Io(_) | Self::ClosedAmbiguously(_))
+    }
+
+    pub(super) fn may_concern_message(&self) -> bool {
+        self.is_unexplained_close() || matches!(self, Self::NotAccepted(_))
     }
 
     /// Whether the connection can be used again.

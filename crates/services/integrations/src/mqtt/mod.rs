@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `remote`, `service`, `topics`, `conversion` | the settings, and their effect on one message |
 //! | `connection`, `reader` | one connection |
-//! | `sender`, `session`, `pacer`, `denials`, `malformed` | sending |
+//! | `sender`, `session`, `pacer`, `outage`, `denials`, `malformed` | sending |
 //! | `receiver`, `subscriber` | receiving, on the sender's connection or on a second one |
 //! | `upkeep`, `state`, `retained`, `replay` | the work after each connect |
 
@@ -15,6 +15,7 @@ mod denials;
 mod error;
 mod malformed;
 mod notices;
+mod outage;
 mod pacer;
 mod reader;
 mod receiver;
@@ -35,9 +36,10 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use sluice_mqtt::QoS;
 
-use self::conversion::Converter;
+use self::conversion::{Converter, Publication};
 use self::error::BridgeError;
 use self::notices::Notices;
+use self::outage::OutagePolicy;
 use self::receiver::Receiver;
 use self::remote::RemoteBroker;
 pub(crate) use self::remote::remote_sessions;
@@ -47,19 +49,29 @@ use self::state::StateTopic;
 use self::topics::Topics;
 pub use self::topics::{bridged_filters, receive_filters};
 use self::upkeep::Upkeep;
-use crate::batch::TargetBatch;
 use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::{
-    BoxFuture, FieldError, Inbox, IsStopped, Message, Outcome, Target, TargetRestrictions,
-    TemporaryError,
+    BoxFuture, FieldError, Inbox, IsStopped, LocalPublisher, Message, Outcome, Target,
+    TargetRestrictions, TemporaryError,
 };
+
+const RETAINED_QUOTA_ADVICE: &str = "or set retained to false: brokers limit retained messages \
+    separately, AWS IoT Core to one per second and topic (see service)";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Source {
+    Queue,
+    /// Examples and dead letters are never outdated or deferred.
+    Administrator,
+}
 
 pub(crate) struct MqttTarget {
     broker: Arc<RemoteBroker>,
     topics: Arc<Topics>,
     converter: Arc<Converter>,
     sender: Arc<Sender>,
+    outage: OutagePolicy,
     receiver: Option<Receiver>,
     upkeep: Upkeep,
     notices: Arc<Notices>,
@@ -78,58 +90,102 @@ impl MqttTarget {
         let will = state.as_ref().and_then(StateTopic::will);
         let sender = Arc::new(Sender::read(settings, &broker, will));
         // Cloud services charge for each message, and Azure IoT Hub retains none.
-        let syncs = settings.flag("clientConfiguration.syncRetained", !broker.service().is_cloud());
-        // A deletion is only inferred, so an upgrade must not enable it for a stored bridge.
-        let may_delete =
-            settings.flag("clientConfiguration.syncDeletions", topics.receives_entries());
+        let syncs =
+            settings.flag("clientConfiguration.syncRetained", !broker.service().is_strict());
+        // A message that the other broker has lost looks like one that was deleted there.
+        let may_delete = settings.flag("clientConfiguration.syncDeletions", false);
         let sync = syncs.then(|| {
             Arc::new(RetainedSync::new(&broker, &topics, &converter, &sender, may_delete))
         });
         let notices = Arc::default();
         let receiver =
             receives.then(|| Receiver::new(&broker, &topics, &converter, sync.clone(), &notices));
-        let upkeep = Upkeep::new(&sender, state, sync.filter(|_| sends), &notices);
-        Some(Self { broker, topics, converter, sender, receiver, upkeep, notices })
+        let outage = OutagePolicy::read(settings);
+        let upkeep = Upkeep::new(&sender, state, sync.filter(|_| sends), &outage, &notices);
+        Some(Self { broker, topics, converter, sender, outage, receiver, upkeep, notices })
+    }
+
+    /// Returns the outcomes that need no connection, and the other messages with their indexes.
+    fn convert(&self, messages: &[Message]) -> (Vec<Option<Outcome>>, Vec<(usize, Publication)>) {
+        let (mut outcomes, mut publications) = (vec![None; messages.len()], Vec::new());
+        for (index, message) in messages.iter().enumerate() {
+            match self.converter.outgoing(&ExpressionContext::new(message)) {
+                Ok(Some(publication)) => publications.push((index, publication)),
+                Ok(None) => outcomes[index] = Some(Outcome::Skipped),
+                Err(reason) => outcomes[index] = Some(Outcome::Rejected(reason)),
+            }
+        }
+        (outcomes, publications)
+    }
+
+    async fn send(
+        &self,
+        messages: &[Message],
+        source: Source,
+        is_stopped: IsStopped<'_>,
+    ) -> Result<Vec<Outcome>, TemporaryError> {
+        let (mut outcomes, mut publications) = self.convert(messages);
+        let mut sender = self.sender.lock().await;
+        if source == Source::Queue {
+            self.outage.mark(messages, &mut publications, sender.connected_since_ms()).await;
+        }
+        sender.pacer().retain_only_newest(&mut publications);
+        let mut due = Vec::from_iter(&publications);
+        if source == Source::Queue {
+            sender.pacer().defer_early(&mut due);
+        }
+        if !due.is_empty() && !is_stopped() {
+            let contents = Vec::from_iter(due.iter().map(|(_, publication)| publication));
+            let (results, error) = sender.send(&contents, is_stopped).await;
+            let unconfirmed = results.iter().position(Option::is_none);
+            due.iter().zip(results).for_each(|((index, _), result)| outcomes[*index] = result);
+            if let Some((error, first)) = error.zip(unconfirmed) {
+                let index = due[first].0;
+                return Err(TemporaryError {
+                    message: self.explain(&error, &messages[index], &contents[first..]),
+                    suspect: error.may_concern_message().then_some(index),
+                    outcomes,
+                    ..TemporaryError::default()
+                });
+            }
+        }
+        if outcomes.contains(&None) {
+            return Err(TemporaryError { outcomes, is_deferral: true, ..Default::default() });
+        }
+        Ok(outcomes.into_iter().flatten().collect())
+    }
+
+    /// `rest` begins with the publication of `first`, the first unconfirmed message.
+    fn explain(&self, error: &BridgeError, first: &Message, rest: &[&Publication]) -> String {
+        let qos = rest.iter().map(|publication| publication.qos).max();
+        let text = match matches!(error, BridgeError::OverQuota) && rest[0].retain {
+            true => format!("{error}, {RETAINED_QUOTA_ADVICE}"),
+            false => self.broker.explain(error, qos.unwrap_or(QoS::AtMostOnce)),
+        };
+        // Name the topic that the message has in Sluice, not on the other broker, so that the
+        // operator can exclude it with the setting `condition`.
+        format!("{text}; the first unconfirmed message has the topic {:?}", first.topic)
     }
 }
 
 impl Target for MqttTarget {
+    fn deliver<'a>(
+        &'a self,
+        messages: &'a [Message],
+    ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
+        Box::pin(self.send(messages, Source::Administrator, &|| false))
+    }
+
     fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
         is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async move {
-            let mut batch = TargetBatch::new(messages, messages.len().max(1), |context| {
-                self.converter.outgoing(context)
-            });
-            while let Some(items) = batch.next_part(is_stopped)? {
-                let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
-                let (outcomes, error) =
-                    self.sender.lock().await.send(&publications, is_stopped).await;
-                let unconfirmed = outcomes.iter().position(Option::is_none);
-                let is_refused = matches!(
-                    error,
-                    Some(
-                        BridgeError::NotAccepted(_)
-                            | BridgeError::ClosedAmbiguously(_)
-                            | BridgeError::Io(_)
-                    )
-                );
-                let error = error.zip(unconfirmed).map(|(error, index)| {
-                    let qos = publications[index..].iter().map(|publication| publication.qos).max();
-                    let error = self.broker.explain(&error, qos.unwrap_or(QoS::AtMostOnce));
-                    // Name the topic that the message has in Sluice, not on the other broker, so
-                    // that the operator can exclude it with the setting `condition`.
-                    let topic = &items[index].message.topic;
-                    format!("{error}; the first unconfirmed message has the topic {topic:?}")
-                });
-                batch.report_each(outcomes, error).map_err(|error| {
-                    if is_refused { error.suspecting_first_unsent() } else { error }
-                })?;
-            }
-            Ok(batch.into_outcomes())
-        })
+        Box::pin(self.send(messages, Source::Queue, is_stopped))
+    }
+
+    fn set_local_publisher(&self, publisher: LocalPublisher) {
+        self.outage.set_local(publisher);
     }
 
     fn recover(&self) -> BoxFuture<'_, ()> {
@@ -138,7 +194,7 @@ impl Target for MqttTarget {
 
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
         Box::pin(async {
-            check::check(&self.broker, self.topics.received()).await.map_err(|error| vec![error])
+            check::check(&self.broker, &self.topics).await.map_err(|error| vec![error])
         })
     }
 

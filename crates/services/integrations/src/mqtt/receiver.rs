@@ -194,7 +194,9 @@ impl Receiver {
             let sync = self.sync.as_ref().filter(|_| publish.retain)?;
             let topic = rename.apply(publish.topic).ok()?;
             sync.has_swapped(inbox, &topic, publish.payload).then_some(topic)?
-        } else if let Some(topic) = local_topic(rename, publish) {
+        } else if let Some(topic) = local_topic(rename, publish)
+            && self.topics.may_arrive_on(&topic)
+        {
             topic
         } else {
             self.count_dropped(DropReason::InvalidBridgeTopic, publish.topic);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_mqtt::codec::{Connect, ConnectProperties};
 use sluice_mqtt::{ProtocolVersion, QoS, ReasonCode};
-use sluice_outbound::Endpoint;
+use sluice_outbound::{Endpoint, OutboundTlsConfig, Verification};
 use tokio::time::timeout;
 
 use super::error::BridgeError;
@@ -19,11 +19,13 @@ pub(super) const CLIENT_ID: &str = "clientConfiguration.clientId";
 pub(super) const HOST: &str = "clientConfiguration.host";
 pub(super) const VERSION: &str = "clientConfiguration.mqttVersion";
 pub(super) const SINGLE_CONNECTION: &str = "clientConfiguration.singleConnection";
+const VERIFY_NAME: &str = "clientConfiguration.verifyHostName";
+const ALPN: &str = "clientConfiguration.alpn";
 
 /// On a connection of its own, the receiver adds this suffix to the bridge's client ID.
 const RECEIVER_SUFFIX: &str = "-receiver";
-/// How long the other broker is asked to keep messages while Sluice is down.
-pub(super) const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
+/// How long the other broker is asked to keep messages while Sluice is down, by default.
+const SESSION_EXPIRY_S: u64 = 7 * 24 * 3600;
 /// The maximum number of unacknowledged messages from the other broker.
 const RECEIVE_MAXIMUM: u16 = 1000;
 
@@ -35,7 +37,9 @@ pub(super) struct RemoteBroker {
     connect_timeout: Duration,
     max_qos: QoS,
     shares_connection: bool,
+    receiver_suffix: &'static str,
     clean_session: bool,
+    session_expiry_s: u32,
     try_private: bool,
 }
 
@@ -57,13 +61,23 @@ impl RemoteBroker {
         let (version, is_single) = read_protocol(settings, service);
         let keep_alive_s = settings.number("clientConfiguration.keepAliveSec", 60, 0..=65_535);
         let timeout_s = settings.number("clientConfiguration.connectTimeoutSec", 10, 1..=600);
-        let highest_qos = if service.is_cloud() { 1 } else { 2 };
-        let max_qos = settings.number("clientConfiguration.maxQos", highest_qos, 0..=highest_qos);
+        let highest_qos = if service.is_strict() { 1 } else { 2 };
+        let usual_qos = if service == Service::Other { 2 } else { 1 };
+        let max_qos = settings.number("clientConfiguration.maxQos", usual_qos, 0..=highest_qos);
         // Accepted for TBMQ compatibility, but ignored: Sluice uses its own retry delays.
         settings.value("clientConfiguration.reconnectPeriodSec");
-        let tls =
-            has_tls.then(|| credentials::value_or_report(settings, HOST, credentials.tls.load()));
         let only_public_addresses = restrictions.only_public_addresses;
+        let mut endpoint = Endpoint { host, port, tls: None, only_public_addresses };
+        read_tls(settings, &credentials.tls, &mut endpoint);
+        let expiry_s = settings.number(
+            "clientConfiguration.sessionExpirySec",
+            SESSION_EXPIRY_S,
+            1..=u32::MAX.into(),
+        );
+        // Event Grid allows one session for each login, and counts stored ones. The bridge sends on
+        // its receiver's, because an existing session with that ID would block any other.
+        let has_one_session =
+            service == Service::AzureEventGrid && settings.value(SINGLE_CONNECTION).is_none();
         let connect = Connect {
             version,
             is_bridge: false,
@@ -76,14 +90,16 @@ impl RemoteBroker {
             properties: ConnectProperties::default(),
         };
         Some(Self {
-            endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
+            endpoint,
             service,
             connect,
             connect_timeout: Duration::from_secs(timeout_s),
             max_qos: QoS::from_bits(max_qos as u8)?,
-            shares_connection: receives && is_single,
+            shares_connection: receives && (is_single || has_one_session),
+            receiver_suffix: if is_single { "" } else { RECEIVER_SUFFIX },
+            session_expiry_s: expiry_s as u32,
             clean_session: settings.flag("clientConfiguration.cleanSession", false),
-            try_private: settings.flag("clientConfiguration.tryPrivate", !service.is_cloud()),
+            try_private: settings.flag("clientConfiguration.tryPrivate", !service.is_strict()),
         })
     }
 
@@ -101,6 +117,10 @@ impl RemoteBroker {
 
     pub(super) fn max_qos(&self) -> QoS {
         self.max_qos
+    }
+
+    pub(super) fn session_expiry_s(&self) -> u32 {
+        self.session_expiry_s
     }
 
     /// Whether the bridge receives on the connection on which it sends.
@@ -122,12 +142,12 @@ impl RemoteBroker {
             is_bridge: self.try_private && !self.version().is_v5(),
             clean_start: self.clean_session,
             properties: ConnectProperties {
-                session_expiry_s: (!self.clean_session).then_some(SESSION_EXPIRY_S),
+                session_expiry_s: (!self.clean_session).then_some(self.session_expiry_s),
                 receive_maximum: Some(RECEIVE_MAXIMUM),
                 maximum_packet_size: Some(MAX_PACKET_BYTES),
                 ..ConnectProperties::default()
             },
-            ..self.clean_connect(if self.shares_connection { "" } else { RECEIVER_SUFFIX })
+            ..self.clean_connect(self.receiver_suffix)
         }
     }
 
@@ -155,7 +175,7 @@ impl RemoteBroker {
     }
 
     /// Ends the receiver's session, for a bridge that no longer receives messages. If this fails,
-    /// the session expires after [`SESSION_EXPIRY_S`].
+    /// the session stays until it expires.
     pub(super) async fn end_receiving_session(&self) {
         if let Ok(reader) = self.connect(&self.clean_connect(RECEIVER_SUFFIX)).await {
             reader.connection().disconnect().await;
@@ -171,6 +191,25 @@ impl RemoteBroker {
         } else {
             error.to_string()
         }
+    }
+}
+
+fn read_tls(settings: &mut ConfigReader<'_>, tls: &OutboundTlsConfig, endpoint: &mut Endpoint) {
+    let (verifies_name, alpn) = (settings.flag(VERIFY_NAME, true), settings.text(ALPN));
+    if settings.value(credentials::SSL).is_none_or(|has_tls| *has_tls != true) {
+        return;
+    }
+    if !verifies_name && tls.ca.is_none() {
+        let reason = "false needs credentials.caCert, because a public CA certifies anybody";
+        return settings.error(VERIFY_NAME, reason);
+    }
+    if alpn.is_some_and(|name| name.len() > usize::from(u8::MAX)) {
+        return settings.error(ALPN, "expected a protocol name of up to 255 bytes");
+    }
+    let loaded = tls.load_with(if verifies_name { Verification::Full } else { Verification::Ca });
+    endpoint.tls = credentials::value_or_report(settings, HOST, loaded);
+    if let Some((config, name)) = endpoint.tls.as_mut().zip(alpn) {
+        Arc::make_mut(config).alpn_protocols = vec![name.into()];
     }
 }
 

@@ -1,16 +1,16 @@
 //! The outbound half of an MQTT bridge: owns the connection for sending, replaces it when it fails,
 //! and finds the messages that made it fail.
 
-use std::collections::HashSet;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use sluice_mqtt::codec::{Connect, Will};
+use sluice_telemetry::clock;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
 use super::connection::Connection;
-use super::conversion::Publication;
+use super::conversion::{Publication, Unsent};
 use super::error::BridgeError;
 use super::malformed;
 use super::pacer::Pacer;
@@ -20,6 +20,10 @@ use super::service::CLOUD_MESSAGES_PER_SECOND;
 use super::session::BridgeSession;
 use crate::config_reader::ConfigReader;
 use crate::{IsStopped, Outcome};
+
+/// A bridge that connects at its first attempt counts as connected since this much earlier, so that
+/// a start or a change of its settings outdates no message.
+const START_ALLOWANCE_MS: u64 = 5000;
 
 pub(super) struct Sender {
     broker: Arc<RemoteBroker>,
@@ -38,6 +42,7 @@ struct State {
     /// connection instead of leaving it in an unknown state.
     session: Option<BridgeSession>,
     connections: u64,
+    start_allowance_ms: u64,
     pacer: Pacer,
 }
 
@@ -53,7 +58,7 @@ impl Sender {
         broker: &Arc<RemoteBroker>,
         will: Option<Will>,
     ) -> Self {
-        let rate = if broker.service().is_cloud() { CLOUD_MESSAGES_PER_SECOND } else { 0 };
+        let rate = if broker.service().is_strict() { CLOUD_MESSAGES_PER_SECOND } else { 0 };
         let rate = settings.number("clientConfiguration.maxMessagesPerSecond", rate, 0..=1_000_000);
         Self {
             broker: Arc::clone(broker),
@@ -61,7 +66,9 @@ impl Sender {
             state: Mutex::new(State {
                 session: None,
                 connections: 0,
-                pacer: Pacer::new(rate as u32),
+                start_allowance_ms: START_ALLOWANCE_MS,
+                pacer: Pacer::new(rate as u32)
+                    .with_retain_interval(broker.service().retain_interval()),
             }),
             is_running: AtomicBool::new(false),
             new_reader: parking_lot::Mutex::default(),
@@ -96,6 +103,16 @@ impl Sender {
 }
 
 impl LockedSender<'_> {
+    pub(super) fn pacer(&self) -> &Pacer {
+        &self.state.pacer
+    }
+
+    /// When the current connection began, if there is one.
+    pub(super) fn connected_since_ms(&self) -> Option<u64> {
+        let session = self.state.session.as_ref()?;
+        session.connection().is_open().then(|| session.since_ms())
+    }
+
     /// Returns the current connection, or else a new one, and how many were opened so far.
     pub(super) async fn connection(&mut self) -> Result<(Arc<Connection>, u64), BridgeError> {
         let session = match self.take_session() {
@@ -155,7 +172,10 @@ impl LockedSender<'_> {
                 result => return result,
             }
         }
-        let session = self.open().await?;
+        let session = self.open().await.map_err(|error| match error.is_unexplained_close() {
+            true => BridgeError::NoConnack(Box::new(error)),
+            false => error,
+        })?;
         let version = self.sender.broker.version();
         if messages.iter().any(|message| malformed::reason(message, version).is_some()) {
             // Ping first: if the other broker closes the connection before any message is sent,
@@ -202,8 +222,10 @@ impl LockedSender<'_> {
         let Sender { broker, will, is_running, new_reader, has_new_reader, .. } = self.sender;
         let is_running = is_running.load(Ordering::Relaxed);
         let will = will.clone().filter(|_| is_running);
+        let since_ms =
+            clock::wall_ms().saturating_sub(std::mem::take(&mut self.state.start_allowance_ms));
         let reader = broker.connect(&Connect { will, ..broker.sending_connect() }).await?;
-        let session = BridgeSession::new(reader.connection());
+        let session = BridgeSession::new(reader.connection(), since_ms);
         self.state.connections += 1;
         if is_running && broker.shares_connection() {
             *new_reader.lock() = Some(reader);
@@ -216,15 +238,14 @@ impl LockedSender<'_> {
 }
 
 /// Clears the outcome of each delivered message that follows an unconfirmed message with the same
-/// topic, so that both are sent again. Otherwise, the other broker would receive the older message
-/// last.
+/// topic or publisher, so that both are sent again. Otherwise, the other broker would receive the
+/// older message last.
 fn unconfirm_later_messages(messages: &[&Publication], outcomes: &mut [Option<Outcome>]) {
-    let mut unconfirmed_topics = HashSet::new();
+    let mut unsent = Unsent::default();
     for (message, outcome) in messages.iter().zip(outcomes) {
-        let topic = message.topic.as_str();
-        if outcome.is_none() {
-            unconfirmed_topics.insert(topic);
-        } else if *outcome == Some(Outcome::Delivered) && unconfirmed_topics.contains(topic) {
+        if matches!(outcome, None | Some(Outcome::Delivered))
+            && unsent.includes(message, outcome.is_none())
+        {
             *outcome = None;
         }
     }

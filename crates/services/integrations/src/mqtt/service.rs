@@ -3,6 +3,8 @@
 //! These services enforce a limit by discarding messages or by closing the connection, and with
 //! MQTT 3.1.1 they cannot announce it. So the bridge has to know their limits in advance.
 
+use std::time::Duration;
+
 use crate::config_reader::ConfigReader;
 
 const SERVICE: &str = "clientConfiguration.service";
@@ -11,6 +13,8 @@ const SERVICE: &str = "clientConfiguration.service";
 pub(super) const CLOUD_MESSAGES_PER_SECOND: u64 = 100;
 pub(super) const AWS_CLIENT_ID_BYTES: usize = 128;
 
+/// One second for each topic, and a margin for varying network delays.
+const AWS_RETAIN_INTERVAL: Duration = Duration::from_millis(1100);
 const AWS_PAYLOAD_BYTES: usize = 128 << 10;
 const AWS_TOPIC_BYTES: usize = 256;
 const AWS_TOPIC_LEVELS: usize = 8;
@@ -21,6 +25,7 @@ const AZURE_MESSAGE_BYTES: usize = 256 << 10;
 pub(super) enum Service {
     AwsIotCore,
     AzureIotHub,
+    AzureEventGrid,
     Other,
 }
 
@@ -33,6 +38,7 @@ impl Service {
             ("OTHER", Self::Other),
             ("AWS_IOT_CORE", Self::AwsIotCore),
             ("AZURE_IOT_HUB", Self::AzureIotHub),
+            ("AZURE_EVENT_GRID", Self::AzureEventGrid),
         ];
         settings.choice(SERVICE, &choices)
     }
@@ -43,12 +49,19 @@ impl Service {
             [.., "iot" | "iot-fips", _, "amazonaws", "com"]
             | [.., "iot", _, "amazonaws", "com", "cn"] => Self::AwsIotCore,
             [.., "azure-devices", "net" | "us" | "cn"] => Self::AzureIotHub,
+            [.., "eventgrid", "azure", "net" | "us" | "cn"] => Self::AzureEventGrid,
             _ => Self::Other,
         }
     }
 
-    pub(super) fn is_cloud(self) -> bool {
-        self != Self::Other
+    /// Whether the service has a low rate limit, and lacks most of what bridges use.
+    pub(super) fn is_strict(self) -> bool {
+        matches!(self, Self::AwsIotCore | Self::AzureIotHub)
+    }
+
+    /// The shortest time between two retained messages on one topic.
+    pub(super) fn retain_interval(self) -> Option<Duration> {
+        (self == Self::AwsIotCore).then_some(AWS_RETAIN_INTERVAL)
     }
 
     /// Fails if the service would close the connection because of this message.
@@ -75,7 +88,7 @@ impl Service {
                                 devices/<device ID>/messages/events/");
                 }
             }
-            Self::Other => {}
+            Self::AzureEventGrid | Self::Other => {}
         }
         Ok(())
     }
@@ -92,6 +105,7 @@ mod tests {
             ("a1b2.ats.iot.cn-north-1.amazonaws.com.cn", Service::AwsIotCore),
             ("Plant.Azure-Devices.net.", Service::AzureIotHub),
             ("ec2-1-2-3-4.eu-west-1.compute.amazonaws.com", Service::Other),
+            ("plant.westeurope-1.ts.eventgrid.azure.net", Service::AzureEventGrid),
             ("iot.example.com", Service::Other),
         ] {
             assert_eq!(Service::of_host(host), service, "{host}");

@@ -1,6 +1,6 @@
 //! Publishes messages on one connection, and matches the acknowledgements to them.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use sluice_mqtt::codec::{self, Ack, AckKind, Packet, Publish};
@@ -8,7 +8,7 @@ use sluice_mqtt::{PacketId, QoS, ReasonCode};
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::{Connection, FIRST_SUBSCRIPTION_ID, IO_TIMEOUT, encode, with_timeout};
-use super::conversion::Publication;
+use super::conversion::{OrderKey, Publication};
 use super::denials::Denials;
 use super::error::{BridgeError, is_rejection};
 use super::pacer::Pacer;
@@ -25,6 +25,8 @@ const ACCEPTED_PER_STEP: usize = 16;
 /// Dropping the session ends its connection.
 pub(super) struct BridgeSession {
     connection: Arc<Connection>,
+    /// When the connection began, in Unix milliseconds.
+    since_ms: u64,
     last_id: u16,
     may_have_old_ids: bool,
     accepted_since_quota: usize,
@@ -39,9 +41,9 @@ struct Attempt<'a> {
     outcomes: &'a mut [Option<Outcome>],
     next: usize,
     in_flight: HashMap<PacketId, usize>,
-    /// The last QoS 2 message of each topic, until the PUBREC for it arrives.
-    awaiting_pubrec: HashMap<&'a str, usize>,
-    sent_at_qos_0: Vec<usize>,
+    /// The last QoS 2 message of each topic and publisher, until the PUBREC for it arrives.
+    awaiting_pubrec: HashMap<OrderKey<'a>, usize>,
+    sent_at_qos_0: VecDeque<usize>,
     denied: Vec<usize>,
     /// Packets that have not been written yet.
     packets: Vec<u8>,
@@ -57,9 +59,10 @@ impl Attempt<'_> {
 }
 
 impl BridgeSession {
-    pub(super) fn new(connection: &Arc<Connection>) -> Self {
+    pub(super) fn new(connection: &Arc<Connection>, since_ms: u64) -> Self {
         Self {
             connection: Arc::clone(connection),
+            since_ms,
             last_id: 0,
             may_have_old_ids: connection.terms().may_have_resumed(),
             accepted_since_quota: usize::MAX,
@@ -69,6 +72,10 @@ impl BridgeSession {
 
     pub(super) fn connection(&self) -> &Arc<Connection> {
         &self.connection
+    }
+
+    pub(super) fn since_ms(&self) -> u64 {
+        self.since_ms
     }
 
     /// Publishes the messages that have no outcome yet, and sets each outcome when it is known.
@@ -134,18 +141,23 @@ impl BridgeSession {
         while attempt.in_flight.len() < window {
             let index = attempt.next;
             let message = *attempt.messages.get(index)?;
+            if message.live_at_ms.is_some_and(|at_ms| at_ms < self.since_ms) {
+                attempt.outcomes[index].get_or_insert(Outcome::Outdated);
+            }
             if attempt.outcomes[index].is_none() {
-                let (topic, qos) = (message.topic.as_str(), self.qos(message));
+                let (keys, qos) = (message.order_keys(), self.qos(message));
                 // A broker may hold a QoS 2 message until its PUBREL, so a message with a lower
                 // QoS could overtake it.
-                if qos != QoS::ExactlyOnce && attempt.awaiting_pubrec.contains_key(topic) {
+                if qos != QoS::ExactlyOnce
+                    && keys.iter().any(|key| attempt.awaiting_pubrec.contains_key(key))
+                {
                     return None;
                 }
                 let id = match qos {
                     QoS::AtMostOnce => None,
                     QoS::AtLeastOnce | QoS::ExactlyOnce => Some(self.free_id(qos, attempt)?),
                 };
-                if let Err(due) = pacer.try_take() {
+                if let Err(due) = pacer.try_send(message) {
                     return Some(due);
                 }
                 match (self.encode(message, id, &mut attempt.packets), id) {
@@ -153,10 +165,10 @@ impl BridgeSession {
                         self.last_id = id.get();
                         attempt.in_flight.insert(id, index);
                         if qos == QoS::ExactlyOnce {
-                            attempt.awaiting_pubrec.insert(topic, index);
+                            attempt.awaiting_pubrec.extend(keys.map(|key| (key, index)));
                         }
                     }
-                    (Ok(()), None) => attempt.sent_at_qos_0.push(index),
+                    (Ok(()), None) => attempt.sent_at_qos_0.push_back(index),
                     (Err(reason), _) => attempt.outcomes[index] = Some(Outcome::Rejected(reason)),
                 }
             }
@@ -218,8 +230,14 @@ impl BridgeSession {
     ) -> Result<(), BridgeError> {
         let Some(index) = attempt.in_flight.get(&ack.packet_id).copied() else { return Ok(()) };
         let topic = attempt.messages[index].topic.as_str();
-        if attempt.awaiting_pubrec.get(topic) == Some(&index) {
-            attempt.awaiting_pubrec.remove(topic);
+        for key in attempt.messages[index].order_keys() {
+            if attempt.awaiting_pubrec.get(&key) == Some(&index) {
+                attempt.awaiting_pubrec.remove(&key);
+            }
+        }
+        // A broker handles packets in order.
+        while let Some(earlier) = attempt.sent_at_qos_0.pop_front_if(|sent| *sent < index) {
+            attempt.outcomes[earlier] = Some(Outcome::Delivered);
         }
         // A PUBCOMP does not show that the broker still accepts messages, because the broker
         // checked the permissions earlier, before it sent PUBREC.

@@ -33,20 +33,13 @@ async fn open(version: ProtocolVersion, connack: &[u8]) -> (BridgeSession, Duple
     broker.write_all(connack).await.expect("the connection is open");
     let reader = Reader::open(Box::new(BufWriter::new(client)), &connect).await.expect("a CONNACK");
     while broker.read_u8().await.expect("the CONNECT ends with the client ID") != b'c' {}
-    let session = BridgeSession::new(reader.connection());
+    let session = BridgeSession::new(reader.connection(), 0);
     reader.read_responses_in_background();
     (session, broker)
 }
 
 async fn publish(session: &mut BridgeSession, payload_len: usize) -> Result<(), BridgeError> {
-    let message = Publication {
-        topic: "t".into(),
-        qos: QoS::AtLeastOnce,
-        retain: false,
-        expiry_s: None,
-        properties: Vec::new(),
-        payload: vec![0; payload_len].into(),
-    };
+    let message = Publication::plain("t", QoS::AtLeastOnce, vec![0; payload_len].into());
     session.publish(&[&message], &mut [None], &mut Pacer::new(0), &|| false).await
 }
 
@@ -102,14 +95,8 @@ async fn a_pubcomp_does_not_make_a_denial_final() {
     let (mut session, mut broker) = open(ProtocolVersion::V5, &[0x20, 3, 0, 0, 0]).await;
     let responses = [PUBREC, NOT_AUTHORIZED, PUBCOMP].concat();
     broker.write_all(&responses).await.expect("the connection is open");
-    let [first, second] = ["a", "b"].map(|topic| Publication {
-        topic: topic.into(),
-        qos: QoS::ExactlyOnce,
-        retain: false,
-        expiry_s: None,
-        properties: Vec::new(),
-        payload: Bytes::new(),
-    });
+    let [first, second] =
+        ["a", "b"].map(|topic| Publication::plain(topic, QoS::ExactlyOnce, Bytes::new()));
     let mut outcomes = [None, None];
     let published =
         session.publish(&[&first, &second], &mut outcomes, &mut Pacer::new(0), &|| false).await;

@@ -6,6 +6,7 @@ use sluice_mqtt::codec::Will;
 
 use super::conversion::{Publication, local_retained};
 use super::remote::RemoteBroker;
+use super::service::Service;
 use crate::Inbox;
 use crate::config_reader::ConfigReader;
 
@@ -28,7 +29,7 @@ impl StateTopic {
         topic: Option<&str>,
     ) -> Option<Self> {
         // Cloud services close the connection of a client that publishes below `$SYS`.
-        let is_cloud = broker.service().is_cloud();
+        let is_cloud = broker.service() != Service::Other;
         let is_refused = is_cloud && topic.is_some_and(|topic| topic.starts_with('$'));
         let is_local_only = settings.flag("clientConfiguration.stateLocalOnly", is_refused);
         let qos = broker.max_qos().min(QoS::AtLeastOnce);
@@ -49,14 +50,8 @@ impl StateTopic {
 
     /// The message that shows the state 1 on the other broker.
     pub(super) fn announcement(&self) -> Option<Publication> {
-        (!self.is_local_only).then(|| Publication {
-            topic: self.topic.clone(),
-            qos: self.qos,
-            retain: true,
-            expiry_s: None,
-            properties: Vec::new(),
-            payload: Bytes::from_static(b"1"),
-        })
+        let message = Publication::plain(&self.topic, self.qos, Bytes::from_static(b"1"));
+        (!self.is_local_only).then_some(Publication { retain: true, ..message })
     }
 
     pub(super) fn show_connected<'a>(&'a self, inbox: &'a dyn Inbox) -> ShownAsConnected<'a> {

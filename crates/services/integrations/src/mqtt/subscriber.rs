@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::connection::{Connection, Terms};
 use super::error::BridgeError;
 use super::notices::{Notices, Subject};
-use super::remote::{RemoteBroker, SESSION_EXPIRY_S};
+use super::remote::RemoteBroker;
 use super::replay::{Replay, exchange_queued};
 use super::retained::{Absence, RetainedSync};
 use super::service::Service;
@@ -187,7 +187,7 @@ impl Subscriber {
         let terms = connection.terms();
         let now_ms = clock::wall_ms();
         let has_backlog = || inbox.oldest_unsent_ms().is_some_and(|oldest_ms| oldest_ms <= now_ms);
-        let must_wait = |route: &&Route| self.topics.matches_sent(route) && has_backlog();
+        let must_wait = |route: &&Route| has_backlog() && self.topics.matches_sent(route);
         let (later, now): (Vec<_>, _) = self.topics.received().iter().partition(must_wait);
         let mut refused = self.subscribe(connection, &now, RetainHandling::SendAtSubscribe).await?;
         if later.is_empty() {
@@ -227,7 +227,9 @@ impl Subscriber {
     fn update_notices(&self, terms: &Terms) {
         let is_aws = self.broker.service() == Service::AwsIotCore;
         let expiry = match terms.session_expiry_s {
-            Some(seconds) if seconds < SESSION_EXPIRY_S => Some(format!("{seconds} seconds")),
+            Some(seconds) if seconds < self.broker.session_expiry_s() => {
+                Some(format!("{seconds} seconds"))
+            }
             None if is_aws && !terms.version.is_v5() => Some("one hour by default".to_owned()),
             Some(_) | None => None,
         };

@@ -85,9 +85,9 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
     assert!(matches!(&outcomes[2], Outcome::Rejected(_)), "{outcomes:?}");
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
-    // The subscriber was offline, so it misses the QoS 0 message. The other two have different
-    // topics, so they can arrive in any order.
+    // The subscriber was offline, so it misses the QoS 0 message.
     let mut received = subscriber.receive(2).await;
+    // `mosquitto_sub` prints a QoS 2 message only after its PUBREL.
     received.sort_by_key(|message| message["qos"] != 2);
     assert_eq!((&received[0]["topic"], &received[0]["qos"]), (&"plant-1/a/b".into(), &2.into()));
     assert_eq!(received[0]["payload"], "{\"t\": 1}");
@@ -527,10 +527,10 @@ async fn other_disconnects_are_retried_and_the_error_names_the_topic() {
     }
 }
 
-/// When the broker disconnects, it has confirmed messages 2 and 3, but not message 1, which has
-/// QoS 0. Message 2 has the same topic as message 1, so it must be sent again after message 1.
+/// When the broker disconnects, it has acknowledged messages 2 and 3. So it has also received
+/// message 1, which has QoS 0, and which must not follow them again.
 #[tokio::test]
-async fn later_messages_of_a_topic_are_resent_after_a_reconnect() {
+async fn an_acknowledgement_confirms_earlier_messages_at_qos_0() {
     const PAYLOAD_FORMAT_INVALID: &[u8] = &[0xe0, 1, 0x99];
     const NOTHING: &[u8] = &[];
     for last_packet in [NOTHING, PAYLOAD_FORMAT_INVALID] {
@@ -550,7 +550,7 @@ async fn later_messages_of_a_topic_are_resent_after_a_reconnect() {
             message("c", b"4", 1),
         ];
         assert_eq!(target.deliver(&messages).await, Ok(vec![Outcome::Delivered; 4]));
-        assert_eq!(*received.lock(), b"01234124");
+        assert_eq!(*received.lock(), b"012344");
     }
 }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::Value;
 use sluice_mqtt::{
-    QoS, TopicFilter, check_topic_name, is_integration_topic, is_reserved, matches, overlap,
+    QoS, TopicFilter, check_topic_name, has_reserved_prefix, is_integration_topic, is_reserved,
+    matches, overlap,
 };
 
 use crate::config_reader::ConfigReader;
@@ -18,7 +19,7 @@ const RECEIVE_FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const RECEIVE_TOPIC: &str = "clientConfiguration.receiveTopicName";
 const STATE_TOPIC: &str = "clientConfiguration.stateTopic";
 
-const MAX_TOPICS: usize = 100;
+const MAX_TOPICS: usize = 1000;
 
 /// An entry of `topics`, which means the same as a `topic` line of Mosquitto.
 #[derive(Deserialize)]
@@ -197,10 +198,8 @@ impl Topics {
         if direction != Direction::In && (sent.filter.is_shared() || received.filter.is_shared()) {
             return Err("a shared subscription needs the direction in".into());
         }
-        if sent.filter.plain().starts_with('$') || local_prefix.starts_with('$') {
-            return Err(
-                "in Sluice, topics that start with $ are reserved; set a localPrefix".into()
-            );
+        if has_reserved_prefix(sent.filter.plain()) || has_reserved_prefix(&local_prefix) {
+            return Err("in Sluice, this topic is reserved; set a localPrefix".into());
         }
         self.sent.extend((direction != Direction::In).then_some(sent));
         self.received.extend((direction != Direction::Out).then_some(received));
@@ -216,9 +215,17 @@ impl Topics {
         &self.received
     }
 
-    /// Whether an entry of `topics` receives messages.
-    pub(super) fn receives_entries(&self) -> bool {
-        self.received.iter().any(|route| route.field == TOPICS)
+    /// Whether a received message may get this topic in Sluice. As everywhere, a wildcard does not
+    /// stand for `$aws`: the other broker must not reach that by publishing to `PREFIX/$aws`.
+    pub(super) fn may_arrive_on(&self, local: &str) -> bool {
+        let names_it = |route: &Route| match &route.rename {
+            Rename::Template(template) => template.prefix().starts_with('$'),
+            Rename::No | Rename::Prefix { .. } => {
+                route.rename.apply(route.filter.plain()).is_ok_and(|own| matches(&own, local))
+            }
+        };
+        // The inbox decides about reserved topics.
+        !local.starts_with('$') || has_reserved_prefix(local) || self.received.iter().any(names_it)
     }
 
     pub(super) fn sent_filters(&self) -> Vec<TopicFilter> {
@@ -306,7 +313,7 @@ fn read_state_topic(settings: &mut ConfigReader<'_>) -> Option<String> {
     if let Err(error) = check_topic_name(topic) {
         settings.error(STATE_TOPIC, format!("the topic {error}"));
     } else if is_reserved(topic) {
-        let reason = "expected $SYS/broker/connection/NAME/state, or a topic without $";
+        let reason = "expected $SYS/broker/connection/NAME/state, or a topic that is not reserved";
         settings.error(STATE_TOPIC, reason);
     }
     Some(topic.to_owned())
@@ -342,7 +349,7 @@ fn read_receive_topic(settings: &mut ConfigReader<'_>, filters: &[TopicFilter]) 
     let template = read_template(settings, RECEIVE_TOPIC).filter(|_| !filters.is_empty());
     let Some((text, template)) = template else {
         if filters.iter().any(|filter| is_reserved(filter.plain())) {
-            let reason = "required for topics that start with $, for example remote/${topic}";
+            let reason = "required for reserved topics such as $SYS/#, for example remote/${topic}";
             settings.error_unless_stored(RECEIVE_TOPIC, reason);
         }
         return Rename::No;
@@ -351,9 +358,11 @@ fn read_receive_topic(settings: &mut ConfigReader<'_>, filters: &[TopicFilter]) 
     if let Err(error) = check_topic_name(&topic) {
         settings.error(RECEIVE_TOPIC, format!("the topic {error}"));
     } else if is_reserved(&topic) {
-        settings.error(RECEIVE_TOPIC, "topics that start with $ are reserved for the broker");
+        settings.error(RECEIVE_TOPIC, "this topic is reserved for the broker");
     }
-    for name in ["clientId", "id"].into_iter().filter(|name| template.uses_variable(name)) {
+    for name in
+        ["clientId", "username", "id"].into_iter().filter(|name| template.uses_variable(name))
+    {
         let reason = format!("the variable {name} is not available for received messages");
         settings.error_unless_stored(RECEIVE_TOPIC, reason);
     }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::connection::Connection;
 use super::error::BridgeError;
 use super::notices::{Notices, Subject};
+use super::outage::OutagePolicy;
 use super::retained::RetainedSync;
 use super::sender::Sender;
 use super::state::StateTopic;
@@ -26,6 +27,8 @@ pub(super) struct Upkeep {
     sender: Arc<Sender>,
     state: Option<StateTopic>,
     sync: Option<Arc<RetainedSync>>,
+    /// If not set, the bridge connects only for its messages.
+    is_needed: bool,
     notices: Arc<Notices>,
 }
 
@@ -43,9 +46,11 @@ impl Upkeep {
         sender: &Arc<Sender>,
         state: Option<StateTopic>,
         sync: Option<Arc<RetainedSync>>,
+        outage: &OutagePolicy,
         notices: &Arc<Notices>,
     ) -> Self {
-        Self { sender: Arc::clone(sender), state, sync, notices: Arc::clone(notices) }
+        let is_needed = state.is_some() || sync.is_some() || !outage.keeps_all();
+        Self { sender: Arc::clone(sender), state, sync, is_needed, notices: Arc::clone(notices) }
     }
 
     pub(super) async fn run(&self, inbox: &dyn Inbox) -> Infallible {
@@ -53,14 +58,15 @@ impl Upkeep {
         match &self.state {
             // After a crash, the state is still 1.
             Some(state) => state.show_disconnected(inbox),
-            None if self.sync.is_none() => return std::future::pending().await,
+            None if !self.is_needed => return std::future::pending().await,
             None => {}
         }
         let mut delay = Duration::ZERO;
         let mut last_number = 0;
+        let oldest_queued_ms = || inbox.oldest_unsent_ms().unwrap_or_else(clock::wall_ms);
         loop {
             // The next connection gets the messages since this time from the queue.
-            let queued_ms = inbox.oldest_unsent_ms().unwrap_or_else(clock::wall_ms);
+            let queued_ms = oldest_queued_ms();
             tokio::time::sleep(delay).await;
             let started = Instant::now();
             let connected = self.sender.lock().await.connection().await;
@@ -69,7 +75,7 @@ impl Upkeep {
             let error = match connected {
                 Ok((connection, number)) => {
                     let is_next = number == std::mem::replace(&mut last_number, number) + 1;
-                    let before_ms = if is_next { queued_ms } else { clock::wall_ms() };
+                    let before_ms = if is_next { queued_ms } else { oldest_queued_ms() };
                     self.attend(&connection, inbox, before_ms).await
                 }
                 Err(error) => error,

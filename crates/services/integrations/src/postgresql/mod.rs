@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use sluice_outbound::{ConnectError, Connection, Endpoint, IDLE_TIMEOUT};
+use sluice_outbound::{ConnectError, Endpoint, IDLE_TIMEOUT};
 use sluice_telemetry::task;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::config::SslMode;
@@ -50,11 +49,6 @@ const MAX_IDLE_CONNECTIONS: usize = 16;
 
 /// How long the types of the columns are cached, since the table can be altered at any time.
 const COLUMN_TYPES_TTL: Duration = Duration::from_secs(1);
-
-/// The SSLRequest message, which asks the server to continue with TLS.
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
-/// The server's response if it agrees.
-const SSL_ACCEPTED: u8 = b'S';
 
 pub(crate) struct PostgresqlTarget {
     endpoint: Endpoint,
@@ -103,8 +97,6 @@ impl Drop for DatabaseConnection {
 enum PostgresError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("the server does not support TLS")]
-    NoTls,
     #[error("{}", describe(.0))]
     Postgres(#[from] tokio_postgres::Error),
     #[error("no response within {} s", .0.as_secs())]
@@ -232,7 +224,8 @@ impl PostgresqlTarget {
 
     async fn connect(&self) -> Result<DatabaseConnection, PostgresError> {
         let connecting = async {
-            let stream = self.open_stream().await?;
+            let stream = self.endpoint.connect_tcp().await?;
+            let stream = self.endpoint.start_postgresql_tls(stream).await?;
             let (client, connection) = self.config.connect_raw(stream, NoTls).await?;
             // The result can be ignored, because calls on `client` also report connection errors.
             let io_task =
@@ -242,17 +235,6 @@ impl PostgresqlTarget {
         timeout(CONNECT_TIMEOUT, connecting)
             .await
             .unwrap_or(Err(PostgresError::Timeout(CONNECT_TIMEOUT)))
-    }
-
-    async fn open_stream(&self) -> Result<Box<dyn Connection>, PostgresError> {
-        let mut stream = self.endpoint.connect_tcp().await?;
-        if self.endpoint.tls.is_some() {
-            stream.write_all(&SSL_REQUEST).await.map_err(ConnectError::Connect)?;
-            if stream.read_u8().await.map_err(ConnectError::Connect)? != SSL_ACCEPTED {
-                return Err(PostgresError::NoTls);
-            }
-        }
-        Ok(self.endpoint.start_tls(stream).await?)
     }
 
     async fn send(&self, items: &[PreparedMessage<'_, Vec<u8>>]) -> Result<(), Failure> {
@@ -365,7 +347,7 @@ fn field_error(error: &PostgresError) -> FieldError {
     let code = match error {
         PostgresError::Connect(error) => return credentials::connect_error(HOST, error),
         PostgresError::Postgres(error) => error.code().cloned(),
-        PostgresError::NoTls | PostgresError::Timeout(_) => None,
+        PostgresError::Timeout(_) => None,
     };
     let field = match code {
         Some(SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION) => {

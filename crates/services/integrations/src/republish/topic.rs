@@ -3,7 +3,7 @@
 //! The integration publishes on behalf of its administrator. A publisher that could choose the new
 //! topic would get around its own topic rules, so the administrator must set a limit for that.
 
-use sluice_mqtt::{EventType, TopicFilter, check_topic_name, matches};
+use sluice_mqtt::{EventType, TopicFilter, check_topic_name, has_reserved_prefix, matches};
 
 use crate::config_reader::ConfigReader;
 use crate::expression::{ExpressionContext, VARIABLES};
@@ -13,7 +13,7 @@ const TOPIC: &str = "clientConfiguration.topicName";
 const ALLOWED: &str = "clientConfiguration.allowedTopics";
 
 /// Topic rules have checked these variables, or can rely on them in the same way.
-const CHECKED_VARIABLES: [&str; 4] = ["topic", "levels", "clientId", "eventType"];
+const CHECKED_VARIABLES: [&str; 5] = ["topic", "levels", "clientId", "username", "eventType"];
 
 pub(super) struct NewTopic {
     template: Template,
@@ -59,6 +59,9 @@ impl NewTopic {
                     "a client ID with a slash, or of a refused client, needs allowedTopics".into(),
                 );
             }
+            if self.template.uses_variable("username") {
+                check_username(context.message.username.as_deref())?;
+            }
         } else if !self.allowed.iter().any(|filter| matches(filter.as_str(), &topic)) {
             return Err(format!("the topic {topic:?} matches none of the allowedTopics"));
         }
@@ -68,7 +71,12 @@ impl NewTopic {
 
 fn check(topic: &str) -> Result<(), String> {
     check_topic_name(topic).map_err(|error| error.to_string())?;
-    if topic.starts_with('$') { Err("must not start with $".into()) } else { Ok(()) }
+    if has_reserved_prefix(topic) { Err("is reserved for the broker".into()) } else { Ok(()) }
+}
+
+fn check_username(name: Option<&str>) -> Result<(), &'static str> {
+    let name = name.ok_or("username needs a verified user, and a sender rule for this topic")?;
+    if name.contains('/') { Err("a user name with a slash needs allowedTopics") } else { Ok(()) }
 }
 
 /// Explains how the template lets a publisher choose the topic, if it does.

@@ -47,9 +47,9 @@ impl DeadLetters {
         let target = self.targets.open(integration)?;
         let mut letters = self.store.dead_letters(id);
         letters.retain(|letter| numbers.is_none_or(|numbers| numbers.contains(&letter.number)));
-        let incarnation = self.sessions.incarnation(id);
+        let (incarnation, rules) = (self.sessions.incarnation(id), self.sessions.rules());
         let convert = |letter: &Arc<DeadLetter>| {
-            to_target_message(incarnation, letter.queue_seq(), &letter.message)
+            to_target_message(incarnation, letter.queue_seq(), &letter.message, rules)
         };
         let messages: Vec<Message> = letters.iter().map(convert).collect();
         let (mut start, mut deleted) = (0, 0);
@@ -79,7 +79,7 @@ impl DeadLetters {
     ) -> Result<usize, IntegrationError> {
         let is_done = |(_, outcome): &(&Arc<DeadLetter>, &Option<Outcome>)| match outcome {
             Some(Outcome::Delivered | Outcome::Skipped) => true,
-            Some(Outcome::Rejected(_)) | None => false,
+            Some(Outcome::Rejected(_) | Outcome::Outdated) | None => false,
         };
         let done = letters.iter().zip(&outcomes).filter(is_done);
         let done: Vec<u64> = done.map(|(letter, _)| letter.number).collect();

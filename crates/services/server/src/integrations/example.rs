@@ -43,6 +43,7 @@ impl Example {
             payload: payload.unwrap_or_else(|| DEFAULT_PAYLOAD.to_owned()).into(),
             qos: 1,
             client_id: Arc::from("example"),
+            username: Some("example".into()),
             received_ms: clock::wall_ms(),
             payload_is_text: true,
             ..Message::default()

@@ -8,8 +8,10 @@ use std::time::Duration;
 use sluice_integrations::{
     BoxFuture, Inbox, ReceivedMessage, RetainedMessage, StoreFuture, Target, TopicPages,
 };
+use sluice_rules::RuleStore;
 use sluice_session::{
-    IntegrationQueue, PublishError, RetainedMessages, ServerMessage, ServerPublisher,
+    IntegrationQueue, IntegrationSessions, PublishError, RetainedMessages, ServerMessage,
+    ServerPublisher,
 };
 use sluice_storage::Publisher;
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
@@ -26,6 +28,7 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct SessionInbox {
     server: Arc<ServerPublisher>,
     retained: Arc<RetainedMessages>,
+    rules: Arc<RuleStore>,
     publisher: Arc<Publisher>,
     status: Arc<SharedStatus>,
 }
@@ -33,14 +36,15 @@ pub(super) struct SessionInbox {
 impl SessionInbox {
     pub(super) fn new(
         server: &Arc<ServerPublisher>,
-        retained: &Arc<RetainedMessages>,
+        sessions: &IntegrationSessions,
         queue: &IntegrationQueue,
         status: &Arc<SharedStatus>,
     ) -> Self {
         let publisher = Arc::new(queue.publisher.clone());
         Self {
             server: Arc::clone(server),
-            retained: Arc::clone(retained),
+            retained: Arc::clone(sessions.retained()),
+            rules: Arc::clone(sessions.rules()),
             publisher,
             status: Arc::clone(status),
         }
@@ -86,6 +90,7 @@ impl Inbox for SessionInbox {
 
     fn connected(&self) {
         self.status.set_connect_failure(None);
+        self.status.has_connected.notify_one();
     }
 
     fn not_connected(&self, error: String, retry_delay: Duration) {
@@ -102,8 +107,8 @@ impl Inbox for SessionInbox {
     }
 
     fn retained(&self, topic: &str) -> Option<RetainedMessage> {
-        let mut message =
-            to_target_message(self.publisher.incarnation, 0, &self.retained.get(topic)?);
+        let stored = self.retained.get(topic)?;
+        let mut message = to_target_message(self.publisher.incarnation, 0, &stored, &self.rules);
         message.retain = true;
         let is_received = *message.client_id == *self.publisher.client_id.as_str();
         Some(RetainedMessage { message, is_received })

@@ -2,18 +2,46 @@
 
 use std::sync::Arc;
 
-use sluice_integrations::{LocalPublisher, NotPublished, ReceivedMessage, StoreFuture};
-use sluice_session::{PublishError, ServerMessage, ServerPublisher, integration_client};
+use sluice_integrations::{
+    BoxFuture, LocalPublisher, Message, NotPublished, ReceivedMessage, StoreFuture,
+};
+use sluice_session::{
+    PublishError, RetainedMessages, ServerMessage, ServerPublisher, integration_client,
+};
 use sluice_storage::{Epoch, Incarnation, Publisher};
 use sluice_telemetry::DropReason;
 
 /// The messages have the integration's client ID, so they are not routed back to it.
-pub(super) fn local_publisher(server: &Arc<ServerPublisher>, id: &str) -> LocalPublisher {
+pub(super) fn local_publisher(
+    server: &Arc<ServerPublisher>,
+    retained: &Arc<RetainedMessages>,
+    id: &str,
+) -> LocalPublisher {
     let server = Arc::clone(server);
     let (incarnation, epoch) = (Incarnation::NONE, Epoch::NONE);
     let publisher = Arc::new(Publisher { client_id: integration_client(id), incarnation, epoch });
     let publish = Box::new(move |message| publish(&server, &publisher, message));
-    LocalPublisher { integration_id: id.to_owned(), publish }
+    let retained = Arc::clone(retained);
+    let no_longer_retained = Box::new(move |all| no_longer_retained(Arc::clone(&retained), all));
+    LocalPublisher { integration_id: id.to_owned(), publish, no_longer_retained }
+}
+
+fn no_longer_retained(
+    retained: Arc<RetainedMessages>,
+    mut messages: Vec<Message>,
+) -> BoxFuture<'static, Vec<Message>> {
+    Box::pin(async move {
+        retained.wait_until_visible().await;
+        messages.retain(|message| {
+            retained.get(&message.topic).is_none_or(|current| {
+                // An older one means that the table still lags.
+                let at_ms = current.batch().received_at_ms();
+                at_ms > message.received_ms
+                    || (at_ms == message.received_ms && message.payload != current.view().payload)
+            })
+        });
+        messages
+    })
 }
 
 fn publish(

@@ -45,7 +45,8 @@ impl Integrations {
         let store = Store::load_with(tables, Arc::clone(sessions.wanted_events()))?;
         let publisher = Arc::clone(sessions.publisher());
         let sessions = Arc::clone(sessions.integrations());
-        let targets = Arc::new(Targets::new(restrictions, Arc::clone(&publisher)));
+        let retained = Arc::clone(sessions.retained());
+        let targets = Arc::new(Targets::new(restrictions, Arc::clone(&publisher), retained));
         let supervisor = Arc::new(Supervisor::new(
             Arc::clone(&sessions),
             publisher,
@@ -123,7 +124,7 @@ impl Integrations {
         match sent.map_err(|error| invalid("clientConfiguration", error.message))?.pop() {
             Some(Outcome::Delivered) => Ok(target.preview(&messages[0])),
             Some(Outcome::Rejected(reason)) => Err(invalid("clientConfiguration", reason)),
-            Some(Outcome::Skipped) | None => {
+            Some(Outcome::Skipped | Outcome::Outdated) | None => {
                 let Message { topic, payload, .. } = &messages[0];
                 let payload = String::from_utf8_lossy(payload);
                 let reason = format!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use sluice_integrations::{FieldError, bridged_filters};
-use sluice_mqtt::{EventType, TopicFilter};
+use sluice_mqtt::{EventType, TopicFilter, has_reserved_prefix};
 use sluice_storage::RetentionLimits;
 
 /// The maximum number of topic filters.
@@ -40,6 +40,9 @@ pub(super) struct IntegrationSettings {
     /// If not set, all messages of a topic stay in order. A bridge needs that, or the two brokers
     /// could retain the values of different publishers.
     pub(super) orders_by_publisher: bool,
+    /// Whether all messages are sent in the order of the queue. A bridge keeps the order of each
+    /// topic and of each publisher, and these overlap.
+    pub(super) is_sequential: bool,
     pub(super) retention: RetentionLimits,
 }
 
@@ -66,6 +69,7 @@ impl IntegrationSettings {
             batch_wait: Duration::from_millis(reader.number("batch.maxWaitMs", 0, 0..=60_000)),
             parallel_requests: reader.number("parallelRequests", 4, 1..=64) as usize,
             orders_by_publisher: !matches!(kind, "MQTT" | "REPUBLISH"),
+            is_sequential: kind == "MQTT",
             retention: RetentionLimits {
                 max_bytes: reader.number("retention.maxBytes", GIB, MIB..=PIB),
                 max_age: Duration::from_millis(reader.number(
@@ -215,8 +219,8 @@ fn read_filter(value: &Value) -> Result<TopicFilter, &'static str> {
     if filter.is_shared() {
         return Err("shared subscriptions are not supported");
     }
-    if filter.as_str().starts_with('$') {
-        return Err("topic filters that begin with $ are not supported");
+    if has_reserved_prefix(filter.as_str()) {
+        return Err("the broker's own topics, such as those below $SYS, are not supported");
     }
     Ok(filter)
 }

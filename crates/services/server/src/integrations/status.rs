@@ -60,6 +60,8 @@ pub(super) struct SharedStatus {
     receive_failure: Mutex<Option<ReceiveFailure>>,
     /// Shown instead of `Running` while a bridge cannot connect, even if no message waits.
     connect_failure: Mutex<Option<IntegrationState>>,
+    /// Lets the worker retry at once.
+    pub(super) has_connected: tokio::sync::Notify,
     notices: Mutex<Vec<String>>,
     pub(super) sent: AtomicU64,
     /// Messages that were deliberately not sent, for example because of the `condition` setting.

@@ -40,7 +40,7 @@ const MAX_REASON_CHARS: usize = 1000;
 const REUSED_NUMBER_STEP: u64 = 100_000_000_000_000;
 
 /// The maximum length of [`Integration::removed_receive_filters`]. The oldest are dropped first.
-const MAX_REMOVED_FILTERS: usize = 100;
+const MAX_REMOVED_FILTERS: usize = 1000;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 

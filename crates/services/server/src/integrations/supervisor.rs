@@ -277,12 +277,13 @@ impl Supervisor {
         }
         let target = self.targets.open(integration)?;
         target.recover().await;
-        let inbox = SessionInbox::new(&self.publisher, self.sessions.retained(), &queue, status);
+        let inbox = SessionInbox::new(&self.publisher, &self.sessions, &queue, status);
         let sender = IntegrationSender {
             id: Arc::from(id),
             target: Arc::clone(&target),
             store: Arc::clone(&self.store),
             status: Arc::clone(status),
+            rules: Arc::clone(self.sessions.rules()),
             journal: self.sessions.journal().clone(),
             stop: stop.clone(),
         };

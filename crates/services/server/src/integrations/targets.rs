@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use serde_json::Value;
 use sluice_integrations::{Target, TargetRestrictions};
-use sluice_session::ServerPublisher;
+use sluice_session::{RetainedMessages, ServerPublisher};
 
 use super::error::IntegrationError;
 use super::local_publisher::local_publisher;
@@ -17,6 +17,7 @@ use super::store::Integration;
 pub(super) struct Targets {
     restrictions: TargetRestrictions,
     publisher: Arc<ServerPublisher>,
+    retained: Arc<RetainedMessages>,
     by_id: Mutex<HashMap<String, OpenTarget>>,
 }
 
@@ -29,8 +30,12 @@ struct OpenTarget {
 }
 
 impl Targets {
-    pub(super) fn new(restrictions: TargetRestrictions, publisher: Arc<ServerPublisher>) -> Self {
-        Self { restrictions, publisher, by_id: Mutex::default() }
+    pub(super) fn new(
+        restrictions: TargetRestrictions,
+        publisher: Arc<ServerPublisher>,
+        retained: Arc<RetainedMessages>,
+    ) -> Self {
+        Self { restrictions, publisher, retained, by_id: Mutex::default() }
     }
 
     pub(super) fn restrictions(&self) -> &TargetRestrictions {
@@ -55,7 +60,7 @@ impl Targets {
         }
         let target = sluice_integrations::open_stored(r#type, configuration, &self.restrictions);
         let target = target.map_err(IntegrationError::Invalid)?;
-        target.set_local_publisher(local_publisher(&self.publisher, id));
+        target.set_local_publisher(local_publisher(&self.publisher, &self.retained, id));
         targets.retain(|_, open| open.target.strong_count() > 0);
         let open = OpenTarget {
             r#type: r#type.clone(),

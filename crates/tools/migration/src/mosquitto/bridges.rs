@@ -5,12 +5,15 @@ use std::path::Path;
 
 use rustix::system::uname;
 use serde_json::{Value, json};
+use sluice_mqtt::{TopicFilter, check_topic_name, has_reserved_prefix, is_reserved};
 use sluice_user_files::read_pem;
 
 use super::config::{ConfigLine, MosquittoConfig};
 use crate::{Import, ImportError, ImportedBridge, ImportedSession};
 
 const DEFAULT_PORT: u16 = 1883;
+/// The limit of the setting `topics`.
+const MAX_TOPICS: usize = 1000;
 /// The settings of a bridge, except those with one of [`PREFIXES`]. A bridge's section has no end
 /// marker, so any other setting after `connection` is a global or listener setting.
 const KEYS: [&str; 15] = [
@@ -33,6 +36,35 @@ const KEYS: [&str; 15] = [
 const PREFIXES: [&str; 3] = ["bridge_", "local_", "remote_"];
 /// Without these settings, the other broker would refuse the bridge, or it would be unencrypted.
 const UNSUPPORTED: [&str; 2] = ["bridge_identity", "bridge_psk"];
+/// Settings that only tune the connection. Mosquitto applies no topic rules to a bridge's local user.
+const WITHOUT_EFFECT: [&str; 12] = [
+    "bridge_attempt_unsubscribe",
+    "bridge_max_topic_alias",
+    "bridge_receive_maximum",
+    "bridge_reload_type",
+    "bridge_tcp_keepalive",
+    "bridge_tcp_user_timeout",
+    "idle_timeout",
+    "local_password",
+    "local_username",
+    "restart_timeout",
+    "round_robin",
+    "threshold",
+];
+/// Mosquitto ignores these unless the bridge trusts a CA.
+const TLS_KEYS: [&str; 11] = [
+    "bridge_alpn",
+    "bridge_cafile",
+    "bridge_capath",
+    "bridge_certfile",
+    "bridge_ciphers",
+    "bridge_ciphers_tls1.3",
+    "bridge_insecure",
+    "bridge_keyfile",
+    "bridge_require_ocsp",
+    "bridge_tls_use_os_certs",
+    "bridge_tls_version",
+];
 /// Where operating systems keep the CAs that an integration trusts by default.
 const SYSTEM_CAS: [&str; 4] = [
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -45,8 +77,20 @@ pub(super) fn is_bridge_key(key: &str) -> bool {
     KEYS.contains(&key) || PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
+/// How the imported bridge compares with Mosquitto's, as far as one line is concerned.
+enum Effect {
+    Same,
+    Differs(&'static str),
+    Stops(String),
+}
+
+fn stops(text: &str) -> Effect {
+    Effect::Stops(text.to_owned())
+}
+
 /// A `connection` line, and the settings that belong to it.
 pub(super) struct Bridge<'a> {
+    config: &'a MosquittoConfig,
     lines: Vec<&'a ConfigLine>,
 }
 
@@ -58,7 +102,7 @@ impl<'a> Bridge<'a> {
                 if bridges.iter().any(|bridge| bridge.name() == line.value) {
                     return Err(line.error("another bridge has the same name"));
                 }
-                bridges.push(Self { lines: Vec::new() });
+                bridges.push(Self { config, lines: Vec::new() });
             }
             let bridge = bridges.last_mut();
             bridge.ok_or_else(|| line.error("expected `connection` before it"))?.lines.push(line);
@@ -101,39 +145,26 @@ impl<'a> Bridge<'a> {
             ));
         }
         let skipped = |reason| {
-            format!("{location}: not imported ({} queued messages), because {reason}", queue.len())
+            format!(
+                "{location}: not imported ({} queued messages), because {reason}; clients no \
+                 longer exchange messages with that broker",
+                queue.len()
+            )
         };
-        if UNSUPPORTED.into_iter().any(|key| self.value(key).is_some()) {
-            import.notes.push(skipped("Sluice does not support pre-shared keys"));
+        if let Some(key) = UNSUPPORTED.into_iter().rfind(|key| self.value(key).is_some()) {
+            import.stops.push(skipped(format!("Sluice does not support pre-shared keys ({key})")));
             return Ok(());
         }
-        let mut settings =
-            json!({ "clientId": client_id, "mqttVersion": 4, "singleConnection": true });
-        let mut topics = Vec::new();
-        for line in &self.lines[1..] {
-            let note = match line.key.as_str() {
-                "topic" => add_topic(line, &mut topics)?,
-                _ => apply(line, &mut settings)?,
-            };
-            import.notes.extend(note.map(|note| format!("{}: {note}", line.location())));
-        }
-        if topics.is_empty() {
-            import.notes.push(skipped("no topic is left"));
+        let Some(settings) = self.settings(&client_id, import)? else {
+            import.stops.push(skipped("no topic is left".to_owned()));
             return Ok(());
-        }
-        settings["topics"] = topics.into();
-        if self.value("notifications") != Some("false") {
-            let default = format!("$SYS/broker/connection/{client_id}/state");
-            settings["stateTopic"] = self.value("notification_topic").unwrap_or(&default).into();
-            settings["stateLocalOnly"] =
-                (self.value("notifications_local_only") == Some("true")).into();
-        }
-        let kind = match (self.value("remote_username"), self.value("bridge_certfile")) {
-            (Some(_), _) => "basic",
-            (None, Some(_)) => "cert.PEM",
-            (None, None) => "anonymous",
         };
-        settings["credentials"]["type"] = kind.into();
+        if queues_messages(&settings) && self.config.last("max_queued_messages") != Some("0") {
+            import.notes.push(format!(
+                "{location}: during an outage, it queues up to 1 GiB for up to 7 days, instead of \
+                 max_queued_messages; to limit that, set the integration's retention"
+            ));
+        }
         import.bridges.push(ImportedBridge {
             name: self.name().into(),
             configuration: json!({ "topicFilters": [], "clientConfiguration": settings }),
@@ -141,6 +172,123 @@ impl<'a> Bridge<'a> {
             unreleased,
         });
         Ok(())
+    }
+
+    /// Returns the `clientConfiguration`, unless it has no topics. Adds the differences to `import`.
+    fn settings(&self, client_id: &str, import: &mut Import) -> Result<Option<Value>, ImportError> {
+        let mut settings = json!({
+            "clientId": client_id, "mqttVersion": 4, "singleConnection": true,
+            "keepWhileDisconnected": self.kept_while_disconnected(),
+        });
+        let mut topics = Vec::new();
+        let mut report = |line: &ConfigLine, effect| match effect {
+            Effect::Same => {}
+            Effect::Differs(text) => import.notes.push(format!("{}: {text}", line.location())),
+            Effect::Stops(text) => import.stops.push(format!("{}: {text}", line.location())),
+        };
+        for line in &self.lines[1..] {
+            let effect = match line.key.as_str() {
+                "topic" => add_topic(&line.value, &mut topics),
+                key if TLS_KEYS.contains(&key) => self.apply_tls(line, &mut settings)?,
+                _ => apply(line, &mut settings),
+            };
+            report(line, effect);
+        }
+        let state_line = self.lines.iter().rfind(|line| line.key == "notification_topic");
+        report(state_line.unwrap_or(&self.lines[0]), self.add_state(client_id, &mut settings));
+        // With MQTT 5, Mosquitto's session on the other broker ends with its connection by default.
+        if settings["mqttVersion"] == 5 && settings["sessionExpirySec"].is_null() {
+            settings["cleanSession"] = true.into();
+        }
+        if self.config.last("upgrade_outgoing_qos") == Some("true") {
+            // Each topic lowers this to its own QoS.
+            settings["qos"] = 2.into();
+        }
+        let kind = match (self.value("remote_username"), settings["credentials"].get("cert")) {
+            (Some(_), _) => "basic",
+            (None, Some(_)) => "cert.PEM",
+            (None, None) => "anonymous",
+        };
+        settings["credentials"]["type"] = kind.into();
+        let has_topics = !topics.is_empty();
+        settings["topics"] = topics.into();
+        Ok(has_topics.then_some(settings))
+    }
+
+    fn kept_while_disconnected(&self) -> &'static str {
+        if self.value("local_cleansession").or(self.value("cleansession")) == Some("true") {
+            "NONE"
+        } else if self.config.last("queue_qos0_messages") == Some("true") {
+            "ALL"
+        } else {
+            "QOS_1_AND_2"
+        }
+    }
+
+    fn add_state(&self, client_id: &str, settings: &mut Value) -> Effect {
+        if self.value("notifications") == Some("false") {
+            return Effect::Same;
+        }
+        let default = format!("$SYS/broker/connection/{client_id}/state");
+        let topic = self.value("notification_topic").unwrap_or(&default);
+        if check_topic_name(topic).is_err() || is_reserved(topic) {
+            return Effect::Stops(format!(
+                "subscribers of {topic} no longer get the bridge's state, because Sluice cannot \
+                 publish there; set another stateTopic"
+            ));
+        }
+        settings["stateTopic"] = topic.into();
+        settings["stateLocalOnly"] =
+            (self.value("notifications_local_only") == Some("true")).into();
+        Effect::Same
+    }
+
+    /// Translates one of the [`TLS_KEYS`]. Fails if a file cannot be read.
+    fn apply_tls(&self, line: &ConfigLine, settings: &mut Value) -> Result<Effect, ImportError> {
+        let has_own_ca = self.lines.iter().any(|line| trust(line) == Some(Trust::Own));
+        if self.lines.iter().all(|line| trust(line).is_none()) {
+            return Ok(Effect::Same);
+        }
+        settings["ssl"] = true.into();
+        match (line.key.as_str(), line.value.as_str()) {
+            (_, path) if trust(line) == Some(Trust::Own) => {
+                let trusted = &mut settings["credentials"]["caCert"];
+                let earlier = trusted.as_str().unwrap_or_default();
+                *trusted = [earlier, &cas(path.as_ref())?].concat().into();
+            }
+            _ if trust(line) == Some(Trust::System) && has_own_ca => {
+                return Ok(stops(
+                    "the bridge trusts only its own CAs; if the other broker has a public \
+                     certificate, it cannot connect until you remove credentials.caCert",
+                ));
+            }
+            ("bridge_certfile", path) => {
+                settings["credentials"]["cert"] = pem(path.as_ref())?.into()
+            }
+            ("bridge_keyfile", path) => {
+                settings["credentials"]["privateKey"] = pem(path.as_ref())?.into()
+            }
+            ("bridge_alpn", name) => settings["alpn"] = name.into(),
+            ("bridge_insecure", "true") if has_own_ca => settings["verifyHostName"] = false.into(),
+            ("bridge_insecure", "true") => {
+                return Ok(stops(
+                    "if the other broker's certificate has another name, the bridge cannot \
+                     connect; set host to that name, or set credentials.caCert and verifyHostName",
+                ));
+            }
+            ("bridge_ciphers" | "bridge_ciphers_tls1.3", _)
+            | ("bridge_tls_version", "tlsv1" | "tlsv1.1") => {
+                return Ok(stops(
+                    "the bridge cannot connect unless the other broker supports TLS 1.2 or 1.3, \
+                     with ECDHE and with AES-GCM or ChaCha20",
+                ));
+            }
+            ("bridge_require_ocsp", "true") => {
+                return Ok(Effect::Differs("the bridge does not check for revocation"));
+            }
+            _ => {}
+        }
+        Ok(Effect::Same)
     }
 
     /// By default, the ID is `HOST.NAME`. The database knows the host name of a container.
@@ -154,69 +302,97 @@ impl<'a> Bridge<'a> {
     }
 }
 
-/// Translates a line other than `topic`. Returns a note if the bridge will behave differently.
-fn apply(line: &ConfigLine, settings: &mut Value) -> Result<Option<&'static str>, ImportError> {
+/// Whose CAs a line makes the bridge trust.
+#[derive(PartialEq)]
+enum Trust {
+    Own,
+    System,
+}
+
+fn trust(line: &ConfigLine) -> Option<Trust> {
+    match (line.key.as_str(), line.value.trim_end_matches('/')) {
+        ("bridge_cafile" | "bridge_capath", path) if !SYSTEM_CAS.contains(&path) => {
+            Some(Trust::Own)
+        }
+        ("bridge_cafile" | "bridge_capath", _) | ("bridge_tls_use_os_certs", "true") => {
+            Some(Trust::System)
+        }
+        _ => None,
+    }
+}
+
+/// Whether the bridge keeps any messages while it is disconnected.
+fn queues_messages(settings: &Value) -> bool {
+    let kept = &settings["keepWhileDisconnected"];
+    let mut topics = settings["topics"].as_array().into_iter().flatten();
+    kept != "NONE" && topics.any(|it| it["direction"] != "in" && (kept == "ALL" || it["qos"] != 0))
+}
+
+/// Translates a line that concerns neither a topic nor TLS.
+fn apply(line: &ConfigLine, settings: &mut Value) -> Effect {
+    let number = words(&line.value).next().and_then(|word| word.parse::<u32>().ok());
     match (line.key.as_str(), line.value.as_str()) {
-        ("address" | "addresses", _) => return set_address(line, settings),
+        ("address" | "addresses", text) => return set_address(text, settings),
         ("bridge_protocol_version", "mqttv31") => settings["mqttVersion"] = 3.into(),
         ("bridge_protocol_version", "mqttv311") => settings["mqttVersion"] = 4.into(),
         ("bridge_protocol_version", "mqttv50") => settings["mqttVersion"] = 5.into(),
         ("cleansession", value) => settings["cleanSession"] = (value == "true").into(),
         ("try_private", "false") => settings["tryPrivate"] = false.into(),
         ("bridge_outgoing_retain", "false") => settings["retained"] = false.into(),
-        ("keepalive_interval", value) => {
-            let seconds: u16 = value.parse().map_err(|_| line.error("expected seconds"))?;
-            // Mosquitto has the same minimum.
-            settings["keepAliveSec"] = seconds.max(5).into();
+        ("bridge_session_expiry_interval", text) => {
+            let never = text.eq_ignore_ascii_case("0xFFFFFFFF").then_some(u32::MAX);
+            settings["sessionExpirySec"] = number.filter(|seconds| *seconds > 0).or(never).into();
+        }
+        // Mosquitto has the same limits.
+        ("keepalive_interval", _) => {
+            settings["keepAliveSec"] = number.unwrap_or(0).clamp(5, 65_535).into()
         }
         ("remote_username", value) => settings["credentials"]["username"] = value.into(),
         ("remote_password", value) => settings["credentials"]["password"] = value.into(),
-        ("bridge_certfile", path) => settings["credentials"]["cert"] = pem(path.as_ref())?.into(),
-        ("bridge_keyfile", path) => settings["credentials"]["privateKey"] = pem(path.as_ref())?.into(),
-        ("bridge_tls_use_os_certs", "true") => settings["ssl"] = true.into(),
-        ("bridge_cafile" | "bridge_capath", path) => {
-            settings["ssl"] = true.into();
-            if !SYSTEM_CAS.contains(&path.trim_end_matches('/')) {
-                let trusted = &mut settings["credentials"]["caCert"];
-                *trusted = [trusted.as_str().unwrap_or_default(), &cas(path.as_ref())?].concat().into();
-            }
+        ("start_type", "lazy" | "once") => {
+            return Effect::Differs("the bridge always stays connected");
         }
-        ("bridge_insecure", "true") => {
-            return Ok(Some("Sluice always checks that the certificate names the other broker"));
+        ("bridge_max_packet_size", _) if number != Some(0) => {
+            return Effect::Differs(
+                "the bridge also sends larger messages; to skip them, give it a condition such as \
+                 size(payloadBytes) < 1000",
+            );
         }
-        ("start_type", "lazy" | "once") => return Ok(Some("the bridge always stays connected")),
-        // `Bridge::add_to` reads these.
-        ("local_clientid" | "notification_topic" | "notifications" | "notifications_local_only" | "remote_clientid", _)
-        // Sluice needs no setting for these.
-        | ("bridge_attempt_unsubscribe" | "bridge_insecure" | "bridge_outgoing_retain" | "bridge_tls_use_os_certs" | "bridge_tls_version"
-            | "idle_timeout" | "local_password" | "local_username" | "restart_timeout" | "round_robin" | "start_type" | "threshold" | "try_private", _) => {}
-        _ => return Ok(Some("Sluice has no such setting")),
+        ("bridge_bind_address", _) => {
+            return stops(
+                "the bridge cannot connect if the other broker is reachable only from this \
+                 address; add a route to it",
+            );
+        }
+        // `Bridge` reads these.
+        ("local_cleansession" | "local_clientid" | "remote_clientid", _)
+        | ("notification_topic" | "notifications" | "notifications_local_only", _) => {}
+        // Their other values are Sluice's defaults.
+        ("bridge_max_packet_size" | "bridge_outgoing_retain" | "start_type" | "try_private", _) => {
+        }
+        (key, _) if WITHOUT_EFFECT.contains(&key) => {}
+        _ => return Effect::Differs("Sluice has no such setting"),
     }
-    Ok(None)
+    Effect::Same
 }
 
-fn set_address(
-    line: &ConfigLine,
-    settings: &mut Value,
-) -> Result<Option<&'static str>, ImportError> {
-    let invalid = || line.error("expected HOST or HOST:PORT");
-    let mut addresses = words(&line.value);
-    let address = addresses.next().ok_or_else(invalid)?;
-    let (host, port) = match address.rsplit_once(':') {
-        Some((host, port)) => (host, port.parse().map_err(|_| invalid())?),
-        None => (address, DEFAULT_PORT),
-    };
+fn set_address(text: &str, settings: &mut Value) -> Effect {
+    let mut addresses = words(text);
+    let first = addresses.next().and_then(|address| match address.rsplit_once(':') {
+        Some((host, port)) => Some((host, port.parse().ok()?)),
+        None => Some((address, DEFAULT_PORT)),
+    });
+    let Some((host, port)) = first else { return stops("expected HOST or HOST:PORT") };
     settings["host"] = host.trim_matches(['[', ']']).into();
     settings["port"] = port.into();
-    Ok(addresses.next().map(|_| "the bridge uses only the first address"))
+    match addresses.next() {
+        Some(_) => stops("the bridge uses only the first address, and waits while that is down"),
+        None => Effect::Same,
+    }
 }
 
 /// Reads `topic PATTERN [DIRECTION [QOS [LOCAL_PREFIX [REMOTE_PREFIX]]]]`.
-fn add_topic(
-    line: &ConfigLine,
-    topics: &mut Vec<Value>,
-) -> Result<Option<&'static str>, ImportError> {
-    let text = line.value.as_str();
+fn add_topic(text: &str, topics: &mut Vec<Value>) -> Effect {
     let quoted = text.strip_prefix('"').and_then(|text| text.split_once('"'));
     let (pattern, rest) = quoted.or(text.split_once(char::is_whitespace)).unwrap_or((text, ""));
     let mut words = words(rest).map(|word| if word == "\"\"" { "" } else { word });
@@ -224,17 +400,32 @@ fn add_topic(
     // Mosquitto reads any other word in this place as 0.
     let qos: u8 = words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
     let [local, remote] = [words.next(), words.next()].map(Option::unwrap_or_default);
-    if !["in", "out", "both"].contains(&direction.as_str()) || qos > 2 {
-        return Err(line.error("expected a pattern, then in, out or both, and a QoS of 0, 1 or 2"));
-    }
-    if [local, pattern].concat().starts_with('$') {
-        return Ok(Some(
-            "not imported, because Sluice reserves topics that start with $; add a local prefix",
-        ));
-    }
-    topics.push(json!({ "pattern": pattern, "direction": direction, "qos": qos,
-        "localPrefix": local, "remotePrefix": remote }));
-    Ok(None)
+    let filters = [local, remote].map(|prefix| {
+        TopicFilter::new(&[prefix, pattern].concat()).ok().filter(|_| !prefix.contains(['+', '#']))
+    });
+    let reason = match filters {
+        _ if !["in", "out", "both"].contains(&direction.as_str()) || qos > 2 => {
+            "the pattern must be followed by in, out or both, and a QoS of 0, 1 or 2"
+        }
+        [None, _] | [_, None] => "a prefix and the pattern do not form a topic filter",
+        [Some(here), _] if has_reserved_prefix(here.plain()) || has_reserved_prefix(local) => {
+            "Sluice reserves this topic (to receive it, add a local prefix)"
+        }
+        [Some(here), Some(there)]
+            if direction != "in" && (here.is_shared() || there.is_shared()) =>
+        {
+            "a shared subscription needs the direction in"
+        }
+        _ if topics.len() == MAX_TOPICS => "the bridge has too many topics",
+        _ => {
+            topics.push(json!({ "pattern": pattern, "direction": direction, "qos": qos,
+                "localPrefix": local, "remotePrefix": remote }));
+            return Effect::Same;
+        }
+    };
+    Effect::Stops(format!(
+        "not imported, because {reason}; subscribers no longer get {pattern:?} through the bridge"
+    ))
 }
 
 /// The words before a comment.

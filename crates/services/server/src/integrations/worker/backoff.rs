@@ -28,6 +28,11 @@ impl Backoff {
         self.until
     }
 
+    /// Sets the time of the next attempt, without counting a failure.
+    pub(super) fn wait(&mut self, delay: Duration) {
+        self.until = Instant::now() + delay;
+    }
+
     pub(super) fn fail(&mut self) {
         self.add(MESSAGES_PER_DOUBLING);
     }

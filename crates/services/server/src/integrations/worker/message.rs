@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sluice_integrations::{Message, MessageId};
+use sluice_rules::{RuleStore, sender};
 use sluice_storage::{Incarnation, MessageRef, QueuedMessage};
 
 pub(super) struct WaitingMessage {
@@ -28,6 +29,7 @@ pub(in crate::integrations) fn size(message: &Message) -> usize {
     message.topic.len()
         + message.payload.len()
         + message.client_id.len()
+        + message.username.as_ref().map_or(0, String::len)
         + message.content_type.as_ref().map_or(0, String::len)
         + message.response_topic.as_ref().map_or(0, String::len)
         + message.correlation_data.as_ref().map_or(0, bytes::Bytes::len)
@@ -63,6 +65,7 @@ pub(in crate::integrations) fn to_target_message(
     incarnation: Incarnation,
     seq: u64,
     stored: &MessageRef,
+    rules: &RuleStore,
 ) -> Message {
     let batch = stored.batch();
     let view = stored.view();
@@ -73,6 +76,7 @@ pub(in crate::integrations) fn to_target_message(
         qos: view.qos.bits(),
         retain: view.retain,
         client_id: Arc::from(batch.publisher().client_id.as_str()),
+        username: None,
         received_ms: batch.received_at_ms(),
         expires_at_ms: stored.expires_at_ms(),
         payload_is_text: false,
@@ -82,6 +86,9 @@ pub(in crate::integrations) fn to_target_message(
         user_properties: Vec::new(),
     };
     message.add_properties(view.properties);
+    let name = message.user_properties.iter().find(|(key, _)| key == sender::USERNAME);
+    let name = name.filter(|_| rules.guarded_senders_at(message.received_ms));
+    message.username = name.map(|(_, name)| name.clone());
     if message.event_type().is_some() {
         message.qos = 1;
         message.content_type = Some("application/json".into());

@@ -3,7 +3,8 @@
 //! A *stream* consists of the messages that must stay in order: those of one publisher and topic.
 //! The worker reads the durable queue in order, and distributes the streams among in-memory *send
 //! queues*. Each send queue has at most one request in progress. Messages that the target has
-//! neither accepted nor rejected go to the front of the next batch.
+//! neither accepted nor rejected go to the front of the next batch. A bridge has only one send
+//! queue, and pipelines the messages of each batch on its connection.
 //!
 //! If it is unclear whether a message or the target is at fault, the message's stream is [`held`],
 //! and the other streams continue. That happens to the *suspect* of an error such as HTTP status
@@ -100,9 +101,10 @@ impl Worker {
         position: u64,
         max_pending_bytes: usize,
     ) -> Self {
+        let count = if settings.is_sequential { 1 } else { settings.parallel_requests };
         Self {
             prober: Arc::new(Prober::new(sender.clone(), Arc::clone(&queues), queue.clone())),
-            send_queues: (0..settings.parallel_requests).map(|_| SendQueue::new()).collect(),
+            send_queues: (0..count).map(|_| SendQueue::new(settings.is_sequential)).collect(),
             sender,
             settings,
             queues,
@@ -121,7 +123,7 @@ impl Worker {
 
     /// Sends messages until the integration is stopped. Then it waits for the requests in progress.
     pub(super) async fn run(mut self) -> Result<(), StorageError> {
-        let stop = self.sender.stop.clone();
+        let (stop, status) = (self.sender.stop.clone(), Arc::clone(&self.sender.status));
         let mut pause = POLL_MIN;
         let mut next_read = Instant::now();
         while !stop.is_cancelled() {
@@ -145,6 +147,9 @@ impl Worker {
                 // each page.
                 () = tokio::task::yield_now(), if self.can_read_more() => {}
                 () = tokio::time::sleep_until(next_read) => {}
+                () = status.has_connected.notified() => {
+                    self.send_queues.iter_mut().for_each(SendQueue::retry_now);
+                }
                 () = stop.cancelled() => {}
             }
         }
@@ -187,8 +192,8 @@ impl Worker {
         let read = messages.len();
         for queued in messages {
             self.last_read_seq = queued.seq;
-            let message = to_target_message(*incarnation, queued.seq, &queued.message);
             let seq = queued.seq;
+            let message = to_target_message(*incarnation, seq, &queued.message, &self.sender.rules);
             self.pending.add(seq, message.received_ms, size(&message));
             let topic = message.stream_topic();
             let publisher = (self.settings.orders_by_publisher || topic.is_none())

@@ -82,13 +82,10 @@ impl Prober {
             }
             tokio::task::yield_now().await;
         }
-        let found = newest.values();
-        (
-            found
-                .map(|queued| to_target_message(*incarnation, queued.seq, &queued.message))
-                .collect(),
-            after,
-        )
+        let found = newest.values().map(|queued| {
+            to_target_message(*incarnation, queued.seq, &queued.message, &self.sender.rules)
+        });
+        (found.collect(), after)
     }
 
     async fn send_until_accepted(&self, probes: Vec<Message>) -> Option<u64> {

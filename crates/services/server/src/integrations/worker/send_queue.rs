@@ -14,7 +14,18 @@ use super::sender::{Blame, SendResult};
 use crate::integrations::settings::IntegrationSettings;
 use crate::integrations::status::MAX_REJECTIONS_IN_A_ROW;
 
+/// Other streams overtake a held one, and a broken connection looks like a refused message. So a
+/// sequential integration retries a suspect alone this often before it holds its stream.
+const LONE_RETRIES: u32 = 3;
+/// When deferred messages are offered again, together with newer ones.
+const DEFERRAL: Duration = Duration::from_millis(20);
+
 pub(super) struct SendQueue {
+    is_sequential: bool,
+    /// The [`LONE_RETRIES`] since the target last accepted a waiting message.
+    lone_retries: u32,
+    /// Limits a batch. It doubles after a lone retry has succeeded, to close in on a later culprit.
+    max_len: usize,
     waiting: VecDeque<WaitingMessage>,
     waiting_bytes: usize,
     /// When the next batch is sent even if it is not full.
@@ -45,8 +56,11 @@ pub(super) struct Request {
 }
 
 impl SendQueue {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(is_sequential: bool) -> Self {
         Self {
+            is_sequential,
+            lone_retries: 0,
+            max_len: usize::MAX,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             due: Instant::now(),
@@ -69,6 +83,10 @@ impl SendQueue {
     /// Call this when the target has accepted a message from any send queue.
     pub(super) fn target_works(&mut self) {
         self.held.reset_backoff();
+    }
+
+    pub(super) fn retry_now(&mut self) {
+        self.backoff.wait(Duration::ZERO);
     }
 
     pub(super) fn push(
@@ -129,7 +147,7 @@ impl SendQueue {
         } else if is_batch_due {
             // If the target recovers within a batch, the start of the batch becomes dead letters.
             let max_len = if is_rejecting { MAX_REJECTIONS_IN_A_ROW } else { usize::MAX };
-            let len = settings.batch_len(sizes(&self.waiting).take(max_len));
+            let len = settings.batch_len(sizes(&self.waiting).take(max_len.min(self.max_len)));
             let batch: Vec<_> = self.waiting.drain(..len).collect();
             self.waiting_bytes -= sizes(&batch).sum::<usize>();
             self.retried_stream = None;
@@ -157,8 +175,9 @@ impl SendQueue {
             return self.put_first(released);
         }
         self.put_first(std::mem::take(&mut result.unsent));
-        if !result.failed_streams.is_empty() {
-            let failed: HashSet<_> = result.failed_streams.iter().collect();
+        let suspect = self.suspect_to_hold(result);
+        let failed: HashSet<_> = result.failed_streams.iter().chain(&suspect).collect();
+        if !failed.is_empty() {
             for waiting in std::mem::take(&mut self.waiting) {
                 if failed.contains(&waiting.stream) {
                     self.waiting_bytes -= size(&waiting.message);
@@ -172,8 +191,26 @@ impl SendQueue {
         match &result.error {
             Some(error) if error.suspect.is_some() => self.backoff.fail_for_one_message(),
             Some(_) => self.backoff.fail(),
+            None if result.is_deferred => self.backoff.wait(DEFERRAL),
             None => {}
         }
+    }
+
+    /// Returns the stream of the suspect, unless that message gets another attempt first.
+    fn suspect_to_hold(&mut self, result: &SendResult) -> Option<u64> {
+        if result.has_delivered {
+            self.lone_retries = 0;
+        }
+        if result.error.is_none() {
+            self.max_len = self.max_len.saturating_mul(2);
+        }
+        let stream = result.suspect_stream?;
+        if !self.is_sequential || self.lone_retries == LONE_RETRIES {
+            return Some(stream);
+        }
+        self.lone_retries += 1;
+        self.max_len = 1;
+        None
     }
 
     fn put_first(&mut self, messages: Vec<WaitingMessage>) {

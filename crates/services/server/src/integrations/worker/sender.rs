@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sluice_integrations::{Message, Outcome, Target, TemporaryError};
+use sluice_rules::RuleStore;
 use sluice_session::integration_client;
 use sluice_storage::MessageRef;
 use sluice_storage::facts::{CopyEvent, CopyKey, Journal};
-use sluice_telemetry::{DropReason, clock};
+use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio_util::sync::CancellationToken;
 
 use super::message::{WaitingMessage, size, sizes};
@@ -25,6 +26,7 @@ pub(in crate::integrations) struct IntegrationSender {
     pub(in crate::integrations) target: Arc<dyn Target>,
     pub(in crate::integrations) store: Arc<Store>,
     pub(in crate::integrations) status: Arc<SharedStatus>,
+    pub(in crate::integrations) rules: Arc<RuleStore>,
     pub(in crate::integrations) journal: Journal,
     /// No request begins after this is cancelled.
     pub(in crate::integrations) stop: CancellationToken,
@@ -52,8 +54,11 @@ pub(super) struct SendResult {
     pub(super) accepted_probe: Option<u64>,
     /// An earlier probe that need not be sent again, because only dead letters have preceded it.
     pub(super) completed_probe: Option<u64>,
-    /// The streams whose messages have failed, and must be held.
+    /// The streams whose messages were rejected, and must be held.
     pub(super) failed_streams: Vec<u64>,
+    pub(super) suspect_stream: Option<u64>,
+    /// Whether the unsent messages only wait for a rate limit of the target.
+    pub(super) is_deferred: bool,
     /// Set if rejected messages are among the unsent ones. Contains the last reason.
     pub(super) rejection: Option<String>,
     pub(super) error: Option<TemporaryError>,
@@ -73,6 +78,7 @@ impl IntegrationSender {
         };
         let has_delivered = outcomes.contains(&Some(Outcome::Delivered));
         let mut result = SendResult { error, has_delivered, ..SendResult::default() };
+        result.is_deferred = result.error.take_if(|error| error.is_deferral).is_some();
         if has_delivered {
             self.status.reset_rejections();
         }
@@ -87,7 +93,7 @@ impl IntegrationSender {
             if blame == Blame::Suspects && self.store.has_room(&self.id, size(&messages[index])) {
                 outcomes[index] = result.error.take().map(|error| Outcome::Rejected(error.message));
             } else {
-                result.failed_streams.push(streams[index]);
+                result.suspect_stream = Some(streams[index]);
             }
         }
         if self.record_outcomes(&stored, &outcomes).await.is_none() {
@@ -118,7 +124,7 @@ impl IntegrationSender {
         let rejections: Vec<_> = last
             .filter_map(|(index, outcome)| match outcome {
                 Some(Outcome::Rejected(reason)) => Some((index, reason.clone())),
-                Some(Outcome::Delivered | Outcome::Skipped) | None => None,
+                Some(Outcome::Delivered | Outcome::Skipped | Outcome::Outdated) | None => None,
             })
             .collect();
         if !self.status.add_rejections(rejections.len()) {
@@ -144,6 +150,12 @@ impl IntegrationSender {
                 None => {}
                 Some(Outcome::Delivered) => sent += 1,
                 Some(Outcome::Skipped) => skipped += 1,
+                Some(Outcome::Outdated) => {
+                    skipped += 1;
+                    let (client, topic) = (integration_client(&self.id), message.view().topic);
+                    let reason = DropReason::MessageExpired;
+                    record_dropped(reason, Direction::Outbound, client.as_str(), topic, 1);
+                }
                 Some(Outcome::Rejected(reason)) => rejected.push(DeadLetter {
                     number: *seq,
                     reason: reason.clone(),
@@ -180,10 +192,10 @@ impl IntegrationSender {
             let is_expired = message.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
             let event = match outcome {
                 None | Some(Outcome::Delivered) => continue,
-                Some(Outcome::Skipped) if is_expired => {
+                Some(Outcome::Skipped) if !is_expired => CopyEvent::Filtered,
+                Some(Outcome::Skipped | Outcome::Outdated) => {
                     CopyEvent::Dropped(DropReason::MessageExpired)
                 }
-                Some(Outcome::Skipped) => CopyEvent::Filtered,
                 Some(Outcome::Rejected(_)) => CopyEvent::Dropped(DropReason::DeliveryFailed),
             };
             let copy = CopyKey::of(message.batch(), message.index(), false);

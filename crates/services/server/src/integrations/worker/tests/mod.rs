@@ -5,6 +5,8 @@ mod holding;
 use serde_json::json;
 use sluice_integrations::{TargetRestrictions, TemporaryError, open};
 use sluice_mqtt::{ClientId, Delivery, QoS};
+use sluice_routing::SharedSubscriptions;
+use sluice_rules::RuleStore;
 use sluice_storage::{
     Batch, Incarnation, IntegrationProgress, LogIncarnation, MessageRef, Position, QueueAppend,
     QueueEntry, QueueKey, SourceId,
@@ -19,15 +21,21 @@ use super::*;
 use crate::integrations::status::IntegrationState;
 use crate::integrations::store::Store;
 
+fn no_rules() -> Arc<RuleStore> {
+    let tables = Memory::new(MemoryConfig::default()).stores().tables;
+    RuleStore::new(tables, Arc::<SharedSubscriptions>::default())
+}
+
 /// One batch of messages that are not JSON objects.
 fn waiting_messages(count: usize) -> Vec<WaitingMessage> {
     let batch = batch_of("publisher", &vec!["x".repeat(100).as_str(); count], None);
+    let rules = no_rules();
     let waiting = |index: usize| {
         let (seq, stored) = (index as u64 + 1, MessageRef::new(Arc::clone(&batch), index));
         WaitingMessage {
             seq,
             stream: 0,
-            message: to_target_message(Incarnation::new(1), seq, &stored),
+            message: to_target_message(Incarnation::new(1), seq, &stored, &rules),
             stored,
         }
     };
@@ -47,6 +55,7 @@ fn rejecting_sender(storage: &Memory) -> IntegrationSender {
             .expect("valid settings"),
         store: Store::load(storage.stores().tables).expect("an empty table"),
         status: Arc::default(),
+        rules: no_rules(),
         journal: Default::default(),
         stop: CancellationToken::new(),
     }
