@@ -14,6 +14,12 @@ fn backends_that_hang_die_or_catch_up() {
 }
 
 #[test]
+fn offline_and_bypassed_subscribers() {
+    let watcher = Watcher::new();
+    outages::offline_and_bypassed_subscribers(&watcher, &[watcher.setup().start()]);
+}
+
+#[test]
 fn a_small_site_stays_missing_across_restarts() {
     let watcher = Watcher::new();
     let start = watcher.setup().env("TB_SERVICE_ID", "a").env("PROBLEMS_WINDOW_S", 1);

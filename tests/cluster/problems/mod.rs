@@ -6,6 +6,7 @@ mod remedies;
 use serde_json::json;
 use sluice_harness::operator::Operator;
 use sluice_harness::problem_watcher::{Watcher, ctl, listed};
+use sluice_harness::scenarios::outages;
 use sluice_harness::support::{Broker, Client, Connect};
 
 use crate::nodes::nodes_with_own_settings;
@@ -26,12 +27,18 @@ fn cluster(count: usize, watcher: &Watcher, redis: &RedisServer) -> Vec<Broker> 
 
 #[test]
 fn backends_that_hang_die_or_catch_up() {
-    use sluice_harness::scenarios::outages;
     let watcher = Watcher::new();
     let mut settings = watcher.settings(2);
     settings.extend(outages::SETTINGS.map(|(name, value)| (name.into(), value.into())));
     let nodes = nodes_with_own_settings(&vec![settings; 2], &[]);
     outages::backends_that_hang_die_or_catch_up(&watcher, &nodes);
+}
+
+#[test]
+fn offline_and_bypassed_subscribers() {
+    let watcher = Watcher::new();
+    let nodes = nodes_with_own_settings(&vec![watcher.settings(2); 2], &[]);
+    outages::offline_and_bypassed_subscribers(&watcher, &nodes);
 }
 
 #[test]

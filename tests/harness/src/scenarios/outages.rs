@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::rewrite_moves::{change, rename};
 use crate::operator::Operator;
 use crate::problem_watcher::{Watcher, await_checks, await_events, listed};
 use crate::services::on_cluster;
@@ -78,6 +79,49 @@ pub fn backends_that_hang_die_or_catch_up(watcher: &Watcher, nodes: &[Broker]) {
     });
     let history = operator.get("/api/problems/history").text;
     assert_eq!(history.matches("subscriber-gone:").count(), 1, "{history}");
+}
+
+/// Messages are lost although their subscriptions exist.
+pub fn offline_and_bypassed_subscribers(watcher: &Watcher, nodes: &[Broker]) {
+    const OFFLINE: &str = "subscriber-gone:levels/#";
+    const DIVERTED: &str = "messages-diverted:farm/barn/#";
+    let (near, far) = (&nodes[0], nodes.last().unwrap());
+    let operator = Operator::login(near);
+    let at_most_once = |id: &str, filter| {
+        let mut client = Client::connect(far, &Connect::v5(id).persistent());
+        assert_eq!(client.subscribe(filter, 0), 0);
+        client
+    };
+    // Only the first of these is a problem.
+    at_most_once("recorder", "levels/#").reset();
+    at_most_once("valve", "valve/set").reset();
+    at_most_once("display", "weather").disconnect();
+    at_most_once("standby", "farm/gate").reset();
+    (0..5).for_each(|n| at_most_once(&format!("probe-{n}"), "clock").reset());
+    let _farm = at_most_once("farm", "farm/#");
+    nodes.iter().for_each(|node| await_events(node, "DISCONNECTED", 9));
+    let rules = [rename("farm/barn", "stable"), rename("unused", "void")];
+    change(&operator, &json!({ "replace": rules }));
+
+    let mut publisher = Client::connect(near, &Connect::v5("gauges"));
+    publish(&mut publisher, "valve/set", 30);
+    for topic in ["weather", "farm/gate", "clock", "unused/1", "farm/barn/door"] {
+        publish(&mut publisher, topic, 110);
+    }
+    let provoke = || publish(&mut publisher, "levels/3", 110);
+    assert_eq!(
+        watcher.finds_while(near, OFFLINE, "warning", provoke)["clients"],
+        json!(["recorder"])
+    );
+    assert_eq!(watcher.finds(near, DIVERTED, "warning")["clients"], json!(["farm"]));
+
+    let _back = [at_most_once("recorder", "levels/#"), at_most_once("vet", "stable/+")];
+    watcher.sees_clear(near, OFFLINE);
+    watcher.sees_clear(near, DIVERTED);
+    let history = operator.get("/api/problems/history").text;
+    for harmless in ["valve/set", "weather", "farm/gate", "clock", "unused/#"] {
+        assert!(!history.contains(&format!(":{harmless}")), "{history}");
+    }
 }
 
 fn site(node: &Broker) -> Vec<Client> {

@@ -9,6 +9,7 @@ use sluice_cluster_control::{Address, Checkpoint};
 use sluice_cluster_queues::{Copies, GroupCopy, Recipient, SessionCopy, Source, StoredMessage};
 use sluice_cluster_services::{NewRecord, RecordNumber};
 use sluice_mqtt::Delivery;
+use sluice_routing::FEW_RECIPIENTS;
 use sluice_storage::{LogOffset, MessageRef, QueueKey};
 
 use super::context::Context;
@@ -132,6 +133,8 @@ impl Round {
                 direct.entry(name).or_default().push(session_copy(found));
             } else if !session.has_queue {
                 ended += 1;
+            } else if copies <= FEW_RECIPIENTS && !view.retain && !subject.may_repeat {
+                node.subscriptions.samples().offline.note([view.topic]);
             }
         }
         for group in groups {

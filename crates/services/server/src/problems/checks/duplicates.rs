@@ -10,11 +10,13 @@ use sluice_telemetry::problems::{Finding, ProblemKind};
 
 use super::words::{Examples, count};
 
-/// A device that changes its network also takes over its own session, but not this often in a row.
-const MIN_TAKEOVERS: u64 = 32;
-/// A displaced device usually reconnects within this time, so such a take-over counts several times.
+/// A device on a bad network also takes over its own session. So each take-over has a weight, by
+/// how much it points to a second device, and a series is a problem at this sum.
+const MIN_WEIGHT: u64 = 120;
+/// A device takes longer to notice a dead link, but a displaced one is told.
+const AT_ONCE_MS: u64 = 6000;
+/// A displaced device usually reconnects within this time.
 const QUICK_MS: u64 = 20_000;
-const QUICK_WEIGHT: u64 = 4;
 const MAX_ADDRESSES: usize = 4;
 /// A longer pause ends a series of take-overs.
 const MAX_PAUSE_MS: u64 = 60_000;
@@ -24,9 +26,26 @@ const MAX_TRACKED: usize = 10_000;
 /// The take-overs in a row of one client ID.
 #[derive(Default)]
 struct Series {
-    takeovers: u64,
+    weight: u64,
     last_ms: u64,
+    /// The latest first.
     addresses: Vec<IpAddr>,
+}
+
+impl Series {
+    fn add(&mut self, address: Option<IpAddr>, at_ms: u64) {
+        let takes_turns = self.addresses.iter().skip(1).any(|known| Some(*known) == address);
+        let pause_ms = if self.weight == 0 { u64::MAX } else { at_ms.saturating_sub(self.last_ms) };
+        self.weight += match (pause_ms, takes_turns) {
+            (..AT_ONCE_MS, _) | (..QUICK_MS, true) => 15,
+            (_, true) => 4,
+            (_, false) => 1,
+        };
+        self.last_ms = at_ms;
+        self.addresses.retain(|known| Some(*known) != address);
+        self.addresses.splice(..0, address);
+        self.addresses.truncate(MAX_ADDRESSES);
+    }
 }
 
 pub(super) struct Duplicates {
@@ -46,12 +65,8 @@ impl Duplicates {
         let series = self.series.remove(&event.client_id);
         let mut series = series.filter(|s| s.last_ms + self.pause_ms > at_ms).unwrap_or_default();
         if event.reason_code == Some(ReasonCode::SessionTakenOver.byte()) {
-            series.takeovers += if at_ms < series.last_ms + QUICK_MS { QUICK_WEIGHT } else { 1 };
-            series.last_ms = at_ms;
-            let new_address = event.address.filter(|new| !series.addresses.contains(new));
-            series.addresses.extend(new_address);
-            series.addresses.truncate(MAX_ADDRESSES);
-        } else if series.takeovers < MIN_TAKEOVERS {
+            series.add(event.address, at_ms);
+        } else if series.weight < MIN_WEIGHT {
             return;
         }
         if self.series.len() < MAX_TRACKED {
@@ -61,7 +76,7 @@ impl Duplicates {
 
     pub(super) fn check(&mut self, now_ms: u64) -> Option<Finding> {
         self.series.retain(|_, series| series.last_ms + self.pause_ms > now_ms);
-        let shared = self.series.iter().filter(|(_, series)| series.takeovers >= MIN_TAKEOVERS);
+        let shared = self.series.iter().filter(|(_, series)| series.weight >= MIN_WEIGHT);
         let ids = shared.clone().count() as u64;
         (ids > 0).then(|| {
             let all: BTreeSet<_> = shared.clone().flat_map(|(_, one)| &one.addresses).collect();
@@ -78,5 +93,27 @@ impl Duplicates {
             )
             .with_clients(Examples::of(shared.map(|(id, _)| &**id)))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pace_and_the_addresses_decide_how_many_takeovers_are_a_problem() {
+        for (pause_s, hosts, expected) in
+            [(1, 1, 9), (13, 2, 10), (40, 2, 32), (13, 1, 120), (13, 200, 120)]
+        {
+            let mut series = Series::default();
+            let needed = (1..=200).find(|number: &u8| {
+                series.add(
+                    Some([192, 0, 2, number % hosts].into()),
+                    u64::from(*number) * pause_s * 1000,
+                );
+                series.weight >= MIN_WEIGHT
+            });
+            assert_eq!(needed, Some(expected), "every {pause_s} s from {hosts} hosts");
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Topics that lose their messages, because the session of their last subscriber has ended.
+//! Topics that lose their messages, because the session of their last subscriber has ended, or is
+//! offline and does not queue them.
 //!
 //! Most topics without subscribers never had any. So this check remembers the filters of ended
 //! sessions, and compares the dropped topics with them. Times are by the wall clock.
@@ -8,8 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use sluice_events::history::{ClientEvent, ClientEventKind, History};
-use sluice_mqtt::{ClientId, QoS, TopicFilter};
-use sluice_routing::{EndedSubscription, SubscriptionIndex};
+use sluice_mqtt::{ClientId, QoS, TopicFilter, matches};
+use sluice_routing::{EndedSubscription, SubscriptionIndex, Subscriptions};
 use sluice_rules::{Client, Rewrites};
 use sluice_telemetry::problems::{Finding, ProblemKind};
 use sluice_telemetry::{Direction, DropReason, drop_stats, dropped_so_far};
@@ -20,18 +21,20 @@ use super::words::count;
 
 /// A subscriber has this long to return while it misses [`MANY_MESSAGES`], and the whole window
 /// while it misses [`MIN_MESSAGES`].
-const GRACE_MS: u64 = 30_000;
+pub(super) const GRACE_MS: u64 = 30_000;
 const MANY_MESSAGES: u64 = 100;
-const MIN_MESSAGES: u64 = 10;
+pub(super) const MIN_MESSAGES: u64 = 10;
 /// A problem also ends when nothing has been lost for this long.
-const QUIET_MS: u64 = 300_000;
+pub(super) const QUIET_MS: u64 = 300_000;
 /// Beyond these numbers, the narrowest filters give way.
 const MAX_TRACKED: usize = 2048;
 pub(super) const MAX_SAVED: usize = 64;
-const MAX_REPORTED: usize = 10;
-const MAX_LOST_TOPICS: usize = 8;
+pub(super) const MAX_REPORTED: usize = 10;
+pub(super) const MAX_LOST_TOPICS: usize = 8;
 /// Each search can read all client events.
 const MAX_SEARCHES_PER_CHECK: usize = 4;
+/// Each lookup reads all subscriptions of a client.
+const MAX_LOOKUPS_PER_CHECK: usize = 16;
 
 /// By filter, without a share name.
 pub(super) type Vacancies = BTreeMap<String, Vacancy>;
@@ -44,6 +47,8 @@ pub(super) struct Vacancy {
     requested: Option<String>,
     /// The subscription had QoS 1 or 2.
     is_reliable: bool,
+    /// The subscription still exists, and its client has been offline since this time.
+    offline_since_ms: Option<u64>,
     since_ms: u64,
     lost: u64,
     last_loss_ms: u64,
@@ -100,33 +105,35 @@ impl GoneSubscribers {
 
     pub(super) fn check(&mut self, sources: &Sources, now_ms: u64) -> Vec<Finding> {
         // In this order, the end of a subscription is known before the drops that follow it.
-        let drops = self.new_drops();
+        let drops = [self.new_drops(), unqueued(&sources.subscriptions)].concat();
         self.update(sources, &drops, now_ms);
         self.findings(&sources.history, now_ms)
     }
 
     fn findings(&mut self, history: &History, now_ms: u64) -> Vec<Finding> {
-        let (mut found, mut searches) = (Vec::new(), 0);
-        self.vacancies.retain(|filter, vacancy| {
-            if !vacancy.is_overdue(self.window_ms, now_ms) {
-                return true;
-            }
-            let has_restarted = vacancy.since_ms <= self.started_ms + EVENT_DELAY_MS
+        self.judge(history, now_ms);
+        let missed = self.vacancies.iter().filter(|(_, vacancy)| vacancy.is_missed);
+        let mut found =
+            Vec::from_iter(missed.filter(|(_, it)| it.is_overdue(self.window_ms, now_ms)));
+        found.sort_by_key(|(filter, vacancy)| (fixed_levels(filter), vacancy.since_ms));
+        found.into_iter().take(MAX_REPORTED).map(|(filter, it)| it.finding(filter)).collect()
+    }
+
+    /// Decides which overdue subscribers are missed. The largest losses come first, so that a
+    /// backend does not wait behind a sleeping fleet.
+    fn judge(&mut self, history: &History, now_ms: u64) {
+        let mut due = Vec::from_iter(self.vacancies.iter_mut().filter(|(_, vacancy)| {
+            let has_restarted = vacancy.left_ms() <= self.started_ms + EVENT_DELAY_MS
                 && now_ms < self.started_ms + RESTART_GRACE_MS.min(self.window_ms);
-            if !vacancy.is_missed && !has_restarted && searches < MAX_SEARCHES_PER_CHECK {
-                searches += 1;
-                if vacancy.is_intended(history) {
-                    return false;
-                }
-                vacancy.is_missed = true;
-            }
-            if vacancy.is_missed {
-                found.push(((fixed_levels(filter), vacancy.since_ms), vacancy.finding(filter)));
-            }
-            true
-        });
-        found.sort_by_key(|(rank, _)| *rank);
-        found.into_iter().take(MAX_REPORTED).map(|(_, finding)| finding).collect()
+            !vacancy.is_missed && !has_restarted && vacancy.is_overdue(self.window_ms, now_ms)
+        }));
+        due.sort_by_key(|(_, vacancy)| Reverse(vacancy.lost));
+        let mut intended = Vec::new();
+        for (filter, vacancy) in due.into_iter().take(MAX_SEARCHES_PER_CHECK) {
+            vacancy.is_missed = !vacancy.is_intended(history);
+            intended.extend((!vacancy.is_missed).then(|| filter.clone()));
+        }
+        self.vacancies.retain(|filter, _| !intended.contains(filter));
     }
 
     fn new_drops(&mut self) -> Vec<(Box<str>, u64)> {
@@ -142,8 +149,44 @@ impl GoneSubscribers {
             self.add(ended, now_ms);
         }
         self.follow(sources.rules.current().rewrites());
-        self.count_losses(drops, now_ms);
-        self.remove_filled(|topic| sources.subscriptions.count_matching(topic) > 0, now_ms);
+        let unclaimed = self.count_losses(drops, now_ms);
+        self.add_offline(sources, unclaimed, now_ms);
+        self.remove_filled(
+            |vacancy, topic| vacancy.is_served(&sources.subscriptions, topic),
+            now_ms,
+        );
+    }
+
+    /// Devices go offline all the time, so such a vacancy begins only with its first loss.
+    fn add_offline(&mut self, sources: &Sources, mut losses: Vec<(&str, u64)>, now_ms: u64) {
+        let Sources { sessions, subscriptions, .. } = sources;
+        let left_recently = |client_id: ClientId| {
+            let left_ms = sessions.disconnected_ms(&client_id)?;
+            (now_ms < left_ms + DAY_MS).then_some((client_id, left_ms))
+        };
+        losses.sort_by_key(|(_, messages)| Reverse(*messages));
+        let found = losses.into_iter().flat_map(|loss| {
+            let clients = subscriptions.offline_subscribers(loss.0).into_iter().flatten();
+            clients.filter_map(left_recently).map(move |client| (loss, client))
+        });
+        let mut found = Vec::from_iter(found.take(MAX_LOOKUPS_PER_CHECK).filter_map(
+            |(loss, (id, left_ms))| {
+                let mut all = sessions.subscriptions(id.as_str()).into_iter();
+                Some((loss, all.find(|it| matches(it.filter.plain(), loss.0))?, left_ms))
+            },
+        ));
+        // Another subscriber of the topic, with a higher QoS, may have queued the messages.
+        found.sort_by_key(|(loss, own, left_ms)| (loss.0, own.options.qos, Reverse(*left_ms)));
+        found.dedup_by_key(|(loss, ..)| loss.0);
+        for ((topic, messages), own, left_ms) in found {
+            let new = Vacancy {
+                requested: own.requested.map(|it| it.filter().plain().to_owned()),
+                offline_since_ms: Some(left_ms),
+                target: own.filter.plain().to_owned(),
+                ..Vacancy::new(&own.client_id, QoS::AtMostOnce, now_ms)
+            };
+            self.vacancies.entry(new.target.clone()).or_insert(new).lose(topic, messages, now_ms);
+        }
     }
 
     fn add(&mut self, ended: EndedSubscription, now_ms: u64) {
@@ -166,11 +209,11 @@ impl GoneSubscribers {
         }
     }
 
-    fn remove_filled(&mut self, has_subscriber: impl Fn(&str) -> bool, now_ms: u64) {
+    fn remove_filled(&mut self, is_served: impl Fn(&Vacancy, &str) -> bool, now_ms: u64) {
         self.vacancies.retain(|_, vacancy| {
             let topics = &vacancy.lost_topics;
-            let is_filled = has_subscriber(&unlikely_topic(&vacancy.target))
-                || (!topics.is_empty() && topics.iter().all(|topic| has_subscriber(topic)));
+            let is_filled = is_served(vacancy, &unlikely_topic(&vacancy.target))
+                || (!topics.is_empty() && topics.iter().all(|topic| is_served(vacancy, topic)));
             let has_recovered = is_filled && !vacancy.outlasts_return(now_ms);
             if has_recovered {
                 (vacancy.lost, vacancy.since_ms) = (0, now_ms);
@@ -183,9 +226,15 @@ impl GoneSubscribers {
         shorten(&mut self.vacancies, MAX_TRACKED);
     }
 
-    fn count_losses(&mut self, drops: &[(Box<str>, u64)], now_ms: u64) {
+    /// Returns the drops that belong to no vacancy.
+    fn count_losses<'a>(
+        &mut self,
+        drops: &'a [(Box<str>, u64)],
+        now_ms: u64,
+    ) -> Vec<(&'a str, u64)> {
+        let mut unclaimed = Vec::new();
         if drops.is_empty() {
-            return;
+            return unclaimed;
         }
         let mut index = SubscriptionIndex::default();
         let mut vacancies: Vec<&mut Vacancy> = Vec::new();
@@ -196,9 +245,12 @@ impl GoneSubscribers {
             }
         }
         for (topic, messages) in drops {
-            let mut add_to = |vacancy: usize| vacancies[vacancy].lose(topic, *messages, now_ms);
-            index.matches(topic, &mut |found| add_to(found.key), &mut |_| {});
+            let mut found = Vec::new();
+            index.matches(topic, &mut |vacancy| found.push(vacancy.key), &mut |_| {});
+            unclaimed.extend(found.is_empty().then_some((&**topic, *messages)));
+            found.into_iter().for_each(|at| vacancies[at].lose(topic, *messages, now_ms));
         }
+        unclaimed
     }
 }
 
@@ -214,6 +266,19 @@ impl Vacancy {
         let client = Client { id: &self.client_id, username: None, address: None };
         let rewritten = rewrites.filter(&own, &client).ok()?;
         Some(rewritten.map_or(own, |(target, _)| target))
+    }
+
+    fn left_ms(&self) -> u64 {
+        self.offline_since_ms.unwrap_or(self.since_ms)
+    }
+
+    /// An offline session counts only if it is the client's return. If it loses messages too, it
+    /// gets a vacancy of its own.
+    fn is_served(&self, subscriptions: &Subscriptions, topic: &str) -> bool {
+        subscriptions.offline_subscribers(topic).is_none_or(|clients| {
+            self.offline_since_ms.is_none()
+                && clients.iter().any(|id| id.as_str() == self.client_id)
+        })
     }
 
     fn lose(&mut self, topic: &str, messages: u64, now_ms: u64) {
@@ -239,7 +304,8 @@ impl Vacancy {
             && (self.since_ms + grace_ms..self.last_loss_ms + QUIET_MS).contains(&now_ms)
     }
 
-    /// Whether an administrator has removed the session, or a short visit has ended properly.
+    /// Whether an administrator has removed the session, a short visit has ended properly, or a
+    /// device sleeps: it keeps its session, does not stay long, and misses little.
     fn is_intended(&self, history: &History) -> bool {
         use ClientEventKind::{Connected, Disconnected, SessionRemoved};
         let is_relevant = |event: &ClientEvent| {
@@ -249,22 +315,52 @@ impl Vacancy {
         let events = history.clients.find(None, 2, is_relevant);
         let is_visit = matches!(&events[..], [(_, end), (_, start)]
             if end.is_client_disconnect() && end.time < start.time + HOUR_MS);
-        is_visit || events.iter().any(|(_, event)| event.kind == SessionRemoved)
+        let has_stayed = match &events[..] {
+            [(_, end), (_, start)] => start.kind == Connected && start.time + HOUR_MS <= end.time,
+            // The connection is older than all events.
+            [(_, end)] => {
+                let is_earlier = |event: &ClientEvent| event.time + HOUR_MS <= end.time;
+                end.kind == Disconnected && !history.clients.find(None, 1, is_earlier).is_empty()
+            }
+            _ => false,
+        };
+        let is_asleep = self.offline_since_ms.is_some() && !has_stayed && self.lost < MANY_MESSAGES;
+        is_visit || is_asleep || events.iter().any(|(_, event)| event.kind == SessionRemoved)
     }
 
     fn finding(&self, filter: &str) -> Finding {
         let lost = count(self.lost, "message");
+        let (state, affected, condition) = match self.offline_since_ms {
+            Some(_) => (
+                "offline: at least",
+                "the offline subscriber",
+                "for both messages and subscription",
+            ),
+            None => ("gone:", "the former subscriber", "and a persistent session"),
+        };
         Finding::new(
             ProblemKind::SubscriberGone,
-            format!("the last subscriber of {filter} is gone: {lost} dropped"),
-            "the former subscriber",
-            "Start the subscriber again. With QoS 1 and a persistent session, its messages would \
-             wait for it. If it is no longer needed, silence this problem.",
+            format!("the last subscriber of {filter} is {state} {lost} dropped"),
+            affected,
+            format!(
+                "Start the subscriber again. With QoS 1 {condition}, its messages would wait for \
+                 it. If it is no longer needed, silence this problem."
+            ),
         )
         .about(filter)
         .critical_if(self.is_reliable)
         .with_clients(vec![self.client_id.clone()])
     }
+}
+
+/// The messages that only offline sessions have matched, without queueing them.
+fn unqueued(subscriptions: &Subscriptions) -> Vec<(Box<str>, u64)> {
+    let losses =
+        subscriptions.samples().offline.take().into_iter().filter_map(|([topic], copies)| {
+            let sessions = subscriptions.offline_subscribers(&topic)?.len() as u64;
+            Some((topic, copies.div_ceil(sessions.max(1))))
+        });
+    losses.collect()
 }
 
 pub(super) fn merge(vacancies: &mut Vacancies, newer: Vacancies) {
@@ -330,7 +426,8 @@ mod tests {
         /// `heard` have a subscriber. Returns the number of seconds with a problem.
         fn run(&mut self, seconds: usize, lost: &[&str], heard: &[&str]) -> usize {
             let drops: Vec<(Box<str>, u64)> = lost.iter().map(|&topic| (topic.into(), 4)).collect();
-            let is_heard = |topic: &str| heard.iter().any(|&start| topic.starts_with(start));
+            let is_heard =
+                |_: &Vacancy, topic: &str| heard.iter().any(|&start| topic.starts_with(start));
             let mut found = 0;
             for _ in 0..seconds {
                 self.now_ms += 1000;

@@ -3,6 +3,7 @@
 
 mod census;
 mod disconnects;
+mod diversions;
 mod drops;
 mod duplicates;
 mod fleet;
@@ -30,6 +31,7 @@ use sluice_telemetry::problems::{self, Finding};
 use sluice_telemetry::{clock, metrics};
 
 use self::disconnects::{Disconnects, SavedFleet};
+use self::diversions::Diversions;
 use self::drops::Drops;
 use self::duplicates::Duplicates;
 use self::gone_subscribers::{GoneSubscribers, Vacancies};
@@ -80,12 +82,15 @@ pub struct Sources {
 pub(super) struct Saved {
     fleet: SavedFleet,
     vacancies: Vacancies,
+    #[serde(default)]
+    diversions: diversions::ByRule,
 }
 
 impl Saved {
     /// Adds the newer state of another node. All nodes see the same fleet, but different drops.
     pub(super) fn then(mut self, newer: Self) -> Self {
         gone_subscribers::merge(&mut self.vacancies, newer.vacancies);
+        self.diversions.extend(newer.diversions);
         Self { fleet: newer.fleet, ..self }
     }
 }
@@ -103,6 +108,7 @@ pub struct Checks {
     duplicates: Duplicates,
     disconnects: Disconnects,
     gone_subscribers: GoneSubscribers,
+    diversions: Diversions,
     slow_subscribers: SlowSubscribers,
     drops: Drops,
     queues: Queues,
@@ -116,6 +122,7 @@ impl Checks {
         let window_ms = config.window.as_millis() as u64;
         Self {
             gone_subscribers: GoneSubscribers::new(window_ms),
+            diversions: Diversions::new(window_ms),
             slow_subscribers: SlowSubscribers::new(window_ms),
             sources,
             window_ms,
@@ -141,12 +148,12 @@ impl Checks {
 
     pub(super) fn save(&mut self) -> Saved {
         let vacancies = self.gone_subscribers.save(&self.sources, clock::wall_ms());
-        Saved { fleet: self.disconnects.save(), vacancies }
+        Saved { fleet: self.disconnects.save(), vacancies, diversions: self.diversions.save() }
     }
 
     /// Changes when an outage begins or ends.
     pub(super) fn outages(&self) -> (bool, usize) {
-        (self.disconnects.has_outage(), self.gone_subscribers.missed())
+        (self.disconnects.has_outage(), self.gone_subscribers.missed() + self.diversions.open())
     }
 
     /// Empty in a cluster.
@@ -168,6 +175,7 @@ impl Checks {
         }
         let Census { connected, subscribers, .. } = crash.unwrap_or_default();
         self.disconnects.restore(saved.fleet, connected, now_ms);
+        self.diversions.restore(saved.diversions, clock::wall_ms());
         self.gone_subscribers.restore(saved.vacancies, subscribers, clock::wall_ms());
     }
 
@@ -193,6 +201,7 @@ impl Checks {
         if self.are_complete(reports) {
             of_cluster.extend(self.check_clients(connected, now_ms));
             of_node.extend(self.gone_subscribers.check(&self.sources, wall_ms));
+            of_node.extend(self.diversions.check(&self.sources, wall_ms));
         }
         of_node.extend((now_ms < self.crash_notice_until_ms).then(|| nodes::crash(node)));
         of_node.extend(health.iter().filter_map(nodes::of_component));
