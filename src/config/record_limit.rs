@@ -7,7 +7,6 @@ use sluice_listener::ListenerConfig;
 const RECORD_OVERHEAD: usize = 64 * 1024;
 
 /// Returns the size of the largest packet that any listener accepts.
-#[cfg(feature = "cluster")]
 pub(crate) fn max_packet_bytes(listener: &ListenerConfig) -> usize {
     let limits = listener.tcp.iter().map(|tcp| tcp.max_packet_bytes);
     limits.chain(listener.unix.iter().map(|unix| unix.max_packet_bytes)).max().unwrap_or(0)

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use sluice_admin::ReloadReport;
 use sluice_listener::{ConnectionLimits, Listeners, OwnLimits};
 use sluice_routing::{RateLimits, RetainedTable};
+use sluice_server::integrations::Integrations;
 use sluice_server::problems::WebhookChoice;
-use sluice_storage::QueueSetting;
+use sluice_storage::{INTEGRATION_PREFIX, QueueSetting, StorageError};
 use sluice_telemetry::{set_configured_log_filter, set_log_format};
 use tokio::sync::watch;
 
 use crate::broker::node::Node;
 use crate::broker::storage::EngineLimits;
 use crate::broker::{limits, open_files, plan};
+use crate::config::record_limit::max_packet_bytes;
 use crate::config::{Config, EffectiveSetting, Retention, StorageConfig};
 use crate::plan::Plan;
 
@@ -28,6 +30,7 @@ pub(crate) struct LiveSettings {
     connections: Arc<ConnectionLimits>,
     listeners: Vec<OwnLimits>,
     webhook: Arc<WebhookChoice>,
+    integrations: Arc<Integrations>,
 }
 
 impl LiveSettings {
@@ -50,11 +53,12 @@ impl LiveSettings {
             connections: listeners.limits(),
             listeners: listeners.own_limits(),
             webhook: Arc::clone(node.webhook()),
+            integrations: Arc::clone(node.integrations()),
         }
     }
 
     /// Applies the changed settings that need no restart. The others keep their values, so every
-    /// later reload reports them again.
+    /// later reload reports them again. Blocks.
     pub(super) fn update(&self, mut new: Config) -> ReloadReport {
         if let Some(plan) = &self.plan {
             plan::set_limits(&mut new, plan);
@@ -64,12 +68,20 @@ impl LiveSettings {
         for old in &mut in_force {
             match new.settings.iter().find(|setting| setting.key == old.key) {
                 Some(setting) if setting.digest == old.digest => {}
-                Some(setting) if self.apply(&setting.key, &new) => {
-                    old.clone_from(setting);
-                    report.applied.push(old.key.clone());
-                }
+                Some(setting) => match self.apply_to_topics(&setting.key, &new.storage) {
+                    Ok(is_done) if is_done || self.apply(&setting.key, &new) => {
+                        old.clone_from(setting);
+                        report.applied.push(old.key.clone());
+                    }
+                    Ok(_) => report.needs_restart.push(old.key.clone()),
+                    Err(error) => report.errors.push(format!(
+                        "{} is not in force for all topics, but this does not affect the other \
+                         settings: {error}",
+                        old.key
+                    )),
+                },
                 None if old.is_default => {}
-                Some(_) | None => report.needs_restart.push(old.key.clone()),
+                None => report.needs_restart.push(old.key.clone()),
             }
         }
         // The settings of a new listener.
@@ -78,7 +90,29 @@ impl LiveSettings {
         });
         report.needs_restart.extend(added.map(|setting| setting.key.clone()));
         self.in_force.send_replace(in_force.into());
+        report.notes.extend(self.packet_size_note(&report.needs_restart, &new));
         report
+    }
+
+    /// A node whose Kafka clients have a lower limit would drop an acknowledged message when it
+    /// routes it, so no single node can raise this limit.
+    fn packet_size_note(&self, refused: &[String], new: &Config) -> Option<String> {
+        let bytes = self.engine.max_packet_bytes;
+        let has_changed = refused.iter().any(|key| key.ends_with(".max_payload_size"));
+        (has_changed && max_packet_bytes(&new.listener) > bytes).then(|| {
+            format!(
+                "Kafka's topics and clients are sized for packets of {bytes} bytes. Before clients \
+                 send larger ones, raise max.message.bytes as `sluice check-config --connect` \
+                 advises, also on the topics of APPLICATION clients, and restart each node."
+            )
+        })
+    }
+
+    fn apply_to_topics(&self, key: &str, new: &StorageConfig) -> Result<bool, StorageError> {
+        let Some(topics) = &self.engine.topics else { return Ok(false) };
+        let all = self.integrations.all();
+        let ids = Vec::from_iter(all.iter().map(|it| format!("{INTEGRATION_PREFIX}{}", it.id)));
+        topics.lock()(key, new, &ids)
     }
 
     /// Returns `false` if the setting needs a restart.

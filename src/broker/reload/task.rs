@@ -23,7 +23,7 @@ pub(crate) struct ConfigSource {
 
 pub(crate) struct Reloader {
     source: ConfigSource,
-    settings: LiveSettings,
+    settings: Arc<LiveSettings>,
     certificates: Certificates,
     security: Arc<Security>,
     history: Arc<History>,
@@ -38,7 +38,7 @@ impl Reloader {
     ) -> Self {
         let security = Arc::clone(node.security());
         let history = Arc::clone(node.sessions().history());
-        Self { source, settings, certificates, security, history }
+        Self { source, settings: Arc::new(settings), certificates, security, history }
     }
 
     /// Reloads after each SIGHUP, and for each request from the REST API.
@@ -98,13 +98,17 @@ impl Reloader {
         for warning in &loaded.warnings {
             tracing::warn!("configuration: {warning}");
         }
-        let report = self.settings.update(loaded.config);
+        let settings = Arc::clone(&self.settings);
+        let report = blocking(move || Ok(settings.update(loaded.config))).await;
+        let report =
+            report.unwrap_or_else(|errors| ReloadReport { errors, ..ReloadReport::default() });
+        let advice = "Restart the node, or undo the change and run `sluice ctl reload`.";
         let finding = (!report.needs_restart.is_empty()).then(|| {
             Finding::new(
                 ProblemKind::RestartNeeded,
                 format!("changed settings need a restart: {}", report.needs_restart.join(", ")),
                 "the node, which still uses the previous values",
-                "Restart the node, or undo the change and run `sluice ctl reload`.",
+                report.notes.iter().fold(advice.to_owned(), |text, note| format!("{text} {note}")),
             )
         });
         problems::replace(ProblemKind::RestartNeeded, finding);

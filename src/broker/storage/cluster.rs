@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 
 use super::engine::{Engine, EngineLimits, EngineServices, StoredData, blocking, fenced_error};
 use super::needs::{Monitor, Needs};
+use super::topic_reload;
 use crate::broker::node::{ClusterServices, cluster_settings, open_cluster};
 use crate::broker::startup::WaitingFor;
 use crate::config::Config;
@@ -64,10 +65,11 @@ pub(super) async fn open(
     if let Some(warning) = packet_limit_warning(config, kafka.settings()) {
         tracing::warn!("{warning}");
     }
-    let monitor =
-        Monitor::start(needs, kafka.needs(), redis.needs(), config.storage.check_interval);
     let (settings, runtime) = (KafkaSettings::clone(kafka.settings()), Handle::current());
     let applications = blocking(move || ApplicationLogs::open(settings, runtime)).await?;
+    let (reloaded, interval) =
+        (applications.live_topics().settings(), config.storage.check_interval);
+    let monitor = Monitor::start(needs, kafka.needs(), reloaded, redis.needs(), interval);
     let logs = open_logs(config, &kafka, &redis, &applications, waiting_for).await?;
     let services = Services { logs, tables: kafka.tables(), cache: redis.cache() };
     let join = || {
@@ -246,6 +248,9 @@ impl Engine for ClusterStorage {
             limits: EngineLimits {
                 raise: Box::new(move |setting, value| limited.raise_limit(setting, value)),
                 max_packet_bytes: self.max_packet_bytes(),
+                topics: Some(
+                    topic_reload::reloader(applications.live_topics(), &config.storage).into(),
+                ),
             },
             archive: Archive::new(|name, steps| redis.events(name, steps), drops),
             stored_data: StoredData::Cluster(cluster.clone()),

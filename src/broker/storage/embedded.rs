@@ -78,6 +78,7 @@ impl Engine for Embedded {
             limits: EngineLimits {
                 raise: Box::new(self.limit_raiser()),
                 max_packet_bytes: self.max_packet_bytes(),
+                topics: None,
             },
             archive: archive(config),
             stored_data: StoredData::Folder(self.backups(&embedded.path)),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use parking_lot::Mutex;
 use sluice_admin::{Component, MeasuredStorage};
 #[cfg(feature = "cluster")]
 use sluice_cluster::Cluster;
@@ -15,7 +16,7 @@ use sluice_storage::{
 };
 use sluice_storage_embedded::Backups;
 
-use crate::config::Config;
+use crate::config::{Config, StorageConfig};
 use crate::error::BoxError;
 
 /// A running storage engine.
@@ -75,7 +76,14 @@ pub(crate) struct EngineLimits {
     pub(crate) raise: Box<dyn Fn(QueueSetting, u64) -> bool + Send + Sync>,
     /// See [`Engine::max_packet_bytes`].
     pub(crate) max_packet_bytes: usize,
+    /// `None` without Kafka.
+    pub(crate) topics: Option<Mutex<ReloadTopics>>,
 }
+
+/// Applies the setting with this key to Kafka, given the client IDs of all integrations. Returns
+/// `false` if it cannot. Blocks.
+pub(crate) type ReloadTopics =
+    Box<dyn FnMut(&str, &StorageConfig, &[String]) -> Result<bool, StorageError> + Send>;
 
 /// Checks the resources that an engine needs besides its log, such as the disk or Redis.
 pub(crate) type EngineHealth = Arc<dyn Fn() -> Vec<Component> + Send + Sync>;

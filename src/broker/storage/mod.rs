@@ -7,6 +7,8 @@ mod embedded;
 mod engine;
 #[cfg(feature = "cluster")]
 mod needs;
+#[cfg(feature = "cluster")]
+mod topic_reload;
 
 use std::time::Duration;
 

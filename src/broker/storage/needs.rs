@@ -7,7 +7,7 @@ use std::time::Duration;
 use sluice_admin::Component;
 use sluice_storage::StorageError;
 use sluice_storage_cluster::UnmetNeed;
-use sluice_storage_cluster::kafka::KafkaNeeds;
+use sluice_storage_cluster::kafka::{KafkaNeeds, KafkaSettings};
 use sluice_storage_cluster::redis::RedisNeeds;
 use sluice_telemetry::problems::{self, Finding, ProblemKind};
 use sluice_telemetry::{metrics, task};
@@ -96,7 +96,7 @@ fn checked(service: &str, outcome: Outcome) -> Option<Vec<UnmetNeed>> {
     outcome.inspect_err(|error| tracing::info!(%error, "cannot check {service}; will retry")).ok()
 }
 
-/// Repeats the checks until it is dropped.
+/// Repeats the checks until it is dropped, and at once if a reload changes their settings.
 pub(super) struct Monitor {
     needs: watch::Receiver<Needs>,
     task: JoinHandle<()>,
@@ -106,6 +106,7 @@ impl Monitor {
     pub(super) fn start(
         mut needs: Needs,
         kafka: KafkaNeeds,
+        mut settings: watch::Receiver<KafkaSettings>,
         redis: RedisNeeds,
         interval: Duration,
     ) -> Self {
@@ -113,8 +114,11 @@ impl Monitor {
         let (sender, receiver) = watch::channel(needs.clone());
         let task = task::spawn("service checks", async move {
             for check in 1_u64.. {
-                tokio::time::sleep(interval).await;
-                let kafka = kafka.clone();
+                tokio::select! {
+                    () = tokio::time::sleep(interval) => {}
+                    Ok(()) = settings.changed() => {}
+                }
+                let kafka = kafka.with_settings(settings.borrow_and_update().clone());
                 let (kafka, redis) = tokio::join!(blocking(move || kafka.check()), redis.check());
                 let before = needs.ids();
                 needs = Needs {

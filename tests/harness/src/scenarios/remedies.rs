@@ -6,6 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
+use super::rewrite_moves::await_filters;
 use crate::operator::{self, Operator};
 use crate::problem_watcher::Watcher;
 use crate::programs::repository;
@@ -80,9 +81,16 @@ impl Nodes {
         self.offline_subscriber("first");
         assert!(is_refused(&self.all[0]));
         self.reload(0, "mqtt.sessions-limit: 2");
-        self.offline_subscriber("second");
-        self.apply("mqtt.sessions-limit: 2");
-        self.last().eventually("every node counts both sessions", is_refused);
+        let second = self.offline_subscriber("second");
+        await_filters(self.last(), self.operators.last().unwrap(), "second", &["second"]);
+        // The last node has not counted this session, and is at its limit.
+        let resumed = Client::connect(self.last(), &second);
+        assert!(resumed.session_present);
+        resumed.disconnect();
+        self.reload(0, "mqtt.sessions-limit: 3");
+        self.offline_subscriber("third");
+        self.apply("mqtt.sessions-limit: 3");
+        self.last().eventually("every node counts all sessions", is_refused);
     }
 
     fn change_the_limits_of_a_listener(&self) {

@@ -54,7 +54,7 @@ mod tables;
 mod threads;
 mod topic_spec;
 
-pub use application::ApplicationLogs;
+pub use application::{ApplicationLogs, LiveTopics, LogsOf};
 pub use earlier::EarlierTopics;
 pub use needs::{KafkaNeeds, Prepared, inspect, prepare};
 pub use open::Kafka;

@@ -35,6 +35,7 @@ mod producer;
 mod readers;
 mod record;
 mod registry;
+mod reload;
 mod salvage;
 mod topics;
 
@@ -51,6 +52,7 @@ use self::append::Appender;
 use self::delivery_state::DeliveryState;
 use self::orphans::KafkaApplicationTopics;
 use self::registry::Registry;
+pub use self::reload::{LiveTopics, LogsOf};
 pub(super) use self::salvage::read_undelivered;
 use self::topics::KafkaTopics;
 use super::KafkaSettings;
@@ -95,6 +97,10 @@ impl ApplicationLogs {
 
     pub fn topics(&self) -> Arc<dyn Topics> {
         Arc::new(KafkaTopics::new(Arc::clone(&self.registry), Arc::clone(&self.appender)))
+    }
+
+    pub fn live_topics(&self) -> LiveTopics {
+        LiveTopics(Arc::clone(&self.registry))
     }
 
     /// Finds and deletes the topics that ended sessions have left behind.

@@ -21,21 +21,21 @@ pub(super) struct KafkaApplicationTopics(pub(super) Arc<Registry>);
 
 /// The prefixes of the topic names.
 #[derive(Clone, Debug)]
-struct TopicPrefixes {
+pub(super) struct TopicPrefixes {
     clients: String,
     groups: String,
 }
 
 /// A parsed topic name: the part that identifies the client or group, and the incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum ParsedTopic<'a> {
+pub(super) enum ParsedTopic<'a> {
     Client(&'a str, Incarnation),
     Group(&'a str, Incarnation),
 }
 
 impl TopicPrefixes {
     /// Returns `None` for topics of other kinds and of other programs.
-    fn parse<'a>(&self, topic: &'a str) -> Option<ParsedTopic<'a>> {
+    pub(super) fn parse<'a>(&self, topic: &'a str) -> Option<ParsedTopic<'a>> {
         if let Some((owner, incarnation)) = split_name(topic, &self.groups)
             && is_group_part(owner)
         {
@@ -96,7 +96,7 @@ fn is_group_part(owner: &str) -> bool {
 }
 
 impl KafkaApplicationTopics {
-    fn prefixes(&self) -> TopicPrefixes {
+    pub(super) fn prefixes(&self) -> TopicPrefixes {
         let settings = &self.0.settings;
         let topics = &settings.config.topics;
         TopicPrefixes {

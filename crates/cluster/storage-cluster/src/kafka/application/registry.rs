@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_cluster_queues::application::TopicState;
 use sluice_storage::{Incarnation, QueueKey, RetentionLimits, StorageError};
+use tokio::sync::watch;
 
 use super::consumer_pool::{ConsumerPool, LogBounds};
 use super::delivery_state::DeliveryState;
@@ -21,7 +22,9 @@ pub(super) struct Registry {
     pub(super) settings: KafkaSettings,
     pub(super) consumers: Arc<ConsumerPool>,
     pub(super) runtime: tokio::runtime::Handle,
-    admin: TopicAdmin,
+    /// The settings for new topics.
+    pub(super) reloaded: watch::Sender<KafkaSettings>,
+    pub(super) admin: TopicAdmin,
     /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
 }
@@ -36,6 +39,7 @@ impl Registry {
             consumers: Arc::new(ConsumerPool::new(&settings, health)?),
             admin: TopicAdmin::new(&settings, Arc::clone(health))?,
             logs: Mutex::default(),
+            reloaded: watch::Sender::new(settings.clone()),
             settings,
             runtime,
         })
@@ -132,7 +136,7 @@ impl Registry {
         self: &Arc<Self>,
         topic: &TopicState,
     ) -> Result<Option<LogBounds>, StorageError> {
-        let config = topic_config(&self.settings, &topic.queue, topic.incarnation);
+        let config = topic_config(&self.reloaded.borrow(), &topic.queue, topic.incarnation);
         let name = self.settings.topic_name(&config);
         if topic.end > 1 {
             return self.bounds(&name).await;
@@ -140,7 +144,8 @@ impl Registry {
         let this = Arc::clone(self);
         blocking(move || {
             if !this.consumers.topic_exists(&name)? {
-                this.admin.create_topic(&this.settings, &config, TopicKind::Application)?;
+                let settings = this.reloaded.borrow().clone();
+                this.admin.create_topic(&settings, &config, TopicKind::Application)?;
             }
             this.consumers.bounds(&name).map(Some)
         })

@@ -111,6 +111,11 @@ impl KafkaNeeds {
         Self { settings, duties, is_transaction_log_settled: Arc::default() }
     }
 
+    #[must_use]
+    pub fn with_settings(&self, settings: KafkaSettings) -> Self {
+        Self { settings: Arc::new(settings), ..self.clone() }
+    }
+
     /// The permissions that Kafka denies on the topics that every cluster has. Blocks.
     pub(super) fn missing_permissions(&self) -> Result<Vec<UnmetNeed>, StorageError> {
         let admin = TopicAdmin::new(&self.settings, Arc::default())?;

@@ -122,8 +122,8 @@ impl TopicFacts {
                  survives fewer broker failures"
             );
             let remedy = format!(
-                "add replicas with kafka-reassign-partitions.sh, or accept the risk with \
-                 TB_KAFKA_REPLICATION_FACTOR={replicas}"
+                "add replicas with kafka-reassign-partitions.sh, or accept the risk: set \
+                 queue.kafka.replication-factor to {replicas}, and reload"
             );
             UnmetNeed::new(REPLICAS, problem, remedy)
         })
@@ -160,7 +160,7 @@ pub(super) fn new_topic(name: &str, spec: &TopicSpec) -> Option<UnmetNeed> {
     allows_unclean_election(spec.settings()).then(|| {
         let problem =
             format!("topic {name} would get {UNCLEAN_ELECTION_KEY}=true, so {UNCLEAN_EFFECT}");
-        let remedy = "remove the setting from the topic's topic-properties";
+        let remedy = "remove the setting from the topic's topic-properties, and reload";
         UnmetNeed::new(UNCLEAN_ELECTION, problem, remedy).destroying_data()
     })
 }
@@ -183,13 +183,13 @@ pub(super) fn refused_topic(
             (PERMISSIONS, remedy)
         }
         RDKafkaErrorCode::InvalidReplicationFactor => {
-            let remedy = "start more brokers, or lower TB_KAFKA_REPLICATION_FACTOR or the \
-                          replication.factor in the topic's topic-properties";
+            let remedy = "start more brokers, or lower queue.kafka.replication-factor or the \
+                          replication.factor in the topic's topic-properties, and reload";
             (TOPIC_CREATION, remedy.to_owned())
         }
         _ if refusal.is_about_settings() => {
-            let remedy = "change the topic's topic-properties or, for max.message.bytes, set \
-                          TB_KAFKA_MAX_RECORD_BYTES";
+            let remedy = "change the topic's topic-properties and reload or, for \
+                          max.message.bytes, set TB_KAFKA_MAX_RECORD_BYTES and restart each node";
             (TOPIC_CREATION, remedy.to_owned())
         }
         _ => return None,

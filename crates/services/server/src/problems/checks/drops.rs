@@ -104,8 +104,8 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
         DropReason::PacketTooLarge => (
             "the subscribers of large messages",
             "Send smaller messages, or raise the subscriber's Maximum Packet Size or the \
-             listener's `max_payload_size`. A cluster needs a rolling restart for a size that no \
-             listener has allowed.",
+             listener's `max_payload_size`. In a cluster, a size that no listener has allowed needs \
+             larger Kafka records and a rolling restart.",
         ),
         DropReason::QuotaExceeded => (
             "publishers of retained messages, or of many messages before CONNACK",
