@@ -2,6 +2,7 @@
 //! by its publisher's topic takes the rules of its time.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use regex::Regex;
@@ -24,9 +25,27 @@ const ANY_LEVEL: &str = "709142681533";
 const ANY_LEVELS: &str = "709142681534";
 const PUBLISHER: &str = "709142681535";
 
-/// Lists of rewrite rules, oldest first, each with the Unix times in milliseconds when it applied.
+/// Lists of rewrite rules, oldest first.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct PastRewrites(Vec<(RangeInclusive<u64>, Vec<Value>)>);
+pub struct PastRewrites(Vec<PastList>);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct PastList {
+    /// When it applied, in Unix milliseconds.
+    period: RangeInclusive<u64>,
+    list: Vec<Value>,
+    /// `None` if they are not known.
+    #[serde(default)]
+    holders: Option<Holders>,
+}
+
+/// From `since_ms` on, only these clients had a Will or a delayed message that the list may have
+/// rewritten, and the next one would not.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Holders {
+    since_ms: u64,
+    clients: BTreeSet<String>,
+}
 
 /// Where rules have sent the messages of one topic or filter.
 #[derive(Clone, Debug, Default)]
@@ -40,15 +59,30 @@ pub struct RewrittenTopics {
 struct Route {
     period: RangeInclusive<u64>,
     rule: String,
+    holders: Option<Holders>,
+    /// The rule has not changed the messages, but replays them under other topics.
+    is_replay: bool,
     /// Each group stands for the publisher's client ID.
     topics: Regex,
 }
 
 impl PastRewrites {
     pub(crate) fn followed_by(mut self, list: &[Value], until_ms: u64) -> Self {
-        let since_ms = self.0.last().map_or(0, |(period, _)| *period.end());
-        self.0.push((since_ms..=until_ms, list.to_vec()));
+        let since_ms = self.0.last().map_or(0, |last| *last.period.end());
+        self.0.push(PastList { period: since_ms..=until_ms, list: list.to_vec(), holders: None });
         self
+    }
+
+    /// Returns `None` unless `list` is the last one, and lacks its holders.
+    pub(crate) fn with_holders(
+        mut self,
+        list: &[Value],
+        clients: BTreeSet<String>,
+        since_ms: u64,
+    ) -> Option<Self> {
+        let last = self.0.last_mut().filter(|last| last.list == list && last.holders.is_none())?;
+        last.holders = Some(Holders { since_ms, clients });
+        Some(self)
     }
 
     pub(crate) fn encode(mut self) -> Vec<u8> {
@@ -65,7 +99,7 @@ impl PastRewrites {
     pub fn topics(&self, filter: &str) -> RewrittenTopics {
         let client = Client { id: PUBLISHER, username: Some(ANY_LEVEL), address: None };
         let mut found = RewrittenTopics::default();
-        for (period, list) in self.0.iter().filter(|_| filter != "#") {
+        for PastList { period, list, holders } in self.0.iter().filter(|_| filter != "#") {
             let general = Vec::from_iter(list.iter().map(for_any_address));
             let Ok(rewrites) = Rewrites::read(&general) else { continue };
             let mut examples =
@@ -73,6 +107,17 @@ impl PastRewrites {
             examples.dedup();
             found.is_incomplete |= examples.len() > MAX_EXAMPLES;
             for topic in examples.iter().take(MAX_EXAMPLES) {
+                if let Some((index, topics)) = replayed(&rewrites, topic, &client) {
+                    // A replay also has the messages from before its rule.
+                    let (period, rule) = (0..=*period.end(), name(list, index));
+                    found.routes.push(Route {
+                        period,
+                        rule,
+                        holders: None,
+                        is_replay: true,
+                        topics,
+                    });
+                }
                 let Some(index) = rewrites.rule_for_topic(topic) else { continue };
                 let new = rewrites.topic(topic, Some(&client)).ok().flatten();
                 let Some(topics) = new.as_deref().and_then(pattern) else {
@@ -82,6 +127,8 @@ impl PastRewrites {
                 found.routes.push(Route {
                     period: period.clone(),
                     rule: name(list, index),
+                    holders: holders.clone(),
+                    is_replay: false,
                     topics,
                 });
             }
@@ -91,8 +138,8 @@ impl PastRewrites {
 
     /// Names the last rule up to this time that covered a subscription's filter.
     pub fn rule_for_filter(&self, filter: &TopicFilter, time_ms: u64) -> Option<String> {
-        let mut lists = self.0.iter().rev().filter(|(period, _)| *period.start() <= time_ms);
-        lists.find_map(|(_, list)| {
+        let mut lists = self.0.iter().rev().filter(|it| *it.period.start() <= time_ms);
+        lists.find_map(|PastList { list, .. }| {
             Some(name(list, Rewrites::read(list).ok()?.rule_for_filter(filter)?))
         })
     }
@@ -101,17 +148,39 @@ impl PastRewrites {
 impl RewrittenTopics {
     /// Names the rule that last led to `topic` in this period, such as `rewrite rule 1 (old/#)`.
     pub fn rule(&self, publisher: &str, topic: &str, times: RangeInclusive<u64>) -> Option<&str> {
+        self.route(publisher, topic, times).map(|route| &*route.rule)
+    }
+
+    /// Like [`Self::rule`], if that rule leads to a replay.
+    pub fn replay(&self, publisher: &str, topic: &str, time_ms: u64) -> Option<&str> {
+        let route = self.route(publisher, topic, time_ms..=time_ms)?;
+        route.is_replay.then_some(&route.rule)
+    }
+
+    fn route(&self, publisher: &str, topic: &str, times: RangeInclusive<u64>) -> Option<&Route> {
+        let may_hold = |it: &Holders| *times.end() <= it.since_ms || it.clients.contains(publisher);
         let fits = |route: &&Route| {
+            let start = if route.is_replay { times.end() } else { times.start() };
             route.period.start() <= times.end()
-                && times.start() <= route.period.end()
+                && start <= route.period.end()
+                && route.holders.as_ref().is_none_or(may_hold)
                 && route.topics.is_match(topic)
                 && route.topics.captures(topic).is_some_and(|groups| {
                     groups.iter().skip(1).flatten().all(|id| id.as_str() == publisher)
                 })
         };
-        let last = self.routes.iter().filter(fits).min_by_key(|it| Reverse(*it.period.start()));
-        last.map(|route| &*route.rule)
+        self.routes.iter().filter(fits).min_by_key(|it| Reverse(*it.period.start()))
     }
+}
+
+/// If a subscription to this example becomes a replay, returns the rule and the replayed topics.
+fn replayed(rewrites: &Rewrites, example: &str, client: &Client<'_>) -> Option<(usize, Regex)> {
+    let alias = TopicFilter::new(example).ok()?;
+    let subscriber = Client { id: ANY_LEVEL, ..*client };
+    let (replay, _) = rewrites.filter(&alias, &subscriber).ok()??;
+    let topics = replay.as_str().splitn(3, '/').nth(2).filter(|_| replay.is_replay())?;
+    let topics = topics.replace('+', ANY_LEVEL).replace('#', ANY_LEVELS);
+    Some((rewrites.rule_for_filter(&alias)?, pattern(&topics)?))
 }
 
 fn source(rule: &Value) -> &str {

@@ -73,9 +73,9 @@ impl Explainer {
         let mut own = Subscriptions::read(&*inquiry, &[moment], Some(client), |_| false).await?;
         let Subscriptions { all, gap, .. } = own.at(moment)?;
         let mut filters = BTreeMap::<String, u64>::new();
-        for it in all {
+        for it in all.iter().filter(|it| !it.filter.is_replay()) {
             let both = [(&it.own, 0), (&it.filter, it.moved_at_ms(all).unwrap_or(0))];
-            for (filter, since_ms) in both.into_iter().filter(|(filter, _)| !filter.is_replay()) {
+            for (filter, since_ms) in both {
                 let earliest_ms = filters.entry(filter.plain().to_owned()).or_insert(since_ms);
                 *earliest_ms = since_ms.min(*earliest_ms);
             }

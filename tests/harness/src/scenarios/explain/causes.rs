@@ -17,9 +17,17 @@ pub fn run(home: &Broker, other: &Broker) {
     let target = HttpService::start(|_| (503, "a secret".to_owned()));
     let mut stage = Stage::new(home, other);
     failing_integration(&mut stage, &target);
-    for scenario in
-        [rewrites, rule_changes, hidden_retained, retained, rejected, abandoned, away, unpublished]
-    {
+    for scenario in [
+        rewrites,
+        rule_changes,
+        replay_alias,
+        hidden_retained,
+        retained,
+        rejected,
+        abandoned,
+        away,
+        unpublished,
+    ] {
         scenario(&mut stage);
     }
     wills(&mut stage, other);
@@ -120,10 +128,28 @@ fn rule_changes(stage: &mut Stage<'_>) {
     cabin.reset();
     motor.reset();
     await_period(stage, "stayer&topic=lift/1", [3, 2], "Earlier, rewrite rule 1 (lift/#)");
+    // These have never had the old topic.
+    stage.connect(&clean("winch").will(Will::new("hoist/1", "gone"))).reset();
+    stage.publish("$delayed/1/hoist/1", 1);
+    await_period(stage, "stayer&topic=hoist/1", [5, 4], "");
+    await_period(stage, "stayer&topic=lift/1", [3, 2], "");
     stage.publish("lift/2", 1);
     stage.expect("lift/2", "leaver", "UNSUBSCRIBED", "unsubscribed from lift/#");
     stage.keep(stayer);
     stage.keep(leaver);
+}
+
+fn replay_alias(stage: &mut Stage<'_>) {
+    stage.publish("kiln/heat", 1);
+    let stream = json!([{ "name": "kiln", "topic_filter": "kiln/#" }]).to_string();
+    stage.operator.request("PUT", "/api/rules/streams", Some(&stream)).ok();
+    set_rewrites(stage, &[["subscribe", "again/#", "^again/(.+)$", "$s/earliest/$1"]]);
+    let mut chart = stage.subscriber(&clean("chart"), "again/kiln/#", 1);
+    chart.recv_and_ack();
+    stage.expect("again/kiln/heat", "chart", "UNKNOWN", "is a replay of kiln/heat");
+    await_period(stage, "chart&topic=again/kiln/%23", [1, 0], "are not recorded");
+    stage.disconnect("chart", chart);
+    set_rewrites(stage, &[]);
 }
 
 fn hidden_retained(stage: &mut Stage<'_>) {
