@@ -1,8 +1,5 @@
 //! Subscriptions follow the rewrite rules.
 
-use std::io::Write;
-use std::net::TcpStream;
-
 use serde_json::json;
 use sluice_harness::operator::{self, Operator};
 use sluice_harness::programs::text;
@@ -33,15 +30,8 @@ fn a_crash_during_a_move_cuts_nobody_off() {
         let fail_point = format!("{point}:1:{}", trigger.path().display());
         let mut broker = setup().env("SLUICE_FAIL_POINT", fail_point).start();
         device(&broker, "lift", &["lift/+"]).disconnect();
-        let (token, body) =
-            (Operator::login(&broker).token.unwrap(), rename("lift", "tower").to_string());
-        let request = format!(
-            "POST /api/rules/rewrite HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
-             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let mut unanswered = TcpStream::connect(broker.http_address()).unwrap();
-        unanswered.write_all(request.as_bytes()).unwrap();
+        let _unanswered =
+            Operator::login(&broker).start_post("/api/rules/rewrite", &rename("lift", "tower"));
         broker.await_exit();
         drop(trigger);
         broker.start_again();

@@ -48,6 +48,25 @@ mod long {
         scenarios::expect(&mut rewrite_moves::device(&nodes[0], "van-1", &[]), "van/1");
     }
 
+    /// The death of the coordinator keeps the other node in the middle of the move for a minute.
+    #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
+    #[cfg(debug_assertions)]
+    fn a_client_at_its_limit_gets_both_filters_during_a_move() {
+        let trigger = tempfile::NamedTempFile::new().unwrap();
+        let fail_point = format!("rewrite.added:1:{}", trigger.path().display());
+        let own = [("SLUICE_FAIL_POINT", &*fail_point), ("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", "1")];
+        let mut nodes = nodes_with(2, &[&scenarios::SETTINGS[..], &own].concat(), &["WARN"]);
+        let rule = rewrite_moves::rename("tram", "line");
+        let _unanswered = Operator::login(&nodes[1]).start_post("/api/rules/rewrite", &rule);
+        nodes[1].await_exit();
+
+        let mut tram = rewrite_moves::device(&nodes[0], "tram", &["tram/4"]);
+        let admin = Operator::login(&nodes[0]);
+        rewrite_moves::await_filters(&nodes[0], &admin, "tram", &["line/4", "tram/4"]);
+        assert_eq!(tram.subscribe("tram/5", 1), 0x80);
+    }
+
     #[test]
     #[ignore = "slow: use `tests/run cluster-long`"]
     fn rules_subscriptions_and_births_survive_a_crash_and_a_restore() {
