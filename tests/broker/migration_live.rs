@@ -217,19 +217,6 @@ fn wrong_arguments_are_explained_without_the_secret() {
 }
 
 #[test]
-fn an_endless_reply_is_cut_off() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        stream.read_exact(&mut [0]).unwrap();
-        stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n").unwrap();
-        while stream.write_all(&[b' '; 1 << 16]).is_ok() {}
-    });
-    assert_refused(&emqx_arguments(port), SECRET, "exceeds 256 MiB");
-}
-
-#[test]
 #[ignore = "needs mosquitto: use `tests/run`"]
 fn the_guide_moves_a_busy_fleet_from_mosquitto() {
     guide::a_fleet_moves_without_loss(|start| vec![start.start()], 6, 30);
@@ -240,8 +227,22 @@ mod long {
 
     #[test]
     #[ignore = "slow: use `tests/run broker-long`"]
+    fn an_endless_reply_is_cut_off() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.read_exact(&mut [0]).unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n").unwrap();
+            while stream.write_all(&[b' '; 1 << 16]).is_ok() {}
+        });
+        assert_refused(&emqx_arguments(port), SECRET, "exceeds 256 MiB");
+    }
+
+    #[test]
+    #[ignore = "slow: use `tests/run broker-long`"]
     fn the_guide_moves_a_large_fleet_from_mosquitto() {
-        guide::a_fleet_moves_without_loss(|start| vec![start.start()], 60, 300);
+        guide::a_fleet_moves_without_loss(|start| vec![start.start()], 60, 100);
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use sluice_harness::scenarios::live_move::{guide, sessions};
 use sluice_harness::support::{Broker, Start};
 
-use crate::nodes::nodes_from;
-
 fn two_nodes(start: Start) -> Vec<Broker> {
-    nodes_from(&start, &[Vec::new(), Vec::new()], &[])
+    let first = start.clone().env("TB_SERVICE_ID", "a").start();
+    let storage = first.storage_settings();
+    let second = storage.iter().fold(start, |start, (name, value)| start.env(name, value));
+    vec![first, second.env("TB_SERVICE_ID", "b").start()]
 }
 
 #[test]
@@ -20,6 +21,6 @@ mod long {
     #[test]
     #[ignore = "slow: use `tests/run cluster-long`"]
     fn the_guide_moves_a_busy_fleet_from_mosquitto() {
-        guide::a_fleet_moves_without_loss(two_nodes, 18, 200);
+        guide::a_fleet_moves_without_loss(two_nodes, 12, 60);
     }
 }

@@ -146,18 +146,19 @@ pub fn a_fleet_moves_without_loss(
         follow(&mut site, 3);
         slow_client.send(&wire::ack(6, 1));
         slow_client.wait_for_ack(AckKind::Pubcomp, 1);
-        for group in 0..3 {
+        for first in 0..3 {
+            let group = || fleet.iter().skip(first).step_by(3);
             keep_busy();
-            for device in fleet.iter().skip(group).step_by(3) {
-                if device.number % 2 == 1 {
-                    site.run(&block(4, "text").replace("pump-3", &device.client_id()));
-                    device.await_messages(sender_of(device).published.load(SeqCst));
-                }
-                keep_busy();
-                let node = &site.nodes[device.number % site.nodes.len()];
-                *device.destination.lock() = Some(node.address());
-                node.eventually("the device has moved", |_| device.destination.lock().is_none());
+            for device in group().step_by(2) {
+                site.run(&block(4, "text").replace("pump-3", &device.client_id()));
             }
+            group().for_each(|it| it.await_messages(sender_of(it).published.load(SeqCst)));
+            keep_busy();
+            for (device, node) in group().zip(site.nodes.iter().cycle()) {
+                *device.destination.lock() = Some(node.address());
+            }
+            let has_moved = |device: &Device| device.destination.lock().is_none();
+            site.nodes[0].eventually("the group has moved", |_| group().all(has_moved));
         }
         follow(&mut site, 5);
         fleet.iter().for_each(|device| device.await_messages(sender_of(device).limit.load(SeqCst)));
