@@ -6,7 +6,9 @@ use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, s
 
 use super::Security;
 use super::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
+use super::database_trial::{DatabaseAnswer, Verdict};
 use super::listener_access::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
+use super::providers::database::{self, ShownRow};
 use super::providers::{BASIC, SCRAM};
 use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
 
@@ -20,11 +22,14 @@ const DEPENDS_ON_CERTIFICATE: &str = "The rules depend on the client's certifica
 pub struct AccessQuery<'a> {
     pub client_id: &'a str,
     pub username: Option<&'a str>,
+    pub common_name: Option<&'a str>,
     pub operation: Operation,
     pub topic: &'a str,
+    /// From [`Security::database_answers`]. If it is empty, the database is left out.
+    pub database: &'a [DatabaseAnswer],
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessDecision {
     pub allowed: bool,
     /// The name of the credential whose rules apply.
@@ -32,6 +37,9 @@ pub struct AccessDecision {
     /// The first matching rule or regular expression, if any.
     pub rule: Option<String>,
     pub explanation: String,
+    pub is_from_database: bool,
+    /// The row of the login database that `rule` comes from.
+    pub row: Option<ShownRow>,
 }
 
 impl Security {
@@ -42,7 +50,7 @@ impl Security {
         if query.operation == Operation::Publish {
             check_topic_name(query.topic).map_err(invalid)?;
             if is_reserved(query.topic) {
-                return decide(false, "Topics that start with `$` are reserved for the broker.");
+                return decide(false, "The first level of this topic is reserved for the broker.");
             }
         }
         self.explain_rules(query)
@@ -58,7 +66,9 @@ impl Security {
         for (name, listener) in &self.config.listeners {
             decisions.push((name.as_str(), self.explain_on(listener, query)?));
         }
-        let best = decisions.iter().min_by_key(|(_, one)| (!one.allowed, one.credential.is_none()));
+        let best = decisions.iter().min_by_key(|(_, one)| {
+            (!one.allowed, one.credential.is_none() && !one.is_from_database)
+        });
         let Some((_, mut best)) = best.cloned() else {
             return self.explain_on(&DEFAULT_ACCESS, query);
         };
@@ -78,7 +88,15 @@ impl Security {
     ) -> Result<AccessDecision, String> {
         let client_id = query.username.filter(|_| listener.uses_username_as_client_id);
         let query = &AccessQuery { client_id: client_id.unwrap_or(query.client_id), ..*query };
-        if let Some(credential) = self.credential_of(listener, query) {
+        let credential = self.credential_of(listener, query);
+        let answer = query.database.iter().find(|answer| answer.client_id == query.client_id);
+        let answer = answer.filter(|_| listener.uses(database::NAME));
+        if let Some(answer) = answer.filter(|it| !matches!(it.verdict, Verdict::Unknown(_)))
+            && credential.as_ref().is_none_or(|stored| self.asks_database_before(stored))
+        {
+            return answer.explain(query);
+        }
+        if let Some(credential) = credential {
             return credential.explain(query);
         }
         let anonymous = listener.anonymous.unwrap_or(self.config.anonymous);
@@ -92,6 +110,9 @@ impl Security {
         }
         let is_anonymous = query.username.is_none() || listener.accepts_unverified(query.username);
         if has_providers && !(is_anonymous && anonymous == Anonymous::Allowed) {
+            if let Some(unknown) = answer {
+                return unknown.explain(query);
+            }
             return decide(
                 false,
                 "No stored credential of an enabled provider matches this client. Tokens, \
@@ -108,6 +129,12 @@ impl Security {
             }
             None => decide(true, "No authentication provider is enabled, so there are no rules."),
         }
+    }
+
+    fn asks_database_before(&self, credential: &Credential) -> bool {
+        let names = self.enabled_providers().names();
+        matches!(credential.value, CredentialValue::Basic(_))
+            && names.into_iter().take_while(|name| *name != BASIC).any(|it| it == database::NAME)
     }
 
     /// The stored credential that this client would use. Candidates are tried in the order of
@@ -141,7 +168,7 @@ impl Security {
 
 /// A decision that no credential has caused.
 fn decide(allowed: bool, explanation: &str) -> Result<AccessDecision, String> {
-    Ok(AccessDecision { allowed, credential: None, rule: None, explanation: explanation.into() })
+    Ok(AccessDecision { allowed, explanation: explanation.into(), ..AccessDecision::default() })
 }
 
 impl Credential {
@@ -154,10 +181,80 @@ impl Credential {
     }
 }
 
+impl DatabaseAnswer {
+    /// Applies only the rules from the database.
+    pub fn explain(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
+        let decision = match &self.verdict {
+            Verdict::Accepted(rules) => self.explain_rules(rules, query),
+            Verdict::Refused(reason) => {
+                decide(false, &format!("The database cannot confirm the login: {reason}."))
+            }
+            Verdict::Unknown(reason) => {
+                decide(false, &format!("The database does not know the client: {reason}."))
+            }
+            Verdict::Unavailable(reason) => decide(
+                false,
+                &format!("The client cannot log in until the database works: {reason}."),
+            ),
+        };
+        Ok(AccessDecision { is_from_database: true, ..decision? })
+    }
+
+    fn explain_rules(
+        &self,
+        rules: &AuthRules,
+        query: &AccessQuery<'_>,
+    ) -> Result<AccessDecision, String> {
+        let allowed = rules.allows(query)?;
+        if allowed && self.is_superuser {
+            return decide(true, "The database says that the client is a superuser.");
+        }
+        let mut decision = match allowed {
+            true => decide(true, "No row of the database restricts this topic."),
+            false if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),
+            false => decide(false, "No row of the database matches, so access is denied."),
+        }?;
+        let mut is_partial = false;
+        for (rule, row) in rules.rules.iter().flatten().zip(&self.rule_rows) {
+            if !rule.matches_query(query)? {
+                continue;
+            }
+            // A rule for only some QoS levels or retain flags leaves the others to later rules.
+            is_partial |= matches!(rule.operation, Operation::Only(_));
+            if allowed == (rule.action == Action::Allow) {
+                decision = AccessDecision { row: Some(ShownRow::clone(row)), ..rule.decision() };
+                break;
+            }
+        }
+        if allowed && is_partial {
+            decision.explanation += " The result can depend on the QoS and the retain flag.";
+        }
+        Ok(decision)
+    }
+}
+
+impl Rule {
+    /// Evaluates the rule on its own, as an allow rule.
+    fn matches_query(&self, query: &AccessQuery<'_>) -> Result<bool, String> {
+        let single_rule = Rule { action: Action::Allow, ..self.clone() };
+        let single_rule = AuthRules { rules: Some(vec![single_rule]), ..AuthRules::default() };
+        let birth = sparkplug::birth_topic(query.topic).filter(|_| self.action == Action::Deny);
+        let birth = birth.map(|topic| single_rule.allows(&AccessQuery { topic, ..*query }));
+        Ok(single_rule.allows(query)? || birth.transpose()? == Some(true))
+    }
+
+    fn decision(&self) -> AccessDecision {
+        let allowed = self.action == Action::Allow;
+        let text = format!("{} {}", if allowed { "allow" } else { "deny" }, self.filter);
+        let explanation = format!("The rule `{text}` is the first one that matches.");
+        AccessDecision { allowed, rule: Some(text), explanation, ..AccessDecision::default() }
+    }
+}
+
 impl AuthRules {
     fn explain(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         let decide = |allowed, rule: Option<String>, explanation: String| {
-            Ok(AccessDecision { allowed, credential: None, rule, explanation })
+            Ok(AccessDecision { allowed, rule, explanation, ..AccessDecision::default() })
         };
         // A client cannot connect unless all of its rules compile, even those that do not match.
         let values =
@@ -171,19 +268,8 @@ impl AuthRules {
             return decide(false, None, explanation);
         }
         for rule in self.rules.iter().flatten() {
-            // To test whether the rule matches, evaluate it on its own as an allow rule.
-            let single_rule = Rule { action: Action::Allow, ..rule.clone() };
-            let single_rule = AuthRules { rules: Some(vec![single_rule]), ..AuthRules::default() };
-            let birth = sparkplug::birth_topic(query.topic).filter(|_| rule.action == Action::Deny);
-            let birth = birth.map(|topic| single_rule.allows(&AccessQuery { topic, ..*query }));
-            if single_rule.allows(query)? || birth.transpose()? == Some(true) {
-                let verb = match rule.action {
-                    Action::Allow => "allow",
-                    Action::Deny => "deny",
-                };
-                let text = format!("{verb} {}", rule.filter);
-                let explanation = format!("The rule `{text}` is the first one that matches.");
-                return decide(rule.action == Action::Allow, Some(text), explanation);
+            if rule.matches_query(query)? {
+                return Ok(rule.decision());
             }
         }
         let patterns =
@@ -193,8 +279,10 @@ impl AuthRules {
             let single_pattern =
                 AuthRules { publish: patterns.clone(), subscribe: patterns, rules: None };
             if single_pattern.allows(query)? {
-                let explanation = format!("The pattern `{pattern}` matches.");
-                return decide(true, Some(pattern.clone()), explanation);
+                let allowed = self.allows(query)?;
+                let but = if allowed { "" } else { ", but a rule with a wildcard denies access" };
+                let explanation = format!("The pattern `{pattern}` matches{but}.");
+                return decide(allowed, Some(pattern.clone()), explanation);
             }
         }
         let allowed = self.allows(query)?;
@@ -207,15 +295,16 @@ impl AuthRules {
     }
 
     fn allows(&self, query: &AccessQuery<'_>) -> Result<bool, String> {
-        let AccessQuery { client_id, username, operation, topic } = *query;
-        let values = PlaceholderValues { client_id, username, cn: None };
+        let AccessQuery { client_id, username, common_name: cn, operation, topic, .. } = *query;
+        let values = PlaceholderValues { client_id, username, cn };
         let permissions = Permissions::compile(self, &values)?;
         Ok(match operation {
             Operation::Publish => permissions.may_publish(topic),
             Operation::Receive => permissions.may_receive(topic),
-            Operation::Subscribe | Operation::SubscribeLiteral | Operation::All => {
-                permissions.may_subscribe(topic)
-            }
+            Operation::Subscribe
+            | Operation::SubscribeLiteral
+            | Operation::All
+            | Operation::Only(_) => permissions.may_subscribe(topic),
         })
     }
 }
@@ -230,8 +319,14 @@ mod tests {
     use super::*;
     use crate::Config;
 
-    const WITHOUT_USERNAME: AccessQuery<'static> =
-        AccessQuery { client_id: "c", username: None, operation: Operation::Publish, topic: "t" };
+    const WITHOUT_USERNAME: AccessQuery<'static> = AccessQuery {
+        client_id: "c",
+        username: None,
+        operation: Operation::Publish,
+        topic: "t",
+        common_name: None,
+        database: &[],
+    };
 
     #[test]
     fn the_first_matching_rule_is_named() {
@@ -249,7 +344,7 @@ mod tests {
             ]),
         };
         let explain = |operation, topic| {
-            let query = AccessQuery { client_id: "c", username: None, operation, topic };
+            let query = AccessQuery { operation, topic, ..WITHOUT_USERNAME };
             let decision = rules.explain(&query).unwrap();
             (decision.allowed, decision.rule)
         };

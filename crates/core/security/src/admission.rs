@@ -14,7 +14,7 @@ use super::hashing::{Busy, Lane};
 use super::identity::{AuthError, ConnectAttempt, Grant, Identity, PeerIdentity};
 use super::listener_access::{Anonymous, ListenerAccess};
 use super::provider_selection::EnabledProviders;
-use super::providers::{ANONYMOUS, AuthOutcome, BASIC, SCRAM, X509};
+use super::providers::{ANONYMOUS, AuthOutcome, BASIC, SCRAM, X509, database};
 
 static REJECTION_LOG: Throttle = Throttle::per_minute();
 static OVERLOAD_LOG: Throttle = Throttle::per_minute();
@@ -99,12 +99,18 @@ impl Security {
                     is_rejected = true;
                     break;
                 }
+                // A later provider could call the right password wrong. Or it could accept the
+                // client with other rules, which would discard its queued messages.
+                AuthOutcome::Unavailable(reason) if name == database::NAME => {
+                    metrics::LOGIN_DATABASE_REFUSALS.inc();
+                    return Err(AuthError::database_outage(format!("{name}: {reason}")));
+                }
                 AuthOutcome::Unavailable(reason) => {
                     is_unavailable = true;
                     details.push(format!("{name}: {reason}"));
                 }
                 AuthOutcome::Skipped(reason) => {
-                    is_unknown_user |= name == BASIC;
+                    is_unknown_user |= name == BASIC || name == database::NAME;
                     details.push(format!("{name}: {reason}"));
                 }
             }
@@ -217,16 +223,20 @@ impl Security {
         }
     }
 
-    /// Creates the grant of an authenticated client. Later changes to `credential` update or revoke
-    /// the grant.
+    /// Creates the grant of an authenticated client. Later changes to `credential`, or to the
+    /// client's rows in the login database, update or revoke the grant.
     pub(super) fn grant(
         &self,
         provider: &'static str,
-        identity: Identity,
+        mut identity: Identity,
         client_id: &str,
         credential: Option<Arc<Credential>>,
     ) -> Result<Arc<Grant>, AuthError> {
-        let grant = Grant::new(provider, identity, client_id)?;
+        let database_login = identity.database_login.take();
+        let grant = Grant::new(provider, identity, client_id, self.config.check_rewritten_topics)?;
+        if let Some(login) = database_login {
+            self.database_clients.push(&grant, login);
+        }
         if let Some(credential) = &credential {
             self.credentials.watch(&grant, credential);
         }
@@ -251,7 +261,7 @@ impl Security {
     }
 
     pub(super) fn record_rejection(&self, attempt: &ConnectAttempt<'_>, error: &AuthError) {
-        if self.config.record_unauthorized {
+        if self.config.record_unauthorized && !error.is_database_outage {
             self.unauthorized.record(attempt, &error.detail, clock::wall_ms());
         }
         let client = attempt.client_id;

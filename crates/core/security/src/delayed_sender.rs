@@ -1,7 +1,7 @@
 //! Checks the sender of a delayed message again when the message is due.
 //!
-//! Only stored credentials and blocks decide. No provider is asked, so neither an expired token nor
-//! an outage can cancel a message.
+//! Only stored credentials, blocks and successful answers of the login database decide, so neither
+//! an expired token nor an outage can cancel a message.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,10 +10,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_storage::facts::Cancellation;
+use sluice_telemetry::{metrics, task};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout_at};
 
 use super::Security;
 use super::identity::Grant;
 use super::json_row::{decode, encode};
+use super::providers::database::{self, Login, Standing};
 use super::rules::{Permissions, PlaceholderValues};
 
 /// What is stored about the sender of a delayed message, in addition to its client ID.
@@ -22,6 +26,8 @@ pub struct DelayedSender {
     /// The ID of its stored credential.
     #[serde(skip_serializing_if = "Option::is_none")]
     credential: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_from_database: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     username: Option<String>,
     /// The user name in CONNECT, if that is another one. Only blocks apply to it.
@@ -45,6 +51,7 @@ impl DelayedSender {
         let credential = grant.and_then(|grant| grant.credential.lock().clone());
         encode(&Self {
             credential: credential.map(|credential| Arc::clone(&credential.id)),
+            is_from_database: grant.is_some_and(|grant| grant.provider() == database::NAME),
             username: grant.and_then(Grant::username).map(str::to_owned),
             unverified_username: unverified_username.map(str::to_owned),
             cn: grant.and_then(Grant::cn).map(str::to_owned),
@@ -53,36 +60,69 @@ impl DelayedSender {
         })
     }
 
-    /// `Ok(None)`: the sender has no stored topic rules.
+    /// `None`: there is no answer. All senders that are due together share one timeout, which counts
+    /// from `started`, because the messages of other clients wait meanwhile.
+    fn look_up(&self, security: &Security, client_id: &str, started: Instant) -> Option<Standing> {
+        let provider = security.database_provider()?;
+        let (username, cn) = (self.username.as_deref(), self.cn.as_deref());
+        let login = Login::unverified(client_id, username, cn, self.address);
+        // A shutdown cancels a task, whereas a timer on this thread would panic.
+        let query = task::spawn("sender lookup", async move {
+            let database =
+                provider.database().await.filter(|it| !it.recheck_interval().is_zero())?;
+            let deadline = started + database.timeout();
+            if database.outage().is_none()
+                && Instant::now() < deadline
+                && let Ok(Ok(found)) = timeout_at(deadline, database.look_up_again(&login)).await
+            {
+                return Some(found);
+            }
+            metrics::RECHECKS_FAILED.inc();
+            None
+        });
+        Handle::current().block_on(query).ok()?
+    }
+
+    /// `Ok(None)`: the sender's topic rules are not known.
     fn permissions(
         &self,
         security: &Security,
         client_id: &str,
+        started: Instant,
     ) -> Result<Option<Permissions>, Cancellation> {
         let (username, cn) = (self.username.as_deref(), self.cn.as_deref());
         let is_blocked = |name| security.block_of(client_id, name, self.address).is_some();
         if is_blocked(username) || is_blocked(self.unverified_username.as_deref()) {
             return Err(Cancellation::Blocked);
         }
-        let Some(id) = &self.credential else { return Ok(None) };
-        let credential = security.credential(id).ok_or(Cancellation::CredentialDeleted)?;
+        let rules = if self.is_from_database {
+            match self.look_up(security, client_id, started) {
+                Some(Standing::Valid(rules)) => rules,
+                Some(Standing::Deleted) => return Err(Cancellation::CredentialDeleted),
+                Some(Standing::PasswordChanged) | None => return Ok(None),
+            }
+        } else {
+            let Some(id) = &self.credential else { return Ok(None) };
+            security.credential(id).ok_or(Cancellation::CredentialDeleted)?.rules(cn)
+        };
         // A client to which its rules cannot be applied may not even connect.
-        Permissions::compile(&credential.rules(cn), &PlaceholderValues { client_id, username, cn })
+        Permissions::compile(&rules, &PlaceholderValues { client_id, username, cn })
             .map(Some)
             .map_err(|_| Cancellation::TopicDenied)
     }
 }
 
-/// Checks messages that are due together. It compiles the rules of each sender once, and so needs a
-/// thread that may block.
+/// Checks messages that are due together. It fetches and compiles the rules of each sender once, and
+/// so needs a blocking thread of the runtime.
 pub struct SenderCheck<'a> {
     security: &'a Security,
+    started: Instant,
     known: HashMap<(String, DelayedSender), Result<Option<Permissions>, Cancellation>>,
 }
 
 impl<'a> SenderCheck<'a> {
     pub fn new(security: &'a Security) -> Self {
-        Self { security, known: HashMap::new() }
+        Self { security, started: Instant::now(), known: HashMap::new() }
     }
 
     /// Returns why a message must not be published. `sender` is from [`DelayedSender::encode`].
@@ -97,11 +137,13 @@ impl<'a> SenderCheck<'a> {
             sender.and_then(|value| decode(value, "sender").ok()).unwrap_or_default();
         let replaced = sender.replaced_topic.take();
         let known = self.known.entry((client_id.to_owned(), sender));
-        match known.or_insert_with_key(|(_, sender)| sender.permissions(self.security, client_id)) {
+        let (security, started) = (self.security, self.started);
+        match known.or_insert_with_key(|(_, it)| it.permissions(security, client_id, started)) {
             Err(cause) => Some(*cause),
             Ok(None) => None,
             Ok(Some(rules)) => {
-                let mut topics = replaced.as_deref().into_iter().chain([topic]);
+                let is_checked = replaced.is_none() || security.config.check_rewritten_topics;
+                let mut topics = replaced.as_deref().into_iter().chain(is_checked.then_some(topic));
                 topics.any(|topic| !rules.may_publish(topic)).then_some(Cancellation::TopicDenied)
             }
         }

@@ -2,15 +2,17 @@
 //! its authentication.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
-use sluice_mqtt::{ReasonCode, is_client_event};
+use sluice_mqtt::{QoS, ReasonCode, is_client_event};
 use sluice_telemetry::ListenerId;
 use sluice_tls::Certificate;
 
 use super::credential::{ClientType, Credential};
+use super::database_login::Login;
+use super::requests::Requests;
 use super::rules::{AuthRules, Permissions, PlaceholderValues};
 
 /// What is known about a connection before its first packet.
@@ -66,6 +68,10 @@ impl ClientCertificate {
         }
         (!common_names.is_empty()).then_some(Self { common_names, own_name })
     }
+
+    pub(super) fn named(common_name: &str) -> Self {
+        Self { common_names: vec![common_name.to_owned()], own_name: Some(common_name.to_owned()) }
+    }
 }
 
 /// The data of a CONNECT that is used for authentication.
@@ -90,11 +96,17 @@ impl ConnectAttempt<'_> {
 pub struct AuthError {
     pub reason: ReasonCode,
     pub detail: String,
+    /// The login database has failed, which says nothing about the client.
+    pub is_database_outage: bool,
 }
 
 impl AuthError {
     pub(super) fn new(reason: ReasonCode, detail: impl Into<String>) -> Self {
-        Self { reason, detail: detail.into() }
+        Self { reason, detail: detail.into(), is_database_outage: false }
+    }
+
+    pub(super) fn database_outage(detail: String) -> Self {
+        Self { reason: ReasonCode::ServerUnavailable, detail, is_database_outage: true }
     }
 
     pub(super) fn busy() -> Self {
@@ -117,6 +129,8 @@ pub(super) struct Identity {
     pub(super) owner: Option<String>,
     /// When the authentication expires, which ends the connection.
     pub(super) expires_at_ms: Option<u64>,
+    /// What is needed to look the client up in the login database again.
+    pub(super) database_login: Option<Box<Login>>,
 }
 
 impl Identity {
@@ -131,6 +145,7 @@ impl Identity {
             cn: attempt.cn().map(str::to_owned),
             owner: None,
             expires_at_ms: None,
+            database_login: None,
         }
     }
 }
@@ -158,6 +173,10 @@ pub struct Grant {
     permissions: RwLock<Arc<Permissions>>,
     revoked: AtomicBool,
     credential_deleted: AtomicBool,
+    retired: AtomicBool,
+    checks_rewritten_topics: bool,
+    /// The topic of the Will after and before a rewrite, if the rules apply only to the latter.
+    rewritten_will: OnceLock<Box<(String, String)>>,
 }
 
 const PUBLISH: u8 = 1;
@@ -168,6 +187,7 @@ impl Grant {
         provider: &'static str,
         identity: Identity,
         client_id: &str,
+        checks_rewritten_topics: bool,
     ) -> Result<Arc<Self>, AuthError> {
         let grant = Self {
             provider,
@@ -183,6 +203,9 @@ impl Grant {
             permissions: RwLock::default(),
             revoked: AtomicBool::new(false),
             credential_deleted: AtomicBool::new(false),
+            retired: AtomicBool::new(false),
+            checks_rewritten_topics,
+            rewritten_will: OnceLock::new(),
         };
         let rejected = |error| AuthError::new(ReasonCode::NotAuthorized, error);
         grant.set_rules(&identity.rules).map_err(rejected)?;
@@ -213,6 +236,11 @@ impl Grant {
         Arc::clone(&self.permissions.read())
     }
 
+    pub fn may_publish_with(&self, topic: &str, message: Requests) -> bool {
+        !self.restricts(PUBLISH) || self.permissions().may_publish_with(topic, message)
+    }
+
+    /// Whether the client may publish at least some messages to this topic.
     pub fn may_publish(&self, topic: &str) -> bool {
         !self.restricts(PUBLISH) || self.permissions().may_publish(topic)
     }
@@ -220,14 +248,26 @@ impl Grant {
     /// Deleting a credential cancels the Wills of its clients. A new password or an expired token
     /// does not, because such a client is still trusted, and others must know that it is offline.
     pub fn may_publish_will(&self, topic: &str) -> bool {
+        let rewrite = self.rewritten_will.get().filter(|topics| topics.0 == topic);
+        let topic = rewrite.map_or(topic, |topics| &topics.1);
         !self.credential_deleted.load(Ordering::Acquire) && self.may_publish(topic)
+    }
+
+    /// Whether the rules also apply to this result of a rewrite.
+    pub fn checks_rewritten(&self, topic: &str) -> bool {
+        self.checks_rewritten_topics || is_client_event(topic)
+    }
+
+    /// Makes [`Self::may_publish_will`] check `original`, which is not stored with the Will.
+    pub fn set_original_will_topic(&self, rewritten: &str, original: &str) {
+        self.rewritten_will.get_or_init(|| Box::new((rewritten.into(), original.into())));
     }
 
     /// The connect and disconnect events under `$SYS` need a rule that allows them explicitly, even
     /// if the client's subscriptions are otherwise unrestricted.
-    pub fn may_subscribe(&self, filter: &str) -> bool {
+    pub fn may_subscribe_with(&self, filter: &str, qos: Option<QoS>) -> bool {
         (!self.restricts(SUBSCRIBE) && !is_client_event(filter))
-            || self.permissions().may_subscribe(filter)
+            || self.permissions().may_subscribe_with(filter, qos)
     }
 
     pub fn may_receive(&self, topic: &str) -> bool {
@@ -242,6 +282,16 @@ impl Grant {
     pub(super) fn revoke_as_deleted(&self) {
         self.credential_deleted.store(true, Ordering::Release);
         self.revoke();
+    }
+
+    /// Declares that no connection and no Will depends on later changes, so that an offline session
+    /// causes no queries to the login database.
+    pub fn retire(&self) {
+        self.retired.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::Relaxed)
     }
 
     /// Whether the connection has to end, because its authentication has expired or its grant was

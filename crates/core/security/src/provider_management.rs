@@ -1,11 +1,14 @@
 //! Lets administrators select and configure the authentication providers.
 
+use std::sync::Arc;
+
 use serde_json::Value;
 use sluice_storage::Row;
 
 use super::Security;
 use super::management::ManageError;
 use super::provider_selection::{configuration_row, selection_row};
+use super::providers::Authenticator;
 use super::providers::stored::{Configurable, StoredProvider};
 
 impl Security {
@@ -62,9 +65,17 @@ impl Security {
         kind: Configurable,
         configuration: Value,
     ) -> Result<(), ManageError> {
-        let stored = self.with_kept_secrets(kind, configuration)?;
-        let built = stored.build(kind, self.config.only_public_addresses).await.map_err(invalid)?;
+        let built = self.build_provider(kind, configuration).await?;
         built.check_connection().await.map_err(ManageError::Invalid)
+    }
+
+    pub(super) async fn build_provider(
+        &self,
+        kind: Configurable,
+        configuration: Value,
+    ) -> Result<Arc<dyn Authenticator>, ManageError> {
+        let stored = self.with_kept_secrets(kind, configuration)?;
+        stored.build(kind, self.config.only_public_addresses).await.map_err(invalid)
     }
 
     /// Deletes a stored configuration, so that the settings apply again.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::json;
 
+use super::access::{DatabaseTestArgs, test_database};
 use super::client::{Client, CtlError, escape};
 use super::commands::field;
 use super::integrations::read_json;
@@ -20,7 +21,7 @@ pub(crate) enum ProvidersCommand {
     /// Enable these providers in this order. Clients authenticated by any other provider are
     /// disconnected.
     Select {
-        /// MQTT_BASIC, X_509, JWT, HTTP or SCRAM.
+        /// MQTT_BASIC, X_509, JWT, HTTP, DATABASE or SCRAM.
         #[arg(required = true)]
         providers: Vec<String>,
     },
@@ -28,10 +29,10 @@ pub(crate) enum ProvidersCommand {
     Reset,
     /// Print a provider as JSON, without its secrets. You can edit the output and save it.
     Show {
-        /// JWT or HTTP.
+        /// JWT, HTTP or DATABASE.
         provider: String,
     },
-    /// Configure the JWT or HTTP provider on all nodes, in place of its settings.
+    /// Configure the JWT, HTTP or DATABASE provider on all nodes, in place of its settings.
     Save {
         /// JSON with type, enabled and configuration.
         file: PathBuf,
@@ -41,9 +42,11 @@ pub(crate) enum ProvidersCommand {
         /// The same file as for `save`.
         file: PathBuf,
     },
+    /// Test the login database, and show the rows that decide about a client and a topic.
+    Test(DatabaseTestArgs),
     /// Delete a saved configuration, so that the provider's settings apply again.
     Delete {
-        /// JWT or HTTP.
+        /// JWT, HTTP or DATABASE.
         provider: String,
     },
 }
@@ -71,6 +74,7 @@ pub(crate) fn providers(
             client.post(&format!("{ONE}/http/check"), &read_json(&file)?)?;
             return output.notice("the service responds");
         }
+        ProvidersCommand::Test(args) => return test_database(client, &args, output),
         ProvidersCommand::Delete { provider } => client.delete(&path_of(&provider), &[])?,
     }
     let columns: [TableColumn<'_>; 2] =

@@ -35,7 +35,7 @@ pub(super) struct Refusal {
     pub(super) reason: ReasonCode,
     /// Details for administrators. They are never sent to the client.
     pub(super) detail: Option<String>,
-    /// The `security` crate has refused the client.
+    /// The `security` crate has refused the client, and not because the login database fails.
     pub(super) is_authentication: bool,
 }
 
@@ -54,7 +54,8 @@ impl From<ReasonCode> for Refusal {
 
 impl From<AuthError> for Refusal {
     fn from(error: AuthError) -> Self {
-        Self { reason: error.reason, detail: Some(error.detail), is_authentication: true }
+        let is_authentication = !error.is_database_outage;
+        Self { reason: error.reason, detail: Some(error.detail), is_authentication }
     }
 }
 

@@ -237,6 +237,9 @@ impl Lifecycle {
             let fate = WillFate::Delayed { by_ms: due_ms.saturating_sub(clock::steady_ms()) };
             self.journal.note_will(client_id.as_str(), will.topic(), fate);
         }
+        if let (Some(grant), None) = (&session.grant, &session.will) {
+            grant.retire();
+        }
         self.publish_wills(client_id, session);
         // In a cluster, the row has made the events due, as it does with Wills.
         if session.report.has_due_events() && self.wills.is_some() {

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use sluice_mqtt::TopicFilter;
 use sluice_rules::Client;
-use sluice_security::{AccessDecision, AccessQuery, Operation};
+use sluice_security::{AccessDecision, AccessQuery, Operation, TrialClient};
 use sluice_session::{self as session, Destination, TopicRestriction};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -24,9 +25,18 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE")]
-enum CheckedOperation {
+pub(super) enum CheckedOperation {
     Publish,
     Subscribe,
+}
+
+impl From<CheckedOperation> for Operation {
+    fn from(operation: CheckedOperation) -> Self {
+        match operation {
+            CheckedOperation::Publish => Self::Publish,
+            CheckedOperation::Subscribe => Self::Subscribe,
+        }
+    }
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -34,7 +44,7 @@ enum CheckedOperation {
 struct CheckBody {
     client_id: String,
     username: Option<String>,
-    /// The client's IP address, which may be blocked.
+    /// The client's IP address, which may be blocked, or needed by the login database.
     #[schema(value_type = Option<String>)]
     address: Option<IpAddr>,
     operation: CheckedOperation,
@@ -43,19 +53,30 @@ struct CheckBody {
 }
 
 #[derive(Serialize, ToSchema)]
-struct CheckReply {
+pub(super) struct CheckReply {
     allowed: bool,
     /// The name of the credential whose rules apply, or null if there is none.
     credential: Option<String>,
     /// The rule that allows or denies the operation, or null if no rule decides, for example
     /// because a broker setting forbids the topic.
     rule: Option<String>,
+    /// The row of the login database that the rule comes from.
+    #[schema(value_type = Option<Object>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    row: Option<Map<String, Value>>,
     explanation: String,
 }
 
+impl From<AccessDecision> for CheckReply {
+    fn from(decision: AccessDecision) -> Self {
+        let AccessDecision { allowed, credential, rule, row, explanation, .. } = decision;
+        Self { allowed, credential, rule, row, explanation }
+    }
+}
+
 /// Returns whether a client may publish or subscribe to a topic, and which rule decides this. Works
-/// for anonymous clients, and for those with a password or SCRAM credential. The password is not
-/// checked.
+/// for anonymous clients, and for those with a password or SCRAM credential or a row in the login
+/// database. The password is not checked.
 #[utoipa::path(post, path = "/api/access-check", tag = "credentials", request_body = CheckBody,
     responses((status = 200, body = CheckReply), (status = 400, body = ErrorBody)))]
 async fn check(
@@ -63,28 +84,18 @@ async fn check(
     _: Viewer,
     JsonBody(body): JsonBody<CheckBody>,
 ) -> Result<Json<CheckReply>, ApiError> {
-    let operation = match body.operation {
-        CheckedOperation::Publish => Operation::Publish,
-        CheckedOperation::Subscribe => Operation::Subscribe,
-    };
-    let query = AccessQuery {
-        client_id: &body.client_id,
-        username: body.username.as_deref().filter(|name| !name.is_empty()),
-        operation,
-        topic: &body.topic,
-    };
-    let mut answer = decide(&api, &query, body.address).map_err(ApiError::invalid)?;
-    if let Some(block) = api.security.block_of(query.client_id, query.username, body.address) {
-        answer.allowed = false;
-        answer.rule = None;
-        answer.explanation = format!("The client cannot connect: `{}` is blocked.", block.value);
+    let (client_id, address) = (body.client_id.as_str(), body.address);
+    let username = body.username.as_deref().filter(|name| !name.is_empty());
+    let client = TrialClient { client_id, username, address, ..TrialClient::default() };
+    let database = &api.security.database_answers(client).await?;
+    let (operation, topic) = (body.operation.into(), body.topic.as_str());
+    let query = AccessQuery { client_id, username, common_name: None, operation, topic, database };
+    let mut answer = decide(&api, &query, address).map_err(ApiError::invalid)?;
+    if let Some(block) = api.security.block_of(client_id, username, address) {
+        let explanation = format!("The client cannot connect: `{}` is blocked.", block.value);
+        answer = refused(answer, explanation);
     }
-    Ok(Json(CheckReply {
-        allowed: answer.allowed,
-        credential: answer.credential,
-        rule: answer.rule,
-        explanation: answer.explanation,
-    }))
+    Ok(Json(answer.into()))
 }
 
 /// Checks each topic that a session would check. Fails if the query's topic is invalid.
@@ -99,6 +110,10 @@ fn decide(
         Err(reason) => return Ok(refused(answer, format!("Sluice refuses this: {reason}."))),
     };
     for (topic, number) in topics.iter().zip(1..) {
+        if number > 1 && !api.security.config().check_rewritten_topics && !topic.starts_with('$') {
+            answer.explanation.push_str(&format!(" The topic is then rewritten to `{topic}`."));
+            break;
+        }
         let step = AccessQuery { topic, ..*query };
         if query.operation == Operation::Publish && number < topics.len() {
             answer = api.security.explain_rules(&step)?;
@@ -122,7 +137,7 @@ fn decide(
 }
 
 fn refused(answer: AccessDecision, explanation: String) -> AccessDecision {
-    AccessDecision { allowed: false, rule: None, explanation, ..answer }
+    AccessDecision { allowed: false, rule: None, row: None, explanation, ..answer }
 }
 
 /// Returns the topic behind any prefix, and then its rewrite, if there is one.

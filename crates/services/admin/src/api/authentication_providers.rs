@@ -29,7 +29,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 struct ProviderBody {
     /// The `{id}` in the paths that enable and disable the provider. It equals `type`.
     id: &'static str,
-    /// `MQTT_BASIC`, `X_509`, `JWT`, `HTTP` or `SCRAM`.
+    /// `MQTT_BASIC`, `X_509`, `JWT`, `HTTP`, `DATABASE` or `SCRAM`.
     #[serde(rename = "type")]
     kind: &'static str,
     enabled: bool,
@@ -75,7 +75,7 @@ async fn list(
     let providers = api.security.providers();
     let state_of = |name: &str| providers.iter().find(|provider| provider.name == name);
     // TBMQ's scripts look up a provider here before they configure it.
-    let others = Configurable::ALL.map(Configurable::name).into_iter();
+    let others = [Configurable::Jwt, Configurable::Http].map(Configurable::name).into_iter();
     let others = others.filter(|name| dialect == Dialect::Tbmq && state_of(name).is_none());
     for (position, name) in (0..).zip(providers.iter().map(|provider| provider.name).chain(others))
     {

@@ -30,12 +30,14 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ProviderChange {
-    /// `JWT` or `HTTP`. `MQTT_BASIC`, `X_509` and `SCRAM` can only be enabled and disabled.
+    /// `JWT`, `HTTP` or `DATABASE`. `MQTT_BASIC`, `X_509` and `SCRAM` can only be enabled and
+    /// disabled.
     r#type: String,
     /// If it is omitted, the provider stays as it is.
     enabled: Option<bool>,
-    /// The fields are described in docs/security-credentials.md. A secret that is null keeps its
-    /// value, unless the URL changes. Without any field, the configuration stays as it is.
+    /// The fields are described in docs/security-credentials.md and docs/database-logins.md. A
+    /// secret that is null keeps its value, unless the URL changes. Without any field, the
+    /// configuration stays as it is.
     #[schema(value_type = Option<Object>)]
     configuration: Option<Map<String, Value>>,
     /// Not stored. This field and the remaining ones let you send a response back.
@@ -134,7 +136,8 @@ fn view(api: &Api, name: &str, role: Role) -> Result<Json<ProviderView>, ApiErro
 }
 
 /// Configures a provider on all nodes, in place of its settings. The configuration applies to later
-/// logins: connected clients keep their permissions until the provider is disabled.
+/// logins: connected clients keep their permissions until the provider is disabled, or until they
+/// are looked up in the database again.
 #[utoipa::path(post, path = "/api/mqtt/auth/provider", tag = "providers",
     request_body = ProviderChange, responses((status = 200, body = ProviderView)))]
 async fn save(

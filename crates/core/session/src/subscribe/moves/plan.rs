@@ -137,9 +137,10 @@ impl Planner<'_> {
         } else if taken.collides(next) {
             Some("the new filter collides with another subscription of the client")
         } else {
-            match change.check(target, next.requested.as_ref()) {
+            match change.check(target, next.requested.as_ref(), None) {
                 Err(Denial::Rules) => Some(DENIED),
                 Err(denial) => Some(denial.text()),
+                Ok(()) if !self.shared.security.config().check_rewritten_topics => None,
                 Ok(()) => {
                     (!self.may_read(change, target) && self.may_read(change, own)).then_some(DENIED)
                 }
@@ -156,7 +157,7 @@ impl Planner<'_> {
         }
     }
 
-    /// The rules of a token, a certificate or the HTTP service are not stored.
+    /// The rules of a token, a certificate, the HTTP service or the login database are not stored.
     fn is_unchecked(&self, change: &Change<'_>, filter: &TopicFilter) -> bool {
         let is_sure =
             |it: AccessDecision| it.allowed && (it.credential.is_some() || !self.has_owner);
@@ -166,7 +167,9 @@ impl Planner<'_> {
 
     fn stored_access(&self, filter: &TopicFilter) -> Option<AccessDecision> {
         let (Client { id: client_id, username, .. }, topic) = (self.client, filter.plain());
-        let query = AccessQuery { client_id, username, operation: Operation::Subscribe, topic };
+        let operation = Operation::Subscribe;
+        let query =
+            AccessQuery { client_id, username, common_name: None, operation, topic, database: &[] };
         self.shared.security.explain_rules(&query).ok()
     }
 }

@@ -5,9 +5,10 @@ import { ask, panel } from '../forms.js';
 import { choose } from '../router.js';
 import { table } from '../table.js';
 import {
-  action, ago, announce, badge, button, empty, field, heading, input, link, moment, notice, prose, select, tabs,
+  action, ago, announce, badge, button, empty, field, heading, input, link, moment, select, tabs,
 } from '../ui.js';
 import { credentials } from './credentials.js';
+import { accessDecision } from './database-test.js';
 import { providers } from './providers.js';
 
 export function access({ path, query }) {
@@ -36,11 +37,7 @@ const test = ({ clientId, username, topic }) => panel('Test', check,
 
 async function check(form) {
   const query = { ...Object.fromEntries(form), address: form.get('address').trim() || undefined };
-  const decision = await request('POST', 'access-check', {}, query);
-  const { allowed, credential, rule, explanation } = decision;
-  return notice(allowed ? 'ok' : 'error', h('strong', allowed ? 'Allowed. ' : 'Denied. '), prose(explanation),
-    credential && h('p', 'Credential: ', credential),
-    rule && h('p', 'Rule: ', h('code', rule)));
+  return accessDecision(await request('POST', 'access-check', {}, query));
 }
 
 const BLOCK_TYPES = { CLIENT_ID: 'Client ID', USERNAME: 'User name', IP_ADDRESS: 'IP address' };

@@ -1,17 +1,18 @@
-// The form that configures the JWT or the HTTP provider.
+// The form that configures the JWT, the HTTP or the database provider.
 
 import { get, request } from '../api.js';
-import { h } from '../dom.js';
+import { h, render } from '../dom.js';
 import { ask } from '../forms.js';
-import { field, input, notice, select } from '../ui.js';
+import { button, field, input, notice, problem, select } from '../ui.js';
+import { runDatabaseTest } from './database-test.js';
 
 /**
  * @typedef {object} Setting
  * @property {string} path Its place in the configuration, with dots.
  * @property {string} label
- * @property {'secret' | 'number' | 'text' | 'lines' | 'pairs'} [kind] Default: one line.
+ * @property {'secret' | 'number' | 'text' | 'lines' | 'pairs' | 'json'} [kind] Default: one line.
  * @property {Record<string, string>} [choices]
- * @property {[string, string]} [when] It applies only if the setting at this path has this value.
+ * @property {string[]} [when] It applies only if the setting at this path has one of the values after it.
  * @property {string} [initial]
  * @property {string} [hint]
  */
@@ -46,8 +47,50 @@ const DEFAULTS = [
   { path: 'defaultClientType', label: 'Client type', choices: { DEVICE: 'Device', APPLICATION: 'Application' } },
 ];
 
+const WITH_TLS = ['tls', 'verify', 'verify-ca', 'unverified'];
+const FIXED_RULES = 'JSON, such as [{"permission": "deny", "action": "all", "topic": "admin/#"}].';
+/** @type {Setting[]} */
+const DATABASE = [
+  { path: 'url', label: 'URL', hint: 'postgres://host:5432/name, mysql://host:3306/name or redis://host:6379/0' },
+  { path: 'username', label: 'User name' },
+  { path: 'password', label: 'Password', kind: 'secret', hint: KEPT },
+  { path: 'tls', label: 'TLS',
+    choices: { off: 'Off', verify: 'On', 'verify-ca': 'On, with any host name', unverified: 'On, with any certificate' } },
+  { path: 'tlsServerName', label: 'Name of the server', when: WITH_TLS, hint: 'Default: the host in the URL.' },
+  { path: 'caCert', label: 'Trusted CAs', kind: 'text', when: WITH_TLS, hint: 'PEM text. Default: those of the system.' },
+  { path: 'cert', label: 'Client certificate', kind: 'text', when: WITH_TLS },
+  { path: 'privateKey', label: 'Private key', kind: 'text', when: WITH_TLS, hint: KEPT },
+  { path: 'convention', label: 'Tables and queries of',
+    choices: { emqx: 'EMQX', 'go-auth': 'mosquitto-go-auth', vernemq: 'VerneMQ' } },
+  { path: 'loginQuery', label: 'Login query', kind: 'text', hint: 'Empty for VerneMQ, and for go-auth on Redis.' },
+  { path: 'superuserQuery', label: 'Superuser query', kind: 'text' },
+  { path: 'rulesQuery', label: 'Rules query', kind: 'text' },
+  { path: 'mountpoint', label: 'Mountpoint', when: ['convention', 'vernemq'] },
+  { path: 'hash', label: 'Password hash',
+    choices: { auto: 'As each hash says', bcrypt: 'bcrypt', pbkdf2: 'PBKDF2', sha512: 'SHA-512', sha256: 'SHA-256',
+      sha: 'SHA-1', md5: 'MD5', plain: 'Plain text' } },
+  { path: 'saltPosition', label: 'Salt', when: ['hash', 'sha512', 'sha256', 'sha', 'md5', 'plain'],
+    choices: { prefix: 'Before the password', suffix: 'After the password', disable: 'None' } },
+  { path: 'saltEncoding', label: 'Salt in go-auth’s PBKDF2', when: ['hash', 'auto'],
+    choices: { base64: 'Base64', 'utf-8': 'UTF-8' } },
+  { path: 'pbkdf2Mac', label: 'Function', when: ['hash', 'pbkdf2'],
+    choices: { sha256: 'SHA-256', sha512: 'SHA-512', sha384: 'SHA-384', sha224: 'SHA-224', sha: 'SHA-1', md5: 'MD5' } },
+  { path: 'pbkdf2Iterations', label: 'Iterations', kind: 'number', when: ['hash', 'pbkdf2'] },
+  { path: 'superusers', label: 'Superusers', kind: 'json', choices: { true: 'May use all topics', false: 'Follow the rules' } },
+  { path: 'noMatch', label: 'If no rule matches', choices: { deny: 'Deny', allow: 'Allow' } },
+  { path: 'rulesBefore', label: 'Rules before those of the database', kind: 'json', hint: FIXED_RULES },
+  { path: 'rulesAfter', label: 'Rules after those of the database', kind: 'json' },
+  { path: 'timeoutMs', label: 'Timeout in milliseconds', kind: 'number' },
+  { path: 'poolSize', label: 'Connections per node', kind: 'number' },
+  { path: 'cacheTtlMs', label: 'Cache time for rules in milliseconds', kind: 'number' },
+  { path: 'recheckIntervalMs', label: 'Milliseconds between checks of a connected client', kind: 'number',
+    hint: 'Default: five minutes. 0: never.' },
+  { path: 'recheckRate', label: 'Checks per second and node', kind: 'number' },
+];
+
 /** @type {Record<string, Setting[]>} */
 const SETTINGS = {
+  DATABASE,
   JWT: [
     { path: WITH_KEY_SET[0], label: 'Verify with', choices: { ALGORITHM_BASED: 'One key', JWKS: 'A key set (JWKS)' } },
     { path: `${KEY}.algorithm`, label: 'Type of key', when: [WITH_KEY_SET[0], 'ALGORITHM_BASED'],
@@ -91,9 +134,10 @@ function control({ path, kind, choices, initial }, configuration) {
     parent?.[name] ?? parent?.[name.replace('AuthRulePatterns', '')];
   const value = path.split('.').reduce(step, configuration) ?? initial;
   const area = (/** @type {string[]} */ lines) => h('textarea', { name: path, spellcheck: 'false' }, lines.join('\n'));
-  if (choices) return select(path, choices, value, {});
+  if (choices) return select(path, choices, String(value), {});
   switch (kind) {
     case 'text': return area([value]);
+    case 'json': return area([value && JSON.stringify(value)]);
     case 'lines': return area(value ?? []);
     case 'pairs': return area(Object.entries(value ?? {}).map((pair) => pair.join('=')));
     case 'secret': return input(path, { type: 'password', autocomplete: 'new-password' });
@@ -110,6 +154,13 @@ function parse({ kind, label }, text) {
   if (kind === 'lines') return lines;
   if (text === '') return null;
   if (kind === 'number') return Number(text);
+  if (kind === 'json') {
+    try {
+      return JSON.parse(text);
+    } catch {
+      throw new Error(`${label}: this is not valid JSON`);
+    }
+  }
   if (kind !== 'pairs') return text;
   return Object.fromEntries(lines.map((line) => {
     const [name, ...value] = line.split('=');
@@ -132,27 +183,36 @@ export async function configureProvider(type, title, onSaved) {
   const showRelevant = () => {
     for (const { setting: { when }, box } of rows) {
       const parent = rows.find(({ setting }) => setting.path === when?.[0]);
-      box.hidden = Boolean(parent && (parent.box.hidden || parent.element.value !== when?.[1]));
+      box.hidden = Boolean(parent && (parent.box.hidden || !when?.includes(parent.element.value, 1)));
     }
   };
   showRelevant();
+  const entered = () => {
+    /** @type {Record<string, any>} */
+    const configuration = {};
+    for (const { setting, element } of rows.filter(({ box }) => !box.hidden)) {
+      const names = setting.path.split('.');
+      const parent = names.slice(0, -1).reduce((object, name) => (object[name] ??= {}), configuration);
+      parent[names[names.length - 1]] = parse(setting, element.value);
+    }
+    return configuration;
+  };
+  const isDatabase = type === 'DATABASE';
+  const result = h('div', { role: 'status' });
+  const test = async () => render(result, await runDatabaseTest({ configuration: entered() }).catch(problem));
   ask({
     title: `Configure “${title}”`,
     content: [
       stored.source === 'SETTINGS' && notice('warning', 'This replaces all settings of the provider, on all nodes.'),
-      h('p', 'Changes apply to new logins. Connected clients keep their permissions until you turn the provider off.'),
-      h('div', { onchange: showRelevant }, rows.map(({ box }) => box)),
+      h('p', isDatabase
+        ? 'Changes apply to new logins at once, and to connected clients at their next check.'
+        : 'Changes apply to new logins. Connected clients keep their permissions until you turn the provider off.'),
+      h('div.fields', { onchange: showRelevant }, rows.map(({ box }) => box)),
+      isDatabase && [h('div', button('Test the connection', test)), result],
     ],
     submit: 'Save',
     async run() {
-      /** @type {Record<string, any>} */
-      const configuration = {};
-      for (const { setting, element } of rows.filter(({ box }) => !box.hidden)) {
-        const names = setting.path.split('.');
-        const parent = names.slice(0, -1).reduce((object, name) => (object[name] ??= {}), configuration);
-        parent[names[names.length - 1]] = parse(setting, element.value);
-      }
-      await request('POST', 'mqtt/auth/provider', {}, { type, configuration });
+      await request('POST', 'mqtt/auth/provider', {}, { type, configuration: entered() });
       onSaved();
       return `“${title}” is configured`;
     },

@@ -6,6 +6,7 @@ import { ask } from '../forms.js';
 import { warningFor } from '../impact.js';
 import { live } from '../live.js';
 import { badge, button, notice, prose } from '../ui.js';
+import { testDatabaseLogin } from './database-test.js';
 import { configureProvider, isConfigurable } from './provider-form.js';
 
 const PROVIDERS = {
@@ -13,6 +14,7 @@ const PROVIDERS = {
   X_509: ['Client certificates', 'Certificates that a TLS listener has verified.'],
   JWT: ['JSON Web Tokens', 'A signed token instead of the password.'],
   HTTP: ['HTTP service', 'Your own service decides.'],
+  DATABASE: ['Database', 'Users and topic rules from PostgreSQL, MySQL or Redis.'],
   SCRAM: ['SCRAM', 'For MQTT 5 clients that prove their password without sending it.'],
 };
 
@@ -71,6 +73,7 @@ function configured({ type, enabled: isOn, createdTime }, enabled, anonymous, se
         : button('Turn on', () => turnOn(title, !enabled.length, () => select([...enabled, type]))), ' ',
       position > 0 && type !== 'SCRAM' && button('Ask earlier', () => select(earlier)), ' ',
       isConfigurable(type) && button('Configure', () => configureProvider(type, title, refresh)), ' ',
+      type === 'DATABASE' && button('Test a login', testDatabaseLogin), ' ',
       createdTime > 0 && button('Delete configuration', () => deleteConfiguration(type, title, refresh))));
 }
 
