@@ -33,16 +33,18 @@ pub(super) struct Listener<'a> {
 
 pub(super) fn translate<'a>(root: &'a Value, import: &mut Import) -> Vec<Listener<'a>> {
     let listeners = all_of(root);
-    let is_taken = |port| {
-        let mut exported = listeners.iter().filter(|one| one.config.is_object());
-        exported
-            .any(|one| is_enabled(one.config) && one.bind.is_some_and(|bind| bind.port() == port))
-    };
+    let exported = listeners.iter().filter(|one| one.config.is_object() && is_enabled(one.config));
+    let bound: Vec<SocketAddr> = exported.filter_map(|one| one.bind).collect();
+    let is_taken = |port| bound.iter().any(|bind| bind.port() == port);
+    let is_taken_for_ipv4 = |port| bound.iter().any(|bind| bind.is_ipv4() && bind.port() == port);
     let mut missing = Vec::new();
     for listener in &listeners {
         listener.add_mqtt_settings(import);
         if !listener.config.is_null() {
             listener.add_to(import);
+            if listener.bind.is_some_and(|bind| bind.is_ipv6() && is_taken_for_ipv4(bind.port())) {
+                listener.set("ipv6_only", true, import);
+            }
             continue;
         }
         let is_displaced = |(name, port)| name == listener.name && is_taken(port);

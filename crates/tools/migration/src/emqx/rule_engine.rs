@@ -27,6 +27,13 @@ pub fn translate(config: &Value, import: &mut Import) {
             let statement = statement.as_ref().map_err(String::clone);
             match statement.and_then(|statement| integration(statement, action, config)) {
                 Ok((r#type, configuration)) => {
+                    if accepts_any_certificate(action, config) {
+                        import.stops.push(format!(
+                            "rule {name}: Sluice always verifies the webhook's certificate; unless \
+                             a public CA has issued it, messages wait until you set the \
+                             integration's credentials.caCert (docs/integration-targets.md)"
+                        ));
+                    }
                     import.integrations.push(ImportedIntegration { name, r#type, configuration });
                 }
                 Err(reason) => import.stops.push(format!(
@@ -39,8 +46,9 @@ pub fn translate(config: &Value, import: &mut Import) {
     if !import.integrations.is_empty() {
         import.notes.push(
             "imported rules are integrations now, so test them: SELECT * has fewer fields, \
-             comparisons do not convert text to numbers, reasons for a disconnect have other \
-             names, and republished messages keep their user properties"
+             a missing field is null instead of undefined, comparisons do not convert text to \
+             numbers, reasons for a disconnect have other names, and republished messages keep \
+             their user properties"
                 .into(),
         );
     }
@@ -87,8 +95,7 @@ fn integration(
             ("REPUBLISH", republish(&action["args"], selected)?, body)
         }
         Some(("http" | "webhook", name)) => {
-            let action = &config["actions"]["http"][name];
-            let connector = &config["connectors"]["http"][text(&action["connector"])];
+            let (action, connector) = action_and_connector(name, config);
             ("HTTP", webhook(action, connector, selected)?, text(&action["parameters"]["body"]))
         }
         _ => return Err(format!("the action {name} cannot be translated")),
@@ -135,6 +142,20 @@ fn republish(args: &Value, fields: &Fields) -> Result<Value, String> {
         }
     }
     Ok(settings)
+}
+
+fn action_and_connector<'a>(webhook: &str, config: &'a Value) -> (&'a Value, &'a Value) {
+    let action = &config["actions"]["http"][webhook];
+    (action, &config["connectors"]["http"][text(&action["connector"])])
+}
+
+/// Whether the action calls an HTTPS URL for which verification is not turned on.
+fn accepts_any_certificate(action: &Value, config: &Value) -> bool {
+    let Some((_, name)) = text(action).split_once(':') else { return false };
+    let (_, connector) = action_and_connector(name, config);
+    let tls = &connector["ssl"];
+    text(&connector["url"]).starts_with("https:")
+        && (tls["enable"] != "true" || tls["verify"] != "verify_peer")
 }
 
 fn webhook(action: &Value, connector: &Value, fields: &Fields) -> Result<Value, String> {
