@@ -990,11 +990,18 @@ security:
     # [a list of names, default basic,x509,jwt,http] Order in which Sluice asks the enabled
     # providers (`x509` is `security.mqtt.ssl`). The first to accept or refuse the client decides.
     # If none does, the client is refused, unless it has no credentials and `allow-anonymous` is
-    # `true`. Administrators can change the providers and their order at run time.
+    # `true`. Administrators can change the providers and their order at run time. With the default
+    # value, `database` comes last.
     auth-order: "${SECURITY_MQTT_AUTH_ORDER:basic,x509,jwt,http}"
     # [true or false, default false] Accept a client whose rules deny the topic of its Will, and
     # discard the Will. Otherwise, the client is refused.
     ignore-denied-will: "${SECURITY_MQTT_IGNORE_DENIED_WILL:false}"
+    # [true or false, default false] If an MQTT 3.x client publishes to a denied or reserved topic,
+    # acknowledge, discard and count the message. Otherwise, the client is disconnected.
+    ignore-denied-publish: "${SECURITY_MQTT_IGNORE_DENIED_PUBLISH:false}"
+    # [true or false, default true] A client needs permission for the topics before and after a
+    # rewrite. If `false`, as in EMQX, its topic rules apply only to the topic that it has used.
+    check-rewritten-topics: "${SECURITY_MQTT_CHECK_REWRITTEN_TOPICS:true}"
     basic:
       # [true or false, default false] Check user names, client IDs and passwords.
       enabled: "${SECURITY_MQTT_BASIC_ENABLED:false}"
@@ -1111,9 +1118,96 @@ security:
       # [true or false, default false] Deny publishing or subscribing if the response has no rules
       # for it. Otherwise, all topics are allowed.
       require-rules: "${SECURITY_MQTT_HTTP_REQUIRE_RULES:false}"
+      # [sluice or emqx, default sluice] With `emqx`, Sluice reads responses as EMQX does, and
+      # `headers` can contain placeholders (docs/migration-emqx.md). `rules-after` and `no-match`
+      # then replace `require-rules`.
+      dialect: "${SECURITY_MQTT_HTTP_DIALECT:sluice}"
+      # [a JSON list of rules, default empty] In the dialect `emqx`, topic rules that follow the
+      # `acl` of a response, in the same format.
+      rules-after: "${SECURITY_MQTT_HTTP_RULES_AFTER:}"
+      # [deny or allow, default deny] In the dialect `emqx`, the decision for a topic that no rule
+      # matches.
+      no-match: "${SECURITY_MQTT_HTTP_NO_MATCH:deny}"
       # [ms, 0 to 86400000, default 30000] How long a decision is reused for the same client ID,
       # credentials and IP address. The cache holds 10,000 clients. 0 disables the cache.
       cache-ttl-ms: "${SECURITY_MQTT_HTTP_CACHE_TTL_MS:30000}"
+    database:
+      # [true or false, default false] Read passwords and topic rules from PostgreSQL, MySQL or
+      # Redis (docs/database-logins.md). Requires `url`.
+      enabled: "${SECURITY_MQTT_DATABASE_ENABLED:false}"
+      # [text, default empty] `postgres://HOST:PORT/DATABASE`, `mysql://HOST:PORT/DATABASE` or
+      # `redis://HOST:PORT/NUMBER`, without a user name or a password.
+      url: "${SECURITY_MQTT_DATABASE_URL:}"
+      # [text, default empty] User name for the database. It needs only the right to read.
+      username: "${SECURITY_MQTT_DATABASE_USERNAME:}"
+      # [secret, default empty] Password for the database.
+      password: "${SECURITY_MQTT_DATABASE_PASSWORD:}"
+      # [off, verify, verify-ca or unverified, default off] `verify` checks the server's certificate
+      # and its name, `verify-ca` only the certificate, and `unverified` only encrypts.
+      tls: "${SECURITY_MQTT_DATABASE_TLS:off}"
+      # [text, default empty] Name in the server's certificate. If empty, it is the host in `url`.
+      tls-server-name: "${SECURITY_MQTT_DATABASE_TLS_SERVER_NAME:}"
+      # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
+      # Sluice uses the system trust store.
+      ca-file: "${SECURITY_MQTT_DATABASE_CA_FILE:}"
+      # [text, default empty] PEM file with the client certificate that Sluice presents to the
+      # server, followed by its chain.
+      cert-file: "${SECURITY_MQTT_DATABASE_CERT_FILE:}"
+      # [text, default empty] PEM file with the private key of the client certificate.
+      key-file: "${SECURITY_MQTT_DATABASE_KEY_FILE:}"
+      # [emqx, go-auth or vernemq, default emqx] The broker or plugin for which the tables and
+      # queries were written.
+      convention: "${SECURITY_MQTT_DATABASE_CONVENTION:emqx}"
+      # [text, default empty] Query or Redis command that returns a client's password hash. For
+      # `emqx`, it can contain `$${username}`, `$${clientid}`, `$${cert_common_name}`,
+      # `$${peerhost}` and `$${password}`. Leave all queries empty for `vernemq`, and for `go-auth`
+      # with Redis.
+      login-query: "${SECURITY_MQTT_DATABASE_LOGIN_QUERY:}"
+      # [text, default empty] Optional query that returns true or a positive number for a client
+      # that can use all topics.
+      superuser-query: "${SECURITY_MQTT_DATABASE_SUPERUSER_QUERY:}"
+      # [text, default empty] Query or Redis command that returns a client's topic rules. Without
+      # it, `go-auth` allows all topics.
+      rules-query: "${SECURITY_MQTT_DATABASE_RULES_QUERY:}"
+      # [true or false, default true] Exempt superusers from topic rules.
+      superusers: "${SECURITY_MQTT_DATABASE_SUPERUSERS:true}"
+      # [auto, plain, md5, sha, sha256, sha512, bcrypt or pbkdf2, default auto] Format of the
+      # password hashes. `auto` accepts those that name their format, such as bcrypt, and all those
+      # of `go-auth` and `vernemq`. The other values are EMQX's.
+      hash: "${SECURITY_MQTT_DATABASE_HASH:auto}"
+      # [prefix, suffix or disable, default prefix] Where `plain`, `md5` and the SHA hashes add the
+      # column `salt` to the password.
+      salt-position: "${SECURITY_MQTT_DATABASE_SALT_POSITION:prefix}"
+      # [base64 or utf-8, default base64] Encoding of the salt within the PBKDF2 hashes of
+      # mosquitto-go-auth.
+      salt-encoding: "${SECURITY_MQTT_DATABASE_SALT_ENCODING:base64}"
+      # [md5, sha, sha224, sha256, sha384 or sha512, default sha256] Hash function if `hash` is
+      # `pbkdf2`.
+      pbkdf2-mac: "${SECURITY_MQTT_DATABASE_PBKDF2_MAC:sha256}"
+      # [iterations, 1 to 1000000, default 4096] Iterations if `hash` is `pbkdf2`.
+      pbkdf2-iterations: "${SECURITY_MQTT_DATABASE_PBKDF2_ITERATIONS:4096}"
+      # [deny or allow, default deny] The decision for a topic that no rule matches.
+      no-match: "${SECURITY_MQTT_DATABASE_NO_MATCH:deny}"
+      # [a JSON array, default empty] Rules in EMQX's format that precede those of the database.
+      rules-before: "${SECURITY_MQTT_DATABASE_RULES_BEFORE:}"
+      # [a JSON array, default empty] Rules in EMQX's format that follow those of the database.
+      rules-after: "${SECURITY_MQTT_DATABASE_RULES_AFTER:}"
+      # [text, default empty] For `vernemq`: only rows with this mountpoint count.
+      mountpoint: "${SECURITY_MQTT_DATABASE_MOUNTPOINT:}"
+      # [ms, 10 to 60000, default 5000] Time limit for a query, including the wait for a connection.
+      # After it, the client is refused with 0x88 (MQTT 3.x: return code 3).
+      timeout-ms: "${SECURITY_MQTT_DATABASE_TIMEOUT_MS:5000}"
+      # [connections, 1 to 256, default 8] Maximum number of connections from each node to the
+      # database. Up to 16,384 queries can wait for them.
+      pool-size: "${SECURITY_MQTT_DATABASE_POOL_SIZE:8}"
+      # [ms, 0 to 86400000, default 0] How long logins reuse the answer to a rules query. The
+      # password hash is always read again. The cache holds 16 MiB. 0 disables it.
+      cache-ttl-ms: "${SECURITY_MQTT_DATABASE_CACHE_TTL_MS:0}"
+      # [ms, 0 to 86400000, default 300000] How often Sluice reads the rows of a connected client
+      # again. 0 means never.
+      recheck-interval-ms: "${SECURITY_MQTT_DATABASE_RECHECK_INTERVAL_MS:300000}"
+      # [clients per second, 1 to 100000, default 100] Maximum rate of these checks on each node.
+      recheck-rate: "${SECURITY_MQTT_DATABASE_RECHECK_RATE:100}"
   # Password checks use Argon2id and separate threads, so that they do not delay connected clients.
   # Up to 4096 checks can wait, for up to 10 seconds, and client addresses are served round-robin.
   # When the queue is full, the newest check from the address with the most pending checks is

@@ -34,6 +34,8 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_secu
         anonymous: r.choice("security.allow-anonymous", &Anonymous::CHOICES),
         listeners,
         ignore_denied_will: r.flag("security.mqtt.ignore-denied-will"),
+        ignore_denied_publish: r.flag("security.mqtt.ignore-denied-publish"),
+        check_rewritten_topics: r.flag("security.mqtt.check-rewritten-topics"),
         providers: read_providers(r),
         only_public_addresses: !r.flag("integrations.allow-local-network-hosts"),
         scram: r.flag("security.mqtt.scram.enabled"),

@@ -16,7 +16,7 @@ use sluice_storage::{
     AddressedCopy, AddressedRecord, AppendOutcome, Appended, Batch, BatchBuilder, CopyOrigin,
     Durability, Epoch, Incarnation, LogIncarnation, LogOffset, MessageKind, MessageRef,
     MessageView, NodeId, PacketIdRange, Peers, PendingAppend, Position, Publisher, QueueKey, Row,
-    SessionQueues, Stores, Table, is_integration, pending_append, retained_row,
+    SessionQueues, Stores, Table, pending_append, retained_row,
 };
 use sluice_telemetry::clock;
 use tokio::time::Instant;
@@ -303,7 +303,7 @@ impl ImportWriter {
         let offline = OfflineSession {
             incarnation,
             expiry_s,
-            application: is_integration(client_id.as_str()),
+            application: session.is_application,
             has_left_group: false,
             offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
             owner: owner.as_deref().map(Into::into),
@@ -467,11 +467,7 @@ fn queue_batches(
 }
 
 fn queue_key(session: &ImportedSession) -> QueueKey {
-    let client_id = session.client_id.clone();
-    match is_integration(client_id.as_str()) {
-        true => QueueKey::Application(client_id),
-        false => QueueKey::Device(client_id),
-    }
+    QueueKey::of(&session.client_id, session.is_application)
 }
 
 fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {

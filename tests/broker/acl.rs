@@ -274,6 +274,29 @@ fn rules_apply_to_wills() {
 }
 
 #[test]
+fn a_denied_will_stays_cancelled_after_a_crash() {
+    let (mut broker, operator, id) = with_rules(&allow(&["ok/#"]));
+    let [_online, offline, _allowed] = ["online", "offline", "allowed"].map(|name| {
+        let will = Will::new(format!("ok/{name}"), "gone").delay(3000);
+        Client::connect(&broker, &as_u(Level::V5, name).persistent().will(will))
+    });
+    offline.reset();
+    let narrower = json!({ "userName": "u", "authRules": allow(&["ok/allowed"]) });
+    operator.change_credential(&id, "u", &narrower);
+    broker.eventually("the drops name the Wills", |_| {
+        let drops = sluice_harness::scenarios::browse::ctl(&operator, "drops");
+        drops.contains("ok/online") && drops.contains("ok/offline")
+    });
+    // These requests wait for the locks of the sessions, and the write then follows their rows.
+    for name in ["online", "offline"] {
+        operator.get(&format!("/api/client-session/details?clientId={name}")).ok();
+    }
+    operator.credential("later", &json!({ "userName": "later" }));
+    broker.kill_and_restart();
+    broker.await_metric("lastWillClients", 1.0);
+}
+
+#[test]
 fn deleting_a_credential_cancels_wills_but_a_new_password_does_not() {
     let (broker, operator, id) = with_rules(&allow(&["#"]));
     let mut subscriber = Client::connect(&broker, &all("subscriber"));

@@ -377,7 +377,7 @@ fn invalid_requests_get_an_error_response() {
     let raw_value = json!({ "$serde_json::private::RawValue": r#"{"clientId":"a"}"# });
     let nested = json!({ "name": "x", "credentialsValue": raw_value });
     operator.post(path, &nested).refused(400);
-    let large = json!({ "name": "x".repeat(80_000), "credentialsValue": {} });
+    let large = json!({ "name": "x".repeat(1 << 20), "credentialsValue": {} });
     assert_eq!(operator.post(path, &large).status, 413);
     operator.request("PUT", path, None).refused(405);
     operator.get("/api/nothing").refused(404);

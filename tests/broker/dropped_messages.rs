@@ -35,7 +35,7 @@ fn publish_undeliverable(broker: &Broker) {
     }
     publisher.publish("unused/2", "m", 0);
     publisher.publish("large/1", "m".repeat(200), 1);
-    publisher.publish("$forbidden", "m", 1);
+    publisher.publish("$SYS/forbidden", "m", 1);
     for n in 0..10 {
         publisher.publish("many", n.to_string(), 1);
     }
@@ -58,7 +58,7 @@ fn the_list_of_dropped_messages_matches_the_counter() {
             vec![row("publisher", "unused/1", 3), row("publisher", "unused/2", 1)],
         ),
         ("reason=Packet%20too%20large&direction=OUTBOUND", vec![row("small", "large/1", 1)]),
-        ("topic=%24forb", vec![row("publisher", "$forbidden", 1)]),
+        ("topic=%24SYS", vec![row("publisher", "$SYS/forbidden", 1)]),
         ("reason=Queue%20limit%20exceeded", vec![row("queue", "", 6)]),
         ("clientId=unknown", vec![]),
         (

@@ -32,7 +32,7 @@ fn excess_access(import: &Import) -> Vec<&'static str> {
 
 struct EmptyTbmq;
 
-impl tbmq::RestApi for EmptyTbmq {
+impl sluice_migration::live::RestApi for EmptyTbmq {
     fn get(&mut self, _path: &str) -> Result<Option<Value>, String> {
         Ok(None)
     }

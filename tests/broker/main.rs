@@ -38,6 +38,10 @@ mod ctl_command;
 mod ctl_output;
 mod ctl_times;
 mod data_folder;
+#[cfg(feature = "databases")]
+mod database_drivers;
+#[cfg(feature = "databases")]
+mod database_logins;
 mod delayed;
 mod deployment;
 mod drain;
@@ -50,6 +54,8 @@ mod flow_control_settings;
 mod hibernation;
 mod http_authentication;
 mod import_mistakes;
+#[cfg(feature = "databases")]
+mod import_secrets;
 mod integrations;
 mod jwt;
 mod keepalive;
@@ -65,8 +71,10 @@ mod migration;
 mod migration_from_emqx;
 mod migration_from_tbmq;
 mod migration_in_one_command;
+mod migration_live;
 mod migration_rights;
 mod monitoring;
+mod mosquitto_import;
 mod named_listeners;
 mod open_access;
 mod openapi;

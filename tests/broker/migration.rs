@@ -105,7 +105,7 @@ fn everything_is_imported_from_mosquitto() {
     let settings = format!(
         "allow_anonymous false\npassword_file {path}/passwd\nacl_file {path}/acl\npersistence true\n\
          persistence_location {path}/\nmax_queued_messages 5000\npersistent_client_expiration 2w\n\
-         retain_available true"
+         max_queued_bytes 100000000"
     );
     let mut mosquitto = Mosquitto::start(folder, &settings);
 
@@ -209,7 +209,7 @@ fn check_settings(report: &str) {
     // The queue limit is `max_queued_messages` plus Mosquitto's default of 20 in-flight messages.
     assert!(settings.contains(".limit: 5020\n"), "{settings}");
     assert!(settings.contains(".ttl: 1209600\n"), "{settings}");
-    assert!(notes.contains("retain_available: Sluice has no such setting"), "{notes}");
+    assert!(notes.contains("max_queued_bytes: the number of messages"), "{notes}");
 }
 
 /// Splits an import report into the part with the settings, and the notes about differences.
@@ -237,21 +237,21 @@ fn check_access(broker: &Broker) {
 }
 
 /// Operators have to learn about invalid users before they stop Mosquitto. Sluice must still be
-/// able to start after an import was refused.
+/// able to start after the import.
 #[test]
-fn a_dry_run_reports_users_that_the_import_would_refuse() {
+fn a_dry_run_reports_users_that_will_stop() {
     let mut broker = Broker::start();
     broker.stop();
-    let rules: Vec<_> = (0..129).map(|number| format!("topic write t/{number}\n")).collect();
+    let rules: Vec<_> = (0..8000).map(|number| format!("topic write t/{number}\n")).collect();
     for (passwords, acl, expected) in [
-        (valid_user(), format!("user pump\n{}", rules.concat()), "user pump: rules has more"),
-        ("a:$9$zz$yy\n".into(), String::new(), "user a: the password hash is neither"),
+        (valid_user(), format!("user pump\n{}topic a", rules.concat()), "of its 8001 rules"),
+        ("a:$9$zz$yy\n".into(), String::new(), "user \"a\" cannot log in"),
     ] {
         let config = write_config(broker.folder(), &passwords, &acl);
-        for options in [&["--dry-run"][..], &[]] {
+        for options in [&["--dry-run"], &["--overwrite"]] {
             let output = run_import(&broker, "mosquitto", &config, options);
             let report = text(&output);
-            assert!(!output.status.success() && report.contains(expected), "{options:?}: {report}");
+            assert!(output.status.success() && report.contains(expected), "{options:?}: {report}");
         }
     }
     broker.start_again();

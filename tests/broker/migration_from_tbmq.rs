@@ -152,8 +152,11 @@ fn everything_is_imported_from_the_tbmq_rest_api() {
     let (settings, notes) = settings_and_notes(&report);
     assert!(settings.contains("server.api-dialect: tbmq"), "{settings}");
     assert!(settings.contains("auth-order: jwt,basic,x509,http"), "{settings}");
-    for note in ["credential invalid: ", "payloads, which", "plant/binary", "with JWT", "sessions"]
-    {
+    let (stops, _) = report.split_once("Imported:").unwrap();
+    for stop in ["credential invalid: ", "with JWT", "client-session does not exist"] {
+        assert!(stops.contains(stop), "{stop} is missing in: {stops}");
+    }
+    for note in ["payloads, which", "plant/binary", "queued messages"] {
         assert!(notes.contains(note), "{note} is missing in: {notes}");
     }
     let repeated = text(&import(&broker, &service, "sysadmin", &["--overwrite"]));

@@ -38,7 +38,7 @@ fn salt_and_hash(password: &str) -> [String; 2] {
     [SALT, &hash].map(|bytes| BASE64_STANDARD.encode(bytes))
 }
 
-fn password_line(user: &str, password: &str) -> String {
+pub(crate) fn password_line(user: &str, password: &str) -> String {
     format!("{user}:$7${ITERATIONS}${}\n", salt_and_hash(password).join("$"))
 }
 

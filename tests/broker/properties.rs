@@ -120,7 +120,7 @@ fn responses_respect_the_clients_packet_size() {
     // CONNACK and the first two responses fit into 20 bytes without optional properties. A SUBACK
     // with 40 reason codes does not.
     let mut client = Client::connect(&broker, &small("s", 20));
-    client.publish("$x", "m", 1);
+    client.publish("$s", "m", 1);
     client.subscribe("a/#/b", 0);
     client.send(&wire::subscribe(Level::V5, 9, &[], &[(b"t".as_slice(), 0); 40]));
     let closed = client.expect_close();
@@ -420,8 +420,8 @@ fn properties_arrive_unaltered_on_every_path() {
 fn problem_information_can_be_disabled() {
     let broker = Start::new().env("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", 1).start();
     let mut client = Client::connect(&broker, &Connect::v5("s").with(prop::byte(0x17, 0)));
-    client.send(&wire::publish(Level::V5, QOS_1, "$x", 1, &[], "refused"));
-    client.send(&wire::publish(Level::V5, QOS_2, "$x", 2, &[], "refused"));
+    client.send(&wire::publish(Level::V5, QOS_1, "$s", 1, &[], "refused"));
+    client.send(&wire::publish(Level::V5, QOS_2, "$s", 2, &[], "refused"));
     client.send(&wire::subscribe(Level::V5, 3, &[], &[(b"a", 0), (b"b", 0), (b"#/c", 0)]));
     client.send(&wire::unsubscribe(Level::V5, 4, &[b"none"]));
     client.send(&wire::ack(6, 77));

@@ -1,7 +1,7 @@
 //! A client that reaches a limit, or else the operator, learns which limit it is.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
 use sluice_harness::support::wire::QOS_1;
@@ -59,6 +59,29 @@ fn an_oversized_http_body_is_refused_with_the_limit() {
             "{response}"
         );
     }
+}
+
+#[test]
+fn unfinished_large_bodies_are_limited_but_hold_up_nobody() {
+    let broker = Broker::start();
+    let announce = |host: u8, expected: &[u8; 12]| {
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
+        let socket = socket.unwrap();
+        socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).unwrap();
+        socket.connect(&broker.http_address().into()).unwrap();
+        let mut stream = TcpStream::from(socket);
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let head = "POST /api/mqtt/client/credentials HTTP/1.1\r\nHost: x\r\n\
+                    Content-Length: 100000\r\nExpect: 100-continue\r\n\r\n";
+        stream.write_all(head.as_bytes()).unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        assert_eq!(&status, expected);
+        stream
+    };
+    let _of_one_address = [2; 32].map(|host| announce(host, b"HTTP/1.1 100"));
+    let _of_another = [1; 8].map(|host| announce(host, b"HTTP/1.1 100"));
+    announce(1, b"HTTP/1.1 503");
 }
 
 #[test]

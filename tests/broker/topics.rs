@@ -67,8 +67,8 @@ fn leading_wildcards_do_not_match_dollar_topics() {
     let mut named = Client::connect(&broker, &Connect::v5("named"));
     assert_eq!(named.subscribe("$SYS/broker/connection/+/state", 1), 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-    assert_eq!(publisher.retain("$foo/x", "dollar"), 0x90);
-    // The state topic of a bridge is the only topic with `$` to which a client may publish.
+    assert_eq!(publisher.retain("$foo/x", "dollar"), 0);
+    // The state topic of a bridge is the only topic below `$SYS` to which a client may publish.
     let state_topic = "$SYS/broker/connection/bridge/state";
     publisher.retain(state_topic, "1");
     assert_eq!(named.recv_and_ack().topic(), state_topic);

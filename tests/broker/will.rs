@@ -269,7 +269,7 @@ fn a_will_is_queued_for_an_offline_session() {
     }
 }
 
-/// WIL-10: a CONNECT whose Will Topic begins with `$`, contains a wildcard or is empty is refused,
+/// WIL-10: a CONNECT whose Will Topic is reserved, contains a wildcard or is empty is refused,
 /// and creates no session.
 #[test]
 fn a_will_to_a_forbidden_topic_is_refused() {
@@ -278,7 +278,7 @@ fn a_will_to_a_forbidden_topic_is_refused() {
     watcher.subscribe("$SYS/x", 1);
     watcher.subscribe("#", 1);
     for level in Level::ALL {
-        for topic in ["$SYS/x", "$x", "w/#", "w/+", ""] {
+        for topic in ["$SYS/x", "$delayed/1/x", "w/#", "w/+", ""] {
             let connect = Connect::new(level, "x").will(Will::new(topic, "forbidden").qos(1));
             let mut client = Client::open(&broker, level);
             client.send(&connect.bytes());

@@ -1,8 +1,9 @@
 //! Logins, logouts and API keys apply to all nodes.
 
 use serde_json::{Value, json};
+use sluice_harness::databases::{DatabaseServer, Kind};
 use sluice_harness::operator::{Operator, PASSWORD};
-use sluice_harness::scenarios::revocation as cases;
+use sluice_harness::scenarios::{database_changes, revocation as cases};
 
 use crate::nodes::nodes_with;
 
@@ -16,6 +17,29 @@ fn access_ends_on_all_nodes() {
     cases::a_copied_refresh_token_ends_its_login(a, b);
     cases::a_key_ends_with_the_key_that_made_it(a, b);
     cases::stored_payloads_need_the_grant_and_are_audited(a, b);
+}
+
+#[test]
+#[cfg_attr(not(feature = "databases"), ignore = "needs the feature databases")]
+fn changes_of_the_login_database_apply_on_all_nodes() {
+    let nodes = nodes_with(2, &database_changes::SETTINGS, &database_changes::EXPECTED_LOG);
+    database_changes::changed_rows_apply(&nodes[0], &nodes[1], &DatabaseServer::start(Kind::Redis));
+}
+
+mod long {
+    use sluice_harness::problem_watcher::listed;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
+    fn an_outage_of_the_login_database_is_a_problem_that_ends_by_itself() {
+        let nodes = nodes_with(2, &database_changes::SETTINGS, &database_changes::EXPECTED_LOG);
+        let mut database = DatabaseServer::start(Kind::Redis);
+        database_changes::an_outage_only_postpones_logins(&nodes[0], &nodes[1], &mut database);
+        let admin = Operator::login(&nodes[0]);
+        nodes[0].eventually("its end", |_| listed(&admin, "login-database-failing").is_none());
+    }
 }
 
 #[test]

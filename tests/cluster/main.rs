@@ -21,6 +21,8 @@ mod cluster_backup;
 mod cluster_limits;
 mod contract;
 mod conversion;
+#[cfg(feature = "databases")]
+mod database_fast_login;
 mod delayed;
 mod disk_use;
 mod event_order;
@@ -31,6 +33,7 @@ mod faults;
 mod file_level_backup;
 mod health;
 mod import;
+mod import_live;
 mod integration_queues;
 mod integrations;
 mod kafka_admin;

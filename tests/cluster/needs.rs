@@ -322,6 +322,56 @@ fn a_restart_keeps_the_operators_settings_on_the_topic_of_an_integration() {
 }
 
 #[test]
+fn a_reload_changes_the_settings_of_topics_or_says_why_not() {
+    const CLIENTS: &str = "queue.kafka.app-persisted-msg.topic-properties";
+    const REPLICAS: &str = "queue.kafka.replication-factor";
+    const PACKETS: &str = "listener.tcp.netty.max_payload_size";
+    let (cluster, file) = (Cluster::new(), tempfile::NamedTempFile::new().unwrap());
+    let start = cluster.node().config_file(file.path()).allow_log(WARNING);
+    let start = start.env("STORAGE_CHECK_INTERVAL_MS", 3_600_000);
+    let node = start.env("SECURITY_MQTT_BASIC_ENABLED", true).start();
+    let (operator, kafka) = (Operator::login(&node), &cluster.kafka);
+    let reload = |settings: Value| {
+        std::fs::write(&file, settings.to_string()).unwrap();
+        operator.post("/api/reload", &json!({})).ok()
+    };
+    let integration = cluster.add_integration(&node);
+    let value = json!({ "userName": "app" });
+    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
+    operator.post("/api/mqtt/client/credentials", &body).ok();
+    let topic_of = |id: &str| {
+        let mut client = Client::connect(&node, &Connect::v5(id).user("app").persistent());
+        client.subscribe(id, 1);
+        client.publish(id, "m", 1);
+        eventually("the topic exists", || {
+            let topics = application_topics(cluster.services.kafka(), &cluster.prefix);
+            topics.into_iter().find(|topic| topic.contains(id))
+        })
+    };
+    let [earlier, unlimited] = ["earlier", "unlimited"].map(topic_of);
+    kafka.set(&unlimited, "retention.bytes", "-1");
+    let untouched = || {
+        kafka.await_setting(&unlimited, "retention.bytes", "-1");
+        kafka.await_setting(&integration, "retention.bytes", "123456789");
+    };
+    untouched();
+
+    let higher = "retention.ms:604800000;retention.bytes:3000000000";
+    assert_eq!(reload(json!({ CLIENTS: higher }))["applied"], json!([CLIENTS]));
+    kafka.await_setting(&topic_of("later"), "retention.bytes", "3000000000");
+    untouched();
+
+    let report = reload(json!({ REPLICAS: 3, PACKETS: 20_000_000 }));
+    let refused = report["needsRestart"].as_array().unwrap();
+    assert!([CLIENTS, PACKETS].iter().all(|key| refused.contains(&json!(key))), "{report}");
+    assert!(report["notes"][0].as_str().unwrap().contains("max.message.bytes"));
+    kafka.await_setting(&earlier, "retention.bytes", "3000000000");
+    await_needs(&node, &["kafka-replicas"]);
+    reload(json!({ REPLICAS: 1 }));
+    await_needs(&node, &[]);
+}
+
+#[test]
 fn oauth_is_refused_with_the_alternatives() {
     let mut cluster = Cluster::new();
     let login = "security.protocol:SASL_SSL;sasl.mechanism:OAUTHBEARER";

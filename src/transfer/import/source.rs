@@ -35,6 +35,10 @@ pub(super) struct EmqxArgs {
     /// The archive, for example emqx-export-2026-01-31-12-00-00.000.tar.gz.
     #[arg(value_name = "FILE", required_unless_present = "url")]
     file: Option<PathBuf>,
+    /// Let everybody connect if the archive has neither authenticators nor users. First check that
+    /// EMQX has no authenticator in emqx.conf or the environment, which it does not export.
+    #[arg(long, requires = "file")]
+    allow_anonymous: bool,
     /// Address of EMQX's dashboard, for example http://localhost:18083. Imports the persistent
     /// sessions with their subscriptions.
     #[arg(long, requires = "api_key")]
@@ -82,7 +86,7 @@ impl ImportSource {
 
 impl EmqxArgs {
     fn read(&self, now_s: u64) -> Result<Import, ImportError> {
-        let exported = self.file.as_ref().map(|file| emqx::read(file, now_s));
+        let exported = self.file.as_ref().map(|file| emqx::read(file, now_s, self.allow_anonymous));
         let mut import = exported.transpose()?.unwrap_or_default();
         if let (Some(url), Some(key)) = (&self.url, &self.api_key) {
             let client = RestClient::with_api_key(url, self.ca.as_deref(), key);

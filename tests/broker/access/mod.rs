@@ -3,6 +3,8 @@
 mod accounts;
 mod audit_log;
 mod identity_provider;
+#[cfg(feature = "databases")]
+mod login_database;
 mod openapi_replies;
 mod reload;
 mod revocation;

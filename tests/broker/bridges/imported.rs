@@ -40,11 +40,14 @@ fn dollar_topics_cross_to_a_broker_whose_certificate_has_another_name() {
     let text = format!(
         "allow_anonymous true\nconnection pump\naddress 127.0.0.1:{port}\nbridge_cafile {cert}\n\
          bridge_insecure true\nbridge_alpn mqtt\ntopic $SYS/# out\ntopic $iothub/twin/GET out 1\n\
-         topic twin/res/# in 1 $iothub/ $iothub/"
+         topic twin/res/# in 1 $iothub/ $iothub/\n\
+         connection broken\naddress 127.0.0.1:{port}\nbridge_cafile {cert}.gone\ntopic # in"
     );
     fs::write(&file, text).unwrap();
     let output = run_import(&broker, "mosquitto", &file, &[]);
-    assert!(String::from_utf8_lossy(&output.stdout).contains("bridges: 1\n"), "{output:?}");
+    for part in ["bridges: 1\n", "connection broken: not imported", "own.pem.gone"] {
+        assert!(String::from_utf8_lossy(&output.stdout).contains(part), "{output:?}");
+    }
     broker.start_again();
     let mut device = Client::connect(&broker, &Connect::v311("device"));
     device.publish("$iothub/twin/GET", "request", 1);

@@ -5,7 +5,7 @@ use std::iter::repeat_with;
 use serde_json::json;
 use sluice_harness::support::{Client, Connect, free_port};
 
-use super::setup::{Site, mosquitto, proxy};
+use super::setup::{Site, mosquitto, mosquitto_with, proxy};
 
 const MESSAGES: usize = 60;
 
@@ -68,4 +68,25 @@ fn no_message_overtakes_another_when_connections_break() {
             break;
         }
     }
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn denied_topics_are_passed_visibly_and_do_not_stall_the_bridge() {
+    let (mut site, port) = (Site::start(), free_port());
+    let acl = site.broker.folder().join("acl");
+    std::fs::write(&acl, "topic up/allowed\n").unwrap();
+    let mosquitto = mosquitto_with(port, &format!("acl_file {}", acl.display()));
+    let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    remote.subscribe("up/allowed", 0);
+    site.bridge(port, json!({"topics": [{"pattern": "up/#"}], "qos": 1, "syncRetained": false}));
+    let mut local = site.client("local");
+    local.publish("up/first", "", 1);
+    site.await_text("error", "other topics now pass it");
+    // With a backoff for each, these would take a quarter of an hour.
+    for number in 0..MESSAGES + 20 {
+        local.publish(format!("up/{number}"), "", 0);
+    }
+    local.publish("up/allowed", "reading", 0);
+    assert_eq!(remote.recv_and_ack().payload(), "reading");
 }

@@ -31,6 +31,7 @@ fn assert_kept(policy: &str, expected: &[&str]) {
         local.publish_with("pump/mode", mode, RETAIN, &[]);
     }
     local.publish("pump/hours", "7", 1);
+    site.await_count("lagMessages", 4);
     // An attempt that began before these messages must not be the one that succeeds.
     let retries = site.status("retries").as_u64().unwrap();
     site.broker.eventually("the bridge tries again", |_| {

@@ -51,6 +51,8 @@ fn changes_during_a_pause_reach_both_brokers(version: u8) {
     for client in [&mut local, &mut remote] {
         await_retained(&site, client, "a=remote c=local e=local f=1");
     }
+    site.await_text("notices", "t/a");
+    assert!(!site.status("notices").to_string().contains("t/f"));
 }
 
 #[test]
@@ -128,15 +130,36 @@ fn a_bridge_infers_no_deletions_by_default() {
     local.retain("t/local", "1");
     site.bridge(port, json!({"topics": [{"pattern": "t/#", "direction": "both"}]}));
     await_retained(&site, &mut remote, "local=1 old=1 remote=1");
+    await_retained(&site, &mut local, "local=1 old=1 remote=1");
     site.pause();
     for topic in ["t/local", "t/remote"] {
         remote.publish_with(topic, "", RETAIN, &[]);
     }
     remote.ping();
     site.resume();
-    // The bridge would delete before it sends.
-    await_retained(&site, &mut remote, "local=1 old=1");
-    await_retained(&site, &mut local, "local=1 old=1 remote=1");
+    for client in [&mut remote, &mut local] {
+        await_retained(&site, client, "local=1 old=1 remote=1");
+    }
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn an_outdated_message_of_the_bridge_itself_is_replaced() {
+    let port = free_port();
+    let mosquitto = mosquitto(port);
+    let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    // The user property with which the bridge would have sent it.
+    remote.publish_with("t/mode", "old", RETAIN, b"\x26\0\x0dsluice-bridge\0\x04site");
+    remote.ping();
+    let mut site = Site::start();
+    let mut local = site.client("local");
+    local.retain("t/mode", "new");
+    await_retained(&site, &mut local, "mode=new");
+    let topics = json!([{"pattern": "t/#", "direction": "both"}]);
+    site.bridge(port, json!({"mqttVersion": 5, "topics": topics}));
+    for client in [&mut remote, &mut local] {
+        await_retained(&site, client, "mode=new");
+    }
 }
 
 /// Returns the port of a proxy for an MQTT 3.1.1 broker, which behaves as in [`pause_messages`].

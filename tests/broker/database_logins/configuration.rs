@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 use sluice_harness::databases::PASSWORD;
 use sluice_harness::operator::{self, Operator};
-use sluice_harness::support::Client;
+use sluice_harness::support::{Client, Connect};
 use sluice_harness::tokens::{PROVIDER, answer};
 
 use super::hashes::BCRYPT;
-use super::{Site, UNAVAILABLE, check_access, login, provider};
+use super::{REFUSED, Site, UNAVAILABLE, check_access, login, provider};
 
 #[track_caller]
 fn expect_error(site: &Site, provider: &Value, expected: &str) {
@@ -72,11 +72,21 @@ pub(super) fn the_settings_work(site: &Site) {
 
     let mut broker = start
         .env("SECURITY_MQTT_DATABASE_LOGIN_QUERY", "HGET device:$${clientid} password_hash")
+        .env("SECURITY_ALLOW_ANONYMOUS", true)
+        .env("LISTENER_TCP_UNVERIFIED_USER_CREDENTIAL", "guests")
+        .allow_log("anonymous")
         .allow_log("cannot use the stored configuration")
         .start();
-    Operator::login(&broker).post(&format!("{PROVIDER}/DATABASE/enable"), &json!({})).ok();
+    let operator = Operator::login(&broker);
+    operator.post(&format!("{PROVIDER}/DATABASE/enable"), &json!({})).ok();
     let meter = login("anybody", "meter");
     check_access(&mut Client::connect(&broker, &meter), &["publish 1 meter"], &["publish 1 x"]);
+
+    // Only clients without a row are guests.
+    operator.credential("guests", &json!({ "clientId": "guests" }));
+    let [guest, known] = ["guest", "meter"].map(|id| Connect::v5(id).user(id));
+    let attempts = [guest, known, login("meter", "meter").password("x".repeat(5000))];
+    assert_eq!(attempts.map(|attempt| answer(&broker, &attempt)), [0, REFUSED, REFUSED]);
 
     // A node without the settings must not admit local clients unchecked.
     broker.change_setting("SECURITY_MQTT_DATABASE_URL", "");

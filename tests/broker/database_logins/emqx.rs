@@ -86,7 +86,8 @@ pub(super) fn an_unusable_hash_denies(site: &Site) {
 pub(super) fn placeholders_are_bound(site: &Site) {
     for condition in [
         "username = \"${username}\" AND '${clientid}' = 'c1' AND ${peerhost} = '127.0.0.1'",
-        "username = '%u' /* whose ${row}? */ AND 'it''s $1?' <> ${username} -- that's all",
+        "username = '%u' /* whose ${row}? */ AND 'it''s $1?' <> '%c' -- that's all",
+        "username = ${username} AND 'data' LIKE '%a'",
         "username = ${username} AND ${password} = 's3cret' AND ${cert_common_name} = ''",
     ] {
         let query = format!("SELECT password_hash AS password FROM mqtt_user WHERE {condition}");
@@ -165,6 +166,21 @@ pub(super) fn fixed_rules_surround_the_rows(site: &Site) {
     site.check_access("pump", "guest-1", &["publish 1 log"], &["publish 1 near", "retain 1 state"]);
     site.check_access("pump", "no-guest", &["publish 1 near"], &["publish 2 log"]);
     site.check_access("bare", "b3", &[], &["publish 1 log"]);
+}
+
+pub(super) fn denials_and_blocks_cover_spellings_of_a_name(site: &Site) {
+    let fixed = json!({ "rulesBefore": [
+        { "permission": "deny", "action": "all", "topic": "near", "username": "pump" },
+        { "permission": "allow", "action": "all", "topic": "log", "username": "pump" },
+    ] });
+    site.configure(&[&queries(), &fixed]);
+    let mut client = site.connect("PUMP ", "loud");
+    check_access(&mut client, &["publish 1 state"], &["publish 1 near", "publish 1 log"]);
+    let ctl = |command| sluice_harness::scenarios::browse::ctl(&site.operator, command);
+    ctl("blocks add --by username Pump");
+    client.expect_disconnect(&[0x98]);
+    assert_eq!(["pump", "Pump "].map(|user| site.answer(user, SECRET)), [0x8A; 2]);
+    assert!(ctl("access c publish state --username PUMP").contains("is blocked"));
 }
 
 pub(super) fn rules_beyond_the_limit_allow_nothing(site: &Site) {

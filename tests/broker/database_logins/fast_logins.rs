@@ -1,6 +1,7 @@
 //! Neither a fast login nor the cache outlives the hash in the database.
 
 use serde_json::json;
+use sluice_harness::tokens::PROVIDER;
 
 use super::hashes::{BCRYPT, GO_AUTH, OTHER};
 use super::{REFUSED, SECRET, Site, emqx};
@@ -17,6 +18,19 @@ pub(super) fn spellings_of_a_name_share_a_keyed_hash(site: &Site) {
     site.database.run(&format!("INSERT INTO mqtt_user VALUES ('fan', '{OTHER}', '', false)"));
     site.configure(&[&emqx::queries()]);
     assert_eq!(["fan", "FAN"].map(|user| hashes_for_login(site, user, "other")), [1.0, 0.0]);
+}
+
+/// Otherwise, the response time would show which users exist.
+pub(super) fn each_refusal_costs_one_hash(site: &Site) {
+    site.database.run(&format!("SET lock {}", GO_AUTH[4]));
+    site.configure(&[&json!({ "convention": "go-auth" })]);
+    site.operator.credential("stored", &json!({ "userName": "stored", "password": SECRET }));
+    site.operator.post(&format!("{PROVIDER}/MQTT_BASIC/enable"), &json!({})).ok();
+    let hashes = || site.broker.metric("passwordHashes_total").unwrap();
+    for user in ["lock", "stored", "nobody"] {
+        let before = hashes();
+        assert_eq!((site.answer(user, "guess"), hashes() - before), (REFUSED, 1.0), "{user}");
+    }
 }
 
 pub(super) fn the_cache_keeps_only_rules(site: &Site) {

@@ -3,10 +3,11 @@
 use serde_json::{Value, json};
 use sluice_harness::databases::Kind;
 use sluice_harness::operator;
+use sluice_harness::scenarios::browse::ctl;
 use sluice_harness::tokens::answer;
 
 use super::hashes::{BCRYPT, GO_AUTH, GO_AUTH_UTF_8};
-use super::{REFUSED, SECRET, Site, check_access, login};
+use super::{REFUSED, SECRET, Site, UNAVAILABLE, check_access, login};
 use crate::ctl_command::Ctl;
 
 /// Returns a text for each user and its hash.
@@ -59,6 +60,12 @@ pub(super) fn with_redis(site: &Site) {
     check(site, &json!({ "convention": "go-auth" }));
     site.check_access("lamp", "l2", &["publish 1 own/%u"], &["publish 1 own/lamp"]);
     assert_eq!(site.answer("boss:su", "true"), REFUSED);
+    let access = |user| ctl(&site.operator, &format!("access c subscribe in/b --username {user}"));
+    let allowed = access("lamp");
+    assert!(allowed.contains("lamp:sacls") && !allowed.contains("QoS"), "{allowed}");
+    site.database.run("SET wide:racls text");
+    assert_eq!([SECRET, "guess"].map(|it| site.answer("wide", it)), [UNAVAILABLE, REFUSED]);
+    assert!(access("wide").contains("cannot read the client's rules"));
 }
 
 fn check(site: &Site, configuration: &Value) {
@@ -95,9 +102,9 @@ fn a_csv_file_can_contain_the_hashes_of_go_auth() {
     std::fs::write(&path, format!("username,password_hash\n{lines}")).unwrap();
     let output = ctl.run_with(&["credentials", "import", path.to_str().unwrap()], "");
     assert!(output.status.success(), "{output:?}");
-    for (number, hash) in GO_AUTH.iter().enumerate() {
-        let connect = |password| login(&format!("user-{number}"), "").password(password);
+    for user in users(|name, _| name.to_owned()) {
+        let connect = |password| login(&user, "").password(password);
         let answers = [SECRET, "s3cre"].map(|password| answer(&broker, &connect(password)));
-        assert_eq!(answers, [0, REFUSED], "{hash}");
+        assert_eq!(answers, [0, REFUSED], "{user}");
     }
 }

@@ -40,4 +40,4 @@ pub(super) const GO_AUTH: [&str; 6] = [
     BCRYPT,
 ];
 /// Its salt only looks like Base64.
-pub(super) const GO_AUTH_UTF_8: &str = "PBKDF2$sha256$10$saltsalt$RAyLy9BnZLUCe+fDLwK27nK+aJJo+X2Z";
+pub(super) const GO_AUTH_UTF_8: &str = "PBKDF2$sha512$10$saltsalt$xPrVJqvF7Ndz7eYP2FFVlhenRnksYiDp";

@@ -124,6 +124,7 @@ fn existing_tables_in_mysql_work_unchanged() {
     let site = Site::start(Kind::Mariadb);
     site.check_sql();
     fast_logins::spellings_of_a_name_share_a_keyed_hash(&site);
+    emqx::denials_and_blocks_cover_spellings_of_a_name(&site);
 }
 
 #[test]
@@ -136,6 +137,7 @@ fn existing_keys_in_redis_work_unchanged() {
     configuration::secrets_stay_with_their_server(&site);
     configuration::mistakes_are_refused(&site);
     configuration::the_settings_work(&site);
+    fast_logins::each_refusal_costs_one_hash(&site);
     fast_logins::the_cache_keeps_only_rules(&site);
     fast_logins::survive_a_crash_and_follow_the_row(&mut site);
 }

@@ -57,6 +57,17 @@ pub(super) fn with_redis(site: &Site) {
     });
     site.database.run(&commands.join("\n"));
     check(site);
+    a_delayed_message_is_not_judged_by_another_row(site);
+}
+
+/// The sender has the password of the row for `*`. The row for its ID allows nothing.
+fn a_delayed_message_is_not_judged_by_another_row(site: &Site) {
+    site.database.run(&format!(r#"SET '["m","v7","valve"]' '{{"passhash":"{OTHER}"}}'"#));
+    let mut reader = site.connect("bound", "v4");
+    assert_eq!(reader.subscribe("any", 1), 1);
+    assert_eq!(site.connect("valve", "v7").publish("$delayed/1/any", "later", 1), 0);
+    // Earlier messages may still be on their way.
+    while reader.recv_and_ack().payload() != "later" {}
 }
 
 fn check(site: &Site) {

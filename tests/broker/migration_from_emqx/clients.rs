@@ -88,7 +88,7 @@ fn each_listener_keeps_its_port_and_its_authentication() {
 fn an_unusable_entry_costs_only_itself_and_a_user_keeps_thousands_of_rules() {
     let many = (0..3000).map(|number| format!("{{allow,{{user,\"pump\"}},all,[\"m/{number}\"]}}."));
     let odd =
-        r##"{deny,all,all,["$share/g/#"]}. {allow,all,all,["$share/g/a","a/#/b","\x{e9}"]}."##;
+        r##"{deny,all,all,["$share/g/#"]}. {allow,all,all,["$share/g/a","a/#" "/b","\x{e9}"]}."##;
     let config = with_rules(&format!("{odd} {}", many.collect::<Vec<_>>().join(" ")))
         .replace("name = sha256", "name = plain");
     let users = table([user("pump", "s3cret", "", "false"), user("empty", "", "", "false")]);

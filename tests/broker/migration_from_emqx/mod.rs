@@ -276,12 +276,16 @@ impl Moved {
 
 /// Returns the report, without the name of the temporary folder.
 fn dry_run(config: &str, tables: &[(&str, &[u8])]) -> String {
+    dry_run_with(&[], config, tables)
+}
+
+fn dry_run_with(flags: &[&str], config: &str, tables: &[(&str, &[u8])]) -> String {
     let folder = TempDir::new().unwrap();
     let archive =
         export(folder.path(), &[tables, &[("../cluster.hocon", config.as_bytes())]].concat());
     let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
     command.env_clear().current_dir(&folder).args(["import", "emqx", "--dry-run"]).arg(archive);
-    let output = command.output().unwrap();
+    let output = command.args(flags).output().unwrap();
     assert!(output.status.success(), "{}", text(&output));
     text(&output).replace(folder.path().to_str().unwrap(), "")
 }
@@ -375,8 +379,7 @@ fn a_user_with_a_long_pbkdf2_hash_can_connect() {
 
 #[test]
 fn a_user_with_too_many_rules_is_listed_and_does_not_stop_the_import() {
-    let (_, report) =
-        import(&with_rules(&r#"{allow,{user,"pump"},all,["a"]}."#.repeat(10_001)), &[]);
+    let report = dry_run(&with_rules(&r#"{allow,{user,"pump"},all,["a"]}."#.repeat(10_001)), &[]);
     assert!(
         report.contains("users: 1") && report.contains("user pump: rules has more"),
         "{report}"
@@ -394,11 +397,18 @@ fn settings_with_the_value_zero_are_not_copied() {
 /// there are users, the import therefore assumes that EMQX required authentication.
 #[test]
 fn anonymous_clients_are_allowed_only_without_users() {
-    let (_, report) = import("", &[]);
+    let report = dry_run_with(&["--allow-anonymous"], "", &[]);
     assert!(report.contains("allow-anonymous: false"), "{report}");
-    let config = with_rules("{allow,all}.").replace("user_id_type = username", "enable = false");
-    let (_, report) = import(&config, &[("emqx_authn_mnesia", &table([]))]);
-    assert!(report.contains("allow-anonymous: true") && report.contains("emqx.conf"), "{report}");
+    let disabled = with_rules("{allow,all}.").replace("user_id_type = username", "enable = false");
+    let empty = table([]);
+    let tables = [("emqx_authn_mnesia", &empty[..]), ("emqx_acl", &empty[..])];
+    for config in ["", "authorization.no_match = deny", disabled.as_str()] {
+        let report = dry_run(config, &tables);
+        assert!(!report.contains("anonymous: true"), "{report}");
+        assert!(stops(&report).contains("--allow-anonymous"), "{report}");
+        let report = dry_run_with(&["--allow-anonymous"], config, &tables);
+        assert!(report.contains("anonymous: true"), "{report}");
+    }
 }
 
 #[test]
@@ -414,7 +424,7 @@ fn without_authorization_settings_topics_without_a_rule_are_denied() {
 fn report_for_listeners(listeners: &str) -> String {
     let empty = table([]);
     let tables = [("emqx_authn_mnesia", &empty[..]), ("emqx_acl", &empty[..])];
-    dry_run(&format!("listeners {{\n{listeners}\n}}"), &tables)
+    dry_run_with(&["--allow-anonymous"], &format!("listeners {{\n{listeners}\n}}"), &tables)
 }
 
 #[test]

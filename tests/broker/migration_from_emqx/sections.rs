@@ -1,7 +1,11 @@
 //! Every section of an export is imported, has no effect on clients, or is reported. The names are
 //! those in the schemas of EMQX 5.8 and 6.3.
 
-use super::{atom, dry_run, stops, table, tuple};
+use sluice_harness::http_service::HttpService;
+use sluice_harness::programs::text;
+use sluice_harness::scenarios::live_move::apis;
+
+use super::{atom, dry_run, export, stops, table, tuple};
 
 /// A prefix, and names that are separated by spaces.
 type Names = &'static [(&'static str, &'static str)];
@@ -177,6 +181,19 @@ fn unknown_parts_are_reported_and_unused_ones_are_not() {
 }
 
 #[test]
+fn sessions_with_rewritten_subscriptions_are_reported() {
+    let emqx = HttpService::start(|request| apis::emqx(request, &[apis::emqx_client("c", &[])]));
+    for (action, is_reported) in [("publish", false), ("all", true)] {
+        let folder = tempfile::tempdir().unwrap();
+        let config = format!("rewrite = [{{action={action}, source_topic=a, re=a, dest_topic=b}}]");
+        let archive = export(folder.path(), &[("../cluster.hocon", config.as_bytes())]);
+        let line = format!("{} --dry-run {}", apis::emqx_arguments(emqx.port()), archive.display());
+        let report = text(&apis::import(folder.path(), Vec::new(), &line, apis::SECRET));
+        assert_eq!(stops(&report).contains("after their rewrite"), is_reported, "{report}");
+    }
+}
+
+#[test]
 fn settings_get_their_equivalents() {
     let config = r#"authorization.deny_action = disconnect # a comment
         mqtt {idle_timeout = 1m30s, max_packet_size = 20MB, max_subscriptions = 9}
@@ -201,4 +218,32 @@ fn settings_get_their_equivalents() {
         assert!(report.contains(setting), "{setting} is missing in: {report}");
     }
     assert!(!report.contains("ignore-denied-publish: true"), "{report}");
+}
+
+#[test]
+fn listeners_for_ipv4_and_ipv6_share_a_port() {
+    let config = r#"listeners.tcp {default.bind = 1883, six.bind = ":::1883"}
+        listeners.tcp.both.bind = "[::]:1884""#;
+    let report = dry_run(config, &[]);
+    assert!(report.contains("tcp-six.ipv6_only: true"), "{report}");
+    assert!(!report.contains("tcp-both.ipv6_only"), "{report}");
+}
+
+#[test]
+fn a_webhook_whose_certificate_was_not_verified_is_reported() {
+    for (scheme, tls, is_reported) in [
+        ("https", "enable = true, verify = verify_none", true),
+        ("https", "enable = false, verify = verify_peer", true),
+        ("https", "enable = true, verify = verify_peer", false),
+        ("http", "enable = false", false),
+    ] {
+        let config = format!(
+            r#"connectors.http.site {{url = "{scheme}://127.0.0.1/", ssl {{{tls}}}}}
+               actions.http.call.connector = site
+               rule_engine.rules.doors {{sql = "SELECT qos FROM door", actions = ["http:call"]}}"#
+        );
+        let report = dry_run(&config, &[]);
+        assert!(report.contains("integrations: 1"), "{report}");
+        assert_eq!(stops(&report).contains("rule doors: "), is_reported, "{report}");
+    }
 }

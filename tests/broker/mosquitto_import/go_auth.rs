@@ -22,6 +22,24 @@ fn hash(written_salt: &str) -> String {
 }
 
 #[test]
+fn a_salt_can_have_any_bytes() {
+    let (salt, mut key) = (b"\xff\0\r \xc3", [0; 32]);
+    derive(PBKDF2_HMAC_SHA512, 10.try_into().unwrap(), salt, b"pw", &mut key);
+    let start = b"torn:PBKDF2$sha512$10$a\n\xfe:$AAAA\nfan:PBKDF2$sha512$10$";
+    let end = format!("${}\r\n", BASE64_STANDARD.encode(key));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, [&start[..], &salt[..], end.as_bytes()].concat()).unwrap();
+    let settings = format!(
+        "{PLUGIN}auth_opt_backends files\nauth_opt_hasher_salt_encoding utf-8\n\
+         auth_opt_files_password_path {}",
+        file.path().display()
+    );
+    let broker = Imported::start(&settings, &[]);
+    assert!(broker.report.contains("\"torn\" cannot log in"), "{}", broker.report);
+    assert!(broker.log_in("fan", "pw").is_some() && broker.log_in("fan", "wrong").is_none());
+}
+
+#[test]
 fn the_files_keep_their_meaning() {
     let settings = format!(
         "allow_anonymous true\n{PLUGIN}{FILES}auth_opt_backends files, mongo\n\

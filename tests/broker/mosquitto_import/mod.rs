@@ -3,6 +3,7 @@
 mod go_auth;
 mod options;
 mod rules;
+mod volumes;
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};

@@ -49,6 +49,30 @@ fn a_user_keeps_thousands_of_rules_and_an_unusable_line_costs_only_itself() {
 }
 
 #[test]
+fn a_name_with_two_definitions_costs_only_its_clients() {
+    let line = password_line("", "pw");
+    let user = |name: &str, role: &str| {
+        let hash = line[1..].trim();
+        json!({ "username": name, "encoded_password": hash, "roles": [{ "rolename": role }] })
+    };
+    let denial = json!({ "acltype": "publishClientSend", "topic": "t" });
+    let file = json!({
+        "defaultACLAccess": { "publishClientSend": true },
+        "clients": [user("same", ""), user("same", ""), user("twice", "r"), user("twice", ""),
+            user("holder", "r"), user("member", "")],
+        "roles": [{ "rolename": "r", "acls": [denial] }, { "rolename": "r" }],
+        "groups": [{ "groupname": "g", "clients": [{ "username": "member" }] }, { "groupname": "g" }],
+    });
+    let plugin = "plugin mosquitto_dynamic_security.so\nplugin_opt_config_file roles";
+    let broker = Imported::start(plugin, &[("roles", &file.to_string())]);
+    assert_eq!(broker.report.matches("is defined twice").count(), 3, "{}", broker.report);
+    assert!(broker.log_in("twice", "pw").is_none());
+    for (name, allowed, denied) in [("same", "t", ""), ("holder", "", "t"), ("member", "", "t")] {
+        assert_publishes(&mut broker.log_in(name, "pw").expect(name), allowed, denied);
+    }
+}
+
+#[test]
 fn a_long_list_of_rules_decides_like_a_short_one() {
     use Operation::{All, Publish, Receive, Subscribe, SubscribeLiteral};
     fn path(random: &mut Random, levels: &[&str], starts: &[&str]) -> String {

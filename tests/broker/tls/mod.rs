@@ -1,5 +1,6 @@
 //! TLS with the certificates that OpenSSL's commands create, and with other TLS libraries.
 
+mod algorithms;
 mod certificates;
 mod failures;
 mod openssl;

@@ -7,12 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use sluice_harness::databases::{DatabaseServer, PASSWORD, USER};
 use sluice_harness::operator::Operator;
 use sluice_harness::support::{
     Broker, Client, ClientStream, Connect, Packet, Random, TIMEOUT, Transport, wire,
 };
-
-use super::postgresql::Postgresql;
 
 const THREADS: usize = 50;
 
@@ -57,15 +56,15 @@ impl Device {
     }
 }
 
-fn create_integration(node: &Broker, database: &Postgresql) {
-    database.query(TABLE);
+fn create_integration(node: &Broker, database: &DatabaseServer) {
+    database.run(TABLE);
     let configuration = json!({
         "lifecycleEventTypes": ["CLIENT_CONNECTED", "CLIENT_DISCONNECTED"],
         "fields": { "time": "payload.ts", "device": "clientId", "event": "eventType",
                     "session": "payload.sessionId" },
         "clientConfiguration": {
             "host": "127.0.0.1", "port": database.port(), "database": "postgres", "table": "events",
-            "credentials": { "type": "basic", "username": "sluice" },
+            "credentials": { "type": "basic", "username": USER, "password": PASSWORD },
         },
     });
     let body = json!({ "name": "table", "type": "POSTGRESQL", "configuration": configuration });
@@ -73,7 +72,7 @@ fn create_integration(node: &Broker, database: &Postgresql) {
 }
 
 /// Kills the first node, which also runs the integration.
-pub(super) fn run(nodes: &mut [Broker], database: &Postgresql, count: usize) {
+pub(super) fn run(nodes: &mut [Broker], database: &DatabaseServer, count: usize) {
     create_integration(&nodes[0], database);
     super::catch_up(nodes);
     let device = |n| Device { id: format!("device-{n}"), accepted: 0, connection: None };
@@ -105,10 +104,10 @@ pub(super) fn run(nodes: &mut [Broker], database: &Postgresql, count: usize) {
     }
 }
 
-fn compare(database: &Postgresql, devices: &[Device]) -> Result<(), String> {
-    let states = database.query(STATES);
+fn compare(database: &DatabaseServer, devices: &[Device]) -> Result<(), String> {
+    let states = database.run(STATES);
     let states = BTreeMap::from_iter(states.lines().filter_map(|line| line.split_once('|')));
-    let rows = database.query("SELECT device, event, session FROM events ORDER BY number");
+    let rows = database.run("SELECT device, event, session FROM events ORDER BY number");
     let mut histories: BTreeMap<&str, Vec<(&str, &str)>> = BTreeMap::new();
     for (device, rest) in rows.lines().filter_map(|line| line.split_once('|')) {
         histories.entry(device).or_default().extend(rest.split_once('|'));

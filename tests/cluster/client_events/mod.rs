@@ -1,19 +1,18 @@
 //! Client events and republishing across nodes.
 
 mod fleet;
-mod postgresql;
 
 use serde_json::json;
+use sluice_harness::databases::{DatabaseServer, Kind};
 use sluice_harness::event_sink::Sink;
 use sluice_harness::operator::{Operator, PASSWORD};
 use sluice_harness::support::{Broker, Client, Connect};
 
-use self::postgresql::Postgresql;
 use crate::nodes::nodes_with;
 
-fn start(count: usize) -> (Vec<Broker>, Postgresql) {
+fn start(count: usize) -> (Vec<Broker>, DatabaseServer) {
     let nodes = nodes_with(count, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &["WARN"]);
-    (nodes, Postgresql::start())
+    (nodes, DatabaseServer::start(Kind::Postgresql))
 }
 
 /// A node that accepts a client has read all earlier changes.

@@ -1,5 +1,7 @@
 //! Rewrite rules, sender properties and Sparkplug B across nodes.
 
+mod wills;
+
 use sluice_harness::scenarios::{message_rules as scenarios, rewrite_moves};
 
 use crate::nodes::nodes_with;

@@ -10,6 +10,7 @@
 
 pub mod certificate_authority;
 pub mod crash;
+pub mod databases;
 pub mod event_sink;
 pub mod http_service;
 pub mod load;

@@ -51,6 +51,15 @@ impl Mosquitto {
         self.child.wait().unwrap();
     }
 
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Asks Mosquitto to write its database, and returns before it has done so.
+    pub fn save(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::USR1).unwrap();
+    }
+
     pub fn config_file(&self) -> PathBuf {
         self.folder.path().join("mosquitto.conf")
     }

@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 use crate::support::{Broker, Start};
 
 pub const PASSWORD: &str = "only for the tests";
+/// A change of the rewrite rules can wait twice 17 s for a dead node, and visits all sessions.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// An HTTP response. `body` is null if the response is empty or not JSON.
 #[derive(Debug)]
@@ -84,7 +86,25 @@ impl Operator {
         path: &str,
         body: Option<&str>,
     ) -> Response {
-        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+        self.send(&mut stream, method, path, body);
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).unwrap();
+        let text = String::from_utf8_lossy(&response).into_owned();
+        let (head, body) = text.split_once("\r\n\r\n").expect("an HTTP response");
+        let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
+        let parsed = serde_json::from_str(body).unwrap_or(Value::Null);
+        Response { status, text: text.clone(), body: parsed }
+    }
+
+    /// Does not wait for the response.
+    pub fn start_post(&self, path: &str, body: &Value) -> TcpStream {
+        let mut stream = TcpStream::connect(self.address).unwrap();
+        self.send(&mut stream, "POST", path, Some(&body.to_string()));
+        stream
+    }
+
+    fn send(&self, stream: &mut TcpStream, method: &str, path: &str, body: Option<&str>) {
         let body = body.unwrap_or_default();
         let token = self.token.as_ref().map(|token| format!("Authorization: Bearer {token}\r\n"));
         let kind = if body.is_empty() { "" } else { "Content-Type: application/json\r\n" };
@@ -95,13 +115,6 @@ impl Operator {
              Content-Length: {length}\r\n\r\n{body}"
         )
         .unwrap();
-        let mut response = Vec::new();
-        stream.read_to_end(&mut response).unwrap();
-        let text = String::from_utf8_lossy(&response).into_owned();
-        let (head, body) = text.split_once("\r\n\r\n").expect("an HTTP response");
-        let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
-        let parsed = serde_json::from_str(body).unwrap_or(Value::Null);
-        Response { status, text: text.clone(), body: parsed }
     }
 
     // --- credentials

@@ -69,7 +69,7 @@ impl WriteState {
     /// See [`Outbox::may_receive`].
     pub(super) fn may_receive(&self, topic: &str) -> bool {
         let Some(permits) = &self.settings().permissions else { return !is_client_event(topic) };
-        permits(topic) && self.client_topic(topic).is_none_or(|topic| permits(&topic))
+        permits(topic, self.client_topic(topic).as_deref())
     }
 }
 

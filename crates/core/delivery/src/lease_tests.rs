@@ -223,7 +223,7 @@ async fn many_groups_get_distinct_ids_and_give_them_back() {
 #[tokio::test]
 async fn forbidden_leases_are_declined() {
     let member =
-        Member::new(OutboxSettings { permissions: Some(Arc::new(|_| false)), ..settings(2) });
+        Member::new(OutboxSettings { permissions: Some(Arc::new(|_, _| false)), ..settings(2) });
     member.page(1..4, QoS::ExactlyOnce, 4);
     assert_eq!(member.requests(), [MemberRequest::Decline(vec![1, 2, 3])]);
     assert_eq!(member.outbox.buffered(), 0);

@@ -94,8 +94,9 @@ pub use unacked_group_messages::{GroupCopy, ReturnedMessage};
 pub use writer::write;
 
 /// Decides whether a client may receive messages on a topic. Called for each message just before it
-/// is encoded, so that changed rules apply at once, even to retained and queued messages.
-pub type ReceivePermissions = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+/// is encoded, so that changed rules apply at once, even to retained and queued messages. The
+/// second argument is the topic as the client knows it, if its subscription is rewritten.
+pub type ReceivePermissions = Arc<dyn Fn(&str, Option<&str>) -> bool + Send + Sync>;
 
 /// Properties of a connection that affect sending. They are known after CONNECT, and never change.
 #[derive(Clone)]

@@ -370,7 +370,7 @@ impl Outbox {
             (state.settings().permissions.clone(), state.client_topic(topic))
         };
         match permissions {
-            Some(permits) => permits(topic) && client_topic.is_none_or(|topic| permits(&topic)),
+            Some(permits) => permits(topic, client_topic.as_deref()),
             // Receiving the connect and disconnect events under `$SYS` requires an authorization
             // rule, and anonymous clients have no rules.
             None => !is_client_event(topic),

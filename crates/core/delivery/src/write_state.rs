@@ -460,7 +460,7 @@ impl WriteState {
         let client_topic = client_topic(self, view.topic);
         let topic = client_topic.as_deref().unwrap_or(view.topic);
         if let Some(permits) = &self.settings.permissions
-            && !(permits(view.topic) && (client_topic.is_none() || permits(topic)))
+            && !permits(view.topic, client_topic.as_deref())
         {
             return SendOutcome::Denied;
         }

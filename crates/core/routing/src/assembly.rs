@@ -108,7 +108,7 @@ impl Routing {
         let subscriptions = Arc::new(subscriptions(config, &session_handles).without_dispatcher());
         let retained = RetainedTable::new(config.retained_max_count, config.retained_max_bytes);
         let group_quota = GroupQuota::new(Arc::clone(&subscriptions), Some(GROUP_FILTERS_BYTES));
-        let sender = DirectSender::new(Arc::clone(&limits), Replay::below(LogOffset::ZERO));
+        let sender = DirectSender::new(&limits, Replay::below(LogOffset::ZERO), &subscriptions);
         let unlogged = UnloggedSender::new(
             Arc::clone(&session_handles),
             Arc::clone(&subscriptions),
@@ -190,7 +190,7 @@ impl Assembly {
         let appender = || Arc::clone(&queues.append);
         let backlog_queues = Arc::new(BacklogQueues::new(Arc::clone(&state.backlogs), appender()));
         let store = Arc::new(QueueStore::new(appender(), Arc::clone(&backlog_queues)));
-        let sender = DirectSender::new(Arc::clone(&limits), replay);
+        let sender = DirectSender::new(&limits, replay, &subscriptions);
         Ok(Self {
             session_handles,
             subscriptions,

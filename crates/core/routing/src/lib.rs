@@ -138,6 +138,7 @@ pub use subscriptions::ended::EndedSubscription;
 pub use subscriptions::index::SubscriptionIndex;
 pub use subscriptions::notes::{Note, rewrite_bytes};
 pub use subscriptions::row::SubscriptionRow;
+pub use subscriptions::samples::{FEW_RECIPIENTS, Sample, Samples};
 pub use subscriptions::shared_group::{Group, Policy};
 pub use subscriptions::shares::{SharedSubscription, SharedSubscriptions};
 pub use subscriptions::table::{SubscriptionEntry, Subscriptions, subscription_bytes};

@@ -180,7 +180,7 @@ fn destination(action: Action, text: &str) -> Result<Template, String> {
     if sample.starts_with('$') && !server_prefixes.iter().any(|prefix| sample.starts_with(prefix)) {
         return Err(match sample.starts_with("$s/") || sample.starts_with("$stream/") {
             true => "a replay needs the action subscribe".to_owned(),
-            false => "topics that start with $ are reserved".to_owned(),
+            false => "a rewritten topic cannot start with $".to_owned(),
         });
     }
     let offset = text.strip_prefix("$s/").and_then(|rest| rest.split('/').next());
@@ -226,6 +226,16 @@ impl Rewrites {
 
     pub(crate) fn rules(&self) -> &[Rule] {
         &self.rules
+    }
+
+    pub fn source(&self, index: usize) -> &str {
+        self.rules[index].source()
+    }
+
+    /// Whether a rule can turn the topic `old` into `new`, for some publisher.
+    pub fn may_turn(&self, index: usize, old: &str, new: &str) -> bool {
+        let rule = &self.rules[index];
+        rule.regex().is_ok_and(|regex| regex.is_match(old)) && covers(&rule.results(), new)
     }
 
     /// Names a rule for operators. Its number alone changes with the list.

@@ -13,7 +13,7 @@ use crate::list::{self, RuleError};
 use crate::template::Client;
 
 const CLIENT_ID: &str = "$clientid";
-const USERNAME: &str = "$client_username";
+pub const USERNAME: &str = "$client_username";
 const TIMESTAMP: &str = "$timestamp";
 
 #[derive(Deserialize)]

@@ -1,6 +1,7 @@
 //! Stores each list of rules in one row of the settings table.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use crate::stored_rewrite;
 /// The number is the version of the format.
 const KEY_PREFIX: &str = "message-rules/1/";
 const PAST_KEY: &str = "message-rules/1/past-rewrites";
+const SENDER_SINCE_KEY: &str = "message-rules/1/sender-since";
 /// A list must fit into one request to the REST API.
 const MAX_LIST_BYTES: usize = 64 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,6 +75,8 @@ pub struct RuleStore {
     tables: Weak<dyn TableStore>,
     current: RwLock<Arc<Rules>>,
     past: RwLock<PastRewrites>,
+    /// When the first sender rule took effect, or 0 if an import or an earlier release stored it.
+    sender_since_ms: AtomicU64,
     publish_version: AtomicU32,
     publishers: RwLock<()>,
     /// Serializes the changes on this node, so that each sees the previous one's result.
@@ -85,11 +89,27 @@ impl RuleStore {
     pub fn new(tables: Arc<dyn TableStore>, others: Arc<dyn TableObserver>) -> Arc<Self> {
         let (current, past, publish_version, publishers, writes) = Default::default();
         let tables = Arc::downgrade(&tables);
-        Arc::new(Self { tables, current, past, publish_version, publishers, writes, others })
+        Arc::new(Self {
+            tables,
+            current,
+            past,
+            sender_since_ms: AtomicU64::new(0),
+            publish_version,
+            publishers,
+            writes,
+            others,
+        })
     }
 
     pub fn current(&self) -> Arc<Rules> {
         Arc::clone(&self.current.read())
+    }
+
+    /// Whether the sender properties of a message from this time come from Sluice. While there is
+    /// no sender rule, a publisher can set them itself.
+    pub fn guarded_senders_at(&self, time_ms: u64) -> bool {
+        !self.current.read().sender().is_empty()
+            && time_ms >= self.sender_since_ms.load(Ordering::SeqCst)
     }
 
     /// The recent lists of rewrite rules, if the current one applies until this time.
@@ -128,13 +148,37 @@ impl RuleStore {
         let is_new = self.current().list(kind) != list;
         let checked = tokio::task::spawn_blocking(move || checked_row(kind, list)).await;
         let row = checked.map_err(|_| SaveError::NotConfirmed)??;
-        let (callback, mut pending) = pending_append();
-        let tables = self.tables.upgrade().ok_or(SaveError::NotConfirmed)?;
         let mut rows = vec![row];
         if kind == Kind::Rewrite && is_new {
             let value = Some(self.rewrites_until(clock::wall_ms()).encode().into());
             rows.push(Row { table: Table::Settings, key: PAST_KEY.into(), value });
         }
+        if kind == Kind::Sender && is_new && self.current().sender().is_empty() {
+            // The time is known only afterwards, so a crash leaves its upper limit.
+            rows.insert(0, sender_since_row(clock::wall_ms() + WRITE_TIMEOUT.as_millis() as u64));
+            self.put(rows).await?;
+            return self.put(vec![sender_since_row(clock::wall_ms())]).await;
+        }
+        self.put(rows).await
+    }
+
+    /// Records which clients still have a Will or a delayed message from the rewrite rules that
+    /// were just replaced. No node may use these rules any more.
+    pub async fn note_holders(
+        &self,
+        replaced: &[Value],
+        clients: BTreeSet<String>,
+    ) -> Result<(), SaveError> {
+        let _writing = self.writes.lock().await;
+        let past = self.past.read().clone().with_holders(replaced, clients, clock::wall_ms());
+        let Some(past) = past.filter(|_| !replaced.is_empty()) else { return Ok(()) };
+        let value = Some(past.encode().into());
+        self.put(vec![Row { table: Table::Settings, key: PAST_KEY.into(), value }]).await
+    }
+
+    async fn put(&self, rows: Vec<Row>) -> Result<(), SaveError> {
+        let (callback, mut pending) = pending_append();
+        let tables = self.tables.upgrade().ok_or(SaveError::NotConfirmed)?;
         tables.put(rows, Durability::Durable, callback, 0);
         let outcome = tokio::time::timeout(WRITE_TIMEOUT, pending.outcome()).await;
         let is_stored = matches!(outcome, Ok(AppendOutcome::Stored(_)));
@@ -155,6 +199,10 @@ impl RuleStore {
 
 impl TableObserver for RuleStore {
     fn apply(&self, position: Position, row: &Row) {
+        if row.key == SENDER_SINCE_KEY {
+            let since_ms = row.value.as_ref().and_then(|json| serde_json::from_slice(json).ok());
+            return self.sender_since_ms.store(since_ms.unwrap_or(0), Ordering::SeqCst);
+        }
         if row.key == PAST_KEY {
             let past = row.value.as_ref().and_then(|json| serde_json::from_slice(json).ok());
             *self.past.write() = past.unwrap_or_default();
@@ -168,6 +216,11 @@ impl TableObserver for RuleStore {
             tracing::error!(%error, kind = kind.name(), "skipping rules that cannot be decoded");
         }
     }
+}
+
+fn sender_since_row(since_ms: u64) -> Row {
+    let value = Some(since_ms.to_string().into());
+    Row { table: Table::Settings, key: SENDER_SINCE_KEY.into(), value }
 }
 
 /// Checks a list, and returns the row that stores it. This compiles regular expressions, so it

@@ -10,6 +10,7 @@ use super::database_trial::{DatabaseAnswer, Verdict};
 use super::listener_access::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
 use super::providers::database::{self, ShownRow};
 use super::providers::{BASIC, SCRAM};
+use super::requests::Requests;
 use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
 
 /// Client events are the connect and disconnect events that the broker publishes under `$SYS`.
@@ -214,13 +215,15 @@ impl DatabaseAnswer {
             false if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),
             false => decide(false, "No row of the database matches, so access is denied."),
         }?;
+        let is_publish = query.operation == Operation::Publish;
+        let asked = if is_publish { Requests::PUBLISH } else { Requests::SUBSCRIBE };
         let mut is_partial = false;
         for (rule, row) in rules.rules.iter().flatten().zip(&self.rule_rows) {
             if !rule.matches_query(query)? {
                 continue;
             }
             // A rule for only some QoS levels or retain flags leaves the others to later rules.
-            is_partial |= matches!(rule.operation, Operation::Only(_));
+            is_partial |= matches!(rule.operation, Operation::Only(it) if !it.has_all(asked));
             if allowed == (rule.action == Action::Allow) {
                 decision = AccessDecision { row: Some(ShownRow::clone(row)), ..rule.decision() };
                 break;

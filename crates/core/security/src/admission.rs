@@ -42,10 +42,11 @@ impl Security {
     ) -> Result<Option<Arc<Grant>>, AuthError> {
         self.check_blocked(attempt)?;
         let admitted = self.authenticate(attempt).await;
-        if let Err(error) = &admitted {
-            self.record_rejection(attempt, error);
+        let grant = admitted.inspect_err(|error| self.record_rejection(attempt, error))?;
+        if self.is_blocked_database_user(grant.as_deref()) {
+            return Err(AuthError::new(ReasonCode::Banned, "the client is blocked"));
         }
-        admitted
+        Ok(grant)
     }
 
     pub(super) fn check_blocked(&self, attempt: &ConnectAttempt<'_>) -> Result<(), AuthError> {
@@ -87,6 +88,7 @@ impl Security {
         let mut is_unknown_user = false;
         for provider in providers.ordered.iter().filter(|provider| listener.uses(provider.name)) {
             let name = provider.name;
+            let checks_hashes = name == BASIC || name == database::NAME;
             let outcome = provider.authenticate(attempt, self).await;
             match outcome.map_err(|Busy| AuthError::busy())? {
                 AuthOutcome::Success(identity, credential) => {
@@ -97,6 +99,7 @@ impl Security {
                     // A definite rejection overrides an earlier provider that was unavailable.
                     is_unavailable = false;
                     is_rejected = true;
+                    is_unknown_user &= !checks_hashes;
                     break;
                 }
                 // A later provider could call the right password wrong. Or it could accept the
@@ -110,7 +113,7 @@ impl Security {
                     details.push(format!("{name}: {reason}"));
                 }
                 AuthOutcome::Skipped(reason) => {
-                    is_unknown_user |= name == BASIC || name == database::NAME;
+                    is_unknown_user |= checks_hashes;
                     details.push(format!("{name}: {reason}"));
                 }
             }

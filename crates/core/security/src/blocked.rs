@@ -1,7 +1,7 @@
 //! Blocks clients by client ID, user name, IP address, or a regular expression for one of them.
 //! Blocks are checked before authentication, and also end existing connections.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use sluice_storage::{Position, Row, StorageError, Table, TableObserver};
 use tokio::sync::Notify;
 
 use super::credential::{ENTITY_BYTES, blocklist_regex};
+use super::database_login::folded;
 use super::json_row::{decode, encode};
 
 /// Blocked clients of type REGEX: each is checked at every CONNECT. Further ones are refused.
@@ -108,6 +109,8 @@ pub(super) struct BlockList {
 struct Inner {
     /// By [`Block::id`].
     by_id: BTreeMap<String, Arc<Block>>,
+    /// The [`folded`] value and the ID of each block of a user name.
+    usernames: BTreeSet<(String, String)>,
     /// One address can have several blocks, because it can be written in several ways, such as
     /// `10.1.2.3` and `::ffff:10.1.2.3`.
     addresses: HashMap<IpAddr, Vec<Arc<Block>>, ahash::RandomState>,
@@ -119,7 +122,10 @@ impl Inner {
     fn remove(&mut self, id: &str) {
         let Some(old) = self.by_id.remove(id) else { return };
         match old.kind {
-            BlockType::ClientId | BlockType::Username => {}
+            BlockType::ClientId => {}
+            BlockType::Username => {
+                self.usernames.remove(&(folded(&old.value), id.to_owned()));
+            }
             BlockType::IpAddress => self.addresses.retain(|_, blocks| {
                 blocks.retain(|block| !Arc::ptr_eq(block, &old));
                 !blocks.is_empty()
@@ -146,7 +152,10 @@ impl BlockList {
         let mut inner = self.inner.write();
         inner.remove(&id);
         match block.kind {
-            BlockType::ClientId | BlockType::Username => {}
+            BlockType::ClientId => {}
+            BlockType::Username => {
+                inner.usernames.insert((folded(&block.value), id.clone()));
+            }
             BlockType::IpAddress => {
                 if let Ok(address) = block.value.parse::<IpAddr>() {
                     inner
@@ -207,6 +216,14 @@ impl BlockList {
             is_active(&block) && text(block.target).is_some_and(|text| expression.is_match(text))
         };
         expressions.iter().find(matches).map(|(_, block)| Arc::clone(block))
+    }
+
+    /// Returns a block of any spelling that the login database may take for this user name.
+    pub(super) fn find_spelling(&self, username: Option<&str>, now_ms: u64) -> Option<Arc<Block>> {
+        let (name, inner) = (folded(username?), self.inner.read());
+        let following = inner.usernames.range((name.clone(), String::new())..);
+        let ids = following.take_while(|(other, _)| *other == name).map(|(_, id)| id);
+        ids.filter_map(|id| inner.by_id.get(id)).find(|block| !block.has_expired(now_ms)).cloned()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Block>> {

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sluice_telemetry::clock;
+use sluice_telemetry::{clock, metrics};
 
 use super::Security;
 use super::blocked::{Block, BlockList};
 use super::identity::Grant;
-use super::providers::ANONYMOUS;
+use super::providers::{ANONYMOUS, database};
 use super::rules::{AuthRules, Permissions, PlaceholderValues};
 
 /// Selects the clients that meet any of these conditions.
@@ -62,6 +62,7 @@ impl ClientMatcher {
         let is_blocked = |name| self.blocks.find(client_id, name, address, 0).is_some();
         is_blocked(username)
             || is_blocked(grant.and_then(Grant::username))
+            || self.blocks.find_spelling(grant.and_then(database_user), 0).is_some()
             || grant.map_or(self.selector.anonymous, |grant| self.matches_grant(client_id, grant))
     }
 
@@ -75,7 +76,22 @@ impl ClientMatcher {
     }
 }
 
+fn database_user(grant: &Grant) -> Option<&str> {
+    grant.username().filter(|_| grant.provider() == database::NAME)
+}
+
 impl Security {
+    /// The block of a user of the login database, whatever its case and its trailing spaces.
+    pub fn block_of_database_user(&self, username: Option<&str>) -> Option<Arc<Block>> {
+        self.blocked.find_spelling(username, clock::wall_ms())
+    }
+
+    /// Like [`Self::is_blocked`], for [`Self::block_of_database_user`].
+    pub fn is_blocked_database_user(&self, grant: Option<&Grant>) -> bool {
+        let block = self.block_of_database_user(grant.and_then(database_user));
+        block.inspect(|_| metrics::BLOCKED_REFUSED.inc()).is_some()
+    }
+
     /// The block that applies to a client. Unlike [`Self::is_blocked`], this counts no refusal.
     pub fn block_of(
         &self,

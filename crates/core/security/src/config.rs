@@ -28,6 +28,11 @@ pub struct Config {
     pub listeners: BTreeMap<String, ListenerAccess>,
     /// Whether a Will on a denied topic is discarded. Otherwise, its client is refused.
     pub ignore_denied_will: bool,
+    /// Whether an MQTT 3.x client gets an acknowledgement for a denied message, which is discarded.
+    /// Otherwise, the client is disconnected.
+    pub ignore_denied_publish: bool,
+    /// Whether a client also needs permission for the result of a rewrite.
+    pub check_rewritten_topics: bool,
     /// A file with credentials that Sluice imports at each start.
     pub credentials_file: Option<PathBuf>,
     pub hashing: HashingConfig,
@@ -72,6 +77,8 @@ impl Default for Config {
             anonymous: Anonymous::Loopback,
             listeners: BTreeMap::new(),
             ignore_denied_will: false,
+            ignore_denied_publish: false,
+            check_rewritten_topics: true,
             credentials_file: None,
             hashing: HashingConfig { threads: 1, memory_kib: 64, iterations: 1 },
             fast_login: FastLogin::DefaultKeyFile,

@@ -12,7 +12,6 @@ use super::credential::{
     Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name,
 };
 use super::hashing::hash_error;
-use super::imported_hashes::go_auth_hash;
 use super::management::{ManageError, check_password_length};
 use super::open_access::OpenAccess;
 use super::rules::{AuthRules, Rule};
@@ -282,7 +281,7 @@ impl Security {
                 if let Some(error) = hash_error(&hash) {
                     return Err(ManageError::Invalid(error));
                 }
-                basic.password = Some(go_auth_hash(&hash, false).unwrap_or(hash));
+                basic.password = Some(hash);
             }
             Some(ImportedPassword::Plain(plain)) if !plain.is_empty() || !merges => {
                 check_password_length(&plain)?;

@@ -12,6 +12,7 @@ use sluice_storage::{Position, Row, StorageError, TableObserver};
 use sluice_telemetry::metrics;
 use tokio::sync::Notify;
 
+use super::changed_clients::ChangedClients;
 use super::credential::{Credential, CredentialKey, anchored_regex};
 use super::identity::Grant;
 
@@ -29,6 +30,8 @@ pub(super) struct CredentialStore {
     applying: Mutex<()>,
     /// Notified when a credential is added to `changed`.
     pub(super) changes_added: Notify,
+    /// Also has the clients whose credentials are in the login database.
+    pub(super) changed_clients: ChangedClients,
 }
 
 #[derive(Debug, Default)]
@@ -212,6 +215,7 @@ impl CredentialStore {
             affects_connections |= !grants.is_empty();
             for grant in grants {
                 self.update(&grant);
+                self.changed_clients.add(&grant.client_id);
             }
         }
         affects_connections
@@ -290,8 +294,9 @@ mod tests {
             cn: None,
             owner: None,
             expires_at_ms: None,
+            database_login: None,
         };
-        Grant::new("MQTT_BASIC", identity, "c").expect("the rules are valid")
+        Grant::new("MQTT_BASIC", identity, "c", true).expect("the rules are valid")
     }
 
     /// TBMQ-195: `apply_changes` returns only after a change has reached all connections, even if

@@ -5,6 +5,12 @@ use std::net::IpAddr;
 /// A digest of a row's password hash and salt.
 pub(crate) type Fingerprint = [u8; 16];
 
+/// The same for all user names that differ only in case and trailing spaces, which many collations
+/// ignore.
+pub(crate) fn folded(username: &str) -> String {
+    username.trim_end_matches(' ').to_uppercase()
+}
+
 /// The values of a client that queries and rules can use. The password is not among them.
 #[derive(Clone, Debug)]
 pub(crate) struct Login {

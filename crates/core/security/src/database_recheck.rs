@@ -13,6 +13,7 @@ use sluice_telemetry::{Throttle, metrics};
 use tokio::time::{Instant, sleep_until};
 
 use super::Security;
+use super::changed_clients::ChangedClients;
 use super::identity::Grant;
 use super::providers::database::{Database, Login, Standing};
 
@@ -65,13 +66,16 @@ impl RecheckQueue {
     }
 
     /// Cancel safe: no. The clients that are being checked would never be checked again.
-    async fn run_round(&self, database: &Database, started: Instant) {
+    async fn run_round(&self, database: &Database, started: Instant, changed: &ChangedClients) {
         let next = || {
             if started.elapsed() >= ROUND {
                 return None;
             }
             let (grant, login) = self.pop_due(database.recheck_interval(), started)?;
-            Some(self.check(database, grant, login))
+            Some(async move {
+                self.check(database, Arc::clone(&grant), login).await;
+                changed.add(&grant.client_id);
+            })
         };
         let checks = std::iter::from_fn(next).take(database.recheck_rate() as usize);
         stream::iter(checks).buffer_unordered(PARALLEL_CHECKS).count().await;
@@ -117,7 +121,8 @@ impl Security {
             if let Some(database) = provider.database().await
                 && !database.recheck_interval().is_zero()
             {
-                self.database_clients.run_round(database, started).await;
+                let changed = &self.credentials.changed_clients;
+                self.database_clients.run_round(database, started, changed).await;
             }
             sleep_until(started + ROUND).await;
         }

@@ -96,6 +96,9 @@ impl DelayedSender {
             return Err(Cancellation::Blocked);
         }
         let rules = if self.is_from_database {
+            if security.block_of_database_user(username).is_some() {
+                return Err(Cancellation::Blocked);
+            }
             match self.look_up(security, client_id, started) {
                 Some(Standing::Valid(rules)) => rules,
                 Some(Standing::Deleted) => return Err(Cancellation::CredentialDeleted),

@@ -160,7 +160,7 @@ pub struct Grant {
     /// The version of the client's credential that the permissions come from. The credential store
     /// sets and updates it. `None`: the client did not authenticate with a stored credential.
     pub(super) credential: Mutex<Option<Arc<Credential>>>,
-    client_id: Arc<str>,
+    pub(super) client_id: Arc<str>,
     username: Option<Arc<str>>,
     is_username_verified: bool,
     cn: Option<Arc<str>>,
@@ -175,7 +175,7 @@ pub struct Grant {
     credential_deleted: AtomicBool,
     retired: AtomicBool,
     checks_rewritten_topics: bool,
-    /// The topic of the Will after and before a rewrite, if the rules apply only to the latter.
+    /// The topic of the Will after and before any rewrite, if the rules apply only to the latter.
     rewritten_will: OnceLock<Box<(String, String)>>,
 }
 
@@ -249,8 +249,12 @@ impl Grant {
     /// does not, because such a client is still trusted, and others must know that it is offline.
     pub fn may_publish_will(&self, topic: &str) -> bool {
         let rewrite = self.rewritten_will.get().filter(|topics| topics.0 == topic);
-        let topic = rewrite.map_or(topic, |topics| &topics.1);
-        !self.credential_deleted.load(Ordering::Acquire) && self.may_publish(topic)
+        let is_allowed = match rewrite {
+            Some(topics) => self.may_publish(&topics.1),
+            // The original topic of an earlier connection's Will is unknown, and was allowed then.
+            None => !self.checks_rewritten(topic) || self.may_publish(topic),
+        };
+        is_allowed && !self.credential_deleted.load(Ordering::Acquire)
     }
 
     /// Whether the rules also apply to this result of a rewrite.

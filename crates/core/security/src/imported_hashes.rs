@@ -37,6 +37,8 @@ pub(super) enum ImportedHash {
         stored: SaltAndHash,
     },
     Pbkdf2(Pbkdf2Hash),
+    /// A hash of mosquitto-go-auth does not say whether its salt is Base64, or only looks like it.
+    EitherPbkdf2([Pbkdf2Hash; 2]),
     Bcrypt {
         cost: u32,
         /// The whole hash, including its prefix and cost.
@@ -53,8 +55,10 @@ pub(super) struct SaltAndHash {
 impl ImportedHash {
     /// Returns `None` if the text has none of the formats above.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        if let Some(hash) = Pbkdf2Hash::of_go_auth(text.as_bytes(), false) {
-            return Some(Self::Pbkdf2(hash));
+        match [false, true].map(|is_raw| Pbkdf2Hash::of_go_auth(text.as_bytes(), is_raw)) {
+            [Some(decoded), Some(raw)] if decoded == raw => return Some(Self::Pbkdf2(raw)),
+            [Some(decoded), Some(raw)] => return Some(Self::EitherPbkdf2([decoded, raw])),
+            _ => {}
         }
         let parts = split_fields(text.strip_prefix('$')?)?;
         let positive = |text: &str| text.parse().ok().filter(|number: &u32| *number > 0);
@@ -106,6 +110,7 @@ impl ImportedHash {
                 stored.matches(&function.digest(&parts.concat()))
             }
             Self::Pbkdf2(hash) => hash.matches(password),
+            Self::EitherPbkdf2(hashes) => hashes.iter().any(|hash| hash.matches(password)),
             Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
         }
     }
@@ -114,7 +119,9 @@ impl ImportedHash {
     pub(super) fn cost_error(&self) -> Option<String> {
         let (name, cost, max) = match self {
             Self::Digest { .. } => return None,
-            Self::Pbkdf2(hash) => ("iterations", hash.iterations.get(), IMPORTED_HASH_ITERATIONS),
+            Self::Pbkdf2(hash) | Self::EitherPbkdf2([hash, _]) => {
+                ("iterations", hash.iterations.get(), IMPORTED_HASH_ITERATIONS)
+            }
             Self::Bcrypt { cost, .. } => ("cost", *cost, IMPORTED_HASH_COST),
         };
         let text =

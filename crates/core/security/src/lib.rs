@@ -18,11 +18,14 @@
 //! |---|---|---|
 //! | security | 1 | applies changes to credentials and blocked clients, and removes expired entries |
 //! | the provider's name | 1 per provider | does background work, such as refreshing the keys for JSON Web Tokens |
+//! | login rechecks | 1 | applies changes in the login database to connected clients |
+//! | login database | 1 | reports a problem while that database fails |
 //! | hashing threads | one fewer than the processors, but at least 1 (`security.password-hashing.threads`) | check passwords and signatures |
 
 mod access_explanation;
 mod admission;
 mod blocked;
+mod changed_clients;
 mod client_passwords;
 mod client_selector;
 mod config;
@@ -31,12 +34,18 @@ mod credential_import;
 mod credential_store;
 mod credentials_file;
 mod credentials_file_sync;
+mod database_login;
+mod database_outage;
+mod database_recheck;
+mod database_trial;
 pub mod definition;
 mod delayed_sender;
 mod durable_put;
 mod enhanced;
 mod expression;
 mod filter_expression;
+mod filter_index;
+mod hash_function;
 mod hashing;
 mod identity;
 mod imported_hashes;
@@ -50,16 +59,19 @@ mod management;
 mod management_tests;
 mod open_access;
 mod open_access_defaults;
+mod pbkdf2_hash;
 mod provider_management;
 mod provider_selection;
 mod providers;
 pub mod raw_value_key;
+mod requests;
 mod rules;
 #[cfg(test)]
 mod rules_reference_tests;
 #[cfg(test)]
 mod rules_tests;
 mod scram;
+mod shared_cache;
 mod signatures;
 mod template;
 mod unauthorized;
@@ -80,6 +92,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use blocked::BlockList;
 use credential_store::CredentialStore;
 use credentials_file_sync::Fingerprint;
+use database_recheck::RecheckQueue;
 use installation_key::InstallationKey;
 use keyed_hashes::KeyedHashes;
 use provider_selection::ProviderSelection;
@@ -97,6 +110,7 @@ pub use credential_import::{
     CheckedCredential, CredentialChange, ImportReport, ImportedCredential, ImportedPassword,
 };
 pub use credentials_file::check_credentials_file;
+pub use database_trial::{DatabaseAnswer, DatabaseTrial, TrialClient, Verdict};
 pub use delayed_sender::{DelayedSender, SenderCheck};
 pub use durable_put::put_cache_rows;
 pub use filter_expression::expressions_for;
@@ -105,17 +119,22 @@ pub use identity::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
     owner_of_user,
 };
+pub use imported_hashes::go_auth_hash;
 pub use listener_access::{Anonymous, ListenerAccess};
 pub use login_key::LoginKey;
 pub use management::{CredentialDraft, ManageError, check_password_length};
 pub use open_access::OpenAccess;
 pub use provider_selection::{EnabledProviders, ProviderState};
+pub use providers::database::check_database_configuration;
 pub use providers::jwt::claims::find as find_claim;
 pub use providers::jwt::decode_header;
 pub use providers::jwt::key_set::{JwksKey, KeySet};
 pub use providers::stored::{Configurable, StoredProvider};
 pub use providers::{ConfiguredProvider, provider_settings, read_providers};
-pub use rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule, as_filter};
+pub use requests::Requests;
+pub use rules::{
+    Action, AuthRules, MAX_RULES, Operation, Permissions, PlaceholderValues, Rule, as_filter,
+};
 pub use scram::ScramExchange;
 pub use unauthorized::UnauthorizedClient;
 
@@ -135,6 +154,7 @@ pub struct Security {
     blocked: Arc<BlockList>,
     installation_key: Arc<InstallationKey>,
     providers: Arc<ProviderSelection>,
+    database_clients: RecheckQueue,
     unauthorized: UnauthorizedClients,
     /// Serializes administrative changes on this node, so that each sees the previous one's result.
     writes: Mutex<()>,
@@ -202,6 +222,7 @@ impl Security {
             blocked: Arc::default(),
             installation_key: Arc::default(),
             providers: Arc::new(providers),
+            database_clients: RecheckQueue::default(),
             unauthorized: UnauthorizedClients::default(),
             writes: Mutex::default(),
             permissions_changed,
@@ -250,10 +271,13 @@ impl Security {
         Ok(())
     }
 
-    /// Starts the background tasks: one that applies changed credentials and new blocks to existing
-    /// connections, and one per authentication provider.
+    /// Starts the background tasks, which the description of the crate lists.
     pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
-        let mut tasks = vec![task::spawn_essential("security", Arc::clone(self).apply_changes())];
+        let mut tasks = vec![
+            task::spawn_essential("security", Arc::clone(self).apply_changes()),
+            task::spawn_essential("login rechecks", Arc::clone(self).recheck_database_clients()),
+            task::spawn("login database", Arc::clone(self).report_database_outages()),
+        ];
         for name in self.providers.possible_names() {
             tasks.push(task::spawn(name, Arc::clone(self).run_provider(name)));
         }
@@ -301,6 +325,11 @@ impl Security {
 
     fn recheck_connections(&self) {
         self.permissions_changed.send_replace(());
+    }
+
+    /// Waits until grants may have changed, and returns their client IDs, to only one caller.
+    pub async fn changed_clients(&self) -> Vec<Arc<str>> {
+        Vec::from_iter(self.credentials.changed_clients.take().await)
     }
 
     /// Returns a receiver that is notified when existing connections must be rechecked.

@@ -13,10 +13,14 @@ use super::Security;
 use super::config::Config;
 use super::json_row::{decode, encode};
 use super::providers::stored::{Configurable, StoredProvider};
-use super::providers::{ConfiguredProvider, SCRAM};
+use super::providers::{Authenticator, BASIC, ConfiguredProvider, SCRAM, X509};
 
 const SELECTION_ROW_KEY: &str = "authentication-providers";
 const CONFIGURATION_ROW_PREFIX: &str = "authentication-provider/";
+/// A release that does not know the database provider ignores its name. Left without any provider,
+/// it would admit clients unchecked. So such a selection ends with these names: the earlier release
+/// enables SCRAM, which accepts no plain CONNECT, and this one removes both names.
+const STAND_IN: [&str; 2] = [SCRAM, "(SCRAM stands in for DATABASE)"];
 
 /// The enabled providers.
 pub struct EnabledProviders {
@@ -105,6 +109,9 @@ impl ProviderSelection {
             (Some(kind), None) => drop(state.stored.remove(&kind)),
             (None, Some(value)) => {
                 state.selected = decode(value, "authentication providers")?;
+                if state.selected.last().is_some_and(|name| name == STAND_IN[1]) {
+                    state.selected.retain(|name| !STAND_IN.contains(&name.as_str()));
+                }
                 tracing::info!(
                     enabled = state.selected.join(","),
                     "using the authentication providers that an administrator selected; this \
@@ -113,7 +120,8 @@ impl ProviderSelection {
             }
             (None, None) => state.selected.clone_from(&self.enabled_by_settings),
         }
-        let ordered = state.selected.iter().filter_map(|name| self.find(&state, name)).collect();
+        let find = |name: &String| self.find(&state, name).or_else(|| missing_database(name));
+        let ordered = state.selected.iter().filter_map(find).collect();
         let scram = state.selected.iter().any(|name| name == SCRAM);
         state.enabled = Arc::new(EnabledProviders { ordered, scram });
         drop(state);
@@ -124,6 +132,11 @@ impl ProviderSelection {
     fn find(&self, state: &State, name: &str) -> Option<ConfiguredProvider> {
         let stored = state.stored.values().map(|(_, provider)| provider);
         stored.chain(&self.from_settings).find(|provider| provider.name == name).cloned()
+    }
+
+    /// The provider in its current configuration, even if it is disabled.
+    pub(super) fn configured(&self, name: &str) -> Option<Arc<dyn Authenticator>> {
+        self.find(&self.state.read(), name).map(|provider| provider.authenticator)
     }
 
     /// A selected provider may have settings on other nodes, but not on this one.
@@ -184,15 +197,33 @@ impl Security {
         Arc::clone(&self.providers.state.read().enabled)
     }
 
+    fn enabled_provider(&self, name: &str) -> Option<Arc<dyn Authenticator>> {
+        let enabled = self.enabled_providers();
+        let provider = enabled.ordered.iter().find(|provider| provider.name == name)?;
+        Some(Arc::clone(&provider.authenticator))
+    }
+
+    /// `None`: it is disabled.
+    pub(super) fn database_provider(&self) -> Option<Arc<dyn Authenticator>> {
+        self.enabled_provider(Configurable::Database.name())
+    }
+
+    pub(super) async fn wait_for_database_provider(&self) -> Arc<dyn Authenticator> {
+        let mut changes = self.permission_changes();
+        loop {
+            if let Some(provider) = self.database_provider() {
+                return provider;
+            }
+            // This cannot fail, because `self` has the sender.
+            changes.changed().await.ok();
+        }
+    }
+
     /// Runs the background work of a provider while it is enabled, and starts it again when the
     /// provider's configuration changes.
     pub(super) async fn run_provider(self: Arc<Self>, name: &'static str) {
         let mut changes = self.permission_changes();
-        let current = || {
-            let enabled = self.enabled_providers();
-            let provider = enabled.ordered.iter().find(|provider| provider.name == name)?;
-            Some(Arc::clone(&provider.authenticator))
-        };
+        let current = || self.enabled_provider(name);
         while changes.wait_for(|()| current().is_some()).await.is_ok() {
             let Some(running) = current() else { continue };
             let work = async {
@@ -209,7 +240,21 @@ impl Security {
 }
 
 pub(super) fn selection_row(names: Option<&[String]>) -> Row {
+    let names = names.map(|names| {
+        let mut names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let has_built_in = [BASIC, X509, SCRAM].iter().any(|name| names.contains(name));
+        if names.contains(&Configurable::Database.name()) && !has_built_in {
+            names.extend(STAND_IN);
+        }
+        names
+    });
     Row { table: Table::Settings, key: SELECTION_ROW_KEY.into(), value: names.as_ref().map(encode) }
+}
+
+/// If only other nodes have the settings of the database, it is unavailable here, rather than off.
+fn missing_database(name: &str) -> Option<ConfiguredProvider> {
+    let kind = Configurable::named(name).filter(|kind| *kind == Configurable::Database)?;
+    Some(StoredProvider::new(serde_json::json!({}), None).ok()?.provider(kind, true))
 }
 
 pub(super) fn configuration_row(kind: Configurable, stored: Option<&StoredProvider>) -> Row {

@@ -8,10 +8,11 @@ use sluice_mqtt::{
     ClientId, ProtocolVersion, QoS, RetainHandling, SubscriptionOptions, TopicFilter,
 };
 use sluice_routing::{SubscriptionRow, Subscriptions};
+use sluice_rules::RuleStore;
 use sluice_storage::facts::Journal;
 use sluice_storage::{
-    Durability, Epoch, INTEGRATION_PREFIX, Incarnation, IntegrationQueues, NodeId, Publisher,
-    QueueKey, QueueState, Row, StorageError, Table,
+    Durability, Epoch, INTEGRATION_PREFIX, Incarnation, IntegrationQueues, NodeId, Peers,
+    Publisher, QueueKey, QueueState, Row, StorageError, Table,
 };
 use sluice_telemetry::clock;
 
@@ -67,6 +68,8 @@ pub struct IntegrationSessions {
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     retained: Arc<RetainedMessages>,
+    rules: Arc<RuleStore>,
+    peers: Option<Arc<Peers>>,
     journal: Journal,
     buffer_bytes: usize,
 }
@@ -90,6 +93,8 @@ impl IntegrationSessions {
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             retained: RetainedMessages::new(dependencies),
+            rules: Arc::clone(&dependencies.rules),
+            peers: dependencies.peers.clone(),
             journal: dependencies.journal.clone(),
             buffer_bytes: dependencies.config.integration_buffer_bytes,
         })
@@ -98,6 +103,16 @@ impl IntegrationSessions {
     /// How many bytes of messages an integration may read ahead from its queue.
     pub fn buffer_bytes(&self) -> usize {
         self.buffer_bytes
+    }
+
+    pub fn rules(&self) -> &Arc<RuleStore> {
+        &self.rules
+    }
+
+    /// The name of a live node that runs release bfd615f7, if there is one.
+    pub fn node_of_earlier_release(&self) -> Option<String> {
+        let members = self.peers.as_ref()?.members();
+        members.alive().find(|(_, member)| !member.run.knows_bursts()).map(|(name, _)| name.into())
     }
 
     pub fn journal(&self) -> &Journal {

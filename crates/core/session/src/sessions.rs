@@ -68,6 +68,10 @@ impl Sessions {
                 "permission changes",
                 Arc::clone(&parts.checks).apply_permission_changes(),
             ),
+            task::spawn_essential(
+                "denied wills",
+                Arc::clone(&parts.checks).cancel_denied_wills(Arc::clone(&parts.lifecycle)),
+            ),
             task::spawn_essential("clock check", Arc::clone(&parts.clock_check).run()),
         ];
         tasks.push(match &parts.ownership {

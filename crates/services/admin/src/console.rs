@@ -54,6 +54,7 @@ static FILES: &[(&str, &[u8])] = files! {
     "pages/connect-device.js"
     "pages/credential-import.js"
     "pages/credentials.js"
+    "pages/database-test.js"
     "pages/delayed.js"
     "pages/dropped.js"
     "pages/deliveries.js"

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::DefaultBodyLimit;
 use axum::middleware;
 use sluice_listener::TlsServer;
 use tokio::net::TcpListener;
@@ -16,7 +15,7 @@ use crate::api::{self, Api};
 use crate::config::Config;
 use crate::health::HealthSource;
 use crate::http::connection;
-use crate::http::request::{ADMIN_BODY_BYTES, buffer_request};
+use crate::http::request::buffer_request;
 
 /// How long a shutdown waits for HTTP responses.
 const ADMIN_STOP_MS: u64 = 2_000;
@@ -82,9 +81,7 @@ impl Admin {
         if let Some(api) = api {
             router = router.merge(api::router(api, config.dialect));
         }
-        let router = router
-            .layer(middleware::from_fn(buffer_request))
-            .layer(DefaultBodyLimit::max(ADMIN_BODY_BYTES));
+        let router = router.layer(middleware::from_fn(buffer_request));
         Ok(Admin { listener, tls_server, router })
     }
 

@@ -27,6 +27,7 @@ mod json;
 mod kafka;
 mod message;
 mod mqtt;
+mod new_features;
 mod output;
 #[cfg(feature = "postgresql")]
 mod postgresql;
@@ -56,6 +57,7 @@ pub use http::without_response_body;
 pub use inbox::{Inbox, LocalPublisher, NotPublished, RetainedMessage, StoreFuture, TopicPages};
 pub use message::{Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
+pub use new_features::new_feature;
 
 /// In an error, the words of a database function follow this. They can quote a payload.
 pub const TRIGGER_FAILED: &str = "a trigger or function of the database has failed";

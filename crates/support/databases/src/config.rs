@@ -49,7 +49,7 @@ pub struct DatabaseConfig {
     pub tls: Option<TlsConfig>,
     /// The maximum number of connections.
     pub pool_size: usize,
-    /// How many queries may wait for a connection. Further ones fail at once.
+    /// How many queries may wait behind others of their source. Further ones fail at once.
     pub max_waiting: usize,
     /// The time for a query, including the time to wait for a connection and to open it.
     pub timeout: Duration,

@@ -23,6 +23,7 @@ mod drivers;
 mod pool;
 mod query;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use config::{ConfigError, DatabaseConfig, Driver, TlsConfig};
@@ -45,14 +46,15 @@ impl Database {
 
     /// The statement refers to the parameters as `$1` in PostgreSQL, and as `?` in MySQL. For Redis,
     /// it is one of [`REDIS_COMMANDS`], and the parameters are its arguments. If a connection
-    /// breaks, the statement can run twice.
+    /// breaks, the statement can run twice. The queries of different `source`s take turns.
     ///
     /// Cancel safe: yes.
     pub async fn query(
         &self,
+        source: Option<IpAddr>,
         statement: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Rows, QueryError> {
-        self.0.run(Query::new(statement, parameters)).await
+        self.0.run(source, Query::new(statement, parameters)).await
     }
 }

@@ -9,7 +9,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use sluice_tls::{Peer, explain};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
@@ -43,6 +43,8 @@ pub enum ConnectError {
     Tls(rustls::Error),
     #[error("TLS handshake failed: {0}; check that this port uses TLS")]
     NotTls(io::Error),
+    #[error("the server does not support TLS")]
+    TlsDeclined,
 }
 
 impl ConnectError {
@@ -86,6 +88,22 @@ impl Endpoint {
         let name = ServerName::try_from(self.host.clone()).map_err(|_| ConnectError::ServerName)?;
         let encrypted = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
         Ok(Box::new(encrypted.map_err(ConnectError::from_handshake)?))
+    }
+
+    /// Like [`Self::start_tls`], but first asks the server for TLS, as PostgreSQL requires.
+    pub async fn start_postgresql_tls(
+        &self,
+        mut stream: TcpStream,
+    ) -> Result<Box<dyn Connection>, ConnectError> {
+        const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+        const SSL_ACCEPTED: u8 = b'S';
+        if self.tls.is_some() {
+            stream.write_all(&SSL_REQUEST).await.map_err(ConnectError::Connect)?;
+            if stream.read_u8().await.map_err(ConnectError::Connect)? != SSL_ACCEPTED {
+                return Err(ConnectError::TlsDeclined);
+            }
+        }
+        self.start_tls(stream).await
     }
 
     /// Returns the addresses of the server. Private addresses are filtered out here rather than

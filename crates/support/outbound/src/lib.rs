@@ -17,7 +17,7 @@ pub use http::{
 };
 pub use kafka_trust::kafka_trust_default;
 pub use sluice_tls::Pem;
-pub use tls::OutboundTlsConfig;
+pub use tls::{OutboundTlsConfig, Verification};
 
 /// A setting of an outbound connection is invalid. Each variant contains the reason.
 #[derive(Debug, thiserror::Error)]

@@ -19,10 +19,12 @@ named_values! {
     /// `docs/problems.md` says when each kind begins and ends.
     pub enum ProblemKind {
         LoginsFailing = "logins-failing",
+        LoginDatabaseFailing = "login-database-failing",
         TlsFailing = "tls-failing",
         MassDisconnect = "mass-disconnect",
         DuplicateClientId = "duplicate-client-id",
         MessagesLost = "messages-lost",
+        MessagesDiverted = "messages-diverted",
         SubscriberGone = "subscriber-gone",
         SlowSubscriber = "slow-subscriber",
         QueueNearlyFull = "queue-nearly-full",

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
+use super::access::AccessArgs;
 use super::delayed::DelayedCommand;
 use super::explain::ExplainArgs;
 use super::history::HistoryCommand;
@@ -590,22 +591,6 @@ pub(crate) struct DeadLettersArgs {
     /// Delete the selected messages.
     #[arg(long)]
     pub(crate) delete: bool,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum OperationArg {
-    Publish,
-    Subscribe,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct AccessArgs {
-    pub(crate) client_id: String,
-    pub(crate) operation: OperationArg,
-    pub(crate) topic: String,
-    /// User name with which the client connects.
-    #[arg(long)]
-    pub(crate) username: Option<String>,
 }
 
 #[derive(Debug, Args)]

@@ -94,19 +94,6 @@ impl Client {
         self.fetch_and_store_tokens(LOGIN_PATH, &body)
     }
 
-    /// Logs in without storing the token. The login lasts until the token expires.
-    pub(crate) fn log_in_without_storing(
-        &mut self,
-        username: &str,
-        password: &str,
-    ) -> Result<(), CtlError> {
-        let body = json!({ "username": username, "password": password });
-        self.context = self.fetch_tokens(LOGIN_PATH, &body)?;
-        // With a refresh token, `request` would renew the login and store it.
-        self.context.refresh_token.clear();
-        Ok(())
-    }
-
     pub(crate) fn finish_oidc_login(&mut self, body: &Value) -> Result<(), CtlError> {
         self.fetch_and_store_tokens(OIDC_LOGIN_PATH, body)
     }

@@ -8,11 +8,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use super::access::access;
 use super::api_keys::api_keys;
 use super::arguments::{
-    AccessArgs, CreateCredentialArgs, CredentialsCommand, CtlCommand, DropsArgs, LimitArgs,
-    NodesCommand, OperationArg, ProblemsCommand, PublishArgs, RetainedCommand, SettingsArgs,
-    SubscribeArgs, TopicsCommand,
+    CreateCredentialArgs, CredentialsCommand, CtlCommand, DropsArgs, LimitArgs, NodesCommand,
+    ProblemsCommand, PublishArgs, RetainedCommand, SettingsArgs, SubscribeArgs, TopicsCommand,
 };
 use super::client::{Client, CtlError, escape};
 use super::clients::clients;
@@ -436,24 +436,6 @@ fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
             "authRules": rules,
         },
     }))
-}
-
-fn access(client: &mut Client, args: &AccessArgs, output: &Output) -> Result<()> {
-    let operation = match args.operation {
-        OperationArg::Publish => "PUBLISH",
-        OperationArg::Subscribe => "SUBSCRIBE",
-    };
-    let body = json!({
-        "clientId": args.client_id,
-        "username": args.username,
-        "operation": operation,
-        "topic": args.topic,
-    });
-    let response = client.post("/api/access-check", &body)?;
-    output.value(&response, |output| {
-        let decision = if response["allowed"] == true { "allowed" } else { "denied" };
-        output.line(&format!("{decision}: {}", text(&response["explanation"])))
-    })
 }
 
 fn settings(client: &mut Client, args: &SettingsArgs, output: &Output) -> Result<()> {

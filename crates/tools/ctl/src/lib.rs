@@ -4,6 +4,7 @@
 //! `sluice ctl login` stores the address of the broker and a token in a file, from which the other
 //! commands read them.
 
+mod access;
 mod api_keys;
 mod arguments;
 mod client;
@@ -27,23 +28,22 @@ pub mod private_file;
 mod problems;
 mod providers;
 mod reload;
+mod rest_client;
 mod rewrite_changes;
 mod rules;
 mod security;
 
 use std::io::{Read, Write};
-use std::path::PathBuf;
 use std::process::ExitCode;
-
-use serde_json::Value;
 
 pub use arguments::{ConnectionArgs, CtlArgs};
 pub use client::CtlError;
+pub use output::printable;
+pub use rest_client::RestClient;
 
 use client::Client;
 use context::Contexts;
-use output::{Output, printable};
-use password::read_password;
+use output::Output;
 
 /// Runs one command. Exit codes: 0 for success, 1 for an error, 3 if something does not exist, 4 if
 /// the user is not logged in or lacks permission. Clap has already exited with 2 if the arguments
@@ -72,25 +72,6 @@ fn execute(args: CtlArgs, output: &Output) -> Result<(), CtlError> {
 pub fn download(connection: &ConnectionArgs, path: &str) -> Result<impl Read, CtlError> {
     let mut client = Client::new(connection, Contexts::load()?)?;
     Ok(client.stream(path, &[])?.into_body().into_reader())
-}
-
-/// Lets `sluice import` read from the REST API of another broker. The login is not stored.
-pub struct RestClient(Client);
-
-impl RestClient {
-    /// Asks for the password, or reads it from standard input.
-    pub fn log_in(url: &str, ca: Option<PathBuf>, username: &str) -> Result<Self, CtlError> {
-        let connection =
-            ConnectionArgs { url: Some(url.to_owned()), token: None, context: None, ca };
-        let mut client = Client::new(&connection, Contexts::default())?;
-        let password = read_password(&format!("Password for {username}"))?;
-        client.log_in_without_storing(username, &password)?;
-        Ok(Self(client))
-    }
-
-    pub fn get(&mut self, path: &str) -> Result<Value, CtlError> {
-        self.0.get(path, &[])
-    }
 }
 
 /// Formats milliseconds since 1970 as a local time.

@@ -206,7 +206,7 @@ fn needs_escape(char: char) -> bool {
 }
 
 /// Escapes control characters, so that client IDs and topics cannot manipulate the terminal.
-pub(crate) fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     let escape = |char: char| match needs_escape(char) {
         true => char.escape_default().to_string(),
         false => char.to_string(),

@@ -9,7 +9,9 @@ pub(crate) fn reload(client: &mut Client, output: &Output) -> Result<(), CtlErro
     let report = client.post("/api/reload", &json!({}))?;
     output.value(&report, |output| {
         output.line("reloaded")?;
-        for (list, label) in [("applied", "applied"), ("needsRestart", "needs a restart")] {
+        let lists =
+            [("applied", "applied"), ("needsRestart", "needs a restart"), ("notes", "note")];
+        for (list, label) in lists {
             for key in report[list].as_array().into_iter().flatten() {
                 output.line(&format!("{label}: {}", text(key)))?;
             }

@@ -73,9 +73,13 @@ fn changed_rows_reach_connected_clients(a: &Broker, b: &Broker, database: &Datab
         let reply = admin.get("/api/messages/explain?topic=quay/1&clientId=limited");
         reply.text.contains("A topic rule did not allow")
     });
-    limited.reset();
-    // Two of the three Wills are denied.
+    a.eventually("the access check knows the user name", |_| {
+        let access = ctl(&admin, "access limited publish crane/1");
+        access.starts_with("allowed") && access.contains("next recheck")
+    });
+    // Two of the three Wills are denied, one of them while its client is connected.
     b.await_metric("authorizationDenied_total{operation=\"publish\"}", 2.0);
+    limited.reset();
     assert_eq!(office.recv_and_ack().payload(), "rekeyed");
     assert_eq!(connects.each_ref().map(|it| answer(b, it)), [0x86, 0x86, 0x87], "no stale cache");
     for (client, cause) in [("sold", "was deleted"), ("rekeyed", "its password")] {

@@ -3,10 +3,12 @@
 pub mod broker_subscriptions;
 pub mod browse;
 pub mod client_page;
+pub mod database_changes;
 pub mod delayed;
 pub mod event_order;
 pub mod explain;
 pub mod healthy_fleet;
+pub mod live_move;
 pub mod lookup;
 pub mod message_rules;
 pub mod outages;

@@ -21,6 +21,8 @@ pub(crate) struct MessageCopy {
     /// Identifies the shared group for which the recipient was picked. A copy for a group is never
     /// merged with one for a non-shared subscription (SHR-12).
     pub(crate) group: Option<GroupId>,
+    /// If the recipient is offline, the copy belongs in [`Samples::offline`](crate::Samples).
+    pub(crate) is_sampled: bool,
     subscription_ids: SubscriptionIds,
 }
 
@@ -87,7 +89,8 @@ impl MessageCopy {
         let subscription_ids =
             options.subscription_id.map_or(SubscriptionIds::None, |id| SubscriptionIds::One([id]));
         let delivery = options.delivery(message.qos, message.retain);
-        Self { item: item as u32, index: index as u32, delivery, group: None, subscription_ids }
+        let (item, index) = (item as u32, index as u32);
+        Self { item, index, delivery, group: None, is_sampled: false, subscription_ids }
     }
 
     #[must_use]

@@ -18,6 +18,7 @@ use crate::addressed::decisions::Decisions;
 use crate::dedup::filter::DuplicateFilter;
 use crate::live_messages::LiveMessages;
 use crate::replay::Replay;
+use crate::subscriptions::samples::FEW_RECIPIENTS;
 use crate::subscriptions::table::{SubscriptionEntry, SubscriptionState, Subscriptions};
 
 /// Turns messages into [`MatchedCopies`].
@@ -186,12 +187,14 @@ impl Matcher {
                 }
             },
         );
+        let is_sampled = plain.len() <= FEW_RECIPIENTS && !view.retain;
         for (handle_id, entry) in plain.drain(..) {
             let is_own = || self.belongs_to(handle_id, &entry, &batch.publisher().client_id);
             if entry.options.excludes(is_own) {
                 continue;
             }
-            let copy = MessageCopy::new(at, &view, &entry.options);
+            let mut copy = MessageCopy::new(at, &view, &entry.options);
+            copy.is_sampled = is_sampled;
             matches.add(handle_id, if entry.queues_qos_0 { copy.queued() } else { copy });
         }
         for (handle_id, entry, group) in picked.drain(..) {

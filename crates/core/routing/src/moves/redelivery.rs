@@ -928,7 +928,7 @@ mod tests {
         let (leaving, outbox) = connect(outbox_settings(&ClientId::new("leaving")));
         // `leaving` disconnects while `plan` checks whether `denied` may receive the second
         // message.
-        let deny = move |_: &str| {
+        let deny = move |_: &str, _: Option<&str>| {
             leaving.detach(&outbox);
             false
         };

@@ -164,7 +164,7 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
         };
         let outbox = new_outbox(outbox_settings(allowed.client_id()));
         let (connecting, checks) = (Arc::clone(&allowed), AtomicUsize::new(0));
-        let deny = move |_: &str| {
+        let deny = move |_: &str, _: Option<&str>| {
             if checks.fetch_add(1, Ordering::Relaxed) == connects_at_check {
                 connecting.attach(FIRST, Arc::clone(&outbox));
             }
@@ -204,7 +204,7 @@ async fn denied_messages_are_skipped_while_new_ones_arrive() {
     });
     routing.subscriptions.apply_changes_before(LogOffset::new(1));
     let mut settings = outbox_settings(denied.client_id());
-    settings.permissions = Some(Arc::new(|_: &str| false));
+    settings.permissions = Some(Arc::new(|_, _| false));
     let outbox =
         Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&routing.queues.session));
     denied.attach(FIRST, outbox);

@@ -14,6 +14,7 @@ use crate::matching::copies::{MatchedCopies, MessageCopy, source_of};
 use crate::parallel;
 use crate::rate_limits::RateLimits;
 use crate::replay::Replay;
+use crate::subscriptions::table::Subscriptions;
 
 /// A recipient whose copies are delivered by a parallel job. It has no shared-group copies.
 pub(crate) struct ParallelRecipient {
@@ -37,11 +38,16 @@ pub(super) fn split_into_jobs(
 pub(crate) struct DirectSender {
     limits: Arc<RateLimits>,
     replay: Replay,
+    subscriptions: Arc<Subscriptions>,
 }
 
 impl DirectSender {
-    pub(crate) fn new(limits: Arc<RateLimits>, replay: Replay) -> Self {
-        Self { limits, replay }
+    pub(crate) fn new(
+        limits: &Arc<RateLimits>,
+        replay: Replay,
+        subscriptions: &Arc<Subscriptions>,
+    ) -> Self {
+        Self { limits: Arc::clone(limits), replay, subscriptions: Arc::clone(subscriptions) }
     }
 
     /// Sends the copies that bypass the durable queue to the connection. Returns the shared-group
@@ -58,6 +64,13 @@ impl DirectSender {
         let Some(outbox) = session.outbox else {
             if session.persistent {
                 // QoS 0 messages are not kept for offline clients.
+                for copy in unqueued.filter(|copy| copy.is_sampled) {
+                    let (position, publishes) = source_of(batch, copy);
+                    if !self.replay.contains(position) {
+                        let topic = publishes.view(copy.index as usize).topic;
+                        self.subscriptions.samples().offline.note([topic]);
+                    }
+                }
                 return Vec::new();
             }
             let (undelivered, dropped): (Vec<&MessageCopy>, Vec<&MessageCopy>) =

@@ -25,6 +25,7 @@ use super::ended::{Ended, EndedSubscription};
 use super::index::{SubscriptionIndex, group_bytes};
 use super::notes::{Note, Notes};
 use super::row::SubscriptionRow;
+use super::samples::{FEW_RECIPIENTS, Samples};
 use super::shared_group::Group;
 use super::shares::SharedSubscriptions;
 
@@ -50,6 +51,7 @@ pub struct Subscriptions {
     shared: Arc<SharedSubscriptions>,
     state: RwLock<SubscriptionState>,
     ended: Mutex<Ended>,
+    samples: Samples,
     /// Increases whenever the recipients of a message may have changed, to invalidate caches.
     version: AtomicU64,
 }
@@ -137,6 +139,7 @@ impl Subscriptions {
             shared: Arc::default(),
             state: RwLock::default(),
             ended: Mutex::default(),
+            samples: Samples::default(),
             version: AtomicU64::new(0),
         }
     }
@@ -428,6 +431,22 @@ impl Subscriptions {
         state.bytes -= removed;
         state.change(position, handle.id(), filter, None);
         self.increase_version();
+    }
+
+    pub fn samples(&self) -> &Samples {
+        &self.samples
+    }
+
+    /// The subscribers of a topic, provided that they are few, and all offline.
+    pub fn offline_subscribers(&self, topic: &str) -> Option<Vec<ClientId>> {
+        let (handles, total) = self.matching(topic, FEW_RECIPIENTS);
+        let offline = |id| {
+            let handle = self.session_handles.by_id(id)?;
+            let is_online = handle.is_connected() || handle.is_connected_remotely();
+            let client_id = handle.client_id();
+            (!is_online && !is_integration(client_id.as_str())).then(|| client_id.clone())
+        };
+        (total <= FEW_RECIPIENTS).then(|| handles.into_iter().map(offline).collect())?
     }
 
     /// Returns the subscriptions that [`Self::remove_all`] has removed since the last call.

@@ -130,20 +130,27 @@ impl RewriteEditor {
         let new = report.rules.clone();
         self.order(Order::Begin { id: id.clone(), old: old.clone(), new: new.clone() }).await?;
         // Once this node has read a row of its own, it knows all sessions from before step 1.
-        self.rules.edit(Kind::Rewrite, Edit::Replace(old)).await?;
+        self.rules.edit(Kind::Rewrite, Edit::Replace(old.clone())).await?;
         let add = |clients| Order::Move { id: id.clone(), step: Step::AddNew, clients };
         let (mut impact, integrations) = self.visit_all(add).await?;
         fail_point::hit("rewrite.added");
         self.rules.edit(Kind::Rewrite, Edit::Replace(new.clone())).await?;
         fail_point::hit("rewrite.saved");
-        let drained = self.remove_old(id, new, &mut impact).await.unwrap_or_else(|error| {
+        let removed = self.remove_old(id, new, &mut impact).await;
+        let is_finished = removed.is_ok();
+        let drained = removed.unwrap_or_else(|error| {
             tracing::warn!(%error, "the rewrite rules are saved, but the move is unfinished");
             report.warnings.push(format!(
                 "The rules are saved, but the move is unfinished: {error}. Save them again."
             ));
             BTreeSet::new()
         });
-        Ok(self.complete(report, &change, impact, &integrations, &drained).await)
+        let report = self.complete(report, &change, impact, &integrations, &drained).await;
+        if let Some(clients) = report.staying.holders().filter(|_| is_finished) {
+            // Without this note, explain only considers more messages.
+            drop(self.rules.note_holders(&old, clients).await);
+        }
+        Ok(report)
     }
 
     /// Returns the groups that their members have left. Adds to `impact` what has come up since.

@@ -127,6 +127,12 @@ impl SessionViews {
         self.registry.read_blocking(client_id, view).or_else(|| self.remote_view(client_id))
     }
 
+    /// [`SessionView::disconnected_ms`], without waiting. It may be `None` while the session changes.
+    pub fn disconnected_ms(&self, client_id: &ClientId) -> Option<u64> {
+        let local = self.registry.try_read(client_id, |it| it.offline_since_ms.map(clock::to_wall));
+        local.unwrap_or_else(|| self.engine.shared_row(client_id)?.offline_since_ms)
+    }
+
     pub async fn view(&self, client_id: &str) -> Option<SessionView> {
         let client_id = ClientId::new(client_id);
         let mut locked = self.registry.lock(&client_id).await;

@@ -129,9 +129,11 @@ impl ClaimStore for ClusterClaims {
             };
             match self.directory.take_claim_result(client_id, position) {
                 Some(result) => {
-                    if result.before.as_ref().is_some_and(|old| has_denied_will(old, &result.after))
+                    if let Some(old) = &result.before
+                        && let Some(will) = &old.will
+                        && has_denied_will(old, &result.after)
                     {
-                        count_denied();
+                        count_denied(client_id, will);
                     }
                     Ok(ClaimOutcome::Applied(result))
                 }

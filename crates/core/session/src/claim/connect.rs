@@ -208,7 +208,7 @@ impl Connector {
             ..Session::new(row, permits.session, application_permit)
         });
         session.update_memory_use(client_id);
-        if old.as_ref().is_some_and(|old| inherit_wills(session, old)) {
+        if old.as_ref().is_some_and(|old| inherit_wills(client_id, session, old)) {
             self.engine.store(client_id, session);
         }
         if let Some(old) = &old {
@@ -263,6 +263,7 @@ impl Connector {
         // Permission changes are applied only to registered connections, so this one has missed any
         // change during its handshake. This check must follow `add_connection`.
         end_if_not_permitted(&self.security, &conn, &self.security.enabled_providers());
+        self.lifecycle.cancel_denied_will(client_id, locked);
         conn
     }
 

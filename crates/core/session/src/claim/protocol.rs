@@ -272,7 +272,7 @@ impl Claims {
         // that the dispatcher will ignore.
         let mut session = self.registry.existing_session(row);
         if let Some(old) = &old {
-            inherit_wills(&mut session, old);
+            inherit_wills(client_id, &mut session, old);
         }
         *locked.session() = Some(session);
         self.lifecycle.displace(client_id, old, resumes);

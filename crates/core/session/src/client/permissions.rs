@@ -31,7 +31,10 @@ pub(crate) fn end_if_not_permitted(security: &Security, conn: &Conn, providers: 
     let unverified = conn.unverified_username.as_deref();
     if has_lost_permissions(conn, providers, clock::wall_ms()) {
         end_as_unauthorized(conn);
-    } else if is_blocked(username) || (unverified.is_some() && is_blocked(unverified)) {
+    } else if is_blocked(username)
+        || (unverified.is_some() && is_blocked(unverified))
+        || security.is_blocked_database_user(conn.grant.as_deref())
+    {
         // DISCONNECT has no reason code for a ban (MQTT 5 table 2-6).
         conn.end_because(
             EndReason::Server(ReasonCode::AdministrativeAction),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_mqtt::ReasonCode;
+use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_routing::RateLimits;
 use sluice_security::Security;
 use sluice_telemetry::{clock, metrics};
@@ -13,6 +13,7 @@ use crate::client::conn::EndReason;
 use crate::client::permissions::{end_as_unauthorized, end_if_not_permitted, has_lost_permissions};
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
+use crate::lifecycle::transitions::Lifecycle;
 use crate::publish::flow::FlowControl;
 use crate::state::counter::SessionLimit;
 use crate::state::registry::Registry;
@@ -84,6 +85,16 @@ impl ConnectionChecks {
                 .set(self.registry.counter(SessionLimit::Sessions).count() as i64);
             self.flow.budget().update_metric();
             self.limits.sweep();
+        }
+    }
+
+    /// Checks the Wills of clients whose permissions have changed, whether connected or not.
+    pub(crate) async fn cancel_denied_wills(self: Arc<Self>, lifecycle: Arc<Lifecycle>) {
+        loop {
+            for client_id in self.security.changed_clients().await {
+                let client_id = ClientId::new(&client_id);
+                lifecycle.cancel_denied_will(&client_id, &mut self.registry.lock(&client_id).await);
+            }
         }
     }
 

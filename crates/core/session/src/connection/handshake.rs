@@ -490,7 +490,10 @@ fn outbox_settings(
         problem_information: requested.request_problem_information.unwrap_or(true),
         permissions: grant.map(|grant| {
             let grant = Arc::clone(grant);
-            Arc::new(move |topic: &str| grant.may_receive(topic)) as ReceivePermissions
+            Arc::new(move |topic: &str, client_topic: Option<&str>| match client_topic {
+                Some(own) if !grant.checks_rewritten(topic) => grant.may_receive(own),
+                own => grant.may_receive(topic) && own.is_none_or(|own| grant.may_receive(own)),
+            }) as ReceivePermissions
         }),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sluice_mqtt::codec::{Connect, Will};
 use sluice_mqtt::{ClientId, ReasonCode, is_bridge_state, is_reserved};
 use sluice_rules::{Client, RuleStore, sender};
-use sluice_security::{Grant, Security};
+use sluice_security::{Grant, Requests, Security};
 use sluice_storage::facts::{Journal, WillFate};
 use sluice_telemetry::{Throttle, clock, metrics};
 
@@ -61,8 +61,15 @@ impl WillChecks {
         })?;
         let original = rewritten.map(|topic| std::mem::replace(&mut will.topic, topic));
         self.check_topic(id, &will.topic)?;
-        let is_denied = |topic: &&String| grant.is_some_and(|grant| !grant.may_publish(topic));
-        if let Some(denied) = original.iter().chain([&will.topic]).find(is_denied) {
+        let message = Requests::publish(will.qos, will.retain, will.payload.len());
+        let is_denied =
+            |topic: &&String| grant.is_some_and(|grant| !grant.may_publish_with(topic, message));
+        let mut final_topic = Some(&will.topic);
+        if let Some(grant) = grant.filter(|grant| !grant.checks_rewritten(&will.topic)) {
+            grant.set_original_will_topic(&will.topic, original.as_ref().unwrap_or(&will.topic));
+            final_topic = final_topic.filter(|_| original.is_none());
+        }
+        if let Some(denied) = original.iter().chain(final_topic).find(is_denied) {
             metrics::AUTHORIZATION_PUBLISH.inc();
             // A Mosquitto bridge has a Will on its state topic by default, which few rules allow.
             if self.security.config().ignore_denied_will || is_bridge_state(denied) {
@@ -81,7 +88,7 @@ impl WillChecks {
 
     fn check_topic(&self, client_id: &str, topic: &str) -> Result<(), Refusal> {
         let reason = if is_reserved(topic) {
-            "topics that start with $ are reserved"
+            "its first level is reserved for the broker"
         } else if self.config.has_too_many_levels(topic) {
             "it has more levels than MQTT_TOPIC_MAX_SEGMENTS_COUNT"
         } else {

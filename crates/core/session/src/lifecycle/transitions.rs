@@ -24,7 +24,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::groups::GroupMembers;
 use super::timers::Timers;
-use super::wills::{Wills, make_will_pending};
+use super::wills::{Wills, drop_denied_will, make_will_pending};
 use crate::client::conn::{Conn, EndReason};
 use crate::config::Config;
 use crate::dependencies::Dependencies;
@@ -207,6 +207,21 @@ impl Lifecycle {
             return;
         }
         self.handle_offline_session(client_id, &mut locked, false);
+    }
+
+    /// Removes a Will that has become denied from the session's row. This cannot wait until the
+    /// Will is due, because a session that is rebuilt from its row has no permissions to check.
+    pub(crate) fn cancel_denied_will(self: &Arc<Self>, id: &ClientId, locked: &mut Locked<'_>) {
+        if let Some(session) = locked.session()
+            && session.will.is_some()
+            && !self.engine.is_superseded(id, session.epoch)
+            && drop_denied_will(id, session, &self.journal)
+        {
+            match session.conn {
+                Some(_) => self.engine.store(id, session),
+                None => self.handle_offline_session(id, locked, true),
+            }
+        }
     }
 
     /// Does whatever is due for an offline session: publishes its Will and its events, ends the

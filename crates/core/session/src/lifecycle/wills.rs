@@ -17,7 +17,7 @@ use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
 use sluice_storage::PendingAppend;
 use sluice_storage::facts::{Journal, WillFate};
-use sluice_telemetry::{Direction, DropReason, clock, metrics};
+use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -33,15 +33,26 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Makes the session's Will pending, or drops it if the client may no longer publish it.
 pub(crate) fn make_will_pending(client_id: &ClientId, session: &mut Session, journal: &Journal) {
+    drop_denied_will(client_id, session, journal);
     let Some(will) = session.will.take() else { return };
     metrics::LAST_WILL_CLIENTS.dec();
-    if !is_allowed(session, &will) {
-        journal.note_will(client_id.as_str(), will.topic(), WillFate::Denied);
-        return count_denied();
-    }
     let incarnation = session.incarnation;
     let epoch = session.epoch;
     session.pending_wills.push(PendingWill { incarnation, epoch, will });
+}
+
+/// Returns whether the session had a Will that its client may no longer publish.
+pub(super) fn drop_denied_will(id: &ClientId, session: &mut Session, journal: &Journal) -> bool {
+    let Some(will) = denied_will(session) else { return false };
+    journal.note_will(id.as_str(), will.topic(), WillFate::Denied);
+    count_denied(id, will);
+    metrics::LAST_WILL_CLIENTS.dec();
+    session.will = None;
+    true
+}
+
+fn denied_will(session: &Session) -> Option<&WillRow> {
+    session.will.as_deref().filter(|will| !is_allowed(session, will))
 }
 
 /// Whether the client may still publish this Will. Its authorization rules may have changed since
@@ -50,25 +61,23 @@ fn is_allowed(session: &Session, will: &WillRow) -> bool {
     session.grant.as_ref().is_none_or(|grant| grant.may_publish_will(will.topic()))
 }
 
-pub(crate) fn count_denied() {
+pub(crate) fn count_denied(id: &ClientId, will: &WillRow) {
     metrics::AUTHORIZATION_PUBLISH.inc();
-    sluice_telemetry::dropped(DropReason::NotAuthorized, Direction::Inbound, 1);
+    record_dropped(DropReason::NotAuthorized, Direction::Inbound, id.as_str(), will.topic(), 1);
 }
 
 /// Called when `session` replaces `old`. `session` already contains the pending Wills of `old`;
 /// this function copies `wills_in_progress`, the list of those that are being published. If the
 /// Will of `old` has become pending but the client may no longer publish it, removes that Will and
 /// returns `true`: the session's row must then be stored again.
-pub(crate) fn inherit_wills(session: &mut Session, old: &Session) -> bool {
+pub(crate) fn inherit_wills(id: &ClientId, session: &mut Session, old: &Session) -> bool {
     session.wills_in_progress.clone_from(&old.wills_in_progress);
-    if old.will.as_ref().is_none_or(|will| is_allowed(old, will)) {
-        return false;
-    }
+    let Some(will) = denied_will(old) else { return false };
     let count = session.pending_wills.len();
     session.pending_wills.retain(|pending| pending.epoch != old.epoch);
     let is_removed = session.pending_wills.len() < count;
     if is_removed {
-        count_denied();
+        count_denied(id, will);
     }
     is_removed
 }

@@ -12,9 +12,10 @@ use sluice_limits::quota::Charge;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
 use sluice_mqtt::sparkplug::certificate_topic;
-use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_bridge_state, is_reserved};
+use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
 use sluice_routing::{DelayedMessages, RateLimits, RetainedTable, Subscriptions};
 use sluice_rules::RuleStore;
+use sluice_security::Requests;
 use sluice_storage::facts::Journal;
 use sluice_storage::{
     AppendCallback, AppendSource, BatchBuilder, Durability, MessageKind, MessageView, PublishLog,
@@ -53,9 +54,18 @@ const RATE_LIMIT_V3: DecodeError =
 
 type PacketIdSet = HashSet<PacketId, ahash::RandomState>;
 
+/// What the message rules have decided about a message that they do not refuse.
+#[derive(Clone, Copy, Default)]
+struct Plan<'a> {
+    delay: Option<&'a Delay>,
+    /// The client's permission for the topic before a rewrite is enough.
+    is_allowed: bool,
+}
+
 /// The state that the [`Inbound`] of every connection shares.
 pub(crate) struct Publishing {
     config: Config,
+    ignores_denied: bool,
     flow: Arc<FlowControl>,
     log: Arc<dyn PublishLog>,
     tables: Arc<dyn TableStore>,
@@ -77,6 +87,7 @@ impl Publishing {
     ) -> Arc<Self> {
         Arc::new(Self {
             config: dependencies.config.clone(),
+            ignores_denied: dependencies.security.config().ignore_denied_publish,
             flow: Arc::clone(flow),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
@@ -225,11 +236,11 @@ impl Inbound {
         {
             return self.apply_rules(topic, publish);
         }
-        self.admit(topic, publish, Ok(None))
+        self.admit(topic, publish, Ok(Plan::default()))
     }
 
     /// Admits the message that the rules make of a PUBLISH. The client needs permission for the
-    /// topics before and after a rewrite.
+    /// topic before a rewrite, and by default also for the one after it.
     fn apply_rules(
         &mut self,
         topic: &str,
@@ -243,7 +254,7 @@ impl Inbound {
         if destination.has_invalid_delay() {
             return self.admit(topic, publish, Err(Refusal::InvalidTopic));
         }
-        if let Some(denied) = destination.replaced().filter(|topic| self.is_denied(topic)) {
+        if let Some(denied) = destination.replaced().filter(|old| self.is_denied(old, publish)) {
             return self.admit(denied, publish, Err(Refusal::Denied));
         }
         let new = Publish { properties, subscription_ids: Vec::new(), ..*publish };
@@ -259,16 +270,22 @@ impl Inbound {
                 return Ok(PublishResult::Yield);
             }
         }
-        self.admit(destination.topic(), &new, Ok(delay.as_ref()))
+        let is_allowed = destination.replaced().is_some()
+            && self.conn.grant.as_ref().is_some_and(|it| !it.checks_rewritten(destination.topic()));
+        let plan = Plan { delay: delay.as_ref(), is_allowed };
+        let result = self.admit(destination.topic(), &new, Ok(plan))?;
+        if let (Some(old), PublishResult::Done) = (destination.replaced(), &result) {
+            self.shared.subscriptions.samples().rewritten.note([old, destination.topic()]);
+        }
+        Ok(result)
     }
 
-    /// `plan` is the delay of the message, if any, or a refusal. Even a refused message has to
-    /// pass through here, because it may repeat an accepted one.
+    /// Even a refused message has to pass through here, because it may repeat an accepted one.
     fn admit(
         &mut self,
         topic: &str,
         publish: &Publish<'_>,
-        plan: Result<Option<&Delay>, Refusal>,
+        plan: Result<Plan<'_>, Refusal>,
     ) -> Result<PublishResult, DecodeError> {
         let exchange = qos2_id(publish).and_then(|id| self.exchange_state(id));
         if let Some(id) = publish.packet_id {
@@ -289,13 +306,15 @@ impl Inbound {
             // Another node may have stored the first copy, even if this node has no record of it.
             self.current().has_repeats = true;
         }
-        if matches!(plan, Ok(Some(_))) && self.skip_delayed_repeat(publish, exchange) {
+        if plan.is_ok_and(|it| it.delay.is_some()) && self.skip_delayed_repeat(publish, exchange) {
             return Ok(PublishResult::Done);
         }
         let delay = match plan {
-            Ok(_) if self.is_denied(topic) => return self.reject(topic, publish, Refusal::Denied),
+            Ok(plan) if !plan.is_allowed && self.is_denied(topic, publish) => {
+                return self.reject(topic, publish, Refusal::Denied);
+            }
             Err(refusal) => return self.reject(topic, publish, refusal),
-            Ok(delay) => delay,
+            Ok(plan) => plan.delay,
         };
         if self.is_invalid_topic(topic) {
             return self.reject(topic, publish, Refusal::InvalidTopic);
@@ -390,9 +409,10 @@ impl Inbound {
         newest.map(|(_, state)| *state).or_else(|| self.conn.inbound_state.exchanges().get(id))
     }
 
-    /// Whether the client's permissions forbid this topic.
-    fn is_denied(&self, topic: &str) -> bool {
-        self.conn.grant.as_ref().is_some_and(|grant| !grant.may_publish(topic))
+    /// Whether the client's permissions forbid this message on this topic.
+    fn is_denied(&self, topic: &str, publish: &Publish<'_>) -> bool {
+        let message = || Requests::publish(publish.qos, publish.retain, publish.payload.len());
+        self.conn.grant.as_ref().is_some_and(|grant| !grant.may_publish_with(topic, message()))
     }
 
     /// Whether this node rejects all messages with this topic.
@@ -448,7 +468,7 @@ impl Inbound {
         Ok(PublishResult::Done)
     }
 
-    /// Rejects a message. An MQTT 3.x client is disconnected, unless the message has QoS 0. A
+    /// Rejects a message. An MQTT 3.x client is usually disconnected, except at QoS 0. A
     /// repeated QoS 2 message whose first copy was accepted is acknowledged instead.
     fn reject(
         &mut self,
@@ -473,11 +493,9 @@ impl Inbound {
         self.count_refused(refusal.drop_reason(), topic);
         let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
         if !self.conn.version.is_v5() {
-            if refusal != Refusal::Denied || !is_bridge_state(topic) {
+            if !refusal.is_acknowledged_in_v3(topic, self.shared.ignores_denied) {
                 return Err(refusal.v3_error());
             }
-            // A Mosquitto bridge publishes its state after each CONNACK, so it could never stay
-            // connected.
             let ack = OutgoingAck { kind: ack_of(publish.qos), id, reason: ReasonCode::Success };
             self.current().acks.push(ack);
             return Ok(PublishResult::Done);

@@ -1,7 +1,7 @@
 //! The reasons for which a PUBLISH is refused, other than rate limits.
 
-use sluice_mqtt::ReasonCode;
 use sluice_mqtt::codec::DecodeError;
+use sluice_mqtt::{ReasonCode, is_bridge_state, is_reserved};
 use sluice_telemetry::DropReason;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,22 @@ impl Refusal {
             Self::InvalidTopic | Self::FailedRewrite => DropReason::DeliveryFailed,
             Self::TooLarge => DropReason::PacketTooLarge,
             Self::RetainedLimit | Self::DelayedLimit => DropReason::QuotaExceeded,
+        }
+    }
+
+    /// Whether an MQTT 3.x client stays connected. A client that is disconnected resends the message
+    /// first whenever it returns, so that none of its other messages arrives.
+    pub(super) fn is_acknowledged_in_v3(self, topic: &str, ignores_denied: bool) -> bool {
+        match self {
+            // A Mosquitto bridge publishes its state after each CONNACK.
+            Self::Denied => ignores_denied || is_bridge_state(topic),
+            // A delayed message that cannot be accepted is lost, not denied.
+            Self::InvalidTopic => {
+                ignores_denied && is_reserved(topic) && !topic.starts_with("$delayed/")
+            }
+            Self::FailedRewrite | Self::TooLarge | Self::RetainedLimit | Self::DelayedLimit => {
+                false
+            }
         }
     }
 

@@ -45,8 +45,8 @@ pub struct ServerMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     #[error(
-        "topic is not a valid topic name: it must not be empty, contain + or #, begin with $, or \
-         have too many levels"
+        "topic is not a valid topic name: it must not be empty, contain + or #, begin with a \
+         reserved level such as $SYS, or have too many levels"
     )]
     InvalidTopic,
     #[error("the limit for retained messages is reached")]
@@ -205,6 +205,9 @@ impl ServerPublisher {
             Some(due_ms) => vec![self.store_delayed(&batch, due_ms)?],
             None => self.append_now(&batch)?,
         };
+        if let Some(old) = destination.replaced() {
+            self.subscriptions.samples().rewritten.note([old, destination.topic()]);
+        }
         let timeout = self.config.append_timeout;
         let stored = async move {
             match tokio::time::timeout(timeout, all_stored(&mut appends)).await {

@@ -191,6 +191,17 @@ impl Registry {
         state.session.as_ref().map(read)
     }
 
+    /// Like [`Self::read_blocking`], but returns `None` instead of waiting.
+    pub(crate) fn try_read<T>(
+        &self,
+        client_id: &ClientId,
+        read: impl FnOnce(&Session) -> T,
+    ) -> Option<T> {
+        let entry = self.shard(client_id).lock().get(client_id).cloned()?;
+        let state = entry.try_lock().ok()?;
+        state.session.as_ref().map(read)
+    }
+
     pub(crate) fn connected(&self) -> usize {
         self.connected.load(Ordering::Relaxed)
     }

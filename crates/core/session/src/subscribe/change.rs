@@ -246,11 +246,15 @@ impl Change<'_> {
         &self,
         filter: &TopicFilter,
         requested: Option<&RequestedFilter>,
+        qos: Option<QoS>,
     ) -> Result<(), Denial> {
         let checks = &self.shared.checks;
-        for filter in requested.map(RequestedFilter::filter).into_iter().chain([filter]) {
-            checks.check_access(self.grant(), filter)?;
+        let mut grant = self.grant();
+        if let Some(requested) = requested {
+            checks.check_access(grant, requested.filter(), qos)?;
+            grant = grant.filter(|it| filter.is_replay() || it.checks_rewritten(filter.plain()));
         }
+        checks.check_access(grant, filter, qos)?;
         if filter.is_shared() { checks.check_group(self.is_application, filter) } else { Ok(()) }
     }
 
@@ -281,7 +285,7 @@ impl Change<'_> {
         let mut note = self.note(&request);
         let Request { filter, options, requested, offset, .. } = request;
         let offset = requested_offset(&filter, offset)?;
-        self.check(&filter, requested.as_ref())?;
+        self.check(&filter, requested.as_ref(), Some(options.qos))?;
         let earlier = self.shared.subscriptions.get(self.handle, &filter);
         let sends_retained = self.sends_retained(&filter, retain_handling, earlier.is_some())?;
         // A filter that occurs twice is one subscription.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sluice_delivery::HandleId;
-use sluice_mqtt::{TopicFilter, is_client_event, is_integration_topic};
+use sluice_mqtt::{QoS, TopicFilter, is_client_event, is_integration_topic};
 use sluice_routing::{Subscriptions, subscription_bytes};
 use sluice_security::Grant;
 
@@ -91,12 +91,13 @@ impl Checks {
         &self,
         grant: Option<&Grant>,
         filter: &TopicFilter,
+        qos: Option<QoS>,
     ) -> Result<(), Denial> {
         let topics = self.catalog.topics(filter)?;
         // An anonymous client has no grant (set of permissions). It may subscribe to anything
         // except the connect and disconnect events under `$SYS`.
         let is_allowed = match grant {
-            Some(grant) => grant.may_subscribe(topics.plain()),
+            Some(grant) => grant.may_subscribe_with(topics.plain(), qos),
             None => !is_client_event(topics.plain()),
         };
         if !is_allowed || is_integration_topic(topics.plain()) {

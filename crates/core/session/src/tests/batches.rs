@@ -166,7 +166,7 @@ async fn refused_messages_with_a_topic_alias_do_not_block_other_tasks() {
     let node =
         Node::with_log(Memory::new(MemoryConfig::default()), config, Duration::ZERO, |log| log);
     let mut client = node.connect(5, b'p').await;
-    let reserved_topic = vec![b'$'; usize::from(TOPIC_BYTES)];
+    let reserved_topic = b"$SYS/".repeat(usize::from(TOPIC_BYTES) / 5);
     let body = [&TOPIC_BYTES.to_be_bytes()[..], &reserved_topic, &ALIAS].concat();
     client.send(PUBLISH_QOS0, &body).await;
     client.send(PINGREQ, &[]).await;

@@ -234,8 +234,8 @@ async fn acknowledgements_keep_their_order() {
     node.delay_appends(Duration::from_secs(2));
     client.publish(false, 7, b"m").await;
     tokio::time::sleep(Duration::from_millis(1)).await;
-    // Clients cannot publish to topics that begin with `$`. This is decided without the log.
-    client.send(PUBLISH_QOS2, &[0, 2, b'$', b'x', 0, 8, 0, b'm']).await;
+    // Clients cannot publish to the reserved topic `$s`. This is decided without the log.
+    client.send(PUBLISH_QOS2, &[0, 2, b'$', b's', 0, 8, 0, b'm']).await;
     assert_eq!(client.expect(PUBREC).await[..2], [0, 7], "the first packet is acknowledged first");
     assert_eq!(client.expect(PUBREC).await, [0, 8, 0x90]);
 }

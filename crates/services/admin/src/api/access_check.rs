@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sluice_mqtt::TopicFilter;
 use sluice_rules::Client;
-use sluice_security::{AccessDecision, AccessQuery, Operation, TrialClient};
+use sluice_security::{AccessDecision, AccessQuery, Configurable, Operation, TrialClient};
 use sluice_session::{self as session, Destination, TopicRestriction};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -43,6 +43,7 @@ impl From<CheckedOperation> for Operation {
 #[serde(rename_all = "camelCase")]
 struct CheckBody {
     client_id: String,
+    /// By default, that of the session, if its client has logged in through the login database.
     username: Option<String>,
     /// The client's IP address, which may be blocked, or needed by the login database.
     #[schema(value_type = Option<String>)]
@@ -84,14 +85,31 @@ async fn check(
     _: Viewer,
     JsonBody(body): JsonBody<CheckBody>,
 ) -> Result<Json<CheckReply>, ApiError> {
-    let (client_id, address) = (body.client_id.as_str(), body.address);
-    let username = body.username.as_deref().filter(|name| !name.is_empty());
+    let client_id = body.client_id.as_str();
+    let session = api.sessions.views().view(client_id).await;
+    let given = body.username.as_deref().filter(|name| !name.is_empty());
+    let session = session.as_ref().filter(|session| {
+        session.provider.as_deref() == Some(Configurable::Database.name())
+            && (given.is_none() || given == session.username.as_deref())
+    });
+    let username = given.or_else(|| session?.username.as_deref());
+    let address = body.address.or_else(|| session?.address.as_ref()?.parse().ok());
     let client = TrialClient { client_id, username, address, ..TrialClient::default() };
     let database = &api.security.database_answers(client).await?;
     let (operation, topic) = (body.operation.into(), body.topic.as_str());
     let query = AccessQuery { client_id, username, common_name: None, operation, topic, database };
     let mut answer = decide(&api, &query, address).map_err(ApiError::invalid)?;
-    if let Some(block) = api.security.block_of(client_id, username, address) {
+    let mut block = api.security.block_of(client_id, username, address);
+    if answer.is_from_database {
+        block = block.or_else(|| api.security.block_of_database_user(username));
+        if session.is_some_and(|session| session.disconnected_ms.is_none()) {
+            answer.explanation +=
+                " If the rows have changed, the connected client follows at its next recheck.";
+        } else if username.is_none() && !answer.allowed {
+            answer.explanation += " If the client sends a user name, check again with that name.";
+        }
+    }
+    if let Some(block) = block {
         let explanation = format!("The client cannot connect: `{}` is blocked.", block.value);
         answer = refused(answer, explanation);
     }

@@ -70,8 +70,8 @@ struct SessionBody {
     /// node's session that is not persistent; `/api/client-session/details` then has it.
     lag: Option<u64>,
     username: Option<String>,
-    /// The authentication provider that accepted the client: `MQTT_BASIC`, `X_509`, `JWT`, `HTTP`
-    /// or `SCRAM`. Null if the client is anonymous, or has not connected since the node started.
+    /// The authentication provider that accepted the client: `MQTT_BASIC`, `X_509`, `JWT`, `HTTP`,
+    /// `DATABASE` or `SCRAM`. Null if the client is anonymous, or has not connected since the node started.
     auth_provider: Option<String>,
     /// The identity that owns the session: `user:…`, `cn:…` (certificate), `sub:…` (token) or the
     /// literal `client-id` (the client was authenticated by its ID). If null, any authenticated

@@ -24,6 +24,7 @@ mod credential_body;
 mod credential_columns;
 mod credential_import;
 mod credentials;
+mod database_test;
 mod delayed_messages;
 mod dropped_messages;
 mod explain;

@@ -15,9 +15,9 @@ use super::state::Api;
 use super::{
     access_check, affected_clients, api_keys, audit_log, auth, authentication_providers, backup,
     blocked_clients, certificates, client_details, client_queue, client_subscriptions, clients,
-    credential_import, credentials, delayed_messages, dropped_messages, explain, filters, history,
-    history_setting, integrations, license, log_level, message_rules, message_search,
-    message_series, messages, nodes, oidc, openapi, overview, partitions, problems,
+    credential_import, credentials, database_test, delayed_messages, dropped_messages, explain,
+    filters, history, history_setting, integrations, license, log_level, message_rules,
+    message_search, message_series, messages, nodes, oidc, openapi, overview, partitions, problems,
     provider_configuration, retained, settings, shares, slow_subscribers, storage, subscriptions,
     tbmq, topic_tree, topics,
 };
@@ -97,6 +97,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(credential_import::routes())
         .merge(authentication_providers::routes())
         .merge(provider_configuration::routes())
+        .merge(database_test::routes())
         .merge(clients::routes())
         .merge(subscriptions::routes())
         .merge(client_details::routes())

@@ -94,6 +94,8 @@ struct ReloadReply {
     applied: Vec<String>,
     /// The keys of the changed settings that take effect only after a restart.
     needs_restart: Vec<String>,
+    /// What these settings need besides a restart.
+    notes: Vec<String>,
 }
 
 /// Makes the node that handles the request read its configuration file, its credentials file and
@@ -110,11 +112,11 @@ async fn reload(
     api.reloads.send(request).await.map_err(|_| stopping())?;
     let report = report.await.map_err(|_| stopping())?;
     administrator.log_change(report.action(), &report.applied.join(", "));
-    let ReloadReport { applied, needs_restart, errors } = report;
+    let ReloadReport { applied, needs_restart, notes, errors } = report;
     if !errors.is_empty() {
         let outcome = "Files with errors keep their previous version. The others were reloaded.";
         let message = format!("cannot reload: {}.\n{outcome}", errors.join(";\n"));
         return Err(ApiError::new(StatusCode::CONFLICT, message));
     }
-    Ok(Json(ReloadReply { applied, needs_restart }))
+    Ok(Json(ReloadReply { applied, needs_restart, notes }))
 }

@@ -77,6 +77,8 @@ pub struct ReloadReport {
     pub applied: Vec<String>,
     /// The keys of the other changed settings.
     pub needs_restart: Vec<String>,
+    /// What these settings need besides a restart.
+    pub notes: Vec<String>,
     pub errors: Vec<String>,
 }
 

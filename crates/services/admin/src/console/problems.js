@@ -22,6 +22,7 @@ const PAGES = {
   'mass-disconnect': ['clients'],
   'queue-nearly-full': ['clients'],
   'logins-failing': ['access'],
+  'login-database-failing': ['access', 'providers'],
   'integration-failing': ['integrations'],
   'certificate-expiry': ['settings', 'certificates'],
   'disk-space': ['cluster'],

@@ -1,12 +1,12 @@
 //! The middleware that buffers each request, and completes changes whose client has disconnected.
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{ConnectInfo, FromRequest, Request};
+use axum::extract::{ConnectInfo, DefaultBodyLimit, FromRequest, Request};
 use axum::http::StatusCode;
 use axum::http::header::CONNECTION;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use sluice_limits::{ADMIN_CONNECTIONS, KB};
+use sluice_limits::{ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_ADDRESS, KB};
 use sluice_telemetry::task;
 use tokio::sync::Semaphore;
 
@@ -14,25 +14,41 @@ use super::connection::ConnectionInfo;
 use super::error::ApiError;
 
 /// Body of an HTTP request. A larger one gets status 413.
-pub(crate) const ADMIN_BODY_BYTES: usize = 64 * KB;
+const ADMIN_BODY_BYTES: usize = 64 * KB;
+/// The same for the requests that contain the topic rules of a credential.
+const RULES_BODY_BYTES: usize = 1024 * KB;
+const PATHS_WITH_RULES: [&str; 2] = ["/api/mqtt/client/credentials", "/api/affected-clients"];
+/// Bodies are read before the sender is known, so only this many can be large, and one address
+/// cannot take them all. Further ones get status 503: a connection that waited here would notice
+/// neither its timeout nor its eviction.
+static LARGE_BODIES: Semaphore = Semaphore::const_new(ADMIN_CONNECTIONS_PER_ADDRESS + 8);
 
 /// Reads the whole request, and only then marks the connection as busy and runs the handler. At the
 /// connection limit, idle connections are closed before busy ones, so a client must not be able to
 /// appear busy by sending its request slowly.
 pub(crate) async fn buffer_request(
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
-    let (head, body) = request.into_parts();
-    if body.size_hint().lower() > ADMIN_BODY_BYTES as u64 {
-        return refuse_large_body(&connection);
+    let bytes = request.body().size_hint().lower();
+    let is_large =
+        bytes > ADMIN_BODY_BYTES as u64 && PATHS_WITH_RULES.contains(&request.uri().path());
+    let limit = if is_large { RULES_BODY_BYTES } else { ADMIN_BODY_BYTES };
+    if bytes > limit as u64 {
+        return refuse_large_body(&connection, limit);
     }
+    let Ok(_permit) = is_large.then(|| LARGE_BODIES.try_acquire()).transpose() else {
+        let message = "too many large requests are in progress; try again";
+        return refuse_unread(&connection, ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message));
+    };
+    DefaultBodyLimit::max(limit).apply(&mut request);
+    let (head, body) = request.into_parts();
     let read = Bytes::from_request(Request::from_parts(head.clone(), body), &()).await;
     let body = match read {
         Ok(body) => body,
         Err(error) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => {
-            return refuse_large_body(&connection);
+            return refuse_large_body(&connection, limit);
         }
         Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
     };
@@ -45,10 +61,14 @@ pub(crate) async fn buffer_request(
     if must_complete { run_to_completion(response).await } else { response.await }
 }
 
-fn refuse_large_body(connection: &ConnectionInfo) -> Response {
+fn refuse_large_body(connection: &ConnectionInfo, limit: usize) -> Response {
+    let message = format!("the request body exceeds the limit of {limit} bytes");
+    refuse_unread(connection, ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message))
+}
+
+fn refuse_unread(connection: &ConnectionInfo, error: ApiError) -> Response {
     connection.drain_before_closing();
-    let message = format!("the request body exceeds the limit of {ADMIN_BODY_BYTES} bytes");
-    ([(CONNECTION, "close")], ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message)).into_response()
+    ([(CONNECTION, "close")], error).into_response()
 }
 
 /// Runs a handler to completion even if the client disconnects. Otherwise, a change could be stored

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use sluice_events::history::{ClientEvent, ClientEventKind};
 use sluice_mqtt::{TopicFilter, matches};
 use sluice_routing::SessionRoute;
-use sluice_storage::Position;
 use sluice_storage::facts::{Gap, RowHistory};
+use sluice_storage::{Position, is_integration};
 use sluice_telemetry::DropReason;
 
 use super::answer::{Absence, Cause, Change, Ending, Outcome, Recipient};
@@ -86,6 +86,9 @@ impl Client<'_> {
         if let Some(replay) = replays.find(|it| may_replay(&it.filter, topic)) {
             return Cause::Replay(replay.filter.clone());
         }
+        if self.matching(topic).any(|it| self.was_imported_later(it)) {
+            return Cause::Imported;
+        }
         let ended = self.matching(topic).filter_map(|it| self.end_of(it)).max_by_key(|end| end.0);
         let ended_ms = ended.as_ref().and_then(|(_, change, _)| change.time_ms).unwrap_or(0);
         let began = self.events.iter().find(|it| it.time <= self.received_ms && is_new_session(it));
@@ -117,6 +120,18 @@ impl Client<'_> {
             }
             None => Cause::NoMatch,
         }
+    }
+
+    /// Whether it began in a later session, before any client had connected to that.
+    fn was_imported_later(&self, subscription: &Subscription) -> bool {
+        let mut rows = subscription.row.after.iter();
+        let Some(start) = rows.find(|it| it.value.is_some()) else { return false };
+        let earlier = self.session.after.iter().filter(|it| it.position <= start.position);
+        let mut states = earlier.filter_map(|it| it.value.as_ref()).peekable();
+        matches!(self.session.then, Ok(None))
+            && !is_integration(subscription.client_id.as_str())
+            && states.peek().is_some()
+            && states.all(|it| !it.is_connected)
     }
 
     fn moved(&self, end: &Change) -> Option<Cause> {

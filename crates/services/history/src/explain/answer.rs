@@ -121,6 +121,8 @@ pub enum Cause {
     Replay(TopicFilter),
     /// See [`Doubt::Retained`].
     Retained,
+    /// The subscription came later with an import or a restore, so it may be older than the message.
+    Imported,
     /// The client's own filter matches, but a rewrite rule had replaced it.
     Rewritten {
         requested: TopicFilter,

@@ -69,7 +69,9 @@ impl Finding {
                 Outcome::GivenTo(_) | Outcome::NoLocal | Outcome::Filtered => Status::Skipped,
             },
             Self::Absence(absence) => match absence.cause {
-                Cause::Replay(_) | Cause::Retained | Cause::Unknown(_) => Status::Unknown,
+                Cause::Replay(_) | Cause::Retained | Cause::Imported | Cause::Unknown(_) => {
+                    Status::Unknown
+                }
                 Cause::Ended(..)
                 | Cause::Denied { .. }
                 | Cause::Rewritten { .. }

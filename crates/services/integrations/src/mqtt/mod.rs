@@ -20,6 +20,7 @@ mod pacer;
 mod reader;
 mod receiver;
 mod remote;
+mod replacements;
 mod replay;
 mod retained;
 mod sender;

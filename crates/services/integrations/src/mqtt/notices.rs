@@ -13,6 +13,7 @@ pub(super) enum Subject {
     SentRetained,
     /// Retained messages on topics that the bridge receives.
     ReceivedRetained,
+    ReplacedRetained,
 }
 
 /// Holds at most one notice about each subject.

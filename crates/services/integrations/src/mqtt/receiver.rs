@@ -17,6 +17,7 @@ use super::error::BridgeError;
 use super::notices::Notices;
 use super::reader::{Incoming, Reader};
 use super::remote::RemoteBroker;
+use super::replacements::Replacements;
 use super::replay::Replay;
 use super::retained::RetainedSync;
 use super::subscriber::Subscriber;
@@ -29,6 +30,7 @@ pub(super) struct Receiver {
     converter: Arc<Converter>,
     sync: Option<Arc<RetainedSync>>,
     subscriber: Subscriber,
+    notices: Arc<Notices>,
     previous: Mutex<PreviousConnection>,
 }
 
@@ -64,6 +66,7 @@ impl Receiver {
             converter: Arc::clone(converter),
             subscriber: Subscriber::new(broker, topics, sync.clone(), notices),
             sync,
+            notices: Arc::clone(notices),
             previous: Mutex::default(),
         }
     }
@@ -82,20 +85,23 @@ impl Receiver {
             *previous = PreviousConnection::default();
         }
         let replay = Replay::default();
+        let replacements = Replacements::new(&self.client_id, &self.notices);
         let wanted_replay = (!previous.was_overloaded).then_some(&replay);
         // Only the reading side ends this function, so that it can finish storing its messages.
         let subscribe = async {
             let subscribed =
                 self.subscriber.run(&connection, inbox, removed_filters, wanted_replay);
-            if let Err(error) = subscribed.await {
-                connection.fail(error);
+            match subscribed.await {
+                Ok(()) => replacements.end(),
+                Err(error) => connection.fail(error),
             }
             std::future::pending().await
         };
+        let read = self.read(&mut reader, inbox, &mut previous.unreleased, &replay, &replacements);
         let Err(error) = tokio::select! {
             biased;
             never = subscribe => never,
-            ended = self.read(&mut reader, inbox, &mut previous.unreleased, &replay) => ended,
+            ended = read => ended,
         };
         previous.was_overloaded = matches!(error, BridgeError::NotStored(_));
         connection.fail(error.clone());
@@ -108,6 +114,7 @@ impl Receiver {
         inbox: &dyn Inbox,
         saved_ids: &mut HashSet<PacketId>,
         replay: &Replay,
+        replacements: &Replacements<'_>,
     ) -> Result<Infallible, BridgeError> {
         loop {
             // Move the IDs out of `self` until the messages from this read are stored. Cancelling
@@ -116,7 +123,7 @@ impl Receiver {
             let mut unreleased = std::mem::take(saved_ids);
             let mut pending = Vec::new();
             let mut result = reader.handle_buffered(|packet| {
-                pending.push(self.handle(packet, &mut unreleased, inbox, replay)?);
+                pending.push(self.handle(packet, &mut unreleased, inbox, replay, replacements)?);
                 Ok(())
             });
             // Even after an error, wait to learn whether each message was stored. The other broker
@@ -159,6 +166,7 @@ impl Receiver {
         unreleased: &mut HashSet<PacketId>,
         inbox: &dyn Inbox,
         replay: &Replay,
+        replacements: &Replacements<'_>,
     ) -> Result<PendingAck, BridgeError> {
         let (storing, ack) = match packet {
             Incoming::Publish(publish) => {
@@ -167,6 +175,14 @@ impl Receiver {
                 let is_duplicate =
                     is_witness || qos_2_id.is_some_and(|id| unreleased.contains(&id));
                 let message = if is_duplicate { None } else { self.convert(&publish, inbox) };
+                if publish.retain && !replacements.has_ended() {
+                    match &message {
+                        Some(new) if self.topics.state() == Some(new.topic.as_str()) => {}
+                        Some(new) => replacements.check(inbox, new),
+                        None if self.is_outdated(&publish, inbox) => replay.forget(publish.topic),
+                        None => {}
+                    }
+                }
                 let storing = message.map(|message| inbox.publish(message)).transpose();
                 let storing = storing.map_err(BridgeError::NotStored)?;
                 unreleased.extend(qos_2_id);
@@ -203,6 +219,16 @@ impl Receiver {
             return None;
         };
         Some(self.converter.incoming(publish, topic))
+    }
+
+    /// Whether the bridge has sent this message, and a local client has replaced it since.
+    fn is_outdated(&self, publish: &Publish<'_>, inbox: &dyn Inbox) -> bool {
+        let current = || {
+            let rename = self.topics.for_receiving(publish.topic)?;
+            inbox.retained(&rename.apply(publish.topic).ok()?)
+        };
+        self.converter.has_looped_back(publish)
+            && current().is_some_and(|it| !it.is_received && it.message.payload != publish.payload)
     }
 
     fn count_dropped(&self, reason: DropReason, topic: &str) {

@@ -82,6 +82,11 @@ impl Replay {
         Some((witness.topic.clone(), repeated))
     }
 
+    /// Makes the topic count as missing, so that the bridge sends its retained message again.
+    pub(super) fn forget(&self, topic: &str) {
+        self.received.lock().topics.remove(&self.hasher.hash_one(topic));
+    }
+
     pub(super) fn contains(&self, topic: &str) -> bool {
         self.received.lock().topics.contains(&self.hasher.hash_one(topic))
     }

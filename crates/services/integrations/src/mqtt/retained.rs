@@ -40,8 +40,11 @@ enum Action {
 pub(super) enum Absence {
     /// The replay may be incomplete.
     Unknown,
-    /// The other broker has kept the session, so it has not lost its state.
-    Deleted,
+    /// The other broker has kept the session, and the replay is certain to be complete.
+    Confirmed,
+    /// The other broker has kept the session, but has sent no retained message.
+    Total,
+    /// The other broker has lost the session.
     MaybeLost,
 }
 
@@ -108,9 +111,10 @@ impl RetainedSync {
         Some(missing)
     }
 
-    /// Whether [`Absence::Deleted`] could make [`Self::settle_missing`] delete a message.
-    pub(super) async fn might_delete(&self, inbox: &dyn Inbox, replay: &Replay) -> bool {
-        self.may_delete && self.missing(inbox, replay, 0).await.is_none()
+    /// Whether [`Absence::Confirmed`] could make [`Self::settle_missing`] delete or send a message.
+    pub(super) async fn needs_witness(&self, inbox: &dyn Inbox, replay: &Replay) -> bool {
+        let may_send = self.topics.received().iter().any(|route| self.topics.matches_sent(route));
+        (self.may_delete || may_send) && self.missing(inbox, replay, 0).await.is_none()
     }
 
     /// Sends or deletes the retained messages from before `before_ms` that a replay lacks. Returns
@@ -127,9 +131,10 @@ impl RetainedSync {
                 return Action::Keep;
             }
             match (is_received, absence, self.topics.is_two_way(&message.topic)) {
-                (true, Absence::Deleted, _) if self.may_delete => Action::Delete,
-                (true, Absence::Unknown | Absence::Deleted, _) | (_, _, false) => Action::Keep,
-                (true, Absence::MaybeLost, true) | (false, _, true) => Action::Send,
+                (true, Absence::Confirmed, _) if self.may_delete => Action::Delete,
+                (true, Absence::Total, _) if self.may_delete => Action::Keep,
+                (true, Absence::Unknown, _) | (_, _, false) => Action::Keep,
+                (_, _, true) => Action::Send,
             }
         };
         self.apply(inbox, &self.topics.mirrored_filters(), before_ms, &decide).await

@@ -25,7 +25,7 @@ const FILTERS_PER_PACKET: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// If a replay lacks more topics, the bridge does not ask for each of them.
 const MAX_MISSING_TOPICS: usize = 1000;
-/// If the witness takes longer, nothing is deleted.
+/// If the witness takes longer, nothing is deleted or restored.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A message that the other broker does not accept delays the replay only for this long.
 const BACKLOG_STALL: Duration = Duration::from_secs(60);
@@ -95,7 +95,7 @@ impl Subscriber {
             let is_complete = self.complete_replay(connection, inbox, sync, replay).await?;
             let absence = match (is_complete, terms.session_present) {
                 (false, _) => Absence::Unknown,
-                (true, true) => self.confirm_deletions(connection, inbox, sync, replay).await?,
+                (true, true) => self.confirm_absence(connection, inbox, sync, replay).await?,
                 (true, false) => Absence::MaybeLost,
             };
             let notice = sync.settle_missing(inbox, started_ms, replay, absence).await;
@@ -134,17 +134,19 @@ impl Subscriber {
         replay.finished(connection).await
     }
 
-    /// Asks for the witness of the replay, if there is anything to delete.
-    async fn confirm_deletions(
+    /// Asks for the witness of the replay, if there is anything to delete or restore.
+    async fn confirm_absence(
         &self,
         connection: &Connection,
         inbox: &dyn Inbox,
         sync: &RetainedSync,
         replay: &Replay,
     ) -> Result<Absence, BridgeError> {
-        if sync.might_delete(inbox, replay).await
-            && let Some((topic, repeated)) = replay.expect_witness()
-            && let Some(request) = self.narrowed(&topic)
+        if !sync.needs_witness(inbox, replay).await {
+            return Ok(Absence::Unknown);
+        }
+        let Some((topic, repeated)) = replay.expect_witness() else { return Ok(Absence::Total) };
+        if let Some(request) = self.narrowed(&topic)
             && self
                 .subscribe(connection, &[&request], RetainHandling::SendAtSubscribe)
                 .await?
@@ -153,7 +155,7 @@ impl Subscriber {
             let repeated = tokio::time::timeout(WITNESS_TIMEOUT, repeated).await;
             self.end_requests(connection, vec![&request]).await?;
             if matches!(repeated, Ok(Ok(()))) {
-                return Ok(Absence::Deleted);
+                return Ok(Absence::Confirmed);
             }
         }
         Ok(Absence::Unknown)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use sluice_integrations::{Message, Outcome, Target, TargetRestrictions};
+use sluice_integrations::{Message, Outcome, Target, TargetRestrictions, new_feature};
 use sluice_session::{IntegrationSessions, Sessions};
 use sluice_storage::{StorageError, TableStore};
 use sluice_telemetry::clock;
@@ -200,7 +200,15 @@ impl Integrations {
     }
 
     fn validate(&self, draft: Draft) -> Result<ValidatedDraft, IntegrationError> {
-        validate(draft, &self.store, self.targets.restrictions())
+        let valid = validate(draft, &self.store, self.targets.restrictions())?;
+        let Integration { r#type, configuration, .. } = &valid.integration;
+        if let Some(node) = self.sessions.node_of_earlier_release()
+            && let Some(field) = new_feature(r#type, configuration)
+        {
+            let reason = format!("the release of node {node} does not support this; upgrade it");
+            return Err(invalid(&field, reason));
+        }
+        Ok(valid)
     }
 }
 

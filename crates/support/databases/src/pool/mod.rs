@@ -1,5 +1,7 @@
 //! A limited number of connections, which are opened when queries need them.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sluice_outbound::IDLE_TIMEOUT;
 use sluice_telemetry::task;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::{DatabaseConfig, Driver};
@@ -19,6 +21,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A connection that was idle for longer must answer a ping before it gets a query. After a
 /// failover it can be dead without being closed, which looks the same as a slow query.
 const PING_AFTER: Duration = Duration::from_millis(500);
+
+/// The sources of queries are spread over this many queues.
+const LANES: usize = 256;
 
 pub(crate) trait Connector: Send + Sync {
     /// Connects and logs in, without a timeout.
@@ -34,8 +39,11 @@ pub(crate) struct Pool {
     connector: Box<dyn Connector>,
     driver: Driver,
     timeout: Duration,
-    /// A permit for each query that runs or waits.
-    admitted: Semaphore,
+    /// Each lets only as many queries compete as there are connections, so a flood from one source
+    /// delays the others by one query.
+    lanes: [Arc<Semaphore>; LANES],
+    /// A permit for each query that waits for its lane.
+    waiting: Semaphore,
     /// A permit for each query that runs.
     running: Arc<Semaphore>,
     /// Each connection with the time of its last use, the oldest first.
@@ -55,7 +63,8 @@ impl Pool {
             connector,
             driver: config.driver,
             timeout: config.timeout,
-            admitted: Semaphore::new(config.pool_size + config.max_waiting),
+            lanes: std::array::from_fn(|_| Arc::new(Semaphore::new(config.pool_size))),
+            waiting: Semaphore::new(config.max_waiting),
             running: Arc::new(Semaphore::new(config.pool_size)),
             idle: Mutex::default(),
             outage: Mutex::default(),
@@ -71,17 +80,33 @@ impl Pool {
 
     /// An interrupted query costs its connection, and an overloaded server must not get a storm of
     /// new ones. So a query starts only if half of its time remains, and outlives its caller.
-    pub(crate) async fn run(self: &Arc<Self>, query: Query) -> Result<Rows, QueryError> {
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        source: Option<IpAddr>,
+        query: Query,
+    ) -> Result<Rows, QueryError> {
         let deadline = Instant::now() + self.timeout;
-        let _admitted = self.admitted.try_acquire().map_err(|_| QueryError::Busy)?;
-        let turn = timeout(self.timeout / 2, Arc::clone(&self.running).acquire_owned());
-        let Ok(Ok(permit)) = turn.await else { return Err(QueryError::Busy) };
+        let turn = timeout(self.timeout / 2, self.wait_for_turn(source));
+        let Ok(Some(permits)) = turn.await else { return Err(QueryError::Busy) };
         let pool = Arc::clone(self);
         let running = task::spawn("database query", async move {
-            let _permit = permit;
+            let _permits = permits;
             pool.run_now(&query, deadline).await
         });
         running.await.unwrap_or_else(|_| Err(QueryError::Failed("the driver has stopped".into())))
+    }
+
+    /// `None`: too many queries are waiting.
+    async fn wait_for_turn(&self, source: Option<IpAddr>) -> Option<[OwnedSemaphorePermit; 2]> {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
+        let lane = &self.lanes[hash as usize % LANES];
+        let in_lane = if let Ok(permit) = Arc::clone(lane).try_acquire_owned() {
+            permit
+        } else {
+            let _waiting = self.waiting.try_acquire().ok()?;
+            Arc::clone(lane).acquire_owned().await.ok()?
+        };
+        Some([Arc::clone(&self.running).acquire_owned().await.ok()?, in_lane])
     }
 
     async fn run_now(&self, query: &Query, deadline: Instant) -> Result<Rows, QueryError> {

@@ -80,7 +80,7 @@ fn start(max_waiting: usize) -> (Server, Arc<Pool>) {
 
 /// Runs queries at the same time, and returns their errors.
 async fn errors(pool: &Arc<Pool>, count: usize) -> Vec<QueryError> {
-    let results = join_all((0..count).map(|_| pool.run(pool.ping()))).await;
+    let results = join_all((0..count).map(|_| pool.run(None, pool.ping()))).await;
     results.into_iter().filter_map(Result::err).collect()
 }
 
@@ -89,6 +89,17 @@ async fn connections_and_waiting_queries_are_limited() {
     let (server, pool) = start(3);
     assert_eq!(errors(&pool, 6).await, [QueryError::Busy]);
     assert_eq!(server.attempts(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_from_one_source_refuses_no_other() {
+    let (_, pool) = start(50);
+    let other = async {
+        sleep(QUERY_TIME / 2).await;
+        timeout(QUERY_TIME * 2, pool.run(Some([192, 0, 2, 1].into()), pool.ping())).await
+    };
+    let (refused, other) = tokio::join!(errors(&pool, 100), other);
+    assert!(!refused.is_empty() && matches!(other, Ok(Ok(_))));
 }
 
 #[tokio::test(start_paused = true)]

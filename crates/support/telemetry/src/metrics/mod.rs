@@ -106,6 +106,16 @@ catalogue! {
     "Clients that were refused because too many clients were waiting for authentication, or \
      because they waited for too long." =>
         Counter AUTHENTICATION_BUSY;
+    "loginDatabaseFailing", "1 while the login database is unreachable or its queries fail." =>
+        Gauge LOGIN_DATABASE_FAILING;
+    "loginDatabaseRefusals_total",
+    "Clients that were told to try again, because the login database failed." =>
+        Counter LOGIN_DATABASE_REFUSALS;
+    "loginDatabaseRechecks_total",
+    "Clients that were looked up in the login database again: valid, revoked or failed." =>
+        Counter RECHECKS_VALID ["result" = "valid"],
+        Counter RECHECKS_REVOKED ["result" = "revoked"],
+        Counter RECHECKS_FAILED ["result" = "failed"];
     "passwordHashes_total",
     "Password hashes, such as Argon2id, that were computed to check or store a password. A fast \
      login needs none." =>

@@ -218,6 +218,9 @@ const SECTIONS: [(&str, &[&str]); 12] = [
         &[
             "authentications_total",
             "authenticationsBusy_total",
+            "loginDatabaseFailing",
+            "loginDatabaseRefusals_total",
+            "loginDatabaseRechecks_total",
             "passwordHashes_total",
             "authorizationDenied_total",
             "blockedClients_refused_total",

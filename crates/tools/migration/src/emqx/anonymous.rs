@@ -21,9 +21,19 @@ pub(super) fn translate(
     archive: &Archive,
     listeners: &[Listener<'_>],
     rules: &Rules,
+    may_be_open: bool,
     import: &mut Import,
 ) -> bool {
-    let is_open = users::allows_anonymous(archive);
+    let looks_open = users::allows_anonymous(archive);
+    if looks_open && !may_be_open {
+        import.stops.push(
+            "authentication: the export contains none, so clients cannot connect; if it is in \
+             emqx.conf or the environment, save it in the dashboard and export again; if EMQX \
+             lets everybody connect, import with --allow-anonymous"
+                .into(),
+        );
+    }
+    let is_open = looks_open && may_be_open;
     let has_rules = rules.restricts_anonymous_clients();
     let keeps_names = NameOverrides::read(&archive.config).replaced().is_empty();
     let is_unrestricted =
@@ -37,13 +47,6 @@ pub(super) fn translate(
         .collect();
     if open.is_empty() && !is_open_everywhere {
         return false;
-    }
-    if is_open {
-        import.notes.push(
-            "the export contains no authentication, so the settings above let everybody connect; \
-             check whether emqx.conf or the environment requires authentication"
-                .into(),
-        );
     }
     for listener in &open {
         if !is_open_everywhere {

@@ -34,18 +34,19 @@ use rules::Rules;
 pub use rule_engine::translate as translate_rules;
 
 /// Reads the archive. Messages and bans that have expired at `now_s`, in seconds since the epoch,
-/// are left out.
-pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
+/// are left out. `may_be_open`: the operator knows of no authenticator outside the export.
+pub fn read(path: &Path, now_s: u64, may_be_open: bool) -> Result<Import, ImportError> {
     let archive = Archive::read(path)?;
-    translate(&archive, now_s).map_err(|problem| ImportError::File { path: path.into(), problem })
+    translate(&archive, now_s, may_be_open)
+        .map_err(|problem| ImportError::File { path: path.into(), problem })
 }
 
 /// Translates the text of `cluster.hocon`, as if the archive contained nothing else.
 pub fn translate_config(text: &str) -> Result<Import, String> {
-    translate(&Archive { config: hocon::parse(text)?, ..Archive::default() }, 0)
+    translate(&Archive { config: hocon::parse(text)?, ..Archive::default() }, 0, true)
 }
 
-fn translate(archive: &Archive, now_s: u64) -> Result<Import, String> {
+fn translate(archive: &Archive, now_s: u64, may_be_open: bool) -> Result<Import, String> {
     let mut import = Import::default();
     settings::translate(&archive.config, &mut import);
     let listeners = listeners::translate(&archive.config, &mut import);
@@ -55,7 +56,7 @@ fn translate(archive: &Archive, now_s: u64) -> Result<Import, String> {
     users::read(archive, &rules, &mut import);
     let has_users = !import.credentials.is_empty();
     import.settings.push(("security.mqtt.basic.enabled".into(), has_users.to_string()));
-    let has_anonymous = anonymous::translate(archive, &listeners, &rules, &mut import);
+    let has_anonymous = anonymous::translate(archive, &listeners, &rules, may_be_open, &mut import);
     if has_users || has_anonymous {
         report_unused_rules(&rules, has_anonymous, &mut import);
     }

@@ -287,7 +287,7 @@ impl TextTermParser<'_> {
         match self.peek() {
             Some('{') => Ok(Term::Tuple(self.terms('{', '}', depth_left)?)),
             Some('[') => Ok(Term::List(self.terms('[', ']', depth_left)?)),
-            Some('"') => Ok(Term::Binary(self.quoted('"')?.into_bytes())),
+            Some('"') => Ok(Term::Binary(self.string()?.into_bytes())),
             Some('\'') => Ok(Term::Atom(self.quoted('\'')?)),
             _ => self.word(),
         }
@@ -304,6 +304,15 @@ impl TextTermParser<'_> {
         }
         self.expect(close)?;
         Ok(terms)
+    }
+
+    /// Erlang joins strings that only spaces and comments separate.
+    fn string(&mut self) -> Result<String, String> {
+        let mut text = self.quoted('"')?;
+        while !self.0.starts_with('"') && self.peek() == Some('"') {
+            text += &self.quoted('"')?;
+        }
+        Ok(text)
     }
 
     fn quoted(&mut self, quote: char) -> Result<String, String> {

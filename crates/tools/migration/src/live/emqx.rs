@@ -5,6 +5,7 @@
 
 use serde::Deserialize;
 use serde_json::Value;
+use sluice_rules::Kind;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -19,6 +20,8 @@ const CLIENTS: &str = "/api/v5/clients";
 const QUEUED: &str = "queued messages stay in EMQX, which cannot export them whole; let these \
     clients receive them before they move";
 const MOUNTED: &str = "sessions with a mountpoint, which Sluice lacks, are not imported";
+const REWRITTEN: &str = "EMQX lists subscriptions after their rewrite: until such a client \
+    subscribes again, it receives only if its topic rules also allow the new topics; allow them";
 const MISCOUNTED: &str = "EMQX counts subscriptions for these clients, but lists none; check that \
     all its nodes run, and repeat the import with --overwrite";
 
@@ -68,6 +71,10 @@ pub fn read_emqx_sessions(
     import.stops.extend(stops);
     losses.report(&mut import.stops);
     add_sessions(sessions, now_s, import);
+    let rewrites = import.rules.iter().filter(|(kind, _)| matches!(kind, Kind::Rewrite));
+    if rewrites.flat_map(|(_, rules)| rules).any(|rule| rule["action"] != "publish") {
+        import.stops.push(REWRITTEN.into());
+    }
     import.notes.push(
         "sessions: imported without queued messages and, unless they are durable, without \
          Subscription Identifiers; an MQTT 5 client that needs its identifiers must subscribe again"

@@ -2,6 +2,7 @@
 //! serving the clients of the imported sessions.
 
 use super::sessions::Losses;
+use crate::mosquitto::STILL_RUNNING;
 use crate::{Import, ImportError};
 
 const MIN_EXPIRY_DAYS: u32 = 30;
@@ -35,6 +36,7 @@ pub fn adapt_to_bridge(import: &mut Import, client_id: &str) -> Result<(), Impor
         losses.add(cause, name);
     }
     losses.report(&mut import.stops);
+    import.notes.retain(|note| !note.ends_with(STILL_RUNNING));
     import.notes.push(format!(
         "sessions wait at least {MIN_EXPIRY_DAYS} days for their clients, and also queue the \
          messages that these still receive from the old broker (docs/migration-live.md)"

@@ -129,7 +129,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Call this after the database was read: a bridge takes over the messages of its local session.
-    pub(super) fn add_to(&self, import: &mut Import) -> Result<(), ImportError> {
+    pub(super) fn add_to(&self, import: &mut Import) {
         let is_own = |session: &mut ImportedSession| self.has_local_id(session.client_id.as_str());
         let mut sessions: Vec<_> = import.sessions.extract_if(.., is_own).collect();
         // Mosquitto stores the newest session last.
@@ -153,11 +153,12 @@ impl<'a> Bridge<'a> {
         };
         if let Some(key) = UNSUPPORTED.into_iter().rfind(|key| self.value(key).is_some()) {
             import.stops.push(skipped(format!("Sluice does not support pre-shared keys ({key})")));
-            return Ok(());
+            return;
         }
-        let Some(settings) = self.settings(&client_id, import)? else {
-            import.stops.push(skipped("no topic is left".to_owned()));
-            return Ok(());
+        let settings = match self.settings(&client_id, import) {
+            Ok(Some(settings)) => settings,
+            Ok(None) => return import.stops.push(skipped("no topic is left".to_owned())),
+            Err(error) => return import.stops.push(skipped(format!("of a TLS file ({error})"))),
         };
         if queues_messages(&settings) && self.config.last("max_queued_messages") != Some("0") {
             import.notes.push(format!(
@@ -171,7 +172,6 @@ impl<'a> Bridge<'a> {
             queue,
             unreleased,
         });
-        Ok(())
     }
 
     /// Returns the `clientConfiguration`, unless it has no topics. Adds the differences to `import`.

@@ -18,7 +18,7 @@ fn read(lines: &str) -> Import {
     let config = MosquittoConfig::from_text(&text.replace('@', file.to_str().unwrap()));
     let mut import = Import::default();
     for bridge in Bridge::all_of(&config).unwrap() {
-        bridge.add_to(&mut import).unwrap();
+        bridge.add_to(&mut import);
     }
     import
 }

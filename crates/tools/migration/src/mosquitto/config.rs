@@ -182,8 +182,13 @@ impl MosquittoConfig {
 fn read_file(path: &Path, paths: &mut PathFinder) -> Result<Vec<ConfigLine>, ImportError> {
     let mut settings = parse(path, &read_text(path)?)?;
     for line in settings.iter_mut().filter(|line| line.names_a_file()) {
-        let found = paths.find(&line.value).map_err(|problem| line.error(&problem))?;
-        line.value = found.display().to_string();
+        let found = if line.key == "include_dir" {
+            let is_used = |path: &Path| !included_files(path).is_ok_and(|files| files.is_empty());
+            paths.find_included(&line.value, is_used)
+        } else {
+            paths.find(&line.value)
+        };
+        line.value = found.map_err(|problem| line.error(&problem))?.display().to_string();
     }
     Ok(settings)
 }

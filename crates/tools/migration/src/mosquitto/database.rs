@@ -20,6 +20,8 @@ use crate::{
 const MAGIC: &[u8] = b"\0\xB5\0mosquitto db";
 /// The expiry interval of a session that never expires.
 const NEVER: u32 = u32::MAX;
+pub(crate) const STILL_RUNNING: &str = "Mosquitto wrote this file while it was running, so the \
+    latest changes may be missing; stop Mosquitto before the import, unless you use --via-bridge";
 
 /// Types of chunks.
 mod chunk {
@@ -248,6 +250,7 @@ impl MosquittoDatabase {
         self.sessions.push(ImportedSession {
             client_id: ClientId::new(client_id),
             owner: users.session_owner(username),
+            is_application: false,
             expiry_s: expires.then_some(expiry_s),
             offline_since_s: expires_at_s.map(|at_s| at_s.saturating_sub(u64::from(expiry_s))),
             subscriptions: Vec::new(),
@@ -338,11 +341,7 @@ impl MosquittoDatabase {
         import.sessions.append(&mut self.sessions);
         let mut note = |text: String| import.notes.push(format!("{}: {text}", path.display()));
         if !self.written_at_shutdown {
-            note(
-                "Mosquitto wrote this file while it was running, so the latest changes may be \
-                 missing; stop Mosquitto before the import"
-                    .into(),
-            );
+            note(STILL_RUNNING.into());
         }
         if self.expired_sessions > 0 {
             note(format!("expired sessions, not imported: {}", self.expired_sessions));

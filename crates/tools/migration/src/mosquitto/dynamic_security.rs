@@ -41,7 +41,7 @@ struct Defaults {
     subscribe: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, PartialEq)]
 pub(super) struct Client {
     pub(super) username: String,
     pub(super) clientid: Option<String>,
@@ -56,7 +56,7 @@ pub(super) struct Client {
     roles: Vec<Reference>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, PartialEq)]
 struct Group {
     groupname: String,
     #[serde(default)]
@@ -65,14 +65,14 @@ struct Group {
     clients: Vec<Reference>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, PartialEq)]
 struct Reference {
     #[serde(rename = "rolename", alias = "username")]
     name: String,
     priority: Option<i64>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, PartialEq)]
 struct Role {
     rolename: String,
     allowwildcardsubs: Option<bool>,
@@ -80,7 +80,7 @@ struct Role {
     acls: Vec<Entry>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, PartialEq)]
 struct Entry {
     acltype: String,
     topic: String,
@@ -97,7 +97,12 @@ pub(super) struct DynamicSecurity {
     roles: BTreeMap<String, Role>,
     /// The groups of each user name. `None` stands for anonymous clients.
     memberships: HashMap<Option<String>, Vec<Reference>>,
+    ambiguous: Ambiguous,
 }
+
+/// Each kind and name with several different definitions. The releases of Mosquitto differ in which
+/// one they use.
+type Ambiguous = BTreeSet<(&'static str, String)>;
 
 impl Client {
     /// The hash as in a password file. `None`: the client cannot log in with a password.
@@ -112,9 +117,16 @@ impl Client {
 
 impl DynamicSecurity {
     pub(super) fn read(path: &Path, import: &mut Import) -> Result<Self, ImportError> {
-        let parsed = parse_json(read_text(path)?.as_bytes()).and_then(Self::new);
+        let parsed = parse_json(read_text(path)?.as_bytes()).map(Self::new);
         let mut security =
             parsed.map_err(|problem| ImportError::File { path: path.into(), problem })?;
+        import.stops.extend(security.ambiguous.iter().map(|(kind, name)| {
+            format!(
+                "{}: {kind} {name:?} is defined twice, so its clients cannot use any topic; remove \
+                 one definition, and import again",
+                path.display()
+            )
+        }));
         for (name, role) in &mut security.roles {
             let locate = |text: &str| format!("{}: role {name:?}: {text}", path.display());
             import.notes.extend(role.differences().map(locate));
@@ -135,7 +147,7 @@ impl DynamicSecurity {
         Ok(security)
     }
 
-    fn new(mut file: PluginFile) -> Result<Self, String> {
+    fn new(mut file: PluginFile) -> Self {
         for role in &mut file.roles {
             role.acls.sort_by_key(|entry| (entry.type_index(), Reverse(entry.priority)));
         }
@@ -147,13 +159,28 @@ impl DynamicSecurity {
                 memberships.entry(Some(name.clone())).or_default().push(membership);
             }
         }
-        Ok(Self {
-            defaults: file.defaults,
-            clients: by_name(file.clients, |client| &client.username)?,
-            groups: by_name(file.groups, |group| &group.groupname)?,
-            roles: by_name(file.roles, |role| &role.rolename)?,
-            memberships,
-        })
+        let mut ambiguous = Ambiguous::new();
+        let mut clients = by_name(file.clients, "user", |client| &client.username, &mut ambiguous);
+        for (name, client) in &mut clients {
+            client.disabled |= ambiguous.contains(&("user", name.clone()));
+        }
+        let groups = by_name(file.groups, "group", |group| &group.groupname, &mut ambiguous);
+        let roles = by_name(file.roles, "role", |role| &role.rolename, &mut ambiguous);
+        Self { defaults: file.defaults, clients, groups, roles, memberships, ambiguous }
+    }
+
+    /// Whether the rules of a user, or of anonymous clients, depend on an [`Ambiguous`] name.
+    pub(super) fn is_ambiguous(&self, username: Option<&str>) -> bool {
+        let has = |kind, name: &str| self.ambiguous.contains(&(kind, name.to_owned()));
+        let has_role = |roles: &[Reference]| roles.iter().any(|role| has("role", &role.name));
+        let client = username.and_then(|name| self.clients.get(name));
+        client.is_some_and(|client| has("user", &client.username) || has_role(&client.roles))
+            || self.groups_of(username).any(|it| has("group", &it.groupname) || has_role(&it.roles))
+    }
+
+    fn groups_of(&self, username: Option<&str>) -> impl Iterator<Item = &Group> {
+        let groups = self.memberships.get(&username.map(str::to_owned));
+        in_order(groups.map_or(&[], Vec::as_slice), &self.groups)
     }
 
     pub(super) fn clients(&self) -> impl Iterator<Item = &Client> {
@@ -167,8 +194,7 @@ impl DynamicSecurity {
             Some(name) => &self.clients.get(name)?.roles[..],
             None => &[],
         };
-        let groups = self.memberships.get(&username.map(str::to_owned));
-        let groups = in_order(groups.map_or(&[], Vec::as_slice), &self.groups);
+        let groups = self.groups_of(username);
         let roles = in_order(own_roles, &self.roles)
             .chain(groups.flat_map(|group| in_order(&group.roles, &self.roles)));
         let mut rules = Vec::new();
@@ -209,15 +235,20 @@ fn grants_wildcards(rule: &Rule) -> bool {
         && rule.filter.contains(['+', '#'])
 }
 
-/// Refuses duplicates, because the releases of Mosquitto differ in which one they use.
-fn by_name<T>(items: Vec<T>, name: fn(&T) -> &String) -> Result<BTreeMap<String, T>, String> {
-    let mut map = BTreeMap::new();
+fn by_name<T: PartialEq>(
+    items: Vec<T>,
+    kind: &'static str,
+    name: fn(&T) -> &String,
+    ambiguous: &mut Ambiguous,
+) -> BTreeMap<String, T> {
+    let mut map = BTreeMap::<String, T>::new();
     for item in items {
-        if let Some(earlier) = map.insert(name(&item).clone(), item) {
-            return Err(format!("{:?} is defined twice; remove one definition", name(&earlier)));
+        if map.get(name(&item)).is_some_and(|earlier| *earlier != item) {
+            ambiguous.insert((kind, name(&item).clone()));
         }
+        map.insert(name(&item).clone(), item);
     }
-    Ok(map)
+    map
 }
 
 /// Looks up roles or groups, by descending priority and then by name.

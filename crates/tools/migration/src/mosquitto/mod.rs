@@ -31,6 +31,7 @@ use std::path::{Path, PathBuf};
 use super::{Import, ImportError};
 use bridges::Bridge;
 use config::MosquittoConfig;
+pub(crate) use database::STILL_RUNNING;
 use paths::PathFinder;
 use users::Users;
 
@@ -76,7 +77,7 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
         let is_bridge = |id: &str| bridges.iter().any(|bridge| bridge.has_local_id(id));
         database::read(&database, now_s, &users, &is_bridge, &mut import)?;
     }
-    bridges.iter().try_for_each(|bridge| bridge.add_to(&mut import))?;
+    bridges.iter().for_each(|bridge| bridge.add_to(&mut import));
     settings::set_queue_limit(&config, &mut import);
     users::note_refused_client_ids(&mut import);
     import.notes.extend(paths.notes());

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use sluice_security::{ImportedCredential, ImportedPassword};
 
-use crate::{Import, ImportError, read_text};
+use crate::Import;
 
 /// A hash that consists of zeros, so that no password matches it.
 pub(super) const NO_LOGIN: &str = "$6$AAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA==";
@@ -27,13 +27,14 @@ pub(super) fn lock_out(location: &str, name: &str, import: &mut Import) -> Strin
 }
 
 /// Returns each user name with its password hash.
-pub(super) fn read(
+pub(super) fn parse(
     path: &Path,
+    text: &str,
     convert: impl Fn(&str) -> Option<String>,
     import: &mut Import,
-) -> Result<BTreeMap<String, String>, ImportError> {
+) -> BTreeMap<String, String> {
     let mut users = BTreeMap::new();
-    for (index, line) in read_text(path)?.lines().enumerate() {
+    for (index, line) in text.lines().enumerate() {
         if line.trim().is_empty() || line.trim_start().starts_with('#') {
             continue;
         }
@@ -51,5 +52,5 @@ pub(super) fn read(
                 .push(format!("{location}: replaces an earlier password of the user {name:?}"));
         }
     }
-    Ok(users)
+    users
 }

@@ -34,7 +34,36 @@ impl PathFinder {
             self.passed_over.extend(others.map(|path| (path, as_written.clone())));
             return Ok(as_written);
         }
-        let problem = match &candidates[..] {
+        self.substitute(configured, as_written, &candidates)
+    }
+
+    /// Like [`Self::find`], for `include_dir`. Mosquitto's package creates an unused folder at the
+    /// same path as many containers have theirs, so it is not enough that the folder exists.
+    pub(super) fn find_included(
+        &mut self,
+        configured: &str,
+        is_used: impl Fn(&Path) -> bool,
+    ) -> Result<PathBuf, String> {
+        let found = self.find(configured)?;
+        let mut others = self.candidates(configured);
+        if others.iter().any(|path| path.canonicalize().ok() == found.canonicalize().ok()) {
+            return Ok(found);
+        }
+        others.retain(|path| is_used(path));
+        if !is_used(&found) {
+            return self.substitute(configured, found, &others);
+        }
+        self.passed_over.extend(others.into_iter().map(|path| (path, found.clone())));
+        Ok(found)
+    }
+
+    fn substitute(
+        &mut self,
+        configured: &str,
+        as_written: PathBuf,
+        candidates: &[PathBuf],
+    ) -> Result<PathBuf, String> {
+        let problem = match candidates {
             [] => return Ok(as_written),
             [found] => {
                 let first = self.moved.entry(found.clone()).or_insert_with(|| as_written.clone());
@@ -73,7 +102,8 @@ impl PathFinder {
 
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         let moved = self.moved.iter().map(|(found, configured)| {
-            format!("{} does not exist; using {}", configured.display(), found.display())
+            let cause = if configured.exists() { "has no .conf files" } else { "does not exist" };
+            format!("{} {cause}; using {}", configured.display(), found.display())
         });
         moved.chain(self.passed_over.iter().map(|(other, used)| {
             format!(

@@ -13,7 +13,7 @@ use super::narrowing::fit;
 use super::passwords::{NO_LOGIN, checked_hash, lock_out};
 use super::rights::Rights;
 use super::{certificates, passwords};
-use crate::{Import, ImportError};
+use crate::{Import, ImportError, read_text};
 
 /// The credentials that hold the rules of clients that are not authenticated.
 const ANONYMOUS: &str = "(anonymous clients)";
@@ -118,9 +118,9 @@ impl<'a> Realm<'a> {
         let access = &self.first().access;
         let go_auth = access.go_auth_logins();
         let hashes = if let Some(file) = &access.password_file {
-            passwords::read(file, checked_hash, import)?
+            passwords::parse(file, &read_text(file)?, checked_hash, import)
         } else if let Some((plugin, file)) = go_auth.zip(go_auth.and_then(GoAuth::password_file)) {
-            passwords::read(file, |hash| plugin.hash(hash), import)?
+            plugin.read_passwords(file, import)?
         } else {
             BTreeMap::new()
         };

@@ -64,6 +64,9 @@ impl Rights {
     }
 
     fn combine(&self, username: Option<&str>, from_acl: Option<AuthRules>) -> AuthRules {
+        if self.plugin.as_ref().is_some_and(|plugin| plugin.is_ambiguous(username)) {
+            return self.without_rules();
+        }
         let Some(mut rules) = self.plugin.as_ref().and_then(|plugin| plugin.rules_of(username))
         else {
             return from_acl.unwrap_or_else(|| self.without_rules());

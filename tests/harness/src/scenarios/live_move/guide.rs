@@ -75,6 +75,7 @@ impl Site {
                 let output =
                     apis::import(&self.folder, self.nodes[0].storage_settings(), &arguments, "");
                 assert!(output.status.success(), "{}", text(&output));
+                assert!(!text(&output).contains("stop Mosquitto"), "{}", text(&output));
             }
             ["sluice", "ctl", arguments @ ..] => {
                 let mut command = ctl_command(&Operator::login(&self.nodes[0]), arguments);
@@ -117,6 +118,8 @@ pub fn a_fleet_moves_without_loss(
         fleet.iter().map(|device| subscribe(&device.login(), &sender_of(device).topic())).collect();
     let [sleeper, slow] = [count, 2 * count].map(|number| Device { number, ..Device::default() });
     subscribe(&sleeper.login(), &fleet[0].topic()).disconnect();
+    let early = Device { number: 3 * count, ..Device::default() };
+    let mut early_client = subscribe(&early.login(), "early");
     // This publisher is in the middle of a QoS 2 exchange when Mosquitto saves its database.
     let mut slow_client = subscribe(&slow.login(), "slow");
     slow_client.send(&wire::publish(Level::V5, wire::QOS_2, "unread", 1, &[], "early"));
@@ -143,6 +146,8 @@ pub fn a_fleet_moves_without_loss(
             scope.spawn(|| device.run(client, &stop));
         }
         follow(&mut site, 2);
+        Client::connect(&site.nodes[0], &Connect::v5("first")).publish("early", "1", 1);
+        early_client.recv_and_ack();
         follow(&mut site, 3);
         slow_client.send(&wire::ack(6, 1));
         slow_client.wait_for_ack(AckKind::Pubcomp, 1);
@@ -164,6 +169,16 @@ pub fn a_fleet_moves_without_loss(
         fleet.iter().for_each(|device| device.await_messages(sender_of(device).limit.load(SeqCst)));
     });
     check_late_clients(&site.nodes[0], &sleeper, &slow, fleet[0].published.load(SeqCst));
+    check_explanation(&site.nodes[0], &early.client_id());
+}
+
+/// The client got a message from the old broker, before Sluice had its session.
+fn check_explanation(node: &Broker, client_id: &str) {
+    let arguments = ["explain", "--client", client_id, "--since", "1h"];
+    let mut command = ctl_command(&Operator::login(node), &arguments);
+    node.eventually("explain names the import", |_| {
+        text(&command.output().unwrap()).contains("its session was imported")
+    });
 }
 
 fn check_late_clients(node: &Broker, sleeper: &Device, slow: &Device, published: usize) {

@@ -59,6 +59,7 @@ pub fn imported_sessions_keep_receiving(start: impl FnOnce(Start) -> Vec<Broker>
     });
     let setup = operator::setup_basic()
         .env("SECURITY_MQTT_HTTP_ENABLED", true)
+        .env("SECURITY_MQTT_HTTP_READ_TIMEOUT_MS", 60_000)
         .env("SECURITY_MQTT_HTTP_URL", format!("http://127.0.0.1:{}/", logins.port()));
     let mut nodes = start(setup);
     let operator = Operator::login(&nodes[0]);

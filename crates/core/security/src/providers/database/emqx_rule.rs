@@ -8,7 +8,7 @@ use serde_json::Value;
 use sluice_mqtt::QoS;
 
 use super::rule_list::{Placeholders, RuleList, ShownRow};
-use crate::database_login::Login;
+use crate::database_login::{Login, folded};
 use crate::expression::ExpressionList;
 use crate::requests::Requests;
 use crate::rules::{Action, Operation, RULE_BYTES};
@@ -44,11 +44,19 @@ pub(super) fn add(rule: &ShownRow, placeholders: Placeholders, list: &mut RuleLi
     for (name, holds) in conditions(rule, list.login) {
         match holds {
             Some(true) => {}
+            Some(false) if name == "username" && denies_other_spelling(rule, list) => {}
             Some(false) => return,
             None => fault = Some(name),
         }
     }
     add_selected(rule, fault, placeholders, list);
+}
+
+fn denies_other_spelling(rule: &ShownRow, list: &RuleList<'_>) -> bool {
+    let names = text(rule, "username").zip(list.login.username.as_deref());
+    list.folds_usernames
+        && text(rule, "permission").as_deref() == Some("deny")
+        && names.is_some_and(|(denied, own)| folded(&denied) == folded(own))
 }
 
 /// `fault` is the name of a condition that could not be evaluated.

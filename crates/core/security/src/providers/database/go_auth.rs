@@ -24,6 +24,8 @@ const OPERATIONS: [(i64, Operation); 3] = [
 const REDIS_SETS: [(&str, i64); 4] =
     [("racls", READ), ("wacls", WRITE), ("rwacls", READ | WRITE), ("sacls", SUBSCRIBE)];
 const USERNAME: Piece = Piece::Value(Field::Username);
+/// Stands for the user name in [`TopicList::origin`].
+const USER: &str = "USER";
 
 pub(super) struct GoAuth {
     driver: Driver,
@@ -70,7 +72,7 @@ impl GoAuth {
 
     fn redis_queries(&mut self) -> Queries {
         let owners = [
-            ("USER", USERNAME, Placeholders::None),
+            (USER, USERNAME, Placeholders::None),
             ("common", Piece::Text("common".into()), Placeholders::Percent),
         ];
         let mut rules = Vec::new();
@@ -106,8 +108,9 @@ impl Convention for GoAuth {
         let mut unlimited = if answers.is_empty() { READ | WRITE | SUBSCRIBE } else { 0 };
         for (rows, TopicList { access, placeholders, origin }) in answers.iter().zip(&self.lists) {
             check_one_column(rows, "rules")?;
+            let source = origin.1.replace(USER, list.login.username.as_deref().unwrap_or_default());
             for topic in rows.iter().filter_map(|row| row.at(0)).map(String::from_utf8_lossy) {
-                let row = [("topic", &*topic), (origin.0, &origin.1)];
+                let row = [("topic", &*topic), (origin.0, &source)];
                 let row = row.map(|(name, value)| (name.into(), value.into()));
                 let row = Arc::new(ShownRow::from_iter(row));
                 let filter = if *access == SUBSCRIBE { without_group(&topic) } else { &topic };

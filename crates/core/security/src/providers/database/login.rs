@@ -87,7 +87,7 @@ impl Database {
         purpose: Purpose,
         security: &Security,
     ) -> Result<Trial, Busy> {
-        if let Some(outcome) = self.outcome_without_query(attempt, purpose) {
+        if let Some(outcome) = self.outcome_without_query(attempt, purpose, security) {
             return Ok(outcome.into());
         }
         let login = super::login_of(attempt);
@@ -116,6 +116,7 @@ impl Database {
         &self,
         attempt: &ConnectAttempt<'_>,
         purpose: Purpose,
+        security: &Security,
     ) -> Option<AuthOutcome> {
         let uses = |field| self.queries.login_uses(field);
         let skip = |reason: &str| Some(AuthOutcome::Skipped(reason.into()));
@@ -125,6 +126,10 @@ impl Database {
         }
         if purpose == Purpose::TrialWithoutPassword {
             return uses(Field::Password).then(|| AuthOutcome::Failure(NEEDS_PASSWORD.into()));
+        }
+        // Such a listener admits unknown names, so leaving out the password must not make one unknown.
+        if security.config.listener(&attempt.peer.listener).accepts_unverified(attempt.username) {
+            return None;
         }
         match attempt.password {
             None => skip("no password"),
@@ -168,7 +173,7 @@ impl Database {
             Ok(RowHash::Cheap(_)) => WRONG_PASSWORD.into(),
             Ok(RowHash::Crypt(hash)) => {
                 let arguments = [password.into(), hash.into()].map(Argument::Bytes);
-                match self.ask("SELECT 1 WHERE crypt($1, $2) = $2", &arguments).await {
+                match self.ask(address, "SELECT 1 WHERE crypt($1, $2) = $2", &arguments).await {
                     Ok(rows) if rows.first().is_some() => return Ok(None),
                     Ok(_) | Err(QueryError::InvalidValue) => WRONG_PASSWORD.into(),
                     Err(error) => return Ok(Some(self.outcome_of(&error))),
@@ -213,7 +218,9 @@ impl Database {
     fn outcome_of(&self, error: &QueryError) -> AuthOutcome {
         match error {
             // If this counted as "no rules", a client could shed its denials by choosing its ID.
-            QueryError::InvalidValue => AuthOutcome::Failure(error.to_string()),
+            QueryError::InvalidValue => {
+                AuthOutcome::Unavailable(format!("cannot read the client's rules: {error}"))
+            }
             QueryError::Unavailable(_) | QueryError::Failed(_) | QueryError::Busy => {
                 AuthOutcome::Unavailable(self.failed(error))
             }

@@ -1,9 +1,11 @@
 //! Runs the queries for a client, and watches whether they work.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_databases::{Parameter, QueryError, Rows};
+use sluice_databases::{Driver, Parameter, QueryError, Rows};
+use sluice_limits::source_of;
 use sluice_telemetry::clock;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -53,6 +55,9 @@ impl Database {
             if accounts.is_empty() {
                 return Ok(Standing::Deleted);
             }
+            if login.row.is_none() && accounts.len() > 1 {
+                return Err("only the password shows which of the client's rows applies".into());
+            }
             let is_same =
                 |one: &Account| login.row.is_none_or(|row| row.fingerprint == one.fingerprint());
             let Some(account) = accounts.into_iter().find(is_same) else {
@@ -72,7 +77,8 @@ impl Database {
     ) -> Result<Vec<Account>, QueryError> {
         let mut accounts = Vec::new();
         for query in &self.queries.login {
-            let rows = self.ask(&query.statement, &query.arguments(login, password)).await?;
+            let arguments = query.arguments(login, password);
+            let rows = self.ask(login.address, &query.statement, &arguments).await?;
             accounts.extend(self.convention.accounts(&rows).map_err(QueryError::Failed)?);
         }
         Ok(accounts)
@@ -96,6 +102,7 @@ impl Database {
         }
         let answers: Vec<&Rows> = answers.iter().map(Arc::as_ref).collect();
         let mut list = RuleList::new(login, self.config.no_match == NoMatch::Allow);
+        list.folds_usernames = self.driver == Driver::Mysql;
         for rule in &self.config.rules_before {
             emqx_rule::add(rule, Placeholders::Named, &mut list);
         }
@@ -108,7 +115,7 @@ impl Database {
 
     async fn is_superuser(&self, login: &Login) -> Result<bool, QueryError> {
         let Some(query) = &self.queries.superuser else { return Ok(false) };
-        let rows = self.ask(&query.statement, &query.arguments(login, b"")).await?;
+        let rows = self.ask(login.address, &query.statement, &query.arguments(login, b"")).await?;
         // With `SELECT *`, the first column could be an ID, which would count as true.
         if rows.columns.len() > 1 {
             return Err(QueryError::Failed("the superuser query must return one column".into()));
@@ -129,18 +136,19 @@ impl Database {
             return Ok(rows);
         }
         let asked = Instant::now();
-        let rows = Arc::new(self.ask(&query.statement, &key.1).await?);
+        let rows = Arc::new(self.ask(login.address, &query.statement, &key.1).await?);
         self.cache.insert(key, asked, &rows);
         Ok(rows)
     }
 
     pub(super) async fn ask(
         &self,
+        client: Option<IpAddr>,
         statement: &str,
         arguments: &[Argument],
     ) -> Result<Rows, QueryError> {
         let parameters: Vec<_> = arguments.iter().map(parameter).collect();
-        self.server.query(statement, &parameters).await
+        self.server.query(client.map(source_of), statement, &parameters).await
     }
 
     /// Describes an error, and lets [`Self::watch`] find out whether it affects all clients.

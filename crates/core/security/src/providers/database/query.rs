@@ -79,10 +79,16 @@ impl Query {
     /// Reads SQL with EMQX's placeholders, which may be in quotes.
     pub(super) fn named(sql: &str, driver: Driver) -> Result<Self, String> {
         let (mut statement, mut parameters) = (String::new(), Vec::new());
-        for token in tokens(sql, driver)? {
+        let tokens = tokens(sql, driver)?;
+        // In EMQX 5, `'%a'` is only a pattern for LIKE, or the format of a date.
+        let is_named = |token: &str| token.trim_start_matches(['\'', '"']).starts_with("${");
+        let is_version_4 = !tokens.iter().copied().any(is_named);
+        for token in tokens {
             let is_quoted = token.starts_with(['\'', '"']);
             let inner = if is_quoted { &token[1..token.len() - 1] } else { token };
-            if let Some((field, "")) = placeholder(inner) {
+            if let Some((field, "")) = placeholder(inner)
+                && (is_version_4 || is_named(token))
+            {
                 // Each occurrence is a parameter, because PostgreSQL gives each only one type.
                 parameters.push(vec![Piece::Value(field)]);
                 match driver {

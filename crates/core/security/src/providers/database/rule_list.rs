@@ -36,6 +36,8 @@ pub(super) struct RuleList<'a> {
     /// Whether publishing is allowed if no rule matches.
     pub(super) opens_publish: bool,
     pub(super) opens_subscribe: bool,
+    /// Whether a denial for one user name also applies to its other spellings.
+    pub(super) folds_usernames: bool,
     /// Nothing more is allowed. A denial of `#` alone would not cover topics that start with `$`.
     is_closed: bool,
 }
@@ -57,6 +59,7 @@ impl<'a> RuleList<'a> {
             warnings: Vec::new(),
             opens_publish: allows_unmatched,
             opens_subscribe: allows_unmatched,
+            folds_usernames: false,
             is_closed: false,
         }
     }

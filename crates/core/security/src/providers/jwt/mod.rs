@@ -342,6 +342,7 @@ impl TokenVerifier {
             cn: None,
             owner,
             expires_at_ms,
+            database_login: None,
         })
     }
 

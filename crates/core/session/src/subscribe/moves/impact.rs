@@ -1,6 +1,6 @@
 //! Who is affected by a change of the rewrite rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +45,15 @@ impl AffectedList {
             let [name, filter, outcome] = [name, filter, outcome].map(shortened);
             self.first.push(Affected { kind, name, filter, outcome });
         }
+    }
+
+    /// The clients with a Will or a delayed message, unless the list may lack one or shorten its ID.
+    pub(crate) fn holders(&self) -> Option<BTreeSet<String>> {
+        let kinds = [AffectedKind::Will, AffectedKind::DelayedMessage];
+        let entries = self.first.iter().filter(|it| kinds.contains(&it.kind));
+        let names = entries.map(|it| (it.name.len() <= MAX_TEXT_BYTES).then(|| it.name.clone()));
+        let last = self.first.get(MAX_LISTED - 1);
+        last.is_none_or(|it| it.kind > AffectedKind::DelayedMessage).then(|| names.collect())?
     }
 
     pub(crate) fn append(&mut self, other: Self) {

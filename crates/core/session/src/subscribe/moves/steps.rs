@@ -105,6 +105,7 @@ fn impact_on_publishing(
     let mut impact = Impact::default();
     if let Some(grant) = change.grant()
         && let Some((old, new)) = rules.denied_topic(client, |topic| grant.may_publish(topic))
+        && grant.checks_rewritten(&new)
     {
         let reason = format!("the client's topic rules deny new topics such as {new}");
         impact.staying.push(AffectedKind::Publisher, client.id, &old, &reason);

@@ -223,6 +223,9 @@ pub(super) fn rewrite(
     topic: &str,
     time_ms: u64,
 ) -> Option<String> {
+    if let Some(rule) = wanted.rewritten.replay(publisher, topic, time_ms) {
+        return Some(format!(" Under {rule}, {} is a replay of {topic}.", wanted.topic));
+    }
     [("At that time", time_ms), ("Earlier", 0)].into_iter().find_map(|(when, since_ms)| {
         let rule = wanted.rewritten.rule(publisher, topic, since_ms..=time_ms)?;
         Some(format!(" {when}, {rule} turned {} into {topic}.", wanted.topic))

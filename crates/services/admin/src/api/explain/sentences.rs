@@ -118,6 +118,10 @@ pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> 
             return unknown(client, &why);
         }
         (Cause::Retained, _) => return unknown(client, &doubt(Doubt::Retained)),
+        (Cause::Imported, _) => {
+            let why = "its session was imported or restored later, without its earlier records";
+            return unknown(client, why);
+        }
         (Cause::Rewritten { requested, stored }, _) => {
             let (old, new) = (requested.as_str(), stored.as_str());
             ("REWRITTEN", format!("a rule had turned its filter {old} into {new}{and_later}"))

@@ -21,6 +21,7 @@ const NEVER_EXPIRES = 4_294_967_295;
 const PROTOCOLS = { 3: 'MQTT 3.1', 4: 'MQTT 3.1.1', 5: 'MQTT 5' };
 const PROVIDERS = {
   MQTT_BASIC: 'password', X_509: 'certificate', JWT: 'JSON Web Token', HTTP: 'HTTP service', SCRAM: 'SCRAM',
+  DATABASE: 'database',
 };
 
 export const clients = ({ path: [, clientId], query }) => (clientId ? client(clientId, query) : list(query));

@@ -62,7 +62,7 @@ function findListener(settings) {
   const listeners = settings.flatMap(({ key, value: port }) => {
     const name = key.match(/^listener\.([^.]+)\.bind_port$/)?.[1];
     const setting = (/** @type {string} */ last) => values.get(`listener.${name}.${last}`) ?? '';
-    const takesPassword = !setting('realm') && /^$|MQTT_BASIC/i.test(setting('auth_providers'));
+    const takesPassword = !setting('realm') && /^$|basic/i.test(setting('auth_providers'));
     if (!name || setting('enabled') === 'false' || !takesPassword) return [];
     const host = /^(0\.0\.0\.0|\[?::]?|)$/.test(setting('bind_address')) ? location.hostname : setting('bind_address');
     return [{ type: setting('type') || name, host: host.replace(/[[\]]/g, ''), port }];

@@ -58,6 +58,7 @@ const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(50);
 /// The longest pause that a target can ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+const PASSED: &str = "; other topics now pass it, even those of its publisher";
 
 pub(super) struct Worker {
     sender: IntegrationSender,
@@ -287,7 +288,9 @@ impl Worker {
 
     fn report_result(&self, index: usize, result: SendResult) {
         let rejection = result.rejection.map(|reason| format!("{HOLDING}: {reason}"));
-        let error = result.error.map(|error| error.message).or(rejection);
+        let is_passed = |stream| self.send_queues[index].lets_others_pass(stream);
+        let note = if result.suspect_stream.is_some_and(is_passed) { PASSED } else { "" };
+        let error = result.error.map(|error| error.message + note).or(rejection);
         if let Some(error) = error.filter(|_| !self.sender.stop.is_cancelled()) {
             let next = self.send_queues[index].next_retry().max(self.paused_until);
             self.sender.report_retry(error, next - Instant::now());

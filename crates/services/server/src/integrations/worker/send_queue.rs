@@ -17,6 +17,7 @@ use crate::integrations::status::MAX_REJECTIONS_IN_A_ROW;
 /// Other streams overtake a held one, and a broken connection looks like a refused message. So a
 /// sequential integration retries a suspect alone this often before it holds its stream.
 const LONE_RETRIES: u32 = 3;
+const LONE_RETRY_DELAY: Duration = Duration::from_millis(150);
 /// When deferred messages are offered again, together with newer ones.
 const DEFERRAL: Duration = Duration::from_millis(20);
 
@@ -74,6 +75,11 @@ impl SendQueue {
 
     pub(super) fn is_failing(&self) -> bool {
         self.has_failed || !self.held.is_empty()
+    }
+
+    /// Whether a sequential integration has given up its order for this stream.
+    pub(super) fn lets_others_pass(&self, stream: u64) -> bool {
+        self.is_sequential && self.held.contains(stream)
     }
 
     pub(super) fn next_retry(&self) -> Instant {
@@ -189,6 +195,7 @@ impl SendQueue {
         }
         self.has_failed = result.error.is_some() && !self.waiting.is_empty();
         match &result.error {
+            Some(_) if suspect != result.suspect_stream => self.backoff.wait(LONE_RETRY_DELAY),
             Some(error) if error.suspect.is_some() => self.backoff.fail_for_one_message(),
             Some(_) => self.backoff.fail(),
             None if result.is_deferred => self.backoff.wait(DEFERRAL),
@@ -205,7 +212,9 @@ impl SendQueue {
             self.max_len = self.max_len.saturating_mul(2);
         }
         let stream = result.suspect_stream?;
-        if !self.is_sequential || self.lone_retries == LONE_RETRIES {
+        if !self.is_sequential || (self.lone_retries >= LONE_RETRIES && self.max_len == 1) {
+            // One full batch settles many denied topics. Alone, each would wait for a backoff.
+            self.max_len = usize::MAX;
             return Some(stream);
         }
         self.lone_retries += 1;

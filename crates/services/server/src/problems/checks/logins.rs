@@ -21,11 +21,22 @@ const MIN_KNOWN: usize = 50_000;
 const EXPECTED: [ReasonCode; 3] =
     [ReasonCode::Banned, ReasonCode::UseAnotherServer, ReasonCode::QuotaExceeded];
 
+/// How the reason of a refusal by the database provider begins.
+const DATABASE: &str = "DATABASE: ";
+/// An outage of the login database gets this long to be reported as a problem of its own.
+const DATABASE_GRACE_MS: u64 = 30_000;
+
+fn is_database_failure(event: &ClientEvent) -> bool {
+    event.reason_code == Some(ReasonCode::ServerUnavailable.byte())
+        && event.reason.as_deref().is_some_and(|reason| reason.starts_with(DATABASE))
+}
+
 struct Failing {
     attempts: u64,
     last_ms: u64,
     reason: Box<str>,
     is_known: bool,
+    is_database_failure: bool,
 }
 
 /// Hashes of the clients that have been connected, in two generations.
@@ -68,11 +79,28 @@ pub(super) struct Logins {
     /// The most attempts and the most clients since the problem began.
     peak: (u64, u64),
     known: Known,
+    /// The first and the last of the recent logins whose query has failed without an outage.
+    failed_queries_ms: Option<(u64, u64)>,
 }
 
 impl Logins {
     pub(super) fn new(window_ms: u64) -> Self {
-        Self { window_ms, by_client: HashMap::default(), peak: (0, 0), known: Known::default() }
+        let (by_client, known) = Default::default();
+        Self { window_ms, by_client, peak: (0, 0), known, failed_queries_ms: None }
+    }
+
+    /// Forgets the refusals that `login-database-failing` explains.
+    pub(super) fn excuse_database_outage(&mut self) {
+        self.failed_queries_ms = None;
+        self.by_client.retain(|_, failing| !failing.is_database_failure);
+    }
+
+    /// Notes a failed query, and returns whether queries have kept failing beyond the grace period.
+    fn keeps_failing(&mut self, at_ms: u64) -> bool {
+        let recent = self.failed_queries_ms.filter(|(_, last_ms)| last_ms + self.window_ms > at_ms);
+        let first_ms = recent.map_or(at_ms, |(first_ms, _)| first_ms);
+        self.failed_queries_ms = Some((first_ms, at_ms));
+        first_ms + DATABASE_GRACE_MS <= at_ms
     }
 
     /// Takes events of any age.
@@ -90,6 +118,10 @@ impl Logins {
                 self.by_client.remove(&stand_in(event));
             }
         } else if event.kind == ClientEventKind::Refused && !is_expected {
+            let is_database_failure = is_database_failure(event);
+            if is_database_failure && !self.keeps_failing(at_ms) {
+                return;
+            }
             let key =
                 if event.client_id.is_empty() { stand_in(event) } else { event.client_id.clone() };
             let earlier = self.by_client.get(&key).map_or(0, |known| known.attempts);
@@ -97,7 +129,8 @@ impl Logins {
             let room = if is_known { MAX_TRACKED } else { MAX_TRACKED / 2 };
             if earlier > 0 || self.by_client.len() < room {
                 let reason = event.reason.clone().unwrap_or_default();
-                let failing = Failing { attempts: earlier + 1, last_ms: at_ms, reason, is_known };
+                let (attempts, last_ms) = (earlier + 1, at_ms);
+                let failing = Failing { attempts, last_ms, reason, is_known, is_database_failure };
                 self.by_client.insert(key, failing);
             }
         }
@@ -123,12 +156,19 @@ impl Logins {
         self.peak = (self.peak.0.max(attempts), self.peak.1.max(clients));
         let is_capped = self.by_client.len() >= MAX_TRACKED / 2;
         let at_least = if is_capped { "at least " } else { "" };
+        let is_cause =
+            |failing: &Failing| failing.is_database_failure && *failing.reason == *reason;
+        let advice = if self.by_client.values().any(is_cause) {
+            "Check the login database with `sluice ctl providers test`, for one of these clients."
+        } else {
+            "A client's timeline has the exact reason. The audit log shows whether a credential or \
+             a provider has changed. Block clients that should not connect."
+        };
         let finding = Finding::new(
             ProblemKind::LoginsFailing,
             format!("{} logins have failed, most often with: {reason}", self.peak.0),
             format!("{at_least}{}{}", count(clients, "client"), peak_note(clients, self.peak.1)),
-            "A client's timeline has the exact reason. The audit log shows whether a credential or \
-             a provider has changed. Block clients that should not connect.",
+            advice,
         );
         let ids = self.by_client.keys().map(|id| &**id).filter(|id| !id.starts_with('\0'));
         let is_critical =
@@ -140,6 +180,20 @@ impl Logins {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_queries_count_only_if_no_outage_explains_them() {
+        let mut logins = Logins::new(2 * DATABASE_GRACE_MS);
+        let mut event = ClientEvent::new(1, ClientEventKind::Refused, "pump", "node");
+        event.reason_code = Some(ReasonCode::ServerUnavailable.byte());
+        event.reason = Some("DATABASE: no answer".into());
+        for (at_ms, is_problem) in [(0, false), (DATABASE_GRACE_MS, true)] {
+            (0..MIN_FAILURES).for_each(|_| logins.observe(&event, at_ms));
+            assert_eq!(logins.check(0, at_ms).is_some(), is_problem);
+        }
+        logins.excuse_database_outage();
+        assert_eq!(logins.check(0, DATABASE_GRACE_MS), None);
+    }
 
     #[test]
     fn a_problem_that_recedes_still_shows_its_peak() {

@@ -226,6 +226,9 @@ impl Checks {
                 self.duplicates.observe(event, at_ms);
             }
         });
+        if sluice_telemetry::metrics::LOGIN_DATABASE_FAILING.get() > 0 {
+            self.logins.excuse_database_outage();
+        }
         let mut found = Vec::from_iter(self.logins.check(connected, now_ms));
         found.extend(self.duplicates.check(now_ms));
         found.extend(self.disconnects.check(connected, now_ms));

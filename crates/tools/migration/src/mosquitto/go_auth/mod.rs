@@ -5,6 +5,7 @@
 
 mod database;
 mod rules;
+mod salts;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +14,7 @@ use sluice_security::go_auth_hash;
 
 use super::acl::{Acl, Dialect};
 use super::passwords;
-use crate::{Import, ImportError};
+use crate::{Import, ImportError, read_text};
 pub(super) use rules::rules_of;
 
 const FILES: &str = "files";
@@ -105,14 +106,27 @@ impl GoAuth {
         self.hash_option(backend, "hasher_salt_encoding") == Some("utf-8")
     }
 
+    pub(super) fn read_passwords(
+        &self,
+        path: &Path,
+        import: &mut Import,
+    ) -> Result<BTreeMap<String, String>, ImportError> {
+        let failed = |error| ImportError::Read { path: path.into(), error };
+        let text = match self.has_utf8_salts(FILES) {
+            true => salts::read_as_base64(path).map_err(failed)?,
+            false => read_text(path)?,
+        };
+        Ok(passwords::parse(path, &text, |hash| self.hash(hash), import))
+    }
+
     /// Converts a hash in the password file. The plugin accepts only those of its hasher.
-    pub(super) fn hash(&self, text: &str) -> Option<String> {
+    fn hash(&self, text: &str) -> Option<String> {
         let prefixes: &[&str] = match self.hash_option(FILES, "hasher") {
             Some("bcrypt") => &["$2"],
             Some("argon2id") => &["$argon2id$"],
             _ => &["PBKDF2$", "$pbkdf2-sha512$"],
         };
-        passwords::checked_hash(&go_auth_hash(text, self.has_utf8_salts(FILES))?)
+        passwords::checked_hash(&go_auth_hash(text, false)?)
             .filter(|_| prefixes.iter().any(|prefix| text.starts_with(prefix)))
     }
 
@@ -135,7 +149,7 @@ impl GoAuth {
         let mut acl = Acl::read(file, Dialect::GoAuth, stops)?;
         if let Some(file) = self.file("password_path") {
             // The plugin skips the sections of other users, even if another backend knows them.
-            let users = passwords::read(file, |_| None, &mut Import::default())?;
+            let users = self.read_passwords(file, &mut Import::default())?;
             acl.users.retain(|name, _| users.contains_key(name));
         }
         Ok(Some(acl))
