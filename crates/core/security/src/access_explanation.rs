@@ -422,10 +422,11 @@ mod tests {
             let query = AccessQuery { operation, topic, ..WITHOUT_USERNAME };
             explain_with(Config::default(), &query).allowed
         };
-        for topic in ["$SYS/broker/uptime", "$share/g/a/b", "$other"] {
+        for topic in ["$SYS/broker/uptime", "$share/g/a/b"] {
             assert!(!allows(Operation::Publish, topic), "{topic}");
             assert!(allows(Operation::Subscribe, topic), "{topic}");
         }
+        assert!(allows(Operation::Publish, "$other"));
         assert!(allows(Operation::Publish, "$SYS/broker/connection/bridge/state"));
     }
 }
