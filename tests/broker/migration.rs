@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use sluice_harness::mosquitto::Mosquitto;
-use sluice_harness::programs::text;
+use sluice_harness::programs::{self, text};
 use sluice_harness::support::wire::QOS_2;
 use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 use tempfile::TempDir;
@@ -80,7 +80,7 @@ pub(crate) fn run_import(
     from: impl AsRef<OsStr>,
     options: &[&str],
 ) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    let mut command = Command::new(programs::sluice());
     command
         .env_clear()
         .envs(broker.storage_settings())
@@ -331,7 +331,7 @@ fn an_interrupted_import_leaves_a_broker_that_starts() {
     // `ulimit -f` limits files to 2 MiB, so the kernel kills the import as it stores the message.
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -c 0 && ulimit -f 4096 && exec \"$0\" import mosquitto \"$1\""]);
-    command.arg(env!("CARGO_BIN_EXE_sluice")).arg(mosquitto.config_file()).env_clear();
+    command.arg(programs::sluice()).arg(mosquitto.config_file()).env_clear();
     command.current_dir(broker.folder());
     command.envs(broker.storage_settings()).env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
     let output = command.output().unwrap();
@@ -384,7 +384,7 @@ mod as_root {
             let folder = TempDir::new().unwrap();
             fs::set_permissions(&folder, Permissions::from_mode(mode)).unwrap();
             let data = folder.path().join("data");
-            let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+            let mut command = Command::new(programs::sluice());
             command.args(["import", "mosquitto"]).arg(write_config(
                 folder.path(),
                 &valid_user(),

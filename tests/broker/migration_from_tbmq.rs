@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
 use sluice_harness::http_service::{HttpRequest, HttpService};
-use sluice_harness::programs::text;
+use sluice_harness::programs::{self, text};
 use sluice_harness::support::{Broker, Client, Connect, Level, Start};
 use tempfile::TempDir;
 
@@ -118,7 +118,7 @@ fn respond(request: &HttpRequest, hides_passwords: bool) -> (u16, String) {
 }
 
 fn import(broker: &Broker, service: &HttpService, password: &str, options: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    let mut command = Command::new(programs::sluice());
     command
         .env_clear()
         .envs(broker.storage_settings())

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use sluice_harness::certificate_authority::{Authority, Certificate};
 use sluice_harness::mosquitto::Mosquitto;
-use sluice_harness::programs::text;
+use sluice_harness::programs::{self, text};
 use sluice_harness::support::wire::{QOS_0, QOS_1, RETAIN};
 use sluice_harness::support::{Client, Connect, Level, free_port, wire};
 use tempfile::TempDir;
@@ -22,7 +22,7 @@ const SMALL_SEGMENTS: (&str, &str) = ("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576
 
 /// Runs `sluice import mosquitto` in `folder`.
 pub(crate) fn import(folder: &Path, mosquitto_conf: &Path, options: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    let mut command = Command::new(programs::sluice());
     command.env_clear().envs([SMALL_SEGMENTS]).current_dir(folder);
     command.args(["import", "mosquitto"]).arg(mosquitto_conf).args(options).output().unwrap()
 }
@@ -272,7 +272,7 @@ fn the_import_refuses_unknown_files_and_unsafe_links() {
 fn websocket_clients_keep_their_path_and_their_ip_version() {
     let (folder, port) = (TempDir::new().unwrap(), free_port());
     let conf = write_config_with(folder.path(), &format!("listener {port}\nprotocol websockets\n"));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    let mut command = Command::new(programs::sluice());
     command.env_clear().envs([SMALL_SEGMENTS, ("STORAGE_EMBEDDED_PATH", "elsewhere")]);
     command.current_dir(&folder).args(["import", "mosquitto"]).arg(conf);
     let report = String::from_utf8(command.output().unwrap().stdout).unwrap();

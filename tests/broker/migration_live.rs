@@ -106,7 +106,7 @@ fn the_report_begins_with_what_sessions_lose() {
     assert!(stops.starts_with("Will stop working:\n"), "{report}");
     for end in [
         r"before they move: behind\u{1b}[2J\n (42), asleep (not counted)",
-        "which Sluice lacks, are not imported: tenant",
+        "as its mount_point: tenant (acme/)",
         ": gone",
         ": unanswered",
         "client IDs: \"$integration/1\"",
@@ -114,7 +114,7 @@ fn the_report_begins_with_what_sessions_lose() {
     ] {
         assert!(stops.lines().any(|line| line.ends_with(end)), "{end} is missing in: {report}");
     }
-    assert!(rest.contains("sessions: 4\n  subscriptions: 3\n"), "{report}");
+    assert!(rest.contains("sessions: 5\n  subscriptions: 4\n"), "{report}");
     assert!(rest.contains("expired sessions, not imported: late\n"), "{report}");
 
     let offline = |session| with(session, json!({ "connectionState": "DISCONNECTED" }));

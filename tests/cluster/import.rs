@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use sluice_harness::mosquitto::Mosquitto;
+use sluice_harness::programs;
 use sluice_harness::support::wire::{DUP, QOS_2};
 use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, wire};
 use tempfile::TempDir;
@@ -33,7 +34,7 @@ fn sessions_and_retained_messages_are_imported_from_mosquitto() {
     replaced.disconnect();
     Client::connect(&node, &Connect::v5("other")).publish("old", "before", 1);
     node.stop();
-    let mut import = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    let mut import = Command::new(programs::sluice());
     import.env_clear().envs(node.storage_settings()).current_dir(node.folder());
     import.args(["import", "mosquitto", "--overwrite"]).arg(mosquitto.config_file());
     let output = import.output().unwrap();

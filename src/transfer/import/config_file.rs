@@ -313,6 +313,7 @@ fn breaks_access_control(key: &str, existing: &str, imported: &str) -> bool {
         "allowed_origins"
         | "anonymous_credential"
         | "auth_providers"
+        | "mount_point"
         | "realm"
         | "type"
         | "unverified_user_credential" => true,

@@ -39,6 +39,10 @@ pub(super) struct EmqxArgs {
     /// EMQX has no authenticator in emqx.conf or the environment, which it does not export.
     #[arg(long, requires = "file")]
     allow_anonymous: bool,
+    /// Allow the topics without a rule if the archive lacks authorization settings. First check
+    /// that acl.conf, emqx.conf and the environment deny none.
+    #[arg(long, requires = "file")]
+    allow_all_topics: bool,
     /// Address of EMQX's dashboard, for example http://localhost:18083. Imports the persistent
     /// sessions with their subscriptions.
     #[arg(long, requires = "api_key")]
@@ -86,7 +90,9 @@ impl ImportSource {
 
 impl EmqxArgs {
     fn read(&self, now_s: u64) -> Result<Import, ImportError> {
-        let exported = self.file.as_ref().map(|file| emqx::read(file, now_s, self.allow_anonymous));
+        let Self { allow_anonymous, allow_all_topics, .. } = *self;
+        let unexported = emqx::Unexported { allow_anonymous, allow_all_topics };
+        let exported = self.file.as_ref().map(|file| emqx::read(file, now_s, unexported));
         let mut import = exported.transpose()?.unwrap_or_default();
         if let (Some(url), Some(key)) = (&self.url, &self.api_key) {
             let client = RestClient::with_api_key(url, self.ca.as_deref(), key);

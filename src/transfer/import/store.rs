@@ -108,7 +108,7 @@ async fn store(
     // Credentials are stored under their trimmed names.
     let names = names.map(str::trim);
     let imported: HashSet<&str> = names.clone().collect();
-    let old_names = security.credentials().into_iter().map(|old| old.name.clone());
+    let old_names = security.credentials_of(None).into_iter().map(|old| old.name.clone());
     let not_imported = old_names.filter(|name| !imported.contains(name.as_str())).collect();
     let rules = import.rules.iter().map(|(kind, list)| checked_row(*kind, list.clone()));
     let rules = rules.collect::<Result<Vec<_>, _>>()?;
@@ -204,7 +204,7 @@ fn refuse_ambiguous_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
 /// anything is stored.
 fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(), BoxError> {
     let existing: HashMap<_, _> = security
-        .credentials()
+        .credentials_of(None)
         .into_iter()
         .map(|old| ((old.realm.clone(), old.key()), old))
         .collect();

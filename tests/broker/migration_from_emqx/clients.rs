@@ -59,7 +59,7 @@ fn each_listener_keeps_its_port_and_its_authentication() {
         + &format!(
             r#"listeners.tcp.Plant.bind = "127.0.0.1:{guarded}"
                listeners.tcp.plant {{bind = "127.0.0.1:{open}", enable_authn = false}}
-               listeners.tcp.guests {{bind = "127.0.0.1:{mounted}", mountpoint = "guests/"}}
+               listeners.tcp.guests {{bind = "127.0.0.1:{mounted}", mountpoint = "${{zone}}/"}}
                listeners.ssl.devices.bind = "127.0.0.1:{mounted}"
                listeners.ssl.devices.ssl_options.verify = verify_peer"#
         );

@@ -200,3 +200,23 @@ fn an_authenticator_that_would_decide_otherwise_is_left_out() {
         assert!(stops(&report).contains(reason), "{reason} is missing in: {report}");
     }
 }
+
+#[test]
+#[cfg_attr(not(feature = "databases"), ignore = "needs the feature databases")]
+fn a_placeholder_does_not_silently_stay_text() {
+    for (backend, query, reason) in [
+        ("mysql", "SELECT password FROM u WHERE n = '%u' AND dn <> '%d'", Some("subject")),
+        ("redis", "HGET u:%d password", Some("subject")),
+        ("redis", "HMGET users password %u", Some("only the key")),
+        ("mysql", "SELECT password FROM u WHERE n = ${username} AND n LIKE '%d'", None),
+    ] {
+        let key = if backend == "redis" { "cmd" } else { "query" };
+        let config = format!(
+            "authentication = [{{mechanism = password_based, backend = {backend}
+               server = localhost, database = 1, {key} = \"{query}\"}}]"
+        );
+        let report = dry_run(&config, &[]);
+        assert_eq!(report.contains("database.enabled: true"), reason.is_none(), "{report}");
+        assert!(reason.is_none_or(|reason| stops(&report).contains(reason)), "{report}");
+    }
+}

@@ -2,6 +2,7 @@
 
 mod clients;
 mod logins;
+mod mount_point;
 mod sections;
 
 use std::path::{Path, PathBuf};
@@ -9,8 +10,9 @@ use std::process::Command;
 
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::http_service::HttpService;
-use sluice_harness::programs::text;
+use sluice_harness::programs::{self, text};
 use sluice_harness::support::{Broker, Client, Connect, Level, Start};
+use sluice_migration::emqx::{self, Unexported};
 use tempfile::TempDir;
 
 use crate::migration::{run_import, settings_and_notes};
@@ -283,7 +285,7 @@ fn dry_run_with(flags: &[&str], config: &str, tables: &[(&str, &[u8])]) -> Strin
     let folder = TempDir::new().unwrap();
     let archive =
         export(folder.path(), &[tables, &[("../cluster.hocon", config.as_bytes())]].concat());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    let mut command = Command::new(programs::sluice());
     command.env_clear().current_dir(&folder).args(["import", "emqx", "--dry-run"]).arg(archive);
     let output = command.args(flags).output().unwrap();
     assert!(output.status.success(), "{}", text(&output));
@@ -420,11 +422,38 @@ fn without_authorization_settings_topics_without_a_rule_are_denied() {
     assert!(report.contains("authorization settings: "), "{report}");
 }
 
+#[test]
+fn rules_outside_the_export_leave_topics_open_only_on_request() {
+    let (authentication, _) = CONFIG.split_once("authorization {").unwrap();
+    for (settings, can_open) in [
+        ("", true),
+        ("no_match = allow", true),
+        ("sources = []", true),
+        ("no_match = deny", false),
+        ("no_match = allow, sources = [{type = http}]", false),
+        ("no_match = allow, sources = [{type = file, path = acl}]", false),
+    ] {
+        let folder = TempDir::new().unwrap();
+        let (config, empty) = (format!("{authentication}authorization {{{settings}}}"), table([]));
+        let files = [("../cluster.hocon", config.as_bytes()), ("emqx_acl", &empty[..])];
+        let archive = export(folder.path(), &files);
+        for allow_all_topics in [false, true] {
+            let unexported = Unexported { allow_anonymous: false, allow_all_topics };
+            let import = emqx::read(&archive, 0, unexported).unwrap();
+            let pump = import.credentials.iter().find(|it| it.username.as_deref() == Some("pump"));
+            let is_closed = !(can_open && allow_all_topics);
+            assert_eq!(pump.unwrap().rules, is_closed.then(Vec::new), "{settings}");
+            assert_eq!(import.stops.concat().contains("only the topics"), is_closed, "{settings}");
+        }
+    }
+}
+
 /// Returns the report for an export without users and rules.
 fn report_for_listeners(listeners: &str) -> String {
     let empty = table([]);
     let tables = [("emqx_authn_mnesia", &empty[..]), ("emqx_acl", &empty[..])];
-    dry_run_with(&["--allow-anonymous"], &format!("listeners {{\n{listeners}\n}}"), &tables)
+    let flags = ["--allow-anonymous", "--allow-all-topics"];
+    dry_run_with(&flags, &format!("listeners {{\n{listeners}\n}}"), &tables)
 }
 
 #[test]
@@ -459,7 +488,7 @@ fn restrictions_of_listeners_are_listed_and_keep_anonymous_clients_out() {
         report_for_listeners(r#"tcp {default {access_rules = ["allow all"], mountpoint = ""}}"#);
     assert!(report.contains("allow-anonymous: true"), "{report}");
     let report =
-        report_for_listeners(r#"tcp {default {access_rules = ["deny all"], mountpoint = "a/"}}"#);
+        report_for_listeners(r#"tcp {default {access_rules = ["deny all"], mountpoint = "$a/"}}"#);
     for part in ["allow-anonymous: false", "default.access_rules", "default.mountpoint"] {
         assert!(report.contains(part), "{part} is missing in: {report}");
     }

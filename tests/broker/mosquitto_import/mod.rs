@@ -1,6 +1,8 @@
 //! What works after an import from Mosquitto, and what the report says will stop.
 
+mod encodings;
 mod go_auth;
+mod mount_point;
 mod options;
 mod rules;
 mod volumes;
@@ -43,7 +45,11 @@ impl Imported {
 
     /// `None`: the client is refused.
     fn connect(&self, connect: &Connect) -> Option<Client> {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).unwrap();
+        Self::connect_to(self.port, connect)
+    }
+
+    fn connect_to(port: u16, connect: &Connect) -> Option<Client> {
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
         let mut client = Client::over(ClientStream::over(stream, Transport::Tcp), connect.level);
         client.send(&connect.bytes());
         matches!(client.recv(), Packet::Connack { code: 0, .. }).then_some(client)

@@ -18,7 +18,7 @@ const IMPORTED: &str = "
     crlfile pem; enable_proxy_protocol 2; global_max_clients 5; global_max_connections 5;
     include_dir more; keyfile pem; listener 3; listener_allow_anonymous true; max_connections 5;
     max_inflight_messages 5; max_keepalive 5; max_packet_size 500; max_queued_messages 5;
-    max_topic_alias 50; message_size_limit 500; password_file passwd;
+    max_topic_alias 50; message_size_limit 500; mount_point a/; password_file passwd;
     allow_anonymous true & per_listener_settings true; persistence true; retained_persistence true;
     persistence true & persistence_file none; persistence_file other.db & persistence true & persistence_location more;
     persistent_client_expiration 1d; port 3; protocol websockets; require_certificate true;
@@ -54,7 +54,7 @@ const STOPPING: &str = "
     bind_interface eth0; require_certificate true & cafile pem & capath cas; ciphers AES128-SHA;
     ciphers HIGH; ciphers_tls1.3 TLS_AES_128_CCM_SHA256; dhparamfile d;
     disable_client_cert_date_checks true; enable_control_api true; http_dir d; log_dest topic;
-    message_size_limit 0; mount_point a/; packet_buffer_size 9000; plugin other.so;
+    message_size_limit 0; mount_point $a/; packet_buffer_size 9000; plugin other.so;
     plugin mosquitto_persist_sqlite.so; plugin mosquitto_message_timestamp.so; protocol http_api;
     listener 3 & enable_proxy_protocol 2 & proxy_protocol_v2_require_tls true; psk_hint h;
     queue_qos0_messages true; tls_keyform engine; tls_version tlsv1.1; upgrade_outgoing_qos true;

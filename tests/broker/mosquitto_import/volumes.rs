@@ -3,6 +3,7 @@
 use std::fs;
 
 use sluice_harness::programs::text;
+use sluice_migration::mosquitto;
 use tempfile::TempDir;
 
 use crate::migration_in_one_command::import;
@@ -26,7 +27,7 @@ fn a_folder_of_the_machine_does_not_hide_the_included_files_of_a_volume() {
     write("srv/app/volume/parts/limit.conf", "max_inflight_messages 7");
     let report = report_for("srv/app/volume/main");
     assert!(report.contains("receive-max: 7"), "{report}");
-    assert!(report.contains("has no .conf files; using /srv/app/volume/parts"), "{report}");
+    assert!(report.contains("has nothing to import; using /srv/app/volume/parts"), "{report}");
 
     // The machine's own configuration means its own folder, even if that is empty.
     write("etc/parts/other.conf", "max_inflight_messages 8");
@@ -34,6 +35,34 @@ fn a_folder_of_the_machine_does_not_hide_the_included_files_of_a_volume() {
     assert!(!report.contains("receive-max: 8"), "{report}");
 
     write("etc/mqtt/parts/limit.conf", "max_inflight_messages 9");
-    let report = report_for("srv/app/volume/main");
-    assert!(report.contains("using /etc/mqtt/parts, not /srv/app/volume/parts"), "{report}");
+    let output = import(&root, &root.join("srv/app/volume/main"), &["--dry-run"]);
+    let error = text(&output);
+    assert!(!output.status.success() && error.contains("exists on this machine"), "{error}");
+}
+
+#[test]
+fn a_file_of_the_machine_does_not_hide_that_of_a_volume() {
+    for (setting, name) in [
+        ("acl_file @/rules", "rules"),
+        ("password_file @/users", "users"),
+        ("capath @/cas", "cas/00000000.0"),
+        ("persistence true\npersistence_location @/", "mosquitto.db"),
+    ] {
+        let root = TempDir::new().unwrap();
+        let [machine, volume] = ["etc/mqtt", "srv/volume"].map(|it| root.path().join(it));
+        for (folder, content) in [(&machine, "# one"), (&volume, "# two")] {
+            fs::create_dir_all(folder.join("cas")).unwrap();
+            fs::write(folder.join(name), content).unwrap();
+        }
+        let is_ambiguous = |folder: &std::path::Path| {
+            let setting = setting.replace('@', folder.to_str().unwrap());
+            fs::write(volume.join("main"), format!("listener 1883\n{setting}")).unwrap();
+            let result = mosquitto::read(&volume.join("main"), 0);
+            result.is_err_and(|error| error.to_string().contains("exists on this machine"))
+        };
+        assert!(is_ambiguous(&machine) && !is_ambiguous(&volume), "{setting}");
+        // Only files are compared, and folders are not.
+        fs::copy(machine.join(name), volume.join(name)).unwrap();
+        assert_eq!(is_ambiguous(&machine), setting.starts_with("capath"), "{setting}");
+    }
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, PacketId, QoS, SubscriptionOptions, TopicFilter};
 use sluice_security::{Block, CredentialDraft, ImportedCredential};
 
@@ -127,6 +128,11 @@ pub enum ImportError {
          save its database, or give EMQX's --url (docs/migration-live.md)"
     )]
     NoBridge(String),
+}
+
+/// Whether a prefix without placeholders has the same effect in Sluice.
+fn is_usable_mount_point(prefix: &str) -> bool {
+    !prefix.contains("${") && Mount::prefix(prefix).is_ok()
 }
 
 fn sudo_hint(error: &std::io::Error) -> &'static str {

@@ -38,7 +38,9 @@ pub(super) fn translate(
     let keeps_names = NameOverrides::read(&archive.config).replaced().is_empty();
     let is_unrestricted =
         |listener: &Listener<'_>| keeps_names && listener.restrictions().is_empty();
-    let is_open_everywhere = is_open && !has_rules && listeners.iter().all(is_unrestricted);
+    let is_open_everywhere = is_open
+        && !has_rules
+        && listeners.iter().all(|one| is_unrestricted(one) && one.mount_point().is_none());
     import.settings.push(("security.allow-anonymous".into(), is_open_everywhere.to_string()));
     let open: Vec<_> = listeners
         .iter()

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::names::NameOverrides;
 use super::values::{entries, fields, is_enabled, is_set, local_file, number, text};
-use crate::Import;
+use crate::{Import, is_usable_mount_point};
 
 /// Each with the port of EMQX's default listener.
 const TRANSPORTS: [(&str, u16); 4] = [("tcp", 1883), ("ssl", 8883), ("ws", 8083), ("wss", 8084)];
@@ -132,12 +132,41 @@ impl Listener<'_> {
             ("access_rules", entries(&config["access_rules"]).iter().any(|it| it != "allow all")),
             ("authentication", entries(&config["authentication"]).iter().any(is_enabled)),
             ("bind", self.bind.is_none()),
-            ("mountpoint", !text(&config["mountpoint"]).is_empty()),
+            ("mountpoint", !self.mount_point().is_none_or(|prefix| self.can_mount(prefix))),
             ("ssl_options.enable_crl_check", is_set(&tls["enable_crl_check"])),
             ("ssl_options.verify_peer_ext_key_usage", is_set(&tls["verify_peer_ext_key_usage"])),
         ];
         let set = restrictions.into_iter().filter(|(_, is_set)| *is_set && is_enabled(config));
         set.map(|(key, _)| key).collect()
+    }
+
+    pub(super) fn mount_point(&self) -> Option<&str> {
+        self.config["mountpoint"].as_str().filter(|prefix| !prefix.is_empty())
+    }
+
+    fn can_mount(&self, prefix: &str) -> bool {
+        let forgeable = NameOverrides::read(self.root).replaced();
+        is_usable_mount_point(&prefix.replace("${username}/", "x/").replace("${clientid}/", "x/"))
+            && !forgeable.iter().any(|name| prefix.contains(&name.to_lowercase()))
+            && !is_set(&self.root["authorization"]["include_mountpoint"])
+    }
+
+    fn add_mount_point(&self, import: &mut Import) {
+        let Some(prefix) = self.mount_point().filter(|it| self.can_mount(it)) else { return };
+        self.set("mount_point", prefix, import);
+        let location = &self.location;
+        if prefix.contains("${") {
+            import.stops.push(format!(
+                "{location}.mountpoint: clients cannot connect if a name in {prefix} is missing, \
+                 or contains /, + or #"
+            ));
+        }
+        if entries(&self.root["rewrite"]).iter().any(|rule| rule["action"] != "subscribe") {
+            import.stops.push(format!(
+                "{location}.mountpoint: rewrite rules now see the topics that its clients publish \
+                 without {prefix}, and cannot lead out of it; adapt the rules"
+            ));
+        }
     }
 
     fn port(&self) -> u16 {
@@ -175,6 +204,7 @@ impl Listener<'_> {
         for (key, value) in settings.into_iter().filter_map(|(key, value)| Some((key, value?))) {
             self.set(key, value, import);
         }
+        self.add_mount_point(import);
         let restrictions = self.restrictions();
         let mut obstacles: Vec<String> = restrictions
             .iter()

@@ -33,30 +33,42 @@ use rules::Rules;
 
 pub use rule_engine::translate as translate_rules;
 
+/// What the operator knows about the settings that EMQX does not export.
+#[derive(Clone, Copy)]
+pub struct Unexported {
+    /// They contain no authenticator.
+    pub allow_anonymous: bool,
+    /// They deny no topic.
+    pub allow_all_topics: bool,
+}
+
 /// Reads the archive. Messages and bans that have expired at `now_s`, in seconds since the epoch,
-/// are left out. `may_be_open`: the operator knows of no authenticator outside the export.
-pub fn read(path: &Path, now_s: u64, may_be_open: bool) -> Result<Import, ImportError> {
+/// are left out.
+pub fn read(path: &Path, now_s: u64, unexported: Unexported) -> Result<Import, ImportError> {
     let archive = Archive::read(path)?;
-    translate(&archive, now_s, may_be_open)
+    translate(&archive, now_s, unexported)
         .map_err(|problem| ImportError::File { path: path.into(), problem })
 }
 
 /// Translates the text of `cluster.hocon`, as if the archive contained nothing else.
 pub fn translate_config(text: &str) -> Result<Import, String> {
-    translate(&Archive { config: hocon::parse(text)?, ..Archive::default() }, 0, true)
+    let unexported = Unexported { allow_anonymous: true, allow_all_topics: true };
+    translate(&Archive { config: hocon::parse(text)?, ..Archive::default() }, 0, unexported)
 }
 
-fn translate(archive: &Archive, now_s: u64, may_be_open: bool) -> Result<Import, String> {
+fn translate(archive: &Archive, now_s: u64, unexported: Unexported) -> Result<Import, String> {
+    let Unexported { allow_anonymous, allow_all_topics } = unexported;
     let mut import = Import::default();
     settings::translate(&archive.config, &mut import);
     let listeners = listeners::translate(&archive.config, &mut import);
     let chain = Chain::read(archive, &mut import);
-    let rules = Rules::read(archive, chain.database_source, &mut import)?;
+    let rules = Rules::read(archive, chain.database_source, allow_all_topics, &mut import)?;
     chain.add_to(&rules, &mut import);
     users::read(archive, &rules, &mut import);
     let has_users = !import.credentials.is_empty();
     import.settings.push(("security.mqtt.basic.enabled".into(), has_users.to_string()));
-    let has_anonymous = anonymous::translate(archive, &listeners, &rules, may_be_open, &mut import);
+    let has_anonymous =
+        anonymous::translate(archive, &listeners, &rules, allow_anonymous, &mut import);
     if has_users || has_anonymous {
         report_unused_rules(&rules, has_anonymous, &mut import);
     }
@@ -111,8 +123,8 @@ mod tests {
         let sources = json!([{ "type": "file", "rules": rules }]);
         let config = json!({ "authorization": { "sources": sources } });
         let archive = Archive { config, ..Archive::default() };
-        let rules =
-            Rules::read(&archive, None, &mut Import::default()).expect("the rules are valid");
+        let rules = Rules::read(&archive, None, false, &mut Import::default())
+            .expect("the rules are valid");
         let mut import = Import::default();
         report_unused_rules(&rules, false, &mut import);
         let note = &import.stops[0];

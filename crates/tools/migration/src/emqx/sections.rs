@@ -94,7 +94,7 @@ const AUTHORIZATION: Keys = &[
     ("deny_action no_match sources", Imported),
     ("builtin_record_count_refresh_interval cache node_cache", NoEffect),
     ("ignore_backend_failures", Differs("while a database is down, its clients cannot connect")),
-    ("include_mountpoint", Stops("rules that contain a mountpoint no longer match its clients")),
+    ("include_mountpoint", Stops("rules do not see a mountpoint, so its listener stays off")),
     ("topic_template_allow", Stops("clients with /, + or # in a placeholder lose those topics")),
 ];
 

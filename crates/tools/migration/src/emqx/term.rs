@@ -234,15 +234,68 @@ impl<'a> BinaryTermReader<'a> {
     }
 }
 
+/// A term with a syntax that the parser does not know.
+pub(super) struct Unreadable<'a> {
+    text: &'a str,
+    problem: String,
+}
+
+impl Unreadable<'_> {
+    /// After a missing dot or quote, the text includes the next rules.
+    pub(super) fn may_deny(&self) -> bool {
+        let mut parser = TextTermParser(self.text);
+        self.text.contains("deny") || !["{", "allow", ","].into_iter().all(|it| parser.skip(it))
+    }
+}
+
+impl fmt::Display for Unreadable<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.200} ({})", self.text.lines().next().unwrap_or_default(), self.problem)
+    }
+}
+
 /// Parses dot-terminated terms, as in a file for `file:consult/1`. Strings become binaries.
-pub(super) fn parse(text: &str) -> Result<Vec<Term>, String> {
+pub(super) fn parse_each(text: &str) -> Vec<Result<Term, Unreadable<'_>>> {
     let mut parser = TextTermParser(text);
     let mut terms = Vec::new();
     while parser.peek().is_some() {
-        terms.push(parser.term(MAX_DEPTH)?);
-        parser.expect('.')?;
+        let start = parser.0;
+        let term = parser.term(MAX_DEPTH).and_then(|term| parser.expect('.').map(|()| term));
+        terms.push(term.map_err(|problem| {
+            let (text, rest) = start.split_at(term_length(start));
+            parser.0 = rest;
+            Unreadable { text, problem }
+        }));
     }
-    Ok(terms)
+    terms
+}
+
+#[cfg(test)]
+pub(super) fn parse(text: &str) -> Result<Vec<Term>, String> {
+    parse_each(text).into_iter().map(|term| term.map_err(|error| error.problem)).collect()
+}
+
+/// Finds the dot that ends a term: the first outside quotes, comments, characters and numbers.
+fn term_length(text: &str) -> usize {
+    let mut characters = text.char_indices().peekable();
+    let mut closing = None;
+    while let Some((at, character)) = characters.next() {
+        match (character, closing) {
+            _ if closing == Some(character) => closing = None,
+            ('\\', Some('"' | '\'')) => {
+                characters.next();
+            }
+            ('$', None) => {
+                characters.next_if(|(_, next)| *next == '\\');
+                characters.next();
+            }
+            ('"' | '\'', None) => closing = Some(character),
+            ('%', None) => closing = Some('\n'),
+            ('.', None) if !text[at + 1..].starts_with(char::is_alphanumeric) => return at + 1,
+            _ => {}
+        }
+    }
+    text.len()
 }
 
 struct TextTermParser<'a>(&'a str);
@@ -278,11 +331,15 @@ impl TextTermParser<'_> {
     fn term(&mut self, depth_left: usize) -> Result<Term, String> {
         let depth_left = depth_left.checked_sub(1).ok_or("the term is nested too deeply")?;
         if self.skip("<<") {
-            let text = self.term(depth_left)?.as_bytes().ok_or("expected a string after <<")?;
-            self.skip("/utf8");
-            self.expect('>')?;
-            self.expect('>')?;
-            return Ok(Term::Binary(text));
+            return self.binary(depth_left);
+        }
+        if self.skip("(") {
+            let term = self.term(depth_left)?;
+            return self.expect(')').map(|()| term);
+        }
+        // These sigils have the escape sequences of a plain string.
+        if self.skip("~b") || self.skip("~s") || self.skip("~") {
+            return Ok(Term::Binary(self.quoted('"')?.into_bytes()));
         }
         match self.peek() {
             Some('{') => Ok(Term::Tuple(self.terms('{', '}', depth_left)?)),
@@ -291,6 +348,18 @@ impl TextTermParser<'_> {
             Some('\'') => Ok(Term::Atom(self.quoted('\'')?)),
             _ => self.word(),
         }
+    }
+
+    /// Parses the segments after `<<`.
+    fn binary(&mut self, depth_left: usize) -> Result<Term, String> {
+        let mut segments = Vec::new();
+        while self.peek() != Some('>') && (segments.is_empty() || self.skip(",")) {
+            segments.push(self.term(depth_left)?);
+            self.skip("/utf8");
+        }
+        self.expect('>')?;
+        self.expect('>')?;
+        Ok(Term::Binary(Term::List(segments).as_bytes().ok_or("expected a string after <<")?))
     }
 
     fn terms(&mut self, open: char, close: char, depth_left: usize) -> Result<Vec<Term>, String> {
@@ -454,7 +523,7 @@ mod tests {
             ("{a}", "expected '.'"),
             ("{a, \"b}.", "no closing \""),
             ("?.", "expected a term"),
-            ("<<97>>.", "expected a string"),
+            ("<<a>>.", "expected a string"),
             ("<<\"a\".", "expected '>'"),
         ] {
             let error = parse(text).expect_err("the text is invalid");

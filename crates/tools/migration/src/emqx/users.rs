@@ -283,8 +283,8 @@ mod tests {
                 tables: [(USERS_TABLE.to_owned(), vec![row])].into(),
                 ..Archive::default()
             };
-            let rules =
-                Rules::read(&archive, None, &mut Import::default()).expect("there are no rules");
+            let rules = Rules::read(&archive, None, true, &mut Import::default())
+                .expect("there are no rules");
             let mut import = Import::default();
             read(&archive, &rules, &mut import);
             assert!(import.credentials.is_empty(), "{algorithm} {fields:?}");
@@ -306,7 +306,7 @@ mod tests {
             ..Archive::default()
         };
         let rules =
-            Rules::read(&archive, None, &mut Import::default()).expect("there are no rules");
+            Rules::read(&archive, None, true, &mut Import::default()).expect("there are no rules");
         let mut import = Import::default();
         read(&archive, &rules, &mut import);
         let notes = import.stops;

@@ -19,7 +19,8 @@ const CLIENTS: &str = "/api/v5/clients";
 
 const QUEUED: &str = "queued messages stay in EMQX, which cannot export them whole; let these \
     clients receive them before they move";
-const MOUNTED: &str = "sessions with a mountpoint, which Sluice lacks, are not imported";
+const MOUNTED: &str = "these clients get other topics than before, unless their listener has \
+    their mountpoint as its mount_point";
 const REWRITTEN: &str = "EMQX lists subscriptions after their rewrite: until such a client \
     subscribes again, it receives only if its topic rules also allow the new topics; allow them";
 const MISCOUNTED: &str = "EMQX counts subscriptions for these clients, but lists none; check that \
@@ -28,6 +29,7 @@ const MISCOUNTED: &str = "EMQX counts subscriptions for these clients, but lists
 #[derive(Deserialize)]
 struct EmqxClient {
     clientid: String,
+    username: Option<String>,
     connected: bool,
     /// In seconds. For a persistent session of MQTT 3.x, it is `mqtt.session_expiry_interval`.
     expiry_interval: u64,
@@ -59,9 +61,11 @@ pub fn read_emqx_sessions(
     import: &mut Import,
 ) -> Result<(), ImportError> {
     let (mut losses, mut stops) = (Losses::default(), Vec::new());
+    let mounted = import.settings.iter().filter(|(key, _)| key.ends_with(".mount_point"));
+    let mount_points: Vec<String> = mounted.map(|(_, prefix)| prefix.clone()).collect();
     let list = PagedList { paging: Paging::Emqx, path: CLIENTS, key: Some("clientid") };
     let sessions = list.read(api, &mut import.stops, |api, client| {
-        read_session(api, client, &mut losses, &mut stops)
+        read_session(api, client, &mount_points, &mut losses, &mut stops)
     });
     let sessions = sessions.map_err(ImportError::Api)?.ok_or_else(|| {
         ImportError::Api(format!(
@@ -86,6 +90,7 @@ pub fn read_emqx_sessions(
 fn read_session(
     api: &mut dyn RestApi,
     client: EmqxClient,
+    mount_points: &[String],
     losses: &mut Losses,
     stops: &mut Vec<String>,
 ) -> Result<Option<LiveSession>, String> {
@@ -93,9 +98,14 @@ fn read_session(
     if client.expiry_interval == 0 {
         return Ok(None);
     }
-    if client.mountpoint.is_some_and(|prefix| !prefix.is_empty()) {
-        losses.add(MOUNTED, client_id);
-        return Ok(None);
+    // Both brokers store subscriptions with the prefix.
+    if let Some(prefix) = client.mountpoint.filter(|prefix| !prefix.is_empty()) {
+        let username = client.username.unwrap_or_default();
+        let filled =
+            |it: &String| it.replace("${clientid}", &client_id).replace("${username}", &username);
+        if !mount_points.iter().any(|it| filled(it) == prefix) {
+            losses.add(MOUNTED, format!("{client_id} ({prefix})"));
+        }
     }
     let Some(subscriptions) = read_subscriptions(api, &client_id, stops)? else {
         losses.add(VANISHED, client_id);

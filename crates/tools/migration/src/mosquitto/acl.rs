@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use sluice_security::{Action, AuthRules, Operation, Rule};
+use sluice_user_files::INVALID;
 
-use super::go_auth;
 use super::narrowing::usable_filter;
-use crate::{ImportError, read_text};
+use super::{go_auth, read_text};
+use crate::ImportError;
 
 /// A regular expression that allows every subscription with a wildcard. It allows no messages,
 /// because topic names cannot contain wildcards.
@@ -66,6 +67,8 @@ impl Acl {
             let added = acl.add(text, &mut user, report);
             added.map_err(|problem| ImportError::Line { path: path.into(), line, problem })?;
         }
+        // No client can have such a name.
+        acl.users.retain(|name, _| !name.contains(INVALID));
         Ok(acl)
     }
 
@@ -74,7 +77,7 @@ impl Acl {
         &mut self,
         line: &str,
         user: &mut Option<String>,
-        report: impl FnOnce(String),
+        mut report: impl FnMut(String),
     ) -> Result<(), String> {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -94,7 +97,7 @@ impl Acl {
             ("topic" | "pattern", _) => &mut self.patterns,
             _ => return Err(format!("expected user, topic or pattern, but found {key:?}")),
         };
-        let (permission, filter) = parse_entry(value.trim(), self.dialect)?;
+        let (permission, filter) = parse_entry(value.trim(), self.dialect, &mut report)?;
         // The topics of messages never have this prefix.
         if !filter.starts_with("$share/") {
             let filter = usable_filter(filter, permission == Permission::Deny, report);
@@ -167,12 +170,21 @@ impl AclEntry {
 }
 
 /// Parses `[read|write|readwrite|deny] FILTER`.
-fn parse_entry(text: &str, dialect: Dialect) -> Result<(Permission, &str), String> {
+fn parse_entry(
+    text: &str,
+    dialect: Dialect,
+    report: impl FnOnce(String),
+) -> Result<(Permission, &str), String> {
+    // Mosquitto takes these for topics that it allows, but their author meant to deny something.
+    if let Some(filter) = text.strip_prefix("deny\t").or((text == "deny").then_some("#")) {
+        let filter = filter.trim();
+        report(format!(
+            "the clients of this rule are denied {filter}, although Mosquitto needs a space and a \
+             topic after deny; to deny nothing, delete the line"
+        ));
+        return Ok((Permission::Deny, filter));
+    }
     let (permission, filter) = match text.split_once(' ') {
-        // Mosquitto would allow a topic with this name, and deny nothing.
-        None if text.split_whitespace().next() == Some("deny") => {
-            return Err("expected a space and a topic after deny".into());
-        }
         None => (Permission::Allow(Operation::All), text),
         Some(("read", filter)) => (Permission::Allow(Operation::Subscribe), filter),
         Some(("write", filter)) => (Permission::Allow(Operation::Publish), filter),
@@ -264,9 +276,12 @@ mod tests {
     }
 
     #[test]
-    fn a_denial_without_a_topic_is_an_error() {
-        for line in ["topic deny", "pattern deny ", "topic deny\tsecret/#"] {
-            assert!(parse(line).is_err(), "{line}");
+    fn a_damaged_denial_still_denies() {
+        for (line, filter) in
+            [("topic deny", "#"), ("pattern deny ", "#"), ("topic deny\t a b/#", "a b/#")]
+        {
+            let acl = parse(&format!("user a\n{line}")).expect(line);
+            assert_eq!(rules(&acl, "a"), [(Action::Deny, Operation::All, filter.to_owned())]);
         }
     }
 }

@@ -3,8 +3,11 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
+use sluice_user_files::INVALID;
+
 use super::paths::PathFinder;
-use crate::{ImportError, read_text};
+use super::read_text;
+use crate::ImportError;
 
 /// The boolean settings that affect the import. Mosquitto reads only the first word of their value,
 /// so a comment can follow it.
@@ -105,6 +108,8 @@ const ACCESS_SETTINGS: [&str; 6] = [
 ];
 /// The number of edits up to which an unknown name counts as a typing mistake.
 const TYPO_DISTANCE: usize = 2;
+/// Replaces the bytes of a value that are not UTF-8. Skipping the line could lift a restriction.
+const REPLACEMENT: &str = "\u{fffd}";
 
 /// A line with a setting. The value is empty if there is none.
 #[derive(Debug, PartialEq, Eq)]
@@ -158,6 +163,16 @@ impl MosquittoConfig {
         Self::new(parse("conf".as_ref(), text).expect("the text is valid"))
     }
 
+    pub(super) fn report_encoding(&self, stops: &mut Vec<String>) {
+        for line in self.settings.iter().filter(|line| line.value.contains(REPLACEMENT)) {
+            stops.push(format!(
+                "{}: the line is not UTF-8, so clients and bridges that need its exact value fail \
+                 until you correct it in Sluice",
+                line.location()
+            ));
+        }
+    }
+
     pub(super) fn configures_default_listener(&self) -> bool {
         self.last("port").or(self.last("bind_address")).is_some()
     }
@@ -184,13 +199,21 @@ fn read_file(path: &Path, paths: &mut PathFinder) -> Result<Vec<ConfigLine>, Imp
     for line in settings.iter_mut().filter(|line| line.names_a_file()) {
         let found = if line.key == "include_dir" {
             let is_used = |path: &Path| !included_files(path).is_ok_and(|files| files.is_empty());
-            paths.find_included(&line.value, is_used)
+            paths.find_folder(&line.value, is_used)
+        } else if line.key.ends_with("capath") {
+            paths.find_folder(&line.value, has_certificates)
         } else {
             paths.find(&line.value)
         };
         line.value = found.map_err(|problem| line.error(&problem))?.display().to_string();
     }
     Ok(settings)
+}
+
+/// OpenSSL reads only the certificates that are named `HASH.NUMBER`.
+fn has_certificates(folder: &Path) -> bool {
+    let Ok(entries) = std::fs::read_dir(folder) else { return true };
+    entries.flatten().any(|entry| entry.path().extension().is_some_and(|end| end == "0"))
 }
 
 fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
@@ -203,6 +226,11 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
         let key = ALIASES.iter().find(|(old, _)| *old == key).map_or(key, |(_, current)| current);
         let word = rest.split_whitespace().next().unwrap_or_default();
         if let Some(problem) = access_mistake(key, word) {
+            return Err(ImportError::Line { path: path.into(), line, problem });
+        }
+        // A query with another text could accept more clients.
+        if key.contains(INVALID) || (key.ends_with("query") && rest.contains(INVALID)) {
+            let problem = "not valid UTF-8; save the file with the encoding UTF-8".into();
             return Err(ImportError::Line { path: path.into(), line, problem });
         }
         let value = match (BOOLEANS.contains(&key), word) {
@@ -219,7 +247,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
             path: path.into(),
             line,
             key: key.into(),
-            value: value.into(),
+            value: value.replace(INVALID, REPLACEMENT),
             listener: 0,
         });
     }

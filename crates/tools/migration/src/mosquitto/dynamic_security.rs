@@ -8,9 +8,11 @@ use serde::Deserialize;
 use sluice_mqtt::has_reserved_prefix;
 use sluice_security::definition::parse_json;
 use sluice_security::{Action, Operation, Rule};
+use sluice_user_files::INVALID;
 
 use super::narrowing::usable_filter;
-use crate::{Import, ImportError, read_text};
+use super::read_text;
+use crate::{Import, ImportError};
 
 /// The types of entries, in the order in which the plugin checks them within a role.
 const ENTRY_TYPES: [(&str, Operation); 4] = [
@@ -117,7 +119,12 @@ impl Client {
 
 impl DynamicSecurity {
     pub(super) fn read(path: &Path, import: &mut Import) -> Result<Self, ImportError> {
-        let parsed = parse_json(read_text(path)?.as_bytes()).map(Self::new);
+        let text = read_text(path)?;
+        if text.contains(INVALID) {
+            let note = "users whose name or client ID is not UTF-8 cannot log in, as in Mosquitto";
+            import.notes.push(format!("{}: {note}", path.display()));
+        }
+        let parsed = parse_json(text.replace(INVALID, r"\u0000").as_bytes()).map(Self::new);
         let mut security =
             parsed.map_err(|problem| ImportError::File { path: path.into(), problem })?;
         import.stops.extend(security.ambiguous.iter().map(|(kind, name)| {
@@ -161,7 +168,9 @@ impl DynamicSecurity {
         }
         let mut ambiguous = Ambiguous::new();
         let mut clients = by_name(file.clients, "user", |client| &client.username, &mut ambiguous);
+        clients.retain(|name, _| !name.contains(INVALID));
         for (name, client) in &mut clients {
+            client.disabled |= client.clientid.as_ref().is_some_and(|id| id.contains(INVALID));
             client.disabled |= ambiguous.contains(&("user", name.clone()));
         }
         let groups = by_name(file.groups, "group", |group| &group.groupname, &mut ambiguous);

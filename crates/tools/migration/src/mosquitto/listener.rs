@@ -7,7 +7,7 @@ use std::path::absolute;
 use super::access::Access;
 use super::config::ConfigLine;
 use super::tls::unusable_identity;
-use crate::Import;
+use crate::{Import, is_usable_mount_point};
 
 const DEFAULT_PORT: &str = "1883";
 
@@ -54,6 +54,7 @@ pub(super) struct MosquittoListener {
     /// The value of `bind_interface`.
     interface: Option<String>,
     origins: Vec<String>,
+    mount_point: Option<String>,
     uses_pre_shared_keys: bool,
     /// `ipv4`, `ipv6`, or empty for both.
     socket_domain: String,
@@ -75,6 +76,7 @@ impl MosquittoListener {
             uses_websockets: false,
             interface: None,
             origins: Vec::new(),
+            mount_point: None,
             uses_pre_shared_keys: false,
             socket_domain: String::new(),
             obstacle: None,
@@ -123,9 +125,7 @@ impl MosquittoListener {
             ("socket_domain", _) => self.socket_domain = value,
             ("websockets_origin", _) => self.origins.push(value),
             ("psk_hint", _) => self.uses_pre_shared_keys = true,
-            ("mount_point", _) => {
-                self.obstacle = Some("Sluice has no mount_point, and they would reach all topics");
-            }
+            ("mount_point", _) => self.mount_point = Some(value),
             ("tls_keyform", _) if value == "engine" => {
                 self.obstacle = Some("Sluice reads keys only from files (tls_keyform)");
             }
@@ -196,6 +196,11 @@ impl MosquittoListener {
         self.login() == Login::Password
             && self.access.acl_file.is_none()
             && self.access.go_auth_logins().is_some_and(|plugin| plugin.database().is_some())
+    }
+
+    /// The prefix that topics have when Mosquitto checks them against rules.
+    pub(super) fn prefix_in_rules(&self) -> &str {
+        self.mount_point.as_deref().filter(|_| self.access.has_rules()).unwrap_or_default()
     }
 
     pub(super) fn port(&self) -> Option<u16> {
@@ -287,6 +292,12 @@ impl MosquittoListener {
     pub(super) fn unsupported_reason(&self) -> Option<String> {
         let reason = if let Some(obstacle) = self.obstacle {
             obstacle
+        } else if !self.mount_point.as_deref().is_none_or(is_usable_mount_point) {
+            "its mount_point is not an ordinary topic"
+        } else if self.prefix_in_rules().ends_with(|last: char| last != '/') {
+            "its topic rules contain its mount_point, which does not end with a slash"
+        } else if self.mount_point.is_some() && self.uses_database() {
+            "the rules in the database contain its mount_point, which Sluice's rules do not see"
         } else if self.uses_pre_shared_keys && !self.uses_tls() {
             "Sluice does not support pre-shared keys"
         } else if self.has(PROXY) && !self.uses_tls() && !self.flags.is_empty() {
@@ -339,6 +350,7 @@ impl MosquittoListener {
         if self.requires_certificate() {
             settings.push(("config.client_auth", "required".into()));
         }
+        settings.extend(self.mount_point.clone().map(|prefix| ("mount_point", prefix)));
         // Only TLS listeners have the section `config`.
         let exists = |key: &str| self.uses_tls() || !key.starts_with("config.");
         settings.extend(self.settings.iter().filter(|(key, _)| exists(key)).cloned());

@@ -12,6 +12,7 @@ mod dynamic_security;
 mod go_auth;
 mod listener;
 mod listeners;
+mod mount_point;
 mod narrowing;
 mod options;
 mod passwords;
@@ -57,6 +58,7 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let mut paths = PathFinder::new(path);
     let config = MosquittoConfig::read(path, &mut paths)?;
     let mut import = Import::default();
+    config.report_encoding(&mut import.stops);
     let listeners = settings::translate(&config, &mut import);
     tls::report(&config, now_s, &mut import);
     if !listeners.iter().any(|listener| listener.is_imported()) {
@@ -86,6 +88,13 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     import.notes.retain(|note| seen.insert(note.clone()));
     import.stops.retain(|stop| seen.insert(stop.clone()));
     Ok(import)
+}
+
+/// Mosquitto reads its files as bytes, so it accepts lines that are not UTF-8. Each caller has to
+/// deal with [`sluice_user_files::INVALID`].
+fn read_text(path: &Path) -> Result<String, ImportError> {
+    let text = sluice_user_files::read_mixed_text(path);
+    text.map_err(|error| ImportError::Read { path: path.into(), error })
 }
 
 /// A missing file is normal. A missing folder means that the data is elsewhere.

@@ -1,6 +1,7 @@
 //! Replaces topic rules that Sluice cannot apply with rules that allow no more than they did.
 
 use sluice_security::{Action, AuthRules, Operation, Rule};
+use sluice_user_files::INVALID;
 
 /// Mosquitto reads `${…}` literally, but Sluice would read it as a placeholder.
 fn problem(filter: &str) -> Option<String> {
@@ -12,12 +13,16 @@ fn problem(filter: &str) -> Option<String> {
 }
 
 /// Returns a filter of Mosquitto if Sluice can use it. Otherwise, it calls `report`, and returns
-/// nothing for a rule that allows, and a wider filter for a rule that denies.
+/// nothing for a rule that allows, and a wider filter for a rule that denies any topic.
 pub(super) fn usable_filter(
     filter: &str,
     denies: bool,
     report: impl FnOnce(String),
 ) -> Option<String> {
+    if filter.contains(INVALID) {
+        report("this rule is not UTF-8, so it applies to no clients, as in Mosquitto".into());
+        return None;
+    }
     let Some(reason) = problem(filter) else { return Some(filter.into()) };
     if !denies {
         report(format!("the clients of this rule cannot use its topics: {reason}"));

@@ -2,6 +2,7 @@
 //! relative to a working directory that is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Default)]
@@ -10,8 +11,10 @@ pub(super) struct PathFinder {
     folder: PathBuf,
     /// The files that are not at their configured path, and that path.
     moved: BTreeMap<PathBuf, PathBuf>,
-    /// Files near the configuration that are not used, because their configured path exists too.
-    passed_over: BTreeMap<PathBuf, PathBuf>,
+    /// The files outside `folder` that exist at their configured path.
+    outside: BTreeSet<PathBuf>,
+    /// Whether an absolute path has moved, which suggests a container.
+    is_volume: bool,
 }
 
 impl PathFinder {
@@ -24,37 +27,50 @@ impl PathFinder {
     /// guessing, because the wrong file would give access to the wrong clients.
     pub(super) fn find(&mut self, configured: &str) -> Result<PathBuf, String> {
         let as_written = std::path::absolute(configured).unwrap_or_else(|_| configured.into());
-        let candidates = self.candidates(configured);
         // A path that cannot be accessed may well exist.
-        if as_written.try_exists().unwrap_or(true) {
-            let is_other_file = |path: &PathBuf| {
-                path.is_file() && path.canonicalize().ok() != as_written.canonicalize().ok()
-            };
-            let others = candidates.into_iter().filter(is_other_file);
-            self.passed_over.extend(others.map(|path| (path, as_written.clone())));
+        if !as_written.try_exists().unwrap_or(true) {
+            let candidates = self.candidates(configured);
+            return self.substitute(configured, as_written, &candidates);
+        }
+        if as_written.is_dir() || self.is_inside(&as_written) {
             return Ok(as_written);
         }
-        self.substitute(configured, as_written, &candidates)
+        let mut others = self.alternatives(configured, &as_written);
+        others.retain(|path| path.is_file() && !has_same_content(path, &as_written));
+        self.outside.insert(as_written.clone());
+        unless_ambiguous(as_written, &others)
     }
 
-    /// Like [`Self::find`], for `include_dir`. Mosquitto's package creates an unused folder at the
-    /// same path as many containers have theirs, so it is not enough that the folder exists.
-    pub(super) fn find_included(
+    /// Like [`Self::find`], for a folder. Mosquitto's package creates unused folders at the same
+    /// paths as many containers have theirs, so it is not enough that the folder exists.
+    pub(super) fn find_folder(
         &mut self,
         configured: &str,
         is_used: impl Fn(&Path) -> bool,
     ) -> Result<PathBuf, String> {
         let found = self.find(configured)?;
-        let mut others = self.candidates(configured);
-        if others.iter().any(|path| path.canonicalize().ok() == found.canonicalize().ok()) {
+        if self.is_inside(&found) {
             return Ok(found);
         }
-        others.retain(|path| is_used(path));
-        if !is_used(&found) {
-            return self.substitute(configured, found, &others);
+        let mut others = self.alternatives(configured, &found);
+        others.retain(|path| path.is_dir() && is_used(path));
+        if is_used(&found) {
+            unless_ambiguous(found, &others)
+        } else {
+            self.substitute(configured, found, &others)
         }
-        self.passed_over.extend(others.into_iter().map(|path| (path, found.clone())));
-        Ok(found)
+    }
+
+    /// A path into the folder of the configuration was written for this machine.
+    fn is_inside(&self, path: &Path) -> bool {
+        path.starts_with(&self.folder)
+            || path.canonicalize().is_ok_and(|real| real.starts_with(&self.folder))
+    }
+
+    fn alternatives(&self, configured: &str, found: &Path) -> Vec<PathBuf> {
+        let mut others = self.candidates(configured);
+        others.retain(|path| path.canonicalize().ok() != found.canonicalize().ok());
+        others
     }
 
     fn substitute(
@@ -66,6 +82,7 @@ impl PathFinder {
         let problem = match candidates {
             [] => return Ok(as_written),
             [found] => {
+                self.is_volume |= Path::new(configured).is_absolute();
                 let first = self.moved.entry(found.clone()).or_insert_with(|| as_written.clone());
                 if *first == as_written {
                     return Ok(found.clone());
@@ -102,15 +119,31 @@ impl PathFinder {
 
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         let moved = self.moved.iter().map(|(found, configured)| {
-            let cause = if configured.exists() { "has no .conf files" } else { "does not exist" };
+            let cause =
+                if configured.exists() { "has nothing to import" } else { "does not exist" };
             format!("{} {cause}; using {}", configured.display(), found.display())
         });
-        moved.chain(self.passed_over.iter().map(|(other, used)| {
+        moved.chain(self.outside.iter().filter(|_| self.is_volume).map(|path| {
             format!(
-                "using {}, not {}; check that this is right if Mosquitto runs in a container",
-                used.display(),
-                other.display()
+                "using {} of this machine; check that Mosquitto's container has the same file",
+                path.display()
             )
         }))
     }
+}
+
+fn unless_ambiguous(found: PathBuf, others: &[PathBuf]) -> Result<PathBuf, String> {
+    let Some(other) = others.first() else { return Ok(found) };
+    Err(format!(
+        "{} exists on this machine, but in a container it can be {}; if Mosquitto uses the latter, \
+         write that path in a copy of the file, and import the copy; if not, rename the latter",
+        found.display(),
+        other.display()
+    ))
+}
+
+fn has_same_content(one: &Path, other: &Path) -> bool {
+    let size = |path: &Path| path.metadata().ok().filter(Metadata::is_file).map(|it| it.len());
+    size(one) == size(other)
+        && matches!((fs::read(one), fs::read(other)), (Ok(one), Ok(other)) if one == other)
 }

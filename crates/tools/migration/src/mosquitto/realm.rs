@@ -9,11 +9,12 @@ use sluice_security::{
 use super::access::Access;
 use super::go_auth::GoAuth;
 use super::listener::{Login, MosquittoListener};
+use super::mount_point::remove_prefix;
 use super::narrowing::fit;
 use super::passwords::{NO_LOGIN, checked_hash, lock_out};
 use super::rights::Rights;
-use super::{certificates, passwords};
-use crate::{Import, ImportError, read_text};
+use super::{certificates, passwords, read_text};
+use crate::{Import, ImportError};
 
 /// The credentials that hold the rules of clients that are not authenticated.
 const ANONYMOUS: &str = "(anonymous clients)";
@@ -173,12 +174,13 @@ impl<'a> Realm<'a> {
             certificate
                 .rules
                 .iter_mut()
-                .for_each(|(_, rules)| fit(rules, &name, &mut import.stops));
+                .for_each(|(_, rules)| self.adapt(rules, &name, &mut import.stops));
             import.other_credentials.push(CredentialDraft {
                 id: None,
                 name: self.credential_name(&name),
                 client_type: ClientType::Device,
                 realm: Some(self.name.into()),
+                tenancy: None,
                 value: CredentialValue::Certificate(certificate),
                 password: None,
             });
@@ -192,7 +194,7 @@ impl<'a> Realm<'a> {
         mut rules: AuthRules,
         stops: &mut Vec<String>,
     ) -> ImportedCredential {
-        fit(&mut rules, username, stops);
+        self.adapt(&mut rules, username, stops);
         ImportedCredential {
             name: Some(self.credential_name(username)),
             realm: Some(self.name.into()),
@@ -205,6 +207,11 @@ impl<'a> Realm<'a> {
         }
     }
 
+    fn adapt(&self, rules: &mut AuthRules, name: &str, stops: &mut Vec<String>) {
+        remove_prefix(rules, self.first().prefix_in_rules(), stops);
+        fit(rules, name, stops);
+    }
+
     /// The name of a credential must be unique across all realms.
     fn credential_name(&self, name: &str) -> String {
         if self.name.is_empty() { name.into() } else { format!("{name} on {}", self.name) }
@@ -212,7 +219,8 @@ impl<'a> Realm<'a> {
 }
 
 /// The settings that determine the users of a listener, and their rules.
-fn users_of(listener: &MosquittoListener) -> (Login, Access) {
+fn users_of(listener: &MosquittoListener) -> (Login, Access, &str) {
     let allows_anonymous = listener.access.accepts_any_username();
-    (listener.login(), Access { allows_anonymous, ..listener.access.clone() })
+    let access = Access { allows_anonymous, ..listener.access.clone() };
+    (listener.login(), access, listener.prefix_in_rules())
 }

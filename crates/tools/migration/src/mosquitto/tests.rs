@@ -86,7 +86,7 @@ fn the_first_supported_remote_listener_gets_the_built_in_name() {
         ("protocol mqtt\nlistener 1 127.0.0.1", "1"),
         ("listener 1 localhost\nlistener 2", "2"),
         ("listener 1 localhost\nport 2", "2"),
-        ("listener 1\nmount_point a/\nlistener 2", "2"),
+        ("listener 1\nmount_point $a/\nlistener 2", "2"),
         ("listener 1\nuse_username_as_clientid false", "1"),
     ] {
         assert_eq!(value(&read(config, &[]), "listener.tcp.bind_port"), port, "{config}");
@@ -127,7 +127,9 @@ fn included_files_are_read_as_in_mosquitto() {
 #[test]
 fn a_listener_with_a_restriction_that_sluice_lacks_is_skipped() {
     for config in [
-        "listener 1\nmount_point a/",
+        "listener 1\nmount_point a\nacl_file @/passwd",
+        "listener 1\nmount_point a/${username}/",
+        "listener 1\nmount_point a/\nplugin go-auth.so\nauth_opt_backends redis",
         "listener 1\nenable_proxy_protocol 2\nrequire_certificate true",
         "listener 1\nprotocol http_api",
     ] {

@@ -5,7 +5,8 @@ use std::path::Path;
 use sluice_tls::{Certificate, Pem};
 
 use super::config::{ConfigLine, MosquittoConfig};
-use crate::{Import, read_text};
+use super::read_text;
+use crate::Import;
 
 /// Sluice's cipher suites, under OpenSSL's names.
 const SUITES: [&str; 9] = [

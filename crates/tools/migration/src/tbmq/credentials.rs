@@ -233,7 +233,8 @@ impl TbmqCredential {
 
     fn draft(self, value: CredentialValue) -> CredentialDraft {
         let Self { name, client_type, .. } = self;
-        CredentialDraft { id: None, name, client_type, realm: None, value, password: None }
+        let (id, realm, tenancy, password) = Default::default();
+        CredentialDraft { id, name, client_type, realm, tenancy, value, password }
     }
 }
 

@@ -57,49 +57,24 @@ impl Rules {
     pub(super) fn read(
         archive: &Archive,
         database_source: Option<usize>,
+        may_allow_all: bool,
         import: &mut Import,
     ) -> Result<Self, String> {
         let config = &archive.config["authorization"];
         check_types(config)?;
-        let sources = config["sources"].as_array();
-        let default_allow = match config["no_match"].as_str() {
-            Some(action) => action == "allow",
-            // The database has rules, but EMQX uses them only if the database is listed in
-            // `sources`. So `sources` is probably set in `emqx.conf`, which is not exported. Deny
-            // by default, to be safe.
-            None if sources.is_none() && !archive.rows("emqx_acl").is_empty() => {
-                import.stops.push(
-                    "authorization settings: the export does not contain them, so users may use \
-                     only the topics that a rule allows; save the settings in the dashboard, and \
-                     repeat the export"
-                        .into(),
-                );
-                false
-            }
-            // Without `sources`, EMQX uses its default `acl.conf`, whose last rule allows
-            // everything. With `sources`, the default of `no_match` depends on the release.
-            None => {
-                sources.is_none() || major_and_minor(&archive.version) < DENIES_BY_DEFAULT_SINCE
-            }
-        };
-        if sources.is_none() {
-            // EMQX exports only what was configured in its dashboard or with its API.
-            import.notes.push(
-                "topic rules in the file acl.conf: the export does not contain them, because they \
-                 were never changed in the dashboard"
-                    .into(),
-            );
+        let default_allow = allows_by_default(archive, may_allow_all, import);
+        if config["sources"].is_null() {
             // If the database has rules, assume that `emqx.conf` enables it as a source.
             let sources = [json!({ "type": "built_in_database" })];
-            return Self::of_sources(archive, &sources, default_allow, import);
+            return Ok(Self::of_sources(archive, &sources, default_allow, import));
         }
         let sources = entries(&config["sources"]);
         let can_skip_to = |index: &usize| !sources[..*index].iter().any(is_external);
         let Some(index) = database_source.filter(can_skip_to) else {
-            return Self::of_sources(archive, sources, default_allow, import);
+            return Ok(Self::of_sources(archive, sources, default_allow, import));
         };
-        let before = Self::of_sources(archive, &sources[..index], false, import)?;
-        let after = Self::of_sources(archive, &sources[index + 1..], default_allow, import)?;
+        let before = Self::of_sources(archive, &sources[..index], false, import);
+        let after = Self::of_sources(archive, &sources[index + 1..], default_allow, import);
         let query = database::query(&sources[index]).to_owned();
         Ok(Self { database: Some((query, Box::new(after))), ..before })
     }
@@ -109,7 +84,7 @@ impl Rules {
         sources: &[Value],
         mut default_allow: bool,
         import: &mut Import,
-    ) -> Result<Self, String> {
+    ) -> Self {
         let mut translation = Translation::default();
         for source in sources.iter().filter(|source| is_enabled(source)) {
             // Such a source may deny any topic, so later ones and `no_match` must not allow any.
@@ -124,9 +99,7 @@ impl Rules {
                 break;
             }
             if source["type"] == "file" {
-                let rules = term::parse(text(&source["rules"]))
-                    .map_err(|error| format!("cluster.hocon: the rules of acl.conf: {error}"))?;
-                rules.iter().for_each(|rule| translation.add(&Principal::Everybody, rule));
+                translation.add_file(text(&source["rules"]));
             } else {
                 translation.add_table(archive.rows("emqx_acl"));
             }
@@ -137,7 +110,7 @@ impl Rules {
         for (position, (principal, rule)) in translation.rules.into_iter().enumerate() {
             rules.entry(principal).or_default().push((position, rule));
         }
-        Ok(Self {
+        Self {
             rules,
             conditions: translation.conditions,
             default_allow,
@@ -145,7 +118,7 @@ impl Rules {
             has_allow_all: translation.has_allow_all,
             replaced_names: NameOverrides::read(&archive.config).replaced(),
             database: None,
-        })
+        }
     }
 
     /// A credential that has only the rules of this client.
@@ -278,6 +251,26 @@ impl Rules {
     }
 }
 
+/// Whether a topic without a rule is allowed. EMQX exports only what was set in its dashboard or
+/// with its API, so a missing setting need not have its default.
+fn allows_by_default(archive: &Archive, may_allow_all: bool, import: &mut Import) -> bool {
+    let config = &archive.config["authorization"];
+    let (has_sources, no_match) = (config["sources"].is_array(), config["no_match"].as_str());
+    // The last rule of the default `acl.conf` allows everything, in all releases.
+    let usual = !has_sources || major_and_minor(&archive.version) < DENIES_BY_DEFAULT_SINCE;
+    let allows = no_match.map_or(usual, |action| action == "allow");
+    if (has_sources && (no_match.is_some() || !allows)) || (allows && may_allow_all) {
+        return allows;
+    }
+    let missing = if has_sources { "no_match" } else { "acl.conf and the other sources of rules" };
+    let choice = if allows { "; if they deny nothing, import with --allow-all-topics" } else { "" };
+    import.stops.push(format!(
+        "authorization settings: the export lacks {missing}, so clients may use only the topics \
+         that an exported rule allows; save the settings in the dashboard, and export again{choice}"
+    ));
+    false
+}
+
 /// Whether a source is in use, and the export does not say what it decides.
 fn is_external(source: &Value) -> bool {
     let is_exported = source["type"] == "built_in_database"
@@ -347,6 +340,16 @@ impl Translation {
         }
     }
 
+    fn add_file(&mut self, text: &str) {
+        for rule in term::parse_each(text) {
+            match rule {
+                Ok(rule) => self.add(&Principal::Everybody, &rule),
+                Err(rule) if rule.may_deny() => self.add_malformed(&Principal::Everybody, &rule),
+                Err(rule) => self.unsupported.push(rule.to_string()),
+            }
+        }
+    }
+
     /// Adds the rules of the built-in database. EMQX checks those for the client ID first, and
     /// those for everybody last.
     fn add_table(&mut self, rows: &[Term]) {
@@ -398,7 +401,7 @@ impl Translation {
     }
 
     /// Denies all topics in place of a term that may have been meant to deny any of them.
-    fn add_malformed(&mut self, principal: &Principal, term: &Term) {
+    fn add_malformed(&mut self, principal: &Principal, term: &impl ToString) {
         let denial = Rule { action: Action::Deny, operation: Operation::All, filter: "#".into() };
         self.rules.push((principal.clone(), denial));
         self.malformed.push(term.to_string());

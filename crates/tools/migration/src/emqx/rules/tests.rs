@@ -16,7 +16,7 @@ fn read_sources(sources: &Value, no_match: &str) -> (Rules, Vec<String>) {
 
 fn read_archive(archive: &Archive) -> (Rules, Vec<String>) {
     let mut import = Import::default();
-    (Rules::read(archive, None, &mut import).expect("the rules are valid"), import.stops)
+    (Rules::read(archive, None, false, &mut import).expect("the rules are valid"), import.stops)
 }
 
 fn shown(rules: Option<Vec<Rule>>) -> Vec<String> {
@@ -202,6 +202,24 @@ fn a_setting_of_the_wrong_type_is_an_error() {
     for settings in [json!("deny"), json!({ "sources": {} }), json!({ "no_match": ["deny"] })] {
         let config = json!({ "authorization": settings });
         let archive = Archive { config, ..Archive::default() };
-        assert!(Rules::read(&archive, None, &mut Import::default()).is_err(), "{settings}");
+        assert!(Rules::read(&archive, None, false, &mut Import::default()).is_err(), "{settings}");
+    }
+}
+
+#[test]
+fn rare_syntax_costs_only_its_rule_and_lifts_no_denial() {
+    for (rule, expected, reports) in [
+        (r#"{deny, all, all, [<<"a", 47, "b"/utf8>>]}."#, Some("Deny All a/b"), 0),
+        (r#"{deny, (all), all, [~"a"]}."#, Some("Deny All a"), 0),
+        (r#"{allow, #{a => 1.5}, all, [[$., $", $\"], "\". {allow, all}. "]}."#, None, 1),
+        ("{allow, all, all, [a | % old. {allow, all}.\n []]}.", None, 1),
+        ("{deny, all, all, [[$a]]}.", Some("Deny All #"), 1),
+        (r#"{allow, all, all, ["a"]} {deny, all}."#, Some("Deny All #"), 1),
+    ] {
+        let text = format!(r#"{{allow, all, all, ["1"]}}. {rule} {{allow, all, all, ["2"]}}."#);
+        let (rules, stops) = read(&text, "deny");
+        let expected = [&["Allow All 1"][..], expected.as_slice(), &["Allow All 2"][..]].concat();
+        assert_eq!(shown(rules.for_client(Some("u"), None)), expected, "{rule}");
+        assert_eq!(stops.len(), reports, "{stops:?}");
     }
 }

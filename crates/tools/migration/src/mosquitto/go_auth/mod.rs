@@ -13,8 +13,8 @@ use std::path::Path;
 use sluice_security::go_auth_hash;
 
 use super::acl::{Acl, Dialect};
-use super::passwords;
-use crate::{Import, ImportError, read_text};
+use super::{passwords, read_text};
+use crate::{Import, ImportError};
 pub(super) use rules::rules_of;
 
 const FILES: &str = "files";
