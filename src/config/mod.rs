@@ -24,7 +24,7 @@ mod tests;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use sluice_settings::{self as settings, Reader, Schema, Setting, redact};
@@ -92,7 +92,9 @@ impl LoadedConfig {
 
 /// The schema of all settings, including those of the authentication providers.
 pub fn schema() -> Schema {
-    Schema::with(sluice_security::provider_settings())
+    static SCHEMA: LazyLock<Schema> =
+        LazyLock::new(|| Schema::with(sluice_security::provider_settings()));
+    SCHEMA.clone()
 }
 
 /// Like [`load`], with the environment of this process.

@@ -117,8 +117,10 @@ pub(super) fn misspelled(env: &Env, known: &BTreeSet<&str>) -> Vec<String> {
         if known.contains(name.as_str()) || is_tbmq || is_service_link(name, value) {
             return None;
         }
-        let (distance, nearest) = nearest(name, known.iter().copied());
         let is_sluice = SLUICE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let may_be_meant =
+            |known: &&str| is_sluice || known.len().abs_diff(name.len()) <= TYPO_DISTANCE;
+        let (distance, nearest) = nearest(name, known.iter().copied().filter(may_be_meant));
         let is_typo = (distance <= TYPO_DISTANCE && nearest.len() >= TYPO_MIN_LEN)
             || has_swapped_or_missing_letter(name, nearest);
         (is_sluice || is_typo).then(|| {
@@ -140,7 +142,7 @@ pub(super) fn hint(name: &str, distance: usize, nearest: &str) -> String {
 /// Returns the edit distance to the closest name in `known`, and that name.
 pub(super) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> (usize, &'a str) {
     let distances = known.map(|known| (strsim::levenshtein(name, known), known));
-    distances.min().expect("there are settings")
+    distances.min().unwrap_or((name.len(), ""))
 }
 
 #[cfg(test)]

@@ -28,9 +28,11 @@ const INVALID_PLACEHOLDER_IN_SECRET: &str =
 type Layer = BTreeMap<String, String>;
 
 /// Declares which settings exist, with their defaults and their documentation.
+#[derive(Clone)]
 pub struct Schema {
     /// YAML documents, starting with `config/sluice.yml`.
     pub(crate) documents: Vec<&'static str>,
+    defaults: Layer,
 }
 
 /// All settings by key, with the errors and warnings found in the file and the environment.
@@ -69,7 +71,11 @@ impl std::error::Error for ConfigErrors {}
 impl Schema {
     /// The settings in `config/sluice.yml`, and those in further documents of the same format.
     pub fn with(documents: impl IntoIterator<Item = &'static str>) -> Self {
-        Self { documents: [BUILT_IN].into_iter().chain(documents).collect() }
+        let documents: Vec<_> = [BUILT_IN].into_iter().chain(documents).collect();
+        let parse = |yaml: &&str| yaml::entries(yaml).expect("the defaults are valid");
+        let entries = documents.iter().flat_map(parse);
+        let defaults = entries.map(|(key, content)| (key, content.text().to_owned())).collect();
+        Self { documents, defaults }
     }
 
     /// Loads all settings. `file` contains those that differ from the defaults. Fails only if the
@@ -86,7 +92,7 @@ impl Schema {
         text: &str,
         env: &Env,
     ) -> Result<Settings, ConfigErrors> {
-        let mut defaults = self.defaults();
+        let mut defaults = self.defaults.clone();
         let parse = |path| yaml::entries(text).map_err(|error| file_error(path, error));
         let mut entries = file.map_or(Ok(Vec::new()), parse)?;
         let file_texts = entries.iter().map(|(_, content)| content.text());
@@ -112,12 +118,6 @@ impl Schema {
         }
         settings.resolve_placeholders(env);
         Ok(settings)
-    }
-
-    fn defaults(&self) -> Layer {
-        let parse = |yaml: &&str| yaml::entries(yaml).expect("the defaults are valid");
-        let entries = self.documents.iter().flat_map(parse);
-        entries.map(|(key, content)| (key, content.text().to_owned())).collect()
     }
 }
 
