@@ -1,0 +1,114 @@
+//! The births in the queue of an integration, for a backlog that the history does not cover. The
+//! queue keeps the messages that were sent, so a new worker can read them again.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use sluice_mqtt::{TopicFilter, matches};
+use sluice_storage::{
+    Incarnation, IntegrationQueues, MessageRef, QueueKey, QueuedMessage, StorageError,
+};
+
+use super::moment::{Question, hash};
+use crate::cache::Cache;
+use crate::sparkplug::Topic;
+
+const PAGE_MESSAGES: usize = 1000;
+const PAGE_BYTES: usize = 1 << 20;
+
+pub struct QueuedBirths {
+    queues: Arc<dyn IntegrationQueues>,
+    queue: (QueueKey, Incarnation),
+    filters: Vec<TopicFilter>,
+    /// The newest births up to `read_seq` and their sequence numbers, by the hash of their topic.
+    births: Cache<u64, (u64, MessageRef)>,
+    /// `None` until a birth is needed. From then on, this follows the worker.
+    read_seq: Option<u64>,
+}
+
+impl QueuedBirths {
+    pub fn new(
+        queues: Arc<dyn IntegrationQueues>,
+        queue: (QueueKey, Incarnation),
+        filters: Vec<TopicFilter>,
+    ) -> Self {
+        Self { queues, queue, filters, births: Cache::new(), read_seq: None }
+    }
+
+    /// Answers the open questions about the worker's next page.
+    pub(crate) async fn find(
+        &mut self,
+        page: &[QueuedMessage],
+        questions: &mut [Question],
+    ) -> Result<(), StorageError> {
+        let is_queued = |topic: &str| self.filters.iter().any(|it| matches(it.plain(), topic));
+        let open = questions.iter_mut().filter(|it| it.birth.is_none() && is_queued(&it.topics[0]));
+        let open: Vec<_> = open.collect();
+        if open.is_empty() {
+            return Ok(());
+        }
+        if self.read_seq.is_none() {
+            self.read_up_to(page[0].seq).await?;
+        }
+        // A full queue drops its oldest messages, also unread ones. None follows a birth it still has.
+        let oldest_seq = self.read(0, 1).await?.first().map_or(u64::MAX, |oldest| oldest.seq);
+        let (mut on_page, mut passed) = (HashMap::new(), 0);
+        for question in open {
+            on_page.extend(births(&page[passed..question.index]));
+            passed = question.index;
+            let [own, node] = question.topics.each_ref().map(|topic| {
+                let key = hash(topic.as_str());
+                let earlier = || self.births.get(&key).filter(|(seq, _)| *seq >= oldest_seq);
+                on_page.get(&key).cloned().or_else(earlier)
+            });
+            let own = own.filter(|(seq, _)| node.is_none_or(|(node_seq, _)| node_seq <= *seq));
+            // The birth of a later connection is missing if the filters were different at that time.
+            let publisher = question.message.batch().publisher();
+            question.birth =
+                own.map(|(_, birth)| birth).filter(|birth| birth.batch().publisher() == publisher);
+        }
+        Ok(())
+    }
+
+    /// Must see all messages that the worker takes.
+    pub(crate) fn follow(&mut self, taken: &[QueuedMessage]) {
+        let Some((read_seq, last)) = self.read_seq.as_mut().zip(taken.last()) else { return };
+        *read_seq = last.seq;
+        for (key, (seq, birth)) in births(taken) {
+            let bytes = birth.batch().memory();
+            self.births.insert(key, (seq, birth), bytes);
+        }
+    }
+
+    async fn read_up_to(&mut self, end_seq: u64) -> Result<(), StorageError> {
+        loop {
+            let after = *self.read_seq.get_or_insert(0);
+            let mut page = self.read(after, PAGE_MESSAGES).await?;
+            page.retain(|queued| queued.seq < end_seq);
+            if page.is_empty() {
+                return Ok(());
+            }
+            self.follow(&page);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn read(&mut self, after: u64, max: usize) -> Result<Vec<QueuedMessage>, StorageError> {
+        let (key, incarnation) = &self.queue;
+        match self.queues.read(key, *incarnation, after, max, PAGE_BYTES).await {
+            // Damage among the sent messages can hide a birth, but must not stop the integration.
+            Err(StorageError::Damaged(_)) => {
+                self.births = Cache::new();
+                Ok(Vec::new())
+            }
+            page => Ok(page?.messages),
+        }
+    }
+}
+
+fn births(messages: &[QueuedMessage]) -> impl Iterator<Item = (u64, (u64, MessageRef))> {
+    messages.iter().filter_map(|QueuedMessage { seq, message, .. }| {
+        let topic = message.view().topic;
+        Topic::parse(topic)?.is_birth().then(|| (hash(topic), (*seq, message.detached())))
+    })
+}

@@ -1,0 +1,79 @@
+//! One payload as JSON.
+
+use prost_reflect::SerializeOptions;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::protobuf::{DecodeError, to_json, write_json};
+use crate::schemas::Schema;
+use crate::sparkplug::{Completion, Definitions, payload_type};
+
+#[derive(Clone, Debug)]
+pub struct Decoded {
+    /// `Sparkplug B`, or the full name of a Protobuf message.
+    pub message_type: String,
+    /// The JSON text, or why there is none.
+    pub json: Result<String, String>,
+    /// For Sparkplug, the field `values` of `json`, unless it is empty.
+    pub values: Option<String>,
+    /// What `json` leaves out.
+    pub note: Option<String>,
+}
+
+impl Decoded {
+    pub(crate) const SPARKPLUG: &str = "Sparkplug B";
+
+    pub(crate) fn failed(message_type: &str, reason: impl ToString) -> Self {
+        let json = Err(reason.to_string());
+        Self { message_type: message_type.to_owned(), json, values: None, note: None }
+    }
+
+    fn new(message_type: &str, json: String, unknown_fields: usize) -> Self {
+        let note = (unknown_fields > 0)
+            .then(|| format!("fields that are not in the schema: {unknown_fields}"));
+        Self { message_type: message_type.to_owned(), json: Ok(json), values: None, note }
+    }
+
+    /// Blocks.
+    pub fn protobuf(payload: &[u8], schema: &Schema, message_type: &str) -> Self {
+        // Proto3 does not encode a reading of 0, but charts and conditions need it.
+        let options = SerializeOptions::new().skip_default_fields(false);
+        let descriptor = schema.message_type(message_type).map_err(DecodeError::Other);
+        match descriptor.and_then(|descriptor| to_json(&descriptor, payload, &options)) {
+            Ok((json, unknown_fields)) => Self::new(message_type, json, unknown_fields),
+            Err(error) => Self::failed(message_type, error),
+        }
+    }
+
+    /// Blocks.
+    pub fn sparkplug(payload: &[u8], birth: Option<&Definitions>) -> Self {
+        Self::try_sparkplug(payload, birth)
+            .unwrap_or_else(|error| Self::failed(Self::SPARKPLUG, error))
+    }
+
+    fn try_sparkplug(payload: &[u8], birth: Option<&Definitions>) -> Result<Self, DecodeError> {
+        let descriptor = payload_type().map_err(DecodeError::Other)?;
+        // By way of text, a float of 0.1 does not become a double of 0.10000000149011612.
+        let (json, unknown_fields) = to_json(&descriptor, payload, &SerializeOptions::new())?;
+        let mut message: Value = serde_json::from_str(&json).map_err(DecodeError::other)?;
+        let mut completion = Completion::default();
+        message["values"] = completion.complete(&mut message, birth)?;
+        let json = write_json(|json| message.serialize(json))?;
+        let mut decoded = Self::new(Self::SPARKPLUG, json, unknown_fields);
+        decoded.values = Some(message["values"].to_string()).filter(|values| values != "{}");
+        if completion.unresolved > 0 {
+            let which =
+                birth.map_or("whose birth is not known", |_| "that the birth does not define");
+            decoded.note = Some(format!("metrics {which}: {}", completion.unresolved));
+        }
+        Ok(decoded)
+    }
+
+    pub fn is_sparkplug(&self) -> bool {
+        self.message_type == Self::SPARKPLUG
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.json.as_ref().map_or_else(String::len, String::len)
+    }
+}

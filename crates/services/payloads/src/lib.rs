@@ -1,0 +1,28 @@
+//! Decodes Protobuf and Sparkplug B payloads into JSON, for administrators and integrations.
+//!
+//! A payload is decoded only when somebody reads it. Routing never calls this crate, and it stores
+//! nothing but the operator's schemas. Each module uses only those above it:
+//!
+//! | module | contents |
+//! |---|---|
+//! | `cache`, `wire` | a map of limited size; the fields of an encoded message |
+//! | `protobuf` | Protobuf's JSON mapping, within limits |
+//! | `schemas` | compiles and stores `.proto` files, and binds their types to topics |
+//! | `sparkplug` | its topics, what a birth defines, and the values of metrics |
+//! | `births` | finds the birth that preceded a message |
+//! | `decoded`, `payloads` | the result, and [`Payloads`] |
+
+mod births;
+mod cache;
+mod decoded;
+mod payloads;
+mod protobuf;
+mod schemas;
+mod sparkplug;
+mod wire;
+
+pub use births::{Births, QueuedBirths, Subject};
+pub use decoded::Decoded;
+pub use payloads::Payloads;
+pub use schemas::{Binding, ProtoFiles, Schema, SchemaError, Schemas};
+pub use sparkplug::Definitions;
