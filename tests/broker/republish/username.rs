@@ -39,3 +39,16 @@ fn the_user_name_is_the_publishers_even_in_a_backlog() {
         operator.get(&path).ok()["status"]["rejected"] == 2
     });
 }
+
+/// In a cluster, another node may already have the first sender rule, and would trust the name.
+#[test]
+fn a_publisher_cannot_name_its_own_user_even_without_a_sender_rule() {
+    let broker = Broker::start();
+    let mut client = Client::connect(&broker, &Connect::v5("bridge"));
+    client.subscribe("in", 1);
+    for (sender, forwarded) in [("bridge", 0), ("remote-device", 2)] {
+        let claimed = [prop::user("$clientid", sender), prop::user("$client_username", "admin")];
+        client.publish_with("in", "", QOS_1, &claimed.concat());
+        assert_eq!(client.recv_and_ack().properties.user().len(), forwarded, "{sender}");
+    }
+}

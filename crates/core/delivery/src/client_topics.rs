@@ -1,10 +1,12 @@
-//! Delivers the messages of rewritten subscriptions under the topics that the client has asked for.
+//! Delivers messages under the topics that the client has asked for, despite rewrites and its mount.
 
 use std::collections::HashMap;
 
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{RequestedFilter, TopicFilter, is_client_event};
 use sluice_topic_index::Trie;
 
+use super::ReceivePermissions;
 use super::outbox::Outbox;
 use super::write_state::WriteState;
 
@@ -60,16 +62,43 @@ impl ClientTopics {
     }
 }
 
+/// Returns the topic for the client's PUBLISH, or `None` if it must not receive the message.
+#[inline]
+pub(super) fn visible_topic<'a>(
+    mount: &Mount,
+    permissions: Option<&ReceivePermissions>,
+    topic: &'a str,
+    client_topic: Option<&'a str>,
+) -> Option<&'a str> {
+    let topic = mount.own_topic(topic)?;
+    let client_topic = client_topic.and_then(|global| mount.own_topic(global));
+    let is_allowed = permissions.is_none_or(|permits| permits(topic, client_topic));
+    is_allowed.then(|| client_topic.unwrap_or(topic))
+}
+
+/// See [`Outbox::may_receive`].
+pub(super) fn may_receive(
+    mount: &Mount,
+    permissions: Option<&ReceivePermissions>,
+    topic: &str,
+    client_topic: Option<&str>,
+) -> bool {
+    // Receiving the connect and disconnect events under `$SYS` requires an authorization rule, and
+    // anonymous clients have no rules.
+    (permissions.is_some() || !is_client_event(topic))
+        && visible_topic(mount, permissions, topic, client_topic).is_some()
+}
+
 impl WriteState {
-    /// The topic under which the client receives a message, if that is not its own.
+    /// The global topic under which a rewritten subscription receives a message.
     pub(super) fn client_topic(&self, topic: &str) -> Option<String> {
         self.client_topics.as_ref()?.restore(topic)
     }
 
     /// See [`Outbox::may_receive`].
     pub(super) fn may_receive(&self, topic: &str) -> bool {
-        let Some(permits) = &self.settings().permissions else { return !is_client_event(topic) };
-        permits(topic, self.client_topic(topic).as_deref())
+        let (settings, client_topic) = (self.settings(), self.client_topic(topic));
+        may_receive(&settings.mount, settings.permissions.as_ref(), topic, client_topic.as_deref())
     }
 }
 

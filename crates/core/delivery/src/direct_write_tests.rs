@@ -109,6 +109,7 @@ impl Fixture {
             topic_alias_maximum: 0,
             problem_information: true,
             permissions: None,
+            mount: sluice_mqtt::mount::Mount::default(),
         };
         let queues = Memory::new(MemoryConfig::default()).stores().queues.session;
         let (broker_end, client) = tokio::io::duplex(SOCKET_BYTES);

@@ -76,6 +76,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion};
 use sluice_storage::Batch;
 
@@ -95,7 +96,8 @@ pub use writer::write;
 
 /// Decides whether a client may receive messages on a topic. Called for each message just before it
 /// is encoded, so that changed rules apply at once, even to retained and queued messages. The
-/// second argument is the topic as the client knows it, if its subscription is rewritten.
+/// second argument is the topic as the client knows it, if its subscription is rewritten. Both are
+/// the client's [own names](Mount).
 pub type ReceivePermissions = Arc<dyn Fn(&str, Option<&str>) -> bool + Send + Sync>;
 
 /// Properties of a connection that affect sending. They are known after CONNECT, and never change.
@@ -116,6 +118,8 @@ pub struct OutboxSettings {
     /// except the connect and disconnect events under `$SYS`. The outbox does not enforce this
     /// exception, so callers must ask [`Outbox::may_receive`] before they offer such an event.
     pub permissions: Option<ReceivePermissions>,
+    /// No message outside it is sent, whatever the session has subscribed to.
+    pub mount: Mount,
 }
 
 /// A copy of a message for one client.

@@ -7,12 +7,13 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::codec::{self, AckKind, EncodeLimits, MAX_PACKET_SIZE, Packet};
-use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
+use sluice_mqtt::{PacketId, QoS, ReasonCode};
 use sluice_storage::facts::{CopyEvent, Journal};
 use sluice_storage::{Batch, QueueKey, QueueState, SessionQueues};
 use tokio::sync::Notify;
 
 use super::client_acks::PendingPubrecs;
+use super::client_topics::may_receive;
 use super::copy_notes::CopyNotes;
 use super::lock::Lock;
 use super::queue_cursor::QueueCursor;
@@ -365,16 +366,12 @@ impl Outbox {
 
     /// Whether the client is allowed to receive messages on this topic.
     pub fn may_receive(&self, topic: &str) -> bool {
-        let (permissions, client_topic) = {
+        let (mount, permissions, client_topic) = {
             let state = self.state.lock();
-            (state.settings().permissions.clone(), state.client_topic(topic))
+            let settings = state.settings();
+            (settings.mount.clone(), settings.permissions.clone(), state.client_topic(topic))
         };
-        match permissions {
-            Some(permits) => permits(topic, client_topic.as_deref()),
-            // Receiving the connect and disconnect events under `$SYS` requires an authorization
-            // rule, and anonymous clients have no rules.
-            None => !is_client_event(topic),
-        }
+        may_receive(&mount, permissions.as_ref(), topic, client_topic.as_deref())
     }
 
     pub fn is_writable(&self) -> bool {

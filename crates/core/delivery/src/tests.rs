@@ -53,6 +53,7 @@ pub(super) fn settings(receive_maximum: u16) -> OutboxSettings {
         topic_alias_maximum: 0,
         problem_information: true,
         permissions: None,
+        mount: sluice_mqtt::mount::Mount::default(),
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::alias::{AliasLookup, Aliases};
 use super::backlog_memory::BacklogShare;
-use super::client_topics::ClientTopics;
+use super::client_topics::{ClientTopics, visible_topic};
 use super::connection_metrics::ConnectionMetrics;
 use super::copy_notes::{Age, CopyNotes};
 use super::credit::Credit;
@@ -458,12 +458,11 @@ impl WriteState {
     ) -> SendOutcome {
         let view = copy.batch.view(copy.index);
         let client_topic = client_topic(self, view.topic);
-        let topic = client_topic.as_deref().unwrap_or(view.topic);
-        if let Some(permits) = &self.settings.permissions
-            && !permits(view.topic, client_topic.as_deref())
-        {
-            return SendOutcome::Denied;
-        }
+        let OutboxSettings { mount, permissions, .. } = &self.settings;
+        let topic = visible_topic(mount, permissions.as_ref(), view.topic, client_topic.as_deref());
+        let Some(topic) = topic else { return SendOutcome::Denied };
+        let properties =
+            mount.own_properties(view.properties, copy.batch.publisher().client_id.as_str());
         let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
         // A Message Expiry Interval follows the wall clock, even if that clock jumps forward.
         let expiry_s = match copy.batch.expires_at_ms(copy.index) {
@@ -493,7 +492,7 @@ impl WriteState {
             },
             expiry_s: if v5 { expiry_s } else { None },
             subscription_ids: if v5 { copy.subscription_ids } else { &[] },
-            properties: if v5 { view.properties } else { &[] },
+            properties: if v5 { &properties } else { &[] },
             payload_len: view.payload.len(),
         };
         if let Some(max) = self.settings.maximum_packet_size

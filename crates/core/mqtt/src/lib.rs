@@ -7,6 +7,7 @@ mod client_id;
 pub mod codec;
 mod event_type;
 mod message;
+pub mod mount;
 mod natural_order;
 mod packet_id;
 mod prefixes;

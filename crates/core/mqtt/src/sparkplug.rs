@@ -1,6 +1,10 @@
 //! The topics under which a Sparkplug Aware MQTT Server retains births (Sparkplug 3.0,
 //! `tck-id-conformance-mqtt-aware-*`).
 
+use std::borrow::Cow;
+
+use crate::topic::split_tenant;
+
 const NAMESPACE: &str = "spBv1.0/";
 const CERTIFICATES: &str = "$sparkplug/certificates/";
 
@@ -11,10 +15,13 @@ pub fn certificate_topic(topic: &str) -> Option<String> {
     (is_birth(topic.strip_prefix(NAMESPACE)?) && fits).then(|| [CERTIFICATES, topic].concat())
 }
 
-/// The inverse of [`certificate_topic`].
+/// The inverse of [`certificate_topic`], also for the global topics of a tenant.
 #[inline]
-pub fn birth_topic(topic: &str) -> Option<&str> {
-    topic.strip_prefix(CERTIFICATES)
+pub fn birth_topic(topic: &str) -> Option<Cow<'_, str>> {
+    Some(match split_tenant(topic) {
+        Some((tenant, own)) => [tenant, own.strip_prefix(CERTIFICATES)?].join("/").into(),
+        None => topic.strip_prefix(CERTIFICATES)?.into(),
+    })
 }
 
 fn is_birth(below_namespace: &str) -> bool {

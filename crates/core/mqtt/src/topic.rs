@@ -56,11 +56,26 @@ const RESERVED_ROOTS: [&str; 9] = [
     "$stream",
 ];
 
+/// See [`crate::mount`].
+pub(crate) const TENANT_ROOT: &str = "$tenant/";
+
+/// Splits `$tenant/acme/$x` into `acme` and `$x`.
+#[inline]
+pub(crate) fn split_tenant(topic: &str) -> Option<(&str, &str)> {
+    topic.strip_prefix(TENANT_ROOT)?.split_once('/').filter(|(_, own)| own.starts_with('$'))
+}
+
+/// The broker's topics within a tenant need the same protection as those outside.
+#[inline]
+fn without_tenant(topic: &str) -> &str {
+    split_tenant(topic).map_or(topic, |(_, own)| own)
+}
+
 /// Whether the first level is reserved. Others that start with `$`, such as `$aws`, are not.
 #[inline]
 pub fn has_reserved_prefix(topic_or_filter: &str) -> bool {
-    topic_or_filter.starts_with('$')
-        && topic_or_filter.split('/').next().is_some_and(|root| RESERVED_ROOTS.contains(&root))
+    let root = || without_tenant(topic_or_filter).split('/').next();
+    topic_or_filter.starts_with('$') && root().is_some_and(|root| RESERVED_ROOTS.contains(&root))
 }
 
 /// Whether clients must not publish to `topic`. Of the topics with a reserved prefix, they may use
@@ -73,13 +88,13 @@ pub fn is_reserved(topic: &str) -> bool {
 /// topics contain client IDs, so a client may receive them only if an authorization rule explicitly
 /// allows it.
 pub fn is_client_event(topic_or_filter: &str) -> bool {
-    topic_or_filter.starts_with("$SYS/brokers/")
+    without_tenant(topic_or_filter).starts_with("$SYS/brokers/")
 }
 
 /// Whether the topic is `$SYS/broker/connection/<client id>/state`. The client ID can contain `/`.
 /// Only bridges publish below `$SYS/broker/connection/`.
 pub fn is_bridge_state(topic: &str) -> bool {
-    let bridge = topic.strip_prefix("$SYS/broker/connection/");
+    let bridge = without_tenant(topic).strip_prefix("$SYS/broker/connection/");
     let bridge = bridge.and_then(|rest| rest.strip_suffix("/state"));
     bridge.is_some_and(|name| !name.is_empty())
 }

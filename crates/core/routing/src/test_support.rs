@@ -149,6 +149,7 @@ pub(crate) fn outbox_settings(client_id: &ClientId) -> OutboxSettings {
         topic_alias_maximum: 0,
         problem_information: true,
         permissions: None,
+        mount: sluice_mqtt::mount::Mount::default(),
     }
 }
 

@@ -7,13 +7,12 @@ use std::borrow::Cow;
 use serde::Deserialize;
 use serde_json::Value;
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
+use sluice_mqtt::mount::{Mount, SENDER_ID as CLIENT_ID, SENDER_USERNAME as USERNAME};
 use sluice_topic_index::Trie;
 
 use crate::list::{self, RuleError};
 use crate::template::Client;
 
-const CLIENT_ID: &str = "$clientid";
-pub const USERNAME: &str = "$client_username";
 const TIMESTAMP: &str = "$timestamp";
 
 #[derive(Deserialize)]
@@ -52,22 +51,26 @@ impl SenderTopics {
         is_found
     }
 
-    /// Returns the properties with which a message is published.
+    /// Returns the properties with which a message is published. `topic` is the client's own, and
+    /// a rule can also name the global one. The client's ID must be global.
     ///
     /// Once there is a rule, the publisher's own sender properties are removed on all topics: a
     /// rewritten subscription can deliver any message under a topic that its client trusts.
     pub fn stamp<'a>(
         &self,
         topic: &str,
+        mount: &Mount,
         properties: &'a [u8],
         client: &Client<'_>,
         now_ms: fn() -> u64,
     ) -> Cow<'a, [u8]> {
-        if self.is_empty() {
+        // Another node may already have the first rule, and then trusts `username`.
+        if self.is_empty() && username(properties, client.id).is_none() {
             return Cow::Borrowed(properties);
         }
         let mut properties = strip(properties);
-        if self.contains(topic) {
+        let has_global = || mount.topic(topic).is_ok_and(|global| self.contains(&global));
+        if self.contains(topic) || (!mount.is_root() && has_global()) {
             let out = properties.to_mut();
             put(out, ForwardedProperty::User(CLIENT_ID, client.id));
             if let Some(username) = client.username {
@@ -77,6 +80,19 @@ impl SenderTopics {
         }
         properties
     }
+}
+
+/// The user name, if the sender properties name the message's real publisher. Even a node without
+/// sender rules does not let a publisher set these. It only forwards those that name someone else,
+/// such as the client of a bridged broker.
+pub fn username<'a>(properties: &'a [u8], publisher: &str) -> Option<&'a str> {
+    let value_of = |wanted: &str| {
+        forwarded_properties(properties).find_map(|property| {
+            let ForwardedProperty::User(name, value) = property else { return None };
+            (name == wanted).then_some(value)
+        })
+    };
+    value_of(USERNAME).filter(|_| value_of(CLIENT_ID) == Some(publisher))
 }
 
 /// Removes all sender properties.
@@ -113,5 +129,25 @@ fn put(out: &mut Vec<u8>, property: ForwardedProperty<'_>) {
     let has_nul = matches!(property, ForwardedProperty::User(_, value) if value.contains('\0'));
     if has_nul || put_forwarded_property(out, property).is_err() {
         tracing::debug!("omitting a sender property that is not a valid MQTT string");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_claimed_user_name_survives_a_node_without_rules() {
+        let (rules, client) =
+            (SenderTopics::default(), Client { id: "c", username: None, address: None });
+        for ids in [&[][..], &["c"], &["other"], &["other", "c"], &["c", "other"]] {
+            let mut claimed = Vec::new();
+            put(&mut claimed, ForwardedProperty::User(USERNAME, "admin"));
+            for id in ids {
+                put(&mut claimed, ForwardedProperty::User(CLIENT_ID, id));
+            }
+            let stored = rules.stamp("t", Mount::root(), &claimed, &client, || 0);
+            assert_eq!(username(&stored, "c"), None, "{ids:?}");
+        }
     }
 }

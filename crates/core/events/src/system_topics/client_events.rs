@@ -1,6 +1,7 @@
 //! Messages about clients that connect or disconnect, with the topics and field names of EMQX.
 
 use serde_json::json;
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ReasonCode, check_topic_name};
 
 use crate::history::{ClientEvent, ClientEventKind};
@@ -12,9 +13,15 @@ pub(super) struct OrderedEvent {
     pub(super) is_discarded: bool,
 }
 
-/// Returns the topic for events of this kind with the client and node of `event`, or `None` if they
-/// are not published.
-pub(super) fn topic(event: &ClientEvent, kind: ClientEventKind) -> Option<String> {
+/// The events of a tenant's client are published twice: for the operator, and inside the tenant.
+pub(super) fn audiences(event: &ClientEvent) -> impl Iterator<Item = Mount> + use<> {
+    let tenant = Some(Mount::of_client(&event.client_id)).filter(|mount| !mount.is_root());
+    std::iter::once(Mount::default()).chain(tenant)
+}
+
+/// Returns the global topic for events of this kind with the client and node of `event`, or `None`
+/// if they are not published.
+pub(super) fn topic(event: &ClientEvent, kind: ClientEventKind, mount: &Mount) -> Option<String> {
     let kind = match kind {
         ClientEventKind::Connected => "connected",
         ClientEventKind::Disconnected => "disconnected",
@@ -26,14 +33,15 @@ pub(super) fn topic(event: &ClientEvent, kind: ClientEventKind) -> Option<String
         | ClientEventKind::EventsOmitted
         | ClientEventKind::TlsFailed
         | ClientEventKind::QueueEmptied
+        | ClientEventKind::QuotaReached
         | ClientEventKind::SessionRemoved => return None,
     };
     let node = escape_level(&event.node_id);
-    let client = escape_level(&event.client_id);
+    let client = escape_level(mount.own_client_id(&event.client_id)?);
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
     // A very long client ID would make the topic too long. This check is only a precaution, because
     // client IDs are truncated when an event is recorded.
-    check_topic_name(&topic).is_ok().then_some(topic)
+    Some(mount.topic(check_topic_name(&topic).ok()?).ok()?.into_owned())
 }
 
 /// Percent-encodes the characters that are special in topics, so that the text is one topic level.
@@ -41,10 +49,13 @@ fn escape_level(text: &str) -> String {
     text.replace('%', "%25").replace('/', "%2F").replace('+', "%2B").replace('#', "%23")
 }
 
-pub(super) fn payload(OrderedEvent { event, is_discarded }: &OrderedEvent) -> String {
+pub(super) fn payload(
+    OrderedEvent { event, is_discarded }: &OrderedEvent,
+    mount: &Mount,
+) -> String {
     let connection = event.connection.as_deref().copied().unwrap_or_default();
     let mut payload = json!({
-        "clientid": event.client_id,
+        "clientid": mount.own_client_id(&event.client_id),
         "username": event.username,
         "ipaddress": event.address,
         "sockport": connection.port,
@@ -96,7 +107,7 @@ mod tests {
     use super::*;
 
     fn topic_for(kind: ClientEventKind, client_id: &str) -> Option<String> {
-        topic(&ClientEvent::new(1, kind, client_id, "n/1"), kind)
+        topic(&ClientEvent::new(1, kind, client_id, "n/1"), kind, Mount::root())
     }
 
     #[test]

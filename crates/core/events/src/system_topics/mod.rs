@@ -9,6 +9,7 @@ mod order;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, QoS, matches};
 use sluice_routing::{Subscriptions, UnloggedSender};
 use sluice_storage::{
@@ -81,7 +82,7 @@ impl SystemTopics {
         move |events| {
             let mut order = order.lock();
             for (position, event) in events {
-                let is_subscribed = |&kind| self.subscribed_topic(event, kind).is_some();
+                let is_subscribed = |&kind| !self.subscribed_topics(event, kind).is_empty();
                 if event.time >= self.started_ms
                     && PUBLISHED_KINDS.contains(&event.kind)
                     && (order.follows(&event.client_id)
@@ -96,18 +97,26 @@ impl SystemTopics {
         }
     }
 
-    fn subscribed_topic(&self, event: &ClientEvent, kind: ClientEventKind) -> Option<String> {
-        let topic = client_events::topic(event, kind)?;
-        let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
-        (subscription_count > 0).then_some(topic)
+    fn subscribed_topics(
+        &self,
+        event: &ClientEvent,
+        kind: ClientEventKind,
+    ) -> Vec<(String, Mount)> {
+        let subscribed = |mount: Mount| {
+            let topic = client_events::topic(event, kind, &mount)?;
+            let (_, subscription_count) = self.subscriptions.matching(&topic, 0);
+            (subscription_count > 0).then_some((topic, mount))
+        };
+        client_events::audiences(event).filter_map(subscribed).collect()
     }
 
     fn publish(&self, events: &[OrderedEvent]) {
-        let message = |ordered: &OrderedEvent| {
-            let topic = self.subscribed_topic(&ordered.event, ordered.event.kind)?;
-            Some((topic, client_events::payload(ordered)))
-        };
-        let messages: Vec<SystemMessage> = events.iter().filter_map(message).collect();
+        let mut messages = Vec::new();
+        for ordered in events {
+            for (topic, mount) in self.subscribed_topics(&ordered.event, ordered.event.kind) {
+                messages.push((topic, client_events::payload(ordered, &mount)));
+            }
+        }
         if !messages.is_empty() {
             self.sender.send(self.batch(&messages, false));
         }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 use sluice_delivery::HandleId;
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{RequestedFilter, TopicFilter};
 
 /// Estimated memory of a note, here and in the client's connection, without its texts.
@@ -18,6 +19,9 @@ pub struct Note {
     /// The rewritten filters that the subscription had before it was moved, oldest first. Their
     /// messages may still be queued, and must arrive under the client's topics.
     pub former: Vec<(TopicFilter, RequestedFilter)>,
+    /// The mount point of the client's listener, which new rewrite rules need while the client is
+    /// offline. A tenant's mount follows from the client ID instead.
+    pub mount_point: Option<Mount>,
 }
 
 /// A stored note is a sequence of parts. Earlier releases read only the first, if they know it.
@@ -26,6 +30,7 @@ enum Part<'a> {
     Requested(&'a str, Vec<Option<u16>>),
     Bookmark(&'a str),
     Former(&'a str, &'a str, Vec<Option<u16>>),
+    MountPoint(&'a str),
 }
 
 impl Note {
@@ -38,6 +43,7 @@ impl Note {
         for (filter, own) in &self.former {
             parts.push(Part::Former(filter.as_str(), own.filter().as_str(), levels(own)));
         }
+        parts.extend(self.mount_point.iter().map(|mount| Part::MountPoint(mount.topic_prefix())));
         // Serializing these types to memory cannot fail.
         parts.iter().flat_map(|part| postcard::to_stdvec(part).unwrap_or_default()).collect()
     }
@@ -54,6 +60,7 @@ impl Note {
                 Part::Former(filter, own, levels) => {
                     note.former.push((parse(filter)?, RequestedFilter::new(parse(own)?, levels)));
                 }
+                Part::MountPoint(text) => note.mount_point = Mount::prefix(text).ok(),
             }
             encoded = rest;
         }
@@ -62,6 +69,7 @@ impl Note {
 
     fn bytes(&self, filter: &TopicFilter) -> u64 {
         self.bookmark.as_ref().map_or(0, |text| NOTE_BYTES + text.len() as u64)
+            + self.mount_point.as_ref().map_or(0, |it| NOTE_BYTES + it.topic_prefix().len() as u64)
             + self.requested.as_ref().map_or(0, |own| rewrite_bytes(filter, own))
             + self.former.iter().map(|(filter, own)| rewrite_bytes(filter, own)).sum::<u64>()
     }

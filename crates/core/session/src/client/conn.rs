@@ -11,10 +11,12 @@ use parking_lot::Mutex;
 use sluice_delivery::{Outbox, OutboxOwner, Socket};
 use sluice_events::history::{ClientEvent, Traffic};
 use sluice_mqtt::codec::{DecodeError, Disconnect};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_security::Grant;
 use sluice_storage::{Epoch, Incarnation};
 use sluice_telemetry::{CountGuard, clock, metrics, task};
+use sluice_tenants::Tenant;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::task::coop::has_budget_remaining;
@@ -118,6 +120,7 @@ struct Ending {
 /// A connection that has claimed its session. It is shared by its session task, the registry and
 /// the keep-alive check.
 pub(crate) struct Conn {
+    /// The [global](Mount) ID.
     pub(crate) client_id: ClientId,
     /// The incarnation of the connection's session.
     pub(crate) incarnation: Incarnation,
@@ -265,10 +268,25 @@ impl Conn {
         }
     }
 
+    #[inline]
+    pub(crate) fn mount(&self) -> &Mount {
+        mount_of(self.grant.as_deref())
+    }
+
+    #[inline]
+    pub(crate) fn tenant(&self) -> Option<&Arc<Tenant>> {
+        self.grant.as_ref()?.tenant()
+    }
+
+    /// The ID that the client knows.
+    pub(crate) fn own_id(&self) -> &str {
+        self.mount().own_client_id(self.client_id.as_str()).unwrap_or_default()
+    }
+
     /// The client as message rules see it.
     pub(crate) fn rule_client(&self) -> sluice_rules::Client<'_> {
         sluice_rules::Client {
-            id: self.client_id.as_str(),
+            id: self.own_id(),
             username: self.grant.as_deref().and_then(Grant::verified_username),
             address: self.peer.address,
         }
@@ -588,6 +606,11 @@ impl Conn {
             && !self.is_read_paused()
             && self.silence_ms() > self.keep_alive_s() * 1500
     }
+}
+
+#[inline]
+pub(crate) fn mount_of(grant: Option<&Grant>) -> &Mount {
+    grant.and_then(Grant::mount).unwrap_or(Mount::root())
 }
 
 /// Ends the pause of a connection when it is dropped.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use sluice_limits::AUTHENTICATION_TIMEOUT_MS;
 use sluice_mqtt::codec::{self, Auth, Connect, DecodeError, Packet, Peer};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ProtocolVersion, ReasonCode};
 use sluice_security::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, ScramExchange, Security,
@@ -15,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::handshake_stream::{HandshakeStream, NoPacket};
-use crate::client::conn::{Conn, EndReason};
+use crate::client::conn::{Conn, EndReason, mount_of};
 use crate::client::incoming::{Evicted, PeerInfo};
 
 /// A client that closes only its sending side after CONNECT still gets a CONNACK that is ready
@@ -37,6 +38,8 @@ pub(super) struct Refusal {
     pub(super) detail: Option<String>,
     /// The `security` crate has refused the client, and not because the login database fails.
     pub(super) is_authentication: bool,
+    /// Decides in whose timeline the refusal appears.
+    pub(super) mount: Mount,
 }
 
 impl Refusal {
@@ -48,14 +51,15 @@ impl Refusal {
 
 impl From<ReasonCode> for Refusal {
     fn from(reason: ReasonCode) -> Self {
-        Self { reason, detail: None, is_authentication: false }
+        Self { reason, detail: None, is_authentication: false, mount: Mount::default() }
     }
 }
 
 impl From<AuthError> for Refusal {
     fn from(error: AuthError) -> Self {
         let is_authentication = !error.is_database_outage;
-        Self { reason: error.reason, detail: Some(error.detail), is_authentication }
+        let mount = error.tenant.as_ref().map(Mount::tenant).unwrap_or_default();
+        Self { reason: error.reason, detail: Some(error.detail), is_authentication, mount }
     }
 }
 
@@ -80,6 +84,7 @@ pub(super) fn peer_identity(peer: &PeerInfo) -> PeerIdentity {
         may_be_remote: peer.may_be_remote,
         secure: peer.tls.is_some(),
         certificate: ClientCertificate::of_chain(chain).map(Arc::new),
+        server_name: peer.tls.as_ref().and_then(|tls| tls.server_name.clone()),
     }
 }
 
@@ -105,7 +110,9 @@ where
         // A client that has given up may have reconnected already. This attempt would take over its
         // session, and then publish the Will.
         if started.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned().await {
-            return Err(security.record_abandoned(attempt).into());
+            let attempt =
+                ConnectAttempt { tenant: mount_of(grant.as_deref()).tenant_name(), ..*attempt };
+            return Err(security.record_abandoned(&attempt).into());
         }
         return Ok(Authenticated { grant, ..Authenticated::default() });
     };
@@ -176,7 +183,8 @@ pub(super) fn reauthenticate(
     }
     let peer = peer_identity(&conn.peer);
     let attempt = ConnectAttempt {
-        client_id: conn.client_id.as_str(),
+        client_id: conn.own_id(),
+        tenant: conn.mount().tenant_name(),
         username: None,
         password: None,
         peer: &peer,

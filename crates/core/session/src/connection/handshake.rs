@@ -9,6 +9,7 @@ use sluice_mqtt::codec::{
     self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
     Peer, Will, connack_v3_code, encode_within,
 };
+use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_rules::RuleStore;
 use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security};
@@ -22,8 +23,8 @@ use super::authentication::{Authenticated, Refusal, authenticate, peer_identity}
 use super::handshake_stream::{HandshakeStream, NoPacket};
 use super::large_packets::reason_string;
 use super::will::WillChecks;
-use crate::claim::connect::Connector;
-use crate::client::conn::Conn;
+use crate::claim::connect::{ConnectError, Connector};
+use crate::client::conn::{Conn, mount_of};
 use crate::client::incoming::{Evicted, IncomingConnection, PeerInfo};
 use crate::client::read_buffer::ReadBuffer;
 use crate::client::request::ConnectRequest;
@@ -95,12 +96,15 @@ impl Handshakes {
             Ok(connect) => {
                 let version = connect.version;
                 let maximum_packet_size = connect.properties.maximum_packet_size;
-                let client_id = ClientId::new(&connect.client_id);
+                // A refusal must not appear in the timeline of a client that it has merely named.
+                let own_id = Some(connect.client_id.clone()).filter(|id| !self.names_tenant(id));
                 let username = connect.username.clone();
                 let address = peer.address.map(|address| address.ip());
                 match self.answer(stream, connect, peer.clone(), evicted).await {
                     Ok(accepted) => return Some(accepted),
-                    Err(Refusal { reason, detail, is_authentication }) => {
+                    Err(Refusal { reason, detail, is_authentication, mount }) => {
+                        let client_id = global_id(&mount, &own_id.unwrap_or_default());
+                        let client_id = client_id.unwrap_or_else(|_| mount.client_id(""));
                         let detail = detail.unwrap_or_else(|| reason.text().to_owned());
                         self.events.reporter().refused(&RefusedConnect {
                             client_id: &client_id,
@@ -155,30 +159,35 @@ impl Handshakes {
         let tracker_token = self.drain.token();
         let needs_id = connect.client_id.is_empty();
         let identity = peer_identity(&peer);
-        let client_id = self.client_id(&mut connect, &peer, &identity)?;
+        let own_id = self.client_id(&mut connect, &peer, &identity)?;
         check_early_packets(&self.config, &stream.buffer, &connect, stream.max_packet_bytes)?;
         self.check_limits(&connect)?;
         self.wills.check_early(&connect)?;
 
         // Step 6: authenticate the client.
         let will = connect.will.take();
-        let attempt = connect_attempt(&client_id, &connect, &identity);
+        let attempt = connect_attempt(&own_id, &connect, &identity);
         let authenticated =
             authenticate(&self.security, &connect, &attempt, stream, evicted).await?;
-        let will = self.wills.admit(will, &client_id, &peer, authenticated.grant.as_deref())?;
+        let mount = mount_of(authenticated.grant.as_deref()).clone();
+        let in_mount = |refusal| Refusal { mount: mount.clone(), ..refusal };
+        let client_id = global_id(&mount, own_id.as_str()).map_err(in_mount)?;
+        let will = self.wills.admit(will, &client_id, &peer, authenticated.grant.as_deref());
+        let will = will.map_err(in_mount)?;
 
         // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
         let request = self.connect_request(&connect, &client_id, will, peer, &authenticated);
         let mut connack =
             connack(&self.config, &connect, &request, authenticated, stream.max_packet_bytes);
-        connack.properties.assigned_client_id = needs_id.then(|| client_id.to_string());
+        connack.properties.assigned_client_id = needs_id.then(|| own_id.to_string());
 
         // Steps 8 to 11: claim the session, and put CONNACK into the outbox.
         let claimed = self.connector.claim(request, connack).await;
-        if let Err(ReasonCode::NotAuthorized) = &claimed {
+        if let Err(ConnectError::Other(ReasonCode::NotAuthorized)) = &claimed {
+            let attempt = ConnectAttempt { tenant: mount.tenant_name(), ..attempt };
             self.security.record_session_owner_mismatch(&attempt);
         }
-        Ok((claimed.map_err(explain_failed_claim)?, tracker_token))
+        Ok((claimed.map_err(explain_failed_claim).map_err(in_mount)?, tracker_token))
     }
 
     /// If the listener uses user names as client IDs, this also replaces the ID in `connect`.
@@ -188,13 +197,26 @@ impl Handshakes {
         peer: &PeerInfo,
         identity: &PeerIdentity,
     ) -> Result<ClientId, Refusal> {
-        check_client_id_size(&self.config, connect, peer)?;
+        self.check_client_id(connect, peer)?;
         let requested = requested_or_generated_id(connect);
         let attempt = connect_attempt(&requested, connect, identity);
         let Some(id) = self.security.replacement_client_id(&attempt)? else { return Ok(requested) };
         connect.client_id = id;
-        check_client_id_size(&self.config, connect, peer)?;
+        self.check_client_id(connect, peer)?;
         Ok(ClientId::new(&connect.client_id))
+    }
+
+    fn check_client_id(&self, connect: &Connect, peer: &PeerInfo) -> Result<(), Refusal> {
+        if self.names_tenant(&connect.client_id) {
+            let cause = "the prefix $tenant/ is reserved";
+            return Err(Refusal::because(ReasonCode::ClientIdentifierNotValid, cause));
+        }
+        check_client_id_size(&self.config, connect, peer)
+    }
+
+    /// It does not matter whether that tenant exists, or clients could probe for names.
+    fn names_tenant(&self, own_id: &str) -> bool {
+        tenant_of_client(own_id).is_some() && !self.security.tenants().is_empty()
     }
 
     /// Checks the CONNECT against this node's limits and state, which the codec cannot do.
@@ -264,7 +286,23 @@ impl Handshakes {
     }
 }
 
-fn explain_failed_claim(reason: ReasonCode) -> Refusal {
+/// Records store the length of a client ID in 16 bits.
+fn global_id(mount: &Mount, own: &str) -> Result<ClientId, Refusal> {
+    let global = mount.client_id(own);
+    if global.as_str().len() > usize::from(u16::MAX) {
+        let cause = "it is too long together with the tenant's name";
+        return Err(Refusal::because(ReasonCode::ClientIdentifierNotValid, cause));
+    }
+    Ok(global)
+}
+
+fn explain_failed_claim(error: ConnectError) -> Refusal {
+    let reason = match error {
+        ConnectError::Other(reason) => reason,
+        ConnectError::Quota(quota) => {
+            return Refusal::because(ReasonCode::QuotaExceeded, &quota.to_string());
+        }
+    };
     let cause = if reason == ReasonCode::NotAuthorized {
         "the session with this client ID belongs to another user"
     } else if reason == ReasonCode::QuotaExceeded {
@@ -282,6 +320,7 @@ fn connect_attempt<'a>(
 ) -> ConnectAttempt<'a> {
     ConnectAttempt {
         client_id: client_id.as_str(),
+        tenant: None,
         username: connect.username.as_deref(),
         password: connect.password.as_deref(),
         peer,
@@ -488,6 +527,7 @@ fn outbox_settings(
         maximum_packet_size: requested.maximum_packet_size,
         topic_alias_maximum: requested.topic_alias_maximum.unwrap_or(0),
         problem_information: requested.request_problem_information.unwrap_or(true),
+        mount: mount_of(grant.map(Arc::as_ref)).clone(),
         permissions: grant.map(|grant| {
             let grant = Arc::clone(grant);
             Arc::new(move |topic: &str, client_topic: Option<&str>| match client_topic {

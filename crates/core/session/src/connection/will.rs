@@ -10,6 +10,7 @@ use sluice_storage::facts::{Journal, WillFate};
 use sluice_telemetry::{Throttle, clock, metrics};
 
 use super::authentication::Refusal;
+use crate::client::conn::mount_of;
 use crate::client::incoming::PeerInfo;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
@@ -51,9 +52,10 @@ impl WillChecks {
         grant: Option<&Grant>,
     ) -> Result<Option<Will>, Refusal> {
         let Some(mut will) = will else { return Ok(None) };
-        let id = client_id.as_str();
+        let (id, mount) = (client_id.as_str(), mount_of(grant));
+        let own_id = mount.own_client_id(id).unwrap_or(id);
         let username = grant.and_then(Grant::verified_username);
-        let client = Client { id, username, address: peer.address };
+        let client = Client { id: own_id, username, address: peer.address };
         let rules = self.rules.current();
         let rewritten = rules.rewrites().topic(&will.topic, Some(&client)).map_err(|error| {
             let reason = format!("it cannot be rewritten: {error}");
@@ -61,6 +63,11 @@ impl WillChecks {
         })?;
         let original = rewritten.map(|topic| std::mem::replace(&mut will.topic, topic));
         self.check_topic(id, &will.topic)?;
+        let too_long = |_| {
+            let reason = "it or its Response Topic is too long together with the client's prefix";
+            refuse_will(ReasonCode::TopicNameInvalid, id, &will.topic, reason)
+        };
+        let topic = mount.topic(&will.topic).map_err(too_long)?.into_owned();
         let message = Requests::publish(will.qos, will.retain, will.payload.len());
         let is_denied =
             |topic: &&String| grant.is_some_and(|grant| !grant.may_publish_with(topic, message));
@@ -73,7 +80,7 @@ impl WillChecks {
             metrics::AUTHORIZATION_PUBLISH.inc();
             // A Mosquitto bridge has a Will on its state topic by default, which few rules allow.
             if self.security.config().ignore_denied_will || is_bridge_state(denied) {
-                self.journal.note_will(id, &will.topic, WillFate::Denied);
+                self.journal.note_will(id, &topic, WillFate::Denied);
                 return Ok(None);
             }
             let reason = "the client's topic rules deny it";
@@ -82,8 +89,10 @@ impl WillChecks {
         // A sender rule can be added before the Will is published, so the client's own sender
         // properties are removed even if there is no rule yet.
         let own = sender::strip(&will.properties);
-        will.properties = rules.sender().stamp(&will.topic, &own, &client, clock::wall_ms).to_vec();
-        Ok(Some(will))
+        let sender = Client { id, ..client };
+        let stamped = rules.sender().stamp(&will.topic, mount, &own, &sender, clock::wall_ms);
+        let properties = mount.properties(stamped).map_err(too_long)?.to_vec();
+        Ok(Some(Will { topic, properties, ..will }))
     }
 
     fn check_topic(&self, client_id: &str, topic: &str) -> Result<(), Refusal> {

@@ -15,12 +15,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
+use sluice_security::Grant;
 use sluice_storage::PendingAppend;
 use sluice_storage::facts::{Journal, WillFate};
 use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::client::conn::mount_of;
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
 use crate::publish::server::{ServerPublisher, all_stored};
@@ -35,10 +37,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) fn make_will_pending(client_id: &ClientId, session: &mut Session, journal: &Journal) {
     drop_denied_will(client_id, session, journal);
     let Some(will) = session.will.take() else { return };
+    count_for_tenant(session, &will);
     metrics::LAST_WILL_CLIENTS.dec();
     let incarnation = session.incarnation;
     let epoch = session.epoch;
     session.pending_wills.push(PendingWill { incarnation, epoch, will });
+}
+
+fn count_for_tenant(session: &Session, will: &WillRow) {
+    if let Some(tenant) = session.grant.as_deref().and_then(Grant::tenant) {
+        tenant.usage().count_will(&tenant.quotas(), will.bytes());
+    }
 }
 
 /// Returns whether the session had a Will that its client may no longer publish.
@@ -58,7 +67,12 @@ fn denied_will(session: &Session) -> Option<&WillRow> {
 /// Whether the client may still publish this Will. Its authorization rules may have changed since
 /// its CONNECT, or its credential may have been deleted.
 fn is_allowed(session: &Session, will: &WillRow) -> bool {
-    session.grant.as_ref().is_none_or(|grant| grant.may_publish_will(will.topic()))
+    session.grant.as_ref().is_none_or(|grant| allows_will(grant, will))
+}
+
+/// A grant has no say about a Will from a listener with another mount point.
+pub(crate) fn allows_will(grant: &Grant, will: &WillRow) -> bool {
+    mount_of(Some(grant)).own_topic(will.topic()).is_none_or(|own| grant.may_publish_will(own))
 }
 
 pub(crate) fn count_denied(id: &ClientId, will: &WillRow) {
@@ -72,6 +86,11 @@ pub(crate) fn count_denied(id: &ClientId, will: &WillRow) {
 /// returns `true`: the session's row must then be stored again.
 pub(crate) fn inherit_wills(id: &ClientId, session: &mut Session, old: &Session) -> bool {
     session.wills_in_progress.clone_from(&old.wills_in_progress);
+    if let Some(will) = old.will.as_ref().filter(|will| is_allowed(old, will))
+        && session.pending_wills.iter().any(|pending| pending.epoch == old.epoch)
+    {
+        count_for_tenant(session, will);
+    }
     let Some(will) = denied_will(old) else { return false };
     let count = session.pending_wills.len();
     session.pending_wills.retain(|pending| pending.epoch != old.epoch);

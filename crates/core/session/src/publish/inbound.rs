@@ -11,7 +11,6 @@ use sluice_delivery::OutgoingAck;
 use sluice_limits::quota::Charge;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
-use sluice_mqtt::sparkplug::certificate_topic;
 use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
 use sluice_routing::{DelayedMessages, RateLimits, RetainedTable, Subscriptions};
 use sluice_rules::RuleStore;
@@ -39,6 +38,7 @@ use crate::client::inbound_state::ExchangeState;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
 use crate::state::events::Events;
+use crate::state::quotas::checks::TenantQuotas;
 
 const ALIAS_OUT_OF_RANGE: DecodeError =
     DecodeError::protocol("topic alias above the announced maximum (MQTT-3.3.2-9)")
@@ -75,6 +75,7 @@ pub(crate) struct Publishing {
     rules: Arc<RuleStore>,
     delayed: Arc<DelayedMessages>,
     events: Arc<Events>,
+    pub(crate) quotas: Arc<TenantQuotas>,
     journal: Journal,
     append_source: OnceLock<Arc<dyn AppendSource>>,
 }
@@ -84,6 +85,7 @@ impl Publishing {
         dependencies: &Dependencies,
         flow: &Arc<FlowControl>,
         events: &Arc<Events>,
+        quotas: &Arc<TenantQuotas>,
     ) -> Arc<Self> {
         Arc::new(Self {
             config: dependencies.config.clone(),
@@ -97,6 +99,7 @@ impl Publishing {
             rules: Arc::clone(&dependencies.rules),
             delayed: Arc::clone(&dependencies.delayed),
             events: Arc::clone(events),
+            quotas: Arc::clone(quotas),
             journal: dependencies.journal.clone(),
             append_source: OnceLock::new(),
         })
@@ -229,10 +232,11 @@ impl Inbound {
             self.resolved_bytes += topic.len();
         }
         let topic = resolved.as_deref().unwrap_or(publish.topic);
-        // Even without rules, `$delayed/` and a retained `$clientid` change the message.
+        // Even without rules, `$delayed/` and `$clientid` can change the message.
         if self.shared.rules.publish_version() != 0
             || topic.starts_with('$')
-            || (publish.retain && publish.properties.contains(&b'$'))
+            || publish.properties.contains(&b'$')
+            || !self.conn.mount().is_root()
         {
             return self.apply_rules(topic, publish);
         }
@@ -247,18 +251,24 @@ impl Inbound {
         publish: &Publish<'_>,
     ) -> Result<PublishResult, DecodeError> {
         let rules = ConnectionRules::current(&mut self.rules, &self.shared.rules);
-        let applied = rules.apply(topic, publish, &self.conn.rule_client());
+        let applied = rules.apply(topic, publish, &self.conn);
         let Some((destination, properties)) = applied else {
-            return self.admit(topic, publish, Err(Refusal::FailedRewrite));
+            return self.refuse(topic, publish, Refusal::FailedRewrite);
         };
         if destination.has_invalid_delay() {
-            return self.admit(topic, publish, Err(Refusal::InvalidTopic));
+            return self.refuse(topic, publish, Refusal::InvalidTopic);
         }
         if let Some(denied) = destination.replaced().filter(|old| self.is_denied(old, publish)) {
-            return self.admit(denied, publish, Err(Refusal::Denied));
+            return self.refuse(denied, publish, Refusal::Denied);
         }
-        let new = Publish { properties, subscription_ids: Vec::new(), ..*publish };
+        let is_allowed = destination.replaced().is_some()
+            && self.conn.grant.as_ref().is_some_and(|it| !it.checks_rewritten(destination.topic()));
         let delay = Delay::of(&destination, &self.conn);
+        let Some((destination, properties)) = destination.mounted(self.conn.mount(), properties)
+        else {
+            return self.refuse(topic, publish, Refusal::InvalidTopic);
+        };
+        let new = Publish { properties, subscription_ids: Vec::new(), ..*publish };
         let sender_bytes = delay.as_ref().map_or(0, |delay| delay.sender.len());
         let bytes = view_of(destination.topic(), &new).bytes() + sender_bytes;
         // A record has room for a full batch and one more packet, but the message may have grown.
@@ -270,8 +280,6 @@ impl Inbound {
                 return Ok(PublishResult::Yield);
             }
         }
-        let is_allowed = destination.replaced().is_some()
-            && self.conn.grant.as_ref().is_some_and(|it| !it.checks_rewritten(destination.topic()));
         let plan = Plan { delay: delay.as_ref(), is_allowed };
         let result = self.admit(destination.topic(), &new, Ok(plan))?;
         if let (Some(old), PublishResult::Done) = (destination.replaced(), &result) {
@@ -280,7 +288,23 @@ impl Inbound {
         Ok(result)
     }
 
+    fn refuse(
+        &mut self,
+        own_topic: &str,
+        publish: &Publish<'_>,
+        refusal: Refusal,
+    ) -> Result<PublishResult, DecodeError> {
+        let topic = self.conn.mount().topic(own_topic).unwrap_or_default();
+        self.admit(&topic, publish, Err(refusal))
+    }
+
+    #[inline]
+    fn own_topic<'a>(&self, global: &'a str) -> &'a str {
+        self.conn.mount().own_topic(global).unwrap_or_default()
+    }
+
     /// Even a refused message has to pass through here, because it may repeat an accepted one.
+    /// `topic` is global.
     fn admit(
         &mut self,
         topic: &str,
@@ -309,14 +333,15 @@ impl Inbound {
         if plan.is_ok_and(|it| it.delay.is_some()) && self.skip_delayed_repeat(publish, exchange) {
             return Ok(PublishResult::Done);
         }
+        let own_topic = self.own_topic(topic);
         let delay = match plan {
-            Ok(plan) if !plan.is_allowed && self.is_denied(topic, publish) => {
+            Ok(plan) if !plan.is_allowed && self.is_denied(own_topic, publish) => {
                 return self.reject(topic, publish, Refusal::Denied);
             }
             Err(refusal) => return self.reject(topic, publish, refusal),
             Ok(plan) => plan.delay,
         };
-        if self.is_invalid_topic(topic) {
+        if self.is_invalid_topic(own_topic) {
             return self.reject(topic, publish, Refusal::InvalidTopic);
         }
         let charge = match self.check_limits(topic, publish, exchange.is_some()) {
@@ -493,7 +518,7 @@ impl Inbound {
         self.count_refused(refusal.drop_reason(), topic);
         let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
         if !self.conn.version.is_v5() {
-            if !refusal.is_acknowledged_in_v3(topic, self.shared.ignores_denied) {
+            if !refusal.is_acknowledged_in_v3(self.own_topic(topic), self.shared.ignores_denied) {
                 return Err(refusal.v3_error());
             }
             let ack = OutgoingAck { kind: ack_of(publish.qos), id, reason: ReasonCode::Success };
@@ -558,7 +583,7 @@ impl Inbound {
             current.retained.push(batch.len());
         }
         batch.push(&message);
-        if let Some(topic) = certificate_topic(topic) {
+        if let Some(topic) = self.conn.mount().certificate_topic(topic) {
             let (table, client_id) = (&self.shared.retained, &self.publisher.client_id);
             let certificates = current.certificates.get_or_insert_with(|| {
                 Box::new(BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms()))

@@ -1,13 +1,17 @@
-//! Applies the prefix `$delayed/`, rewrite rules and sender rules to a message, in this order.
+//! Applies the prefix `$delayed/`, rewrite rules, sender rules and the mount to a message, in this
+//! order.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use ahash::AHashMap;
 use sluice_mqtt::codec::Publish;
+use sluice_mqtt::mount::Mount;
 use sluice_routing::split_delayed;
 use sluice_rules::{Client, FillError, RuleStore, Rules, sender};
 use sluice_telemetry::{Throttle, clock};
+
+use crate::client::conn::Conn;
 
 /// A connection remembers rewritten topics up to this size, and then starts again.
 const CACHE_BYTES: usize = 16 << 10;
@@ -19,7 +23,7 @@ static FAILED_REWRITE_LOG: Throttle = Throttle::per_minute();
 /// Where and when a message is published.
 pub struct Destination<'a> {
     /// The publisher's topic, without `$delayed/…/`.
-    requested: &'a str,
+    requested: Cow<'a, str>,
     /// The result of a rewrite rule, and the length of its `$delayed/…/`.
     rewritten: Option<(Arc<str>, usize)>,
     due_ms: Option<u64>,
@@ -39,7 +43,8 @@ impl<'a> Destination<'a> {
         rewrite: impl FnOnce(&str) -> Result<Option<Arc<str>>, FillError>,
     ) -> Result<Self, FillError> {
         let (own_due_ms, requested) = split(topic);
-        let Some(new) = rewrite(requested)? else {
+        let requested = Cow::from(requested);
+        let Some(new) = rewrite(&requested)? else {
             return Ok(Self { requested, rewritten: None, due_ms: own_due_ms });
         };
         let (due_ms, rest) = split(&new);
@@ -48,12 +53,12 @@ impl<'a> Destination<'a> {
     }
 
     pub fn topic(&self) -> &str {
-        self.rewritten.as_ref().map_or(self.requested, |(topic, prefix_len)| &topic[*prefix_len..])
+        self.rewritten.as_ref().map_or(&*self.requested, |(topic, start)| &topic[*start..])
     }
 
     /// The topic that a rule has replaced, if any.
-    pub fn replaced(&self) -> Option<&'a str> {
-        self.rewritten.as_ref().map(|_| self.requested)
+    pub fn replaced(&self) -> Option<&str> {
+        self.rewritten.as_ref().map(|_| &*self.requested)
     }
 
     pub fn has_invalid_delay(&self) -> bool {
@@ -65,10 +70,26 @@ impl<'a> Destination<'a> {
         self.due_ms
     }
 
-    /// Returns the properties with which the message is published.
+    /// Makes all names global. Returns `None` if one is empty, or becomes too long.
+    pub(super) fn mounted<'p>(
+        mut self,
+        mount: &Mount,
+        properties: Cow<'p, [u8]>,
+    ) -> Option<(Self, Cow<'p, [u8]>)> {
+        if !mount.is_root() {
+            if self.rewritten.is_some() {
+                self.rewritten = Some((mount.topic(self.topic()).ok()?.into(), 0));
+            }
+            self.requested = mount.topic(&self.requested).ok()?.into_owned().into();
+        }
+        Some((self, mount.properties(properties).ok()?))
+    }
+
+    /// Returns the properties with which the message is published. The client's ID is global.
     pub(super) fn stamp<'p>(
         &self,
         rules: &Rules,
+        mount: &Mount,
         properties: &'p [u8],
         retain: bool,
         client: &Client<'_>,
@@ -77,7 +98,7 @@ impl<'a> Destination<'a> {
             // A sender rule can be added before the message is delivered.
             return sender::strip(properties);
         }
-        rules.sender().stamp(self.topic(), properties, client, clock::wall_ms)
+        rules.sender().stamp(self.topic(), mount, properties, client, clock::wall_ms)
     }
 }
 
@@ -108,12 +129,19 @@ impl ConnectionRules {
         &mut self,
         topic: &'a str,
         publish: &'a Publish<'_>,
-        client: &Client<'_>,
+        conn: &Conn,
     ) -> Option<(Destination<'a>, Cow<'a, [u8]>)> {
-        let destination = Destination::of(topic, |topic| self.rewrite(topic, client));
-        let destination = destination.inspect_err(|error| warn(client.id, topic, *error)).ok()?;
-        let properties =
-            destination.stamp(&self.rules, &publish.properties, publish.retain, client);
+        let client = conn.rule_client();
+        let sender = Client { id: conn.client_id.as_str(), ..client };
+        let destination = Destination::of(topic, |topic| self.rewrite(topic, &client));
+        let destination = destination.inspect_err(|error| warn(sender.id, topic, *error)).ok()?;
+        let properties = destination.stamp(
+            &self.rules,
+            conn.mount(),
+            &publish.properties,
+            publish.retain,
+            &sender,
+        );
         Some((destination, properties))
     }
 

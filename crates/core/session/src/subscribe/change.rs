@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use sluice_delivery::{HandleId, RetainedSender, SessionHandles};
+use sluice_limits::Reservation;
+use sluice_mqtt::mount::{Mount, tenant_of_group};
 use sluice_mqtt::{
     ClientId, QoS, ReplayOffset, RequestedFilter, RetainHandling, SubscriptionOptions, TopicFilter,
 };
@@ -25,7 +27,7 @@ use super::streams::bookmark::Bookmark;
 use super::streams::catalog::{Catalog, requested_offset};
 use super::streams::running::RunningReplays;
 use super::transition::Transition;
-use crate::client::conn::{Conn, EndReason};
+use crate::client::conn::{Conn, EndReason, mount_of};
 use crate::config::Config;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
@@ -101,6 +103,15 @@ impl Subscribing {
         handle.map_or_else(Vec::new, |handle| self.subscriptions.filters(handle.id()))
     }
 
+    /// The mount of a session that was loaded from storage, and therefore has no grant.
+    fn stored_mount(&self, client_id: &ClientId, handle: HandleId) -> Mount {
+        if let Some(tenant) = self.security.tenants().of_client(client_id.as_str()) {
+            return tenant.mount().clone();
+        }
+        let noted = |filter: &TopicFilter| self.subscriptions.note(handle, filter).mount_point;
+        self.subscriptions.filters(handle).iter().find_map(noted).unwrap_or_default()
+    }
+
     /// Locks the session. Fails unless `conn` is its connection or, for `None`, it is offline.
     pub(super) async fn begin<'a>(
         &'a self,
@@ -117,6 +128,12 @@ impl Subscribing {
             .filter(|session| session.conn.as_ref().map(Arc::as_ptr) == conn.map(Arc::as_ptr))
             .ok_or(EndReason::TakenOver)?;
         let handle = self.session_handles.ensure(client_id).id();
+        let mount = match (conn, &session.grant) {
+            (Some(conn), _) => conn.mount().clone(),
+            (None, Some(grant)) => mount_of(Some(grant)).clone(),
+            (None, None) => self.stored_mount(client_id, handle),
+        };
+        let count = self.subscriptions.count(handle) as u64;
         Ok(Change {
             shared: self,
             client_id,
@@ -125,7 +142,9 @@ impl Subscribing {
             incarnation: session.incarnation,
             epoch: session.epoch,
             grant: session.grant.clone(),
+            mount,
             is_application: session.application.is_some(),
+            quota: self.subscriptions.tally().reservation(client_id, count),
             locked,
             seek_deadline: Instant::now() + self.config.append_timeout,
             allowance: self.checks.allowance(handle),
@@ -183,7 +202,10 @@ pub(super) struct Change<'a> {
     epoch: Epoch,
     /// An offline session may have none. The outbox still applies the rules to each message.
     grant: Option<Arc<Grant>>,
+    mount: Mount,
     is_application: bool,
+    /// Must be dropped before the lock.
+    quota: Reservation,
     locked: Locked<'a>,
     seek_deadline: Instant,
     allowance: Allowance,
@@ -217,6 +239,15 @@ impl Change<'_> {
         self.grant.as_deref()
     }
 
+    pub(super) fn mount(&self) -> &Mount {
+        &self.mount
+    }
+
+    /// Removes the mount from a filter that is known to be inside it.
+    pub(super) fn unmounted(&self, filter: &TopicFilter) -> TopicFilter {
+        self.mount.own_filter(filter).unwrap_or_else(|| filter.clone())
+    }
+
     /// Whether the filter is stored, or part of this change.
     pub(super) fn has(&self, filter: &TopicFilter) -> bool {
         self.options(filter).is_some() || self.changes.handled.contains(filter)
@@ -238,7 +269,9 @@ impl Change<'_> {
         }
         former.retain(|(old, _)| old != filter && !old.is_replay());
         former.drain(..former.len().saturating_sub(MAX_FORMER_FILTERS));
-        Note { bookmark: None, requested: requested.clone(), former }
+        let mount_point =
+            Some(&self.mount).filter(|it| !it.is_root() && it.tenant_name().is_none()).cloned();
+        Note { bookmark: None, requested: requested.clone(), former, mount_point }
     }
 
     /// Whether the client may have this subscription, apart from limits.
@@ -248,13 +281,19 @@ impl Change<'_> {
         requested: Option<&RequestedFilter>,
         qos: Option<QoS>,
     ) -> Result<(), Denial> {
-        let checks = &self.shared.checks;
+        let (checks, mount) = (&self.shared.checks, &self.mount);
+        let own = mount.own_filter(filter).ok_or(Denial::OutsideMount)?;
+        if tenant_of_group(filter.as_str()).is_some_and(|name| Some(name) != mount.tenant_name())
+            && !self.shared.security.tenants().is_empty()
+        {
+            return Err(Denial::TenantGroup);
+        }
         let mut grant = self.grant();
         if let Some(requested) = requested {
-            checks.check_access(grant, requested.filter(), qos)?;
-            grant = grant.filter(|it| filter.is_replay() || it.checks_rewritten(filter.plain()));
+            checks.check_access(grant, mount, &self.unmounted(requested.filter()), qos)?;
+            grant = grant.filter(|it| filter.is_replay() || it.checks_rewritten(own.plain()));
         }
-        checks.check_access(grant, filter, qos)?;
+        checks.check_access(grant, mount, &own, qos)?;
         if filter.is_shared() { checks.check_group(self.is_application, filter) } else { Ok(()) }
     }
 
@@ -273,6 +312,7 @@ impl Change<'_> {
     pub(super) async fn add_moved(&mut self, request: Request<'_>) -> Result<QoS, Denial> {
         if let Some(old) = request.succeeds.first() {
             self.allowance = self.allowance.without(old);
+            self.quota.remove();
         }
         self.insert(request, RetainHandling::DoNotSend).await
     }
@@ -295,8 +335,15 @@ impl Change<'_> {
         if is_new && !self.new_groups.try_add(&filter) {
             return Err(Denial::TooManyGroups);
         }
+        if is_new && !self.quota.try_add() {
+            return Err(Denial::TenantQuota);
+        }
         if filter.is_replay() && !self.changes.replays.contains_key(&filter) {
-            Box::pin(self.add_replay(&filter, offset, is_new)).await?;
+            let added = Box::pin(self.add_replay(&filter, offset, is_new)).await;
+            if is_new && added.is_err() {
+                self.quota.remove();
+            }
+            added?;
         }
         self.allowance = remaining;
 
@@ -414,6 +461,7 @@ impl Change<'_> {
             self.changes.replay_count = Some(self.replay_count().saturating_sub(1));
         }
         self.allowance = self.allowance.without(filter);
+        self.quota.remove();
         let row =
             self.shared.engine.subscription_deletion(self.client_id, filter, self.incarnation);
         self.push_row(row);
@@ -428,6 +476,7 @@ impl Change<'_> {
     }
 
     pub(super) fn delete_moved(&mut self, old: &TopicFilter, new: &TopicFilter, cause: &str) {
+        let new = self.unmounted(new);
         self.delete_because(old, format!("moved to {:.128} {cause}", new.as_str()));
     }
 

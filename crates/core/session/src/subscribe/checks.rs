@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sluice_delivery::HandleId;
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{QoS, TopicFilter, is_client_event, is_integration_topic};
 use sluice_routing::{Subscriptions, subscription_bytes};
 use sluice_security::Grant;
@@ -86,14 +87,16 @@ impl Checks {
         }
     }
 
-    /// Applies the client's topic rules, and the restrictions of the configuration.
+    /// Applies the client's topic rules, and the restrictions of the configuration, to a filter
+    /// without its mount.
     pub(super) fn check_access(
         &self,
         grant: Option<&Grant>,
+        mount: &Mount,
         filter: &TopicFilter,
         qos: Option<QoS>,
     ) -> Result<(), Denial> {
-        let topics = self.catalog.topics(filter)?;
+        let topics = self.catalog.topics(mount, filter)?;
         // An anonymous client has no grant (set of permissions). It may subscribe to anything
         // except the connect and disconnect events under `$SYS`.
         let is_allowed = match grant {

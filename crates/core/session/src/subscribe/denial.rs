@@ -8,6 +8,9 @@ pub(crate) enum Denial {
     IncompleteFilter,
     RewriteFailed,
     Rules,
+    Unmountable,
+    OutsideMount,
+    TenantGroup,
     TooManyLevels,
     RootWildcard,
     SharesDisabled,
@@ -15,6 +18,7 @@ pub(crate) enum Denial {
     GroupCollision,
     TooManyReplays,
     TooManySubscriptions,
+    TenantQuota,
     TooManyGroups,
     NotStored,
     InvalidOffset,
@@ -30,13 +34,14 @@ impl Denial {
     /// The reason code for the SUBACK of a v5 client.
     pub(super) fn code(self) -> ReasonCode {
         match self {
-            Self::Rules => ReasonCode::NotAuthorized,
+            Self::Rules | Self::OutsideMount | Self::TenantGroup => ReasonCode::NotAuthorized,
             Self::SharesDisabled => ReasonCode::SharedSubscriptionsNotSupported,
             Self::NoHistory => ReasonCode::ImplementationSpecificError,
             Self::NotStored | Self::HistoryUnavailable => ReasonCode::UnspecifiedError,
             Self::InvalidFilter
             | Self::IncompleteFilter
             | Self::RewriteFailed
+            | Self::Unmountable
             | Self::InvalidOffset
             | Self::SharedReplay
             | Self::NoStream
@@ -46,6 +51,7 @@ impl Denial {
             | Self::GroupCollision => ReasonCode::TopicFilterInvalid,
             Self::TooManyReplays
             | Self::TooManySubscriptions
+            | Self::TenantQuota
             | Self::TooManyGroups
             | Self::ClientReplayLimit
             | Self::NodeReplayLimit => ReasonCode::QuotaExceeded,
@@ -59,6 +65,9 @@ impl Denial {
             Self::IncompleteFilter => "no valid topic filter follows the prefix",
             Self::RewriteFailed => "a rewrite rule yields no valid filter for this client",
             Self::Rules => "the client's topic rules do not allow this filter",
+            Self::Unmountable => "the filter is invalid or too long with the client's prefix",
+            Self::OutsideMount => "the filter is outside the client's tenant or mount point",
+            Self::TenantGroup => "group names that start with $tenant: are reserved",
             Self::TooManyLevels => "the filter has more levels than mqtt.topic.max-segments-count",
             Self::RootWildcard => "mqtt.subscription.allow-root-multi-level-wildcard is false",
             Self::SharesDisabled => "mqtt.shared-subscriptions.enabled is false",
@@ -68,6 +77,7 @@ impl Denial {
             Self::TooManySubscriptions => {
                 "a limit on the number or size of subscriptions is reached"
             }
+            Self::TenantQuota => "the tenant's quota subscriptions is reached",
             Self::TooManyGroups => "the limit on the number of shared groups is reached",
             Self::NotStored => "the subscription could not be stored",
             Self::InvalidOffset => {

@@ -71,7 +71,8 @@ impl SubscribeHandler<'_> {
         if all_are_allowed { Ok(()) } else { Err(EndReason::ProtocolError(SHARES_DISABLED)) }
     }
 
-    /// Adds a subscription, after expanding and rewriting its filter. Returns its code for SUBACK.
+    /// Adds a subscription, after expanding, rewriting and mounting its filter. Returns its code
+    /// for SUBACK.
     async fn add(
         &self,
         change: &mut Change<'_>,
@@ -79,14 +80,20 @@ impl SubscribeHandler<'_> {
         options: SubscriptionOptions,
         offset: Option<&str>,
     ) -> ReasonCode {
-        let Ok(own) = filter.expanded() else {
-            return self.deny(Some(filter), None, Denial::IncompleteFilter);
+        let mount = self.conn.mount();
+        let own = match mount.filter(filter) {
+            Ok(own) => own,
+            Err(_) if mount.is_root() => {
+                return self.deny(Some(filter), None, Denial::IncompleteFilter);
+            }
+            Err(_) => return self.deny(None, None, Denial::Unmountable),
         };
+        let client = self.conn.rule_client();
         // In this order, a change that has just settled cannot come with the old rules.
         let (transition, rules) = (self.shared.transition.unsettled(), self.shared.rules.current());
-        let (new, requested) = match rewrite(rules.rewrites(), &own, &self.conn.rule_client()) {
+        let (new, requested) = match rewrite(rules.rewrites(), mount, &own, &client) {
             Ok(rewritten) => rewritten.unzip(),
-            Err(denial) => return self.deny(Some(filter), None, denial),
+            Err(denial) => return self.deny(Some(&own), None, denial),
         };
         let succeeds = &self.stored_as(change, &own);
         let (replaced, new) = (new.is_some().then_some(filter), new.unwrap_or_else(|| own.clone()));
@@ -100,7 +107,8 @@ impl SubscribeHandler<'_> {
         } else {
             // An old group may have a backlog, which would end with its last member.
             for old in succeeds.iter().filter(|old| **old != new && !old.is_shared()) {
-                change.delete_moved(old, &new, &cause_of_move(&own, &new, None, rules.rewrites()));
+                let cause = cause_of_move(mount, &own, &new, None, rules.rewrites());
+                change.delete_moved(old, &new, &cause);
             }
         }
         granted_code(qos)
@@ -115,8 +123,9 @@ impl SubscribeHandler<'_> {
         added: &TopicFilter,
         options: SubscriptionOptions,
     ) {
+        let (mount, client) = (self.conn.mount(), self.conn.rule_client());
         for list in [rules.before(), rules.after()] {
-            let Ok(rewritten) = rewrite(list, own, &self.conn.rule_client()) else { continue };
+            let Ok(rewritten) = rewrite(list, mount, own, &client) else { continue };
             let (filter, requested) = rewritten.unzip();
             let filter = filter.unwrap_or_else(|| own.clone());
             let is_free = !change.has(&filter) || self.stored_as(change, own).contains(&filter);
@@ -161,7 +170,7 @@ impl SubscribeHandler<'_> {
         let mut change = self.begin(changes_groups(packets)).await?;
         let mut codes = Vec::new();
         for filter in packets.iter().flat_map(Unsubscribe::filters) {
-            let own = filter.and_then(|filter| filter.expanded().ok());
+            let own = filter.and_then(|filter| self.conn.mount().filter(filter).ok());
             let stored = own.map(|own| self.stored_as(&change, &own));
             codes.push(match stored.map(|all| all.iter().filter(|it| change.delete(it)).count()) {
                 None => ReasonCode::TopicFilterInvalid,
@@ -236,7 +245,8 @@ impl SubscribeHandler<'_> {
         filter: &TopicFilter,
         wanted: SubscriptionOptions,
     ) -> Option<SubscriptionOptions> {
-        let stored = filter.expanded().ok().and_then(|own| self.stored_as(change, &own).pop());
+        let global = self.conn.mount().filter(filter).ok();
+        let stored = global.and_then(|own| self.stored_as(change, &own).pop());
         let Some(own) = stored.and_then(|stored| change.options(&stored)) else {
             return Some(wanted);
         };

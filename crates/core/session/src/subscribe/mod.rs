@@ -1,4 +1,5 @@
-//! Changes the subscriptions of sessions.
+//! Changes the subscriptions of sessions. Filters become [global](sluice_mqtt::mount) as they
+//! arrive. Rules get them back without the mount.
 //!
 //! * `pipelined`: collects consecutive packets, so that one write stores them
 //! * `replay_store`, `replay_queue`, `retained_replay`: send retained messages to new subscriptions

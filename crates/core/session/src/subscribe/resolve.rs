@@ -1,5 +1,6 @@
 //! Finds the filters that a client's own filter stands for.
 
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{RequestedFilter, TopicFilter, is_integration_topic};
 use sluice_rules::{Client, Rewrites};
 
@@ -7,26 +8,32 @@ use super::change::Subscribing;
 use super::denial::Denial;
 use super::streams::catalog::requested_offset;
 
-/// Applies the rewrite rules to an [expanded](TopicFilter::expanded) filter.
+/// Applies the rewrite rules within a mount. The filter and the results are global.
 pub(super) fn rewrite(
     rules: &Rewrites,
-    own: &TopicFilter,
+    mount: &Mount,
+    filter: &TopicFilter,
     client: &Client<'_>,
 ) -> Result<Option<(TopicFilter, RequestedFilter)>, Denial> {
-    match rules.filter(own, client).map_err(|_| Denial::RewriteFailed)? {
+    let own = mount.own_filter(filter).ok_or(Denial::OutsideMount)?;
+    match rules.filter(&own, client).map_err(|_| Denial::RewriteFailed)? {
         Some((new, _)) if new.has_queue_prefix() => Err(Denial::RewriteFailed),
-        rewritten => Ok(rewritten),
+        Some((new, requested)) => {
+            mount.rewritten(&new, &requested).map(Some).map_err(|_| Denial::Unmountable)
+        }
+        None => Ok(None),
     }
 }
 
 /// Completes "moved to `target` …" for the timeline.
 pub(super) fn cause_of_move(
+    mount: &Mount,
     own: &TopicFilter,
     target: &TopicFilter,
     before: Option<&Rewrites>,
     after: &Rewrites,
 ) -> String {
-    let name = |rules: &Rewrites| rules.rule_for_filter(own).map(|index| rules.name(index));
+    let name = |rules: &Rewrites| Some(rules.name(rules.rule_for_filter(&mount.own_filter(own)?)?));
     match (name(after).filter(|_| own != target), before.and_then(name)) {
         (Some(rule), _) => format!("by {rule}"),
         (None, Some(rule)) => format!("because {rule} no longer applies"),
@@ -44,9 +51,10 @@ impl Subscribing {
     ) -> Result<Vec<TopicFilter>, &'static str> {
         let own = filter.expanded().map_err(|_| Denial::IncompleteFilter.text())?;
         let rules = self.rules.current();
-        let (new, _) = rewrite(rules.rewrites(), &own, client).map_err(Denial::text)?.unzip();
+        let (new, _) =
+            rewrite(rules.rewrites(), Mount::root(), &own, client).map_err(Denial::text)?.unzip();
         requested_offset(new.as_ref().unwrap_or(&own), None).map_err(Denial::text)?;
-        let topics = |filter: TopicFilter| match self.catalog.topics(&filter) {
+        let topics = |filter: TopicFilter| match self.catalog.topics(Mount::root(), &filter) {
             Ok(topics) if is_integration_topic(topics.plain()) => {
                 Err("only integrations receive these topics")
             }

@@ -73,6 +73,7 @@ fn has_wildcard(filter: &TopicFilter) -> bool {
 pub(super) struct Planner<'a> {
     pub(super) shared: &'a Subscribing,
     pub(super) rules: &'a RewriteChange,
+    pub(super) global_id: &'a str,
     pub(super) client: Client<'a>,
     pub(super) is_connected: bool,
     /// The session belongs to an authenticated client.
@@ -95,28 +96,32 @@ impl Planner<'_> {
         let (client, mut moves) = (Some(&self.client), Vec::new());
         for (own, stored) in by_own {
             consume_budget().await;
+            // The client may have subscribed on a listener with another mount point.
+            let Some(from) = change.mount().own_filter(&own) else { continue };
             let mut name = |reason: &str| {
-                staying.push(AffectedKind::Subscription, self.client.id, own.as_str(), reason);
+                staying.push(AffectedKind::Subscription, self.global_id, own.as_str(), reason);
             };
-            let Ok(rewritten) = rewrite(self.rules.after(), &own, &self.client) else {
+            let Ok(rewritten) = rewrite(self.rules.after(), change.mount(), &own, &self.client)
+            else {
                 // The address of an offline client is unknown, which matters only to a new rule.
-                if !self.rules.keeps_rule(&own) || stored.contains(&own) {
+                if !self.rules.keeps_rule(&from) || stored.contains(&own) {
                     name(Denial::RewriteFailed.text());
                 }
                 continue;
             };
             let (target, requested) = rewritten.unzip();
             let target = target.unwrap_or_else(|| own.clone());
+            let to = change.unmounted(&target);
             if stored.iter().all(|it| *it == target) && change.requested(&target) == requested {
-                self.rules.cut_off(own.plain(), target.plain(), client).as_deref().map(name);
+                self.rules.cut_off(from.plain(), to.plain(), client).as_deref().map(name);
                 continue;
             }
             let mut next = Move { own: own.clone(), target, requested, stored, obstacle: None };
             next.obstacle = self.obstacle(change, &next, &taken);
             if next.obstacle.is_none() {
                 taken.insert(&next.target, &own);
-                let diverted = self.rules.diverted(own.plain(), next.target.plain(), client);
-                let is_unchecked = next.target != own && self.is_unchecked(change, &next.target);
+                let diverted = self.rules.diverted(from.plain(), to.plain(), client);
+                let is_unchecked = next.target != own && self.is_unchecked(change, &to);
                 diverted.as_deref().or(is_unchecked.then_some(UNCHECKED)).map(name);
             }
             moves.push(next);
@@ -126,11 +131,12 @@ impl Planner<'_> {
 
     fn obstacle(&self, change: &Change<'_>, next: &Move, taken: &Taken) -> Option<&'static str> {
         let Move { own, target, stored, .. } = next;
+        let (from, to) = (change.unmounted(own), change.unmounted(target));
         if target.is_replay() || stored.iter().any(TopicFilter::is_replay) {
             Some("a replay begins or ends only when the client subscribes again")
         } else if next.has_target() {
             None
-        } else if stored.contains(own) && !self.rules.after().covers_filter(own, &self.client) {
+        } else if stored.contains(own) && !self.rules.after().covers_filter(&from, &self.client) {
             Some("the filter is wider than the rule")
         } else if stored.contains(own) && is_wider(target.plain(), own.plain()) {
             Some("the new filter is wider than the client's")
@@ -142,7 +148,7 @@ impl Planner<'_> {
                 Err(denial) => Some(denial.text()),
                 Ok(()) if !self.shared.security.config().check_rewritten_topics => None,
                 Ok(()) => {
-                    (!self.may_read(change, target) && self.may_read(change, own)).then_some(DENIED)
+                    (!self.may_read(change, &to) && self.may_read(change, &from)).then_some(DENIED)
                 }
             }
         }
@@ -166,7 +172,7 @@ impl Planner<'_> {
     }
 
     fn stored_access(&self, filter: &TopicFilter) -> Option<AccessDecision> {
-        let (Client { id: client_id, username, .. }, topic) = (self.client, filter.plain());
+        let (client_id, username, topic) = (self.global_id, self.client.username, filter.plain());
         let operation = Operation::Subscribe;
         let query =
             AccessQuery { client_id, username, common_name: None, operation, topic, database: &[] };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::ClientId;
+use sluice_mqtt::mount::Mount;
 use sluice_rules::{Client, RewriteChange};
 use tokio::time::timeout;
 
@@ -51,18 +52,22 @@ impl Subscribing {
         let change = timeout(LOCK_TIMEOUT, self.begin(client_id, conn, has_groups)).await;
         let mut change = change.ok()?.ok().filter(Change::owns_session)?;
         let (id, address) = (client_id.as_str(), conn.and_then(|conn| conn.peer.address));
-        let client = Client { id, username: details.username.as_deref(), address };
+        let own_id = change.mount().own_client_id(id)?;
+        let client = Client { id: own_id, username: details.username.as_deref(), address };
 
-        let mut impact = impact_on_publishing(&change, rules, &client, &details);
+        let mut impact = impact_on_publishing(&change, rules, id, &client, &details);
         let (is_connected, has_owner) = (conn.is_some(), details.has_owner);
-        let planner = Planner { shared: self, rules, client, is_connected, has_owner };
+        let planner =
+            Planner { shared: self, rules, global_id: id, client, is_connected, has_owner };
         for next in planner.plan(&mut change, &mut impact.staying).await {
             let Move { own, target, .. } = &next;
             let (kind, origin) = (AffectedKind::Subscription, next.origin().as_str());
-            let cause = cause_of_move(own, target, Some(rules.before()), rules.after());
+            let cause =
+                cause_of_move(change.mount(), own, target, Some(rules.before()), rules.after());
             if let Err(obstacle) = take_step(&mut change, &next, step, &cause).await {
                 impact.staying.push(kind, id, own.as_str(), &format!("{obstacle} ({target})"));
                 if matches!(step, Step::RemoveOld { .. }) {
+                    let origin = change.unmounted(next.origin()).to_string();
                     let reason = format!("not moved from {origin:.128} {cause}: {obstacle}");
                     self.events.record_unmoved(client_id, conn.map(Arc::as_ref), target, &reason);
                 }
@@ -85,7 +90,10 @@ impl Subscribing {
         let session = locked.session().as_ref()?;
         let username = match &session.grant {
             Some(grant) => grant.verified_username(),
-            None => session.owner.as_deref().and_then(|owner| owner.strip_prefix("user:")),
+            None => session.owner.as_deref().and_then(|owner| {
+                // An owner names its tenant as a client ID does.
+                Mount::of_client(owner).own_client_id(owner)?.strip_prefix("user:")
+            }),
         };
         Some(Details {
             conn: session.conn.clone(),
@@ -99,6 +107,7 @@ impl Subscribing {
 fn impact_on_publishing(
     change: &Change<'_>,
     rules: &RewriteChange,
+    global_id: &str,
     client: &Client<'_>,
     details: &Details,
 ) -> Impact {
@@ -108,13 +117,14 @@ fn impact_on_publishing(
         && grant.checks_rewritten(&new)
     {
         let reason = format!("the client's topic rules deny new topics such as {new}");
-        impact.staying.push(AffectedKind::Publisher, client.id, &old, &reason);
+        impact.staying.push(AffectedKind::Publisher, global_id, &old, &reason);
     }
     if let Some(topic) = &details.will_topic
-        && rules.cut_off(topic, topic, Some(client)).is_some()
+        && let Some(own) = change.mount().own_topic(topic)
+        && rules.cut_off(own, own, Some(client)).is_some()
     {
         let reason = "it keeps this topic until the client connects again";
-        impact.staying.push(AffectedKind::Will, client.id, topic, reason);
+        impact.staying.push(AffectedKind::Will, global_id, topic, reason);
     }
     impact
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ReplayFilter, ReplayOffset, TopicFilter, covers};
 use sluice_rules::RuleStore;
 use sluice_storage::{Cursor, History, HistoryError, Seek};
@@ -27,7 +28,12 @@ impl Catalog {
     }
 
     /// Returns the filter for the messages of a subscription. Except for a replay, this is its own.
-    pub(crate) fn topics(&self, filter: &TopicFilter) -> Result<TopicFilter, Denial> {
+    /// Both filters are without the mount.
+    pub(crate) fn topics(
+        &self,
+        mount: &Mount,
+        filter: &TopicFilter,
+    ) -> Result<TopicFilter, Denial> {
         let (name, topics) = match filter.replay() {
             None if filter.is_shared_replay() => return Err(Denial::SharedReplay),
             None => return Ok(filter.clone()),
@@ -41,8 +47,9 @@ impl Catalog {
         });
         let whole = stream.ok_or(Denial::NoStream)?.filter().as_str();
         let topics = topics.unwrap_or(whole);
+        let global = mount.topic(topics).map_err(|_| Denial::Unmountable)?;
         let policy = self.history.policy();
-        if !policy.enabled || policy.excluded.iter().any(|excluded| covers(excluded, topics)) {
+        if !policy.enabled || policy.excluded.iter().any(|excluded| covers(excluded, &global)) {
             return Err(Denial::NoHistory);
         }
         TopicFilter::new(topics).map_err(|_| Denial::IncompleteFilter)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_delivery::{HandleId, Outgoing};
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{
     PacketId, QoS, ReasonCode, ReplayOffset, SubscriptionOptions, TopicFilter, matches,
 };
@@ -169,7 +170,7 @@ impl Replay<'_> {
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Infallible, Interruption> {
         let Shared { catalog, history, limits, .. } = self.shared;
-        let topics = catalog.topics(&self.filter)?;
+        let topics = self.topics()?;
         let _permit = permit.map_or_else(|| catalog.permit(), Ok)?;
         let _counted = CountGuard::new(&metrics::REPLAYS);
         let mut next_id = PacketId::MIN;
@@ -187,6 +188,7 @@ impl Replay<'_> {
                 let count = next_burst(limits, &self.conn.client_id, &step.messages).await;
                 let next = step.messages.drain(..count);
                 let has_properties = self.conn.version.is_v5();
+                let with_origin = |past| with_origin(past, self.conn.mount());
                 let burst: Vec<_> =
                     if has_properties { next.map(with_origin).collect() } else { next.collect() };
                 self.send(&burst, &topics, &mut next_id).await?;
@@ -205,23 +207,33 @@ impl Replay<'_> {
         }
     }
 
+    /// The filter for the replay's messages, without the mount.
+    fn topics(&self) -> Result<TopicFilter, Denial> {
+        let mount = self.conn.mount();
+        let own = mount.own_filter(&self.filter).ok_or(Denial::OutsideMount)?;
+        self.shared.catalog.topics(mount, &own)
+    }
+
     fn options(&self) -> Option<SubscriptionOptions> {
         Some(self.shared.subscriptions.get(self.handle, &self.filter)?.options)
     }
 
     /// Returns the subscription's current options, if it may still replay `topics`.
     fn check(&self, topics: &TopicFilter) -> Result<SubscriptionOptions, Interruption> {
-        let is_unchanged = self.shared.catalog.topics(&self.filter).as_ref() == Ok(topics);
+        let is_unchanged = self.topics().as_ref() == Ok(topics);
         self.options().filter(|_| is_unchanged).ok_or(Interruption::Changed)
     }
 
     /// The outbox checks the client's topic rules again when it sends a message.
     fn selector(&self, topics: &TopicFilter, options: SubscriptionOptions) -> Selector {
-        let (topics, conn, first_ms) =
-            (topics.clone(), Arc::clone(self.conn), first_ms(self.offset));
+        let (topics, conn) = (topics.clone(), Arc::clone(self.conn));
+        // Older messages on a tenant's topics belong to someone else.
+        let tenant = conn.grant.as_ref().and_then(|grant| grant.tenant());
+        let first_ms = first_ms(self.offset).max(tenant.map_or(0, |tenant| tenant.created_ms()));
         Arc::new(move |batch, message| {
+            let own_topic = conn.mount().own_topic(message.topic);
             batch.received_at_ms() >= first_ms
-                && matches(topics.as_str(), message.topic)
+                && own_topic.is_some_and(|topic| matches(topics.as_str(), topic))
                 && !options.excludes(|| batch.publisher().client_id == conn.client_id)
                 && conn.outbox.may_receive(message.topic)
         })
@@ -342,12 +354,14 @@ impl Replay<'_> {
 }
 
 /// Sets the User Properties `key` and `ts`: the publisher's client ID, and the time of receipt in
-/// microseconds. They replace those of the publisher, which could otherwise forge them.
-fn with_origin(PastMessage { id, message }: PastMessage) -> PastMessage {
+/// microseconds. They replace those of the publisher, which could otherwise forge them. A
+/// publisher outside the tenant has an empty `key`.
+fn with_origin(PastMessage { id, message }: PastMessage, mount: &Mount) -> PastMessage {
     let (batch, view) = (message.batch(), message.view());
     let (publisher, received_at_ms) = (batch.publisher(), batch.received_at_ms());
     let time = received_at_ms.saturating_mul(1000).to_string();
-    let key = ForwardedProperty::User("key", publisher.client_id.as_str());
+    let own_id = mount.own_client_id(publisher.client_id.as_str());
+    let key = ForwardedProperty::User("key", own_id.unwrap_or_default());
     let mut properties = Vec::with_capacity(view.properties.len() + 64);
     forwarded_properties(view.properties)
         .filter(|property| !matches!(property, ForwardedProperty::User("key" | "ts", _)))
