@@ -7,6 +7,7 @@ use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, s
 use super::Security;
 use super::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
 use super::database_trial::{DatabaseAnswer, Verdict};
+use super::identity::PeerIdentity;
 use super::listener_access::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
 use super::providers::database::{self, ShownRow};
 use super::providers::{BASIC, SCRAM};
@@ -21,6 +22,7 @@ const DEPENDS_ON_CERTIFICATE: &str = "The rules depend on the client's certifica
 /// The client, operation and topic to check. `operation` must not be [`Operation::All`].
 #[derive(Clone, Copy, Debug)]
 pub struct AccessQuery<'a> {
+    /// The global ID. All other names are the client's own.
     pub client_id: &'a str,
     pub username: Option<&'a str>,
     pub common_name: Option<&'a str>,
@@ -61,21 +63,30 @@ impl Security {
     pub fn explain_rules(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         // Remove the `$share/{group}/` prefix of a shared subscription.
         let filter = TopicFilter::new(query.topic).map_err(|error| format!("topic {error}"))?;
-        let query = &AccessQuery { topic: filter.plain(), ..*query };
+        let mount = self.mount_of(query.client_id);
+        let tenant = mount.tenant_name();
+        let client_id = mount.own_client_id(query.client_id).unwrap_or(query.client_id);
+        let query = &AccessQuery { client_id, topic: filter.plain(), ..*query };
         // A query names no listener. So the best result counts, with its listeners if they differ.
         let mut decisions = Vec::new();
         for (name, listener) in &self.config.listeners {
-            decisions.push((name.as_str(), self.explain_on(listener, query)?));
+            if listener.tenant_sources.admit(tenant) {
+                decisions.push((name.as_str(), self.explain_on(listener, tenant, query)?));
+            }
         }
         let best = decisions.iter().min_by_key(|(_, one)| {
             (!one.allowed, one.credential.is_none() && !one.is_from_database)
         });
         let Some((_, mut best)) = best.cloned() else {
-            return self.explain_on(&DEFAULT_ACCESS, query);
+            if !self.config.listeners.is_empty() {
+                return decide(false, "Every listener expects another tenant.");
+            }
+            return self.explain_on(&DEFAULT_ACCESS, tenant, query);
         };
         let allowing = decisions.iter().filter(|(_, decision)| decision.allowed);
         let names: Vec<&str> = allowing.map(|(name, _)| *name).collect();
-        if best.allowed && names.len() < decisions.len() {
+        // The name of a listener can reveal another tenant.
+        if best.allowed && tenant.is_none() && names.len() < decisions.len() {
             let names = names.join(", ");
             best.explanation += &format!(" Only these listeners allow it: {names}.");
         }
@@ -85,11 +96,14 @@ impl Security {
     fn explain_on(
         &self,
         listener: &ListenerAccess,
+        tenant: Option<&str>,
         query: &AccessQuery<'_>,
     ) -> Result<AccessDecision, String> {
         let client_id = query.username.filter(|_| listener.uses_username_as_client_id);
         let query = &AccessQuery { client_id: client_id.unwrap_or(query.client_id), ..*query };
-        let credential = self.credential_of(listener, query);
+        let shares_logins = tenant.is_none()
+            || listener.tenant_sources.assigned(&PeerIdentity::default()).is_some();
+        let credential = self.credential_of(listener, tenant, query);
         let answer = query.database.iter().find(|answer| answer.client_id == query.client_id);
         let answer = answer.filter(|_| listener.uses(database::NAME));
         if let Some(answer) = answer.filter(|it| !matches!(it.verdict, Verdict::Unknown(_)))
@@ -102,7 +116,7 @@ impl Security {
         }
         let anonymous = listener.anonymous.unwrap_or(self.config.anonymous);
         let has_providers = self.enabled_providers().apply_to(listener);
-        if !has_providers && anonymous == Anonymous::Refused {
+        if shares_logins && !has_providers && anonymous == Anonymous::Refused {
             return decide(
                 false,
                 "No client can connect: no authentication provider is enabled, and anonymous \
@@ -110,7 +124,8 @@ impl Security {
             );
         }
         let is_anonymous = query.username.is_none() || listener.accepts_unverified(query.username);
-        if has_providers && !(is_anonymous && anonymous == Anonymous::Allowed) {
+        let accepts_anonymous = !has_providers || (is_anonymous && anonymous == Anonymous::Allowed);
+        if !shares_logins || !accepts_anonymous {
             if let Some(unknown) = answer {
                 return unknown.explain(query);
             }
@@ -121,7 +136,7 @@ impl Security {
             );
         }
         let name = listener.credential_for_anonymous(query.username);
-        match name.map(|name| self.credentials.find_by_name(name)) {
+        match name.map(|name| self.credentials.find_by_name(None, name)) {
             Some(Some(credential)) => credential.explain(query),
             Some(None) => decide(false, "The credential for anonymous clients does not exist."),
             None if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),
@@ -144,26 +159,25 @@ impl Security {
     fn credential_of(
         &self,
         listener: &ListenerAccess,
+        tenant: Option<&str>,
         query: &AccessQuery<'_>,
     ) -> Option<Arc<Credential>> {
-        let client_id = query.client_id.to_owned();
-        let username = query.username.map(str::to_owned);
-        let by_both = username.clone().map(|username| {
-            let client_id = client_id.clone();
-            CredentialKey::Both { username, client_id }
-        });
         let scram = |hash: ScramHash| {
-            username.clone().map(|name| CredentialKey::Scram(name, hash.name().to_owned()))
+            Some(CredentialKey::Scram(query.username?.into(), hash.name().into()))
         };
+        let is_implied = tenant.is_some()
+            && listener.uses(BASIC)
+            && self.enabled_providers().check_tenant_passwords();
         let mut keys = Vec::new();
-        if self.uses_provider(listener, BASIC) {
-            let by_username = username.clone().map(CredentialKey::Username);
-            keys.extend([by_both, by_username, Some(CredentialKey::ClientId(client_id))]);
+        if is_implied || self.uses_provider(listener, BASIC) {
+            keys = CredentialKey::of_basic(query.client_id, query.username);
         }
         if self.uses_provider(listener, SCRAM) {
-            keys.extend([scram(ScramHash::Sha256), scram(ScramHash::Sha512)]);
+            keys.extend([ScramHash::Sha256, ScramHash::Sha512].into_iter().filter_map(scram));
         }
-        keys.into_iter().flatten().find_map(|key| self.credentials.find(&listener.realm, &key))
+        let mut found =
+            keys.iter().filter_map(|key| self.credentials.find(tenant, &listener.realm, key));
+        found.find(|it| listener.tenant_sources.expect_a_tenant() || !it.needs_named_tenant())
     }
 }
 
@@ -242,6 +256,7 @@ impl Rule {
         let single_rule = Rule { action: Action::Allow, ..self.clone() };
         let single_rule = AuthRules { rules: Some(vec![single_rule]), ..AuthRules::default() };
         let birth = sparkplug::birth_topic(query.topic).filter(|_| self.action == Action::Deny);
+        let birth = birth.as_deref();
         let birth = birth.map(|topic| single_rule.allows(&AccessQuery { topic, ..*query }));
         Ok(single_rule.allows(query)? || birth.transpose()? == Some(true))
     }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use sluice_mqtt::ReasonCode;
+use sluice_mqtt::mount::Mount;
 use sluice_telemetry::{Throttle, clock, metrics};
 
 use super::Security;
@@ -15,6 +16,7 @@ use super::identity::{AuthError, ConnectAttempt, Grant, Identity, PeerIdentity};
 use super::listener_access::{Anonymous, ListenerAccess};
 use super::provider_selection::EnabledProviders;
 use super::providers::{ANONYMOUS, AuthOutcome, BASIC, SCRAM, X509, database};
+use super::tenant_logins::responsible_tenant;
 
 static REJECTION_LOG: Throttle = Throttle::per_minute();
 static OVERLOAD_LOG: Throttle = Throttle::per_minute();
@@ -29,7 +31,33 @@ impl EnabledProviders {
 
     /// Whether the client is anonymous, or its provider is still enabled.
     pub fn still_accept(&self, grant: &Grant) -> bool {
-        grant.provider() == ANONYMOUS || self.contains(grant.provider())
+        grant.provider() == ANONYMOUS
+            || self.contains(grant.provider())
+            || (grant.provider() == BASIC
+                && grant.tenant().is_some()
+                && self.check_tenant_passwords())
+    }
+
+    /// Also without any provider, or a tenant's client would be anonymous, and see all tenants.
+    pub(super) fn check_tenant_passwords(&self) -> bool {
+        self.contains(BASIC) || !self.can_authenticate()
+    }
+}
+
+/// Why no provider has accepted a client.
+#[derive(Default)]
+struct Objections {
+    details: Vec<String>,
+    is_rejected: bool,
+    is_unavailable: bool,
+    is_unknown_user: bool,
+    database_outage: Option<String>,
+}
+
+impl Objections {
+    /// Whether no provider knows the client, or might know it.
+    fn is_stranger(&self) -> bool {
+        !self.is_rejected && !self.is_unavailable && self.database_outage.is_none()
     }
 }
 
@@ -40,22 +68,42 @@ impl Security {
         &self,
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Option<Arc<Grant>>, AuthError> {
-        self.check_blocked(attempt)?;
-        let admitted = self.authenticate(attempt).await;
-        let grant = admitted.inspect_err(|error| self.record_rejection(attempt, error))?;
-        if self.is_blocked_database_user(grant.as_deref()) {
-            return Err(AuthError::new(ReasonCode::Banned, "the client is blocked"));
-        }
-        Ok(grant)
+        let attempt = &self.with_named_tenant(attempt);
+        let admitted = async {
+            self.check_before_login(attempt)?;
+            let result = self.authenticate(attempt).await;
+            self.check_after_login(attempt, result.as_ref().ok().and_then(Option::as_deref))?;
+            result
+        };
+        admitted.await.map_err(|error| self.reject(attempt, error))
     }
 
-    pub(super) fn check_blocked(&self, attempt: &ConnectAttempt<'_>) -> Result<(), AuthError> {
-        let ConnectAttempt { client_id, username, peer, .. } = attempt;
-        if !self.is_blocked(client_id, *username, peer.address) {
-            return Ok(());
+    pub(super) fn check_before_login(&self, attempt: &ConnectAttempt<'_>) -> Result<(), AuthError> {
+        // Equal names in a tenant are not blocked, and the login may yet lead into one.
+        let is_certain = attempt.tenant.is_some() || self.tenants.is_empty();
+        let block =
+            self.block_of(self.global_id(attempt).as_str(), attempt.username, attempt.peer.address);
+        if block.is_some_and(|block| is_certain || block.is_of_address()) {
+            metrics::BLOCKED_REFUSED.inc();
+            return Err(AuthError::blocked());
         }
-        tracing::debug!(client = client_id, "rejecting blocked client");
-        Err(AuthError::new(ReasonCode::Banned, "the client is blocked"))
+        self.check_named_tenant(attempt)
+    }
+
+    pub(super) fn check_after_login(
+        &self,
+        attempt: &ConnectAttempt<'_>,
+        grant: Option<&Grant>,
+    ) -> Result<(), AuthError> {
+        let is_blocked = || {
+            let tenant = grant.map_or(attempt.tenant, Grant::tenant_name);
+            let client_id = self.global_id(&ConnectAttempt { tenant, ..*attempt });
+            self.is_blocked(client_id.as_str(), attempt.username, attempt.peer.address)
+        };
+        if (!self.tenants.is_empty() && is_blocked()) || self.is_blocked_database_user(grant) {
+            return Err(self.attribute(AuthError::blocked(), grant.and_then(Grant::tenant_name)));
+        }
+        Ok(())
     }
 
     /// Whether this client is blocked. If so, increments the `BLOCKED_REFUSED` metric.
@@ -65,7 +113,7 @@ impl Security {
         username: Option<&str>,
         address: Option<IpAddr>,
     ) -> bool {
-        let found = self.blocked.find(client_id, username, address, clock::wall_ms());
+        let found = self.block_of(client_id, username, address);
         if found.is_some() {
             metrics::BLOCKED_REFUSED.inc();
         }
@@ -78,50 +126,93 @@ impl Security {
     ) -> Result<Option<Arc<Grant>>, AuthError> {
         let providers = self.enabled_providers();
         let listener = self.config.listener(&attempt.peer.listener);
-        if !providers.apply_to(listener) {
+        let has_providers = providers.apply_to(listener);
+        let mut objections = Objections::default();
+        if let Some(grant) = self.ask_providers(&providers, attempt, &mut objections).await? {
+            return Ok(Some(grant));
+        }
+        let is_searched = attempt.tenant.is_some() && has_providers;
+        let mut candidates = if is_searched { Vec::new() } else { self.tenant_candidates(attempt) };
+        candidates.retain(|it| objections.is_stranger() || it.password_hash().is_some());
+        if !candidates.is_empty() {
+            let outcome = self.log_in_to_tenant(attempt, &candidates).await;
+            if let AuthOutcome::Success(identity, credential) =
+                outcome.map_err(|Busy| AuthError::busy())?
+            {
+                return self.grant(BASIC, *identity, attempt, credential).map(Some);
+            }
+            let detail =
+                format!("{BASIC}: wrong password, or the credentials of several tenants match");
+            // Only a credential that the operator has chosen can keep an anonymous client out.
+            if objections.is_stranger()
+                && (attempt.tenant.is_some() || candidates.iter().any(|it| !it.is_self_service()))
+            {
+                let error = AuthError::new(ReasonCode::BadUserNameOrPassword, detail);
+                return Err(self.attribute(error, responsible_tenant(&candidates)));
+            }
+            objections.details.push(detail);
+            objections.is_unknown_user = false;
+        }
+        if !has_providers {
             self.check_anonymous(attempt.peer)?;
             return self.anonymous_grant(listener, attempt);
         }
-        let mut details = Vec::new();
-        let mut is_unavailable = false;
-        let mut is_rejected = false;
-        let mut is_unknown_user = false;
+        // Check anonymous access last, because a client without a user name or password may match a
+        // credential that consists of the client ID alone.
+        if objections.is_stranger() && self.counts_as_anonymous(listener, attempt) {
+            return self.anonymous_grant(listener, attempt);
+        }
+        Err(self.refusal(attempt, objections).await)
+    }
+
+    async fn ask_providers(
+        &self,
+        providers: &EnabledProviders,
+        attempt: &ConnectAttempt<'_>,
+        objections: &mut Objections,
+    ) -> Result<Option<Arc<Grant>>, AuthError> {
+        let listener = self.config.listener(&attempt.peer.listener);
         for provider in providers.ordered.iter().filter(|provider| listener.uses(provider.name)) {
             let name = provider.name;
             let checks_hashes = name == BASIC || name == database::NAME;
             let outcome = provider.authenticate(attempt, self).await;
             match outcome.map_err(|Busy| AuthError::busy())? {
                 AuthOutcome::Success(identity, credential) => {
-                    return self.grant(name, *identity, attempt.client_id, credential).map(Some);
+                    return self.grant(name, *identity, attempt, credential).map(Some);
                 }
                 AuthOutcome::Failure(reason) => {
-                    details.push(format!("{name}: {reason}"));
+                    objections.details.push(format!("{name}: {reason}"));
                     // A definite rejection overrides an earlier provider that was unavailable.
-                    is_unavailable = false;
-                    is_rejected = true;
-                    is_unknown_user &= !checks_hashes;
+                    objections.is_unavailable = false;
+                    objections.is_rejected = true;
+                    objections.is_unknown_user &= !checks_hashes;
                     break;
                 }
                 // A later provider could call the right password wrong. Or it could accept the
                 // client with other rules, which would discard its queued messages.
                 AuthOutcome::Unavailable(reason) if name == database::NAME => {
-                    metrics::LOGIN_DATABASE_REFUSALS.inc();
-                    return Err(AuthError::database_outage(format!("{name}: {reason}")));
+                    objections.database_outage = Some(format!("{name}: {reason}"));
+                    break;
                 }
                 AuthOutcome::Unavailable(reason) => {
-                    is_unavailable = true;
-                    details.push(format!("{name}: {reason}"));
+                    objections.is_unavailable = true;
+                    objections.details.push(format!("{name}: {reason}"));
                 }
                 AuthOutcome::Skipped(reason) => {
-                    is_unknown_user |= checks_hashes;
-                    details.push(format!("{name}: {reason}"));
+                    objections.is_unknown_user |= checks_hashes;
+                    objections.details.push(format!("{name}: {reason}"));
                 }
             }
         }
-        // Check anonymous access last, because a client without a user name or password may match a
-        // credential that consists of the client ID alone.
-        if !is_rejected && !is_unavailable && self.counts_as_anonymous(listener, attempt) {
-            return self.anonymous_grant(listener, attempt);
+        Ok(None)
+    }
+
+    async fn refusal(&self, attempt: &ConnectAttempt<'_>, objections: Objections) -> AuthError {
+        let Objections { mut details, is_unavailable, is_unknown_user, database_outage, .. } =
+            objections;
+        if let Some(detail) = database_outage {
+            metrics::LOGIN_DATABASE_REFUSALS.inc();
+            return AuthError::database_outage(detail);
         }
         // The response time must not show whether a user name exists. For an unknown user, hash
         // the password all the same. Do this after trying the providers, so that it does
@@ -130,11 +221,10 @@ impl Security {
             && attempt.username.is_some()
             && let Some(password) = attempt.password
         {
-            let verified = self
-                .pool
-                .verify_unknown_user(Lane::Passwords, attempt.peer.address, password)
-                .await;
-            verified.map_err(|Busy| AuthError::busy())?;
+            let lane = self.lane(attempt.tenant, Lane::Passwords);
+            if self.pool.verify_unknown_user(lane, attempt.peer.address, password).await.is_err() {
+                return AuthError::busy();
+            }
         }
         let has_username_or_password = attempt.username.is_some() || attempt.password.is_some();
         let reason = match (is_unavailable, has_username_or_password) {
@@ -146,7 +236,7 @@ impl Security {
         if details.is_empty() {
             details.push("only SCRAM is enabled, and the client did not request it".into());
         }
-        Err(AuthError::new(reason, details.join("; ")))
+        AuthError::new(reason, details.join("; "))
     }
 
     pub(super) fn uses_provider(&self, listener: &ListenerAccess, name: &str) -> bool {
@@ -162,14 +252,14 @@ impl Security {
         if !listener.uses_username_as_client_id {
             return Ok(None);
         }
+        let attempt = &self.with_named_tenant(attempt);
         let cn = attempt.cn().filter(|_| self.uses_provider(listener, X509));
         if let Some(name) = cn.or(attempt.username).filter(|name| !name.is_empty()) {
             return Ok(Some(name.to_owned()));
         }
         let detail = "the listener uses the user name as the client ID, but the client has none";
         let error = AuthError::new(ReasonCode::NotAuthorized, detail);
-        self.record_rejection(attempt, &error);
-        Err(error)
+        Err(self.reject(attempt, error))
     }
 
     /// Whether a client that no provider has accepted or rejected may connect anonymously.
@@ -188,15 +278,17 @@ impl Security {
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Option<Arc<Grant>>, AuthError> {
         let Some(name) = listener.credential_for_anonymous(attempt.username) else {
-            return Ok(None);
+            let is_mounted = attempt.tenant.is_some() || listener.mount_point.is_some();
+            let grant = || self.grant(ANONYMOUS, Identity::from_attempt(attempt), attempt, None);
+            return is_mounted.then(grant).transpose();
         };
-        let credential = self.credentials.find_by_name(name).ok_or_else(|| {
+        let credential = self.credentials.find_by_name(None, name).ok_or_else(|| {
             let detail = format!("the credential {name:?} for anonymous clients does not exist");
             AuthError::new(ReasonCode::NotAuthorized, detail)
         })?;
         let identity =
             Identity { rules: credential.rules(attempt.cn()), ..Identity::from_attempt(attempt) };
-        self.grant(ANONYMOUS, identity, attempt.client_id, Some(credential)).map(Some)
+        self.grant(ANONYMOUS, identity, attempt, Some(credential)).map(Some)
     }
 
     /// Decides whether a client may connect while no authentication provider is enabled. By
@@ -232,11 +324,19 @@ impl Security {
         &self,
         provider: &'static str,
         mut identity: Identity,
-        client_id: &str,
+        attempt: &ConnectAttempt<'_>,
         credential: Option<Arc<Credential>>,
     ) -> Result<Arc<Grant>, AuthError> {
         let database_login = identity.database_login.take();
-        let grant = Grant::new(provider, identity, client_id, self.config.check_rewritten_topics)?;
+        if let Some(credential) = &credential {
+            identity.tenant = credential.tenant().map(str::to_owned);
+        }
+        let (tenant, checks_rewritten) =
+            (identity.tenant.clone(), self.config.check_rewritten_topics);
+        let grant = self
+            .membership(attempt, &identity)
+            .and_then(|it| Grant::new(provider, identity, attempt.client_id, it, checks_rewritten))
+            .map_err(|error| self.attribute(error, tenant.as_deref()))?;
         if let Some(login) = database_login {
             self.database_clients.push(&grant, login);
         }
@@ -251,7 +351,7 @@ impl Security {
     pub fn record_session_owner_mismatch(&self, attempt: &ConnectAttempt<'_>) {
         metrics::AUTHORIZATION_CONNECT.inc();
         let reason = "the session with this client ID belongs to another user";
-        self.record_rejection(attempt, &AuthError::new(ReasonCode::NotAuthorized, reason));
+        self.reject(attempt, AuthError::new(ReasonCode::NotAuthorized, reason));
     }
 
     /// Records that a client has closed its connection while [`Self::admit`] was waiting.
@@ -259,15 +359,27 @@ impl Security {
         metrics::AUTHENTICATION_BUSY.inc();
         let error =
             AuthError::new(ReasonCode::ServerBusy, "the client gave up waiting for authentication");
-        self.record_rejection(attempt, &error);
-        error
+        self.reject(&self.with_named_tenant(attempt), error)
     }
 
-    pub(super) fn record_rejection(&self, attempt: &ConnectAttempt<'_>, error: &AuthError) {
-        if self.config.record_unauthorized && !error.is_database_outage {
-            self.unauthorized.record(attempt, &error.detail, clock::wall_ms());
+    /// Records a refusal under the client's global ID.
+    pub(super) fn reject(&self, attempt: &ConnectAttempt<'_>, error: AuthError) -> AuthError {
+        let error = self.attribute(error, attempt.tenant);
+        let client = error
+            .tenant
+            .as_ref()
+            .map(Mount::tenant)
+            .unwrap_or_default()
+            .client_id(attempt.client_id);
+        let client = client.as_str();
+        if error.reason == ReasonCode::Banned {
+            tracing::debug!(client, "rejecting blocked client");
+            return error;
         }
-        let client = attempt.client_id;
+        if self.config.record_unauthorized && !error.is_database_outage {
+            let attempt = ConnectAttempt { client_id: client, ..*attempt };
+            self.unauthorized.record(&attempt, &error.detail, clock::wall_ms());
+        }
         let detail = &error.detail;
         // Overload has its own throttle, so that one device with a wrong password cannot hide it.
         let log =
@@ -277,5 +389,6 @@ impl Security {
         } else {
             tracing::debug!(client, detail, "client rejected");
         }
+        error
     }
 }

@@ -1,5 +1,7 @@
 //! Blocks clients by client ID, user name, IP address, or a regular expression for one of them.
 //! Blocks are checked before authentication, and also end existing connections.
+//!
+//! Blocks have global names: a tenant's user name is qualified in the same way as its client IDs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -69,6 +71,10 @@ impl Block {
             (BlockType::Regex, Some(_)) => blocklist_regex(&self.value).err(),
             (BlockType::ClientId | BlockType::Username | BlockType::IpAddress, _) => None,
         }
+    }
+
+    pub(super) fn is_of_address(&self) -> bool {
+        self.kind == BlockType::IpAddress || self.target == Some(MatchTarget::ByIpAddress)
     }
 
     pub fn has_expired(&self, now_ms: u64) -> bool {

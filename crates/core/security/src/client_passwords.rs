@@ -21,9 +21,10 @@ impl Security {
         self.keyed_hashes.set_key(key);
     }
 
-    /// Whether a provider that checks password hashes is enabled.
+    /// Whether a provider that checks password hashes is enabled, or tenants may have passwords.
     pub fn checks_passwords(&self) -> bool {
         [BASIC, database::NAME].iter().any(|name| self.enabled_providers().contains(name))
+            || !self.tenants.is_empty()
     }
 
     /// Returns the first of `candidates` that has this password, or requires none.
@@ -66,7 +67,7 @@ impl Security {
 
     /// The job itself records a correct password. Its work is thus not lost if the client gives up:
     /// the client's next attempt succeeds at once.
-    async fn check_and_learn(
+    pub(super) async fn check_and_learn(
         &self,
         address: Option<IpAddr>,
         credential: &Arc<Credential>,
@@ -75,6 +76,7 @@ impl Security {
         let check = credential.password_hash().and_then(|hash| self.pool.check(hash, password));
         let Some(check) = check else { return Ok(false) };
         let (keyed_hashes, tables) = (Arc::clone(&self.keyed_hashes), Arc::clone(&self.tables));
+        let lane = self.lane(credential.tenant(), Lane::Passwords);
         let credential = Arc::clone(credential);
         let job = move || {
             // Another client with the same credential may have been ahead in the queue.
@@ -87,12 +89,13 @@ impl Security {
             }
             is_correct
         };
-        self.pool.run(Lane::Passwords, address, job).await
+        self.pool.run(lane, address, job).await
     }
 
     /// Checks a password against the hash that the login database has just returned for `user`.
     pub(super) async fn check_database_password(
         &self,
+        lane: Lane,
         address: Option<IpAddr>,
         user: &str,
         hash: &str,
@@ -112,7 +115,7 @@ impl Security {
             }
             is_correct
         };
-        self.pool.run(Lane::Passwords, address, job).await
+        self.pool.run(lane, address, job).await
     }
 
     /// Returns the rows that store a credential. `password` is its plain password, if known.

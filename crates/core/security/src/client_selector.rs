@@ -5,13 +5,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sluice_mqtt::mount::Mount;
 use sluice_telemetry::{clock, metrics};
 
 use super::Security;
 use super::blocked::{Block, BlockList};
 use super::identity::Grant;
 use super::providers::{ANONYMOUS, database};
-use super::rules::{AuthRules, Permissions, PlaceholderValues};
+use super::rules::AuthRules;
+use super::self_service::is_simple;
 
 /// Selects the clients that meet any of these conditions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -25,6 +27,9 @@ pub struct ClientSelector {
     pub block: Option<Block>,
     /// No provider has checked the client.
     pub anonymous: bool,
+    /// Only this tenant's clients count, and `credentials` are its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 impl ClientSelector {
@@ -47,6 +52,14 @@ impl ClientMatcher {
         if let Some(block) = selector.block.take() {
             blocks.set(Arc::new(block));
         }
+        // A tenant must not have costly expressions compiled for each of its clients.
+        if let (Some(rules), Some(_)) = (&mut selector.rules, &selector.tenant) {
+            rules
+                .publish
+                .iter_mut()
+                .chain(&mut rules.subscribe)
+                .for_each(|list| list.retain(|text| is_simple(text)));
+        }
         Self { selector, blocks }
     }
 
@@ -59,21 +72,36 @@ impl ClientMatcher {
         address: Option<IpAddr>,
         grant: Option<&Grant>,
     ) -> bool {
-        let is_blocked = |name| self.blocks.find(client_id, name, address, 0).is_some();
+        let mount = grant.and_then(Grant::mount).unwrap_or(Mount::root());
+        if self.selector.tenant.as_deref().is_some_and(|name| Some(name) != mount.tenant_name()) {
+            return false;
+        }
+        let is_blocked = |name| {
+            self.blocks.find(client_id, global_user(mount, name).as_deref(), address, 0).is_some()
+        };
         is_blocked(username)
             || is_blocked(grant.and_then(Grant::username))
-            || self.blocks.find_spelling(grant.and_then(database_user), 0).is_some()
-            || grant.map_or(self.selector.anonymous, |grant| self.matches_grant(client_id, grant))
+            || self
+                .blocks
+                .find_spelling(global_user(mount, grant.and_then(database_user)).as_deref(), 0)
+                .is_some()
+            || grant.map_or(self.selector.anonymous, |grant| self.matches_grant(grant))
     }
 
-    fn matches_grant(&self, client_id: &str, grant: &Grant) -> bool {
-        let ClientSelector { credentials, rules, providers, anonymous, .. } = &self.selector;
-        let values = PlaceholderValues { client_id, username: grant.username(), cn: grant.cn() };
+    fn matches_grant(&self, grant: &Grant) -> bool {
+        let ClientSelector { credentials, rules, providers, anonymous, tenant, .. } =
+            &self.selector;
+        let credential =
+            grant.credential.lock().clone().filter(|it| it.tenant() == tenant.as_deref());
         providers.iter().any(|name| name == grant.provider())
             || (*anonymous && grant.provider() == ANONYMOUS)
-            || (grant.credential_name().is_some_and(|name| credentials.contains(&name))
-                && rules.as_ref().is_none_or(|rules| Permissions::compile(rules, &values).is_err()))
+            || (credential.is_some_and(|it| credentials.contains(&it.name))
+                && rules.as_ref().is_none_or(|rules| grant.compile(rules).is_err()))
     }
+}
+
+fn global_user(mount: &Mount, username: Option<&str>) -> Option<String> {
+    username.map(|name| mount.client_id(name).to_string())
 }
 
 fn database_user(grant: &Grant) -> Option<&str> {
@@ -82,23 +110,31 @@ fn database_user(grant: &Grant) -> Option<&str> {
 
 impl Security {
     /// The block of a user of the login database, whatever its case and its trailing spaces.
-    pub fn block_of_database_user(&self, username: Option<&str>) -> Option<Arc<Block>> {
-        self.blocked.find_spelling(username, clock::wall_ms())
+    pub fn block_of_database_user(
+        &self,
+        mount: &Mount,
+        username: Option<&str>,
+    ) -> Option<Arc<Block>> {
+        self.blocked.find_spelling(global_user(mount, username).as_deref(), clock::wall_ms())
     }
 
     /// Like [`Self::is_blocked`], for [`Self::block_of_database_user`].
     pub fn is_blocked_database_user(&self, grant: Option<&Grant>) -> bool {
-        let block = self.block_of_database_user(grant.and_then(database_user));
+        let mount = grant.and_then(Grant::mount).unwrap_or(Mount::root());
+        let block = self.block_of_database_user(mount, grant.and_then(database_user));
         block.inspect(|_| metrics::BLOCKED_REFUSED.inc()).is_some()
     }
 
-    /// The block that applies to a client. Unlike [`Self::is_blocked`], this counts no refusal.
+    /// The block that applies to a global client ID with its own user name.
+    /// Unlike [`Self::is_blocked`], this counts no refusal.
     pub fn block_of(
         &self,
         client_id: &str,
         username: Option<&str>,
         address: Option<IpAddr>,
     ) -> Option<Arc<Block>> {
-        self.blocked.find(client_id, username, address, clock::wall_ms())
+        let global =
+            self.tenants.of_client(client_id).and_then(|it| global_user(it.mount(), username));
+        self.blocked.find(client_id, global.as_deref().or(username), address, clock::wall_ms())
     }
 }

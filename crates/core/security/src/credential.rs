@@ -18,6 +18,10 @@ pub(crate) const ENTITY_BYTES: usize = 64 * KB;
 /// cluster's Kafka topics accept even if they were created for the smallest packets.
 const STORED_RULES_BYTES: usize = 440 * KB;
 
+/// A tenant's credentials are rows of the settings table. In the credentials table, a release without
+/// tenants would accept them for the whole broker.
+pub(super) const TENANT_ROW_PREFIX: &str = "tenant-credential/";
+
 /// Determines how messages for a client are stored: an application is a backend service whose queue
 /// can be much larger than that of a device. The client's credential sets the type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -48,9 +52,26 @@ pub struct Credential {
     /// The credential is valid only on listeners with the same realm, which is usually empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub realm: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenancy: Option<Tenancy>,
     /// Stored rows call this field `proof`.
     #[serde(rename = "proof")]
     pub value: CredentialValue,
+}
+
+/// The tenant of a credential.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenancy {
+    pub tenant: String,
+    /// The tenant, and not the operator, has chosen to which clients the credential applies. In a
+    /// request: the tenant asks for the change.
+    pub is_self_service: bool,
+}
+
+impl Tenancy {
+    pub fn by_operator(tenant: String) -> Self {
+        Self { tenant, is_self_service: false }
+    }
 }
 
 /// How a client proves its identity, and the topic rules that then apply to it.
@@ -157,6 +178,19 @@ pub enum CredentialKey {
     CnExpression(String),
 }
 
+impl CredentialKey {
+    /// The keys of the `MQTT_BASIC` credentials for a client, in the order in which they are tried.
+    pub(super) fn of_basic(client_id: &str, username: Option<&str>) -> Vec<Self> {
+        let with_user = |name: &str| {
+            [
+                Self::Both { username: name.into(), client_id: client_id.into() },
+                Self::Username(name.into()),
+            ]
+        };
+        username.into_iter().flat_map(with_user).chain([Self::ClientId(client_id.into())]).collect()
+    }
+}
+
 impl CredentialValue {
     /// All its topic rules. A certificate credential has one set for each keyword.
     pub(super) fn rule_sets(&self) -> Vec<&AuthRules> {
@@ -202,6 +236,22 @@ impl CredentialValue {
 impl Credential {
     pub fn key(&self) -> CredentialKey {
         self.value.key()
+    }
+
+    pub fn tenant(&self) -> Option<&str> {
+        self.tenancy.as_ref().map(|it| it.tenant.as_str())
+    }
+
+    pub(super) fn is_self_service(&self) -> bool {
+        self.tenancy.as_ref().is_some_and(|it| it.is_self_service)
+    }
+
+    /// Whether only clients that name its tenant can use it. Otherwise, a tenant could capture other
+    /// clients with a credential that has no secret, or enter the operator's private listeners.
+    pub fn needs_named_tenant(&self) -> bool {
+        let has_secret =
+            self.password_hash().is_some() || matches!(self.value, CredentialValue::Scram(_));
+        self.is_self_service() && !(has_secret && self.realm.is_empty())
     }
 
     /// Returns why the credential is invalid, or `None` if it is valid.
@@ -264,11 +314,15 @@ impl Credential {
     }
 
     pub(super) fn row(&self) -> Row {
-        Row { table: Table::Credentials, key: Self::row_key(&self.id), value: Some(self.encode()) }
+        Row { value: Some(self.encode()), ..self.tombstone() }
     }
 
-    pub(super) fn row_key(id: &str) -> Bytes {
-        Bytes::copy_from_slice(id.as_bytes())
+    pub(super) fn tombstone(&self) -> Row {
+        let (table, prefix) = match self.tenancy {
+            Some(_) => (Table::Settings, TENANT_ROW_PREFIX),
+            None => (Table::Credentials, ""),
+        };
+        Row { table, key: format!("{prefix}{}", self.id).into(), value: None }
     }
 
     pub(super) fn encode(&self) -> Bytes {

@@ -9,12 +9,13 @@ use sluice_storage::Row;
 
 use super::Security;
 use super::credential::{
-    Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name,
+    Basic, ClientType, Credential, CredentialKey, CredentialValue, Tenancy, default_name,
 };
 use super::hashing::hash_error;
-use super::management::{ManageError, check_password_length};
+use super::management::{CredentialDraft, ManageError, check_password_length};
 use super::open_access::OpenAccess;
 use super::rules::{AuthRules, Rule};
+use super::self_service;
 
 /// A credential with a client ID, a user name or both. If a credential with the same name exists,
 /// [`Security::import_credentials`] keeps the values of omitted fields, and
@@ -25,6 +26,7 @@ pub struct ImportedCredential {
     pub name: Option<String>,
     pub client_type: Option<ClientType>,
     pub realm: Option<String>,
+    pub tenancy: Option<Tenancy>,
     pub client_id: Option<String>,
     pub username: Option<String>,
     pub password: Option<ImportedPassword>,
@@ -83,6 +85,7 @@ pub struct CheckedCredential {
     pub index: usize,
     pub name: String,
     pub realm: String,
+    pub tenant: Option<String>,
     pub key: CredentialKey,
     pub open_access: Vec<OpenAccess>,
 }
@@ -131,7 +134,8 @@ impl Security {
         credentials: Vec<ImportedCredential>,
         check_only: bool,
     ) -> Result<ImportReport, ManageError> {
-        let _guard = self.writes.lock().await;
+        let author = credentials.first().and_then(|first| first.tenancy.as_ref());
+        let _guard = self.writes.lock_for(author).await;
         let mut checked = Vec::new();
         let on_valid = |index, change: &CredentialChange| {
             checked.extend(check_only.then(|| self.describe(index, change)));
@@ -148,6 +152,11 @@ impl Security {
             if !rows.is_empty() {
                 self.store(rows).await?;
                 self.apply_credential_changes().await;
+                let mut result = Ok(());
+                for change in &changes {
+                    result = result.and(self.undo_if_orphaned(&change.new).await);
+                }
+                result?;
             }
         }
         for change in changes {
@@ -199,11 +208,13 @@ impl Security {
         let mut changes: Vec<CredentialChange> = Vec::new();
         let mut position_by_name = HashMap::new();
         let mut keys = HashSet::new();
+        let mut added = 0;
         for (index, imported) in credentials.into_iter().enumerate() {
             match self.check_imported(imported, existing).await {
                 Ok(change) => {
                     on_valid(index, &change);
-                    let name = change.new.name.clone();
+                    let tenant = change.new.tenant().map(str::to_owned);
+                    let name = (tenant.clone(), change.new.name.clone());
                     let position = *position_by_name.entry(name).or_insert(changes.len());
                     let mut refuse = |error: &str| report.errors.push((index, error.to_owned()));
                     match changes.get_mut(position) {
@@ -217,7 +228,13 @@ impl Security {
                         }
                         Some(_) => refuse("an earlier credential has the same name"),
                         None => {
-                            if !keys.insert(change.key.clone()) {
+                            if change.old.is_none() && change.new.is_self_service() {
+                                added += 1;
+                                let count = self.credentials.count(tenant.as_deref()) + added;
+                                self_service::check_count(count)
+                                    .unwrap_or_else(|error| refuse(&error));
+                            }
+                            if !keys.insert((tenant, change.key.clone())) {
                                 refuse("an earlier credential is for the same client");
                             }
                             changes.push(change);
@@ -239,6 +256,7 @@ impl Security {
             index,
             name: new.name.clone(),
             realm: new.realm.clone(),
+            tenant: new.tenant().map(str::to_owned),
             key: key.clone(),
             open_access,
         }
@@ -249,9 +267,11 @@ impl Security {
         imported: ImportedCredential,
         existing: OnConflict,
     ) -> Result<CredentialChange, ManageError> {
-        let ImportedCredential { username, client_id, .. } = imported;
+        let ImportedCredential { username, client_id, tenancy, .. } = imported;
+        let tenant = tenancy.as_ref().map(|it| it.tenant.as_str());
+        self.check_tenant(tenant)?;
         let name = imported.name.unwrap_or_else(|| default_name(&username, &client_id));
-        let old = self.credentials.find_by_name(name.trim());
+        let old = self.credentials.find_by_name(tenant, name.trim());
         let merges = existing == OnConflict::Merge && old.is_some();
         let mut basic = match old.as_deref().map(|old| &old.value) {
             Some(CredentialValue::Basic(basic)) if merges => basic.clone(),
@@ -299,7 +319,10 @@ impl Security {
         let client_type = imported.client_type.or(old_type).unwrap_or_default();
         let value = CredentialValue::Basic(basic);
         let realm = imported.realm.or((!merges).then(String::new));
-        let new = self.checked_credential(old.as_deref(), &name, client_type, realm, value).await?;
+        let draft =
+            CredentialDraft { id: None, name, client_type, realm, tenancy, value, password };
+        let password = draft.password.clone();
+        let new = self.checked_credential(old.as_deref(), draft).await?;
         Ok(CredentialChange { old, key: (new.realm.clone(), new.key()), new, password })
     }
 

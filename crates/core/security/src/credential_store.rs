@@ -13,10 +13,14 @@ use sluice_telemetry::metrics;
 use tokio::sync::Notify;
 
 use super::changed_clients::ChangedClients;
-use super::credential::{Credential, CredentialKey, anchored_regex};
+use super::credential::{Credential, CredentialKey, TENANT_ROW_PREFIX, anchored_regex};
 use super::identity::Grant;
 
-/// All credentials. Their total number is not limited, because only administrators can add them.
+/// Tenants whose credentials are tried for a name if the client names no tenant. The clients of
+/// further tenants with that name must name theirs.
+const TENANTS_PER_NAME: usize = 8;
+
+/// All credentials. The operator can add any number, and `self_service.rs` limits tenants.
 #[derive(Debug, Default)]
 pub(super) struct CredentialStore {
     inner: RwLock<Inner>,
@@ -37,6 +41,15 @@ pub(super) struct CredentialStore {
 #[derive(Debug, Default)]
 struct Inner {
     by_id: BTreeMap<Arc<str>, Arc<Credential>>,
+    operator: Directory,
+    tenants: HashMap<String, Directory, ahash::RandomState>,
+    /// The credentials of all tenants, except those that [need](Credential::needs_named_tenant) the
+    /// tenant's name.
+    unnamed: Directory,
+}
+
+#[derive(Debug, Default)]
+struct Directory {
     by_key: Index<CredentialKey>,
     by_name: Index<String>,
     /// Sorted by [`RegexCredential::rank`].
@@ -91,27 +104,58 @@ impl RegexCredential {
 }
 
 impl Inner {
+    fn directory(&self, tenant: Option<&str>) -> Option<&Directory> {
+        tenant.map_or(Some(&self.operator), |name| self.tenants.get(name))
+    }
+
+    /// Changes each directory in which the credential belongs.
+    fn update(&mut self, credential: &Credential, change: impl Fn(&mut Directory)) {
+        let Some(tenant) = credential.tenant() else { return change(&mut self.operator) };
+        let directory = self.tenants.entry(tenant.to_owned()).or_default();
+        change(directory);
+        if directory.by_name.is_empty() {
+            self.tenants.remove(tenant);
+        }
+        if !credential.needs_named_tenant() {
+            change(&mut self.unnamed);
+        }
+    }
+
     fn remove(&mut self, id: &str) -> Option<Arc<Credential>> {
         let old = self.by_id.remove(id)?;
-        remove_from(&mut self.by_key, &old.key(), id);
-        remove_from(&mut self.by_name, &old.name, id);
-        self.expressions.retain(|expression| *expression.credential.id != *id);
+        self.update(&old, |directory| directory.remove(&old));
         Some(old)
     }
 
     fn insert(&mut self, credential: Arc<Credential>) {
+        self.update(&credential, |directory| directory.insert(&credential));
+        self.by_id.insert(Arc::clone(&credential.id), credential);
+    }
+}
+
+impl Directory {
+    fn find(&self, realm: &str, key: &CredentialKey) -> impl Iterator<Item = Arc<Credential>> {
+        self.by_key.get(key).into_iter().flatten().filter(move |it| it.realm == realm).cloned()
+    }
+
+    fn remove(&mut self, old: &Credential) {
+        remove_from(&mut self.by_key, &old.key(), &old.id);
+        remove_from(&mut self.by_name, &old.name, &old.id);
+        self.expressions.retain(|expression| expression.credential.id != old.id);
+    }
+
+    fn insert(&mut self, credential: &Arc<Credential>) {
         let key = credential.key();
         if let CredentialKey::CnExpression(pattern) = &key {
-            let credential = Arc::clone(&credential);
+            let credential = Arc::clone(credential);
             let pattern = pattern.clone();
             let compiled = OnceLock::new();
             let new = Arc::new(RegexCredential { credential, pattern, compiled });
             let position = self.expressions.partition_point(|other| other.rank() < new.rank());
             self.expressions.insert(position, new);
         }
-        add_to(&mut self.by_key, key, &credential);
-        add_to(&mut self.by_name, credential.name.clone(), &credential);
-        self.by_id.insert(Arc::clone(&credential.id), credential);
+        add_to(&mut self.by_key, key, credential);
+        add_to(&mut self.by_name, credential.name.clone(), credential);
     }
 }
 
@@ -119,6 +163,20 @@ impl CredentialStore {
     /// Loads a stored row.
     pub(super) fn load(&self, value: &[u8]) -> Result<(), StorageError> {
         self.set(Arc::new(Credential::decode(value)?));
+        Ok(())
+    }
+
+    /// Applies a row of the settings table. Ignores rows that belong to other components.
+    pub(super) fn apply_setting(
+        &self,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), StorageError> {
+        match (key.strip_prefix(TENANT_ROW_PREFIX.as_bytes()), value) {
+            (Some(_), Some(value)) => self.load(value)?,
+            (Some(id), None) => self.remove(&String::from_utf8_lossy(id)),
+            (None, _) => {}
+        }
         Ok(())
     }
 
@@ -152,26 +210,67 @@ impl CredentialStore {
     }
 
     /// Returns the credential with this realm and key. If several have them, returns the oldest.
-    pub(super) fn find(&self, realm: &str, key: &CredentialKey) -> Option<Arc<Credential>> {
-        self.inner.read().by_key.get(key)?.iter().find(|found| found.realm == realm).cloned()
+    pub(super) fn find(
+        &self,
+        tenant: Option<&str>,
+        realm: &str,
+        key: &CredentialKey,
+    ) -> Option<Arc<Credential>> {
+        self.inner.read().directory(tenant)?.find(realm, key).next()
     }
 
-    pub(super) fn find_by_name(&self, name: &str) -> Option<Arc<Credential>> {
-        self.inner.read().by_name.get(name).and_then(|found| found.first()).cloned()
+    /// The oldest credentials of tenants for a client that names no tenant.
+    pub(super) fn find_in_tenants(&self, realm: &str, key: &CredentialKey) -> Vec<Arc<Credential>> {
+        self.inner.read().unnamed.find(realm, key).take(TENANTS_PER_NAME).collect()
     }
 
-    /// Returns the credential whose regular expression matches the common name. If several match,
-    /// [`RegexCredential::rank`] decides.
-    pub(super) fn find_by_cn_regex(&self, realm: &str, cn: &str) -> Option<Arc<Credential>> {
-        // Clone the list, so that matching does not hold the lock.
-        let expressions = self.inner.read().expressions.clone();
-        let mut in_realm = expressions.iter().filter(|found| found.credential.realm == realm);
-        let found = in_realm.find(|expression| expression.matches(cn));
-        found.map(|expression| Arc::clone(&expression.credential))
+    pub(super) fn find_by_name(&self, tenant: Option<&str>, name: &str) -> Option<Arc<Credential>> {
+        self.inner.read().directory(tenant)?.by_name.get(name)?.first().cloned()
     }
 
-    pub(super) fn expression_count(&self) -> usize {
-        self.inner.read().expressions.len()
+    /// Returns the credential with this common name, or else the matching regular expression with the
+    /// best [`RegexCredential::rank`]. `or_unnamed` adds those of [`Self::find_in_tenants`].
+    pub(super) fn find_by_cn(
+        &self,
+        tenant: Option<&str>,
+        or_unnamed: bool,
+        realm: &str,
+        cn: &str,
+    ) -> Option<Arc<Credential>> {
+        let (key, inner) = (CredentialKey::Cn(cn.into()), self.inner.read());
+        let directories = [inner.directory(tenant), or_unnamed.then_some(&inner.unnamed)];
+        if let Some(exact) = directories.iter().flatten().find_map(|it| it.find(realm, &key).next())
+        {
+            return Some(exact);
+        }
+        // Clone the lists, so that matching does not hold the lock.
+        let lists = directories.map(|directory| directory.map(|it| it.expressions.clone()));
+        drop(inner);
+        let matches = |it: &&Arc<RegexCredential>| it.credential.realm == realm && it.matches(cn);
+        let found = lists.iter().flatten().filter_map(|list| list.iter().find(matches));
+        found.min_by(|a, b| a.rank().cmp(&b.rank())).map(|it| Arc::clone(&it.credential))
+    }
+
+    /// Without a tenant: all that the operator has created.
+    pub(super) fn expression_count(&self, tenant: Option<&str>) -> usize {
+        let inner = self.inner.read();
+        let for_tenants = if tenant.is_none() { inner.unnamed.expressions.len() } else { 0 };
+        inner.directory(tenant).map_or(0, |it| it.expressions.len()) + for_tenants
+    }
+
+    pub(super) fn count(&self, tenant: Option<&str>) -> usize {
+        self.inner.read().directory(tenant).map_or(0, |it| it.by_name.len())
+    }
+
+    pub(super) fn all_of(&self, tenant: Option<&str>) -> Vec<Arc<Credential>> {
+        let inner = self.inner.read();
+        inner
+            .directory(tenant)
+            .into_iter()
+            .flat_map(|it| it.by_name.values())
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     /// Returns all credentials, sorted by ID.
@@ -212,7 +311,8 @@ impl CredentialStore {
                 }
                 grants
             };
-            affects_connections |= !grants.is_empty();
+            // A tenant must not cause a pass over all connections. The periodic check ends its own.
+            affects_connections |= grants.iter().any(|grant| grant.tenant().is_none());
             for grant in grants {
                 self.update(&grant);
                 self.changed_clients.add(&grant.client_id);
@@ -262,7 +362,7 @@ impl TableObserver for CredentialStore {
 #[cfg(test)]
 mod tests {
     use super::super::credential::{Basic, Certificate, ClientType, CredentialValue};
-    use super::super::identity::Identity;
+    use super::super::identity::{Identity, Membership};
     use super::super::rules::AuthRules;
     use super::*;
 
@@ -276,6 +376,7 @@ mod tests {
             created_ms: 0,
             client_type: ClientType::Device,
             realm: String::new(),
+            tenancy: None,
             value: CredentialValue::Basic(Basic {
                 client_id: None,
                 username: Some("u".into()),
@@ -295,8 +396,10 @@ mod tests {
             owner: None,
             expires_at_ms: None,
             database_login: None,
+            tenant: None,
         };
-        Grant::new("MQTT_BASIC", identity, "c", true).expect("the rules are valid")
+        Grant::new("MQTT_BASIC", identity, "c", Membership::default(), true)
+            .expect("the rules are valid")
     }
 
     /// TBMQ-195: `apply_changes` returns only after a change has reached all connections, even if
@@ -334,14 +437,14 @@ mod tests {
                 created_ms,
                 client_type,
                 realm: String::new(),
+                tenancy: None,
                 value,
             })
         });
         credentials.set(Arc::clone(&first));
         for edited in [&second, &first, &second] {
             credentials.set(Arc::clone(edited));
-            let exact = credentials.find("", &CredentialKey::Cn("guest-1".into()));
-            let found = exact.or_else(|| credentials.find_by_cn_regex("", "guest-1"));
+            let found = credentials.find_by_cn(None, true, "", "guest-1");
             assert_eq!(found.as_ref(), Some(&first));
         }
     }

@@ -4,13 +4,14 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use serde::Deserialize;
+use sluice_mqtt::mount::TenantName;
 use sluice_settings::parse_yaml;
 use sluice_user_files::read_text;
 
 use super::Config;
 use super::credential::{
     Basic, ClientType, Credential, CredentialKey, CredentialValue, ENTITY_BYTES, Scram, ScramHash,
-    default_name, new_id,
+    Tenancy, default_name, new_id,
 };
 use super::definition::{Field, Object, RulesDefinition};
 use super::management::{CredentialDraft, check_password_length};
@@ -20,8 +21,8 @@ use super::open_access::OpenAccess;
 const MAX_FILE_BYTES: u64 = 1024 * ENTITY_BYTES as u64;
 
 /// The fields without which an entry allows more, in lower case.
-const RESTRICTIONS: [&str; 6] =
-    ["authrules", "clientid", "operation", "password", "realm", "username"];
+const RESTRICTIONS: [&str; 7] =
+    ["authrules", "clientid", "operation", "password", "realm", "tenant", "username"];
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -36,6 +37,7 @@ struct FileEntry {
     client_type: ClientType,
     credentials_type: CredentialsType,
     realm: Field<String>,
+    tenant: Field<String>,
     client_id: Field<String>,
     user_name: Field<String>,
     password: Field<String>,
@@ -89,14 +91,16 @@ fn has(draft: &CredentialDraft, open: OpenAccess) -> bool {
 #[derive(Default)]
 struct Drafts {
     list: Vec<CredentialDraft>,
-    position_by_key: HashMap<(Option<String>, CredentialKey), usize>,
-    names: HashSet<String>,
+    /// By tenant, realm and key.
+    position_by_key: HashMap<(Option<String>, Option<String>, CredentialKey), usize>,
+    names: HashSet<(Option<String>, String)>,
 }
 
 impl Drafts {
     fn add(&mut self, draft: CredentialDraft) -> Result<(), String> {
         let name = draft.name.clone();
-        let key = (draft.realm.clone(), draft.value.key());
+        let tenant = draft.tenant().map(str::to_owned);
+        let key = (tenant.clone(), draft.realm.clone(), draft.value.key());
         let position = *self.position_by_key.entry(key).or_insert(self.list.len());
         if let Some(earlier) = self.list.get_mut(position) {
             let is_new = |open: &OpenAccess| has(&draft, *open) && !has(earlier, *open);
@@ -107,13 +111,13 @@ impl Drafts {
                     open.text()
                 ));
             }
-            self.names.remove(&earlier.name);
+            self.names.remove(&(tenant.clone(), earlier.name.clone()));
             *earlier = draft;
         } else {
             self.list.push(draft);
         }
-        match self.names.replace(name) {
-            Some(name) => Err(format!("an earlier entry also has the name {name:?}")),
+        match self.names.replace((tenant, name)) {
+            Some((_, name)) => Err(format!("an earlier entry also has the name {name:?}")),
             None => Ok(()),
         }
     }
@@ -124,6 +128,9 @@ impl FileEntry {
         let hint = |error| format!("{error}; quote a value that starts with `#`, `!` or `&`");
         let realm =
             self.realm.not_empty("realm").map_err(hint)?.map(|realm| realm.trim().to_owned());
+        let tenant = self.tenant.not_empty("tenant").map_err(hint)?;
+        tenant.as_deref().map(TenantName::new).transpose().map_err(|error| error.to_string())?;
+        let tenancy = tenant.map(Tenancy::by_operator);
         let client_id = self.client_id.not_empty("clientId").map_err(hint)?;
         let username = self.user_name.not_empty("userName").map_err(hint)?;
         let password = self.password.not_empty("password").map_err(hint)?;
@@ -153,14 +160,22 @@ impl FileEntry {
         let (name, client_type) = (name.trim().to_owned(), self.client_type);
         let realm = realm.unwrap_or_default();
         let credential =
-            Credential { id: new_id(), name, created_ms: 0, client_type, realm, value };
+            Credential { id: new_id(), name, created_ms: 0, client_type, realm, tenancy, value };
         if let Some(reason) = credential.invalid_reason() {
             return Err(reason);
         }
-        let Credential { name, realm, value, .. } = credential;
+        let Credential { name, realm, tenancy, value, .. } = credential;
         // An omitted password becomes an empty one, which removes the stored password.
         let password = Some(password.unwrap_or_default());
-        Ok(CredentialDraft { id: None, name, client_type, realm: Some(realm), value, password })
+        Ok(CredentialDraft {
+            id: None,
+            name,
+            client_type,
+            realm: Some(realm),
+            tenancy,
+            value,
+            password,
+        })
     }
 }
 

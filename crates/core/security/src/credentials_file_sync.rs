@@ -21,7 +21,7 @@ use super::credential::{Credential, CredentialValue};
 use super::durable_put::put_cache_rows;
 use super::hashing::{Busy, Lane};
 use super::json_row::{decode, encode};
-use super::keyed_hashes::{self, Lookup};
+use super::keyed_hashes::Lookup;
 use super::management::{CredentialDraft, ManageError};
 use super::{Security, SecurityError, credentials_file};
 
@@ -104,7 +104,11 @@ impl Security {
     }
 
     fn stored_for(&self, Entry { draft, .. }: &Entry) -> Option<Arc<Credential>> {
-        self.credentials.find(draft.realm.as_deref().unwrap_or_default(), &draft.value.key())
+        self.credentials.find(
+            draft.tenant(),
+            draft.realm.as_deref().unwrap_or_default(),
+            &draft.value.key(),
+        )
     }
 
     /// The IDs of the credentials that came from the file, and no longer have an entry.
@@ -122,7 +126,7 @@ impl Security {
         for entry in entries {
             let name = &entry.draft.name;
             replaced.extend(self.stored_for(entry).map(|stored| Arc::clone(&stored.id)));
-            let holder = self.credentials.find_by_name(name);
+            let holder = self.credentials.find_by_name(entry.draft.tenant(), name);
             if holder.is_some_and(|holder| !replaced.contains(&holder.id)) {
                 return Err(format!("entry {name:?}: another credential has the same name"));
             }
@@ -131,12 +135,9 @@ impl Security {
     }
 
     async fn delete_removed(&self, removed: &HashSet<Arc<str>>) -> Result<(), ManageError> {
-        for id in removed {
-            let row = Row { table: Table::Credentials, key: Credential::row_key(id), value: None };
-            self.store(vec![row, keyed_hashes::tombstone(id)]).await?;
-            self.file_credentials.lock().remove(id);
-        }
-        self.apply_credential_changes().await;
+        let stored: Vec<_> = removed.iter().filter_map(|id| self.credentials.get(id)).collect();
+        self.delete_credentials(&stored).await?;
+        self.file_credentials.lock().retain(|id| !removed.contains(id));
         Ok(())
     }
 

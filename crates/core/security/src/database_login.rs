@@ -18,6 +18,7 @@ pub(crate) struct Login {
     pub(crate) username: Option<Box<str>>,
     pub(crate) cn: Option<Box<str>>,
     pub(crate) address: Option<IpAddr>,
+    pub(crate) tenant: Option<Box<str>>,
     /// `None`: no password was checked.
     pub(crate) row: Option<AcceptedRow>,
 }
@@ -41,6 +42,7 @@ impl Login {
             username: username.map(Box::from),
             cn: cn.map(Box::from),
             address: address.map(|address| address.to_canonical()),
+            tenant: None,
             row: None,
         }
     }

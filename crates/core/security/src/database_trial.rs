@@ -18,6 +18,7 @@ use super::rules::AuthRules;
 /// The values that a client would connect with.
 #[derive(Clone, Copy, Default)]
 pub struct TrialClient<'a> {
+    /// The global ID.
     pub client_id: &'a str,
     pub username: Option<&'a str>,
     /// `None`: the password is not checked.
@@ -79,11 +80,16 @@ impl Security {
         let mut answers: Vec<DatabaseAnswer> = Vec::new();
         let Some(provider) = self.database_provider() else { return Ok(answers) };
         let trial = DatabaseTrial { security: self, provider };
+        let mount = self.mount_of(client.client_id);
         for listener in self.config.listeners.values() {
             let replacement = client.username.filter(|_| listener.uses_username_as_client_id);
-            let client_id = replacement.unwrap_or(client.client_id);
+            let client_id =
+                replacement.or(mount.own_client_id(client.client_id)).unwrap_or_default();
             if listener.uses(NAME) && answers.iter().all(|known| known.client_id != client_id) {
-                answers.push(trial.look_up(TrialClient { client_id, ..client }).await?);
+                let global = mount.client_id(client_id);
+                answers.push(
+                    trial.look_up(TrialClient { client_id: global.as_str(), ..client }).await?,
+                );
             }
         }
         Ok(answers)
@@ -101,7 +107,10 @@ impl DatabaseTrial<'_> {
         let certificate = common_name.map(|name| Arc::new(ClientCertificate::named(name)));
         let peer = &PeerIdentity { address, certificate, ..PeerIdentity::default() };
         let password = password.map(str::as_bytes);
-        let attempt = ConnectAttempt { client_id, username, password, peer };
+        let mount = self.security.mount_of(client_id);
+        let client_id = mount.own_client_id(client_id).unwrap_or(client_id);
+        let attempt =
+            ConnectAttempt { client_id, username, password, peer, tenant: mount.tenant_name() };
         let database = self.provider.database().await;
         let database = database.ok_or_else(|| ManageError::Invalid(UNUSABLE.into()))?;
         let trial = database.trial(&attempt, password.is_some(), self.security).await;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use sluice_mqtt::mount::Mount;
 use sluice_storage::facts::Cancellation;
 use sluice_telemetry::{metrics, task};
 use tokio::runtime::Handle;
@@ -39,6 +40,9 @@ pub struct DelayedSender {
     /// The topic that the sender used, if a rule has rewritten it.
     #[serde(skip_serializing_if = "Option::is_none")]
     replaced_topic: Option<String>,
+    /// That of the sender's listener. A tenant follows from the client ID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mount_point: Option<String>,
 }
 
 impl DelayedSender {
@@ -49,6 +53,7 @@ impl DelayedSender {
         replaced_topic: Option<&str>,
     ) -> Bytes {
         let credential = grant.and_then(|grant| grant.credential.lock().clone());
+        let prefix = grant.and_then(Grant::mount).filter(|mount| mount.tenant_name().is_none());
         encode(&Self {
             credential: credential.map(|credential| Arc::clone(&credential.id)),
             is_from_database: grant.is_some_and(|grant| grant.provider() == database::NAME),
@@ -57,15 +62,25 @@ impl DelayedSender {
             cn: grant.and_then(Grant::cn).map(str::to_owned),
             address,
             replaced_topic: replaced_topic.map(str::to_owned),
+            mount_point: prefix.map(|mount| mount.topic_prefix().to_owned()),
         })
     }
 
     /// `None`: there is no answer. All senders that are due together share one timeout, which counts
     /// from `started`, because the messages of other clients wait meanwhile.
-    fn look_up(&self, security: &Security, client_id: &str, started: Instant) -> Option<Standing> {
+    fn look_up(
+        &self,
+        security: &Security,
+        tenant: Option<&str>,
+        client_id: &str,
+        started: Instant,
+    ) -> Option<Standing> {
         let provider = security.database_provider()?;
         let (username, cn) = (self.username.as_deref(), self.cn.as_deref());
-        let login = Login::unverified(client_id, username, cn, self.address);
+        let login = Login {
+            tenant: tenant.map(Box::from),
+            ..Login::unverified(client_id, username, cn, self.address)
+        };
         // A shutdown cancels a task, whereas a timer on this thread would panic.
         let query = task::spawn("sender lookup", async move {
             let database =
@@ -95,11 +110,13 @@ impl DelayedSender {
         if is_blocked(username) || is_blocked(self.unverified_username.as_deref()) {
             return Err(Cancellation::Blocked);
         }
+        let mount = security.mount_of(client_id);
+        let client_id = mount.own_client_id(client_id).unwrap_or(client_id);
         let rules = if self.is_from_database {
-            if security.block_of_database_user(username).is_some() {
+            if security.block_of_database_user(&mount, username).is_some() {
                 return Err(Cancellation::Blocked);
             }
-            match self.look_up(security, client_id, started) {
+            match self.look_up(security, mount.tenant_name(), client_id, started) {
                 Some(Standing::Valid(rules)) => rules,
                 Some(Standing::Deleted) => return Err(Cancellation::CredentialDeleted),
                 Some(Standing::PasswordChanged) | None => return Ok(None),
@@ -139,6 +156,9 @@ impl<'a> SenderCheck<'a> {
         let mut sender: DelayedSender =
             sender.and_then(|value| decode(value, "sender").ok()).unwrap_or_default();
         let replaced = sender.replaced_topic.take();
+        let prefix = sender.mount_point.as_deref().and_then(|text| Mount::prefix(text).ok());
+        let mount = prefix.unwrap_or_else(|| self.security.mount_of(client_id));
+        let topic = mount.own_topic(topic).unwrap_or(topic);
         let known = self.known.entry((client_id.to_owned(), sender));
         let (security, started) = (self.security, self.started);
         match known.or_insert_with_key(|(_, it)| it.permissions(security, client_id, started)) {

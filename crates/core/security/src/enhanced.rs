@@ -26,22 +26,47 @@ impl Security {
             let detail = "the authentication method is not supported";
             return Err(AuthError::new(ReasonCode::BadAuthenticationMethod, detail));
         };
-        self.check_blocked(attempt)?;
         let Some(first) = data.and_then(ClientFirst::parse) else {
             return Err(self.reject_scram(attempt, "SCRAM: invalid first message"));
         };
-        // The SCRAM user name can differ from the one in CONNECT, which was checked above.
-        if self.is_blocked(attempt.client_id, Some(&first.username), attempt.peer.address) {
-            return Err(AuthError::new(ReasonCode::Banned, "the client is blocked"));
+        let [attempt, login] = &self.scram_attempts(attempt, &first.username);
+        for names in [login, attempt] {
+            self.check_before_login(names).map_err(|error| self.reject(names, error))?;
         }
-        let key = CredentialKey::Scram(first.username.clone(), hash.name().into());
-        let credential = self.credentials.find(&listener.realm, &key);
+        if attempt.tenant != login.tenant {
+            return Err(
+                self.reject_scram(attempt, "SCRAM: the two user names have different tenants")
+            );
+        }
+        let username = login.username.unwrap_or_default();
+        let (realm, key) =
+            (&listener.realm, &CredentialKey::Scram(username.into(), hash.name().into()));
+        let mut credential =
+            self.credential_owners(login).find_map(|it| self.credentials.find(it, realm, key));
+        // The challenge has room for one salt, so the password cannot choose between tenants.
+        if credential.is_none() && login.tenant.is_none() {
+            credential = self.credentials.find_in_tenants(realm, key).into_iter().next();
+        }
         // For an unknown user, the exchange derives a fake salt from this secret, so that the
         // challenge does not show which users exist.
         let Some(secret) = self.installation_key() else {
             return Err(AuthError::new(ReasonCode::ServerUnavailable, "the broker is starting"));
         };
+        // Like real salts, fake ones differ between tenants.
+        let secret = [&*secret, login.tenant.unwrap_or_default().as_bytes()].concat();
         Ok(ScramExchange::begin(hash, &first, credential, &secret))
+    }
+
+    /// The attempt with the user name of CONNECT, and with that of the exchange, which can differ.
+    /// Either can name the tenant.
+    fn scram_attempts<'a>(
+        &'a self,
+        attempt: &ConnectAttempt<'a>,
+        username: &'a str,
+    ) -> [ConnectAttempt<'a>; 2] {
+        let attempt = self.with_named_tenant(attempt);
+        let login = self.with_named_tenant(&ConnectAttempt { username: Some(username), ..attempt });
+        [ConnectAttempt { tenant: attempt.tenant.or(login.tenant), ..attempt }, login]
     }
 
     /// Completes the exchange. Returns the grant, and the data that authenticates the server to the
@@ -54,10 +79,14 @@ impl Security {
         attempt: &ConnectAttempt<'_>,
         current_grant: Option<&Arc<Grant>>,
     ) -> Result<(Arc<Grant>, Vec<u8>), AuthError> {
+        let [attempt, login] = &self.scram_attempts(attempt, &exchange.username);
         let finished = exchange.finish(data.unwrap_or_default());
         let (credential, data) = finished.map_err(|error| self.reject_scram(attempt, &error))?;
-        let username = &exchange.username;
-        if current_grant.is_some_and(|grant| grant.username() != Some(username)) {
+        let (username, tenant) =
+            (login.username.unwrap_or_default(), credential.tenant().or(login.tenant));
+        if current_grant.is_some_and(|grant| {
+            grant.username() != Some(username) || grant.tenant_name() != tenant
+        }) {
             return Err(
                 self.reject_scram(attempt, "SCRAM: re-authentication must use the same user name")
             );
@@ -66,18 +95,20 @@ impl Security {
             Some(grant) => Arc::clone(grant),
             None => {
                 let identity = identity(&credential, username, attempt);
-                self.grant(SCRAM, identity, attempt.client_id, Some(credential))?
+                self.grant(SCRAM, identity, login, Some(credential))
+                    .map_err(|error| self.reject(login, error))?
             }
         };
+        for names in [login, attempt] {
+            self.check_after_login(names, Some(&grant))?;
+        }
         metrics::SCRAM_SUCCESS.inc();
         Ok((grant, data))
     }
 
     fn reject_scram(&self, attempt: &ConnectAttempt<'_>, reason: &str) -> AuthError {
         metrics::SCRAM_FAILURE.inc();
-        let error = AuthError::new(ReasonCode::NotAuthorized, reason);
-        self.record_rejection(attempt, &error);
-        error
+        self.reject(attempt, AuthError::new(ReasonCode::NotAuthorized, reason))
     }
 }
 

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
+use sluice_mqtt::mount::{Mount, TenantName};
 use sluice_mqtt::{QoS, ReasonCode, is_client_event};
 use sluice_telemetry::ListenerId;
+use sluice_tenants::Tenant;
 use sluice_tls::Certificate;
 
 use super::credential::{ClientType, Credential};
@@ -29,6 +31,8 @@ pub struct PeerIdentity {
     pub secure: bool,
     /// `None`: there is no verified client certificate, or its chain contains no common name.
     pub certificate: Option<Arc<ClientCertificate>>,
+    /// The host name that the client has requested with TLS (SNI), in lower case.
+    pub server_name: Option<Box<str>>,
 }
 
 /// The session owner (see [`Identity::owner`]) if only the client ID was verified.
@@ -45,12 +49,15 @@ pub fn owner_of_certificate(cn: &str) -> String {
 }
 
 /// The common names in a client's verified certificate chain.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientCertificate {
     /// The common names of the client's certificate, then of the other certificates in the chain.
     pub common_names: Vec<String>,
     /// The first common name of the client's own certificate, if it has one.
     own_name: Option<String>,
+    /// The fields O and OU of the client's own certificate.
+    pub(super) organizations: Vec<String>,
+    pub(super) units: Vec<String>,
 }
 
 impl ClientCertificate {
@@ -59,28 +66,38 @@ impl ClientCertificate {
     pub fn of_chain(chain: &[Vec<u8>]) -> Option<Self> {
         let mut common_names: Vec<String> = Vec::new();
         let mut own_name = None;
+        let (mut organizations, mut units) = (Vec::new(), Vec::new());
         for (index, certificate) in chain.iter().enumerate() {
             let Some(certificate) = Certificate::parse(certificate) else { continue };
             common_names.extend(certificate.common_names().into_iter().map(str::to_owned));
             if index == 0 {
                 own_name = common_names.first().filter(|name| !name.is_empty()).cloned();
+                organizations.extend(certificate.organizations().into_iter().map(str::to_owned));
+                units.extend(certificate.organizational_units().into_iter().map(str::to_owned));
             }
         }
-        (!common_names.is_empty()).then_some(Self { common_names, own_name })
+        (!common_names.is_empty()).then_some(Self { common_names, own_name, organizations, units })
     }
 
     pub(super) fn named(common_name: &str) -> Self {
-        Self { common_names: vec![common_name.to_owned()], own_name: Some(common_name.to_owned()) }
+        Self {
+            common_names: vec![common_name.to_owned()],
+            own_name: Some(common_name.to_owned()),
+            ..Self::default()
+        }
     }
 }
 
 /// The data of a CONNECT that is used for authentication.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectAttempt<'a> {
+    /// The client's own ID, without its tenant.
     pub client_id: &'a str,
     pub username: Option<&'a str>,
     pub password: Option<&'a [u8]>,
     pub peer: &'a PeerIdentity,
+    /// The tenant that the client names. Sessions set it only for a client that has a grant.
+    pub tenant: Option<&'a str>,
 }
 
 impl ConnectAttempt<'_> {
@@ -98,15 +115,21 @@ pub struct AuthError {
     pub detail: String,
     /// The login database has failed, which says nothing about the client.
     pub is_database_outage: bool,
+    /// The tenant whose administrators may see the refusal.
+    pub tenant: Option<TenantName>,
 }
 
 impl AuthError {
     pub(super) fn new(reason: ReasonCode, detail: impl Into<String>) -> Self {
-        Self { reason, detail: detail.into(), is_database_outage: false }
+        Self { reason, detail: detail.into(), is_database_outage: false, tenant: None }
     }
 
     pub(super) fn database_outage(detail: String) -> Self {
-        Self { reason: ReasonCode::ServerUnavailable, detail, is_database_outage: true }
+        Self { is_database_outage: true, ..Self::new(ReasonCode::ServerUnavailable, detail) }
+    }
+
+    pub(super) fn blocked() -> Self {
+        Self::new(ReasonCode::Banned, "the client is blocked")
     }
 
     pub(super) fn busy() -> Self {
@@ -131,6 +154,8 @@ pub(super) struct Identity {
     pub(super) expires_at_ms: Option<u64>,
     /// What is needed to look the client up in the login database again.
     pub(super) database_login: Option<Box<Login>>,
+    /// The tenant that the login proves.
+    pub(super) tenant: Option<String>,
 }
 
 impl Identity {
@@ -146,8 +171,16 @@ impl Identity {
             owner: None,
             expires_at_ms: None,
             database_login: None,
+            tenant: None,
         }
     }
+}
+
+/// The part of the broker that a client sees.
+#[derive(Debug, Default)]
+pub(super) struct Membership {
+    pub(super) tenant: Option<Arc<Tenant>>,
+    pub(super) mount: Mount,
 }
 
 /// The result of a successful authentication: the identity and permissions of a client. The
@@ -160,6 +193,8 @@ pub struct Grant {
     /// The version of the client's credential that the permissions come from. The credential store
     /// sets and updates it. `None`: the client did not authenticate with a stored credential.
     pub(super) credential: Mutex<Option<Arc<Credential>>>,
+    membership: Membership,
+    /// The global ID.
     pub(super) client_id: Arc<str>,
     username: Option<Arc<str>>,
     is_username_verified: bool,
@@ -187,17 +222,20 @@ impl Grant {
         provider: &'static str,
         identity: Identity,
         client_id: &str,
+        membership: Membership,
         checks_rewritten_topics: bool,
     ) -> Result<Arc<Self>, AuthError> {
+        let global = |own: &str| Arc::<str>::from(membership.mount.client_id(own).as_str());
         let grant = Self {
             provider,
             client_type: identity.client_type,
             credential: Mutex::new(None),
-            client_id: Arc::from(client_id),
+            client_id: global(client_id),
             username: identity.username.map(Arc::from),
             is_username_verified: identity.is_username_verified,
             cn: identity.cn.map(Arc::from),
-            owner: identity.owner.map(Arc::from),
+            owner: identity.owner.as_deref().map(global),
+            membership,
             expires_at_ms: identity.expires_at_ms.unwrap_or(0),
             restricted: AtomicU8::new(0),
             permissions: RwLock::default(),
@@ -214,18 +252,37 @@ impl Grant {
 
     /// Replaces the rules. Fails if they cannot be applied to this client.
     pub(super) fn set_rules(&self, rules: &AuthRules) -> Result<(), String> {
-        let values = PlaceholderValues {
-            client_id: &self.client_id,
-            username: self.username.as_deref(),
-            cn: self.cn.as_deref(),
-        };
-        let permissions = Permissions::compile(rules, &values)?;
+        let permissions = self.compile(rules)?;
         let publish = if permissions.restricts_publish() { PUBLISH } else { 0 };
         let subscribe = if permissions.restricts_subscribe() { SUBSCRIBE } else { 0 };
         let mut current = self.permissions.write();
         *current = Arc::new(permissions);
         self.restricted.store(publish | subscribe, Ordering::Release);
         Ok(())
+    }
+
+    pub(super) fn compile(&self, rules: &AuthRules) -> Result<Permissions, String> {
+        let client_id = self.membership.mount.own_client_id(&self.client_id).unwrap_or_default();
+        let values = PlaceholderValues { client_id, username: self.username(), cn: self.cn() };
+        Permissions::compile(rules, &values)
+    }
+
+    pub fn tenant(&self) -> Option<&Arc<Tenant>> {
+        self.membership.tenant.as_ref()
+    }
+
+    pub(super) fn tenant_name(&self) -> Option<&str> {
+        self.membership.mount.tenant_name()
+    }
+
+    /// That of the client's tenant, or its listener's mount point. The rules apply to own topics.
+    #[inline]
+    pub fn mount(&self) -> Option<&Mount> {
+        Some(&self.membership.mount).filter(|mount| !mount.is_root())
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.tenant().is_some_and(|tenant| !tenant.is_active())
     }
 
     fn restricts(&self, operation: u8) -> bool {
@@ -302,12 +359,14 @@ impl Grant {
     /// revoked, for example after its credential was deleted or got a new password.
     pub fn has_ended(&self, now_ms: u64) -> bool {
         let has_expired = self.expires_at_ms != 0 && self.expires_at_ms <= now_ms;
-        self.revoked.load(Ordering::Acquire) || has_expired
+        self.revoked.load(Ordering::Acquire) || has_expired || self.is_suspended()
     }
 
     /// Says why [`Self::has_ended`] is true.
     pub fn end_cause(&self) -> &'static str {
-        if self.credential_deleted.load(Ordering::Acquire) {
+        if self.is_suspended() {
+            "its tenant is suspended"
+        } else if self.credential_deleted.load(Ordering::Acquire) {
             "its credential was deleted"
         } else if self.revoked.load(Ordering::Acquire) {
             "its password or another part of its credential was changed"

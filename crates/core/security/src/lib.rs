@@ -10,6 +10,8 @@
 //! (a Tokio worker that serves connections). The session, not this crate, exchanges packets with
 //! the client.
 //!
+//! The grant also has the client's tenant. `membership.rs` has the rule that decides it.
+//!
 //! Credential types and JSON formats follow those of TBMQ, another MQTT broker.
 //!
 //! # Tasks
@@ -57,6 +59,8 @@ mod login_key;
 mod management;
 #[cfg(test)]
 mod management_tests;
+mod membership;
+mod mount_point;
 mod open_access;
 mod open_access_defaults;
 mod pbkdf2_hash;
@@ -71,10 +75,14 @@ mod rules_reference_tests;
 #[cfg(test)]
 mod rules_tests;
 mod scram;
+mod self_service;
 mod shared_cache;
 mod signatures;
 mod template;
+mod tenant_logins;
+mod tenant_sources;
 mod unauthorized;
+mod write_locks;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -85,7 +93,8 @@ use sluice_storage::{
     Durability, Position, Row, StorageError, Table, TableObserver, TableStore, WarnOnFailure,
 };
 use sluice_telemetry::{clock, task};
-use tokio::sync::{Mutex, watch};
+use sluice_tenants::Tenants;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
@@ -97,6 +106,7 @@ use installation_key::InstallationKey;
 use keyed_hashes::KeyedHashes;
 use provider_selection::ProviderSelection;
 use unauthorized::UnauthorizedClients;
+use write_locks::WriteLocks;
 
 pub use access_explanation::{AccessDecision, AccessQuery};
 pub use blocked::{Block, BlockType, MatchTarget};
@@ -104,7 +114,7 @@ pub use client_selector::{ClientMatcher, ClientSelector};
 pub use config::{Config, FastLogin};
 pub use credential::{
     Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
-    random,
+    Tenancy, random,
 };
 pub use credential_import::{
     CheckedCredential, CredentialChange, ImportReport, ImportedCredential, ImportedPassword,
@@ -145,6 +155,7 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Security {
     config: Config,
     tables: Arc<dyn TableStore>,
+    tenants: Arc<Tenants>,
     pool: HashingPool,
     credentials: Arc<CredentialStore>,
     keyed_hashes: Arc<KeyedHashes>,
@@ -156,8 +167,7 @@ pub struct Security {
     providers: Arc<ProviderSelection>,
     database_clients: RecheckQueue,
     unauthorized: UnauthorizedClients,
-    /// Serializes administrative changes on this node, so that each sees the previous one's result.
-    writes: Mutex<()>,
+    writes: WriteLocks,
     /// Signals that existing connections must be rechecked, because a credential, a block or the
     /// selection of providers has changed.
     permissions_changed: watch::Sender<()>,
@@ -170,6 +180,8 @@ pub type SettingsReader =
 
 /// Forwards rows of the settings table to the components that share it.
 struct SettingsObserver {
+    tenants: Arc<Tenants>,
+    credentials: Arc<CredentialStore>,
     installation_key: Arc<InstallationKey>,
     providers: Arc<ProviderSelection>,
     keyed_hashes: Arc<KeyedHashes>,
@@ -182,6 +194,8 @@ struct SettingsObserver {
 impl SettingsObserver {
     /// Returns whether the row concerns the providers.
     fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageError> {
+        self.tenants.set(key, value)?;
+        self.credentials.apply_setting(key, value)?;
         self.keyed_hashes.set(key, value);
         self.fingerprint.set(key, value);
         self.installation_key.set(key, value)?;
@@ -214,6 +228,7 @@ impl Security {
         let permissions_changed = watch::Sender::default();
         let providers = ProviderSelection::new(&config, permissions_changed.clone());
         Arc::new(Self {
+            tenants: Tenants::new(Arc::clone(&tables)),
             pool: HashingPool::new(&config.hashing),
             credentials: Arc::default(),
             keyed_hashes: Arc::new(KeyedHashes::new()),
@@ -224,7 +239,7 @@ impl Security {
             providers: Arc::new(providers),
             database_clients: RecheckQueue::default(),
             unauthorized: UnauthorizedClients::default(),
-            writes: Mutex::default(),
+            writes: WriteLocks::default(),
             permissions_changed,
             config,
             tables,
@@ -250,6 +265,8 @@ impl Security {
         })?;
         self.tables.load(Table::Blocked, &mut |_, _, value| collect(self.blocked.load(value)))?;
         let settings = SettingsObserver {
+            tenants: Arc::clone(&self.tenants),
+            credentials: Arc::clone(&self.credentials),
             installation_key: Arc::clone(&self.installation_key),
             providers: Arc::clone(&self.providers),
             keyed_hashes: Arc::clone(&self.keyed_hashes),
@@ -289,12 +306,14 @@ impl Security {
     async fn apply_changes(self: Arc<Self>) {
         let mut purges = interval_at(Instant::now() + PURGE_INTERVAL, PURGE_INTERVAL);
         purges.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tenant_changes = self.tenants.changes();
         loop {
             tokio::select! {
                 () = self.credentials.changes_added.notified() => {
                     self.apply_credential_changes().await;
                 }
                 () = self.blocked.added.notified() => self.recheck_connections(),
+                Ok(()) = tenant_changes.changed() => self.recheck_connections(),
                 _ = purges.tick() => self.purge(),
             }
         }
@@ -346,6 +365,10 @@ impl Security {
     /// unknown users from it.
     pub fn installation_key(&self) -> Option<Arc<[u8]>> {
         self.installation_key.get()
+    }
+
+    pub fn tenants(&self) -> &Arc<Tenants> {
+        &self.tenants
     }
 
     pub fn config(&self) -> &Config {

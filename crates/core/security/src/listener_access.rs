@@ -3,7 +3,9 @@
 use sluice_settings::{Reader, items};
 use sluice_telemetry::ListenerId;
 
+use super::mount_point::MountPoint;
 use super::providers::{SCRAM, provider_names};
+use super::tenant_sources::TenantSources;
 
 /// Who may connect without authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,8 @@ pub struct ListenerAccess {
     /// count as anonymous.
     pub(super) unverified_user_credential: Option<String>,
     pub(super) uses_username_as_client_id: bool,
+    pub(super) tenant_sources: TenantSources,
+    pub(super) mount_point: Option<MountPoint>,
 }
 
 pub(super) static DEFAULT_ACCESS: ListenerAccess = ListenerAccess {
@@ -44,12 +48,20 @@ pub(super) static DEFAULT_ACCESS: ListenerAccess = ListenerAccess {
     anonymous_credential: None,
     unverified_user_credential: None,
     uses_username_as_client_id: false,
+    tenant_sources: TenantSources::NONE,
+    mount_point: None,
 };
 
 impl ListenerAccess {
     pub fn read(r: &mut Reader<'_>, listener: &ListenerId) -> Self {
         let mut choices = Anonymous::CHOICES.map(|(name, value)| (name, Some(value))).to_vec();
         choices.push(("", None));
+        let tenant_sources = TenantSources::read(r, listener);
+        let key = listener.key("mount_point");
+        let mount_point = r.text(&key).and_then(|text| r.checked(&key, MountPoint::parse(text)));
+        if mount_point.is_some() && tenant_sources.expect_a_tenant() {
+            r.report_error(&[&key], "a listener for tenants cannot have a mount point");
+        }
         let mut text = |setting| r.text(&listener.key(setting)).map(str::to_owned);
         Self {
             realm: text("realm").unwrap_or_default(),
@@ -58,6 +70,8 @@ impl ListenerAccess {
             anonymous: r.choice(&listener.key("allow_anonymous"), &choices),
             providers: read_providers(r, &listener.key("auth_providers")),
             uses_username_as_client_id: r.flag(&listener.key("use_username_as_client_id")),
+            tenant_sources,
+            mount_point,
         }
     }
 

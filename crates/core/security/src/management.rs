@@ -5,21 +5,28 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use sluice_storage::{Row, Table};
+use sluice_mqtt::mount::tenant_of_client;
+use sluice_storage::Row;
 use sluice_telemetry::clock;
+use sluice_tenants::TenantState;
 
 use super::blocked::{self, Block, BlockType, MatchTarget};
-use super::credential::{ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id};
+use super::credential::{
+    ClientType, Credential, CredentialKey, CredentialValue, Scram, Tenancy, new_id,
+};
 use super::durable_put::put_durably;
 use super::hashing::{Busy, Lane, PASSWORD_BYTES};
 use super::installation_key::InstallationKey;
 use super::keyed_hashes;
+use super::self_service::{self, TENANT_CN_EXPRESSIONS};
 use super::unauthorized::UnauthorizedClient;
 use super::{Security, SecurityError};
 
 /// Credentials with a regular expression for the common name: each is checked when a TLS client
 /// connects. Further ones are refused.
 pub(crate) const CN_EXPRESSIONS: usize = 1024;
+/// This many deletions fit into any record of the log.
+const DELETIONS_PER_WRITE: usize = 500;
 
 /// Why an administrative request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,12 +64,20 @@ pub struct CredentialDraft {
     pub client_type: ClientType,
     /// `None` keeps the realm of an existing credential.
     pub realm: Option<String>,
+    /// `None` keeps the tenant of an existing credential, which cannot change.
+    pub tenancy: Option<Tenancy>,
     /// How the client authenticates. Its password hash or SCRAM keys are computed from `password`.
     /// For SCRAM, the caller can supply the keys instead.
     pub value: CredentialValue,
     /// The plain password, which is not stored. `None` keeps the existing one. An empty string
     /// removes it from a [`CredentialValue::Basic`].
     pub password: Option<String>,
+}
+
+impl CredentialDraft {
+    pub(super) fn tenant(&self) -> Option<&str> {
+        self.tenancy.as_ref().map(|it| it.tenant.as_str())
+    }
 }
 
 // === credentials ===
@@ -76,8 +91,22 @@ impl Security {
         self.credentials.get(id)
     }
 
+    /// `None`: those outside any tenant.
+    pub fn credentials_of(&self, tenant: Option<&str>) -> Vec<Arc<Credential>> {
+        self.credentials.all_of(tenant)
+    }
+
+    pub fn credential_count(&self, tenant: &str) -> usize {
+        self.credentials.count(Some(tenant))
+    }
+
+    /// Finds only credentials outside any tenant.
     pub fn credential_by_name(&self, name: &str) -> Option<Arc<Credential>> {
-        self.credentials.find_by_name(name)
+        self.credential_in(None, name)
+    }
+
+    pub fn credential_in(&self, tenant: Option<&str>, name: &str) -> Option<Arc<Credential>> {
+        self.credentials.find_by_name(tenant, name)
     }
 
     /// Creates or changes a credential. `address` is the IP address of the requester; the hashing
@@ -87,12 +116,14 @@ impl Security {
         address: Option<IpAddr>,
         draft: CredentialDraft,
     ) -> Result<Arc<Credential>, ManageError> {
-        let _guard = self.writes.lock().await;
+        let _guard = self.writes.lock_for(draft.tenancy.as_ref()).await;
+        self.check_tenant(draft.tenant())?;
         let old = match &draft.id {
             Some(id) => Some(self.credentials.get(id).ok_or(ManageError::NotFound)?),
             None => None,
         };
         let saved = self.put_draft(address, draft, old).await?;
+        self.undo_if_orphaned(&saved).await?;
         self.log_open_access(std::iter::once(&*saved));
         Ok(saved)
     }
@@ -105,9 +136,8 @@ impl Security {
         draft: CredentialDraft,
         old: Option<Arc<Credential>>,
     ) -> Result<Arc<Credential>, ManageError> {
-        let CredentialDraft { name, client_type, realm, value, password, .. } = draft;
-        let mut credential =
-            self.checked_credential(old.as_deref(), &name, client_type, realm, value).await?;
+        let password = draft.password.clone();
+        let mut credential = self.checked_credential(old.as_deref(), draft).await?;
         let old = old.as_deref().map(|old| &old.value);
         self.set_password(address, &mut credential.value, password.clone(), old).await?;
         self.put_credential(credential, password.as_deref()).await
@@ -118,20 +148,41 @@ impl Security {
     pub(super) async fn checked_credential(
         &self,
         old: Option<&Credential>,
-        name: &str,
-        client_type: ClientType,
-        realm: Option<String>,
-        value: CredentialValue,
+        draft: CredentialDraft,
     ) -> Result<Credential, ManageError> {
+        if draft.tenant().is_some() && old.is_some_and(|old| old.tenant() != draft.tenant()) {
+            return Err(ManageError::Invalid("the tenant of a credential cannot change".into()));
+        }
+        let CredentialDraft { name, client_type, realm, tenancy, value, password, .. } = draft;
         let realm = realm.as_deref().or(old.map(|old| old.realm.as_str()));
-        let credential = Credential {
+        let mut credential = Credential {
             id: old.map_or_else(new_id, |old| Arc::clone(&old.id)),
             name: name.trim().to_owned(),
-            created_ms: old.map_or_else(clock::wall_ms, |old| old.created_ms),
+            created_ms: clock::wall_ms(),
             client_type,
             realm: realm.unwrap_or_default().trim().to_owned(),
+            tenancy: tenancy.or_else(|| Some(Tenancy::by_operator(old?.tenant()?.into()))),
             value,
         };
+        if credential.is_self_service() {
+            self_service::check(&credential, old).map_err(ManageError::Invalid)?;
+            if old.is_none() {
+                let count = self.credentials.count(credential.tenant());
+                self_service::check_count(count + 1).map_err(ManageError::Conflict)?;
+            }
+        }
+        // A tenant's credential that applies to other clients counts as new. It must inherit neither
+        // the operator's trust nor its precedence over other tenants.
+        let has_same_clients = |old: &Credential| {
+            let keeps_kind =
+                password.as_ref().is_none_or(|new| new.is_empty() == old.password_hash().is_none());
+            old.realm == credential.realm
+                && old.key() == credential.key()
+                && (keeps_kind || !matches!(old.value, CredentialValue::Basic(_)))
+        };
+        if let Some(old) = old.filter(|old| old.tenancy.is_none() || has_same_clients(old)) {
+            (credential.created_ms, credential.tenancy) = (old.created_ms, old.tenancy.clone());
+        }
         // Compiling regular expressions would block a Tokio worker. Every thread that compiles them
         // retains several megabytes, so use the few threads of the hashing pool rather than
         // `spawn_blocking`.
@@ -150,19 +201,22 @@ impl Security {
         let other =
             |found: Option<Arc<Credential>>| found.filter(|existing| existing.id != credential.id);
         let conflict = |message: &str| Err(ManageError::Conflict(message.to_owned()));
-        if other(self.credentials.find(&credential.realm, &credential.key())).is_some() {
+        let tenant = credential.tenant();
+        if other(self.credentials.find(tenant, &credential.realm, &credential.key())).is_some() {
             return conflict("another credential exists for the same client");
         }
-        if other(self.credentials.find_by_name(&credential.name)).is_some() {
+        if other(self.credentials.find_by_name(tenant, &credential.name)).is_some() {
             return conflict("another credential has the same name");
         }
         let is_expression =
             |credential: &Credential| matches!(credential.key(), CredentialKey::CnExpression(_));
         let was_expression =
             self.credentials.get(&credential.id).is_some_and(|old| is_expression(&old));
+        let author = tenant.filter(|_| credential.is_self_service());
+        let limit = if author.is_some() { TENANT_CN_EXPRESSIONS } else { CN_EXPRESSIONS };
         if is_expression(credential)
             && !was_expression
-            && self.credentials.expression_count() >= CN_EXPRESSIONS
+            && self.credentials.expression_count(author) >= limit
         {
             return conflict(
                 "the maximum number of credentials with regular expressions is reached",
@@ -234,12 +288,27 @@ impl Security {
         if put_durably(&*self.tables, rows).await { Ok(()) } else { Err(ManageError::Storage) }
     }
 
-    pub async fn delete_credential(&self, id: &str) -> Result<(), ManageError> {
-        let _guard = self.writes.lock().await;
-        self.credentials.get(id).ok_or(ManageError::NotFound)?;
-        let key = Credential::row_key(id);
-        let row = Row { table: Table::Credentials, key, value: None };
-        self.store(vec![row, keyed_hashes::tombstone(id)]).await?;
+    /// `author` is the tenant that asks for the change, if any.
+    pub async fn delete_credential(
+        &self,
+        id: &str,
+        author: Option<&Tenancy>,
+    ) -> Result<(), ManageError> {
+        let _guard = self.writes.lock_for(author).await;
+        self.delete_credentials(&[self.credentials.get(id).ok_or(ManageError::NotFound)?]).await
+    }
+
+    pub(super) async fn delete_credentials(
+        &self,
+        credentials: &[Arc<Credential>],
+    ) -> Result<(), ManageError> {
+        for part in credentials.chunks(DELETIONS_PER_WRITE) {
+            let rows: Vec<Row> = part
+                .iter()
+                .flat_map(|it| [it.tombstone(), keyed_hashes::tombstone(&it.id)])
+                .collect();
+            self.store(rows).await?;
+        }
         self.apply_credential_changes().await;
         Ok(())
     }
@@ -252,8 +321,9 @@ impl Security {
         id: &str,
         current: Option<&str>,
         new: &str,
+        author: Option<&Tenancy>,
     ) -> Result<Arc<Credential>, ManageError> {
-        let _guard = self.writes.lock().await;
+        let _guard = self.writes.lock_for(author).await;
         let old = self.credentials.get(id).ok_or(ManageError::NotFound)?;
         let mut changed = (*old).clone();
         let CredentialValue::Basic(basic) = &mut changed.value else {
@@ -268,7 +338,11 @@ impl Security {
             }
         }
         basic.password = Some(self.hash(address, new).await?);
-        self.put_credential(changed, Some(new)).await
+        if old.needs_named_tenant() && !changed.needs_named_tenant() {
+            changed.created_ms = clock::wall_ms();
+        }
+        let saved = self.put_credential(changed, Some(new)).await?;
+        self.undo_if_orphaned(&saved).await.map(|()| saved)
     }
 }
 
@@ -333,6 +407,42 @@ impl Security {
 
     pub fn remove_all_unauthorized(&self) {
         self.unauthorized.clear();
+    }
+}
+
+// === tenants ===
+
+impl Security {
+    pub(super) fn check_tenant(&self, tenant: Option<&str>) -> Result<(), ManageError> {
+        let Some(name) = tenant else { return Ok(()) };
+        match self.tenants.get(name).map(|tenant| tenant.state()) {
+            Some(TenantState::Active | TenantState::Suspended) => Ok(()),
+            Some(TenantState::Deleting) => {
+                Err(ManageError::Conflict("the tenant is being deleted".into()))
+            }
+            None => Err(ManageError::Invalid(format!("the tenant {name:?} does not exist"))),
+        }
+    }
+
+    /// A deletion of the tenant may have overtaken the write. The credential would then be valid for
+    /// the next tenant of that name.
+    pub(super) async fn undo_if_orphaned(&self, saved: &Credential) -> Result<(), ManageError> {
+        let checked = self.check_tenant(saved.tenant());
+        if checked.is_err() {
+            self.delete_credentials(&self.credentials.all_of(saved.tenant())).await?;
+        }
+        checked
+    }
+
+    /// Deletes the tenant's credentials, and the blocks of its client IDs and user names.
+    pub async fn remove_tenant(&self, tenant: &str) -> Result<(), ManageError> {
+        self.delete_credentials(&self.credentials.all_of(Some(tenant))).await?;
+        for block in self.blocked.all() {
+            if tenant_of_client(&block.value) == Some(tenant) {
+                self.store(vec![blocked::tombstone(&block.id())]).await?;
+            }
+        }
+        Ok(())
     }
 }
 

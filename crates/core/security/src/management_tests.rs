@@ -34,7 +34,15 @@ async fn a_regex_credential_can_be_changed_when_no_more_can_be_added() {
         let client_type = ClientType::default();
         security.save_credential(
             None,
-            CredentialDraft { id, name, client_type, realm: None, value, password: None },
+            CredentialDraft {
+                id,
+                name,
+                client_type,
+                realm: None,
+                tenancy: None,
+                value,
+                password: None,
+            },
         )
     };
     let first = save(None, 0).await.expect("below the limit");
@@ -55,7 +63,15 @@ async fn supplied_scram_keys_replace_the_stored_ones() {
         let client_type = ClientType::default();
         security.save_credential(
             None,
-            CredentialDraft { id, name, client_type, realm: None, value, password: None },
+            CredentialDraft {
+                id,
+                name,
+                client_type,
+                realm: None,
+                tenancy: None,
+                value,
+                password: None,
+            },
         )
     };
     let without_keys = Scram::new("a".to_owned(), ScramHash::Sha256, AuthRules::default());

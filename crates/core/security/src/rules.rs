@@ -450,6 +450,7 @@ impl RuleList {
     fn first_action(&self, checked: Requests, topic_or_filter: &str) -> Option<Action> {
         // A rule that denies a Sparkplug birth also denies its retained copy.
         let birth = sparkplug::birth_topic(topic_or_filter);
+        let birth = birth.as_deref();
         let decides = |action, operation: Operation| operation.decides(action, checked);
         let applies = |(action, operation, filter): &&(Action, Operation, Box<str>)| {
             let denies_birth =
@@ -531,6 +532,6 @@ pub fn as_filter(expression: &str) -> Option<String> {
 }
 
 /// Whether a character has a meaning in regular expressions, but none in filters.
-fn is_special(character: char) -> bool {
+pub(super) fn is_special(character: char) -> bool {
     "\\^$.|?*()[]{}".contains(character)
 }

@@ -87,6 +87,7 @@ async fn regular_expressions_of_a_new_credential_are_compiled_on_another_thread(
     let rules = AuthRules { publish: Some(expressions), ..AuthRules::default() };
     let draft = CredentialDraft {
         realm: None,
+        tenancy: None,
         id: None,
         name: "n".into(),
         client_type: ClientType::default(),

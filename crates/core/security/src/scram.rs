@@ -221,6 +221,7 @@ mod tests {
             created_ms: 0,
             client_type: ClientType::Device,
             realm: String::new(),
+            tenancy: None,
             value: CredentialValue::Scram(scram),
         })
     }

@@ -1,10 +1,10 @@
 //! Strings with placeholders, such as `${clientId}`.
 
 /// A string, split at its placeholders.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PlaceholderTemplate(Vec<TemplateSegment>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum TemplateSegment {
     Text(String),
     Placeholder(&'static str),

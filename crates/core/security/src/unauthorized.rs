@@ -136,7 +136,8 @@ mod tests {
         let peer = PeerIdentity::default();
         let record = |client_id: &str, at_ms| {
             let (username, password) = (Some("u"), Some(&b"secret"[..]));
-            let attempt = ConnectAttempt { client_id, username, password, peer: &peer };
+            let attempt =
+                ConnectAttempt { client_id, username, password, peer: &peer, tenant: None };
             list.record(&attempt, "no", at_ms);
         };
         for number in 0..UNAUTHORIZED_CLIENTS + 5 {

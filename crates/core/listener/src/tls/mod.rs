@@ -74,7 +74,12 @@ pub(crate) async fn accept(
     let (stream, resumed, verified) = poll_with_permit(handshake, permits).await?;
     match verified {
         Ok(chain) => {
-            Ok(CompletedHandshake { stream: Tls(stream), peer: TlsPeer { chain }, resumed })
+            let server_name = stream.get_ref().1.server_name().map(Box::from);
+            Ok(CompletedHandshake {
+                stream: Tls(stream),
+                peer: TlsPeer { chain, server_name },
+                resumed,
+            })
         }
         Err(error) => {
             if resumed {

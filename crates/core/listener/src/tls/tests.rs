@@ -205,7 +205,10 @@ async fn the_certificate_matches_the_requested_name() {
         let (peer, kind) = handshake(server.clone(), &authority.client(None), name).await;
         assert_eq!(kind.is_some(), trusted, "{name}");
         if trusted {
-            assert_eq!(peer.unwrap(), TlsPeer { chain: Vec::new() });
+            assert_eq!(
+                peer.unwrap(),
+                TlsPeer { chain: Vec::new(), server_name: Some(name.into()) }
+            );
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Decides which job runs next.
 //!
 //! The [`Lane`]s that have jobs get equal shares of the threads' time. Within a lane, IP addresses
-//! take turns. So neither one address nor a whole fleet can keep the others out.
+//! take turns. So neither one address, nor a fleet, nor a tenant can keep the others out.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,9 +13,11 @@ use sluice_limits as limits;
 /// Jobs that wait for a hashing thread. Passwords, tokens and administrators each have this limit.
 /// Above it, the newest job from the address with the most jobs is refused with 0x89 (v3: 3).
 const HASHING_QUEUE: usize = 4096;
+/// Jobs of all tenants. They divide it among themselves, up to [`HASHING_QUEUE`] each.
+const TENANT_HASHING_QUEUE: usize = 8 * HASHING_QUEUE;
 
 /// The purpose of a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
     /// The logins and requests of administrators.
     Administration,
@@ -22,10 +25,14 @@ pub enum Lane {
     Tokens,
     /// The passwords of clients.
     Passwords,
+    /// The passwords and tokens of one tenant's clients, by a hash of its name.
+    Tenant(u64),
 }
 
 impl Lane {
-    const ALL: [Lane; 3] = [Lane::Administration, Lane::Tokens, Lane::Passwords];
+    pub(crate) fn of_tenant(name: &str) -> Self {
+        Self::Tenant(BuildHasherDefault::<DefaultHasher>::default().hash_one(name))
+    }
 }
 
 /// The requester's IP address. All addresses of an IPv6 /64 network count as a single source, and
@@ -33,7 +40,8 @@ impl Lane {
 pub(crate) type JobSource = Option<IpAddr>;
 
 pub(super) struct JobQueue<J> {
-    lanes: [LaneQueue<J>; Lane::ALL.len()],
+    /// The lanes that have had a job since the queue was last empty.
+    lanes: BTreeMap<Lane, LaneQueue<J>>,
     /// The time that the lane of the latest job had used when that job started. A lane that was
     /// idle continues from here, so that it cannot save up time.
     virtual_time: Duration,
@@ -50,27 +58,39 @@ struct LaneQueue<J> {
 
 impl<J> JobQueue<J> {
     pub(super) fn new() -> Self {
-        Self { lanes: Lane::ALL.map(|_| LaneQueue::new()), virtual_time: Duration::ZERO }
+        Self { lanes: BTreeMap::new(), virtual_time: Duration::ZERO }
     }
 
     /// Adds a job. If its lane is full, drops the newest job of the source with the most jobs,
     /// which may be this job.
     pub(super) fn push(&mut self, lane: Lane, source: JobSource, job: J) {
-        let lane = &mut self.lanes[lane as usize];
+        let limit = match lane {
+            Lane::Tenant(_) => {
+                let busy = self.lanes.values().filter(|queue| queue.len > 0).count();
+                (TENANT_HASHING_QUEUE / (busy + 1)).clamp(1, HASHING_QUEUE)
+            }
+            Lane::Administration | Lane::Tokens | Lane::Passwords => HASHING_QUEUE,
+        };
+        let lane = self.lanes.entry(lane).or_insert_with(LaneQueue::new);
         lane.used = lane.used.max(self.virtual_time);
-        lane.push(source.map(limits::source_of), job);
+        lane.push(source.map(limits::source_of), job, limit);
     }
 
     /// Takes the next job. Report its duration with [`Self::charge`].
     pub(super) fn pop(&mut self) -> Option<(Lane, J)> {
-        let waiting = Lane::ALL.into_iter().zip(&mut self.lanes).filter(|(_, queue)| queue.len > 0);
-        let (lane, queue) = waiting.min_by_key(|(_, queue)| queue.used)?;
+        let waiting = self.lanes.iter_mut().filter(|(_, queue)| queue.len > 0);
+        let Some((&lane, queue)) = waiting.min_by_key(|(_, queue)| queue.used) else {
+            self.lanes.clear();
+            return None;
+        };
         self.virtual_time = queue.used;
         Some((lane, queue.pop()?))
     }
 
     pub(super) fn charge(&mut self, lane: Lane, time: Duration) {
-        self.lanes[lane as usize].used += time;
+        if let Some(queue) = self.lanes.get_mut(&lane) {
+            queue.used += time;
+        }
     }
 }
 
@@ -80,8 +100,8 @@ impl<J> LaneQueue<J> {
         Self { round_robin, jobs, len: 0, used: Duration::ZERO }
     }
 
-    fn push(&mut self, source: JobSource, job: J) {
-        if self.len >= HASHING_QUEUE {
+    fn push(&mut self, source: JobSource, job: J, limit: usize) {
+        if self.len >= limit {
             let with_job = self.jobs.get(&source).map_or(0, VecDeque::len) + 1;
             let longest = self.jobs.values_mut().max_by_key(|jobs| jobs.len());
             let Some(longer) = longest.filter(|jobs| jobs.len() > with_job) else { return };
@@ -151,6 +171,22 @@ mod tests {
         queue.push(Lane::Administration, address(0), "administrator");
         let jobs = drain(queue);
         assert_eq!((jobs[0], jobs.len()), ("administrator", HASHING_QUEUE + 1));
+    }
+
+    #[test]
+    fn a_tenant_does_not_wait_for_the_flood_of_another() {
+        let mut queue = JobQueue::new();
+        for number in 0..2 * HASHING_QUEUE {
+            queue.push(Lane::of_tenant("loud"), address(number), "loud");
+        }
+        queue.push(Lane::of_tenant("quiet"), address(0), "quiet");
+        let first_two = [(); 2].map(|()| {
+            let (lane, job) = queue.pop().expect("the queue has jobs");
+            queue.charge(lane, Duration::from_millis(20));
+            job
+        });
+        assert!(first_two.contains(&"quiet"));
+        assert_eq!(drain(queue).len(), HASHING_QUEUE - 1);
     }
 
     #[test]

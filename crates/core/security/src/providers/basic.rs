@@ -32,19 +32,17 @@ impl Authenticator for BasicAuthenticator {
 
 /// Tries the credential for both client ID and user name, then the one for the user name, then the
 /// one for the client ID. Uses the first one that has the client's password or requires none.
-async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<AuthOutcome, Busy> {
-    let client_id = attempt.client_id.to_owned();
-    let username = attempt.username.map(str::to_owned);
-    let keys = [
-        username
-            .clone()
-            .map(|username| CredentialKey::Both { username, client_id: client_id.clone() }),
-        username.map(CredentialKey::Username),
-        Some(CredentialKey::ClientId(client_id)),
-    ];
+pub(crate) async fn check(
+    attempt: &ConnectAttempt<'_>,
+    security: &Security,
+) -> Result<AuthOutcome, Busy> {
+    let keys = CredentialKey::of_basic(attempt.client_id, attempt.username);
     let realm = &security.config.listener(&attempt.peer.listener).realm;
-    let candidates: Vec<_> =
-        keys.iter().flatten().filter_map(|key| security.credentials.find(realm, key)).collect();
+    let mut candidates = Vec::new();
+    for owner in security.credential_owners(attempt) {
+        candidates
+            .extend(keys.iter().filter_map(|key| security.credentials.find(owner, realm, key)));
+    }
     if candidates.is_empty() {
         // If no other provider accepts the client, `admission.rs` hashes the password, so that the
         // response time does not show which users exist.

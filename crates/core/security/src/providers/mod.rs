@@ -5,7 +5,7 @@
 //! and settings. This file and `provider_selection.rs` handle ordering, metrics, and enabling and
 //! disabling for all providers. `fixed_token.rs` is a small example.
 
-mod basic;
+pub(crate) mod basic;
 pub(crate) mod database;
 #[cfg(test)]
 mod fixed_token;
@@ -14,6 +14,7 @@ pub(crate) mod jwt;
 mod nested_fields;
 pub(crate) mod stored;
 mod stored_fields;
+mod tenant_field;
 #[cfg(test)]
 mod tests;
 mod x509;

@@ -37,7 +37,8 @@ async fn adding_a_provider_needs_only_a_new_module() {
     let security = Security::new(config, Memory::new(MemoryConfig::default()).stores().tables);
     let peer = PeerIdentity::default();
     let admit = async |password: Option<&'static [u8]>| {
-        let attempt = ConnectAttempt { client_id: "c", username: None, password, peer: &peer };
+        let attempt =
+            ConnectAttempt { client_id: "c", username: None, password, peer: &peer, tenant: None };
         security.admit(&attempt).await.map(|grant| grant.expect("not anonymous").provider())
     };
     assert_eq!(admit(Some(b"open sesame")).await, Ok("FIXED_TOKEN"));
@@ -80,6 +81,7 @@ async fn an_unknown_user_costs_a_password_hash_only_if_it_is_refused() {
             username: Some("unknown"),
             password: Some(password.as_bytes()),
             peer: &peer,
+            tenant: None,
         };
         let case = format!("basic={basic} token={token} password={password}");
         assert_eq!(security.admit(&attempt).await.is_ok(), is_admitted, "{case}");
@@ -99,7 +101,8 @@ async fn the_reason_for_a_rejection_names_the_provider_once() {
     let peer = PeerIdentity::default();
     // The token is {"alg":"RS256"} with empty claims.
     let password = Some("eyJhbGciOiJSUzI1NiJ9.e30.".as_bytes());
-    let attempt = ConnectAttempt { client_id: "c", username: None, password, peer: &peer };
+    let attempt =
+        ConnectAttempt { client_id: "c", username: None, password, peer: &peer, tenant: None };
     let refused = security.admit(&attempt).await.expect_err("the token has no signature");
     assert_eq!(refused.detail, "JWT: no key for algorithm RS256");
 }

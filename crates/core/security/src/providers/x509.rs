@@ -7,7 +7,6 @@ use sluice_storage::BoxFuture;
 
 use super::{AuthOutcome, Authenticator, Provider, X509};
 use crate::Security;
-use crate::credential::CredentialKey;
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity, owner_of_certificate};
 
@@ -41,11 +40,15 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
     }
     let realm = &security.config.listener(&attempt.peer.listener).realm;
     for cn in &certificate.common_names {
-        let exact = security.credentials.find(realm, &CredentialKey::Cn(cn.clone()));
-        let Some(credential) = exact.or_else(|| security.credentials.find_by_cn_regex(realm, cn))
-        else {
-            continue;
-        };
+        let is_unnamed = attempt.tenant.is_none();
+        let find = |owner| security.credentials.find_by_cn(owner, is_unnamed, realm, cn);
+        let Some(credential) = security.credential_owners(attempt).find_map(find) else { continue };
+        if is_unnamed && credential.tenant().is_some() {
+            let rivals = security.credentials.find_in_tenants(realm, &credential.key());
+            if rivals.iter().any(|rival| rival.tenant() != credential.tenant()) {
+                return AuthOutcome::Failure("the credentials of several tenants match".into());
+            }
+        }
         let identity = Identity {
             client_type: credential.client_type,
             // Use the client's own common name. `cn` can be the name of a CA, which all clients of

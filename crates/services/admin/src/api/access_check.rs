@@ -8,6 +8,7 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sluice_mqtt::TopicFilter;
+use sluice_mqtt::mount::Mount;
 use sluice_rules::Client;
 use sluice_security::{AccessDecision, AccessQuery, Configurable, Operation, TrialClient};
 use sluice_session::{self as session, Destination, TopicRestriction};
@@ -15,7 +16,8 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{JsonBody, Viewer};
+use super::access::JsonBody;
+use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -42,6 +44,8 @@ impl From<CheckedOperation> for Operation {
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct CheckBody {
+    /// The client's tenant, if `clientId` is not the global ID. Default: the caller's.
+    tenant: Option<String>,
     client_id: String,
     /// By default, that of the session, if its client has logged in through the login database.
     username: Option<String>,
@@ -49,7 +53,7 @@ struct CheckBody {
     #[schema(value_type = Option<String>)]
     address: Option<IpAddr>,
     operation: CheckedOperation,
-    /// A topic, or a filter for `SUBSCRIBE`.
+    /// A topic, or a filter for `SUBSCRIBE`, as the client sends it.
     topic: String,
 }
 
@@ -82,10 +86,13 @@ impl From<AccessDecision> for CheckReply {
     responses((status = 200, body = CheckReply), (status = 400, body = ErrorBody)))]
 async fn check(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     JsonBody(body): JsonBody<CheckBody>,
 ) -> Result<Json<CheckReply>, ApiError> {
-    let client_id = body.client_id.as_str();
+    let tenant = scope.select(&api, body.tenant.as_deref())?;
+    let client_id =
+        tenant.as_ref().map_or(Mount::root(), |it| it.mount()).client_id(&body.client_id);
+    let client_id = client_id.as_str();
     let session = api.sessions.views().view(client_id).await;
     let given = body.username.as_deref().filter(|name| !name.is_empty());
     let session = session.as_ref().filter(|session| {
@@ -95,13 +102,17 @@ async fn check(
     let username = given.or_else(|| session?.username.as_deref());
     let address = body.address.or_else(|| session?.address.as_ref()?.parse().ok());
     let client = TrialClient { client_id, username, address, ..TrialClient::default() };
-    let database = &api.security.database_answers(client).await?;
+    // A tenant could otherwise look up the users of others.
+    let may_look_up = scope.tenant().is_none() || session.is_some();
+    let database =
+        &if may_look_up { api.security.database_answers(client).await? } else { Vec::new() };
     let (operation, topic) = (body.operation.into(), body.topic.as_str());
     let query = AccessQuery { client_id, username, common_name: None, operation, topic, database };
     let mut answer = decide(&api, &query, address).map_err(ApiError::invalid)?;
     let mut block = api.security.block_of(client_id, username, address);
     if answer.is_from_database {
-        block = block.or_else(|| api.security.block_of_database_user(username));
+        let mount = api.security.mount_of(client_id);
+        block = block.or_else(|| api.security.block_of_database_user(&mount, username));
         if session.is_some_and(|session| session.disconnected_ms.is_none()) {
             answer.explanation +=
                 " If the rows have changed, the connected client follows at its next recheck.";
@@ -110,7 +121,10 @@ async fn check(
         }
     }
     if let Some(block) = block {
-        let explanation = format!("The client cannot connect: `{}` is blocked.", block.value);
+        let explanation = match scope.tenant() {
+            Some(_) => "The client cannot connect: the operator has blocked it.".into(),
+            None => format!("The client cannot connect: `{}` is blocked.", block.value),
+        };
         answer = refused(answer, explanation);
     }
     Ok(Json(answer.into()))
@@ -165,7 +179,8 @@ fn checked_topics(
     address: Option<IpAddr>,
 ) -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let address = Some((address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0).into());
-    let client = Client { id: query.client_id, username: query.username, address };
+    let id = api.security.mount_of(query.client_id).own_client_id(query.client_id);
+    let client = Client { id: id.unwrap_or(query.client_id), username: query.username, address };
     if query.operation != Operation::Publish {
         let filters = api.sessions.checked_filters(&TopicFilter::new(query.topic)?, &client)?;
         return Ok(filters.iter().map(ToString::to_string).collect());

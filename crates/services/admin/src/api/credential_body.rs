@@ -12,6 +12,7 @@ use serde_json::Value;
 use sluice_security::definition::{Field, RulesDefinition, no_value, parse_json};
 use sluice_security::{
     AuthRules, Basic, Certificate, ClientType, CredentialDraft, CredentialValue, Scram, ScramHash,
+    Tenancy,
 };
 use utoipa::ToSchema;
 
@@ -33,6 +34,11 @@ pub(super) struct CredentialBody {
     #[schema(value_type = Option<String>, nullable = false)]
     #[serde(default)]
     realm: Field<String>,
+    /// The tenant of its clients, which cannot change. Default: that of the existing credential, or
+    /// else the caller's.
+    #[schema(value_type = Option<String>, nullable = false)]
+    #[serde(default)]
+    tenant: Field<String>,
     /// `MQTT_BASIC`, `SCRAM` or `X_509`.
     #[serde(default = "default_credentials_type")]
     credentials_type: String,
@@ -66,6 +72,9 @@ pub(super) struct CredentialBody {
     #[schema(value_type = Option<Vec<String>>)]
     #[serde(default, rename = "openAccess")]
     _open_access: IgnoredAny,
+    #[schema(value_type = Option<bool>)]
+    #[serde(default, rename = "needsNamedTenant")]
+    _needs_named_tenant: IgnoredAny,
 }
 
 fn default_credentials_type() -> String {
@@ -121,9 +130,10 @@ impl CredentialBody {
             _ => return Err("credentialsType must be MQTT_BASIC, SCRAM or X_509".into()),
         };
         let (value, password) = parsed.map_err(|error| format!("credentialsValue: {error}"))?;
-        let Self { id, name, client_type, realm, .. } = self;
+        let Self { id, name, client_type, realm, tenant, .. } = self;
         let realm = realm.not_null("realm")?;
-        Ok(CredentialDraft { id, name, client_type, realm, value, password })
+        let tenancy = tenant.not_empty("tenant")?.map(Tenancy::by_operator);
+        Ok(CredentialDraft { id, name, client_type, realm, tenancy, value, password })
     }
 
     /// Parses `credentialsValue`, which is a JSON object or a string that contains one.

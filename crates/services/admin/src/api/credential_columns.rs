@@ -16,6 +16,7 @@ pub(super) enum ColumnType {
     Description,
     ClientType,
     Realm,
+    Tenant,
     ClientId,
     Username,
     Password,
@@ -24,11 +25,12 @@ pub(super) enum ColumnType {
     PubAuthRulePatterns,
 }
 
-const NAMES: [(&str, ColumnType); 10] = [
+const NAMES: [(&str, ColumnType); 11] = [
     ("name", ColumnType::Name),
     ("description", ColumnType::Description),
     ("client_type", ColumnType::ClientType),
     ("realm", ColumnType::Realm),
+    ("tenant", ColumnType::Tenant),
     ("client_id", ColumnType::ClientId),
     ("username", ColumnType::Username),
     ("password", ColumnType::Password),

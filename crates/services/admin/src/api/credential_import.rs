@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use sluice_security::{
-    CheckedCredential, ClientType, ImportedCredential, ImportedPassword, OpenAccess,
+    CheckedCredential, ClientType, ImportedCredential, ImportedPassword, OpenAccess, Tenancy,
     expressions_for,
 };
 use sluice_user_files::csv::{detect_fields, split_fields};
@@ -15,9 +15,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, ClientAddress, JsonBody};
+use super::access::{Administrator, ClientAddress, JsonBody, Scoped};
 use super::credential_columns::{self, Column, ColumnType, Header};
-use super::credentials::credentials_id;
+use super::credentials::{credentials_id, tenancy};
 use super::state::Api;
 use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
@@ -40,6 +40,8 @@ struct ImportBody {
     /// The delimiter is a semicolon, tab, `|` or comma. Semicolons separate the rules in a field.
     /// Without both, the header must be in `file`, where titles and empty rows can precede it.
     header_line: Option<String>,
+    /// The tenant of all lines. Default: the caller's, or else that in the column `tenant`.
+    tenant: Option<String>,
     /// Require a password, and deny publishing or subscribing if there are no rules for it.
     #[serde(default)]
     strict: bool,
@@ -100,7 +102,9 @@ struct ImportResult {
 struct CheckedLine {
     line: usize,
     name: String,
-    /// Identifies the client, and its realm if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
+    /// Identifies the client, and its realm and tenant if it has them.
     credentials_id: String,
     open_access: Vec<&'static str>,
 }
@@ -120,10 +124,11 @@ struct CheckedLine {
 async fn import(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<ImportBody>,
 ) -> Result<Json<ImportResult>, ApiError> {
+    let tenancy = tenancy(&scope, body.tenant.as_deref())?;
     let file = normalize_text(&body.file);
     let (mapping, header) =
         Mapping::choose(body.mapping, body.header_line, &file).map_err(ApiError::invalid)?;
@@ -136,7 +141,7 @@ async fn import(
     let mut errors = Vec::new();
     for (index, line) in lines.filter(|(_, line)| !mapping.is_empty_row(line)) {
         let number = body.first_line.saturating_add(index);
-        match mapping.parse_line(&columns, line) {
+        match mapping.parse_line(&columns, line, tenancy.as_ref()) {
             Ok(credential) => {
                 line_numbers.push(number);
                 credentials.push(ImportedCredential {
@@ -169,15 +174,7 @@ async fn import(
         administrator
             .log_change("credentials imported", &format!("{created} new, {updated} changed"));
     }
-    let checked_line = |CheckedCredential { index, name, realm, key, open_access }| CheckedLine {
-        line: line_numbers[index],
-        name,
-        credentials_id: match realm.as_str() {
-            "" => credentials_id(&key),
-            realm => format!("{realm:?}|{}", credentials_id(&key)),
-        },
-        open_access: open_access.into_iter().map(OpenAccess::text).collect(),
-    };
+    let checked_line = |it: CheckedCredential| CheckedLine::new(line_numbers[it.index], it);
     Ok(Json(ImportResult {
         created,
         updated,
@@ -187,6 +184,19 @@ async fn import(
         checked: report.checked.into_iter().map(checked_line).collect(),
         ..ImportResult::default()
     }))
+}
+
+impl CheckedLine {
+    fn new(line: usize, checked: CheckedCredential) -> Self {
+        let CheckedCredential { name, realm, tenant, key, open_access, .. } = checked;
+        let credentials_id = match (&tenant, realm.as_str()) {
+            (None, "") => credentials_id(&key),
+            (None, realm) => format!("{realm:?}|{}", credentials_id(&key)),
+            (Some(tenant), realm) => format!("{tenant:?}|{realm:?}|{}", credentials_id(&key)),
+        };
+        let open_access = open_access.into_iter().map(OpenAccess::text).collect();
+        Self { line, name, tenant, credentials_id, open_access }
+    }
 }
 
 impl Mapping {
@@ -218,7 +228,12 @@ impl Mapping {
         split_fields(line, self.delimiter).is_some_and(|fields| fields.concat().is_empty())
     }
 
-    fn parse_line(&self, columns: &[Column], line: &str) -> Result<ImportedCredential, String> {
+    fn parse_line(
+        &self,
+        columns: &[Column],
+        line: &str,
+        tenancy: Option<&Tenancy>,
+    ) -> Result<ImportedCredential, String> {
         let fields = split_fields(line, self.delimiter).ok_or(
             "the quotation marks are invalid, or a field contains a line break; remove it",
         )?;
@@ -229,7 +244,7 @@ impl Mapping {
         if credential_columns::is_header(columns, &fields) {
             return Err("this line names the columns; remove it".into());
         }
-        let mut credential = ImportedCredential::default();
+        let mut credential = ImportedCredential { tenancy: tenancy.cloned(), ..Default::default() };
         for (column, field) in columns.iter().zip(fields) {
             let non_empty = |field: String| Some(field).filter(|field| !field.is_empty());
             let kind = match column {
@@ -242,6 +257,7 @@ impl Mapping {
             match kind {
                 ColumnType::Name => credential.name = non_empty(field),
                 ColumnType::Realm => credential.realm = non_empty(field),
+                ColumnType::Tenant => credential.tenancy = Some(parse_tenant(field, tenancy)?),
                 ColumnType::ClientId => credential.client_id = non_empty(field),
                 ColumnType::Username => credential.username = non_empty(field),
                 ColumnType::ClientType => credential.client_type = parse_client_type(&field)?,
@@ -285,6 +301,18 @@ fn has_password(credential: &ImportedCredential) -> bool {
     match &credential.password {
         Some(ImportedPassword::Plain(text) | ImportedPassword::Hash(text)) => !text.is_empty(),
         None => false,
+    }
+}
+
+fn parse_tenant(field: String, of_import: Option<&Tenancy>) -> Result<Tenancy, &'static str> {
+    match of_import {
+        Some(tenancy) if field.is_empty() || field == tenancy.tenant => Ok(tenancy.clone()),
+        Some(_) => Err("the tenant differs from that of the import"),
+        // Such a client would see the topics of all tenants.
+        None if field.is_empty() => {
+            Err("the tenant is empty; import clients without a tenant from another file")
+        }
+        None => Ok(Tenancy::by_operator(field)),
     }
 }
 

@@ -8,15 +8,18 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sluice_security::{ClientType, Credential, CredentialKey, CredentialValue, OpenAccess};
+use sluice_security::{
+    ClientType, Credential, CredentialKey, CredentialValue, OpenAccess, Tenancy,
+};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
+use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Scoped};
 use super::credential_body::CredentialBody;
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
-use super::state::{Api, blocking};
+use super::scope::Scope;
+use super::state::Api;
 use super::tbmq;
 use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
@@ -41,6 +44,13 @@ pub(super) struct CredentialView {
     /// The credential is valid only on listeners with this realm. Omitted if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     realm: Option<String>,
+    /// Omitted if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
+    /// For a tenant's credential: it works only if the listener, the certificate, the host name or the
+    /// user name names the tenant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    needs_named_tenant: Option<bool>,
     credentials_type: &'static str,
     /// What identifies the client: `username|…`, `client_id|…`, `mixed|…|…` (both), `scram|…` or
     /// `ssl|…` (the common name of a certificate).
@@ -62,12 +72,16 @@ pub(super) struct CredentialView {
 struct ByName {
     /// Only the credential with this name.
     name: Option<String>,
+    /// Only the credentials of this tenant. Without it, `name` finds none of another tenant.
+    tenant: Option<String>,
 }
 
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
 struct CredentialFilters {
+    /// Only the credentials of this tenant.
+    tenant: Option<String>,
     /// A substring of the name.
     name: Option<String>,
     /// A substring of the client ID.
@@ -127,6 +141,8 @@ impl CredentialView {
             name: credential.name.clone(),
             client_type: credential.client_type,
             realm: Some(credential.realm.clone()).filter(|realm| !realm.is_empty()),
+            tenant: credential.tenant().map(str::to_owned),
+            needs_named_tenant: credential.tenant().map(|_| credential.needs_named_tenant()),
             credentials_type: credentials_type(credential),
             credentials_id: credentials_id(&credential.key()),
             has_password,
@@ -155,6 +171,26 @@ pub(super) fn credentials_id(key: &CredentialKey) -> String {
     }
 }
 
+/// The tenant for which a request acts. `named` is its field `tenant`.
+pub(super) fn tenancy(scope: &Scope, named: Option<&str>) -> Result<Option<Tenancy>, ApiError> {
+    let is_self_service = scope.tenant().is_some();
+    Ok(scope.select_name(named)?.map(|name| Tenancy { tenant: name.into(), is_self_service }))
+}
+
+fn find(api: &Api, scope: &Scope, id: &str) -> Result<Arc<Credential>, ApiError> {
+    let found = api.security.credential(id).filter(|found| scope.includes(found.tenant()));
+    found.ok_or_else(|| ApiError::not_found("credential"))
+}
+
+fn visible(api: &Api, tenant: Option<&str>) -> Vec<Arc<Credential>> {
+    if tenant.is_some() { api.security.credentials_of(tenant) } else { api.security.credentials() }
+}
+
+fn audit_name(credential: &Credential) -> String {
+    let name = &credential.name;
+    credential.tenant().map_or_else(|| name.clone(), |tenant| format!("{name} (tenant {tenant})"))
+}
+
 /// Creates or changes a credential. If the password is omitted, it stays the same; an empty one
 /// removes the password of an MQTT_BASIC credential. A SCRAM credential needs the password again if
 /// its user name or algorithm changes. Changes to the credential's `name` or topic rules apply at
@@ -166,16 +202,20 @@ pub(super) fn credentials_id(key: &CredentialKey) -> String {
 async fn save(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     ClientAddress(address): ClientAddress,
     JsonBody(mut body): JsonBody<Value>,
 ) -> Result<Json<CredentialView>, ApiError> {
     if dialect == Dialect::Tbmq {
         tbmq::read_credential(&mut body).map_err(ApiError::invalid)?;
     }
-    let draft = CredentialBody::parse(&body).map_err(ApiError::invalid)?;
+    let mut draft = CredentialBody::parse(&body).map_err(ApiError::invalid)?;
+    draft.tenancy = tenancy(&scope, draft.tenancy.as_ref().map(|it| it.tenant.as_str()))?;
+    if let Some(id) = &draft.id {
+        find(&api, &scope, id)?;
+    }
     let saved = api.security.save_credential(address, draft).await?;
-    administrator.log_change("credential saved", &saved.name);
+    administrator.log_change("credential saved", &audit_name(&saved));
     Ok(Json(CredentialView::new(&api, &saved, dialect)))
 }
 
@@ -193,18 +233,22 @@ enum CredentialReply {
 async fn list(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<ByName>,
 ) -> Result<Json<CredentialReply>, ApiError> {
+    let tenant = scope.select_name(query.tenant.as_deref())?.map(str::to_owned);
     Ok(match query.name {
         Some(name) => {
-            let found = api.security.credential_by_name(&name);
+            let found = api.security.credential_in(tenant.as_deref(), &name);
             let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
             Json(CredentialReply::One(Box::new(CredentialView::new(&api, &found, dialect))))
         }
         None => {
-            let found = blocking(api, move |api| page(api, &paging, dialect, |_| true)).await??;
+            let list = move |api: &Api, _: &Scope| {
+                page(api, tenant.as_deref(), &paging, dialect, |_| true)
+            };
+            let found = scope.blocking(api, list).await??;
             Json(CredentialReply::Page(found))
         }
     })
@@ -217,13 +261,15 @@ async fn list(
 async fn list_v2(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<CredentialFilters>,
 ) -> Result<Json<PageData<CredentialView>>, ApiError> {
-    let search =
-        move |api: &Api| page(api, &paging, dialect, |credential| filters.matches(credential));
-    blocking(api, search).await?.map(Json)
+    let search = move |api: &Api, scope: &Scope| {
+        let tenant = scope.select_name(filters.tenant.as_deref())?;
+        page(api, tenant, &paging, dialect, |credential| filters.matches(credential))
+    };
+    scope.blocking(api, search).await?.map(Json)
 }
 
 impl CredentialFilters {
@@ -246,6 +292,7 @@ impl CredentialFilters {
 
 fn page(
     api: &Api,
+    tenant: Option<&str>,
     paging: &PageParams,
     dialect: Dialect,
     matches: impl Fn(&Credential) -> bool,
@@ -260,7 +307,7 @@ fn page(
             ("credentialsId", |credential| SortKey::Text(credentials_id(&credential.key()))),
         ],
     )?;
-    for credential in api.security.credentials() {
+    for credential in visible(api, tenant) {
         if pager.matches_search(&[&credential.name]) && matches(&credential) {
             pager.push(credential.id.to_string(), credential);
         }
@@ -271,9 +318,9 @@ fn page(
 /// Returns the number of credentials by client type.
 #[utoipa::path(get, path = "/api/mqtt/client/credentials/info", tag = "credentials",
     responses((status = 200, body = Totals)))]
-async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Totals>, ApiError> {
-    blocking(api, |api| {
-        let credentials = api.security.credentials();
+async fn totals(State(api): State<Arc<Api>>, scope: Scope) -> Result<Json<Totals>, ApiError> {
+    let count = |api: &Api, scope: &Scope| {
+        let credentials = visible(api, scope.mount().tenant_name());
         let devices = credentials
             .iter()
             .filter(|credential| credential.client_type == ClientType::Device)
@@ -283,8 +330,8 @@ async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Totals>, 
             application_credentials_count: credentials.len() - devices,
             total_count: credentials.len(),
         })
-    })
-    .await
+    };
+    scope.blocking(api, count).await
 }
 
 /// Returns a credential.
@@ -294,10 +341,10 @@ async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Totals>, 
 async fn show(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    _: Viewer,
+    scope: Scope,
     Path(id): Path<String>,
 ) -> Result<Json<CredentialView>, ApiError> {
-    let found = api.security.credential(&id).ok_or_else(|| ApiError::not_found("credential"))?;
+    let found = find(&api, &scope, &id)?;
     Ok(Json(CredentialView::new(&api, &found, dialect)))
 }
 
@@ -307,12 +354,12 @@ async fn show(
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let found = api.security.credential(&id).ok_or_else(|| ApiError::not_found("credential"))?;
-    api.security.delete_credential(&id).await?;
-    administrator.log_change("credential deleted", &found.name);
+    let found = find(&api, &scope, &id)?;
+    api.security.delete_credential(&id, tenancy(&scope, None)?.as_ref()).await?;
+    administrator.log_change("credential deleted", &audit_name(&found));
     Ok(StatusCode::OK)
 }
 
@@ -325,14 +372,18 @@ async fn delete(
 async fn change_password(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     ClientAddress(address): ClientAddress,
     Path(id): Path<String>,
     JsonBody(body): JsonBody<CredentialPasswordBody>,
 ) -> Result<Json<CredentialView>, ApiError> {
     let current = body.current_password.as_deref();
-    let new = &body.new_password;
-    let changed = api.security.change_credential_password(address, &id, current, new).await?;
-    administrator.log_change("credential password changed", &changed.name);
+    let (new, author) = (&body.new_password, tenancy(&scope, None)?);
+    find(&api, &scope, &id)?;
+    let changed = api
+        .security
+        .change_credential_password(address, &id, current, new, author.as_ref())
+        .await?;
+    administrator.log_change("credential password changed", &audit_name(&changed));
     Ok(Json(CredentialView::new(&api, &changed, dialect)))
 }

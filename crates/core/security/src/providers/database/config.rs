@@ -35,7 +35,7 @@ const MACS: [&str; 6] = ["md5", "sha", "sha224", "sha256", "sha384", "sha512"];
 const ITERATIONS: RangeInclusive<u64> = 1..=IMPORTED_HASH_ITERATIONS as u64;
 
 /// Each setting, and its field in JSON.
-const FIELDS: [(&str, &str, Format); 27] = [
+const FIELDS: [(&str, &str, Format); 28] = [
     ("url", "url", Format::Text),
     ("username", "username", Format::Text),
     ("password", "password", Format::Secret),
@@ -58,6 +58,7 @@ const FIELDS: [(&str, &str, Format); 27] = [
     ("rules-before", "rulesBefore", Format::Json),
     ("rules-after", "rulesAfter", Format::Json),
     ("mountpoint", "mountpoint", Format::Text),
+    ("tenant-column", "tenantColumn", Format::Text),
     ("timeout-ms", "timeoutMs", Format::Number("ms", 10..=60_000)),
     ("pool-size", "poolSize", Format::Number("connections", 1..=256)),
     ("cache-ttl-ms", "cacheTtlMs", Format::Number("ms", 0..=DAY_MS)),
@@ -90,6 +91,7 @@ pub(super) struct Config {
     pub(super) rules_before: Vec<Map<String, Value>>,
     pub(super) rules_after: Vec<Map<String, Value>>,
     pub(super) mountpoint: String,
+    pub(super) tenant_column: Option<String>,
     timeout_ms: Option<u64>,
     pool_size: Option<usize>,
     pub(super) cache_ttl_ms: u64,

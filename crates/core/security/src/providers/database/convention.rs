@@ -5,7 +5,7 @@ use sluice_databases::{Row, Rows};
 
 use super::query::{Field, Query};
 use super::rule_list::{RuleList, ShownRow};
-use crate::database_login::Fingerprint;
+use crate::database_login::{Fingerprint, Login};
 use crate::hash_function::HashFunction;
 
 /// Any other column of a login row may contain a secret.
@@ -14,7 +14,7 @@ const SHOWN_COLUMNS: [&str; 5] = ["id", "username", "clientid", "client_id", "is
 /// Reads the answers to a convention's [`Queries`]. An error means that a query is wrong.
 pub(super) trait Convention: Send + Sync {
     /// Returns the accounts in the answer to a login query, in the order in which they are tried.
-    fn accounts(&self, rows: &Rows) -> Result<Vec<Account>, String>;
+    fn accounts(&self, rows: &Rows, login: &Login) -> Result<Vec<Account>, String>;
 
     /// Adds the rules of an account. `answers` belong to [`Queries::rules`].
     fn add_rules(
@@ -52,6 +52,8 @@ pub(super) struct Account {
     /// The rules for publishing and subscribing, if they are part of this row.
     pub(super) rules: [Value; 2],
     pub(super) shown: ShownRow,
+    /// The value of the column for tenants, if there is such a column.
+    pub(super) tenant: Option<String>,
 }
 
 impl Account {
@@ -63,6 +65,11 @@ impl Account {
             }
         }
         Self { hash: hash.unwrap_or_default().into(), shown, ..Self::default() }
+    }
+
+    /// Whether the row names another tenant than that of the login.
+    pub(super) fn contradicts(&self, login: &Login) -> bool {
+        self.tenant.is_some() && self.tenant.as_deref() != login.tenant.as_deref()
     }
 
     pub(super) fn fingerprint(&self) -> Fingerprint {

@@ -8,9 +8,11 @@ use super::convention::{Account, Convention, Queries, is_true, parse_field, reco
 use super::emqx_rule;
 use super::query::{Field, Query};
 use super::rule_list::{Placeholders, RuleList, ShownRow};
+use crate::database_login::Login;
 
 pub(super) struct Emqx {
     driver: Driver,
+    tenant_column: Option<String>,
 }
 
 impl Emqx {
@@ -36,20 +38,26 @@ impl Emqx {
         let superuser = repeated("superuserQuery", config.superuser_query.as_ref(), &["HGET"])?;
         let queries =
             Queries { login: Vec::from_iter(login), superuser, rules: Vec::from_iter(rules) };
-        Ok((Box::new(Self { driver }), queries))
+        Ok((Box::new(Self { driver, tenant_column: config.tenant_column.clone() }), queries))
     }
 }
 
 impl Convention for Emqx {
-    fn accounts(&self, rows: &Rows) -> Result<Vec<Account>, String> {
+    fn accounts(&self, rows: &Rows, _: &Login) -> Result<Vec<Account>, String> {
         let column = ["password_hash", "password"].into_iter().find(|name| has(rows, &[name]));
         let column = column.ok_or("the login query returns no column password_hash")?;
+        let tenant_column = self.tenant_column.as_deref();
+        if let Some(name) = tenant_column.filter(|name| !has(rows, &[name])) {
+            return Err(format!("the login query returns no column {name}"));
+        }
         let account = |row: Row<'_>| {
             // A field that Redis does not have counts as a missing column.
             let other = row.get("password").filter(|_| self.driver == Driver::Redis);
             Account {
                 salt: row.get("salt").unwrap_or_default().into(),
                 is_superuser: row.get("is_superuser").is_some_and(is_true),
+                tenant: tenant_column
+                    .map(|name| String::from_utf8_lossy(row.get(name).unwrap_or_default()).into()),
                 ..Account::new(row, row.get(column).or(other))
             }
         };

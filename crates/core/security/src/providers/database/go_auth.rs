@@ -9,6 +9,7 @@ use super::config::Config;
 use super::convention::{Account, Convention, Queries, is_true, parse_field};
 use super::query::{Field, Piece, Query};
 use super::rule_list::{Placeholders, RuleList, ShownRow, without_group};
+use crate::database_login::Login;
 use crate::requests::Requests;
 use crate::rules::{Action, Operation};
 
@@ -93,7 +94,7 @@ impl GoAuth {
 }
 
 impl Convention for GoAuth {
-    fn accounts(&self, rows: &Rows) -> Result<Vec<Account>, String> {
+    fn accounts(&self, rows: &Rows, _: &Login) -> Result<Vec<Account>, String> {
         check_one_column(rows, "login")?;
         Ok(Vec::from_iter(rows.first().map(|row| Account::new(row, row.at(0)))))
     }

@@ -157,13 +157,16 @@ impl Database {
         security: &Security,
     ) -> Result<Option<AuthOutcome>, Busy> {
         let (address, password) = (attempt.peer.address, attempt.password.unwrap_or_default());
+        let tenant = account.tenant.as_deref().or(attempt.tenant);
+        let lane = security.lane(tenant, Lane::Passwords);
         let reason = match RowHash::parse(&account.hash, &account.salt, &self.config, self.driver) {
             Err(reason) => reason,
             Ok(_) if purpose == Purpose::TrialWithoutPassword => return Ok(None),
             Ok(RowHash::Slow(hash)) => {
                 let is_correct = if purpose == Purpose::Login {
-                    let user = self.names(attempt).map(Option::unwrap_or_default).join("\0");
-                    security.check_database_password(address, &user, &hash, password).await?
+                    let names = self.names(attempt).map(Option::unwrap_or_default);
+                    let user = [names.as_slice(), tenant.as_slice()].concat().join("\0");
+                    security.check_database_password(lane, address, &user, &hash, password).await?
                 } else {
                     security.pool.verify(Lane::Administration, address, &hash, password).await?
                 };
@@ -182,7 +185,7 @@ impl Database {
         };
         if purpose == Purpose::Login {
             // A quick refusal would show that the user exists.
-            security.pool.verify_unknown_user(Lane::Passwords, address, password).await?;
+            security.pool.verify_unknown_user(lane, address, password).await?;
         }
         Ok(Some(AuthOutcome::Failure(reason)))
     }
@@ -195,7 +198,12 @@ impl Database {
     ) -> Trial {
         let row =
             AcceptedRow { fingerprint: account.fingerprint(), is_superuser: account.is_superuser };
-        let login = Login { row: Some(row), ..super::login_of(attempt) };
+        let tenant = account.tenant.as_deref().or(attempt.tenant);
+        if tenant == Some("") || attempt.tenant.is_some_and(|named| Some(named) != tenant) {
+            return AuthOutcome::Failure("the row names no tenant, or another one".into()).into();
+        }
+        let login =
+            Login { row: Some(row), tenant: tenant.map(Box::from), ..super::login_of(attempt) };
         let freshness =
             if purpose == Purpose::Login { Freshness::MayBeCached } else { Freshness::Current };
         let (is_superuser, found) = match self.rights(&login, account, freshness).await {
@@ -209,6 +217,7 @@ impl Database {
             is_username_verified: username.is_some(),
             owner: Some(owner.unwrap_or(OWNER_CLIENT_ID.into())),
             database_login: Some(Box::new(login)),
+            tenant: account.tenant.clone(),
             ..Identity::from_attempt(attempt)
         };
         let trial = Trial::from(AuthOutcome::Success(Box::new(identity), None));

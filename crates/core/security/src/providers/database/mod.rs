@@ -105,7 +105,11 @@ pub(crate) fn is_valid_emqx_rule(rule: &Value) -> bool {
 }
 
 fn login_of(attempt: &ConnectAttempt<'_>) -> Login {
-    Login::unverified(attempt.client_id, attempt.username, attempt.cn(), attempt.peer.address)
+    let ConnectAttempt { client_id, username, peer, tenant, .. } = *attempt;
+    Login {
+        tenant: tenant.map(Box::from),
+        ..Login::unverified(client_id, username, attempt.cn(), peer.address)
+    }
 }
 
 /// Also checks the rules in the configuration.
@@ -120,6 +124,9 @@ fn convention_of(
             return Err(format!("{field}: expected at most {MAX_RULES} rules"));
         }
         rules.iter().try_for_each(emqx_rule::check).map_err(|error| format!("{field}: {error}"))?;
+    }
+    if config.tenant_column.is_some() && config.convention != ConventionName::Emqx {
+        return Err("tenantColumn: it needs the convention emqx".into());
     }
     let (convention, queries) = match config.convention {
         ConventionName::Emqx => emqx::Emqx::create(config, driver)?,

@@ -13,15 +13,17 @@ pub(super) enum Field {
     CommonName,
     Address,
     Password,
+    Tenant,
 }
 
 /// The placeholders of EMQX 5, and those of EMQX 4, which need quotes in SQL.
-const PLACEHOLDERS: [(&str, Field); 9] = [
+const PLACEHOLDERS: [(&str, Field); 10] = [
     ("${username}", Field::Username),
     ("${clientid}", Field::ClientId),
     ("${cert_common_name}", Field::CommonName),
     ("${peerhost}", Field::Address),
     ("${password}", Field::Password),
+    ("${tenant}", Field::Tenant),
     ("%u", Field::Username),
     ("%c", Field::ClientId),
     ("%C", Field::CommonName),
@@ -29,6 +31,9 @@ const PLACEHOLDERS: [(&str, Field); 9] = [
 ];
 /// EMQX's way to write a `$` that starts no placeholder.
 const DOLLAR: &str = "${$}";
+/// The only other placeholder of EMQX 4. As plain text, it would miss the rows that deny a client.
+const SUBJECT: &str = "%d";
+const NO_SUBJECT: &str = "%d, the certificate's subject, is not supported; %C is its common name";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Piece {
@@ -95,6 +100,8 @@ impl Query {
                     Driver::Postgresql => statement += &format!("${}", parameters.len()),
                     Driver::Mysql | Driver::Redis => statement.push('?'),
                 }
+            } else if is_version_4 && inner == SUBJECT {
+                return Err(NO_SUBJECT.into());
             } else if position(token, driver, 0).is_some() {
                 return Err(format!("{token} needs the convention go-auth"));
             } else if is_quoted && inner.replace(DOLLAR, "").contains("${") {
@@ -116,6 +123,15 @@ impl Query {
         };
         let name = names.iter().find(|known| known.eq_ignore_ascii_case(name));
         let name = name.ok_or_else(|| format!("expected {}", names.join(" or ")))?;
+        if text.contains(SUBJECT) && !text.contains("${") {
+            return Err(NO_SUBJECT.into());
+        }
+        let has_placeholder = |field: &&String| {
+            field.contains("${") || PLACEHOLDERS.iter().any(|(name, _)| field.contains(*name))
+        };
+        if let Some(field) = fields.iter().find(has_placeholder) {
+            return Err(format!("{field}: only the key can contain a placeholder"));
+        }
         let mut query = Self::of_key(name, pieces(key)?);
         query.parameters.extend(fields.iter().map(|field| vec![Piece::Text(field.clone())]));
         Ok(query)
@@ -136,6 +152,7 @@ impl Query {
                 Field::CommonName => login.cn.as_deref().unwrap_or_default().into(),
                 Field::Address => login.address.map_or_else(Vec::new, |ip| ip.to_string().into()),
                 Field::Password => password.into(),
+                Field::Tenant => login.tenant.as_deref().unwrap_or_default().into(),
             }
         };
         let bytes = |piece: &Piece| match piece {

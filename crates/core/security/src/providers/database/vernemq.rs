@@ -10,6 +10,7 @@ use super::config::Config;
 use super::convention::{Account, Convention, Queries};
 use super::query::{Field, Piece, Query};
 use super::rule_list::{Placeholders, RuleList, ShownRow, without_group};
+use crate::database_login::Login;
 use crate::requests::Requests;
 use crate::rules::{Action, Operation};
 
@@ -18,7 +19,8 @@ const LISTS: [(&str, Operation); 2] =
 
 pub(super) struct Vernemq {
     driver: Driver,
-    mountpoint: String,
+    /// `None`: each tenant has the mountpoint of its name, and other clients have the empty one.
+    mountpoint: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -37,22 +39,28 @@ impl Vernemq {
         driver: Driver,
     ) -> Result<(Box<dyn Convention>, Queries), String> {
         config.refuse_queries()?;
-        let mountpoint = config.mountpoint.clone();
+        let mountpoint = Some(config.mountpoint.clone()).filter(|text| text != "${tenant}");
         let text = |text: &str| Piece::Text(text.into());
+        let column = if mountpoint.is_none() { ", mountpoint" } else { "" };
         let select = |[first, second, third]: [&str; 3]| {
             let sql = format!(
-                "SELECT client_id, username, password, publish_acl, subscribe_acl \
+                "SELECT client_id, username, password, publish_acl, subscribe_acl{column} \
                  FROM vmq_auth_acl WHERE mountpoint = {first} \
                  AND (client_id = {second} OR client_id = '*') AND username = {third} \
                  ORDER BY client_id = '*' LIMIT 2"
             );
             let [client_id, username] = [Field::ClientId, Field::Username].map(Piece::Value);
-            Query::positional(&sql, driver, &[text(&mountpoint), client_id, username])
+            let point = mountpoint.as_deref().map_or(Piece::Value(Field::Tenant), text);
+            Query::positional(&sql, driver, &[point, client_id, username])
         };
         let get = |client_id| {
-            let start = Piece::Text(format!("[{},", Value::from(&*mountpoint)));
+            let quoted = mountpoint.as_deref().map(|name| Value::from(name).to_string());
+            let point = quoted.map_or(Piece::Json(Field::Tenant), Piece::Text);
             let username = Piece::Json(Field::Username);
-            Query::of_key("GET", vec![start, client_id, text(","), username, text("]")])
+            Query::of_key(
+                "GET",
+                vec![text("["), point, text(","), client_id, text(","), username, text("]")],
+            )
         };
         let login = match driver {
             Driver::Postgresql => vec![select(["$1", "$2", "$3"])?],
@@ -80,7 +88,7 @@ impl Vernemq {
     }
 
     fn rule(
-        &self,
+        mountpoint: &str,
         entry: &Value,
         operation: Operation,
     ) -> Result<(Operation, String), &'static str> {
@@ -97,15 +105,23 @@ impl Vernemq {
             requests = requests.with_retain(false);
         }
         let pattern = if is_publish { &entry.pattern } else { without_group(&entry.pattern) };
-        let levels =
-            pattern.split('/').map(|level| if level == "%m" { &*self.mountpoint } else { level });
+        let levels = pattern.split('/').map(|level| if level == "%m" { mountpoint } else { level });
         Ok((operation.limited_to(requests, Action::Allow), levels.collect::<Vec<_>>().join("/")))
     }
 }
 
 impl Convention for Vernemq {
-    fn accounts(&self, rows: &Rows) -> Result<Vec<Account>, String> {
-        Ok(rows.iter().map(|row| self.account(row)).collect())
+    fn accounts(&self, rows: &Rows, login: &Login) -> Result<Vec<Account>, String> {
+        let named = login.tenant.as_deref().filter(|_| self.mountpoint.is_none());
+        let account = |row: Row<'_>| {
+            // SQL may ignore case, so the row decides. A key of Redis matches exactly.
+            let exact = |name: &str| {
+                String::from_utf8_lossy(row.get("mountpoint").unwrap_or(name.as_bytes()))
+                    .into_owned()
+            };
+            Account { tenant: named.map(exact), ..self.account(row) }
+        };
+        Ok(rows.iter().map(account).collect())
     }
 
     fn add_rules(
@@ -114,6 +130,8 @@ impl Convention for Vernemq {
         _: &[&Rows],
         list: &mut RuleList<'_>,
     ) -> Result<(), String> {
+        let mountpoint =
+            self.mountpoint.as_deref().or(account.tenant.as_deref()).unwrap_or_default();
         for ((column, operation), entries) in LISTS.into_iter().zip(&account.rules) {
             let shown =
                 |json: &Value| ShownRow::from_iter([(column.into(), json.to_string().into())]);
@@ -122,7 +140,7 @@ impl Convention for Vernemq {
             }
             for entry in entries.as_array().into_iter().flatten() {
                 let row = Arc::new(shown(entry));
-                match self.rule(entry, operation) {
+                match Self::rule(mountpoint, entry, operation) {
                     Ok((operation, topic)) => {
                         list.add(
                             Action::Allow,

@@ -88,11 +88,16 @@ impl EmqxDialect {
             emqx_rules(&[own, &self.rules_after].concat(), attempt, self.allows_unmatched)
         };
         let expires_at_ms = expires_at_ms.transpose()?;
-        Ok(Decision::Success { client_type: ClientType::Device, rules, expires_at_ms })
+        Ok(Decision::Success {
+            client_type: ClientType::Device,
+            rules,
+            expires_at_ms,
+            tenant: None,
+        })
     }
 }
 
-fn parse(response: &HttpResponse) -> Option<Body> {
+pub(super) fn parse(response: &HttpResponse) -> Option<Body> {
     let content_type = response.headers.get(CONTENT_TYPE)?.as_bytes();
     if content_type.starts_with(b"application/x-www-form-urlencoded") {
         let fields = form_urlencoded::parse(&response.body);

@@ -28,8 +28,8 @@ pub(super) struct RequestTemplate {
     headers: Vec<(HeaderName, PlaceholderTemplate)>,
 }
 
-pub(super) const PLACEHOLDERS: [&str; 5] =
-    ["clientId", "username", "password", "commonName", "ipAddress"];
+pub(super) const PLACEHOLDERS: [&str; 6] =
+    ["clientId", "username", "password", "commonName", "ipAddress", "tenant"];
 
 /// How values are escaped in a body or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,6 +117,7 @@ impl RequestTemplate {
             "password" => password,
             "commonName" => attempt.cn(),
             "ipAddress" => address.as_deref(),
+            "tenant" => attempt.tenant,
             _ => Some(attempt.client_id),
         };
         let fill = |template: &PlaceholderTemplate, escaping: Escaping| {
@@ -125,14 +126,19 @@ impl RequestTemplate {
         };
         let body = || match &self.body {
             Some(template) => fill(template, self.body_escaping),
-            None => json!({
-                "clientId": attempt.client_id,
-                "username": attempt.username,
-                "password": password,
-                "commonName": attempt.cn(),
-                "ipAddress": address,
-            })
-            .to_string(),
+            None => {
+                let mut body = json!({
+                    "clientId": attempt.client_id,
+                    "username": attempt.username,
+                    "password": password,
+                    "commonName": attempt.cn(),
+                    "ipAddress": address,
+                });
+                if let Some(tenant) = attempt.tenant {
+                    body["tenant"] = tenant.into();
+                }
+                body.to_string()
+            }
         };
         let mut headers = HeaderMap::new();
         for (name, template) in &self.headers {
@@ -207,6 +213,7 @@ mod tests {
             username: Some("u"),
             password: Some(b"\n\\${clientId}"),
             peer: &peer,
+            tenant: None,
         };
         let template = RequestTemplate::new(&config).expect("the settings are valid");
         let request = template.fill(&attempt).expect("the password is valid UTF-8");
@@ -246,7 +253,13 @@ mod tests {
             let mut config = HttpConfig { body: Some(String::new()), ..HttpConfig::default() };
             config.service.url = url.into();
             let peer = PeerIdentity::default();
-            let attempt = ConnectAttempt { client_id: "c", username, password: None, peer: &peer };
+            let attempt = ConnectAttempt {
+                client_id: "c",
+                username,
+                password: None,
+                peer: &peer,
+                tenant: None,
+            };
             RequestTemplate::new(&config).unwrap().fill(&attempt).is_ok()
         };
         for username in [None, Some(""), Some("."), Some("..")] {
@@ -264,7 +277,13 @@ mod tests {
         let template = RequestTemplate::new(&config).expect("the settings are valid");
         let peer = PeerIdentity::default();
         let is_sent = |client_id: &str| {
-            let attempt = ConnectAttempt { client_id, username: None, password: None, peer: &peer };
+            let attempt = ConnectAttempt {
+                client_id,
+                username: None,
+                password: None,
+                peer: &peer,
+                tenant: None,
+            };
             template.fill(&attempt).is_ok()
         };
         for client_id in ["../health", "a/../../health", r"..\health", "a/..", "./", "/", "//"] {

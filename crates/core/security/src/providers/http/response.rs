@@ -8,7 +8,9 @@ use sluice_telemetry::clock;
 
 use crate::credential::ClientType;
 use crate::definition::{Field, RulesDefinition, parse_json};
+use crate::providers::jwt::claims;
 use crate::providers::nested_fields::nested_fields;
+use crate::providers::tenant_field::tenant_in;
 use crate::raw_value_key;
 use crate::rules::{AuthRules, Operation};
 
@@ -38,12 +40,32 @@ pub(super) struct Defaults {
 /// The decision of the service.
 #[derive(Clone, Debug)]
 pub(super) enum Decision {
-    Success { client_type: ClientType, rules: AuthRules, expires_at_ms: Option<u64> },
+    Success {
+        client_type: ClientType,
+        rules: AuthRules,
+        expires_at_ms: Option<u64>,
+        tenant: Option<String>,
+    },
     Failure(String),
     Skipped(String),
 }
 
 impl Decision {
+    /// Adds the tenant at `path` to a success. `body` is called only then, when it is known to be safe.
+    pub(super) fn with_tenant(
+        mut self,
+        path: &str,
+        body: impl FnOnce() -> Option<Map<String, Value>>,
+    ) -> Self {
+        if let Self::Success { tenant, .. } = &mut self {
+            match tenant_in(path, claims::find(&body().unwrap_or_default(), path)) {
+                Ok(name) => *tenant = Some(name),
+                Err(reason) => return Self::Failure(reason),
+            }
+        }
+        self
+    }
+
     pub(super) fn has_expired(&self) -> bool {
         matches!(self, Self::Success { expires_at_ms: Some(end), .. } if *end <= clock::wall_ms())
     }
@@ -69,7 +91,7 @@ pub(super) fn decision(response: &HttpResponse, defaults: &Defaults) -> Decision
     }
     if response.body.is_empty() {
         let Defaults { client_type, rules } = defaults.clone();
-        return Decision::Success { client_type, rules, expires_at_ms: None };
+        return Decision::Success { client_type, rules, expires_at_ms: None, tenant: None };
     }
     parse(&response.body, defaults).unwrap_or_else(|error| {
         Decision::Failure(format!("the service sent an invalid response: {error}"))
@@ -113,7 +135,7 @@ impl ResponseBody {
         let lifetime_ms = self.expires_in_seconds.map(|seconds| seconds.saturating_mul(1000));
         // At least 1, because a `Grant` stores 0 for "never expires".
         let expires_at_ms = lifetime_ms.map(|ms| clock::wall_ms().saturating_add(ms).max(1));
-        Ok(Decision::Success { client_type, rules, expires_at_ms })
+        Ok(Decision::Success { client_type, rules, expires_at_ms, tenant: None })
     }
 }
 

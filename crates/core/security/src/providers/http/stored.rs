@@ -31,6 +31,7 @@ struct Configuration {
     max_in_memory_buffer_size_in_kb: Option<u64>,
     default_client_type: Option<ClientType>,
     auth_rules: Object<DefaultRules>,
+    tenant_field: Option<String>,
 }
 
 pub(crate) fn from_json(json: &str, only_public_addresses: bool) -> Built {
@@ -63,6 +64,7 @@ pub(crate) fn from_json(json: &str, only_public_addresses: bool) -> Built {
         cache_ttl: Duration::ZERO,
         require_rules: true,
         emqx: None,
+        tenant_field: fields::not_empty(stored.tenant_field),
         defaults: Defaults {
             client_type: stored.default_client_type.unwrap_or_default(),
             rules: stored.auth_rules.0.checked()?,

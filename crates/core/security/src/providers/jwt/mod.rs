@@ -22,6 +22,7 @@ use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::{Throttle, clock};
 
+use super::tenant_field::tenant_in;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::Security;
 use crate::credential::ClientType;
@@ -91,6 +92,7 @@ struct JwtConfig {
     /// A token with all these claims gets the other client type.
     other_type_claims: BTreeMap<String, String>,
     client_type_claim: Option<Arc<str>>,
+    tenant_claim: Option<String>,
     publish_claim: Option<Arc<str>>,
     subscribe_claim: Option<Arc<str>>,
     /// For an operation for which the token has no rules.
@@ -130,6 +132,7 @@ fn read_config(r: &mut Reader<'_>) -> JwtConfig {
             r.text("security.mqtt.jwt.username-claim").map(String::from),
         ),
         client_type_claim: r.text("security.mqtt.jwt.client-type-claim").map(Arc::from),
+        tenant_claim: r.text("security.mqtt.jwt.tenant-claim").map(String::from),
         publish_claim: r.text("security.mqtt.jwt.pub-rules-claim").map(Arc::from),
         subscribe_claim: r.text("security.mqtt.jwt.sub-rules-claim").map(Arc::from),
         require_rules: r.flag(MISSING_RULES.setting),
@@ -211,13 +214,13 @@ impl JwtAuthenticator {
             move || verifier.verify(&keys, &token, &client_id, username.as_deref())
         };
         let address = attempt.peer.address;
-        let mut verified =
-            security.pool.run(Lane::Tokens, address, verify(Arc::clone(&jwks_keys))).await?;
+        let lane = security.lane(attempt.tenant, Lane::Tokens);
+        let mut verified = security.pool.run(lane, address, verify(Arc::clone(&jwks_keys))).await?;
         if verified.is_err()
             && let Some(set) = &self.key_set
             && let Some(keys) = set.newer_keys_for(token, &jwks_keys).await
         {
-            verified = security.pool.run(Lane::Tokens, address, verify(keys)).await?;
+            verified = security.pool.run(lane, address, verify(keys)).await?;
         }
         Ok(match verified {
             Ok(mut identity) => {
@@ -334,6 +337,7 @@ impl TokenVerifier {
             .map(|name| format!("sub:{name}"))
             .or_else(|| verified_username.map(owner_of_user))
             .or_else(|| is_client_id_verified.then(|| OWNER_CLIENT_ID.into()));
+        let tenant = |path| tenant_in(path, claims::find(&claims, path));
         Ok(Identity {
             client_type: self.client_type(&claims),
             rules,
@@ -343,6 +347,7 @@ impl TokenVerifier {
             owner,
             expires_at_ms,
             database_login: None,
+            tenant: self.config.tenant_claim.as_deref().map(tenant).transpose()?,
         })
     }
 

@@ -31,6 +31,7 @@ struct Configuration {
     auth_rules: Object<DefaultRules>,
     pub_auth_rule_claim: Option<String>,
     sub_auth_rule_claim: Option<String>,
+    tenant_claim: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -63,6 +64,7 @@ pub(crate) fn from_json(json: &str, only_public_addresses: bool) -> Built {
         default_rules: stored.auth_rules.0.checked()?,
         publish_claim: fields::not_empty(stored.pub_auth_rule_claim).map(Arc::from),
         subscribe_claim: fields::not_empty(stored.sub_auth_rule_claim).map(Arc::from),
+        tenant_claim: fields::not_empty(stored.tenant_claim),
         ..JwtConfig::default()
     };
     for (name, expected) in stored.auth_claims.unwrap_or_default() {

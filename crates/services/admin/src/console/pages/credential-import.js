@@ -23,7 +23,8 @@ export function importCredentials(onDone) {
     content: [
       field('CSV file', input('file', { type: 'file', accept: '.csv,text/csv', required: true })),
       h('p', prose('The first line names the columns, for example `username,password`. Other columns are `name`, '
-        + '`client_id`, `client_type`, `password_hash`, `pub_auth_rule_patterns` and `sub_auth_rule_patterns`.')),
+        + '`tenant`, `client_id`, `client_type`, `password_hash`, '
+        + '`pub_auth_rule_patterns` and `sub_auth_rule_patterns`.')),
       h('p', 'Credentials with existing names are updated. A large file takes a few minutes: keep this dialog open.'),
       h('label.check', h('input', { type: 'checkbox', name: 'strict' }),
         'Strict: require a password, and deny publishing or subscribing if there are no rules for it'),
@@ -52,7 +53,10 @@ export function importCredentials(onDone) {
         throw new Error(`Nothing was imported. Invalid lines: ${number(errors.length)}\n${shown}`);
       }
       const updates = checks.filter(({ updated }) => updated).flatMap((check) => check.checked);
-      await confirm({ credentials: [...new Set(updates.map(({ name }) => name))], atMost: true });
+      const [tenant, ...otherTenants] = new Set(updates.map((line) => line.tenant));
+      const credentials = [...new Set(updates.map(({ name }) => name))];
+      // The broker counts within one tenant.
+      if (!otherTenants.length) await confirm({ credentials, tenant, atMost: true });
       const total = { created: 0, updated: 0, unchanged: 0 };
       for (const part of parts) {
         // The dialog was closed.
@@ -74,7 +78,7 @@ export function importCredentials(onDone) {
   });
 }
 
-/** @typedef {{line: number, name: string, credentialsId: string, openAccess: string[]}} CheckedLine */
+/** @typedef {{line: number, name: string, tenant?: string, credentialsId: string, openAccess: string[]}} CheckedLine */
 
 /**
  * Reads UTF-8, or UTF-16 with a byte order mark. Guessing another encoding could change names and passwords.
@@ -101,11 +105,12 @@ async function readLines(file) {
  * @returns {string[]}
  */
 function conflicts(checked) {
-  const firstLines = (key) => new Map(checked.toReversed().map((one) => [one[key], one.line]));
-  const [names, clients] = [firstLines('name'), firstLines('credentialsId')];
+  const firstLines = (key) => new Map(checked.toReversed().map((one) => [key(one), one.line]));
+  const nameOf = ({ tenant = '', name }) => `${tenant}/${name}`;
+  const [names, clients] = [firstLines(nameOf), firstLines((one) => one.credentialsId)];
   const openByLine = new Map(checked.map((one) => [one.line, one.openAccess]));
-  return checked.flatMap(({ line, name, credentialsId, openAccess: open }) => {
-    const [byName, byClient] = [names.get(name), clients.get(credentialsId)];
+  return checked.flatMap(({ line, name, tenant, credentialsId, openAccess: open }) => {
+    const [byName, byClient] = [names.get(nameOf({ tenant, name })), clients.get(credentialsId)];
     if (byName < byClient) return [`Line ${line}: line ${byName} has the same name`];
     if (byClient < byName) return [`Line ${line}: line ${byClient} is for the same client`];
     const isWider = open.some((access) => !openByLine.get(byClient)?.includes(access));

@@ -1,4 +1,4 @@
-import { canChange, get, request } from '../api.js';
+import { canChange, get, ownTenant, request } from '../api.js';
 import { ask, show } from '../forms.js';
 import { h } from '../dom.js';
 import { count, generatePassword, quote } from '../format.js';
@@ -22,7 +22,7 @@ const OPERATIONS = {
 const PATTERN_LISTS = { pubAuthRulePatterns: 'publish', subAuthRulePatterns: 'subscribe' };
 
 export function credentials() {
-  const warning = passwordWarning();
+  const warning = ownTenant() ? null : passwordWarning();
   const list = table({
     path: 'mqtt/client/credentials',
     key: ({ id }) => id,
@@ -30,12 +30,12 @@ export function credentials() {
     ascending: true,
     filters: [['textSearch', 'Name']],
     actions: [
-      connectDevice(() => [warning, list].forEach((part) => part.refresh())),
+      warning && connectDevice(() => [warning, list].forEach((part) => part.refresh())),
       action('New credential', () => edit(null, list.refresh)),
       action('Import', () => importCredentials(list.refresh)),
     ],
     columns: [
-      { title: 'Name', sort: 'name', cell: ({ name, realm }) => (realm ? `${name} (realm ${realm})` : name) },
+      { title: 'Name', sort: 'name', cell: fullName },
       { title: 'For', cell: subject },
       { title: 'Topics', class: 'wide', cell: topics },
       { title: 'Type', class: 'wide', cell: kind },
@@ -56,6 +56,12 @@ const passwordWarning = () => live(0, () => get('mqtt/auth/providers'), ({ data 
   !data.find(({ type }) => type === 'MQTT_BASIC').enabled && notice('warning',
     'Passwords are not checked. To use credentials, ', link(['access', 'providers'], {}, 'turn on passwords'), '.'));
 
+/** @param {{name: string, realm?: string, tenant?: string}} credential */
+function fullName({ name, realm, tenant }) {
+  const places = [tenant && !ownTenant() && `tenant ${tenant}`, realm && `realm ${realm}`].filter(Boolean);
+  return places.length ? `${name} (${places.join(', ')})` : name;
+}
+
 const valueOf = (credential) => JSON.parse(credential.credentialsValue);
 
 /** @param {{credentialsType: string, hasPassword: boolean}} credential */
@@ -72,6 +78,7 @@ function subject(credential) {
     userName && clientId && ', ',
     clientId && ['client ', h('span.id', clientId)],
     certCnPattern && ['certificate ', h('span.id', certCnPattern)],
+    credential.needsNamedTenant && h('div', 'Only if the connection names the tenant'),
   ];
 }
 
@@ -106,9 +113,10 @@ function edit(credential, onDone) {
     (value.authRules?.[list] ?? []).map((pattern) => patternRow(list, pattern)));
   const type = credential?.credentialsType ?? 'MQTT_BASIC';
   ask({
-    title: credential ? `Edit ${credential.name}` : 'New credential',
+    title: credential ? `Edit ${fullName(credential)}` : 'New credential',
     content: [
       field('Name', input('name', { value: credential?.name, required: true }), 'Shown in the list of credentials.'),
+      !credential && !ownTenant() && field('Tenant', input('tenant', {}), 'If empty, its clients belong to no tenant.'),
       field('User name', input('userName', { value: value.userName, required: type === 'SCRAM' })),
       type === 'MQTT_BASIC' && field('Client ID', input('clientId', { value: value.clientId }),
         'If empty, the user name is enough.'),
@@ -144,17 +152,17 @@ function edit(credential, onDone) {
 
 /**
  * New rules apply to connected clients. Any other change of the value disconnects them.
- * @param {{name: string, credentialsValue: string}} credential
+ * @param {{name: string, tenant?: string, credentialsValue: string}} credential
  * @param {{userName?: string, clientId?: string, password?: string, authRules?: object}} next
  */
 function disconnectedBy(credential, next) {
   const old = valueOf(credential);
-  const credentials = [credential.name];
+  const clients = { credentials: [credential.name], tenant: credential.tenant };
   if (next.password || ['userName', 'clientId'].some((key) => (old[key] ?? '') !== (next[key] ?? ''))) {
-    return { credentials };
+    return clients;
   }
   const hasPlaceholder = JSON.stringify(next.authRules ?? {}).includes('${');
-  return hasPlaceholder ? { credentials, authRules: next.authRules } : null;
+  return hasPlaceholder ? { ...clients, authRules: next.authRules } : null;
 }
 
 const ruleRow = ({ action: decision = 'allow', operation = 'all', filter = '' }) => h('div.rule',
@@ -180,6 +188,7 @@ function draft(form, credentialsType, value, credential) {
   return {
     id: credential?.id,
     name: form.get('name'),
+    tenant: text('tenant'),
     clientType: credential?.clientType,
     credentialsType,
     credentialsValue: {
@@ -204,11 +213,11 @@ function showCommand({ name, credentialsValue: { userName, clientId, password, a
     command(`mosquitto_pub ${brokerOptions()} -i ${quote(id)} ${login.join(' ')} -t ${quote(topic)} -q 1 -m hello`));
 }
 
-const remove = ({ id, name }, onDone) => ask({
-  title: `Delete ${name}?`,
+const remove = ({ id, name, tenant }, onDone) => ask({
+  title: `Delete ${fullName({ name, tenant })}?`,
   content: h('p', 'Clients that use this credential are disconnected, and cannot connect again with it.'),
   submit: 'Delete',
-  affected: () => ({ credentials: [name] }),
+  affected: () => ({ credentials: [name], tenant }),
   danger: true,
   async run() {
     await request('DELETE', `mqtt/client/credentials/${encodeURIComponent(id)}`);

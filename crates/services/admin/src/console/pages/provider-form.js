@@ -65,6 +65,7 @@ const DATABASE = [
   { path: 'loginQuery', label: 'Login query', kind: 'text', hint: 'Empty for VerneMQ, and for go-auth on Redis.' },
   { path: 'superuserQuery', label: 'Superuser query', kind: 'text' },
   { path: 'rulesQuery', label: 'Rules query', kind: 'text' },
+  { path: 'tenantColumn', label: 'Column with the tenant', when: ['convention', 'emqx'] },
   { path: 'mountpoint', label: 'Mountpoint', when: ['convention', 'vernemq'] },
   { path: 'hash', label: 'Password hash',
     choices: { auto: 'As each hash says', bcrypt: 'bcrypt', pbkdf2: 'PBKDF2', sha512: 'SHA-512', sha256: 'SHA-256',
@@ -105,6 +106,7 @@ const SETTINGS = {
       hint: 'One per line, such as aud=mqtt, sub=${clientId} or name=${username}.' },
     { path: 'pubAuthRuleClaim', label: 'Claim with publish rules' },
     { path: 'subAuthRuleClaim', label: 'Claim with subscribe rules' },
+    { path: 'tenantClaim', label: 'Claim with the tenant', hint: 'If set, every token must name a tenant.' },
     ...DEFAULTS,
     { path: 'clientTypeClaims', label: 'Claims that select the other type', kind: 'pairs' },
   ],
@@ -115,6 +117,7 @@ const SETTINGS = {
       initial: '{"clientId": "${clientId}", "username": "${username}", "password": "${password}"}' },
     ...DEFAULTS,
     ...serviceLogin(''),
+    { path: 'tenantField', label: 'Field with the tenant', hint: 'If set, every response must name a tenant.' },
     { path: 'readTimeoutMs', label: 'Timeout in milliseconds', kind: 'number' },
     { path: 'maxParallelRequestsCount', label: 'Parallel requests', kind: 'number' },
     { path: 'maxInMemoryBufferSizeInKb', label: 'Largest response in KB', kind: 'number' },
@@ -191,6 +194,8 @@ export async function configureProvider(type, title, onSaved) {
     /** @type {Record<string, any>} */
     const configuration = {};
     for (const { setting, element } of rows.filter(({ box }) => !box.hidden)) {
+      // A release without tenants refuses these fields, even if they are null.
+      if (setting.path.startsWith('tenant') && !element.value) continue;
       const names = setting.path.split('.');
       const parent = names.slice(0, -1).reduce((object, name) => (object[name] ??= {}), configuration);
       parent[names[names.length - 1]] = parse(setting, element.value);

@@ -1,0 +1,94 @@
+//! Decides to which tenant a client belongs.
+//!
+//! Its login (a credential, a token, or the answer of a service) can *prove* a tenant, and so can its
+//! listener and its certificate. The host name and a prefix of the user name only *claim* one, which
+//! selects the credentials to try. All sources must agree, one of them must be a proof, and the
+//! tenant must be active.
+//!
+//! A tenant's administrators see why its clients were refused, so no reason names a tenant.
+
+use sluice_mqtt::mount::Mount;
+use sluice_mqtt::{ClientId, ReasonCode};
+
+use super::Security;
+use super::hashing::Lane;
+use super::identity::{AuthError, ConnectAttempt, Identity, Membership};
+
+/// Length of the user name of a tenant's client. Each placeholder in its rules copies the name.
+const TENANT_USERNAME_BYTES: usize = 1024;
+
+impl Security {
+    pub(super) fn with_named_tenant<'a>(
+        &'a self,
+        attempt: &ConnectAttempt<'a>,
+    ) -> ConnectAttempt<'a> {
+        self.config.listener(&attempt.peer.listener).tenant_sources.apply(attempt)
+    }
+
+    /// Does not look the tenant up, so that a client without a login cannot tell whether it exists.
+    pub(super) fn check_named_tenant(&self, attempt: &ConnectAttempt<'_>) -> Result<(), AuthError> {
+        self.config.listener(&attempt.peer.listener).tenant_sources.check(attempt).map_err(denied)
+    }
+
+    /// Whose stored credentials a client can use, in this order. `None` stands for the operator.
+    pub(super) fn credential_owners<'a>(
+        &self,
+        attempt: &ConnectAttempt<'a>,
+    ) -> impl Iterator<Item = Option<&'a str>> + use<'a> {
+        let sources = &self.config.listener(&attempt.peer.listener).tenant_sources;
+        [attempt.tenant].into_iter().chain(sources.assigned(attempt.peer).map(|_| None))
+    }
+
+    /// `attempt` has passed [`Self::check_named_tenant`].
+    pub(super) fn membership(
+        &self,
+        attempt: &ConnectAttempt<'_>,
+        identity: &Identity,
+    ) -> Result<Membership, AuthError> {
+        let listener = self.config.listener(&attempt.peer.listener);
+        let proven = identity.tenant.as_deref().or(listener.tenant_sources.assigned(attempt.peer));
+        if attempt.tenant.is_some() && attempt.tenant != proven {
+            return Err(denied("the login does not belong to this tenant"));
+        }
+        let username = identity.username.as_deref();
+        let Some(name) = proven else {
+            let Some(point) = &listener.mount_point else { return Ok(Membership::default()) };
+            let mount =
+                point.for_client(attempt.client_id, username, &self.tenants).map_err(denied)?;
+            return Ok(Membership { tenant: None, mount });
+        };
+        let tenant = self.tenants.get(name).ok_or_else(|| denied("the tenant does not exist"))?;
+        if !tenant.is_active() {
+            return Err(denied("the tenant is suspended"));
+        }
+        if username.is_some_and(|name| name.len() > TENANT_USERNAME_BYTES) {
+            return Err(denied(format!("the user name has over {TENANT_USERNAME_BYTES} bytes")));
+        }
+        Ok(Membership { mount: tenant.mount().clone(), tenant: Some(tenant) })
+    }
+
+    /// Attributes a refusal to this tenant, if it exists and the refusal has none yet.
+    pub(super) fn attribute(&self, error: AuthError, tenant: Option<&str>) -> AuthError {
+        let tenant = error.tenant.or_else(|| Some(self.tenants.get(tenant?)?.name().clone()));
+        AuthError { tenant, ..error }
+    }
+
+    pub(super) fn global_id(&self, attempt: &ConnectAttempt<'_>) -> ClientId {
+        let tenant = attempt.tenant.and_then(|name| self.tenants.get(name));
+        tenant.as_ref().map_or(Mount::root(), |it| it.mount()).client_id(attempt.client_id)
+    }
+
+    /// The mount of the existing tenant that a global client ID names, or else the root.
+    pub fn mount_of(&self, client_id: &str) -> Mount {
+        self.tenants.of_client(client_id).map(|tenant| tenant.mount().clone()).unwrap_or_default()
+    }
+
+    /// Only a tenant that exists has a lane, or a client could multiply its share.
+    pub(super) fn lane(&self, tenant: Option<&str>, otherwise: Lane) -> Lane {
+        tenant.filter(|name| self.tenants.get(name).is_some()).map_or(otherwise, Lane::of_tenant)
+    }
+}
+
+fn denied(detail: impl Into<String>) -> AuthError {
+    AuthError::new(ReasonCode::NotAuthorized, detail)
+}
