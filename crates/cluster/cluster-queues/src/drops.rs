@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use sluice_storage::OwnLimits;
 use sluice_telemetry::{Direction, DropReason, FullQueue, dropped, metrics, record_dropped};
 
 /// Further drops are counted only by their reason.
@@ -49,7 +50,7 @@ impl Drops {
     }
 
     /// Adds the drops to this node's metrics.
-    pub(crate) fn count(self) {
+    pub(crate) fn count(self, own_limits: &OwnLimits, common_limit: u64) {
         metrics::DEVICE_TOTAL.add(self.stored + self.unstored);
         metrics::DEVICE_SUCCESSFUL.add(self.stored);
         metrics::DEVICE_FAILED.add(self.unstored);
@@ -61,6 +62,8 @@ impl Drops {
                 false => record_dropped(reason, Direction::Outbound, &client, &topic, count),
             }
             match reason {
+                DropReason::QueueLimitExceeded
+                    if own_limits.note_overflow(&client, common_limit) => {}
                 DropReason::QueueLimitExceeded => FullQueue::Device.warn(&client),
                 DropReason::RateLimits => metrics::LIMITED_DEVICE.add(count),
                 _ => {}

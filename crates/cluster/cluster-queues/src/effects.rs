@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::ops::RangeBounds;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::Address;
-use sluice_storage::{Epoch, LogOffset, MessageRef};
+use sluice_storage::{Epoch, LogOffset, MessageRef, OwnLimits};
 use sluice_telemetry::DropReason;
 
 use crate::burst::Limited;
@@ -60,6 +61,8 @@ pub(crate) struct Output {
     pub drops: Vec<(LogOffset, Address, Drops)>,
     /// If the owner sets this, `long` gets the queues that have grown to more messages.
     pub long_above: Option<u64>,
+    /// Likewise, for the queues that have limits of their own.
+    pub own_limits: Option<Arc<OwnLimits>>,
     pub long: BTreeSet<Limited>,
     /// The position of the last record with a [`Cut`](crate::burst::Cut).
     pub cut_at: LogOffset,
@@ -193,6 +196,11 @@ impl<'a> Effects<'a> {
     pub(crate) fn note_length(&mut self, messages: u64, queue: impl FnOnce() -> Limited) {
         if self.output.long_above.is_some_and(|limit| messages > limit) {
             self.output.long.insert(queue());
+        } else if let Some(limits) = &self.output.own_limits {
+            let queue = queue();
+            if messages > limits.of(queue.name(), u64::MAX) {
+                self.output.long.insert(queue);
+            }
         }
     }
 

@@ -41,10 +41,12 @@
 mod adjustable;
 pub mod quota;
 mod rate_table;
+mod tally;
 mod windows;
 
 pub use adjustable::Adjustable;
 pub use rate_table::{RateKey, RateTable, source_of};
+pub use tally::{Reservation, Tally};
 pub use windows::{RateWindow, RateWindows, Unit, WINDOWS_MAX};
 
 /// A limit on data that the broker stores for its clients.

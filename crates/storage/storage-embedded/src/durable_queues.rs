@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_storage::{
     AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, Epoch, Incarnation,
-    IntegrationProgress, IntegrationQueues, LogBatch, PacketIdRange, Page, QueueAppend,
+    IntegrationProgress, IntegrationQueues, LogBatch, OwnLimits, PacketIdRange, Page, QueueAppend,
     QueueAppender, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState,
     QueueSummary, QueuedMessage, RetentionLimits, SessionQueues, StorageError, pending_append,
 };
@@ -371,6 +371,10 @@ impl SessionQueues for EmbeddedQueues {
 
     fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         self.queues.mark_sent(queue, incarnation, sent_below);
+    }
+
+    fn own_limits(&self) -> Option<&OwnLimits> {
+        Some(self.queues.own_limits())
     }
 
     fn message_limit(&self, queue: &QueueKey) -> Option<u64> {

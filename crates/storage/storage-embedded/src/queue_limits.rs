@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use sluice_storage::QueueKey;
+use sluice_storage::{OwnLimits, QueueKey};
 use sluice_telemetry::FullQueue;
 
 use super::settings::EmbeddedSettings;
@@ -37,6 +37,7 @@ pub(super) enum QueueLimit {
 #[derive(Debug)]
 pub(super) struct Limits {
     pub(super) device: Bounds,
+    pub(super) own: OwnLimits,
     pub(super) application: Bounds,
     pub(super) application_group: Bounds,
 }
@@ -67,6 +68,7 @@ impl Limits {
     pub(super) fn new(settings: &EmbeddedSettings) -> Self {
         Self {
             device: Bounds::new(Some(settings.queue_limit), Some(settings.queue_ttl)),
+            own: OwnLimits::default(),
             application: Bounds::new(settings.application_bytes, settings.application_ttl),
             application_group: Bounds::new(settings.shared_bytes, settings.shared_ttl),
         }
@@ -77,7 +79,11 @@ impl Limits {
     pub(super) fn of(&self, queue: &QueueKey) -> (QueueLimit, Option<u64>) {
         let in_bytes = |bounds: &Bounds| (QueueLimit::Bytes(bounds.size()), bounds.ttl_ms);
         match queue {
-            QueueKey::Device(_) | QueueKey::DeviceGroup(_) => {
+            QueueKey::Device(client) => {
+                let messages = self.own.of(client.as_str(), self.device.size());
+                (QueueLimit::Messages(messages), self.device.ttl_ms)
+            }
+            QueueKey::DeviceGroup(_) => {
                 (QueueLimit::Messages(self.device.size()), self.device.ttl_ms)
             }
             QueueKey::Application(_) => in_bytes(&self.application),

@@ -13,7 +13,8 @@ use ahash::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use sluice_storage::{
     Appended, AtomicLogOffset, Incarnation, IntegrationProgress, LogBatch, LogOffset, NearlyFull,
-    QueueAppend, QueueKey, QueuePointer, QueueSetting, QueueState, QueuedMessage, StorageError,
+    OwnLimits, QueueAppend, QueueKey, QueuePointer, QueueSetting, QueueState, QueuedMessage,
+    StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
@@ -184,7 +185,9 @@ impl Queues {
             self.unstored_chunk_bytes
                 .fetch_add(delta.unstored_chunk_bytes as i64, Ordering::Relaxed);
         }
-        if delta.dropped != 0 {
+        if delta.dropped != 0
+            && !self.limits.own.note_overflow(key.name(), self.limits.device.size())
+        {
             reached_limit(key, delta.exceeds_burst_budget).warn(key.name());
         }
         for (reason, lost) in [
@@ -377,7 +380,13 @@ impl Queues {
         }
         let burst_limit = self.burst_limit(&key, queue, entries.len() as u64, is_replay);
         let limit = burst_limit.unwrap_or(limit);
+        let removed = |queue: &Queue| queue.meta.next_seq - queue.depth();
+        let removed_before = (self.limits.own.is_used() && !is_replay).then(|| removed(queue));
         let (appended, mut delta) = queue.append(entries, limit, pressure, log_range, now_ms);
+        if removed_before.is_some_and(|before| removed(queue) > before) {
+            // Entries with reserved packet IDs count as dropped only when the client returns.
+            self.limits.own.note_overflow(key.name(), self.limits.device.size());
+        }
         if burst_limit.is_some() {
             self.bursts.set_bytes(queue.meta.number, queue.burst_bytes());
         }
@@ -495,9 +504,10 @@ impl Queues {
         seqs: &[u64],
         sent_below: u64,
     ) -> bool {
-        let acked_max = match self.message_limit(key) {
-            Some(limit) => limit / EARLY_CHECKPOINT_DIVISOR,
-            None => EARLY_CHECKPOINT_ACKS,
+        // With a session's own limit, one client could cause a checkpoint for each message.
+        let acked_max = match key.is_application() {
+            false => self.limits.device.size() / EARLY_CHECKPOINT_DIVISOR,
+            true => EARLY_CHECKPOINT_ACKS,
         };
         let mut delta = CounterDelta::default();
         let mut is_due = false;
@@ -538,6 +548,10 @@ impl Queues {
         }
     }
 
+    pub(super) fn own_limits(&self) -> &OwnLimits {
+        &self.limits.own
+    }
+
     // === bursts ===
 
     /// The limit for appending `count` entries, if the queue is in a burst or now begins one.
@@ -563,8 +577,8 @@ impl Queues {
 
     /// Ends the bursts of stalled readers, and shrinks the others to their share of the budget.
     pub(super) fn check_bursts(&self, now_ms: u64) {
-        let limit = self.limits.device.size();
         for (key, number) in self.bursts.queues() {
+            let Some(limit) = self.message_limit(&key) else { continue };
             let mut scan_due = false;
             self.update(&key, number, |queue| {
                 let mut delta = CounterDelta::default();
@@ -714,8 +728,9 @@ impl Queues {
             let queues = shard.queues.iter().filter(|(_, queue)| queue.depth() > 0);
             for (key, queue) in queues.filter(|(key, _)| !key.is_integration()) {
                 let usage = match self.limits.of(key).0 {
-                    QueueLimit::Messages(messages) | QueueLimit::Burst { messages, .. } => {
-                        (queue.depth(), messages)
+                    // No setting raises a session's own limit, so it is reported elsewhere.
+                    QueueLimit::Messages(_) | QueueLimit::Burst { .. } => {
+                        (queue.depth(), self.limits.device.size())
                     }
                     QueueLimit::Bytes(bytes) => (queue.meta.extents.bytes(), bytes),
                 };

@@ -35,6 +35,7 @@ named_values! {
         QueueMemory = "queue-memory",
         ConnectionLimit = "connection-limit",
         SessionLimit = "session-limit",
+        TenantQuota = "tenant-quota",
         StorageFailing = "storage-failing",
         SessionsFailing = "sessions-failing",
         DataDamaged = "data-damaged",

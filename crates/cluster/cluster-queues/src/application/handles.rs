@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendCallback, Appended, BoxFuture, Epoch, Incarnation, LogBatch, PacketIdRange, Page,
-    QueueAppend, QueueAppender, QueueHandles, QueueInspector, QueueKey, QueueLifecycle,
+    AppendCallback, Appended, BoxFuture, Epoch, Incarnation, LogBatch, OwnLimits, PacketIdRange,
+    Page, QueueAppend, QueueAppender, QueueHandles, QueueInspector, QueueKey, QueueLifecycle,
     QueuePointer, QueueReader, QueueState, QueueSummary, SessionQueues, StorageError,
 };
 
@@ -192,6 +192,10 @@ impl<D: SessionQueues> SessionQueues for AllQueues<D> {
 
     fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         self.of(queue).mark_sent(queue, incarnation, sent_below);
+    }
+
+    fn own_limits(&self) -> Option<&OwnLimits> {
+        self.devices.own_limits()
     }
 
     fn message_limit(&self, queue: &QueueKey) -> Option<u64> {

@@ -8,9 +8,9 @@ use serde::de::DeserializeOwned;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
     AppendCallback, AppendOutcome, Appended, BoxFuture, Epoch, Incarnation, LogBatch,
-    LogIncarnation, MessageRef, PacketIdRange, Page, Position, QueueAppend, QueueAppender,
-    QueueEntry, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState,
-    QueueSummary, QueuedMessage, SessionQueues, SourceId, StorageError,
+    LogIncarnation, MessageRef, OwnLimits, PacketIdRange, Page, Position, QueueAppend,
+    QueueAppender, QueueEntry, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader,
+    QueueState, QueueSummary, QueuedMessage, SessionQueues, SourceId, StorageError,
 };
 
 use super::open_queues::{OpenQueues, Opener};
@@ -317,8 +317,12 @@ impl SessionQueues for DeviceQueues {
         self.send(&self.target(queue, incarnation), change);
     }
 
-    fn message_limit(&self, _queue: &QueueKey) -> Option<u64> {
-        Some(self.message_limit)
+    fn own_limits(&self) -> Option<&OwnLimits> {
+        Some(self.requests.own_limits())
+    }
+
+    fn message_limit(&self, queue: &QueueKey) -> Option<u64> {
+        Some(self.requests.own_limits().of(queue.name(), self.message_limit))
     }
 
     fn mark_received(

@@ -71,6 +71,7 @@ fn apply_batch(
 ) -> Result<(), StorageError> {
     let (mut output, mut bytes) = (Output::default(), 0);
     output.long_above = core.overflows.limit().filter(|_| !core.is_replaying);
+    output.own_limits = core.overflows.own_limits().filter(|_| !core.is_replaying).cloned();
     while bytes < BATCH_BYTES
         && let Some(record) = records.split_off_first()
     {
@@ -101,7 +102,8 @@ fn apply_batch(
             if drops.total(DropReason::StorageDamaged) > 0 {
                 owner.control().report_damage(owner.payload_log());
             }
-            drops.count();
+            let requests = &owner.node.requests;
+            drops.count(requests.own_limits(), requests.settings().get().limits.messages);
         }
     }
     Ok(())

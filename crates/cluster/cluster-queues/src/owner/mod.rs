@@ -100,7 +100,7 @@ fn new_owner(
         cache: CacheState::default(),
         links: Links::new(control.clone(), log.partition, Arc::clone(&node.next_bundle)),
         waiting: Waiting::default(),
-        overflows: Overflows::new(&node.requests.settings().get()),
+        overflows: Overflows::new(&node.requests.settings().get(), node.requests.own_limits()),
     };
     let shelf = shelf_name(control.incarnation(), log.partition);
     Ok(Owner { node, log, shelf, core: Watched::new(core) })

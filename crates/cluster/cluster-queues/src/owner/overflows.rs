@@ -1,8 +1,10 @@
 //! Decides how far each queue may exceed its limit. This type does no I/O.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_storage::OwnLimits;
 use sluice_storage::burst::{ACK_TIMEOUT, FIRST_ACK_TIMEOUT, allowance};
 
 use crate::burst::{Activity, Cut, Level, Limited};
@@ -31,13 +33,17 @@ impl Reader {
 /// The queues of a partition that have overflowed, and are still full.
 pub(super) struct Overflows {
     limit: u64,
+    /// Dispatchers do not know these, so only cuts enforce them.
+    own_limits: Arc<OwnLimits>,
     budget: u64,
     readers: BTreeMap<Limited, Reader>,
 }
 
 impl Overflows {
-    pub(super) fn new(settings: &Settings) -> Self {
-        let mut overflows = Self { limit: 0, budget: 0, readers: BTreeMap::new() };
+    pub(super) fn new(settings: &Settings, own_limits: &Arc<OwnLimits>) -> Self {
+        // A command has no budget, but must not end the bursts that it finds.
+        let own_limits = if settings.is_command { Arc::default() } else { Arc::clone(own_limits) };
+        let mut overflows = Self { limit: 0, own_limits, budget: 0, readers: BTreeMap::new() };
         overflows.set_limits(settings);
         overflows
     }
@@ -53,10 +59,17 @@ impl Overflows {
         (self.budget > 0).then_some(self.limit)
     }
 
+    pub(super) fn own_limits(&self) -> Option<&Arc<OwnLimits>> {
+        self.own_limits.is_used().then_some(&self.own_limits)
+    }
+
     /// Only the previous owner knew the readers, so all of them get time to return.
     pub(super) fn take_over(&mut self, state: &Partition) {
-        for queue in self.limit().into_iter().flat_map(|limit| state.longer_than(limit)) {
-            self.add(queue, state, |_| ACK_TIMEOUT);
+        let lowest = if self.own_limits.is_used() { Some(0) } else { self.limit() };
+        for queue in lowest.into_iter().flat_map(|limit| state.longer_than(limit)) {
+            if self.limit().is_some() || self.limit_of(&queue) < self.limit {
+                self.add(queue, state, |_| ACK_TIMEOUT);
+            }
         }
     }
 
@@ -68,9 +81,13 @@ impl Overflows {
         });
     }
 
+    fn limit_of(&self, queue: &Limited) -> u64 {
+        self.own_limits.of(queue.name(), self.limit)
+    }
+
     fn add(&mut self, queue: Limited, state: &Partition, patience: fn(&Level) -> Duration) {
         if !self.readers.contains_key(&queue)
-            && let Some(level) = state.level(&queue, self.limit).filter(Level::overflows)
+            && let Some(level) = state.level(&queue, self.limit_of(&queue)).filter(Level::overflows)
         {
             let reader = Reader { activity: level.activity, patience: patience(&level) };
             self.readers.insert(queue, reader);
@@ -81,7 +98,8 @@ impl Overflows {
     pub(super) fn check(&mut self, state: &Partition, elapsed: Duration) -> Option<Vec<Cut>> {
         let (mut cuts, mut bursts) = (Vec::new(), Vec::new());
         self.readers.retain(|queue, reader| {
-            let Some(level) = state.level(queue, self.limit) else { return false };
+            let limit = self.own_limits.of(queue.name(), self.limit);
+            let Some(level) = state.level(queue, limit) else { return false };
             reader.update(&level, elapsed);
             if !level.overflows() {
                 // A new burst has a new timeout, so a stalled reader must not begin one.

@@ -130,7 +130,7 @@ pub(super) async fn cut_until_stopped(owner: &Owner, assignment: &Assignment) {
         };
         let Some(cuts) = due.filter(|_| all_nodes_know_bursts(owner.control())) else { continue };
         for cut in cuts {
-            if cut.idle_since.is_none() {
+            if cut.idle_since.is_none() && owner.core.borrow().overflows.limit().is_some() {
                 FullQueue::DeviceBurst.warn(cut.queue.name());
             }
             owner.decide(&Upkeep::Cut(cut));

@@ -16,7 +16,7 @@ use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{LogWriter, Topic, WriteError, write};
 use sluice_limits::Adjustable;
 use sluice_storage::cluster::hash_name;
-use sluice_storage::{AppendOutcome, MessageRef, Position, StorageError};
+use sluice_storage::{AppendOutcome, MessageRef, OwnLimits, Position, StorageError};
 use sluice_telemetry::clock;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,6 +41,7 @@ pub(crate) struct Requests(Arc<Inner>);
 struct Inner {
     control: Control,
     settings: Adjustable<Settings>,
+    own_limits: Arc<OwnLimits>,
     lanes: Vec<Watched<Lane>>,
     next_question: AtomicU64,
 }
@@ -48,12 +49,17 @@ struct Inner {
 impl Requests {
     pub(crate) fn new(control: Control, settings: Adjustable<Settings>) -> Self {
         let lanes = (0..control.layout().queue).map(|_| Watched::default()).collect();
-        Self(Arc::new(Inner { control, settings, lanes, next_question: AtomicU64::new(1) }))
+        let (own_limits, next_question) = (Arc::default(), AtomicU64::new(1));
+        Self(Arc::new(Inner { control, settings, own_limits, lanes, next_question }))
     }
 
     /// The node's settings, including the limits that a reload has raised.
     pub(crate) fn settings(&self) -> &Adjustable<Settings> {
         &self.0.settings
+    }
+
+    pub(crate) fn own_limits(&self) -> &Arc<OwnLimits> {
+        &self.0.own_limits
     }
 
     pub(crate) fn start(&self) {

@@ -14,6 +14,7 @@ use sluice_security::Security;
 use sluice_storage::facts::Journal;
 use sluice_storage::{NodeId, SessionQueues};
 use sluice_telemetry::metrics;
+use sluice_tenants::Quota;
 use tokio::time::timeout_at;
 
 use super::order::ClaimOrder;
@@ -45,6 +46,11 @@ struct NewOwner {
     snapshot: SessionSnapshot,
     session_present: bool,
     end_on_panic: EndOnPanic,
+}
+
+pub(crate) enum ConnectError {
+    Quota(Quota),
+    Other(ReasonCode),
 }
 
 /// Turns a validated CONNECT into a connection that owns its session.
@@ -105,11 +111,15 @@ impl Connector {
         &self,
         request: ConnectRequest,
         connack: Connack,
-    ) -> Result<Arc<Conn>, ReasonCode> {
+    ) -> Result<Arc<Conn>, ConnectError> {
         let client_id = request.client_id.clone();
         let deadlines = Deadlines::from_now(&self.config);
         let claimed = match timeout_at(deadlines.claim, self.order.lock(&client_id)).await {
-            Ok(_guard) => self.claim_exclusively(request, connack, deadlines).await,
+            Ok(_guard) => {
+                let admitted = self.registry.quotas().admit_client(&client_id);
+                let _reserved = admitted.map_err(ConnectError::Quota)?;
+                self.claim_exclusively(request, connack, deadlines).await
+            }
             Err(_) => Err(ReasonCode::ServerUnavailable),
         };
         // The readiness check fails if several clients in a row are rejected with Server
@@ -119,7 +129,7 @@ impl Connector {
             Err(ReasonCode::ServerUnavailable) => self.rejections.record(&client_id),
             Err(_) => {}
         }
-        claimed
+        claimed.map_err(ConnectError::Other)
     }
 
     /// Claims the session while no other claim of the client runs on this node. The steps have the

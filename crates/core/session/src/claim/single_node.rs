@@ -144,6 +144,7 @@ impl ClaimStore for SingleNodeClaims {
             {
                 self.engine.delete_subscription_rows(client_id, old);
             }
+            self.engine.count_for_quotas(client_id, &result.after);
             Ok(ClaimOutcome::Applied(result))
         })
     }

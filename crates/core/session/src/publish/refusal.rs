@@ -64,10 +64,10 @@ impl Refusal {
                 "message rules made the message too large; MQTT 3.x has no reason code for this"
             }
             Self::RetainedLimit => {
-                "mqtt.retain-msg limit reached; MQTT 3.x has no reason code for this"
+                "quota or mqtt.retain-msg limit reached; MQTT 3.x has no reason code for this"
             }
             Self::DelayedLimit => {
-                "mqtt.delayed-publish limit reached; MQTT 3.x has no reason code for this"
+                "quota or mqtt.delayed-publish limit reached; MQTT 3.x has no reason code for this"
             }
         };
         DecodeError::protocol(text).with_reason(self.code())

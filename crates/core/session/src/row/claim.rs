@@ -116,6 +116,8 @@ impl Claim {
             // The client type determines where the messages of the session are stored.
             row = row.with_application(before.is_application());
             row = row.with_left_group(before.has_left_group());
+            // A lower limit would drop messages that the queue has already accepted.
+            row.queue_limit = row.queue_limit.zip(before.queue_limit).map(|(a, b)| a.max(b));
         }
         let mut wills = wills_after_claim(before, resumes, claim.at_ms);
         let denied = row.stamp.as_ref().and_then(|stamp| stamp.denied);

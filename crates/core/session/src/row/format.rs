@@ -1,6 +1,7 @@
 //! The row of a session, and its encoding.
 
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -57,6 +58,10 @@ pub(crate) struct SessionRow {
     /// Follows the other fields, unless it is empty. A stamp also applies to its due events.
     #[serde(skip)]
     pub(crate) report: Report,
+    /// The session's own limit for its queue, in messages. If there is one, it follows the report,
+    /// where earlier releases ignore it.
+    #[serde(skip)]
+    pub(crate) queue_limit: Option<NonZeroU32>,
 }
 
 /// Reads a field before which a row may end.
@@ -157,6 +162,7 @@ impl SessionRow {
             owner: None,
             stamp: None,
             report: Report::default(),
+            queue_limit: None,
         }
     }
 
@@ -166,6 +172,10 @@ impl SessionRow {
 
     pub(crate) fn with_pending_wills(self, pending_wills: Vec<PendingWill>) -> Self {
         Self { pending_wills, ..self }
+    }
+
+    pub(crate) fn with_queue_limit(self, queue_limit: Option<NonZeroU32>) -> Self {
+        Self { queue_limit, ..self }
     }
 
     pub(crate) fn with_report(self, report: Report) -> Self {
@@ -299,17 +309,22 @@ impl SessionRow {
 
     pub(super) fn encode(&self) -> Bytes {
         let fields = encode_row(self);
-        if self.report.is_empty() {
+        if self.report.is_empty() && self.queue_limit.is_none() {
             return fields;
         }
         let omitted_stamp: &[u8] = if self.stamp.is_none() { &[0] } else { &[] };
-        [&fields[..], omitted_stamp, &encode_row(&self.report)[..]].concat().into()
+        let limit = self.queue_limit.map(|limit| encode_row(&limit)).unwrap_or_default();
+        [&fields[..], omitted_stamp, &encode_row(&self.report)[..], &limit[..]].concat().into()
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
         match decode_leading_row::<Self>(value, "session")? {
             (row, []) => Ok(row),
-            (row, report) => Ok(row.with_report(decode_row(report, "session")?)),
+            (row, rest) => {
+                let (report, rest) = decode_leading_row(rest, "session")?;
+                let limit = (!rest.is_empty()).then(|| decode_row(rest, "session")).transpose()?;
+                Ok(row.with_report(report).with_queue_limit(limit))
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Creates the stored rows of sessions that are imported from another broker or restored from a
 //! backup. A node that starts with these rows resumes the sessions.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, ProtocolVersion};
@@ -25,6 +26,8 @@ pub struct OfflineSession {
     pub application: bool,
     /// The client has unsubscribed from a shared group, but may still hold the group's messages.
     pub has_left_group: bool,
+    /// The session's own limit for its queue, in messages.
+    pub queue_limit: Option<NonZeroU32>,
 }
 
 impl OfflineSession {
@@ -37,14 +40,14 @@ impl OfflineSession {
             offline_since_ms: row.offline_since_ms.unwrap_or_else(clock::wall_ms),
             application: row.is_application(),
             has_left_group: row.has_left_group(),
+            queue_limit: row.queue_limit,
             owner: row.owner,
         })
     }
 
     /// Returns the row of the session, as if its client was last connected to `node`.
     pub fn row(self, client_id: &ClientId, node: &NodeId) -> Row {
-        let Self { incarnation, expiry_s, offline_since_ms, owner, application, has_left_group } =
-            self;
+        let Self { incarnation, expiry_s, offline_since_ms, owner, application, .. } = self;
         // A placeholder: the next CONNECT stores the real protocol version.
         let version = ProtocolVersion::V311;
         let expiry_s = expiry_s.unwrap_or(NEVER);
@@ -53,7 +56,8 @@ impl OfflineSession {
         SessionRow::new(incarnation, epoch, &node.0, version, expiry_s, since_ms, None)
             .owned_by(owner)
             .with_application(application)
-            .with_left_group(has_left_group)
+            .with_left_group(self.has_left_group)
+            .with_queue_limit(self.queue_limit)
             .row(client_id)
     }
 

@@ -8,11 +8,13 @@
 //! * `tables`: writes table rows
 //! * `reporter`: reports client events to integrations
 //! * `events`: records client events for administrators
+//! * `quotas`: the quotas and the usage of tenants
 
 pub(crate) mod counter;
 pub(crate) mod data;
 pub(crate) mod deadlines;
 pub(crate) mod events;
+pub(crate) mod quotas;
 pub(crate) mod registry;
 pub(crate) mod reporter;
 pub(crate) mod session;

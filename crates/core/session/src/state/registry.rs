@@ -15,6 +15,7 @@ use tokio::time::timeout_at;
 
 use super::counter::{SessionCounter, SessionLimit};
 use super::deadlines::Deadlines;
+use super::quotas::checks::TenantQuotas;
 use super::session::Session;
 use crate::client::conn::Conn;
 use crate::row::format::SessionRow;
@@ -59,10 +60,11 @@ pub(crate) struct Registry {
     session_counter: SessionCounter,
     /// Counts persistent APPLICATION clients.
     application_counter: SessionCounter,
+    quotas: Arc<TenantQuotas>,
 }
 
-impl Default for Registry {
-    fn default() -> Self {
+impl Registry {
+    pub(crate) fn new(quotas: Arc<TenantQuotas>) -> Self {
         Self {
             entries: Default::default(),
             connections: Default::default(),
@@ -70,11 +72,14 @@ impl Default for Registry {
             connected: AtomicUsize::new(0),
             session_counter: SessionCounter::default(),
             application_counter: SessionCounter::default(),
+            quotas,
         }
     }
-}
 
-impl Registry {
+    pub(crate) fn quotas(&self) -> &Arc<TenantQuotas> {
+        &self.quotas
+    }
+
     fn shard(&self, client_id: &ClientId) -> &Mutex<BTreeMap<ClientId, Arc<SessionEntry>>> {
         &self.entries[self.hasher.hash_one(client_id) as usize % SHARDS]
     }
@@ -207,6 +212,7 @@ impl Registry {
     }
 
     pub(crate) fn add_connection(&self, conn: &Arc<Conn>) {
+        self.quotas.connected(conn);
         self.connection_shard(conn.epoch).lock().insert(conn.epoch, Arc::clone(conn));
         self.connected.fetch_add(1, Ordering::Relaxed);
     }
@@ -214,6 +220,7 @@ impl Registry {
     pub(crate) fn remove_connection(&self, conn: &Arc<Conn>) {
         if self.connection_shard(conn.epoch).lock().remove(&conn.epoch).is_some() {
             self.connected.fetch_sub(1, Ordering::Relaxed);
+            self.quotas.disconnected(conn);
         }
     }
 

@@ -1,5 +1,6 @@
 //! One session of this node, connected or not.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
@@ -30,6 +31,7 @@ pub(crate) struct Session {
     pub(crate) epoch: Epoch,
     pub(crate) version: ProtocolVersion,
     pub(crate) expiry_s: u32,
+    pub(crate) queue_limit: Option<NonZeroU32>,
     /// The current connection.
     pub(crate) conn: Option<Arc<Conn>>,
     /// When the client disconnected, as a [`clock::steady_ms`] time, or `None` while it is
@@ -88,6 +90,7 @@ impl Session {
             epoch: row.epoch,
             version: row.version(),
             expiry_s: row.expiry_s,
+            queue_limit: row.queue_limit,
             conn: None,
             offline_since_ms: row.offline_since_ms.map(clock::to_steady),
             has_grace_period: row.has_grace_period(),
@@ -123,6 +126,7 @@ impl Session {
         .with_grace_period(self.has_grace_period)
         .with_left_group(self.has_left_group)
         .with_pending_wills(self.pending_wills.to_vec())
+        .with_queue_limit(self.queue_limit)
         .with_report(self.report.clone())
         .owned_by(self.owner.clone())
     }

@@ -22,6 +22,7 @@ mod nodes;
 mod packet_load;
 mod report;
 mod series;
+mod tenant_rates;
 
 pub use archive::{Archive, DropStore, RunningArchive};
 pub use broker_state::publish_state;

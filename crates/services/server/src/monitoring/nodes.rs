@@ -9,11 +9,13 @@ use serde_json::Value;
 use sluice_mqtt::natural_order;
 use sluice_storage::{NodeReports, Peers, StorageError};
 use sluice_telemetry::clock;
+use sluice_tenants::Tenants;
 use tokio::sync::watch;
 
 use super::listeners::ListenerReport;
 use super::report::{Departure, NodeReport, Problem, Reporter, SlowSubscriber};
 use super::series::{Measure, Recorder, TimeSeries};
+use super::tenant_rates::TenantRates;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has not reported for this long is considered down, unless it has heartbeats.
@@ -152,8 +154,10 @@ impl Monitoring {
         problems: impl Fn() -> Vec<Problem> + Send + Sync + 'static,
         integrations: impl Fn() -> BTreeMap<String, Value> + Send + Sync + 'static,
         listeners: impl Fn() -> Vec<ListenerReport> + Send + Sync + 'static,
+        tenants: Arc<Tenants>,
     ) {
         let problems = Arc::new(problems);
+        let mut tenant_rates = TenantRates::new(tenants);
         let mut reporter = Reporter::new(Arc::clone(&self.node));
         loop {
             let check = Arc::clone(&problems);
@@ -175,15 +179,16 @@ impl Monitoring {
             own_report.listeners = Some(listeners());
             own_report.findings = self.findings.lock().clone();
             own_report.slow_subscribers = Some(self.slow_subscribers.lock().clone());
-            let others = match &self.store {
+            own_report.tenants = tenant_rates.measure();
+            let mut others = match &self.store {
                 Some(store) => self.exchange(&**store, &own_report).await,
                 None => Vec::new(),
             };
             let now_ms = clock::wall_ms();
-            let load = others
-                .iter()
-                .filter(|report| report.updated_at + DOWN_AFTER_MS >= now_ms)
-                .fold(own_report.load, |sum, report| sum.plus(&report.load));
+            let recent = || others.iter().filter(|it| it.updated_at + DOWN_AFTER_MS >= now_ms);
+            let load = recent().fold(own_report.load, |sum, report| sum.plus(&report.load));
+            tenant_rates.set_other_nodes(&Vec::from_iter(recent().map(|report| &report.tenants)));
+            others.iter_mut().chain([&mut own_report]).for_each(|report| report.tenants.clear());
             self.recorder.lock().add(now_ms, &load);
             *self.reports.write() = std::iter::once(own_report).chain(others).collect();
             tokio::time::sleep(REPORT_INTERVAL).await;

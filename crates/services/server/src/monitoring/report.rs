@@ -10,6 +10,7 @@ use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far, metrics};
 use tokio::time::Instant;
 
 use super::listeners::ListenerReport;
+use super::tenant_rates::Demands;
 
 /// The shortest period over which a rate is computed. It prevents a division by zero.
 const MIN_RATE_PERIOD_SECONDS: f64 = 0.1;
@@ -67,6 +68,9 @@ pub struct NodeReport {
     /// `None`: the report is too old, or comes from an older version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow_subscribers: Option<Vec<SlowSubscriber>>,
+    /// Only filled while the nodes exchange their reports.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) tenants: Demands,
     /// Set in the last report before a clean shutdown: how many nodes ran, including this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) nodes_before_stop: Option<usize>,
@@ -277,6 +281,7 @@ impl Reporter {
             listeners: None,
             findings: Vec::new(),
             slow_subscribers: None,
+            tenants: Demands::new(),
             nodes_before_stop: None,
             departure: None,
             is_stale: false,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::lifecycle::{PacketIdRange, QueueLifecycle};
+use super::own_limits::OwnLimits;
 use super::read::QueueReader;
 use crate::append::AppendCallback;
 use crate::ids::{Incarnation, QueueKey};
@@ -44,6 +45,11 @@ pub trait SessionQueues: QueueLifecycle + QueueReader {
 
     /// How many unsent messages the queue keeps. `None` if their number is not limited.
     fn message_limit(&self, queue: &QueueKey) -> Option<u64>;
+
+    /// Where sessions lower the [`Self::message_limit`] of their queues, if they can.
+    fn own_limits(&self) -> Option<&OwnLimits> {
+        None
+    }
 
     /// Marks entries whose PUBREC has arrived.
     fn mark_received(

@@ -13,7 +13,7 @@ use super::super::problems::{ProblemKind, Severity};
 use super::authentications::{self, Authentications};
 use super::integrations::{self, IntegrationMetrics};
 use super::values::{BOUNDS_US, Timer};
-use super::{CATALOGUE, MetricSource, Series, health, process};
+use super::{CATALOGUE, MetricSource, Series, health, process, tenants};
 
 /// The name and the help text of a metric family that is not in [`CATALOGUE`].
 pub(super) struct Description {
@@ -60,6 +60,20 @@ const DISK_FREE: Description = Description {
     name: "diskFreeBytes",
     help: "Free space on the disk of the data folder. Only with embedded storage.",
 };
+const TENANT_MESSAGES: Description = Description {
+    name: "tenantMsgs_total",
+    help: "Messages that each tenant has published (inbound) and received (outbound).",
+};
+const TENANT_BYTES: Description = Description {
+    name: "tenantBytes_total",
+    help: "Bytes that each tenant has published (inbound) and received (outbound).",
+};
+const TENANT_REFUSALS: Description = Description {
+    name: "tenantRefusals_total",
+    help: "Connections, subscriptions and messages that a tenant's quotas have refused.",
+};
+const TENANT_CONNECTIONS: Description =
+    Description { name: "tenantConnections", help: "Connected clients of each tenant." };
 
 /// The HTTP content type of [`render`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
@@ -123,6 +137,10 @@ pub(super) fn families() -> Vec<Family> {
         (integrations::RETRIES, counter, vec!["integration"]),
         (integrations::LAG_MESSAGES, gauge, vec!["integration"]),
         (integrations::LAG_SECONDS, gauge, vec!["integration"]),
+        (TENANT_MESSAGES, counter, vec!["tenant", "direction"]),
+        (TENANT_BYTES, counter, vec!["tenant", "direction"]),
+        (TENANT_REFUSALS, counter, vec!["tenant"]),
+        (TENANT_CONNECTIONS, gauge, vec!["tenant"]),
     ] {
         families.push(Family { name, help, kind, labels, series: vec![] });
     }
@@ -221,7 +239,7 @@ fn metrics_of(family: &Family, integrations: &[IntegrationMetrics]) -> Vec<proto
         let metrics = |listener| RejectReason::ALL.map(|reason| metric(listener, reason));
         return ListenerKind::ALL.into_iter().flat_map(metrics).collect();
     }
-    if let Some(metrics) = health_metrics(family.name) {
+    if let Some(metrics) = health_metrics(family.name).or_else(|| tenant_metrics(family.name)) {
         return metrics;
     }
     if let Some(metrics) = integration_metrics(family.name, integrations) {
@@ -253,6 +271,33 @@ fn health_metrics(family: &str) -> Option<Vec<proto::Metric>> {
             .collect(),
         name if name == DISK_FREE.name => {
             health::disk_free_bytes().iter().map(|bytes| gauge(&[], *bytes as f64)).collect()
+        }
+        _ => return None,
+    })
+}
+
+/// Returns `None` if `family` is not a metric of tenants.
+fn tenant_metrics(family: &str) -> Option<Vec<proto::Metric>> {
+    let both = |tenant: &str, pair: [u64; 2]| {
+        Direction::ALL.map(|direction| {
+            counter(
+                &[("tenant", tenant), ("direction", direction.text())],
+                pair[direction as usize],
+            )
+        })
+    };
+    Some(match family {
+        name if name == TENANT_MESSAGES.name => {
+            tenants::series(|tenant, used| both(tenant, used.messages)).into_flattened()
+        }
+        name if name == TENANT_BYTES.name => {
+            tenants::series(|tenant, used| both(tenant, used.bytes)).into_flattened()
+        }
+        name if name == TENANT_REFUSALS.name => {
+            tenants::series(|tenant, used| counter(&[("tenant", tenant)], used.refusals))
+        }
+        name if name == TENANT_CONNECTIONS.name => {
+            tenants::series(|tenant, used| gauge(&[("tenant", tenant)], used.connections as f64))
         }
         _ => return None,
     })

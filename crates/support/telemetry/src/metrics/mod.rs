@@ -3,13 +3,14 @@
 //! Call `metrics::NAME.inc()` to count an event; [`render`] returns the text for
 //! `/actuator/prometheus`. Metrics that TBMQ (ThingsBoard's MQTT broker) also has use TBMQ's names.
 //! No label has values that come from clients, so the number of series depends only on the number
-//! of integrations and listeners (MEM-5 in `docs/requirements.md`).
+//! of integrations, listeners and tenants (MEM-5 in `docs/requirements.md`).
 
 mod authentications;
 mod export;
 mod health;
 mod integrations;
 mod process;
+mod tenants;
 mod values;
 
 pub use authentications::Authentications;
@@ -17,6 +18,7 @@ pub use export::{CONTENT_TYPE, render};
 pub use health::{set_certificate_expiry, set_disk_free_bytes, set_problems};
 pub use integrations::{IntegrationMetrics, observe_integrations};
 pub use process::{cpu_seconds, resident_bytes};
+pub use tenants::{TenantMetrics, update_tenants};
 pub use values::{Counter, Gauge, Timer, UpDownCounter};
 
 /// A time series: the name of a metric with one combination of label values.

@@ -97,14 +97,15 @@ with its dashboards. The label `consumerId` is always `0`. In metrics that count
 `statsName` is `successfulMsgs`, `failedMsgs` or `totalMsgs` (all messages).
 
 No label depends on clients or topics. The number of time series is fixed, except that each
-integration and each certificate has its own series. Each histogram `x_seconds` consists of
+integration and each certificate has its own series, as do
+[up to 100 tenants](tenant-quotas.md#metrics). Each histogram `x_seconds` consists of
 `x_seconds_bucket`, `x_seconds_sum` and `x_seconds_count`.
 
 This page is generated from `crates/support/telemetry/src/metrics`.
 "#;
 
 /// The sections of the page, with their metrics.
-const SECTIONS: [(&str, &[&str]); 12] = [
+const SECTIONS: [(&str, &[&str]); 13] = [
     (
         "Problems",
         &[
@@ -212,6 +213,10 @@ const SECTIONS: [(&str, &[&str]); 12] = [
             "integrationLagMsgs",
             "integrationLagSeconds",
         ],
+    ),
+    (
+        "Tenants",
+        &["tenantMsgs_total", "tenantBytes_total", "tenantRefusals_total", "tenantConnections"],
     ),
     (
         "Security",

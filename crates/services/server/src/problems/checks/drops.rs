@@ -110,7 +110,7 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
         DropReason::QuotaExceeded => (
             "publishers of retained messages, or of many messages before CONNACK",
             "Delete retained messages that nobody needs, or raise `mqtt.retain-msg.max-count` or \
-             `mqtt.retain-msg.max-bytes`.",
+             `mqtt.retain-msg.max-bytes`. For a tenant, see also its quotas.",
         ),
         DropReason::InflightWindowExceeded | DropReason::ChannelNotWritable => (
             "slow subscribers",

@@ -1,0 +1,196 @@
+//! Connects the quotas of tenants to the tables that count for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use sluice_limits::{Reservation, Tally};
+use sluice_mqtt::ClientId;
+use sluice_storage::{OwnLimits, SessionQueues};
+use sluice_telemetry::problems::Finding;
+use sluice_tenants::{Quota, Tenant, Tenants, Totals};
+use tokio::time::{sleep, timeout};
+
+use super::meter::Meter;
+use super::notices::Notices;
+use crate::client::conn::Conn;
+use crate::dependencies::Dependencies;
+use crate::row::format::SessionRow;
+use crate::state::events::Events;
+
+const METER_INTERVAL: Duration = Duration::from_secs(5);
+/// Outdated usage is removed once an hour.
+const ROUNDS_PER_CLEANUP: u64 = 720;
+const WRITES_PER_ROUND: usize = 4;
+/// How long a shutdown waits for storage.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How much of each quota a tenant uses on all nodes.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CurrentUsage {
+    pub connections: u64,
+    pub sessions: u64,
+    pub subscriptions: u64,
+    pub messages_per_second: u64,
+    pub bytes_per_second: u64,
+    pub retained_messages: u64,
+    pub delayed_messages: u64,
+}
+
+pub struct TenantQuotas {
+    tenants: Arc<Tenants>,
+    connections: Arc<Tally>,
+    sessions: Arc<Tally>,
+    subscriptions: Arc<Tally>,
+    retained: Arc<Tally>,
+    delayed: Arc<Tally>,
+    queues: Arc<dyn SessionQueues>,
+    /// In a cluster, the rows of sessions show the connections of all nodes.
+    rows_show_connections: bool,
+    notices: Notices,
+    meter: Meter,
+}
+
+impl TenantQuotas {
+    pub(crate) fn new(dependencies: &Dependencies, events: &Arc<Events>) -> Arc<Self> {
+        let connections = Arc::default();
+        let quotas = Arc::new(Self {
+            tenants: Arc::clone(dependencies.security.tenants()),
+            meter: Meter::new(dependencies, &connections),
+            connections,
+            sessions: Arc::default(),
+            subscriptions: Arc::clone(dependencies.subscriptions.tally()),
+            retained: Arc::clone(dependencies.retained.tally()),
+            delayed: Arc::clone(dependencies.delayed.tally()),
+            queues: Arc::clone(&dependencies.queues.session),
+            rows_show_connections: dependencies.peers.is_some(),
+            notices: Notices::new(events),
+        });
+        for (tally, quota) in [
+            (&quotas.connections, Quota::Connections),
+            (&quotas.sessions, Quota::Sessions),
+            (&quotas.subscriptions, Quota::Subscriptions),
+            (&quotas.retained, Quota::RetainedMessages),
+            (&quotas.delayed, Quota::DelayedMessages),
+        ] {
+            let quotas = Arc::downgrade(&quotas);
+            tally.set_check(move |client, count| {
+                quotas.upgrade().is_none_or(|quotas| quotas.admits(quota, client, count))
+            });
+        }
+        quotas
+    }
+
+    fn admits(&self, quota: Quota, client: &ClientId, count: u64) -> bool {
+        let Some(tenant) = self.tenants.of_client(client.as_str()) else { return true };
+        let fits = tenant.quotas().get(quota).is_none_or(|limit| count < limit);
+        if !fits {
+            self.note_refusal(&tenant, quota, Some(client));
+        }
+        fits
+    }
+
+    fn note_refusal(&self, tenant: &Tenant, quota: Quota, client: Option<&ClientId>) {
+        tenant.usage().add(&Totals { refusals: 1, ..Totals::default() });
+        self.notices.note(tenant, quota, client);
+    }
+
+    /// Keeps room for a client's connection and session during its claim.
+    pub(crate) fn admit_client(&self, client: &ClientId) -> Result<[Reservation; 2], Quota> {
+        let reserve = |tally: &Arc<Tally>, quota| {
+            let mut reservation = tally.reservation(client, 0);
+            if reservation.try_add() { Ok(reservation) } else { Err(quota) }
+        };
+        let connection = reserve(&self.connections, Quota::Connections)?;
+        Ok([connection, reserve(&self.sessions, Quota::Sessions)?])
+    }
+
+    /// Waits until the rates allow a client's message. Cancel safe: yes.
+    pub(crate) async fn wait_for_turn(&self, conn: &Conn, bytes: usize) {
+        let Some(tenant) = conn.tenant() else { return };
+        let note = |quota| self.notices.note(tenant, quota, Some(&conn.client_id));
+        tenant.usage().admit(|| tenant.quotas(), bytes, note).await;
+    }
+
+    /// Charges an administrator's message to the rates. It does not wait, because all tenants share
+    /// the connections of the REST API.
+    pub fn admit_message(&self, tenant: &Tenant, bytes: usize) -> Result<(), Quota> {
+        let admitted = tenant.usage().try_admit(&tenant.quotas(), bytes);
+        admitted.inspect_err(|quota| self.note_refusal(tenant, *quota, None))
+    }
+
+    /// Call this when a session is loaded, claimed or ended, and in a cluster for each of its rows.
+    pub(crate) fn session_changed(&self, client: &ClientId, row: Option<&SessionRow>) {
+        self.sessions.set(client, row.is_some().into());
+        if self.rows_show_connections {
+            let is_connected = row.is_some_and(|row| row.offline_since_ms.is_none());
+            self.connections.set(client, is_connected.into());
+        }
+        if let Some(limits) = self.queues.own_limits() {
+            let device = row.filter(|row| !row.is_application());
+            limits.set(client, device.and_then(|row| row.queue_limit));
+        }
+    }
+
+    pub(in crate::state) fn connected(&self, conn: &Arc<Conn>) {
+        let Some(tenant) = conn.tenant() else { return };
+        if !self.rows_show_connections {
+            self.connections.add(&conn.client_id, 1);
+        }
+        self.meter.connected(conn, tenant);
+    }
+
+    pub(in crate::state) fn disconnected(&self, conn: &Conn) {
+        if !self.rows_show_connections {
+            self.connections.remove(&conn.client_id, 1);
+        }
+        if conn.tenant().is_some() {
+            self.meter.disconnected(conn);
+        }
+    }
+
+    pub fn current(&self, tenant: &Tenant) -> CurrentUsage {
+        let name = tenant.name().as_str();
+        let [messages_per_second, bytes_per_second] = tenant.usage().rates();
+        CurrentUsage {
+            connections: self.connections.of(name),
+            sessions: self.sessions.of(name),
+            subscriptions: self.subscriptions.of(name),
+            messages_per_second,
+            bytes_per_second,
+            retained_messages: self.retained.of(name),
+            delayed_messages: self.delayed.of(name),
+        }
+    }
+
+    /// The quotas that were reached on this node within `window`. Call this regularly.
+    pub fn findings(&self, window: Duration) -> Vec<Finding> {
+        for client in self.queues.own_limits().into_iter().flat_map(OwnLimits::take_overflowed) {
+            if let Some(tenant) = self.tenants.of_client(client.as_str()) {
+                self.notices.note(&tenant, Quota::QueueLength, Some(&client));
+            }
+        }
+        self.notices.findings(window.as_millis() as u64)
+    }
+
+    /// Records usage until the task is aborted.
+    pub(crate) async fn run_meter(self: Arc<Self>) {
+        for round in (1..=ROUNDS_PER_CLEANUP).cycle() {
+            sleep(METER_INTERVAL).await;
+            self.meter.collect().await;
+            for _ in 0..WRITES_PER_ROUND {
+                self.meter.save_some().await;
+            }
+            if round == ROUNDS_PER_CLEANUP {
+                self.meter.remove_outdated();
+            }
+        }
+    }
+
+    /// Stores the rest of the usage at a shutdown.
+    pub(crate) async fn stop(&self) {
+        self.meter.collect().await;
+        drop(timeout(STOP_TIMEOUT, async { while self.meter.save_some().await {} }).await);
+    }
+}

@@ -1,0 +1,9 @@
+//! The quotas and the usage of tenants (docs/tenant-quotas.md).
+//!
+//! * `notices`: names a reached quota in timelines and problems
+//! * `meter`: measures and stores usage
+//! * `checks`: connects the quotas to the tables that count for them
+
+pub(crate) mod checks;
+mod meter;
+mod notices;

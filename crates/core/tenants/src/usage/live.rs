@@ -1,0 +1,108 @@
+//! The state of one tenant on this node.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::pace::{BURST, Demand, Pace};
+use super::totals::Totals;
+use crate::quotas::{Quota, Quotas};
+
+/// A slowed tenant appends in batches, instead of causing a write for each message.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// A waiting publisher notices a changed quota within this time.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub struct Usage {
+    state: Mutex<State>,
+    /// Waiting publishers take turns, and only the first one has a timer.
+    turn: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    pace: Pace,
+    /// Since the last [`Usage::take_totals`].
+    totals: Totals,
+}
+
+impl State {
+    /// Charges a message, unless it would have to wait longer than `tolerance`.
+    fn admit(
+        &mut self,
+        quotas: &Quotas,
+        bytes: usize,
+        tolerance: Duration,
+    ) -> Result<(), (Duration, Quota)> {
+        let now = Instant::now();
+        if let Some(delay) = self.pace.delay(quotas, now).filter(|(time, _)| *time > tolerance) {
+            return Err(delay);
+        }
+        self.pace.charge(quotas, bytes as u64, now);
+        self.count(bytes);
+        Ok(())
+    }
+
+    fn count(&mut self, bytes: usize) {
+        self.totals.messages_in += 1;
+        self.totals.bytes_in += bytes as u64;
+    }
+}
+
+impl Usage {
+    /// Counts a published message, unless it must wait for a rate quota.
+    pub fn try_admit(&self, quotas: &Quotas, bytes: usize) -> Result<(), Quota> {
+        self.state.lock().admit(quotas, bytes, Duration::ZERO).map_err(|(_, quota)| quota)
+    }
+
+    /// Waits for a message's turn, and counts it. `on_pause` gets the cause of each pause. Cancel
+    /// safe: yes.
+    pub async fn admit(&self, quotas: impl Fn() -> Quotas, bytes: usize, on_pause: impl Fn(Quota)) {
+        let _turn = self.turn.lock().await;
+        let mut tolerance = Duration::ZERO;
+        loop {
+            let admitted = self.state.lock().admit(&quotas(), bytes, tolerance);
+            let Err((delay, quota)) = admitted else { return };
+            on_pause(quota);
+            sleep(delay.clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            if delay <= MAX_PAUSE {
+                // Publishers that have not waited must not take this turn away.
+                tolerance = Duration::MAX;
+            }
+        }
+    }
+
+    /// Counts a Will, which can neither wait nor be refused. It delays the tenant's publishers, but
+    /// only briefly, because a whole fleet can lose its connections at once.
+    pub fn count_will(&self, quotas: &Quotas, bytes: usize) {
+        let mut state = self.state.lock();
+        if state.admit(quotas, bytes, BURST).is_err() {
+            state.count(bytes);
+        }
+    }
+
+    pub fn add(&self, totals: &Totals) {
+        self.state.lock().totals.merge(totals, u64::saturating_add);
+    }
+
+    /// Returns `None` if the tenant has used nothing since the last call.
+    pub fn take_totals(&self) -> Option<Totals> {
+        Some(std::mem::take(&mut self.state.lock().totals)).filter(|it| *it != Totals::default())
+    }
+
+    /// Ends a period of measurement. Returns `None` if the tenant has published nothing.
+    pub fn report(&self, period: Duration) -> Option<Demand> {
+        self.state.lock().pace.report(period)
+    }
+
+    pub fn set_other_nodes(&self, demands: Vec<Demand>) {
+        self.state.lock().pace.set_other_nodes(demands);
+    }
+
+    /// The messages and bytes per second of all nodes, as last reported.
+    pub fn rates(&self) -> [u64; 2] {
+        self.state.lock().pace.rates()
+    }
+}

@@ -1,0 +1,16 @@
+//! What a tenant uses.
+//!
+//! * `totals`: the numbers of a day, or of a part of it
+//! * `pace`: applies the two rate quotas, and divides them among the nodes
+//! * `live`: the state of one tenant on this node
+//! * `days`: the stored totals of all tenants and nodes
+
+mod days;
+mod live;
+mod pace;
+mod totals;
+
+pub use days::{DAY_MS, DailyUsage, KEPT_DAYS};
+pub use live::Usage;
+pub use pace::Demand;
+pub use totals::Totals;

@@ -1,0 +1,72 @@
+//! The quotas and the usage of tenants (docs/tenant-quotas.md).
+
+use serde_json::json;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::scenarios::tenant_quotas::{self as cases, Site};
+use sluice_harness::support::wire::QOS_1;
+use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, Will, wire};
+
+fn node() -> [Broker; 1] {
+    [cases::ALLOWED_LOG.into_iter().fold(operator::setup_basic(), Start::allow_log).start()]
+}
+
+#[test]
+fn each_quota_holds_also_after_a_restart() {
+    let mut nodes = node();
+    cases::each_quota_holds(&nodes);
+    nodes[0].restart();
+    cases::counts_and_usage_remain(&nodes);
+}
+
+#[test]
+fn concurrent_clients_get_exactly_the_quota() {
+    let nodes = node();
+    let site = Site::create(&nodes, "acme", &json!({ "connections": 12, "subscriptions": 5 }));
+    let mut clients = Vec::from_iter((0..20).map(|_| Client::open(&nodes[0], Level::V5)));
+    for (number, client) in clients.iter_mut().enumerate() {
+        client.send(&site.session(&number.to_string()).bytes());
+    }
+    clients.retain_mut(|client| matches!(client.recv(), Packet::Connack { code: 0, .. }));
+    assert_eq!(clients.len(), 12);
+    let subscribe = wire::subscribe(Level::V5, 1, &[], &[(b"t", 0)]);
+    clients.iter_mut().for_each(|client| client.send(&subscribe));
+    clients.retain_mut(|it| matches!(it.recv(), Packet::Suback { codes, .. } if codes == [0]));
+    assert_eq!(clients.len(), 5);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow: use `tests/run broker-long`"]
+    fn a_disconnect_behind_a_waiting_message_cancels_the_will() {
+        let nodes = node();
+        let site = Site::create(&nodes, "acme", &json!({ "bytesPerSecond": 1 }));
+        let mut old = Client::connect(&nodes[0], &site.session("a").will(Will::new("gone", "m")));
+        old.publish("t", [0; 10_000], 1);
+        old.send(&wire::publish(Level::V5, QOS_1, "t", 9, &[], "m"));
+        site.expect_named("a", "bytesPerSecond");
+        old.send(&wire::DISCONNECT);
+        let mut new = site.connect(0, "a");
+        assert!(old.expect_close().packets.is_empty());
+        site.set_quotas(&json!({ "messagesPerSecond": 100 }));
+        assert_eq!(new.publish("t", vec![0; 200_000], 1), 0);
+        site.expect("days", &json!({ "messagesIn": 2, "connects": 2 }));
+        assert_eq!(nodes[0].metric("publishedWills_total"), Some(0.0));
+    }
+
+    #[test]
+    #[ignore = "slow: use `tests/run broker-long`"]
+    fn further_tenants_share_one_label() {
+        let [broker] = node();
+        let operator = Operator::login(&broker);
+        let _clients = Vec::from_iter((0..103).map(|number| {
+            let name = format!("t{number}");
+            operator.tenant(&name);
+            operator.tenant_credential(&name, &name, &json!({ "userName": name }));
+            Client::connect(&broker, &Connect::v5("a").user(name))
+        }));
+        broker.await_metric("tenantConnections{tenant=\"(other)\"}", 3.0);
+        assert_eq!(broker.scrape().matches("\ntenantConnections{").count(), 101);
+    }
+}
