@@ -225,13 +225,14 @@ fn rules_and_wills_stay_inside_the_mount_across_a_crash() {
         expect(&mut device, "old/1/a");
         device.disconnect();
     }
-    let dying = || [login("acme", "w"), Connect::v5("w")];
-    let _connected = dying().map(|connect| {
+    let _dying = [login("acme", "w"), Connect::v5("w")].map(|connect| {
         Client::connect(&broker, &connect.persistent().will(Will::new("to/d", "").qos(1)))
     });
     broker.kill_and_restart();
-    // A clean start ends the stored session, so its Will need not wait for the grace period.
-    let _returned = dying().map(|connect| Client::connect(&broker, &connect));
+    // The end of a session publishes its stored Will without the grace period of a crash.
+    for id in ["%24tenant%2Facme%2Fw", "w"] {
+        Operator::login(&broker).delete(&format!("/api/client-session/remove?clientId={id}")).ok();
+    }
     set(&broker, &broker, "rewrite", &rule("newer/x/$1/$2"));
     for (connect, prefix) in connects.iter().zip(["acme/", "site/7/"]) {
         publish(&broker, format!("{prefix}newer/x/2/b"));
