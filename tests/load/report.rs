@@ -16,8 +16,8 @@ const MAX_FALSE_UP: Ticks = 15 * TICKS_PER_SECOND;
 /// The case `shared_groups` fails if a message is delayed for longer than this before the fault.
 const MAX_GROUP_LAG: Ticks = 2 * TICKS_PER_SECOND;
 
-/// The columns `order`, `repeat` and `dup` show the `reordered`, `redelivered` and `duplicates` of
-/// [`Counts`]. `false UP` is the longest time that a node reported UP without serving its clients.
+/// The columns `order`, `repeat` and `dup` count reordered, redelivered and otherwise duplicated
+/// messages. `false UP` is the longest time that a node reported UP without serving its clients.
 pub(crate) const HEADER: &str = "\
     case                   rate    sent    lost order repeat  dup refused | \
     before ms     during ms          after ms      | outage recovery | DOWN s a/b/c   false UP";
@@ -36,6 +36,8 @@ pub(crate) struct Report {
     /// clients.
     pub(crate) recovery: Option<Ticks>,
     pub(crate) counts: Counts,
+    /// The duplicates that had DUP, or that their publisher had sent again.
+    pub(crate) redelivered: u64,
     pub(crate) skipped: usize,
     pub(crate) sessions_lost: usize,
     /// Clients without a connection at the end.
@@ -169,8 +171,8 @@ impl fmt::Display for Report {
             counts.sent,
             counts.lost,
             counts.reordered,
-            counts.redelivered,
-            counts.duplicates,
+            self.redelivered,
+            counts.duplicated - self.redelivered,
             self.refused,
             self.before,
             self.during,

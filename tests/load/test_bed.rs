@@ -135,7 +135,7 @@ impl TestBed {
         let (mut received, mut progress) = (0, Instant::now());
         while !self.shared.all_received() && progress.elapsed() < Duration::from_secs(15) {
             std::thread::sleep(Duration::from_millis(200));
-            let total = self.shared.received();
+            let total = self.shared.counts().ok;
             if total > received {
                 (received, progress) = (total, Instant::now());
             }
@@ -174,6 +174,7 @@ impl TestBed {
         self.shared.set_rate(0);
         self.drain();
         self.extra.stop();
+        report.redelivered = self.shared.redelivered();
         report.counts = self.shared.counts();
         report.skipped = self.shared.skipped();
         report.sessions_lost = self.shared.sessions_lost();

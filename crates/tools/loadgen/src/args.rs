@@ -2,12 +2,13 @@
 
 use clap::{Args, ValueEnum};
 
-use super::transport::TransportArgs;
+use super::target::ConnectionArgs;
 
 /// The kind of load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Pattern {
     /// Pairs of one publisher and one subscriber, each with its own topic.
+    #[default]
     P2p,
     /// Many publishers, each with its own topic. All subscribers (default 1) receive all messages.
     FanIn,
@@ -38,25 +39,13 @@ impl Pattern {
 
 /// Generate load for any MQTT broker, measure throughput and latency, and check that no message is
 /// lost, duplicated or out of order.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct BenchArgs {
     /// The kind of load.
     #[arg(value_enum, default_value = "p2p")]
     pub pattern: Pattern,
-    /// Host name or address of the broker.
-    #[arg(long, default_value = "127.0.0.1")]
-    pub host: String,
-    /// Port of the broker [default: 1883, with --tls 8883, with --ws 8084, with --wss 8085].
-    #[arg(long)]
-    pub port: Option<u16>,
-    /// Port for subscribers, if they connect to another node of the cluster.
-    #[arg(long)]
-    pub subs_port: Option<u16>,
-    /// Ports of several nodes of a cluster, separated by commas. The clients are spread over them.
-    #[arg(long, value_delimiter = ',', conflicts_with_all = ["port", "subs_port"])]
-    pub ports: Vec<u16>,
     #[command(flatten)]
-    pub transport: TransportArgs,
+    pub connection: ConnectionArgs,
     /// QoS of messages and subscriptions.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
     pub qos: u8,
@@ -117,21 +106,9 @@ pub struct BenchArgs {
     /// ID of a process whose CPU time and memory are measured (can be repeated).
     #[arg(long = "pid", value_name = "PID")]
     pub pids: Vec<u32>,
-    /// User name. `%i` is replaced by the number of the client.
-    #[arg(long)]
-    pub username: Option<String>,
-    /// Password. `%i` is replaced by the number of the client.
-    #[arg(long, requires = "username")]
-    pub password: Option<String>,
     /// Number of threads of the load generator.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub threads: u16,
-    /// Keep Alive in seconds; 0 disables it, which some brokers reject.
-    #[arg(long, default_value_t = 60)]
-    pub keep_alive: u16,
-    /// Maximum number of clients that connect at the same time (ignored for churn).
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
-    pub connecting: u16,
     /// Exit with code 1 if a message was lost, duplicated or out of order, or if a connection
     /// failed or was lost.
     #[arg(long)]
@@ -139,7 +116,7 @@ pub struct BenchArgs {
 }
 
 /// Each payload starts with a 24-byte header that identifies the message.
-fn payload_range() -> impl clap::builder::TypedValueParser<Value = u32> {
+pub(super) fn payload_range() -> impl clap::builder::TypedValueParser<Value = u32> {
     clap::value_parser!(u32).range(24..=16_777_216)
 }
 
@@ -150,7 +127,7 @@ impl BenchArgs {
         if self.topic_prefix.is_empty() || self.topic_prefix.contains(is_invalid) {
             return Some("--topic-prefix must be a valid topic name".to_owned());
         }
-        if self.username.as_deref() == Some("") {
+        if self.connection.username.as_deref() == Some("") {
             return Some("--username must not be empty".to_owned());
         }
         if self.pubs == Some(0) || self.subs == Some(0) {
@@ -166,7 +143,7 @@ impl BenchArgs {
             {
                 Some("--no-mqtt can be used only with churn".to_owned())
             }
-            Pattern::Churn if self.no_mqtt && self.transport.name() == "tcp" => {
+            Pattern::Churn if self.no_mqtt && self.connection.transport.name() == "tcp" => {
                 Some("--no-mqtt needs --tls, --ws or --wss".to_owned())
             }
             Pattern::Idle | Pattern::Churn if self.pubs.is_some() || self.subs.is_some() => {

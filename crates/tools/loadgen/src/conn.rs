@@ -62,6 +62,14 @@ pub(super) struct LoadConnection {
     pub(super) last_write_ns: u64,
     /// A PINGREQ is sent after this time without a write. 0: never.
     pub(super) ping_after_ns: u64,
+    /// When the broker last sent a packet. Before the first one, `opened_ns`.
+    pub(super) last_read_ns: u64,
+    /// Whether the broker's silence since `last_read_ns` has caused a PINGREQ.
+    pub(super) is_probed: bool,
+    /// How often the client has moved on to the next node.
+    pub(super) moves: usize,
+    /// Whether the broker has confirmed the client's session, including any subscription.
+    pub(super) has_session: bool,
     /// The socket with its TLS and WebSocket layers. `None` while the connection is closed.
     wire: Option<Wire>,
     /// The start of a packet that has not arrived completely.
@@ -84,6 +92,10 @@ impl LoadConnection {
             opened_ns: 0,
             last_write_ns: 0,
             ping_after_ns: 0,
+            last_read_ns: 0,
+            is_probed: false,
+            moves: 0,
+            has_session: false,
             wire: None,
             partial: Vec::new(),
             write_buffer: Vec::new(),
@@ -110,7 +122,7 @@ impl LoadConnection {
         let wire = Wire::new(socket.into(), transport)?;
         self.close();
         self.stage = ConnStage::Connecting;
-        (self.opened_ns, self.last_write_ns) = (now_ns, now_ns);
+        (self.opened_ns, self.last_write_ns, self.last_read_ns) = (now_ns, now_ns, now_ns);
         Ok(self.wire.insert(wire).socket())
     }
 

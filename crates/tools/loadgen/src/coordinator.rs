@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::args::Pattern;
 use super::process::WatchedProcess;
 use super::publisher::SEND_GRACE_NS;
-use super::run_state::RunState;
+use super::run_state::{RunState, SECOND_NS};
 use super::tally::{Latencies, Tally, Timeline};
 use super::worker::LoadWorker;
 
@@ -22,7 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const START_DELAY_NS: u64 = 50_000_000;
 /// Connecting fails if no client has made progress for this long.
 const CONNECT_TIMEOUT_NS: u64 = 15_000_000_000;
-const SECOND_NS: u64 = 1_000_000_000;
 
 /// The raw results of a benchmark.
 #[derive(Debug)]
@@ -56,7 +55,7 @@ pub(super) fn run(run: &RunState) -> Result<RawResults, String> {
 }
 
 fn run_worker(run: &RunState, index: u32) -> Latencies {
-    match LoadWorker::new(run, index) {
+    match LoadWorker::new(run, index, &[]) {
         Ok(worker) => worker.run(),
         Err(error) => {
             run.report_error(|| format!("event loop: {error}"));

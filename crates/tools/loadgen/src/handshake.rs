@@ -35,19 +35,20 @@ fn encoded(write: impl FnOnce(&mut BytesMut) -> Result<usize, mqttbytes::Error>)
 pub(super) fn connect(plan: &LoadPlan, role: ClientRole, clean: bool) -> Vec<u8> {
     let client_id = plan.client_id(role);
     let insert_client_number = |text: &String| plan.insert_client_number(role, text);
-    let user = plan.args.username.as_ref().map(insert_client_number);
-    let password = plan.args.password.as_ref().map(insert_client_number).unwrap_or_default();
+    let user = plan.args.connection.username.as_ref().map(insert_client_number);
+    let password =
+        plan.args.connection.password.as_ref().map(insert_client_number).unwrap_or_default();
     match plan.version {
         Version::V4 => {
             let mut packet = v4::Connect::new(client_id);
-            packet.keep_alive = plan.args.keep_alive;
+            packet.keep_alive = plan.args.connection.keep_alive;
             packet.clean_session = clean;
             packet.login = user.map(|username| v4::Login { username, password });
             encoded(|out| packet.write(out))
         }
         Version::V5 => {
             let mut packet = v5::Connect::new(client_id);
-            packet.keep_alive = plan.args.keep_alive;
+            packet.keep_alive = plan.args.connection.keep_alive;
             packet.clean_session = clean;
             packet.login = user.map(|username| v5::Login { username, password });
             if !clean {
@@ -137,6 +138,7 @@ pub(super) fn connack(version: Version, packet_bytes: &[u8]) -> Result<ConnackLi
             Ok(v4::Packet::ConnAck(ack)) if ack.code == v4::ConnectReturnCode::Success => {
                 Ok(defaults)
             }
+            Ok(v4::Packet::ConnAck(ack)) => Err(format!("connection refused: {:?}", ack.code)),
             packet => Err(format!("connection refused: {packet:?}")),
         },
         Version::V5 => match v5::read(&mut bytes, MAX_RESPONSE_BYTES) {
@@ -146,6 +148,7 @@ pub(super) fn connack(version: Version, packet_bytes: &[u8]) -> Result<ConnackLi
                     keep_alive: properties.server_keep_alive,
                 }))
             }
+            Ok(v5::Packet::ConnAck(ack)) => Err(format!("connection refused: {:?}", ack.code)),
             packet => Err(format!("connection refused: {packet:?}")),
         },
     }

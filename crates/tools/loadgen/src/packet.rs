@@ -11,6 +11,9 @@ pub(super) const PINGREQ: [u8; 2] = [0xC0, 0];
 /// A DISCONNECT without a reason code, which is valid in MQTT 3.1.1 and 5.
 pub(super) const DISCONNECT: [u8; 2] = [0xE0, 0];
 
+/// The flag of a PUBLISH that is sent again.
+pub(super) const DUP: u8 = 0x08;
+
 // Packet types.
 pub(super) const CONNACK: u8 = 2;
 pub(super) const PUBLISH: u8 = 3;
@@ -130,6 +133,11 @@ impl<'a> RawPacket<'a> {
         self.body.get(2).is_some_and(|reason| *reason >= 0x80)
     }
 
+    /// The Session Present flag of a CONNACK.
+    pub(super) fn is_session_present(&self) -> bool {
+        self.body.first().is_some_and(|flags| flags & 1 == 1)
+    }
+
     /// Decodes a PUBLISH.
     #[inline]
     pub(super) fn publish(&self, version: Version) -> Result<ReceivedPublish<'a>, Malformed> {
@@ -147,7 +155,7 @@ impl<'a> RawPacket<'a> {
         if version == Version::V5 {
             rest = skip_properties(rest).ok_or(short)?;
         }
-        Ok(ReceivedPublish { qos, dup: self.type_and_flags & 0x08 != 0, packet_id, payload: rest })
+        Ok(ReceivedPublish { qos, dup: self.type_and_flags & DUP != 0, packet_id, payload: rest })
     }
 }
 

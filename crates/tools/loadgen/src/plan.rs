@@ -1,10 +1,9 @@
 //! The clients, topics and addresses of a benchmark run, derived from the arguments.
 
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Range;
 
 use super::args::{BenchArgs, Pattern};
-use super::transport::TransportConfig;
+use super::target::Target;
 
 /// The role of a connection, and its index among the connections with that role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,9 +24,7 @@ pub(super) enum Version {
 #[derive(Debug)]
 pub(super) struct LoadPlan {
     pub(super) args: BenchArgs,
-    /// The broker's address, with the port of `--port`.
-    target: SocketAddr,
-    pub(super) transport: TransportConfig,
+    pub(super) targets: Vec<Target>,
     pub(super) version: Version,
     /// Identifies the run. Every payload contains it, so that subscribers can recognize messages
     /// left over from earlier runs.
@@ -41,30 +38,24 @@ impl LoadPlan {
         if let Some(error) = args.error() {
             return Err(error);
         }
-        let transport = args.transport.load(&args.host)?;
-        let port = args.port.unwrap_or(args.transport.default_port());
-        let target = (args.host.as_str(), port)
-            .to_socket_addrs()
-            .map_err(|error| format!("{}: {error}", args.host))?
-            .next()
-            .ok_or_else(|| format!("{} has no address", args.host))?;
+        let targets = args.connection.targets()?;
         let (pubs, subs) = args.client_counts();
         let version = if args.version == 5 { Version::V5 } else { Version::V4 };
-        Ok(LoadPlan { args, target, transport, version, run_tag, pubs, subs })
+        Ok(LoadPlan { args, targets, version, run_tag, pubs, subs })
     }
 
-    /// The address of the broker for a connection. With `--ports`, the pairs use every combination
-    /// of nodes equally often.
-    pub(super) fn target(&self, role: ClientRole) -> SocketAddr {
-        let nodes = self.args.ports.len().max(1) as u32;
-        let port_of = |node: u32| self.args.ports.get((node % nodes) as usize).copied();
-        let port = match role {
-            ClientRole::Subscriber(n) => port_of(n % nodes + n / nodes).or(self.args.subs_port),
-            ClientRole::Publisher(n) | ClientRole::Idle(n) | ClientRole::Churn(n) => port_of(n),
+    /// The node of a client that has moved on to the next one `moves` times. At first, the pairs use
+    /// every combination of nodes equally often.
+    pub(super) fn target(&self, role: ClientRole, moves: usize) -> &Target {
+        let nodes = self.targets.len() as u32;
+        let first = match role {
+            role if self.args.connection.subs_port.is_some() => {
+                u32::from(matches!(role, ClientRole::Subscriber(_)))
+            }
+            ClientRole::Subscriber(n) => n % nodes + n / nodes,
+            ClientRole::Publisher(n) | ClientRole::Idle(n) | ClientRole::Churn(n) => n,
         };
-        let mut target = self.target;
-        target.set_port(port.unwrap_or(target.port()));
-        target
+        &self.targets[(first as usize + moves) % self.targets.len()]
     }
 
     /// The connections of one thread, subscribers first. Publishers and subscribers are distributed

@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 
 use super::packet::{
-    Malformed, PUBACK, PUBCOMP, PUBREC, PUBREL, PublishTemplate, RawPacket, Stamp, append_ack,
+    DUP, Malformed, PUBACK, PUBCOMP, PUBREC, PUBREL, PublishTemplate, RawPacket, Stamp, append_ack,
 };
+use super::pair::SharedPair;
 use super::schedule::Schedule;
 use super::tally::{Latencies, Tally, Timeline};
 
@@ -13,15 +14,18 @@ const MAX_WRITE_BYTES: usize = 64 * 1024;
 /// Scheduled messages can still be sent for this long after the measurement has ended. Any that
 /// remain after that are reported as not sent.
 pub(super) const SEND_GRACE_NS: u64 = 100_000_000;
+/// With `sluice verify`, a publisher skips overdue messages above this number. After an outage,
+/// they would be a burst that the user has not asked for, and could fill the broker's queues.
+const MAX_OVERDUE: u64 = 100;
 
 /// The state of a packet ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum IdState {
     Free,
-    /// Waiting for PUBACK or PUBREC. Holds the message's [`Stamp::sent_ns`].
-    Published(u64),
-    /// Waiting for PUBCOMP after sending PUBREL. Holds the message's [`Stamp::sent_ns`].
-    Released(u64),
+    /// Waiting for PUBACK or PUBREC.
+    Published(Stamp),
+    /// Waiting for PUBCOMP after sending PUBREL.
+    Released(Stamp),
 }
 
 /// Why [`LoadPublisher::fill`] has stopped adding messages.
@@ -56,19 +60,51 @@ pub(super) struct LoadPublisher {
     /// Indexed by packet ID, starting at 1. Empty at QoS 0.
     id_states: Vec<IdState>,
     free_ids: VecDeque<u16>,
+    /// Only with `sluice verify`.
+    pub(super) pair: Option<SharedPair>,
 }
 
 impl LoadPublisher {
     pub(super) fn new(number: u32, run_tag: u32, template: PublishTemplate) -> LoadPublisher {
         let id_states = Vec::new();
         let free_ids = VecDeque::new();
-        LoadPublisher { number, run_tag, template, sent: 0, due: 0, id_states, free_ids }
+        LoadPublisher {
+            number,
+            run_tag,
+            template,
+            sent: 0,
+            due: 0,
+            id_states,
+            free_ids,
+            pair: None,
+        }
     }
 
-    /// Sets the maximum number of unacknowledged messages. Not called at QoS 0.
+    /// Begins a session: forgets any unacknowledged messages, and sets their maximum number. Not
+    /// called at QoS 0.
     pub(super) fn set_max_in_flight(&mut self, max_in_flight: u16) {
         self.id_states = vec![IdState::Free; usize::from(max_in_flight) + 1];
         self.free_ids = (1..=max_in_flight).collect();
+    }
+
+    /// Resumes a session: appends the unacknowledged packets again, in their original order.
+    pub(super) fn resend(&self, out: &mut Vec<u8>) {
+        let mut states: Vec<_> = (0..=u16::MAX).zip(&self.id_states).collect();
+        states.sort_by_key(|(_, state)| match state {
+            IdState::Free => 0,
+            IdState::Published(stamp) | IdState::Released(stamp) => stamp.sequence,
+        });
+        for (id, state) in states {
+            match *state {
+                IdState::Free => {}
+                IdState::Published(stamp) => {
+                    let start = out.len();
+                    self.template.append(out, Some(id), stamp);
+                    out[start] |= DUP;
+                }
+                IdState::Released(_) => append_ack(out, PUBREL, id),
+            }
+        }
     }
 
     /// Appends messages that can be sent now, up to [`MAX_WRITE_BYTES`].
@@ -83,6 +119,9 @@ impl LoadPublisher {
         let stop_ns = if pace.schedule.is_some() { end_ns + SEND_GRACE_NS } else { end_ns };
         if now_ns >= stop_ns {
             return FillResult::Idle;
+        }
+        if self.pair.is_some() {
+            self.due = self.due.min(self.sent + MAX_OVERDUE);
         }
         let sent_before = self.sent;
         let mut fill = FillResult::Idle;
@@ -100,18 +139,20 @@ impl LoadPublisher {
                 fill = FillResult::More;
                 break;
             }
+            let (run_tag, publisher) = (self.run_tag, self.number);
+            let stamp = Stamp { run_tag, publisher, sequence: self.sent, sent_ns };
             let packet_id = if self.id_states.is_empty() {
                 None
             } else {
                 let Some(id) = self.free_ids.pop_front() else { break };
-                self.id_states[usize::from(id)] = IdState::Published(sent_ns);
+                self.id_states[usize::from(id)] = IdState::Published(stamp);
                 Some(id)
             };
-            let run_tag = self.run_tag;
-            let publisher = self.number;
-            let stamp = Stamp { run_tag, publisher, sequence: self.sent, sent_ns };
             self.template.append(out, packet_id, stamp);
             self.sent += 1;
+            if let Some(pair) = &self.pair {
+                pair.borrow_mut().oracle.send();
+            }
         }
         let sent = self.sent - sent_before;
         tally.sent += sent;
@@ -133,15 +174,22 @@ impl LoadPublisher {
     ) -> Result<(), Malformed> {
         let id = packet.packet_id()?;
         let Some(state) = self.id_states.get_mut(usize::from(id)) else { return Ok(()) };
-        let (sent_ns, is_rejected) = match (packet.kind(), *state) {
-            (PUBACK, IdState::Published(sent_ns)) => (sent_ns, packet.is_rejection()),
-            (PUBREC, IdState::Published(sent_ns)) if packet.is_rejection() => (sent_ns, true),
-            (PUBREC, IdState::Published(sent_ns) | IdState::Released(sent_ns)) => {
-                *state = IdState::Released(sent_ns);
+        // At QoS 2, the broker is responsible for a message from PUBREC on.
+        if let (Some(pair), IdState::Published(stamp)) = (&self.pair, *state)
+            && packet.kind() != PUBCOMP
+            && !packet.is_rejection()
+        {
+            pair.borrow_mut().oracle.ack(stamp.sequence);
+        }
+        let (Stamp { sent_ns, .. }, is_rejected) = match (packet.kind(), *state) {
+            (PUBACK, IdState::Published(stamp)) => (stamp, packet.is_rejection()),
+            (PUBREC, IdState::Published(stamp)) if packet.is_rejection() => (stamp, true),
+            (PUBREC, IdState::Published(stamp) | IdState::Released(stamp)) => {
+                *state = IdState::Released(stamp);
                 append_ack(out, PUBREL, id);
                 return Ok(());
             }
-            (PUBCOMP, IdState::Released(sent_ns)) => (sent_ns, false),
+            (PUBCOMP, IdState::Released(stamp)) => (stamp, false),
             _ => return Ok(()),
         };
         *state = IdState::Free;

@@ -112,7 +112,7 @@ impl LoadReport {
         });
         LoadReport {
             pattern: args.pattern.name().to_owned(),
-            transport: args.transport.name(),
+            transport: args.connection.transport.name(),
             publishers: plan.pubs,
             subscribers: plan.subs,
             qos: args.qos,

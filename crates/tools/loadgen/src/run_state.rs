@@ -9,6 +9,8 @@ use tokio::time::Instant;
 use super::plan::LoadPlan;
 use super::tally::{SharedTally, Tally, Timeline};
 
+pub(super) const SECOND_NS: u64 = 1_000_000_000;
+
 #[derive(Debug)]
 pub(super) struct RunState {
     pub(super) plan: LoadPlan,
@@ -56,6 +58,11 @@ impl RunState {
 
     pub(super) fn first_error(&self) -> Option<String> {
         self.first_error.lock().clone()
+    }
+
+    /// The first error since the previous call.
+    pub(super) fn take_error(&self) -> Option<String> {
+        self.first_error.lock().take()
     }
 
     pub(super) fn sum(&self) -> Tally {

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::handshake;
 use super::packet;
 use super::plan::{ClientRole, LoadPlan};
+use super::target::Target;
 use super::wire::Wire;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,18 +20,22 @@ const MAX_THREADS: usize = 64;
 pub(super) fn remove(plan: &LoadPlan) {
     let roles = (0..plan.args.threads).flat_map(|thread| plan.roles(u32::from(thread)));
     let roles: Vec<_> = roles.filter(|role| plan.keeps_session(*role)).collect();
-    let threads = usize::from(plan.args.connecting).min(MAX_THREADS);
+    let threads = usize::from(plan.args.connection.connecting).min(MAX_THREADS);
     std::thread::scope(|scope| {
         for roles in roles.chunks(roles.len().div_ceil(threads).max(1)) {
-            scope.spawn(move || roles.iter().try_for_each(|role| remove_one(plan, *role)));
+            scope.spawn(move || roles.iter().all(|role| remove_on_any_node(plan, *role)));
         }
     });
 }
 
-fn remove_one(plan: &LoadPlan, role: ClientRole) -> io::Result<()> {
-    let socket = TcpStream::connect_timeout(&plan.target(role), TIMEOUT)?;
+fn remove_on_any_node(plan: &LoadPlan, role: ClientRole) -> bool {
+    (0..plan.targets.len()).any(|moves| remove_one(plan, role, plan.target(role, moves)).is_ok())
+}
+
+fn remove_one(plan: &LoadPlan, role: ClientRole, target: &Target) -> io::Result<()> {
+    let socket = TcpStream::connect_timeout(&target.address, TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
-    let mut wire = Wire::new(socket, &plan.transport)?;
+    let mut wire = Wire::new(socket, &target.transport)?;
     let mut buffer = [0; 64];
     wire.start_handshake()?;
     let deadline = Instant::now() + TIMEOUT;

@@ -2,9 +2,11 @@
 
 use std::ops::Range;
 
+use sluice_oracle::{Observation, SequenceChecker};
+
 use super::packet::{Malformed, PUBACK, PUBCOMP, PUBREC, RawPacket, append_ack};
+use super::pair::SharedPair;
 use super::plan::Version;
-use super::sequence::{Observation, SequenceChecker};
 use super::tally::{Latencies, Tally, Timeline};
 
 const PACKET_IDS: usize = 1 << 16;
@@ -21,6 +23,8 @@ pub(super) struct LoadSubscriber {
     /// One bit for each QoS 2 packet ID between PUBREC and PUBREL. Empty before the first QoS 2
     /// message.
     unreleased: Vec<u64>,
+    /// With `sluice verify`, this replaces `checkers`.
+    pub(super) pair: Option<SharedPair>,
 }
 
 impl LoadSubscriber {
@@ -28,7 +32,18 @@ impl LoadSubscriber {
     pub(super) fn new(run_tag: u32, version: Version, publishers: Range<u32>) -> LoadSubscriber {
         let first_publisher = publishers.start;
         let checkers = publishers.map(|_| SequenceChecker::default()).collect();
-        LoadSubscriber { run_tag, version, first_publisher, checkers, unreleased: Vec::new() }
+        LoadSubscriber {
+            run_tag,
+            version,
+            first_publisher,
+            checkers,
+            unreleased: Vec::new(),
+            pair: None,
+        }
+    }
+
+    pub(super) fn discard_session(&mut self) {
+        self.unreleased.clear();
     }
 
     /// Processes a PUBLISH. Appends the acknowledgement to `out`.
@@ -51,17 +66,26 @@ impl LoadSubscriber {
                 append_ack(out, PUBREC, publish.packet_id);
             }
         }
+        if was_unreleased && self.pair.is_some() {
+            // A client discards this packet (MQTT-4.3.3-2), even if it contains a new message.
+            return Ok(());
+        }
         let stamp = publish.stamp().filter(|stamp| stamp.run_tag == self.run_tag);
         let expected = stamp.and_then(|stamp| {
             let index = stamp.publisher.checked_sub(self.first_publisher)?;
-            Some((stamp, self.checkers.get_mut(index as usize)?))
+            let checker = self.checkers.get_mut(index as usize)?;
+            let observation = match &self.pair {
+                Some(pair) => pair.borrow_mut().receive(stamp.sequence, now_ns)?,
+                None => checker.observe(stamp.sequence),
+            };
+            Some((stamp, observation))
         });
-        let Some((stamp, checker)) = expected else {
+        let Some((stamp, observation)) = expected else {
             tally.unrelated += 1;
             return Ok(());
         };
         let is_duplicate_allowed = publish.dup && (publish.qos == 1 || was_unreleased);
-        match checker.observe(stamp.sequence) {
+        match observation {
             Observation::Duplicate if is_duplicate_allowed => {
                 tally.redelivered += 1;
                 return Ok(());

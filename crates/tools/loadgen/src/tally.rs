@@ -61,6 +61,8 @@ counters! {
     failed,
     /// Clients that were `ready`, and then lost their connection or received an invalid packet.
     closed,
+    /// Sessions that were gone when their client reconnected.
+    sessions_lost,
     /// Messages sent during the whole benchmark.
     sent,
     /// Messages sent during the measurement.

@@ -11,7 +11,7 @@ use sluice_tls::{Pem, any_server, client_identity, server_verifier};
 
 use super::session_tickets::SessionTickets;
 
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct TransportArgs {
     /// Use MQTT over TLS.
     #[arg(long, conflicts_with_all = ["ws", "wss"])]

@@ -9,6 +9,7 @@ use super::churn::Churn;
 use super::conn::{ConnStage, LoadClient, LoadConnection, SocketRead};
 use super::handshake;
 use super::packet::{self, RawPacket};
+use super::pair::SharedPair;
 use super::plan::{ClientRole, Version};
 use super::poller::Poller;
 use super::publisher::{FillResult, LoadPublisher, Pace};
@@ -64,20 +65,23 @@ pub(super) struct LoadWorker<'a> {
 }
 
 impl<'a> LoadWorker<'a> {
-    pub(super) fn new(run: &'a RunState, index: u32) -> io::Result<LoadWorker<'a>> {
+    /// `pairs` is empty, except with `sluice verify`.
+    pub(super) fn new(
+        run: &'a RunState,
+        index: u32,
+        pairs: &[SharedPair],
+    ) -> io::Result<LoadWorker<'a>> {
         let plan = &run.plan;
         let client = |role| match role {
             ClientRole::Publisher(n) => {
-                let template = handshake::template(plan, n);
-                LoadClient::Publisher(Box::new(LoadPublisher::new(n, plan.run_tag, template)))
+                let mut client = LoadPublisher::new(n, plan.run_tag, handshake::template(plan, n));
+                client.pair = pairs.get(n as usize).cloned();
+                LoadClient::Publisher(Box::new(client))
             }
             ClientRole::Subscriber(n) => {
-                let sources = plan.sources(n);
-                LoadClient::Subscriber(Box::new(LoadSubscriber::new(
-                    plan.run_tag,
-                    plan.version,
-                    sources,
-                )))
+                let mut client = LoadSubscriber::new(plan.run_tag, plan.version, plan.sources(n));
+                client.pair = pairs.get(n as usize).cloned();
+                LoadClient::Subscriber(Box::new(client))
             }
             ClientRole::Idle(_) | ClientRole::Churn(_) => LoadClient::Passive,
         };
@@ -106,7 +110,7 @@ impl<'a> LoadWorker<'a> {
             queue: Vec::new(),
             serving: Vec::new(),
             opening: 0,
-            opening_max: usize::from(plan.args.connecting).div_ceil(threads),
+            opening_max: usize::from(plan.args.connection.connecting).div_ceil(threads),
             publishers,
             pace: None,
             pacer: None,
@@ -127,7 +131,44 @@ impl<'a> LoadWorker<'a> {
         self.state.latencies
     }
 
-    fn turn(&mut self) -> io::Result<()> {
+    pub(super) fn tally(&self) -> &Tally {
+        &self.state.tally
+    }
+
+    pub(super) fn stop_publishing(&mut self) {
+        self.pace = Some(Pace { timeline: Timeline::default(), schedule: None, publishers: 0 });
+        self.pacer = None;
+    }
+
+    /// Moves each client whose node is gone or silent on to the next node. Returns the time since
+    /// which every client has received a packet, or 0 if one is not connected.
+    pub(super) fn keep_connected(
+        &mut self,
+        ping_after_ns: u64,
+        timeout_ns: u64,
+    ) -> io::Result<u64> {
+        let (now_ns, mut heard_ns) = (self.run.now_ns(), u64::MAX);
+        for id in 0..self.next_open as u32 {
+            let conn = &mut self.conns[id as usize];
+            let (is_ready, silent_ns) =
+                (conn.stage == ConnStage::Ready, now_ns - conn.last_read_ns);
+            heard_ns = heard_ns.min(if is_ready { conn.last_read_ns } else { 0 });
+            if conn.stage == ConnStage::Closed {
+                conn.moves += 1;
+                self.open(id, now_ns)?;
+            } else if silent_ns > timeout_ns {
+                self.close(id, "the broker does not answer", now_ns);
+            } else if is_ready && silent_ns > ping_after_ns && !conn.is_probed {
+                conn.is_probed = true;
+                if let Err(error) = conn.write(&packet::PINGREQ, now_ns) {
+                    self.close(id, &error.to_string(), now_ns);
+                }
+            }
+        }
+        Ok(heard_ns)
+    }
+
+    pub(super) fn turn(&mut self) -> io::Result<()> {
         let before_ns = self.run.now_ns();
         let may_open = self.next_open < self.conns.len() && self.opening < self.opening_max;
         let may_reconnect = self.churn.as_ref().is_some_and(|churn| churn.is_ready(before_ns));
@@ -228,14 +269,15 @@ impl<'a> LoadWorker<'a> {
     fn open(&mut self, id: u32, now_ns: u64) -> io::Result<()> {
         let plan = &self.run.plan;
         let conn = &mut self.conns[id as usize];
-        match conn.open(plan.target(conn.role), &plan.transport, now_ns) {
+        let target = plan.target(conn.role, conn.moves);
+        match conn.open(target.address, &target.transport, now_ns) {
             Ok(socket) => {
                 self.opening += 1;
                 self.poller.add(socket, id)
             }
             Err(error) => {
                 self.state.tally.failed += 1;
-                self.run.report_error(|| format!("connect: {error}"));
+                self.run.report_error(|| format!("{}: connect: {error}", target.address));
                 if let Some(churn) = &mut self.churn {
                     churn.failed(id, now_ns);
                 }
@@ -351,7 +393,9 @@ impl<'a> LoadWorker<'a> {
                 Err(malformed) => break Err(malformed.to_string()),
             }
         };
-        self.conns[id as usize].keep(&read_buffer[taken..count]);
+        let conn = &mut self.conns[id as usize];
+        conn.keep(&read_buffer[taken..count]);
+        (conn.last_read_ns, conn.is_probed) = (now_ns, false);
         self.state.read_buffer = read_buffer;
         result
     }
@@ -396,7 +440,8 @@ impl<'a> LoadWorker<'a> {
         match (conn.stage, packet.kind()) {
             (ConnStage::AwaitConnack, packet::CONNACK) => {
                 let limits = handshake::connack(plan.version, packet.frame)?;
-                let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
+                let keep_alive =
+                    u64::from(limits.keep_alive.unwrap_or(plan.args.connection.keep_alive));
                 conn.ping_after_ns = keep_alive * PING_AFTER_NS_PER_KEEP_ALIVE_SEC;
                 // Measure all connections that are established before the warm-up. The churn
                 // pattern connects later, and is measured only during the measurement window.
@@ -406,15 +451,28 @@ impl<'a> LoadWorker<'a> {
                     let took_ns = now_ns.saturating_sub(conn.opened_ns);
                     self.state.latencies.connect.saturating_record(took_ns);
                 }
-                if let LoadClient::Publisher(publisher) = &mut conn.client
-                    && plan.args.qos > 0
-                {
-                    publisher.set_max_in_flight(plan.args.window.min(limits.receive_maximum));
+                if conn.has_session && !packet.is_session_present() {
+                    conn.has_session = false;
+                    self.state.tally.sessions_lost += 1;
+                }
+                match &mut conn.client {
+                    LoadClient::Publisher(publisher) if conn.has_session => {
+                        publisher.resend(&mut self.state.out);
+                    }
+                    LoadClient::Publisher(publisher) if plan.args.qos > 0 => {
+                        publisher.set_max_in_flight(plan.args.window.min(limits.receive_maximum));
+                    }
+                    LoadClient::Subscriber(subscriber) if !packet.is_session_present() => {
+                        subscriber.discard_session();
+                    }
+                    LoadClient::Publisher(_) | LoadClient::Subscriber(_) | LoadClient::Passive => {}
                 }
                 if matches!(conn.role, ClientRole::Churn(_)) {
                     self.state.out.extend_from_slice(&packet::DISCONNECT);
                     conn.stage = ConnStage::Disconnecting;
-                } else if let Some(filter) = plan.subscription(conn.role) {
+                } else if let Some(filter) = plan.subscription(conn.role)
+                    && !conn.has_session
+                {
                     let subscribe = handshake::subscribe(plan, &filter);
                     self.state.out.extend_from_slice(&subscribe);
                     conn.stage = ConnStage::AwaitSuback;
@@ -440,21 +498,22 @@ impl<'a> LoadWorker<'a> {
     }
 
     fn set_ready(&mut self, id: u32) {
-        self.conns[id as usize].stage = ConnStage::Ready;
+        let conn = &mut self.conns[id as usize];
+        (conn.stage, conn.has_session) = (ConnStage::Ready, true);
         self.state.tally.ready += 1;
         self.opening -= 1;
     }
 
     fn close(&mut self, id: u32, reason: &str, now_ns: u64) {
         let conn = &mut self.conns[id as usize];
-        let stage = conn.stage;
+        let (stage, address) = (conn.stage, self.run.plan.target(conn.role, conn.moves).address);
         conn.close();
         let tally = &mut self.state.tally;
         match stage {
             ConnStage::Closed => return,
             ConnStage::Ready => {
                 tally.closed += 1;
-                self.run.report_error(|| reason.to_owned());
+                self.run.report_error(|| format!("{address}: {reason}"));
             }
             ConnStage::Connecting
             | ConnStage::Handshaking
@@ -462,7 +521,7 @@ impl<'a> LoadWorker<'a> {
             | ConnStage::AwaitSuback => {
                 tally.failed += 1;
                 self.opening -= 1;
-                self.run.report_error(|| reason.to_owned());
+                self.run.report_error(|| format!("{address}: {reason}"));
             }
             // The client is disconnecting, so neither a close nor a reset by the broker is an
             // error.
@@ -497,7 +556,7 @@ impl<'a> LoadWorker<'a> {
         }
     }
 
-    fn disconnect_all(&mut self) {
+    pub(super) fn disconnect_all(&mut self) {
         let now_ns = self.run.now_ns();
         for conn in &mut self.conns {
             if conn.stage == ConnStage::Ready {

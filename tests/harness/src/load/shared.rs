@@ -226,14 +226,11 @@ impl Shared {
         losses.collect()
     }
 
-    /// Messages of this case that were received.
-    pub fn received(&self) -> usize {
-        self.histories.iter().map(|history| history.lock().received()).sum()
+    pub fn redelivered(&self) -> u64 {
+        self.histories.iter().map(|history| history.lock().redelivered).sum()
     }
 
     pub fn counts(&self) -> Counts {
-        let mut sum = Counts::default();
-        self.histories.iter().for_each(|history| sum.add(history.lock().counts()));
-        sum
+        self.histories.iter().map(|history| history.lock().counts()).sum()
     }
 }

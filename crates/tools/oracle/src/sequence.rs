@@ -8,7 +8,7 @@ use std::ops::Range;
 const GAPS_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Observation {
+pub enum Observation {
     /// The next message, or one after a gap.
     InOrder,
     /// A new message, but a later one has already arrived.
@@ -18,7 +18,7 @@ pub(super) enum Observation {
 
 /// The sequence numbers from one publisher.
 #[derive(Debug, Default)]
-pub(super) struct SequenceChecker {
+pub struct SequenceChecker {
     next: u64,
     /// Missing numbers below `next`, in ascending order.
     gaps: VecDeque<Range<u64>>,
@@ -26,12 +26,20 @@ pub(super) struct SequenceChecker {
 
 impl SequenceChecker {
     #[inline]
-    pub(super) fn observe(&mut self, sequence: u64) -> Observation {
+    pub fn observe(&mut self, sequence: u64) -> Observation {
         if sequence == self.next {
             self.next += 1;
             return Observation::InOrder;
         }
         self.observe_jump(sequence)
+    }
+
+    pub(crate) fn expected(&self) -> u64 {
+        self.next
+    }
+
+    pub(crate) fn is_missing(&self, sequence: u64) -> bool {
+        sequence >= self.next || self.gaps.iter().any(|gap| gap.contains(&sequence))
     }
 
     #[cold]
