@@ -15,6 +15,7 @@
 //! | segments | 1 in a cluster | adjusts the segments of Kafka's topics to the history |
 //! | service checks | 1 in a cluster | checks that Kafka and Redis meet the needs of this node |
 //! | reload | 1 | reads the configuration again after SIGHUP, or when an administrator asks |
+//! | tenant deletion | 1 | removes the data of deleted tenants |
 //! | quota | 1 per token bucket | leases tokens of the quota for this node |
 //! | statistics | 1 if enabled | periodically logs the numbers of sessions, subscriptions and messages |
 //! | drop statistics | 1 if enabled | updates the statistics of dropped messages |
@@ -40,6 +41,7 @@ mod running;
 mod startup;
 mod storage;
 mod systemd;
+mod tenant_deletion;
 
 pub use check::{check, check_services};
 pub(crate) use incomplete_marker::{IncompleteCommand, IncompleteMarker};

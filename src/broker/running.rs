@@ -23,6 +23,7 @@ use super::node::Node;
 use super::reload::{ConfigSource, LiveSettings, Reloader};
 use super::startup::Startup;
 use super::storage::{self, StorageEngine, StoredData, fenced_error};
+use super::tenant_deletion::TenantDeletion;
 use super::{access, health, open_files, plan, problems, systemd};
 use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
@@ -153,6 +154,7 @@ impl Broker {
             integrations: Arc::clone(node.integrations()),
             message_history: Arc::clone(&stores.history),
             history_setting: Arc::clone(node.history_setting()),
+            payloads: Arc::clone(node.payloads()),
             explainer: Explainer::new(
                 &stores,
                 Arc::clone(node.sessions().history()),
@@ -191,6 +193,8 @@ impl Broker {
         let access_check = sluice_session::delayed_access_check(Arc::clone(node.security()));
         let delayed = Arc::clone(node.delayed()).run(access_check);
         background.push(task::spawn_essential("delayed messages", delayed));
+        let deletion = TenantDeletion::new(&node).run(peers.clone());
+        background.push(task::spawn_essential("tenant deletion", deletion));
         // Start monitoring only after the listeners. Otherwise, the first report would say that the
         // node is down.
         background.extend(start_monitoring(&config, &node, monitoring, health.clone(), reports));
@@ -333,7 +337,8 @@ fn start_monitoring(
 ) -> Vec<JoinHandle<()>> {
     let supervisor = Arc::clone(node.integrations().supervisor());
     let statuses = move || supervisor.statuses();
-    let run = Arc::clone(&monitoring).run(move || health.problems(), statuses, listeners);
+    let tenants = Arc::clone(node.security().tenants());
+    let run = Arc::clone(&monitoring).run(move || health.problems(), statuses, listeners, tenants);
     let mut background = vec![task::spawn("monitoring", run)];
     if let Some(interval) = config.system_topics_interval {
         let sessions = node.sessions();

@@ -16,6 +16,7 @@ use sluice_storage::{
     Table, is_integration, retained_message, retained_row,
 };
 use sluice_storage_embedded::{ClusterItem, Contents};
+use sluice_tenants::is_tenant_row;
 
 use super::queues::RestoredQueues;
 use super::seekable::SeekableBackup;
@@ -213,7 +214,9 @@ async fn replace_tables(
     let mut changes = Vec::new();
     for &table in tables {
         let existing = stored_keys(stores, table)?.into_iter().map(Bytes::from);
-        let removed = existing.filter(|key| !restored.contains(&(table, key.clone())));
+        // An older row of a tenant cannot replace a newer one, so that is deleted first.
+        let removed = existing
+            .filter(|key| is_tenant_row(table, key) || !restored.contains(&(table, key.clone())));
         changes.extend(removed.map(|key| Row { table, key, value: None }));
     }
     changes.extend(rows);

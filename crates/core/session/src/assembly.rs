@@ -16,6 +16,7 @@ use crate::admin::nodes::Nodes;
 use crate::admin::rewrite_node::RewriteNode;
 use crate::admin::rewrites::RewriteEditor;
 use crate::admin::shares::Shares;
+use crate::admin::tenant_data::TenantData;
 use crate::admin::views::SessionViews;
 use crate::claim::cluster::ClusterClaims;
 use crate::claim::connect::Connector;
@@ -46,6 +47,7 @@ use crate::publish::server::ServerPublisher;
 use crate::readiness::{Readiness, Rejections};
 use crate::retained::RetainedMessages;
 use crate::state::events::Events;
+use crate::state::quotas::checks::TenantQuotas;
 use crate::state::registry::Registry;
 use crate::subscribe::change::Subscribing;
 
@@ -73,6 +75,7 @@ pub(crate) struct Components {
     pub(crate) rules: Arc<RuleStore>,
     pub(crate) rewrites: RewriteEditor,
     pub(crate) shares: Arc<Shares>,
+    pub(crate) tenant_data: TenantData,
     pub(crate) retained: Arc<RetainedMessages>,
     pub(crate) publisher: Arc<ServerPublisher>,
     pub(crate) integrations: Arc<IntegrationSessions>,
@@ -124,9 +127,9 @@ fn choose_engine(
 }
 
 pub(crate) fn assemble(deps: &Dependencies) -> Components {
-    let registry = Arc::new(Registry::default());
     let rejections = Arc::new(Rejections::default());
     let events = Events::new(deps);
+    let registry = Arc::new(Registry::new(TenantQuotas::new(deps, &events)));
     let drain = Drain::new(&registry, deps.peers.clone());
     let flow = FlowControl::new(deps);
     let publisher = ServerPublisher::new(deps, &flow);
@@ -138,14 +141,16 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let connector =
         Connector::new(deps, &claims, &engine, &registry, &lifecycle, &members, &rejections);
     let handshakes = Handshakes::new(deps, &drain, &events, connector);
-    let publishing = Publishing::new(deps, &flow, &events);
+    let publishing = Publishing::new(deps, &flow, &events, registry.quotas());
     let subscribing = Subscribing::new(deps, &registry, &engine, &members, &events);
     let connections =
         Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
     let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);
     let emptier = QueueEmptier::new(&registry, &deps.queues.session, &events, &deps.journal);
     let rewrite_node = RewriteNode::new(deps, &registry, &subscribing);
-    let nodes = Nodes::new(deps, Answers::new(&registry, &subscribing, emptier, rewrite_node));
+    let answers =
+        Answers::new(&registry, &subscribing, emptier, rewrite_node, deps.security.tenants());
+    let nodes = Nodes::new(deps, answers);
     Components {
         config: deps.config.clone(),
         loader: Loader::new(deps, &registry, &engine, &lifecycle),
@@ -161,6 +166,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         rules: Arc::clone(&deps.rules),
         rewrites: RewriteEditor::new(deps, &engine, &nodes, &subscribing),
         shares: Shares::new(deps),
+        tenant_data: TenantData::new(deps, &engine, &commands, &nodes),
         retained: RetainedMessages::new(deps),
         integrations: IntegrationSessions::new(deps, &registry, &engine, &claims, &commands),
         orphan_topics: directory.as_ref().map(|directory| OrphanTopics::new(deps, directory)),

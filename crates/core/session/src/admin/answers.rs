@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 use sluice_events::history::Traffic;
 use sluice_mqtt::ClientId;
 use sluice_security::{ClientMatcher, ClientSelector};
+use sluice_tenants::{TenantState, Tenants};
 
 use super::empty_queue::QueueEmptier;
 use super::rewrite_node::{Order, RewriteNode};
-use crate::client::conn::Conn;
+use crate::client::conn::{Conn, mount_of};
 use crate::row::will::WillView;
 use crate::state::registry::Registry;
 use crate::subscribe::change::Subscribing;
@@ -36,6 +37,8 @@ pub(super) enum Question {
     BacklogsInMemory,
     /// Answered with a `Result<Done, Refusal>`.
     Rewrite(Order),
+    /// Answered with whether the node knows that the tenant is being deleted.
+    IsDeleting { tenant: String },
 }
 
 /// The details that only the node of a session knows.
@@ -81,6 +84,7 @@ pub(crate) struct Answers {
     subscribing: Arc<Subscribing>,
     emptier: QueueEmptier,
     rewrites: RewriteNode,
+    tenants: Arc<Tenants>,
 }
 
 impl Answers {
@@ -89,12 +93,14 @@ impl Answers {
         subscribing: &Arc<Subscribing>,
         emptier: QueueEmptier,
         rewrites: RewriteNode,
+        tenants: &Arc<Tenants>,
     ) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
             subscribing: Arc::clone(subscribing),
             emptier,
             rewrites,
+            tenants: Arc::clone(tenants),
         })
     }
 
@@ -113,6 +119,10 @@ impl Answers {
                 blocking(move || client_ids.iter().map(may_receive).collect::<Vec<_>>()).await
             }
             Question::Rewrite(order) => encode(&self.rewrites.execute(order).await),
+            Question::IsDeleting { tenant } => {
+                let state = self.tenants.get(&tenant).map(|tenant| tenant.state());
+                encode(&(state == Some(TenantState::Deleting)))
+            }
             Question::Count(selector) => blocking(move || self.count(*selector)).await,
             Question::BacklogsInMemory => blocking(move || self.backlogs_in_memory()).await,
         }
@@ -131,7 +141,9 @@ impl Answers {
     fn may_receive(&self, client_id: &str, topic: &str) -> Option<bool> {
         self.registry.read_blocking(&ClientId::new(client_id), |session| match &session.conn {
             Some(conn) => Some(conn.outbox.may_receive(topic)),
-            None => session.grant.as_ref().map(|grant| grant.may_receive(topic)),
+            None => session.grant.as_ref().map(|grant| {
+                mount_of(Some(grant)).own_topic(topic).is_some_and(|own| grant.may_receive(own))
+            }),
         })?
     }
 

@@ -11,6 +11,7 @@
 //! * `shares`: shared groups and their settings
 //! * `drained_groups`: the groups that their members can leave
 //! * `rewrites`: changes the rewrite rules, and moves subscriptions on all nodes
+//! * `tenant_data`: finds and removes the sessions and messages of a tenant
 
 pub(crate) mod answers;
 pub(crate) mod commands;
@@ -21,5 +22,6 @@ pub(crate) mod nodes;
 pub(crate) mod rewrite_node;
 pub(crate) mod rewrites;
 pub(crate) mod shares;
+pub(crate) mod tenant_data;
 pub(crate) mod unacknowledged;
 pub(crate) mod views;

@@ -106,18 +106,19 @@ impl SessionViews {
         self.engine.clients_after(after, max)
     }
 
-    /// Visits every session of the cluster, except those of integrations, in the order of the
-    /// client IDs. Needs a thread that may block, like [`Self::view_blocking`].
+    /// Visits the cluster's sessions whose client IDs start with `prefix`, except those of
+    /// integrations, in order. Needs a thread that may block, like [`Self::view_blocking`].
     ///
     /// In these views, `subscriptions` is 0 and `lag` is `None`, because looking them up for every
     /// session is slow.
-    pub fn each_summary(&self, visit: &mut dyn FnMut(SessionView)) {
+    pub fn each_summary(&self, prefix: &str, visit: &mut dyn FnMut(SessionView)) {
         let summary = |client_id: ClientId| {
             let read = |session: &Session| self.summary_of(&client_id, session);
             let local = self.registry.read_blocking(&client_id, read);
             local.or_else(|| self.remote_summary(&client_id))
         };
-        let clients = all_clients(|after, max| self.clients_after(after, max));
+        let clients = all_clients(|after, max| self.clients_after(after.max(prefix), max))
+            .take_while(|id| id.as_str().starts_with(prefix));
         clients.filter(|id| !is_integration(id.as_str())).filter_map(summary).for_each(visit);
     }
 

@@ -1,0 +1,9 @@
+//! Tenants (docs/tenants.md).
+
+mod administrators;
+mod life;
+mod membership;
+mod names;
+mod operations;
+mod quotas;
+mod twins;
