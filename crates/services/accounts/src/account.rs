@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use sluice_security::{ManageError, random};
 
+use super::owner::Owner;
+
 /// Length of an account's user name. Longer ones are refused.
 pub(super) const USERNAME_BYTES: usize = 1024;
 
@@ -67,6 +69,8 @@ pub struct Account {
     pub created_ms: u64,
     /// A random number that changes whenever the account is saved, which invalidates older tokens.
     pub(super) revision: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<Owner>,
 }
 
 impl std::fmt::Debug for Account {
@@ -81,10 +85,16 @@ impl Account {
         hash: String,
         privileges: Privileges,
         created_ms: u64,
+        owner: Option<Owner>,
     ) -> Self {
         let revision = u64::from_le_bytes(random());
         let (username, Privileges { role, read_history }) = (username.to_owned(), privileges);
-        Self { username, password: hash, role, read_history, created_ms, revision }
+        Self { username, password: hash, role, read_history, created_ms, revision, owner }
+    }
+
+    /// `None` for an account of the operator.
+    pub fn tenant(&self) -> Option<&str> {
+        self.owner.as_ref().map(Owner::name)
     }
 
     pub fn privileges(&self) -> Privileges {

@@ -13,13 +13,17 @@ use serde::{Deserialize, Serialize};
 use sluice_security::{ManageError, random};
 use sluice_storage::Row;
 use sluice_telemetry::clock;
+use sluice_tenants::Tenant;
 
 use super::account::{Privileges, Role};
+use super::owner::{Owner, PER_TENANT, full_name};
 use crate::Accounts;
 
 /// Lets people and secret scanners recognize a key.
 const PREFIX: &str = "sluice_";
-/// API keys, including expired ones. Further ones are refused.
+/// Precedes the key of the row if an API key belongs to a tenant.
+pub(super) const TENANT_ROW: &str = "tenant-";
+/// The operator's API keys, including expired ones. Further ones are refused.
 const API_KEYS: usize = 1000;
 const NAME_CHARS: usize = 100;
 /// The end of the year 9999. Clients cannot show later times.
@@ -38,11 +42,22 @@ pub struct ApiKey {
     /// `None` if a person or an earlier release has created the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     parent: Option<KeyHash>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<Owner>,
 }
 
 impl ApiKey {
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// `None` for a key of the operator.
+    pub fn tenant(&self) -> Option<&str> {
+        self.owner.as_ref().map(Owner::name)
+    }
+
+    pub fn belongs_to(&self, tenant: &Tenant) -> bool {
+        self.owner.as_ref().is_some_and(|owner| owner.is(tenant))
     }
 
     pub fn privileges(&self) -> Privileges {
@@ -117,7 +132,21 @@ impl Accounts {
     fn deletions(&self, selects: impl Fn(&Keys, &Arc<ApiKey>) -> bool) -> (Vec<String>, Vec<Row>) {
         let keys = self.api_keys.read();
         let selected = keys.iter().filter(|(_, key)| selects(&keys, key));
-        selected.map(|(hash, key)| (key.name.clone(), self.api_keys.row(hash, None))).unzip()
+        selected
+            .map(|(hash, key)| {
+                (full_name(key.tenant(), &key.name), Row { value: None, ..self.key_row(hash, key) })
+            })
+            .unzip()
+    }
+
+    pub(super) fn key_deletions(&self, tenant: &Tenant) -> Vec<Row> {
+        self.deletions(|_, key| key.belongs_to(tenant)).1
+    }
+
+    fn key_row(&self, hash: &str, key: &ApiKey) -> Row {
+        let row = self.api_keys.row(hash, Some(key));
+        let prefix = if key.owner.is_some() { TENANT_ROW } else { "" };
+        Row { key: [prefix.as_bytes(), &row.key].concat().into(), ..row }
     }
 
     /// Returns the description, and the key itself. It expires no later than its `parent`.
@@ -128,12 +157,14 @@ impl Accounts {
         expires_ms: Option<u64>,
         created_by: &str,
         parent: Option<&KeyHash>,
+        tenant: Option<&Tenant>,
     ) -> Result<(ApiKey, String), ManageError> {
         let (name, created_by) = (name.trim().to_owned(), created_by.to_owned());
         let (role, read_history) = (privileges.role(), privileges.has_history_grant());
         let (created_ms, parent) = (clock::wall_ms(), parent.cloned());
+        let owner = tenant.map(Owner::new).transpose()?;
         let mut key =
-            ApiKey { name, role, read_history, created_by, created_ms, expires_ms, parent };
+            ApiKey { name, role, read_history, created_by, created_ms, expires_ms, parent, owner };
         key.check().map_err(ManageError::Invalid)?;
         let _guard = self.writes.lock().await;
         if let Some(hash) = &key.parent {
@@ -142,26 +173,32 @@ impl Accounts {
             let parent = self.valid_api_key(hash).ok_or_else(ended)?;
             key.expires_ms = expires_ms.into_iter().chain(parent.expires_ms).min();
         }
-        let existing = self.api_keys();
+        let mut existing = self.api_keys();
+        existing.retain(|other| other.owner == key.owner);
         if existing.iter().any(|other| other.name == key.name) {
             return Err(ManageError::Conflict("another API key has the same name".into()));
         }
-        if existing.len() >= API_KEYS {
+        if existing.len() >= tenant.map_or(API_KEYS, |_| PER_TENANT) {
             return Err(ManageError::Conflict("the maximum number of API keys is reached".into()));
         }
         let secret = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()));
         let (_, mut rows) = self.deletions(is_orphan);
-        rows.push(self.api_keys.row(&KeyHash::of(&secret).0, Some(&key)));
+        rows.push(self.key_row(&KeyHash::of(&secret).0, &key));
         self.security.store(rows).await?;
         Ok((key, secret))
     }
 
     /// Deletes all keys with this name, because two nodes may have created one each at the same
     /// moment, and their descendants. Returns the names of the deleted keys.
-    pub async fn delete_api_key(&self, name: &str) -> Result<Vec<String>, ManageError> {
+    pub async fn delete_api_key(
+        &self,
+        name: &str,
+        tenant: Option<&str>,
+    ) -> Result<Vec<String>, ManageError> {
         let _guard = self.writes.lock().await;
-        let (names, rows) =
-            self.deletions(|keys, key| lineage(keys, key).any(|it| it.name == name));
+        let (names, rows) = self.deletions(|keys, key| {
+            lineage(keys, key).any(|it| it.name == name && it.tenant() == tenant)
+        });
         if rows.is_empty() {
             return Err(ManageError::NotFound);
         }

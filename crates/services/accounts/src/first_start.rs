@@ -36,9 +36,21 @@ impl Accounts {
         // Show the password before storing the account, because a write that times out can still
         // create the account.
         show(&administrator);
-        let change = AccountChange::CreateOrReplace(&administrator.password);
-        self.put_account(None, &administrator.username, change, Role::Administrator).await?;
-        Ok(())
+        Ok(self.put_administrator(&administrator.username, &administrator.password).await?)
+    }
+
+    /// Replaces any account of this name, even a tenant's.
+    async fn put_administrator(&self, username: &str, password: &str) -> Result<(), ManageError> {
+        if let Some(tenant) = self.account(username).as_ref().and_then(|it| it.tenant()) {
+            tracing::warn!(
+                account = username,
+                tenant,
+                "the configured administrator replaces a tenant's account"
+            );
+            self.delete_account(username).await?;
+        }
+        let change = AccountChange::CreateOrReplace(password);
+        self.put_account(None, username, change, Role::Administrator, None).await.map(drop)
     }
 
     /// This happens at every start, which also restores access if the password was lost.
@@ -58,8 +70,7 @@ impl Accounts {
             self.note_password_strength(&known, password);
             return Ok(());
         }
-        let change = AccountChange::CreateOrReplace(password);
-        self.put_account(None, username, change, Role::Administrator).await?;
+        self.put_administrator(username, password).await?;
         tracing::info!(account = username, "applied the configured administrator password");
         Ok(())
     }

@@ -5,6 +5,9 @@
 //! refresh token, are stored until the login's tokens have expired. Scripts use API keys instead.
 //! All stored state is in the settings table, so it applies to all nodes and is part of backups.
 //!
+//! An account or a key can belong to a tenant, and then works only while that is active. Its row
+//! has a key that releases without tenants ignore, because they would give it access to everything.
+//!
 //! Passwords are hashed on the threads of [`Security`], which also loads the settings table.
 //!
 //! # Tasks
@@ -24,6 +27,7 @@ mod logins;
 mod logouts;
 mod management;
 mod oidc;
+mod owner;
 mod password_strength;
 mod rotation;
 mod stored_map;
@@ -55,6 +59,7 @@ pub use self::login_error::LoginError;
 pub use self::logins::{Caller, RefreshError};
 pub use self::management::AccountChange;
 pub use self::oidc::{OidcConfig, OidcError, OidcLogin, OidcRedirect};
+pub use self::owner::full_name;
 pub use self::rotation::RefreshTokens;
 pub use self::tokens::Tokens;
 
@@ -68,7 +73,10 @@ pub struct Accounts {
     tables: Arc<dyn TableStore>,
     /// Serializes changes on this node, so that each sees the previous one's result.
     writes: Mutex<()>,
+    /// The operator's accounts.
     by_name: StoredMap<Account>,
+    /// The accounts of all tenants. If a name is in both maps, the operator's account counts.
+    of_tenants: StoredMap<Account>,
     /// For each account, the revision that has a weak password. A login can write this, so it is
     /// not in the account's row, where it could undo a change on another node.
     weak_revisions: StoredMap<u64>,
@@ -89,6 +97,7 @@ impl Accounts {
     ) -> Arc<Self> {
         Arc::new(Self {
             by_name: StoredMap::new("account"),
+            of_tenants: StoredMap::new("tenant-account"),
             weak_revisions: StoredMap::new("weak-password"),
             api_keys: StoredMap::new("api-key"),
             logouts: Logouts::new(),
@@ -114,8 +123,9 @@ impl Accounts {
     fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
         let key = String::from_utf8_lossy(key);
         self.by_name.set(&key, value)?;
+        self.of_tenants.set(&key, value)?;
         self.weak_revisions.set(&key, value)?;
-        self.api_keys.set(&key, value)?;
+        self.api_keys.set(key.strip_prefix(api_keys::TENANT_ROW).unwrap_or(&key), value)?;
         self.renewals.set(&key, value)?;
         self.logouts.set(&key, value)
     }

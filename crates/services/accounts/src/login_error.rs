@@ -8,6 +8,8 @@ pub enum LoginError {
     WrongPassword,
     #[error("too many failed logins; try again in a minute")]
     TooManyLogins,
+    #[error("the tenant of this account is suspended or deleted")]
+    InactiveTenant,
     #[error(transparent)]
     Other(#[from] ManageError),
 }

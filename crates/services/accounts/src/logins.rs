@@ -6,11 +6,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_security::{Lane, ManageError};
 use sluice_telemetry::clock;
+use sluice_tenants::Tenant;
 
 use super::account::{Account, Privileges, Role};
 use super::api_keys::KeyHash;
 use super::login_error::LoginError;
 use super::logouts::LoginId;
+use super::owner::{Owner, full_name};
 use super::rotation::{Link, RefreshTokens};
 use super::tokens::{Content, Tokens};
 use crate::Accounts;
@@ -63,12 +65,22 @@ pub struct Caller {
     /// `None` for an API key.
     login: Option<Login>,
     api_key: Option<KeyHash>,
+    tenant: Option<Arc<Tenant>>,
 }
 
 impl Caller {
     /// The name of the account, `oidc:<user>` or `api-key:<name>`.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    pub fn full_name(&self) -> String {
+        full_name(self.tenant().map(|tenant| tenant.name().as_str()), &self.name)
+    }
+
+    /// The tenant to which the caller is confined. `None` for the operator.
+    pub fn tenant(&self) -> Option<&Arc<Tenant>> {
+        self.tenant.as_ref()
     }
 
     pub fn role(&self) -> Role {
@@ -127,7 +139,13 @@ impl Accounts {
             return Err(LoginError::WrongPassword);
         }
         limit.login_succeeded(username, address);
+        self.tenant_of(account.owner.as_ref())?;
         Ok(account)
+    }
+
+    fn tenant_of(&self, owner: Option<&Owner>) -> Result<Option<Arc<Tenant>>, LoginError> {
+        let tenants = self.security.tenants();
+        owner.map(|owner| owner.active(tenants).ok_or(LoginError::InactiveTenant)).transpose()
     }
 
     pub(super) fn account_tokens(
@@ -220,8 +238,8 @@ impl Accounts {
         let hash = KeyHash::of(token);
         if let Some(key) = self.valid_api_key(&hash) {
             let (name, privileges) = (format!("api-key:{}", key.name()), key.privileges());
-            let api_key = Some(hash);
-            return Some(Caller { name, privileges, account: None, login: None, api_key });
+            let (api_key, tenant) = (Some(hash), self.tenant_of(key.owner.as_ref()).ok()?);
+            return Some(Caller { name, privileges, account: None, login: None, api_key, tenant });
         }
         let login = self.signing_key.verify::<Login>(token);
         self.caller_of_login(login.filter(|login| !login.refresh)?)
@@ -236,12 +254,14 @@ impl Accounts {
             (account.revision, Some(account))
         };
         let is_open = login.revision == revision && !self.logouts.contains(&login.sub, &login.sid);
+        let tenant = self.tenant_of(account.as_ref().and_then(|it| it.owner.as_ref())).ok()?;
         is_open.then(|| Caller {
             name: login.sub.clone(),
             privileges: account.as_deref().map_or(login.role.into(), Account::privileges),
             account,
             login: Some(login),
             api_key: None,
+            tenant,
         })
     }
 

@@ -4,17 +4,20 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use sluice_security::{ManageError, check_password_length, put_cache_rows};
+use sluice_storage::Row;
 use sluice_telemetry::clock;
+use sluice_tenants::Tenant;
 
 use super::account::{Account, Privileges, Role, check_account_name};
 use super::login_error::LoginError;
 use super::logouts::LoginId;
+use super::owner::{Owner, PER_TENANT};
 use super::password_strength::is_weak;
 use super::rotation::{Link, RefreshTokens};
 use super::tokens::Tokens;
 use crate::Accounts;
 
-/// Accounts of administrators and viewers. Further ones are refused.
+/// The operator's accounts. Further ones are refused.
 const ACCOUNTS: usize = 1000;
 
 /// How to save an account, with its new password.
@@ -29,15 +32,20 @@ pub enum AccountChange<'a> {
 
 impl Accounts {
     pub fn accounts(&self) -> Vec<Arc<Account>> {
-        self.by_name.all()
+        [self.by_name.all(), self.of_tenants.all()].concat()
     }
 
     pub fn account(&self, username: &str) -> Option<Arc<Account>> {
-        self.by_name.get(username)
+        self.by_name.get(username).or_else(|| self.of_tenants.get(username))
     }
 
+    /// Those of tenants do not count.
     fn administrators(&self) -> Vec<Arc<Account>> {
-        self.accounts().into_iter().filter(|account| account.role == Role::Administrator).collect()
+        self.by_name
+            .all()
+            .into_iter()
+            .filter(|account| account.role == Role::Administrator)
+            .collect()
     }
 
     pub fn has_administrator(&self) -> bool {
@@ -77,20 +85,22 @@ impl Accounts {
             return Err(LoginError::WrongPassword);
         }
         let change = AccountChange::CreateOrReplace(new);
-        let account = self.store_account(address, username, change, account.privileges()).await?;
+        let account =
+            self.store_account(address, username, change, account.privileges(), None).await?;
         Ok(self.account_tokens(&account, LoginId::generate(), Link::first(tokens))?)
     }
 
-    /// Saves an account, which ends its logins.
+    /// Saves an account, which ends its logins. An existing account keeps its tenant.
     pub async fn put_account(
         &self,
         address: Option<IpAddr>,
         username: &str,
         change: AccountChange<'_>,
         privileges: impl Into<Privileges>,
+        tenant: Option<&Tenant>,
     ) -> Result<Account, ManageError> {
         let _guard = self.writes.lock().await;
-        self.store_account(address, username, change, privileges.into()).await
+        self.store_account(address, username, change, privileges.into(), tenant).await
     }
 
     /// The caller must hold the `writes` lock.
@@ -100,6 +110,7 @@ impl Accounts {
         username: &str,
         change: AccountChange<'_>,
         privileges: Privileges,
+        tenant: Option<&Tenant>,
     ) -> Result<Account, ManageError> {
         let username = check_account_name(username)?;
         let old = self.account(username);
@@ -119,17 +130,26 @@ impl Accounts {
                 )
             }
         };
-        if old.is_none() && self.accounts().len() >= ACCOUNTS {
+        let named = tenant.map(Owner::new).transpose()?;
+        let owner = old.as_ref().map_or(&named, |old| &old.owner).clone();
+        if named.is_some() && named != owner {
+            return Err(ManageError::Conflict("the tenant of an account cannot be changed".into()));
+        }
+        let (map, max) = match owner {
+            Some(_) => (&self.of_tenants, PER_TENANT),
+            None => (&self.by_name, ACCOUNTS),
+        };
+        if old.is_none() && map.read().values().filter(|it| it.owner == owner).count() >= max {
             return Err(ManageError::Conflict("the maximum number of accounts is reached".into()));
         }
         if privileges.role() != Role::Administrator {
             self.check_not_last_administrator(username)?;
         }
         let created_ms = old.map_or_else(clock::wall_ms, |old| old.created_ms);
-        let account = Account::new(username, hash, privileges, created_ms);
+        let account = Account::new(username, hash, privileges, created_ms, owner);
         let weak_revision = has_weak_password.then_some(&account.revision);
         let rows = vec![
-            self.by_name.row(username, Some(&account)),
+            map.row(username, Some(&account)),
             self.weak_revisions.row(username, weak_revision),
         ];
         self.security.store(rows).await?;
@@ -138,10 +158,33 @@ impl Accounts {
 
     pub async fn delete_account(&self, username: &str) -> Result<(), ManageError> {
         let _guard = self.writes.lock().await;
-        self.account(username).ok_or(ManageError::NotFound)?;
+        let account = self.account(username).ok_or(ManageError::NotFound)?;
         self.check_not_last_administrator(username)?;
-        let account = self.by_name.row(username, None);
-        self.security.store(vec![account, self.weak_revisions.row(username, None)]).await
+        self.security.store(self.account_deletion(&account).into()).await
+    }
+
+    fn account_deletion(&self, account: &Account) -> [Row; 2] {
+        let map = if account.owner.is_some() { &self.of_tenants } else { &self.by_name };
+        [map.row(&account.username, None), self.weak_revisions.row(&account.username, None)]
+    }
+
+    fn accounts_of(&self, tenant: &Tenant) -> Vec<Arc<Account>> {
+        let mut accounts = self.of_tenants.all();
+        accounts.retain(|account| account.owner.as_ref().is_some_and(|owner| owner.is(tenant)));
+        accounts
+    }
+
+    /// The numbers of a tenant's accounts and API keys.
+    pub fn count_of_tenant(&self, tenant: &Tenant) -> (usize, usize) {
+        (self.accounts_of(tenant).len(), self.key_deletions(tenant).len())
+    }
+
+    /// Deletes a tenant's accounts and API keys.
+    pub async fn remove_tenant(&self, tenant: &Tenant) -> Result<(), ManageError> {
+        let _guard = self.writes.lock().await;
+        let mut rows = self.key_deletions(tenant);
+        rows.extend(self.accounts_of(tenant).iter().flat_map(|it| self.account_deletion(it)));
+        if rows.is_empty() { Ok(()) } else { self.security.store(rows).await }
     }
 
     /// Fails if `username` is the only administrator.

@@ -39,7 +39,7 @@ fn other_signing_key() -> Row {
 async fn with_account(storage: &Memory) -> Arc<Accounts> {
     let accounts = load(storage).unwrap();
     accounts.security.prepare_installation_key().await.unwrap();
-    accounts.put_account(None, "a", AccountChange::Create("p"), Role::Viewer).await.unwrap();
+    accounts.put_account(None, "a", AccountChange::Create("p"), Role::Viewer, None).await.unwrap();
     accounts
 }
 
@@ -121,7 +121,10 @@ async fn a_password_change_does_not_restore_a_deleted_account() {
     let storage = Memory::new(MemoryConfig::default());
     let accounts = load(&storage).unwrap();
     let create = AccountChange::Create(PASSWORD);
-    accounts.put_account(None, "a", create, Role::Viewer).await.expect("the account is valid");
+    accounts
+        .put_account(None, "a", create, Role::Viewer, None)
+        .await
+        .expect("the account is valid");
     let change =
         accounts.change_own_password(None, "a", PASSWORD, "another long password", Rotating);
     // The lock makes the deletion come after the password check has begun, and before the write.
@@ -158,13 +161,14 @@ async fn a_key_ends_even_if_only_the_row_of_its_creator_is_deleted() {
     let storage = Memory::new(MemoryConfig::default());
     let accounts = load(&storage).unwrap();
     let role = Role::Administrator.into();
-    let (_, parent) = accounts.create_api_key("parent", role, None, "a", None).await.unwrap();
+    let (_, parent) = accounts.create_api_key("parent", role, None, "a", None, None).await.unwrap();
     let deletion = accounts.api_keys.row(accounts.api_keys.read().keys().next().unwrap(), None);
     let parent = accounts.caller(&parent).unwrap();
-    let created = accounts.create_api_key("child", role, None, parent.name(), parent.api_key());
+    let created =
+        accounts.create_api_key("child", role, None, parent.name(), parent.api_key(), None);
     let (_, child) = created.await.unwrap();
     accounts.security.store(vec![deletion]).await.unwrap();
     assert!(accounts.caller(&child).is_none() && accounts.api_keys().is_empty());
-    accounts.create_api_key("child", role, None, "a", None).await.unwrap();
+    accounts.create_api_key("child", role, None, "a", None, None).await.unwrap();
     assert_eq!(accounts.api_keys.all().len(), 1);
 }
