@@ -2,3 +2,6 @@
 
 pub mod browse;
 pub mod explain;
+mod view;
+
+pub use view::View;

@@ -1,21 +1,23 @@
 //! Extractors for the account, the client's address, the body and the query of a request. A
-//! handler requires a role by taking [`Viewer`] or [`Administrator`] as an argument.
+//! handler requires a role by taking [`Viewer`] or [`Administrator`] as an argument. These refuse
+//! the accounts and keys of tenants, unless they are wrapped in [`Scoped`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Query, Request};
 use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use axum::{Json, RequestPartsExt};
 use serde::de::DeserializeOwned;
 use sluice_accounts::{Caller, KeyHash, Privileges, Role};
 use sluice_events::history::{AuditEntry, AuditKind, History};
 use sluice_security::raw_value_key;
 
+use super::scope::Scope;
 use super::state::Api;
 use crate::http::connection::ConnectionInfo;
 use crate::http::error::ApiError;
@@ -30,6 +32,9 @@ const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Stands in the audit log for a name that no account has. It may be a password that was typed into
 /// the wrong field.
 pub(super) const UNKNOWN_USER: &str = "(unknown)";
+
+/// A caller who may belong to a tenant. The handler must stay within the scope.
+pub(super) struct Scoped<T>(pub(super) T, pub(super) Scope);
 
 /// A caller with any role.
 pub(super) struct Viewer(pub(super) Caller);
@@ -54,6 +59,7 @@ impl StreamViewer {
 
 /// A caller with the `ADMINISTRATOR` role, which has write access.
 pub(super) struct Administrator {
+    full_name: String,
     caller: Caller,
     address: Option<IpAddr>,
     history: Arc<History>,
@@ -61,7 +67,7 @@ pub(super) struct Administrator {
 
 impl Administrator {
     pub(super) fn username(&self) -> &str {
-        self.caller.name()
+        &self.full_name
     }
 
     pub(super) fn api_key(&self) -> Option<&KeyHash> {
@@ -107,7 +113,7 @@ impl HistoryViewer {
     pub(super) fn try_read_payloads(&self, action: &'static str, target: &str) -> bool {
         let is_allowed = self.caller.privileges().may_read_history();
         if is_allowed {
-            let entry = AuditEntry::new(self.caller.name(), self.address, action, target);
+            let entry = AuditEntry::new(&self.caller.full_name(), self.address, action, target);
             self.history.audit.record_read(entry);
         }
         is_allowed
@@ -160,24 +166,74 @@ fn token(parts: &Parts) -> &str {
 fn authenticate(parts: &Parts, api: &Api) -> Result<Caller, ApiError> {
     let caller = api.accounts.caller(token(parts)).ok_or_else(ApiError::unauthorized)?;
     if let Some(ConnectInfo(connection)) = parts.extensions.get::<ConnectInfo<ConnectionInfo>>() {
-        connection.mark_authenticated(caller.role());
+        connection.mark_authenticated(caller.role(), caller.tenant().is_some());
     }
     Ok(caller)
 }
 
-impl FromRequestParts<Arc<Api>> for StreamViewer {
-    type Rejection = ApiError;
+fn address(parts: &Parts) -> Option<IpAddr> {
+    parts.extensions.get::<ConnectInfo<ConnectionInfo>>().map(|connection| connection.address.ip())
+}
 
-    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        authenticate(parts, api).map(|_| Self { token: token(parts).to_owned() })
+/// What a handler requires of its caller.
+trait Access: Sized {
+    const IS_STREAM: bool = false;
+
+    fn of(caller: Caller, parts: &Parts, api: &Api) -> Result<Self, ApiError>;
+}
+
+impl Access for StreamViewer {
+    const IS_STREAM: bool = true;
+
+    fn of(_: Caller, parts: &Parts, _: &Api) -> Result<Self, ApiError> {
+        Ok(Self { token: token(parts).to_owned() })
     }
+}
+
+impl Access for Viewer {
+    fn of(caller: Caller, _: &Parts, _: &Api) -> Result<Self, ApiError> {
+        Ok(Self(caller))
+    }
+}
+
+impl Access for Administrator {
+    fn of(caller: Caller, parts: &Parts, api: &Api) -> Result<Self, ApiError> {
+        if caller.role() == Role::Viewer {
+            return Err(ApiError::forbidden());
+        }
+        let history = Arc::clone(api.sessions.history());
+        Ok(Self { full_name: caller.full_name(), caller, address: address(parts), history })
+    }
+}
+
+impl Access for HistoryViewer {
+    fn of(caller: Caller, parts: &Parts, api: &Api) -> Result<Self, ApiError> {
+        Ok(Self { caller, address: address(parts), history: Arc::clone(api.sessions.history()) })
+    }
+}
+
+fn of_operator<T: Access>(parts: &Parts, api: &Api) -> Result<T, ApiError> {
+    let caller = authenticate(parts, api)?;
+    if caller.tenant().is_some() {
+        let reason = "only the broker's operator may do this, not a tenant";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
+    T::of(caller, parts, api)
 }
 
 impl FromRequestParts<Arc<Api>> for Viewer {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        authenticate(parts, api).map(Self)
+        of_operator(parts, api)
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for StreamViewer {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        of_operator(parts, api)
     }
 }
 
@@ -185,12 +241,7 @@ impl FromRequestParts<Arc<Api>> for Administrator {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let caller = authenticate(parts, api)?;
-        if caller.role() == Role::Viewer {
-            return Err(ApiError::forbidden());
-        }
-        let ClientAddress(address) = parts.extract().await?;
-        Ok(Self { caller, address, history: Arc::clone(api.sessions.history()) })
+        of_operator(parts, api)
     }
 }
 
@@ -198,9 +249,25 @@ impl FromRequestParts<Arc<Api>> for HistoryViewer {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        of_operator(parts, api)
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for Scope {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        Self::new(authenticate(parts, api)?.tenant(), false)
+    }
+}
+
+impl<T: Access> FromRequestParts<Arc<Api>> for Scoped<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
         let caller = authenticate(parts, api)?;
-        let ClientAddress(address) = parts.extract().await?;
-        Ok(Self { caller, address, history: Arc::clone(api.sessions.history()) })
+        let scope = Scope::new(caller.tenant(), T::IS_STREAM)?;
+        Ok(Self(T::of(caller, parts, api)?, scope))
     }
 }
 
@@ -208,8 +275,7 @@ impl<S: Send + Sync> FromRequestParts<S> for ClientAddress {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
-        let connection = parts.extract::<ConnectInfo<ConnectionInfo>>().await;
-        Ok(Self(connection.ok().map(|ConnectInfo(connection)| connection.address.ip())))
+        Ok(Self(address(parts)))
     }
 }
 

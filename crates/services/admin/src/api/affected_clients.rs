@@ -11,9 +11,10 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody};
+use super::access::{Administrator, JsonBody, Scoped};
 use super::blocked_clients::BlockBody;
-use super::state::{Api, blocking};
+use super::scope::Scope;
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -36,6 +37,9 @@ struct SelectorBody {
     block: Option<BlockBody>,
     /// No provider has checked the client.
     anonymous: bool,
+    /// Counts only this tenant's clients, and makes `credentials` mean its credentials. Default:
+    /// the caller's tenant.
+    tenant: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -52,18 +56,22 @@ struct AffectedBody {
     responses((status = 200, body = AffectedBody), (status = 400, body = ErrorBody)))]
 async fn count_affected(
     State(api): State<Arc<Api>>,
-    _: Administrator,
+    Scoped(_, scope): Scoped<Administrator>,
     JsonBody(body): JsonBody<SelectorBody>,
 ) -> Result<Json<AffectedBody>, ApiError> {
+    if body.block.is_some() && !scope.is_whole() {
+        return Err(ApiError::invalid("block: only the operator can block clients"));
+    }
     let selector = ClientSelector {
+        tenant: scope.select_name(body.tenant.as_deref())?.map(str::to_owned),
         credentials: body.credentials.into_iter().collect(),
         rules: body.auth_rules,
         providers: body.providers,
         block: body.block.map(Block::from),
         anonymous: body.anonymous,
     };
-    let check = move |_: &Api| selector.invalid_reason().map_or(Ok(selector), Err);
-    let selector = blocking(Arc::clone(&api), check).await?.map_err(ApiError::invalid)?;
+    let check = move |_: &Api, _: &Scope| selector.invalid_reason().map_or(Ok(selector), Err);
+    let selector = scope.blocking(Arc::clone(&api), check).await?.map_err(ApiError::invalid)?;
     let ClientCount { clients, silent_nodes } = api.sessions.inspector().count(selector).await;
     Ok(Json(AffectedBody { clients, silent_nodes }))
 }

@@ -6,14 +6,15 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
-use sluice_accounts::{ApiKey, Privileges, Role};
+use sluice_accounts::{ApiKey, Privileges, Role, full_name};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody, QueryParams};
+use super::access::{Administrator, JsonBody, QueryParams, Scoped};
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
+use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -35,6 +36,9 @@ struct ApiKeyBody {
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(required)]
     expiration_time: Option<u64>,
+    /// Confines the key to this tenant. Default: the caller's tenant.
+    #[schema(min_length = 1)]
+    tenant: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -50,18 +54,27 @@ struct ApiKeyView {
     /// Null: never.
     expiration_time: Option<u64>,
     expired: bool,
+    /// Null: it belongs to the operator.
+    tenant: Option<String>,
     /// Send it as `Authorization: Bearer …`. Only the response that creates the key contains it.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
 }
 
-impl From<&ApiKey> for ApiKeyView {
-    fn from(key: &ApiKey) -> Self {
+/// A tenant does not learn the names of the operator's accounts.
+fn creator<'a>(key: &'a ApiKey, scope: &Scope) -> &'a str {
+    let prefix = full_name(scope.mount().tenant_name(), "");
+    key.created_by().strip_prefix(&prefix).unwrap_or("the operator")
+}
+
+impl ApiKeyView {
+    fn new(key: &ApiKey, scope: &Scope) -> Self {
         Self {
             name: key.name().to_owned(),
             role: key.privileges().role(),
             read_history: key.privileges().may_read_history(),
-            created_by: key.created_by().to_owned(),
+            created_by: creator(key, scope).to_owned(),
+            tenant: key.tenant().map(str::to_owned),
             created_time: key.created_ms(),
             expiration_time: key.expires_ms(),
             expired: key.is_expired(),
@@ -74,6 +87,8 @@ impl From<&ApiKey> for ApiKeyView {
 #[into_params(parameter_in = Query)]
 struct NameQuery {
     name: String,
+    /// The tenant of the key. Default: the caller's tenant.
+    tenant: Option<String>,
 }
 
 /// Lists all API keys, including expired ones.
@@ -81,7 +96,7 @@ struct NameQuery {
     responses((status = 200, body = PageData<ApiKeyView>), (status = 403, body = ErrorBody)))]
 async fn list(
     State(api): State<Arc<Api>>,
-    _: Administrator,
+    Scoped(_, scope): Scoped<Administrator>,
     QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<ApiKeyView>>, ApiError> {
     let mut pager = Pager::<Arc<ApiKey>>::new(
@@ -93,11 +108,14 @@ async fn list(
         ],
     )?;
     for key in api.accounts.api_keys() {
-        if pager.matches_search(&[key.name(), key.created_by()]) {
-            pager.push(key.name().to_owned(), key);
+        let name = full_name(key.tenant(), key.name());
+        if scope.tenant().is_none_or(|tenant| key.belongs_to(tenant))
+            && pager.matches_search(&[&name, creator(&key, &scope)])
+        {
+            pager.push(name, key);
         }
     }
-    Ok(Json(pager.finish().map(|key| (&*key).into())))
+    Ok(Json(pager.finish().map(|key| ApiKeyView::new(&key, &scope))))
 }
 
 /// Creates an API key. It stays valid if the account of its creator is changed or deleted. If
@@ -106,15 +124,24 @@ async fn list(
     responses((status = 200, body = ApiKeyView), (status = 409, body = ErrorBody)))]
 async fn create(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
-    JsonBody(ApiKeyBody { name, role, read_history, expiration_time }): JsonBody<ApiKeyBody>,
+    Scoped(administrator, scope): Scoped<Administrator>,
+    JsonBody(body): JsonBody<ApiKeyBody>,
 ) -> Result<Json<ApiKeyView>, ApiError> {
+    let ApiKeyBody { name, role, read_history, expiration_time, tenant } = body;
+    // An unset variable in a script must not yield a key for the whole broker.
+    if tenant.as_deref() == Some("") {
+        return Err(ApiError::invalid("tenant must not be empty"));
+    }
+    let tenant = scope.select(&api, tenant.as_deref())?;
+    let tenant = tenant.as_deref();
     let privileges = Privileges::new(role, read_history);
     let (by, parent) = (administrator.username(), administrator.api_key());
-    let created = api.accounts.create_api_key(&name, privileges, expiration_time, by, parent);
+    let created =
+        api.accounts.create_api_key(&name, privileges, expiration_time, by, parent, tenant);
     let (key, secret) = created.await?;
-    administrator.log_change("API key created", &format!("{} ({privileges})", key.name()));
-    Ok(Json(ApiKeyView { key: Some(secret), ..ApiKeyView::from(&key) }))
+    let name = full_name(key.tenant(), key.name());
+    administrator.log_change("API key created", &format!("{name} ({privileges})"));
+    Ok(Json(ApiKeyView { key: Some(secret), ..ApiKeyView::new(&key, &scope) }))
 }
 
 /// Deletes an API key, and the keys that were created with it. They stop working on all nodes.
@@ -122,10 +149,11 @@ async fn create(
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
-    QueryParams(NameQuery { name }): QueryParams<NameQuery>,
+    Scoped(administrator, scope): Scoped<Administrator>,
+    QueryParams(NameQuery { name, tenant }): QueryParams<NameQuery>,
 ) -> Result<StatusCode, ApiError> {
-    for deleted in api.accounts.delete_api_key(&name).await? {
+    for deleted in api.accounts.delete_api_key(&name, scope.select_name(tenant.as_deref())?).await?
+    {
         administrator.log_change("API key deleted", &deleted);
     }
     Ok(StatusCode::OK)

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_accounts::{
     Account, AccountChange, LoginError, Privileges, RefreshError, RefreshTokens, Role, Tokens,
+    full_name,
 };
 use sluice_events::history::{AuditEntry, AuditKind};
 use utoipa::ToSchema;
@@ -16,10 +17,11 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{
-    Administrator, ClientAddress, JsonBody, QueryParams, UNKNOWN_USER, Viewer, log_login,
+    Administrator, ClientAddress, JsonBody, QueryParams, Scoped, UNKNOWN_USER, Viewer, log_login,
 };
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
+use super::scope::existing_tenant;
 use super::state::Api;
 use super::tbmq;
 use crate::http::error::{ApiError, ErrorBody};
@@ -83,6 +85,8 @@ struct AccountBody {
     /// Refuses to change an existing account.
     #[serde(default)]
     create_only: bool,
+    /// Confines a new account to this tenant. An existing account keeps its tenant.
+    tenant: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -113,6 +117,8 @@ pub(super) struct AccountView {
     /// False for an API key, and for a login by OpenID Connect.
     has_password: bool,
     has_weak_password: bool,
+    /// Null: it belongs to the operator.
+    tenant: Option<String>,
 }
 
 impl From<Tokens> for TokenBody {
@@ -133,6 +139,7 @@ impl AccountView {
             created_time: account.created_ms,
             has_password: true,
             has_weak_password: api.accounts.has_weak_password(account),
+            tenant: account.tenant().map(str::to_owned),
         }
     }
 }
@@ -157,7 +164,7 @@ async fn login(
     // Attempts beyond the limit are not recorded, because nothing limits their number.
     if result.is_ok() {
         log_login(&api, name, address, "logged in", "");
-    } else if result == Err(LoginError::WrongPassword) {
+    } else if matches!(result, Err(LoginError::WrongPassword | LoginError::InactiveTenant)) {
         log_login(&api, name, address, "login failed", "");
     }
     Ok(Json(result?.into()))
@@ -170,7 +177,7 @@ async fn login(
         (status = 400, description = "The caller is an API key", body = ErrorBody)))]
 async fn logout(
     State(api): State<Arc<Api>>,
-    Viewer(caller): Viewer,
+    Scoped(Viewer(caller), _scope): Scoped<Viewer>,
     ClientAddress(address): ClientAddress,
 ) -> Result<StatusCode, ApiError> {
     api.accounts.logout(&caller).await?;
@@ -198,7 +205,10 @@ async fn refresh(
 /// Returns the account of the caller.
 #[utoipa::path(get, path = "/api/auth/user", tag = "auth",
     responses((status = 200, body = AccountView), (status = 401, body = ErrorBody)))]
-async fn user(State(api): State<Arc<Api>>, Viewer(caller): Viewer) -> Json<AccountView> {
+async fn user(
+    State(api): State<Arc<Api>>,
+    Scoped(Viewer(caller), _scope): Scoped<Viewer>,
+) -> Json<AccountView> {
     Json(match caller.account() {
         Some(account) => AccountView::new(&api, account),
         None => AccountView {
@@ -211,6 +221,7 @@ async fn user(State(api): State<Arc<Api>>, Viewer(caller): Viewer) -> Json<Accou
             created_time: 0,
             has_password: false,
             has_weak_password: false,
+            tenant: caller.tenant().map(|tenant| tenant.name().to_string()),
         },
     })
 }
@@ -222,7 +233,7 @@ async fn user(State(api): State<Arc<Api>>, Viewer(caller): Viewer) -> Json<Accou
         (status = 401, body = ErrorBody), (status = 429, body = ErrorBody)))]
 async fn change_password(
     State(api): State<Arc<Api>>,
-    Viewer(caller): Viewer,
+    Scoped(Viewer(caller), _scope): Scoped<Viewer>,
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<PasswordBody>,
 ) -> Result<Json<TokenBody>, ApiError> {
@@ -255,7 +266,7 @@ async fn list_accounts(
         ],
     )?;
     for account in api.accounts.accounts() {
-        if pager.matches_search(&[&account.username]) {
+        if pager.matches_search(&[&account.username, account.tenant().unwrap_or_default()]) {
             pager.push(account.username.clone(), account);
         }
     }
@@ -274,16 +285,23 @@ async fn save_account(
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<Value>,
 ) -> Result<Json<AccountView>, ApiError> {
-    let AccountBody { username, password, role, read_history, create_only } = tbmq::account(body)?;
+    let AccountBody { username, password, role, read_history, create_only, tenant } =
+        tbmq::account(body)?;
+    let tenant = tenant.map(|name| existing_tenant(&api, &name)).transpose()?;
     let privileges = Privileges::new(role, read_history);
     let change = if create_only {
         AccountChange::Create(&password)
     } else {
         AccountChange::CreateOrReplace(&password)
     };
-    let account = api.accounts.put_account(address, &username, change, privileges).await?;
-    administrator.log_change("account saved", &format!("{} ({privileges})", account.username));
+    let account =
+        api.accounts.put_account(address, &username, change, privileges, tenant.as_deref()).await?;
+    administrator.log_change("account saved", &audit_target(&account));
     Ok(Json(AccountView::new(&api, &account)))
+}
+
+fn audit_target(account: &Account) -> String {
+    format!("{} ({})", full_name(account.tenant(), &account.username), account.privileges())
 }
 
 /// Changes the role of an account, and keeps its password. This ends the account's logins.
@@ -298,9 +316,11 @@ async fn change_role(
     JsonBody(RoleBody { role, read_history }): JsonBody<RoleBody>,
 ) -> Result<Json<AccountView>, ApiError> {
     let privileges = Privileges::new(role, read_history);
-    let account =
-        api.accounts.put_account(None, &username, AccountChange::RoleOnly, privileges).await?;
-    administrator.log_change("role changed", &format!("{} ({privileges})", account.username));
+    let account = api
+        .accounts
+        .put_account(None, &username, AccountChange::RoleOnly, privileges, None)
+        .await?;
+    administrator.log_change("role changed", &audit_target(&account));
     Ok(Json(AccountView::new(&api, &account)))
 }
 

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
+use sluice_history::View;
 use sluice_history::browse::{Coverage, InvalidQuery};
 use sluice_storage::{HistoryError, INTEGRATION_PREFIX};
 use utoipa::ToSchema;
@@ -76,9 +77,9 @@ pub(super) struct TopicHints {
 
 impl TopicHints {
     /// `filter` is what was asked for, and `is_empty` whether nothing was found.
-    pub(super) fn new(api: &Api, filter: Option<&str>, is_empty: bool) -> Self {
+    pub(super) fn new(api: &Api, view: &View, filter: Option<&str>, is_empty: bool) -> Self {
         let notes = filter.and_then(|filter| rewrite_note(api, filter, is_empty));
-        Self { notes: Vec::from_iter(notes), integration_names: integration_names(api) }
+        Self { notes: Vec::from_iter(notes), integration_names: integration_names(api, view) }
     }
 
     /// For a response that lists or counts the subscribers of these topics.
@@ -94,9 +95,18 @@ impl TopicHints {
     }
 }
 
-pub(super) fn integration_names(api: &Api) -> BTreeMap<String, String> {
-    let all = api.integrations.all().into_iter();
+pub(super) fn integration_names(api: &Api, view: &View) -> BTreeMap<String, String> {
+    let all = api.integrations.all().into_iter().filter(|_| view.is_whole());
     all.map(|it| (format!("{INTEGRATION_PREFIX}{}", it.id), it.name)).collect()
+}
+
+/// The filters that exclude topics of the view from the history.
+pub(super) fn excluded_topics(api: &Api, view: &View) -> Vec<String> {
+    let own = |filter: &String| {
+        let in_every_tenant = filter.strip_prefix("+/").or((filter == "#").then_some("#"));
+        view.own_topic(filter).or(in_every_tenant).map(str::to_owned)
+    };
+    api.message_history.policy().excluded.iter().filter_map(own).collect()
 }
 
 fn rewrite_note(api: &Api, filter: &str, is_empty: bool) -> Option<String> {

@@ -14,8 +14,9 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{QueryParams, Viewer};
-use super::state::{Api, blocking};
+use super::access::QueryParams;
+use super::scope::Scope;
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -123,10 +124,10 @@ struct WillBody {
     payload: String,
 }
 
-impl From<WillView> for WillBody {
-    fn from(will: WillView) -> Self {
+impl WillBody {
+    fn new(will: WillView, scope: &Scope) -> Self {
         Self {
-            topic: will.topic,
+            topic: scope.shown_topic(&will.topic).to_owned(),
             qos: will.qos,
             retain: will.retain,
             delay_seconds: will.delay_s,
@@ -141,15 +142,17 @@ impl From<WillView> for WillBody {
     responses((status = 200, body = DetailsBody), (status = 404, body = ErrorBody)))]
 async fn details(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(ClientParams { client_id }): QueryParams<ClientParams>,
 ) -> Result<Json<DetailsBody>, ApiError> {
+    let client_id = scope.client_id(&client_id);
     let state = api.sessions.inspector().delivery_state(&client_id).await;
     let DeliverySnapshot { backlog, state } =
         state.ok_or_else(|| ApiError::not_found("session"))?;
     let (incoming, outgoing) = api.sessions.views().rate_limits();
-    let view =
-        blocking(api, move |api| api.sessions.views().view_blocking(&ClientId::new(&client_id)));
+    let view = scope.blocking(api, move |api, _| {
+        api.sessions.views().view_blocking(&ClientId::new(&client_id))
+    });
     let view = view.await?.ok_or_else(|| ApiError::not_found("session"))?;
     let auth_provider = view.provider.unwrap_or_else(|| "unknown".into());
     Ok(Json(DetailsBody {
@@ -165,7 +168,7 @@ async fn details(
         listener: state.connection.as_ref().map(|connection| connection.listener.clone()),
         traffic: state.connection.as_ref().map(|connection| connection.traffic.into()),
         connection: state.connection.map(Into::into),
-        will: state.will.map(Into::into),
+        will: state.will.map(|will| WillBody::new(will, &scope)),
         credential: state.credential,
         incoming_rate_limit: incoming.as_ref().map(ToString::to_string),
         outgoing_rate_limit: outgoing.as_ref().map(ToString::to_string),

@@ -13,9 +13,11 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, QueryParams};
+use super::access::{Administrator, QueryParams, Scoped};
 use super::client_details::ClientParams;
 use super::clients::session_error;
+use super::decoding::DecodedPayload;
+use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -60,11 +62,14 @@ struct QueuedBody {
     payload_size: usize,
     /// The first 16 KiB, in base64.
     payload: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedPayload>,
 }
 
 impl QueuedBody {
-    fn of(queued: &QueuedMessage) -> Self {
-        let (view, batch) = (queued.message.view(), queued.message.batch());
+    fn of(queued: &QueuedMessage, decoded: Option<DecodedPayload>, scope: &Scope) -> Self {
+        let message = scope.shown_message(&queued.message);
+        let (view, batch) = (message.view(), message.batch());
         Self {
             sequence: queued.seq,
             topic: view.topic.to_owned(),
@@ -74,6 +79,7 @@ impl QueuedBody {
             expires_at: queued.expires_at_ms.filter(|at_ms| *at_ms != u64::MAX),
             payload_size: view.payload.len(),
             payload: STANDARD.encode(&view.payload[..view.payload.len().min(SHOWN_BYTES)]),
+            decoded,
         }
     }
 }
@@ -95,7 +101,7 @@ struct EmptiedBody {
     responses((status = 200, body = QueuePage), (status = 404, body = ErrorBody)))]
 async fn queued_messages(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     QueryParams(ClientParams { client_id }): QueryParams<ClientParams>,
     QueryParams(QueuePageParams { after, limit }): QueryParams<QueuePageParams>,
 ) -> Result<Json<QueuePage>, ApiError> {
@@ -103,13 +109,22 @@ async fn queued_messages(
     if !(1..=MAX_LIMIT).contains(&limit) {
         return Err(ApiError::invalid(format!("limit must be between 1 and {MAX_LIMIT}")));
     }
+    let client_id = scope.client_id(&client_id);
     let page = api.sessions.inspector().queued_messages(&client_id, after.unwrap_or(0), limit);
     let page = page.await.map_err(|error| session_error(error, "persistent session"))?;
     if !page.messages.is_empty() {
         administrator.log_read("queued messages read", &client_id);
     }
     let next = page.messages.last().map(|last| last.seq).filter(|seq| seq + 1 < page.next_seq);
-    Ok(Json(QueuePage { data: page.messages.iter().map(QueuedBody::of).collect(), next }))
+    // The filter `acme/#` also queues `acme`, which is never delivered to a client of that tenant.
+    let own = page.messages.iter().filter(|it| scope.own_topic(it.message.view().topic).is_some());
+    let own: Vec<_> = own.collect();
+    let messages: Vec<_> = own.iter().map(|it| it.message.clone()).collect();
+    let shown_bytes = SHOWN_BYTES * DEFAULT_LIMIT / own.len().max(DEFAULT_LIMIT);
+    let decoded = DecodedPayload::of_each(&api.payloads, &messages, shown_bytes).await;
+    let data =
+        own.into_iter().zip(decoded).map(|(it, decoded)| QueuedBody::of(it, decoded, &scope));
+    Ok(Json(QueuePage { data: data.collect(), next }))
 }
 
 /// Deletes the messages in the queue of a persistent session, and keeps its subscriptions. A
@@ -118,9 +133,10 @@ async fn queued_messages(
     responses((status = 200, body = EmptiedBody), (status = 404, body = ErrorBody)))]
 async fn empty_queue(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     QueryParams(ClientParams { client_id }): QueryParams<ClientParams>,
 ) -> Result<Json<EmptiedBody>, ApiError> {
+    let client_id = scope.client_id(&client_id);
     let emptied = api.sessions.inspector().empty_queue(&client_id).await;
     let Emptied { removed, kept, has_more } =
         emptied.map_err(|error| session_error(error, "persistent session"))?;

@@ -7,13 +7,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_mqtt::{QoS, RetainHandling, SubscriptionOptions};
+use sluice_mqtt::{QoS, RetainHandling, SubscriptionOptions, TopicFilter};
 use sluice_session::{EditError, SubscriptionEdit};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody};
+use super::access::{Administrator, JsonBody, Scoped};
+use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -68,7 +69,7 @@ struct WantedOptions {
 
 impl WantedSubscription {
     /// Also replaces a numeric `qos` with its name.
-    fn validate(&mut self) -> Result<(String, SubscriptionOptions), ApiError> {
+    fn validate(&mut self, scope: &Scope) -> Result<(String, SubscriptionOptions), ApiError> {
         let invalid = |reason| ApiError::invalid(format!("{:?}: {reason}", self.topic_filter));
         let level =
             (0_u8..).zip(QOS_NAMES).find(|(bits, name)| self.qos == *bits || self.qos == *name);
@@ -92,7 +93,7 @@ impl WantedSubscription {
             subscription_id: self.subscription_id,
         };
         self.qos = QOS_NAMES[usize::from(qos.bits())].into();
-        Ok((self.topic_filter.clone(), options))
+        Ok((global_filter(scope, &self.topic_filter)?, options))
     }
 }
 
@@ -104,10 +105,10 @@ impl WantedSubscription {
         (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn replace_subscriptions(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     JsonBody(mut body): JsonBody<ClientSubscriptions>,
 ) -> Result<Json<ClientSubscriptions>, ApiError> {
-    edit(&api, &body.client_id, &mut body.subscriptions, None).await?;
+    edit(&api, &scope, &body.client_id, &mut body.subscriptions, None).await?;
     administrator.log_change("subscriptions replaced", &body.client_id);
     Ok(Json(body))
 }
@@ -119,30 +120,45 @@ async fn replace_subscriptions(
         (status = 503, body = ErrorBody)))]
 async fn change_subscriptions(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     JsonBody(mut body): JsonBody<SubscriptionChanges>,
 ) -> Result<StatusCode, ApiError> {
-    edit(&api, &body.client_id, &mut body.subscribe, Some(body.unsubscribe)).await?;
+    edit(&api, &scope, &body.client_id, &mut body.subscribe, Some(body.unsubscribe)).await?;
     administrator.log_change("subscriptions changed", &body.client_id);
     Ok(StatusCode::OK)
 }
 
 async fn edit(
     api: &Api,
+    scope: &Scope,
     client_id: &str,
     subscribe: &mut [WantedSubscription],
     unsubscribe: Option<Vec<String>>,
 ) -> Result<(), ApiError> {
-    let subscribe =
-        subscribe.iter_mut().map(WantedSubscription::validate).collect::<Result<_, _>>()?;
-    let edit = SubscriptionEdit::new(subscribe, unsubscribe);
-    let edited = api.sessions.inspector().edit_subscriptions(client_id, edit).await;
+    let subscribe = subscribe.iter_mut().map(|it| it.validate(scope)).collect::<Result<_, _>>()?;
+    let global =
+        |own: Vec<String>| own.iter().map(|it| global_filter(scope, it)).collect::<Result<_, _>>();
+    let edit = SubscriptionEdit::new(subscribe, unsubscribe.map(global).transpose()?);
+    let edited =
+        api.sessions.inspector().edit_subscriptions(&scope.client_id(client_id), edit).await;
     edited.map_err(|error| match error {
         EditError::NoSession => ApiError::not_found("session"),
         EditError::NotSubscribed(filter) => {
-            ApiError::not_found(&format!("subscription {filter:?}"))
+            ApiError::not_found(&format!("subscription {:?}", scope.shown_filter_text(&filter)))
         }
-        EditError::Refused { filter, reason } => ApiError::invalid(format!("{filter:?}: {reason}")),
+        EditError::Refused { filter, reason } => {
+            ApiError::invalid(format!("{:?}: {reason}", scope.shown_filter_text(&filter)))
+        }
         EditError::Unavailable => ApiError::storage(),
     })
+}
+
+fn global_filter(scope: &Scope, own: &str) -> Result<String, ApiError> {
+    if scope.is_whole() {
+        return Ok(own.to_owned());
+    }
+    let global = TopicFilter::new(own).and_then(|own| scope.mount().filter(&own));
+    Ok(global
+        .map_err(|error| ApiError::invalid(format!("{own:?}: the filter {error}")))?
+        .to_string())
 }

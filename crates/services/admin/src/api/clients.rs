@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::ClientId;
+use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_security::ClientType;
 use sluice_session::{SessionError, SessionView, SubscriptionView};
 use sluice_storage::is_integration;
@@ -15,13 +16,14 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, QueryParams, Viewer};
+use super::access::{Administrator, QueryParams, Scoped};
 use super::filters::{AnyOf, Comparison, TimeRange};
 use super::page::{
     PageData, PageParams, Pager, ScanPage, ScanParams, SortKey, TextSearch, contains, entry_name,
     is_listed,
 };
-use super::state::{Api, blocking};
+use super::scope::Scope;
+use super::state::Api;
 use super::subscriptions::{ClientIdParams, SubscriptionBody};
 use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
@@ -42,6 +44,8 @@ struct SessionBody {
     /// It equals `clientId`.
     id: String,
     client_id: String,
+    /// Null: the client belongs to no tenant.
+    tenant: Option<String>,
     /// Changes with each connection.
     session_id: String,
     /// `CONNECTED` or `DISCONNECTED`.
@@ -86,6 +90,8 @@ struct SessionBody {
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
 struct SessionFilters {
+    /// Only the clients of this tenant.
+    tenant: Option<String>,
     /// A substring of the client ID.
     client_id: Option<String>,
     /// A comma-separated list of `CONNECTED` and `DISCONNECTED`.
@@ -107,9 +113,14 @@ struct SessionFilters {
 }
 
 impl SessionFilters {
-    fn matches(&self, api: &Api, view: &SessionView) -> bool {
+    fn mount(&self, api: &Api, scope: &Scope) -> Result<Mount, ApiError> {
+        let tenant = scope.select(api, self.tenant.as_deref())?;
+        Ok(tenant.map(|tenant| tenant.mount().clone()).unwrap_or_default())
+    }
+
+    fn matches(&self, api: &Api, scope: &Scope, view: &SessionView) -> bool {
         let address = view.address.as_deref().unwrap_or_default();
-        contains(view.client_id.as_str(), self.client_id.as_deref())
+        contains(scope.shown_client_id(view.client_id.as_str()), self.client_id.as_deref())
             && is_listed(self.connected_status_list.as_deref(), connection_state(view.connected))
             && is_listed(self.client_type_list.as_deref(), view.client_type.name())
             && contains(address, self.client_ip_address.as_deref())
@@ -149,11 +160,13 @@ struct SessionTotals {
 }
 
 impl SessionBody {
-    fn new(view: SessionView, dialect: Dialect) -> Self {
+    fn new(view: SessionView, scope: &Scope, dialect: Dialect) -> Self {
+        let client_id = scope.shown_client_id(view.client_id.as_str());
         Self {
-            id: view.client_id.to_string(),
+            id: client_id.to_owned(),
             clean_start: !view.persistent,
-            client_id: view.client_id.to_string(),
+            client_id: client_id.to_owned(),
+            tenant: tenant_of_client(view.client_id.as_str()).map(str::to_owned),
             session_id: view.session_id.to_string(),
             connection_state: connection_state(view.connected),
             client_type: view.client_type,
@@ -170,7 +183,7 @@ impl SessionBody {
             lag: view.lag,
             username: view.username,
             auth_provider: view.provider,
-            owner: view.owner.map(|owner| owner.to_string()),
+            owner: view.owner.map(|owner| scope.shown_client_id(&owner).to_owned()),
             subscriptions: None,
         }
     }
@@ -182,14 +195,19 @@ pub(super) fn subscription_times(api: &Api, views: &[SubscriptionView]) -> Vec<O
     api.sessions.history().clients.subscription_times(&wanted.collect::<Vec<_>>())
 }
 
-fn subscriptions_of(api: &Api, client_id: &str, dialect: Dialect) -> Vec<SubscriptionBody> {
+fn subscriptions_of(
+    api: &Api,
+    scope: &Scope,
+    client_id: &str,
+    dialect: Dialect,
+) -> Vec<SubscriptionBody> {
     let mut views = api.sessions.views().subscriptions(client_id);
     views.sort_by(|a, b| sluice_mqtt::natural_order(a.filter.as_str(), b.filter.as_str()));
     let times = subscription_times(api, &views);
     views
         .iter()
         .zip(times)
-        .map(|(view, time)| SubscriptionBody::in_session(view, time, dialect))
+        .map(|(view, time)| SubscriptionBody::in_session(view, scope, time, dialect))
         .collect()
 }
 
@@ -212,21 +230,29 @@ enum SessionReply {
 async fn list_or_show(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filter): QueryParams<ClientIdParams>,
 ) -> Result<Json<SessionReply>, ApiError> {
     Ok(match filter.client_id {
         Some(client_id) => {
+            let client_id = scope.client_id(&client_id);
             let view = api.sessions.views().view(&client_id).await;
-            let mut body =
-                SessionBody::new(view.ok_or_else(|| ApiError::not_found("session"))?, dialect);
-            let subscriptions =
-                blocking(api, move |api| subscriptions_of(api, &client_id, dialect));
+            let mut body = SessionBody::new(
+                view.ok_or_else(|| ApiError::not_found("session"))?,
+                &scope,
+                dialect,
+            );
+            let subscriptions = scope
+                .blocking(api, move |api, scope| subscriptions_of(api, scope, &client_id, dialect));
             body.subscriptions = Some(subscriptions.await?);
             Json(SessionReply::One(Box::new(body)))
         }
-        None => Json(SessionReply::Page(session_page(api, paging, dialect, |_, _| true).await?)),
+        None => {
+            let all =
+                session_page(api, &scope, scope.mount().clone(), paging, dialect, |_, _, _| true);
+            Json(SessionReply::Page(all.await?))
+        }
     })
 }
 
@@ -239,16 +265,17 @@ async fn list_or_show(
 async fn list_v2(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<SessionFilters>,
     QueryParams(period): QueryParams<TimeRange>,
 ) -> Result<Json<PageData<SessionBody>>, ApiError> {
-    let matches = move |api: &Api, view: &SessionView| {
+    let mount = filters.mount(&api, &scope)?;
+    let matches = move |api: &Api, scope: &Scope, view: &SessionView| {
         period.contains(view.connected_ms.or(view.disconnected_ms).unwrap_or(0))
-            && filters.matches(api, view)
+            && filters.matches(api, scope, view)
     };
-    Ok(Json(session_page(api, paging, dialect, matches).await?))
+    Ok(Json(session_page(api, &scope, mount, paging, dialect, matches).await?))
 }
 
 /// Lists all sessions that match, in the order of the client IDs. Use it in scripts that need more
@@ -259,42 +286,50 @@ async fn list_v2(
 async fn scan(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<ScanParams>,
     QueryParams(filters): QueryParams<SessionFilters>,
     QueryParams(search): QueryParams<SearchParams>,
 ) -> Result<Json<ScanPage<SessionBody>>, ApiError> {
-    let size = paging.size()?;
+    let (size, mount) = (paging.size()?, filters.mount(&api, &scope)?);
     let search = TextSearch::new(search.text_search.as_deref());
-    let page = blocking(Arc::clone(&api), move |api| {
-        let clients = api.sessions.views().clients_after(&paging.cursor.unwrap_or_default(), size);
-        let next_cursor = clients.last().filter(|_| clients.len() == size).map(ToString::to_string);
+    let page = scope.blocking(Arc::clone(&api), move |api, scope| {
+        let (after, prefix) =
+            (scope.client_id(&paging.cursor.unwrap_or_default()), mount.client_prefix());
+        let mut clients = api.sessions.views().clients_after(prefix.max(after.as_str()), size);
+        clients.retain(|client_id| client_id.as_str().starts_with(prefix));
+        let last = clients.last().filter(|_| clients.len() == size);
+        let next_cursor = last.map(|last| scope.shown_client_id(last.as_str()).to_owned());
         // Integrations have sessions too, but they are not MQTT clients.
         let clients = clients.iter().filter(|client_id| !is_integration(client_id.as_str()));
         let views = clients.filter_map(|client_id| api.sessions.views().view_blocking(client_id));
-        let found = views
-            .filter(|view| search.matches(&searched_texts(view)) && filters.matches(api, view));
+        let found = views.filter(|view| {
+            search.matches(&searched_texts(view, scope)) && filters.matches(api, scope, view)
+        });
         (found.collect::<Vec<_>>(), next_cursor)
     });
     let (mut views, next_cursor) = page.await?;
     api.sessions.views().add_remote_lags(&mut views).await;
     Ok(Json(ScanPage {
-        data: views.into_iter().map(|view| SessionBody::new(view, dialect)).collect(),
+        data: views.into_iter().map(|view| SessionBody::new(view, &scope, dialect)).collect(),
         next_cursor,
     }))
 }
 
-fn searched_texts(view: &SessionView) -> [&str; 4] {
+fn searched_texts<'a>(view: &'a SessionView, scope: &Scope) -> [&'a str; 4] {
     let username = view.username.as_deref().unwrap_or_default();
     let address = view.address.as_deref().unwrap_or_default();
-    [view.client_id.as_str(), username, address, &view.node]
+    [scope.shown_client_id(view.client_id.as_str()), username, address, &view.node]
 }
 
+/// Lists the clients of `mount`.
 async fn session_page(
     api: Arc<Api>,
+    scope: &Scope,
+    mount: Mount,
     paging: PageParams,
     dialect: Dialect,
-    matches: impl Fn(&Api, &SessionView) -> bool + Send + 'static,
+    matches: impl Fn(&Api, &Scope, &SessionView) -> bool + Send + 'static,
 ) -> Result<PageData<SessionBody>, ApiError> {
     let mut pager = Pager::<SessionView>::new(
         &paging,
@@ -316,12 +351,12 @@ async fn session_page(
     // up only for the sessions on the page. Sorting by `subscriptionsCount` needs all the counts.
     let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
     let lags = match paging.sort_property.as_deref() == Some("lag") {
-        true => Some(all_lags(&api).await?),
+        true => Some(all_lags(&api, scope).await?),
         false => None,
     };
-    let page = blocking(Arc::clone(&api), move |api| {
-        api.sessions.views().each_summary(&mut |mut view| {
-            if pager.matches_search(&searched_texts(&view)) && matches(api, &view) {
+    let page = scope.blocking(Arc::clone(&api), move |api, scope| {
+        api.sessions.views().each_summary(mount.client_prefix(), &mut |mut view| {
+            if pager.matches_search(&searched_texts(&view, scope)) && matches(api, scope, &view) {
                 if needs_count {
                     view.subscriptions = api.sessions.views().subscriptions_count(&view.client_id);
                 }
@@ -341,17 +376,18 @@ async fn session_page(
     let mut views = Vec::new();
     let page = page.await?.map(|view| views.push(view));
     api.sessions.views().add_remote_lags(&mut views).await;
-    let mut bodies = views.into_iter().map(|view| SessionBody::new(view, dialect));
+    let mut bodies = views.into_iter().map(|view| SessionBody::new(view, scope, dialect));
     Ok(page.filter_map(|()| bodies.next()))
 }
 
 /// The number of waiting messages of each client that has any.
-async fn all_lags(api: &Arc<Api>) -> Result<HashMap<ClientId, u64>, ApiError> {
+async fn all_lags(api: &Arc<Api>, scope: &Scope) -> Result<HashMap<ClientId, u64>, ApiError> {
+    let _turn = scope.scan_turn().await;
     let mut lags = api.sessions.inspector().backlogs().await.map_err(|_| ApiError::storage())?;
     if api.peers.is_some() {
-        let applications = blocking(Arc::clone(api), |api| {
+        let applications = scope.blocking(Arc::clone(api), |api, scope| {
             let mut found = Vec::new();
-            api.sessions.views().each_summary(&mut |view| {
+            api.sessions.views().each_summary(scope.mount().client_prefix(), &mut |view| {
                 found.extend((view.client_type == ClientType::Application).then_some(view));
             });
             found
@@ -366,11 +402,14 @@ async fn all_lags(api: &Arc<Api>) -> Result<HashMap<ClientId, u64>, ApiError> {
 /// Returns the number of sessions.
 #[utoipa::path(get, path = "/api/client-session/info", tag = "sessions",
     responses((status = 200, body = SessionTotals)))]
-async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<SessionTotals>, ApiError> {
-    let counted = blocking(api, move |api| {
+async fn totals(
+    State(api): State<Arc<Api>>,
+    scope: Scope,
+) -> Result<Json<SessionTotals>, ApiError> {
+    let counted = scope.blocking(api, move |api, scope| {
         let mut connected = 0;
         let mut total = 0;
-        api.sessions.views().each_summary(&mut |view| {
+        api.sessions.views().each_summary(scope.mount().client_prefix(), &mut |view| {
             connected += usize::from(view.connected);
             total += 1;
         });
@@ -400,13 +439,14 @@ pub(super) fn session_error(error: SessionError, resource: &str) -> ApiError {
     responses((status = 200), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn disconnect(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
+    let client_id = scope.client_id(&params.client_id);
     let session_id = parse_session_id(params.session_id.as_ref())?;
-    let disconnected = api.sessions.commands().disconnect(&params.client_id, session_id).await;
+    let disconnected = api.sessions.commands().disconnect(&client_id, session_id).await;
     disconnected.map_err(|error| session_error(error, "connection"))?;
-    administrator.log_change("client disconnected", &params.client_id);
+    administrator.log_change("client disconnected", &client_id);
     Ok(StatusCode::OK)
 }
 
@@ -417,12 +457,13 @@ async fn disconnect(
     responses((status = 200), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn remove(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
+    let client_id = scope.client_id(&params.client_id);
     let session_id = parse_session_id(params.session_id.as_ref())?;
-    let removed = api.sessions.commands().remove(&params.client_id, session_id).await;
+    let removed = api.sessions.commands().remove(&client_id, session_id).await;
     removed.map_err(|error| session_error(error, "session"))?;
-    administrator.log_change("session removed", &params.client_id);
+    administrator.log_change("session removed", &client_id);
     Ok(StatusCode::OK)
 }

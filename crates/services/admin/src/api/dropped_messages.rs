@@ -14,9 +14,10 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, QueryParams, Viewer};
+use super::access::{Administrator, QueryParams};
 use super::page::{PageData, PageParams, Pager, SortKey, entry_name};
-use super::state::{Api, blocking};
+use super::scope::Scope;
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -177,11 +178,21 @@ fn describe(row: DroppedRow) -> Value {
     })
 }
 
+/// A row that began before the scope includes the messages of an earlier tenant.
+fn own_row(row: DroppedRow, scope: &Scope) -> Option<DroppedRow> {
+    let client = scope.own_client_at(&row.client, row.first_ms)?.into();
+    Some(DroppedRow {
+        client,
+        topic: scope.own_topic(&row.topic).unwrap_or_default().into(),
+        ..row
+    })
+}
+
 /// Lists dropped messages by client, topic, reason and direction.
 #[utoipa::path(get, path = "/api/dropped-messages", tag = "dropped messages", params(DroppedQuery),
     responses((status = 200, body = Value), (status = 400, body = ErrorBody)))]
 async fn list(
-    _: Viewer,
+    scope: Scope,
     State(api): State<Arc<Api>>,
     QueryParams(query): QueryParams<DroppedQuery>,
 ) -> Result<Json<DroppedPage>, ApiError> {
@@ -194,15 +205,14 @@ async fn list(
     let partial = others.is_none();
     let others = others.unwrap_or_default();
     // This searches all drop statistics, so it runs on a thread that may block.
-    let reply = blocking(api, move |_| {
-        let local_rows = drop_stats::matching_rows(search.query.row_filter());
-        let rows = match others.is_empty() {
-            true => local_rows,
-            false => {
-                let remote = others.iter().filter_map(DroppedRow::from_pair);
-                drop_stats::merged(local_rows.into_iter().chain(remote))
-            }
-        };
+    let reply = scope.blocking(api, move |_, scope| {
+        let of_tenant =
+            RowFilter { client: Some(scope.mount().client_prefix()), topic: None, exact: false };
+        let filter = if scope.is_whole() { search.query.row_filter() } else { of_tenant };
+        let remote = others.iter().filter_map(DroppedRow::from_pair);
+        let rows = drop_stats::matching_rows(filter).into_iter().chain(remote);
+        let rows = rows.filter_map(|row| own_row(row, scope));
+        let rows = if others.is_empty() { rows.collect() } else { drop_stats::merged(rows) };
         search.reply(rows, partial)
     });
     Ok(Json(reply.await?))

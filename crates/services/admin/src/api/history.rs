@@ -7,13 +7,14 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_events::history::{ClientEventKind, Event};
+use sluice_events::history::{ClientEvent, ClientEventKind, Event};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{QueryParams, Viewer};
-use super::state::{Api, blocking};
+use super::access::QueryParams;
+use super::scope::Scope;
+use super::state::Api;
 use crate::http::error::ApiError;
 
 /// The default and the maximum of the parameter `limit`.
@@ -31,7 +32,8 @@ struct EventQuery {
     /// Only events of this client.
     client_id: Option<String>,
     /// `CONNECTED`, `REFUSED`, `DISCONNECTED`, `SESSION_EXPIRED`, `SESSION_REMOVED`, `SUBSCRIBED`,
-    /// `SUBSCRIBE_DENIED`, `UNSUBSCRIBED`, `EVENTS_OMITTED`, `TLS_FAILED` or `QUEUE_EMPTIED`.
+    /// `SUBSCRIBE_DENIED`, `UNSUBSCRIBED`, `EVENTS_OMITTED`, `TLS_FAILED`, `QUEUE_EMPTIED` or
+    /// `QUOTA_REACHED`.
     #[param(value_type = Option<String>)]
     r#type: Option<ClientEventKind>,
     /// Only events with this IP address.
@@ -64,17 +66,34 @@ struct EventPage {
     responses((status = 200, body = EventPage)))]
 async fn client_events(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(EventQuery { client_id, r#type, address }): QueryParams<EventQuery>,
     QueryParams(paging): QueryParams<EventPageParams>,
 ) -> Result<Json<EventPage>, ApiError> {
-    blocking(api, move |api| {
-        let events = &api.sessions.history().clients;
-        page(paging, |before, limit| {
-            events.search(before, limit, client_id.as_deref(), r#type, address)
+    scope
+        .blocking(api, move |api, scope| {
+            let events = &api.sessions.history().clients;
+            let client_id = client_id.map(|own| scope.client_id(&own));
+            let is_wanted = |event: &ClientEvent| {
+                scope.has_event(event)
+                    && r#type.is_none_or(|kind| kind == event.kind)
+                    && client_id.as_deref().is_none_or(|wanted| event.is_about(wanted))
+                    && address.is_none_or(|wanted| event.address == Some(wanted))
+            };
+            page(paging, |before, limit| {
+                let found = events.find(before, limit, is_wanted).into_iter();
+                found.map(|(id, event)| (id, shown(event, scope))).collect()
+            })
         })
-    })
-    .await?
+        .await?
+}
+
+fn shown(mut event: ClientEvent, scope: &Scope) -> ClientEvent {
+    event.client_id = scope.shown_client_id(&event.client_id).into();
+    if let Some(subscription) = &mut event.subscription {
+        subscription.topic_filter = scope.shown_filter_text(&subscription.topic_filter).into();
+    }
+    event
 }
 
 /// `find(before, limit)` returns events with their IDs, newest first.

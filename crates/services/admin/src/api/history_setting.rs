@@ -11,7 +11,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody, Viewer};
+use super::access::{Administrator, JsonBody};
+use super::browsing::excluded_topics;
+use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -78,8 +80,14 @@ async fn current(api: &Api) -> HistorySettingBody {
 /// Returns the limits of the message history, and what it contains.
 #[utoipa::path(get, path = "/api/history", tag = "messages",
     responses((status = 200, body = HistorySettingBody)))]
-async fn history_setting(State(api): State<Arc<Api>>, _: Viewer) -> Json<HistorySettingBody> {
-    Json(current(&api).await)
+async fn history_setting(State(api): State<Arc<Api>>, scope: Scope) -> Json<HistorySettingBody> {
+    let mut body = current(&api).await;
+    if !scope.is_whole() {
+        body.excluded_topics = excluded_topics(&api, &scope);
+        body.kept_since = body.kept_since.map(|since| since.max(scope.since_ms()));
+        (body.kept_bytes, body.offered) = (None, false);
+    }
+    Json(body)
 }
 
 /// Changes the message history on all nodes. Returns 409 if the configuration determines it.

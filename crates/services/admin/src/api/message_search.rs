@@ -14,14 +14,17 @@ use futures_util::stream::{StreamExt, iter, try_unfold};
 use serde::{Deserialize, Serialize};
 use sluice_history::browse::{self, Order, Page, Query, SearchCursor};
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
+use sluice_payloads::Decoded;
 use sluice_storage::{HistoryError, MessageView, PastMessage};
 use tokio::task::spawn_blocking;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{HistoryViewer, QueryParams, StreamViewer};
+use super::access::{HistoryViewer, QueryParams, Scoped, StreamViewer};
 use super::browsing::{PastPayload, TopicHints, between_one_and, history_error, integration_names};
+use super::decoding::DecodedPayload;
+use super::scope::Scope;
 use super::state::Api;
 use crate::http::connection::{ConnectionInfo, RequestGuard};
 use crate::http::error::{ApiError, ErrorBody};
@@ -47,16 +50,16 @@ struct SearchParams {
     since: Option<u64>,
     /// The latest time.
     until: Option<u64>,
-    /// Text that the payload contains, in upper or lower case.
+    /// Text that the payload or its decoded JSON contains, in upper or lower case.
     text: Option<String>,
 }
 
 impl SearchParams {
-    fn query(&self, api: &Api) -> Result<Query, ApiError> {
-        let mut named = integration_names(api);
+    fn query(&self, api: &Api, scope: &Scope) -> Result<Query, ApiError> {
+        let mut named = integration_names(api, scope);
         named.retain(|_, name| self.publisher.as_ref() == Some(&*name));
         let query =
-            Query::default().publishers(named.into_keys().chain(self.publisher.clone()).collect());
+            Query::new(scope).publishers(named.into_keys().chain(self.publisher.clone()).collect());
         let query = query.filter(self.topic_filter.as_deref())?.text(self.text.as_deref())?;
         Ok(query.period(self.since, self.until)?)
     }
@@ -115,6 +118,8 @@ struct FoundMessage {
     #[serde(flatten)]
     #[schema(value_type = PastPayload)]
     payload: Option<PastPayload>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedPayload>,
     /// The MQTT 5 properties, named as in `/api/mqtt/publish`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
@@ -123,7 +128,7 @@ struct FoundMessage {
 
 impl FoundMessage {
     /// `shown_bytes` is `None` if the caller may not read payloads.
-    fn new(past: &PastMessage, shown_bytes: Option<usize>) -> Self {
+    fn new((past, decoded): (PastMessage, Option<Decoded>), shown_bytes: Option<usize>) -> Self {
         let (view, batch) = (past.message.view(), past.message.batch());
         let size = view.payload.len();
         Self {
@@ -135,6 +140,7 @@ impl FoundMessage {
             retain: view.retain,
             payload_size: size,
             payload: shown_bytes.map(|max| PastPayload::new(&view.payload[..size.min(max)], size)),
+            decoded: decoded.zip(shown_bytes).map(|(it, max)| DecodedPayload::new(it, max)),
             properties: shown_bytes.map(|_| properties(&view)),
         }
     }
@@ -176,12 +182,12 @@ fn properties(message: &MessageView<'_>) -> serde_json::Value {
         (status = 410, description = "The next messages were deleted", body = ErrorBody)))]
 async fn search_messages(
     State(api): State<Arc<Api>>,
-    viewer: HistoryViewer,
+    Scoped(viewer, scope): Scoped<HistoryViewer>,
     QueryParams(search): QueryParams<SearchParams>,
     QueryParams(paging): QueryParams<SearchPageParams>,
 ) -> Result<Response, ApiError> {
     const ACTION: &str = "past messages read";
-    let query = search.query(&api)?;
+    let query = search.query(&api, &scope)?;
     let limit = between_one_and(MAX_LIMIT, "limit", paging.limit.unwrap_or(DEFAULT_LIMIT))?;
     let cursor = paging.cursor.map(|text| text.parse::<SearchCursor>()).transpose();
     let cursor = cursor.map_err(|error| ApiError::invalid(format!("cursor: {error}")))?;
@@ -192,15 +198,22 @@ async fn search_messages(
         Err(refusal) if search.text.is_some() => return Err(refusal),
         Err(_) => None,
     };
+    let query = if shown_bytes.is_some() { query.decoding(&api.payloads) } else { query };
+    let _turn = scope.scan_turn().await;
     let page = browse::search(&*api.message_history, &query, order, cursor, limit).await;
     let Page { messages, scanned, next, .. } = page.map_err(search_error)?;
     let encoded = spawn_blocking(move || {
         let page = SearchPage {
-            data: messages.iter().map(|past| FoundMessage::new(past, shown_bytes)).collect(),
             next_cursor: next.as_ref().map(SearchCursor::to_string),
             scanned,
-            hints: TopicHints::new(&api, search.topic_filter.as_deref(), messages.is_empty()),
+            hints: TopicHints::new(
+                &api,
+                &scope,
+                search.topic_filter.as_deref(),
+                messages.is_empty(),
+            ),
             progress: next.as_ref().map_or(1.0, SearchCursor::progress),
+            data: messages.into_iter().map(|it| FoundMessage::new(it, shown_bytes)).collect(),
         };
         Json(page).into_response()
     });
@@ -216,14 +229,14 @@ async fn search_messages(
         (status = 409, description = "The history is off", body = ErrorBody)))]
 async fn export_messages(
     State(api): State<Arc<Api>>,
-    viewer: HistoryViewer,
-    login: StreamViewer,
+    Scoped(viewer, _): Scoped<HistoryViewer>,
+    Scoped(login, scope): Scoped<StreamViewer>,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     QueryParams(search): QueryParams<SearchParams>,
 ) -> Result<Response, ApiError> {
-    let query = search.query(&api)?;
+    let query = search.query(&api, &scope)?.decoding(&api.payloads);
     viewer.read_payloads("past messages exported", &search.audit_target())?;
-    let export = Export { api, login, query, _request: connection.start_request() };
+    let export = Export { api, scope, login, query, _request: connection.start_request() };
     // An error in the first page can still get a status of its own.
     let (first, next) = export.page(None).await?;
     let rest = try_unfold((export, next), |(export, cursor)| async move {
@@ -238,6 +251,7 @@ async fn export_messages(
 
 struct Export {
     api: Arc<Api>,
+    scope: Scope,
     login: StreamViewer,
     query: Query,
     /// Without this guard, the connection would be closed as idle.
@@ -252,10 +266,11 @@ impl Export {
         if !self.login.may_continue(&self.api) {
             return Err(ApiError::unauthorized());
         }
+        let _turn = self.scope.scan_turn().await;
         let history = &*self.api.message_history;
         let page = browse::search(history, &self.query, Order::OldestFirst, cursor, MAX_LIMIT);
         let Page { messages, next, .. } = page.await.map_err(search_error)?;
-        Ok((spawn_blocking(move || messages.iter().map(line).collect()).await?, next))
+        Ok((spawn_blocking(move || messages.into_iter().map(line).collect()).await?, next))
     }
 }
 
@@ -268,7 +283,7 @@ fn search_error(error: HistoryError) -> ApiError {
     history_error(error)
 }
 
-fn line(past: &PastMessage) -> String {
+fn line(past: (PastMessage, Option<Decoded>)) -> String {
     let message = FoundMessage::new(past, Some(usize::MAX));
     serde_json::to_string(&message).expect("all keys are strings") + "\n"
 }

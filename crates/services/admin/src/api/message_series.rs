@@ -11,7 +11,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{HistoryViewer, QueryParams};
+use super::access::{HistoryViewer, QueryParams, Scoped};
 use super::browsing::{CoverageBody, TopicHints, history_error, scan_time};
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
@@ -69,14 +69,16 @@ struct ValuePoint {
         (status = 409, description = "The history is off", body = ErrorBody)))]
 async fn message_series(
     State(api): State<Arc<Api>>,
-    viewer: HistoryViewer,
+    Scoped(viewer, scope): Scoped<HistoryViewer>,
     QueryParams(params): QueryParams<ValueParams>,
 ) -> Result<Json<ValueSeries>, ApiError> {
     let ValueParams { topic, field, since, until, scan_seconds } = params;
     check_topic_name(&topic).map_err(|error| ApiError::invalid(format!("topic {error}")))?;
-    let query = Query::default().filter(Some(&topic))?.period(since, until)?;
+    let query =
+        Query::new(&scope).filter(Some(&topic))?.period(since, until)?.decoding(&api.payloads);
     let time_limit = scan_time(scan_seconds)?;
     viewer.read_payloads("past values charted", &topic)?;
+    let _turn = scope.scan_turn().await;
     let found = browse::series(&*api.message_history, query, field, time_limit).await;
     let (series, coverage) = found.map_err(history_error)?;
     let points = series.points().map(|&Point { time_ms: time, count, mean, min, max }| {
@@ -88,6 +90,6 @@ async fn message_series(
         fields: series.fields().to_vec(),
         skipped: series.skipped(),
         coverage: coverage.into(),
-        hints: TopicHints::new(&api, Some(&topic), series.points().next().is_none()),
+        hints: TopicHints::new(&api, &scope, Some(&topic), series.points().next().is_none()),
     }))
 }

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use sluice_events::history::AuditKind;
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
 use sluice_mqtt::{QoS, TopicFilter, check_topic_name};
+use sluice_payloads::Payloads;
 use sluice_routing::{LiveMessage, LiveSubscription};
 use sluice_session::{PublishError, ServerMessage};
 use tokio::time::Instant;
@@ -25,7 +26,9 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody, QueryParams, StreamViewer};
+use super::access::{Administrator, JsonBody, QueryParams, Scoped, StreamViewer};
+use super::decoding::DecodedPayload;
+use super::scope::Scope;
 use super::state::Api;
 use crate::config::Dialect;
 use crate::http::connection::{ConnectionInfo, RequestGuard};
@@ -119,12 +122,19 @@ struct PublishReply {
 async fn publish(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     JsonBody(body): JsonBody<PublishBody>,
 ) -> Result<Response, ApiError> {
     let (topic, retain) = (body.topic.clone(), body.retain);
     let message = body.into_message(dialect)?;
-    let has_subscribers = api.sessions.publisher().publish(message).await.map_err(|error| {
+    if let Some(tenant) = scope.tenant() {
+        let bytes = message.topic.len() + message.properties.len() + message.payload.len();
+        let admitted = api.sessions.quotas().admit_message(tenant, bytes);
+        admitted
+            .map_err(|quota| ApiError::new(StatusCode::TOO_MANY_REQUESTS, quota.to_string()))?;
+    }
+    let published = api.sessions.publisher().publish_in(scope.mount(), message).await;
+    let has_subscribers = published.map_err(|error| {
         let status = match error {
             PublishError::InvalidTopic => StatusCode::BAD_REQUEST,
             PublishError::RetainedLimit
@@ -259,22 +269,29 @@ struct LiveQuery {
         content_type = "text/event-stream"), (status = 400, body = ErrorBody)))]
 async fn live(
     State(api): State<Arc<Api>>,
-    viewer: StreamViewer,
+    Scoped(viewer, scope): Scoped<StreamViewer>,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     QueryParams(query): QueryParams<LiveQuery>,
 ) -> Result<Response, ApiError> {
     let filter = TopicFilter::new(query.topic_filter.as_deref().unwrap_or("#"));
+    let filter =
+        filter.and_then(|own| if scope.is_whole() { Ok(own) } else { scope.mount().filter(&own) });
     let filter = filter.map_err(|error| ApiError::invalid(format!("topicFilter {error}")))?;
     if filter.is_shared() {
         return Err(ApiError::invalid("topicFilter must not be a shared subscription"));
     }
-    let messages = api.sessions.live_messages(filter, query.client_id);
-    let events = live_events(messages, connection.start_request()).take_until(viewer.ended(api));
+    let messages =
+        api.sessions.live_messages(filter, query.client_id.map(|id| scope.client_id(&id)));
+    let events =
+        live_events(messages, Arc::clone(&api.payloads), scope, connection.start_request())
+            .take_until(viewer.ended(api));
     Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response())
 }
 
 struct LiveStream {
     messages: LiveSubscription,
+    payloads: Arc<Payloads>,
+    scope: Scope,
     /// Without this guard, the connection would be closed as idle.
     _request: RequestGuard,
     /// The end of the current one-second window of the rate limit.
@@ -285,9 +302,18 @@ struct LiveStream {
 
 fn live_events(
     messages: LiveSubscription,
+    payloads: Arc<Payloads>,
+    scope: Scope,
     request: RequestGuard,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let live = LiveStream { messages, _request: request, window_end: Instant::now(), remaining: 0 };
+    let live = LiveStream {
+        messages,
+        payloads,
+        scope,
+        _request: request,
+        window_end: Instant::now(),
+        remaining: 0,
+    };
     unfold(live, async |mut live| {
         let event = live.next().await?;
         Some((Ok(event), live))
@@ -308,9 +334,18 @@ impl LiveStream {
                 return Some(event("skipped", &json!({ "count": skipped })));
             }
         }
-        let message = self.messages.next().await?;
+        let mut message = self.messages.next().await?;
+        while self.scope.own_topic(message.truncated.view().topic).is_none() {
+            message = self.messages.next().await?;
+        }
+        let decoded = DecodedPayload::of_live(&self.payloads, &message).await;
+        message.truncated = self.scope.shown_message(&message.truncated);
         self.remaining -= 1;
-        Some(event("message", &message_json(&message)))
+        let mut data = message_json(&message);
+        if let Some(decoded) = decoded {
+            data["decoded"] = serde_json::to_value(decoded).unwrap_or_default();
+        }
+        Some(event("message", &data))
     }
 }
 

@@ -17,10 +17,13 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, QueryParams, Viewer};
+use super::access::{Administrator, QueryParams, Scoped};
+use super::decoding::DecodedPayload;
 use super::filters::{AnyOf, TimeRange};
 use super::page::{PageData, PageParams, Pager, ScanPage, SortKey, contains, entry_name};
-use super::state::{Api, blocking};
+use super::retained_pages::retained_page;
+use super::scope::Scope;
+use super::state::Api;
 use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -54,6 +57,8 @@ struct RetainedBody {
     /// As in TBMQ: `props`, a list of `k` and `v`. Null if there are none, or without `payload`.
     #[schema(value_type = Option<Object>)]
     user_properties: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedPayload>,
 }
 
 impl RetainedBody {
@@ -69,6 +74,7 @@ impl RetainedBody {
             topic: view.topic.to_owned(),
             payload: None,
             user_properties: None,
+            decoded: None,
         }
     }
 
@@ -145,20 +151,21 @@ enum RetainedReply {
 async fn list_or_show(
     State(api): State<Arc<Api>>,
     Extension(dialect): Extension<Dialect>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<RetainedQuery>,
 ) -> Result<Json<RetainedReply>, ApiError> {
     api.sessions.retained().wait_until_visible().await;
     Ok(match query.topic_name {
         Some(topic) => {
-            let found = api.sessions.retained().get(&topic);
+            let found = api.sessions.retained().get(&scope.topic(&topic));
             let found = found.ok_or_else(|| ApiError::not_found("retained message"))?;
-            let body = RetainedBody::with_content(&found, dialect);
-            Json(RetainedReply::One(Box::new(body)))
+            let body = RetainedBody::with_content(&scope.shown_message(&found), dialect);
+            let decoded = DecodedPayload::of(&api.payloads, &found, usize::MAX).await;
+            Json(RetainedReply::One(Box::new(RetainedBody { decoded, ..body })))
         }
         None => Json(RetainedReply::Page(
-            page(api, &paging, dialect, query.topic_filter, |_| true).await?,
+            page(api, &scope, &paging, dialect, query.topic_filter, |_, _| true).await?,
         )),
     })
 }
@@ -169,29 +176,30 @@ async fn list_or_show(
     responses((status = 200, body = PageData<RetainedBody>)))]
 async fn list_v2(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<RetainedFilters>,
     QueryParams(period): QueryParams<TimeRange>,
 ) -> Result<Json<PageData<RetainedBody>>, ApiError> {
     api.sessions.retained().wait_until_visible().await;
-    let matches = move |message: &MessageRef| {
+    let matches = move |topic: &str, message: &MessageRef| {
         let view = message.view();
         let has_text = |part: &str| contains(&String::from_utf8_lossy(view.payload), Some(part));
-        contains(view.topic, filters.topic_name.as_deref())
+        contains(topic, filters.topic_name.as_deref())
             && filters.qos_list.allows(&view.qos.bits())
             && period.contains(message.batch().received_at_ms())
             && filters.payload.as_deref().is_none_or(has_text)
     };
-    page(api, &paging, Dialect::Tbmq, None, matches).await.map(Json)
+    page(api, &scope, &paging, Dialect::Tbmq, None, matches).await.map(Json)
 }
 
 async fn page(
     api: Arc<Api>,
+    scope: &Scope,
     paging: &PageParams,
     dialect: Dialect,
     filter: Option<String>,
-    matches: impl Fn(&MessageRef) -> bool + Send + 'static,
+    matches: impl Fn(&str, &MessageRef) -> bool + Send + 'static,
 ) -> Result<PageData<RetainedBody>, ApiError> {
     let mut pager = Pager::<MessageRef>::new(
         paging,
@@ -204,31 +212,33 @@ async fn page(
         ],
     )?;
     let filter = checked_filter(filter)?;
-    blocking(api, move |api| {
-        let mut from = None;
-        loop {
-            let (messages, next) = api.sessions.retained().page(filter.as_deref(), from.as_ref());
-            for message in messages {
-                let topic = message.view().topic;
-                if pager.matches_search(&[topic]) && matches(&message) {
-                    pager.push(entry_name(&[topic]), message);
+    scope
+        .blocking(api, move |api, scope| {
+            let mut from = None;
+            loop {
+                let (messages, next) = retained_page(api, scope, filter.as_deref(), from.as_ref());
+                for message in messages {
+                    let topic = scope.shown_topic(message.view().topic);
+                    if pager.matches_search(&[topic]) && matches(topic, &message) {
+                        pager.push(entry_name(&[topic]), message);
+                    }
+                }
+                match next {
+                    Some(next) => from = Some(next),
+                    None => return bodies(pager.finish(), scope, dialect),
                 }
             }
-            match next {
-                Some(next) => from = Some(next),
-                None => return bodies(pager.finish(), dialect),
-            }
-        }
-    })
-    .await?
+        })
+        .await?
 }
 
 fn bodies(
     page: PageData<MessageRef>,
+    scope: &Scope,
     dialect: Dialect,
 ) -> Result<PageData<RetainedBody>, ApiError> {
     if dialect == Dialect::Sluice {
-        return Ok(page.map(|message| RetainedBody::of(&message)));
+        return Ok(page.map(|message| RetainedBody::of(&scope.shown_message(&message))));
     }
     let size =
         |message: &MessageRef| message.view().payload.len() + message.view().properties.len();
@@ -238,7 +248,7 @@ fn bodies(
         let reason = format!("pageSize: these messages exceed {PAGE_CONTENT_BYTES} bytes");
         return Err(ApiError::invalid(reason));
     }
-    Ok(page.map(|message| RetainedBody::with_content(&message, dialect)))
+    Ok(page.map(|message| RetainedBody::with_content(&scope.shown_message(&message), dialect)))
 }
 
 fn checked_filter(filter: Option<String>) -> Result<Option<String>, ApiError> {
@@ -257,7 +267,7 @@ fn checked_filter(filter: Option<String>) -> Result<Option<String>, ApiError> {
     responses((status = 200, body = ScanPage<RetainedBody>), (status = 400, body = ErrorBody)))]
 async fn scan(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(query): QueryParams<ScanQuery>,
 ) -> Result<Json<ScanPage<RetainedBody>>, ApiError> {
     let filter = checked_filter(query.topic_filter)?;
@@ -272,10 +282,11 @@ async fn scan(
             None
         }
     };
-    let page = blocking(api, move |api| {
-        let (messages, next) = api.sessions.retained().page(filter.as_deref(), from.as_ref());
+    let page = scope.blocking(api, move |api, scope| {
+        let (messages, next) = retained_page(api, scope, filter.as_deref(), from.as_ref());
         let next_cursor = next.map(|next| URL_SAFE_NO_PAD.encode(next.as_str()));
-        ScanPage { data: messages.iter().map(RetainedBody::of).collect(), next_cursor }
+        let data = messages.iter().map(|it| RetainedBody::of(&scope.shown_message(it))).collect();
+        ScanPage { data, next_cursor }
     });
     Ok(Json(page.await?))
 }
@@ -286,16 +297,17 @@ async fn scan(
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
-    administrator: Administrator,
+    Scoped(administrator, scope): Scoped<Administrator>,
     QueryParams(params): QueryParams<RetainedTopicParams>,
 ) -> Result<StatusCode, ApiError> {
     api.sessions.retained().wait_until_visible().await;
-    if api.sessions.retained().get(&params.topic_name).is_none() {
+    let topic = scope.topic(&params.topic_name);
+    if api.sessions.retained().get(&topic).is_none() {
         return Err(ApiError::not_found("retained message"));
     }
-    if !api.sessions.retained().delete(&params.topic_name).await {
+    if !api.sessions.retained().delete(&topic).await {
         return Err(ApiError::storage());
     }
-    administrator.log_change("retained message deleted", &params.topic_name);
+    administrator.log_change("retained message deleted", &topic);
     Ok(StatusCode::OK)
 }

@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use sluice_history::View;
 use sluice_rules::{Edit, Kind, SaveError};
 use sluice_session::{Affected, AffectedKind, RewriteError, RewriteReport};
 use sluice_telemetry::task;
@@ -85,7 +86,7 @@ struct StayingEntry {
 }
 
 fn impact(api: &Api, report: RewriteReport) -> Json<RewriteImpact> {
-    let names = integration_names(api);
+    let names = integration_names(api, &View::default());
     let moved =
         |it: Affected| MovedSubscription { client_id: it.name, from: it.filter, to: it.outcome };
     let staying = |Affected { kind, name, filter, outcome }| StayingEntry {

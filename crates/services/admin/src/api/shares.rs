@@ -18,7 +18,8 @@ use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::page::{PageData, PageParams, Pager, SortKey, contains};
-use super::state::{Api, blocking};
+use super::scope::Scope;
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -328,6 +329,7 @@ async fn remove_topics(
 /// Returns a page of the shared groups of all nodes.
 pub(super) async fn groups(
     api: Arc<Api>,
+    scope: &Scope,
     paging: PageParams,
     filters: GroupFilters,
 ) -> Result<PageData<GroupBody>, ApiError> {
@@ -340,14 +342,23 @@ pub(super) async fn groups(
             ("members", |group| SortKey::Number(group.members.len() as u64)),
         ],
     )?;
+    let _turn = scope.scan_turn().await;
     let groups = api.sessions.shares().groups().await;
-    blocking(api, move |_| {
-        for group in groups {
-            if pager.matches_search(&[group.filter.as_str()]) && filters.matches(&group) {
-                pager.push(group.filter.to_string(), group);
+    scope
+        .blocking(api, move |_, scope| {
+            for group in groups.into_iter().filter_map(|group| own_group(group, scope)) {
+                if pager.matches_search(&[group.filter.as_str()]) && filters.matches(&group) {
+                    pager.push(group.filter.to_string(), group);
+                }
             }
-        }
-        pager.finish().map(GroupBody::from)
-    })
-    .await
+            pager.finish().map(GroupBody::from)
+        })
+        .await
+}
+
+fn own_group(group: GroupView, scope: &Scope) -> Option<GroupView> {
+    let filter = scope.mount().own_filter(&group.filter)?;
+    let shown = |it: MemberView| MemberView { client_id: scope.shown_client(&it.client_id), ..it };
+    let members = group.members.into_iter().map(shown).collect();
+    Some(GroupView { filter, members, share: group.share.filter(|_| scope.is_whole()), ..group })
 }

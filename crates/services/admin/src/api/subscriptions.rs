@@ -12,11 +12,12 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{QueryParams, Viewer};
+use super::access::QueryParams;
 use super::filters::AnyOf;
 use super::page::{PageData, PageParams, Pager, SortKey, TextSearch, entry_name};
+use super::scope::Scope;
 use super::shares::{self, GroupBody, GroupFilters};
-use super::state::{Api, blocking};
+use super::state::Api;
 use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -60,12 +61,12 @@ pub(super) struct SubscriptionBody {
 
 /// TBMQ has another format in each of the three places that show subscriptions.
 impl SubscriptionBody {
-    fn new(view: &SubscriptionView) -> Self {
-        let options = view.options;
+    fn new(view: &SubscriptionView, scope: &Scope) -> Self {
+        let (options, filter) = (view.options, scope.shown_filter(&view.filter));
         Self {
-            client_id: view.client_id.to_string(),
-            topic_filter: view.filter.to_string(),
-            share_name: view.filter.share_name().map(str::to_owned),
+            client_id: scope.shown_client(&view.client_id).to_string(),
+            topic_filter: filter.to_string(),
+            share_name: filter.share_name().map(str::to_owned),
             qos: options.qos.bits().into(),
             no_local: options.no_local,
             retain_as_publish: options.retain_as_published,
@@ -76,7 +77,10 @@ impl SubscriptionBody {
                 "retainHandling": options.retain_handling as u8,
             }),
             subscription_id: options.subscription_id.map(i64::from),
-            requested_filter: view.requested.as_ref().map(|own| own.filter().to_string()),
+            requested_filter: view
+                .requested
+                .as_ref()
+                .map(|own| scope.shown_filter(own.filter()).to_string()),
             subscribed_at: None,
             subscription: None,
         }
@@ -84,20 +88,21 @@ impl SubscriptionBody {
 
     pub(super) fn in_session(
         view: &SubscriptionView,
+        scope: &Scope,
         subscribed_at: Option<u64>,
         dialect: Dialect,
     ) -> Self {
-        let mut body = Self { subscribed_at, ..Self::new(view) };
+        let mut body = Self { subscribed_at, ..Self::new(view, scope) };
         if dialect == Dialect::Tbmq {
             body.qos = QOS_NAMES[usize::from(view.options.qos.bits())].into();
         }
         body
     }
 
-    fn of_client(view: &SubscriptionView, dialect: Dialect) -> Self {
-        let mut body = Self::new(view);
+    fn of_client(view: &SubscriptionView, scope: &Scope, dialect: Dialect) -> Self {
+        let mut body = Self::new(view, scope);
         if dialect == Dialect::Tbmq {
-            body.topic_filter = view.filter.plain().to_owned();
+            body.topic_filter = scope.shown_filter(&view.filter).plain().to_owned();
             body.options["retainHandling"] =
                 RETAIN_HANDLING_NAMES[usize::from(body.retain_handling)].into();
             body.subscription_id.get_or_insert(-1);
@@ -105,9 +110,9 @@ impl SubscriptionBody {
         body
     }
 
-    fn in_list(view: &SubscriptionView) -> Self {
-        let subscription = Some(json!(Self::in_session(view, None, Dialect::Tbmq)));
-        Self { subscription, ..Self::new(view) }
+    fn in_list(view: &SubscriptionView, scope: &Scope) -> Self {
+        let subscription = Some(json!(Self::in_session(view, scope, None, Dialect::Tbmq)));
+        Self { subscription, ..Self::new(view, scope) }
     }
 }
 
@@ -171,7 +176,7 @@ enum SubscriptionReply {
     responses((status = 200, body = SubscriptionReply), (status = 400, body = ErrorBody)))]
 async fn groups_or_subscriptions(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     Extension(dialect): Extension<Dialect>,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(client): QueryParams<ClientIdParams>,
@@ -179,11 +184,12 @@ async fn groups_or_subscriptions(
 ) -> Result<Json<SubscriptionReply>, ApiError> {
     Ok(Json(match client.client_id {
         Some(client_id) => {
-            let views = api.sessions.views().subscriptions(&client_id);
-            let bodies = views.iter().map(|view| SubscriptionBody::of_client(view, dialect));
+            let views = api.sessions.views().subscriptions(&scope.client_id(&client_id));
+            let bodies =
+                views.iter().map(|view| SubscriptionBody::of_client(view, &scope, dialect));
             SubscriptionReply::OfClient(bodies.collect())
         }
-        None => SubscriptionReply::Page(shares::groups(api, paging, filters).await?),
+        None => SubscriptionReply::Page(shares::groups(api, &scope, paging, filters).await?),
     }))
 }
 
@@ -200,7 +206,7 @@ fn by_option((.., options): &Entry, value: fn(SubscriptionOptions) -> u64) -> So
     responses((status = 200, body = PageData<SubscriptionBody>), (status = 400, body = ErrorBody)))]
 async fn subscriptions(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<SubscriptionFilters>,
 ) -> Result<Json<PageData<SubscriptionBody>>, ApiError> {
@@ -223,13 +229,15 @@ async fn subscriptions(
     let needs_options = !sorts_by_text || !filters.ignore_options();
     let by_client = TextSearch::new(filters.client_id.as_deref());
     let by_filter = TextSearch::new(filters.topic_filter.as_deref());
-    let page = blocking(api, move |api| {
+    let page = scope.blocking(api, move |api, scope| {
         let views = api.sessions.views();
         views.each_subscription(&mut |client_id, filter| {
-            let texts = [client_id.as_str(), filter.as_str()];
+            let Some(own_id) = scope.own_client_id(client_id.as_str()) else { return };
+            let own_filter = scope.shown_filter(&filter);
+            let texts = [own_id, own_filter.as_str()];
             if pager.matches_search(&texts)
-                && by_client.matches(&[client_id.as_str()])
-                && by_filter.matches(&[filter.as_str()])
+                && by_client.matches(&[own_id])
+                && by_filter.matches(&[own_filter.as_str()])
             {
                 let view = needs_options.then(|| views.subscription(&client_id, &filter));
                 let options = view.flatten().map(|view| view.options);
@@ -239,7 +247,9 @@ async fn subscriptions(
             }
         });
         pager.finish().filter_map(|(client_id, filter, _)| {
-            views.subscription(&client_id, &filter).as_ref().map(SubscriptionBody::in_list)
+            views
+                .subscription(&client_id, &filter)
+                .map(|view| SubscriptionBody::in_list(&view, scope))
         })
     });
     Ok(Json(page.await?))

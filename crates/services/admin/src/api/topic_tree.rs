@@ -7,17 +7,22 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sluice_history::browse::{self, Coverage, LastMessage, Level};
 use sluice_mqtt::check_topic_name;
-use sluice_storage::HistoryError;
+use sluice_payloads::Payloads;
+use sluice_storage::{HistoryError, MessageRef};
 use sluice_telemetry::clock;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{HistoryViewer, QueryParams};
+use super::access::{HistoryViewer, QueryParams, Scoped};
 use super::browsing::{
     CoverageBody, PastPayload, TopicHints, between_one_and, history_error, scan_time,
 };
-use super::state::{Api, blocking};
+use super::decoding::DecodedPayload;
+use super::retained_pages::retained_page;
+use super::scope::Scope;
+use super::state::Api;
+use super::topics::own_subscribers;
 use crate::http::error::{ApiError, ErrorBody};
 
 const DEFAULT_LIMIT: usize = 50;
@@ -91,12 +96,17 @@ struct TreeValue {
     #[serde(flatten)]
     #[schema(value_type = PastPayload)]
     payload: Option<PastPayload>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedPayload>,
+    #[serde(skip)]
+    whole: Option<MessageRef>,
 }
 
 impl TreeValue {
     fn new(last: &LastMessage, with_payload: bool) -> Self {
         let payload = with_payload.then(|| PastPayload::new(&last.preview, last.payload_bytes));
-        Self { time: last.time_ms, payload_size: last.payload_bytes, payload }
+        let whole = last.whole.clone().filter(|_| with_payload);
+        Self { time: last.time_ms, payload_size: last.payload_bytes, payload, decoded: None, whole }
     }
 }
 
@@ -106,7 +116,7 @@ impl TreeValue {
     responses((status = 200, body = TreeLevel), (status = 400, body = ErrorBody)))]
 async fn topic_tree(
     State(api): State<Arc<Api>>,
-    viewer: HistoryViewer,
+    Scoped(viewer, scope): Scoped<HistoryViewer>,
     QueryParams(params): QueryParams<TreeParams>,
 ) -> Result<Json<TreeLevel>, ApiError> {
     let (parent, start) = (params.parent.as_deref(), params.start.as_deref().unwrap_or_default());
@@ -121,21 +131,39 @@ async fn topic_tree(
     let time_limit = scan_time(params.scan_seconds)?;
     let empty = || Level::new(parent, start, limit, clock::wall_ms()).search(search);
     api.sessions.retained().wait_until_visible().await;
-    let scanned = browse::add_history(empty()?, &*api.message_history, time_limit).await;
+    let _turn = scope.scan_turn().await;
+    let scanned = browse::add_history(empty()?, &*api.message_history, &scope, time_limit).await;
     let (mut level, coverage) = match scanned {
         Ok((level, coverage)) => (level, Some(coverage)),
         Err(HistoryError::Off) => (empty()?, None),
         Err(error) => return Err(history_error(error)),
     };
-    let body = blocking(api, move |api| {
-        browse::add_retained(&mut level, &|from| api.sessions.retained().page(None, Some(from)));
-        describe(api, &viewer, &level, coverage)
+    let body = scope.blocking(Arc::clone(&api), move |api, scope| {
+        browse::add_retained(&mut level, &|from| {
+            let (messages, next) = retained_page(api, scope, None, Some(from));
+            (messages.iter().map(|message| scope.shown_message(message)).collect(), next)
+        });
+        describe(api, scope, &viewer, &level, coverage)
     });
-    Ok(Json(body.await?))
+    let mut body = body.await?;
+    decode(&mut body, &api.payloads, &scope).await;
+    Ok(Json(body))
+}
+
+async fn decode(level: &mut TreeLevel, payloads: &Arc<Payloads>, scope: &Scope) {
+    let (messages, values): (Vec<_>, Vec<_>) = level
+        .data
+        .iter_mut()
+        .flat_map(|branch| branch.last.iter_mut().chain(&mut branch.retained))
+        .filter_map(|value| Some((scope.global_message(&value.whole.take()?), value)))
+        .unzip();
+    let decoded = DecodedPayload::of_each(payloads, &messages, 0).await;
+    values.into_iter().zip(decoded).for_each(|(value, decoded)| value.decoded = decoded);
 }
 
 fn describe(
     api: &Api,
+    scope: &Scope,
     viewer: &HistoryViewer,
     level: &Level,
     coverage: Option<Coverage>,
@@ -152,7 +180,7 @@ fn describe(
             messages_per_second: coverage.map(|coverage| level.rate(branch, coverage.since_ms)),
             publishers,
             recent_publishers: recent.iter().map(ToString::to_string).collect(),
-            subscribers: api.sessions.views().subscribers(&topic, 0).0,
+            subscribers: own_subscribers(api, scope, &topic, 0).0,
             last: branch.last().map(|last| TreeValue::new(last, with_payloads)),
             // All roles can read retained messages.
             retained: branch.retained().map(|retained| TreeValue::new(retained, true)),
@@ -162,7 +190,7 @@ fn describe(
     let (next, coverage) = (level.next().map(str::to_owned), coverage.map(CoverageBody::from));
     let data: Vec<TreeBranch> = branches.collect();
     let topics: Vec<&str> = data.iter().map(|branch| branch.topic.as_str()).collect();
-    let hints = TopicHints::new(api, Some(&level.filter()), data.is_empty())
+    let hints = TopicHints::new(api, scope, Some(&level.filter()), data.is_empty())
         .with_subscribers_of(api, &topics);
     TreeLevel { data, next, coverage, hints }
 }

@@ -11,10 +11,11 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{QueryParams, Viewer};
+use super::access::QueryParams;
 use super::browsing::TopicHints;
 use super::clients::subscription_times;
-use super::state::{Api, blocking};
+use super::scope::Scope;
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 /// The default and the maximum of the parameter `limit`.
@@ -67,7 +68,7 @@ struct SubscriberBody {
     responses((status = 200, body = SubscribersBody), (status = 400, body = ErrorBody)))]
 async fn subscribers(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(query): QueryParams<TopicParams>,
 ) -> Result<Json<SubscribersBody>, ApiError> {
     if let Err(error) = check_topic_name(&query.topic) {
@@ -75,19 +76,19 @@ async fn subscribers(
     }
     let limit = query.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, MAX_LIMIT);
     let topic = query.topic.clone();
-    let found = blocking(Arc::clone(&api), move |api| {
-        let (total, mut views) = api.sessions.views().subscribers(&topic, limit);
+    let found = scope.blocking(Arc::clone(&api), move |api, scope| {
+        let (total, mut views) = own_subscribers(api, scope, &topic, limit);
         views.sort_by(|a, b| natural_order(a.client_id.as_str(), b.client_id.as_str()));
         (total, subscription_times(api, &views), views)
     });
     let (total, times, views) = found.await?;
-    let hints = TopicHints::new(&api, Some(&query.topic), total == 0)
+    let hints = TopicHints::new(&api, &scope, Some(&query.topic), total == 0)
         .with_subscribers_of(&api, &[query.topic.as_str()]);
     let client_ids = views.iter().map(|view| view.client_id.to_string()).collect();
-    let allowed = api.sessions.inspector().may_receive(query.topic, client_ids).await;
+    let allowed = api.sessions.inspector().may_receive(scope.topic(&query.topic), client_ids).await;
     let body = |((view, allowed), subscribed_at): ((SubscriptionView, _), _)| SubscriberBody {
-        client_id: view.client_id.to_string(),
-        topic_filter: view.filter.to_string(),
+        client_id: scope.shown_client(&view.client_id).to_string(),
+        topic_filter: scope.shown_filter(&view.filter).to_string(),
         qos: view.options.qos.bits(),
         shared: view.filter.is_shared(),
         connected: view.connected,
@@ -96,4 +97,19 @@ async fn subscribers(
     };
     let data = views.into_iter().zip(allowed).zip(times).map(body).collect();
     Ok(Json(SubscribersBody { total, data, hints }))
+}
+
+/// The number of subscriptions in the scope that match an own topic, and up to `limit` of them.
+pub(super) fn own_subscribers(
+    api: &Api,
+    scope: &Scope,
+    topic: &str,
+    limit: usize,
+) -> (usize, Vec<SubscriptionView>) {
+    if scope.is_whole() {
+        return api.sessions.views().subscribers(topic, limit);
+    }
+    let (_, mut views) = api.sessions.views().subscribers(&scope.topic(topic), usize::MAX);
+    views.retain(|view| scope.own_client_id(view.client_id.as_str()).is_some());
+    (views.len(), views.into_iter().take(limit).collect())
 }

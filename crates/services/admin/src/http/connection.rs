@@ -88,9 +88,9 @@ impl Connections {
     /// Adds a connection. If its address is at the limit, another connection from that address is
     /// evicted. Otherwise, if the node is at its limit, one from [`busiest_source`] is evicted.
     ///
-    /// Idle connections are evicted first, then those with an anonymous request, then a viewer's,
-    /// and then an administrator's. Among equals, the oldest [`ActivityState::since`] goes first. A
-    /// connection that has sent only part of a request counts as idle.
+    /// Idle connections are evicted first, and then the others in the order of [`Requester`]. Among
+    /// equals, the oldest [`ActivityState::since`] goes first. A connection that has sent only part
+    /// of a request counts as idle.
     ///
     /// The returned receiver resolves if the new connection is later evicted.
     fn add(connections: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
@@ -167,6 +167,8 @@ struct ActivityState {
 enum Requester {
     /// There is no request, or it has no valid token.
     Anonymous,
+    /// A tenant's account or key, in any role.
+    Tenant,
     Viewer,
     Administrator,
 }
@@ -235,10 +237,11 @@ impl ConnectionInfo {
 
     /// Marks the current request as authenticated. Until the request ends, a connection from
     /// another address can evict this one only if all connections are marked in this way.
-    pub(crate) fn mark_authenticated(&self, role: Role) {
+    pub(crate) fn mark_authenticated(&self, role: Role, has_tenant: bool) {
         let mut state = self.activity.0.lock();
         if state.requests > 0 {
             state.requester = match role {
+                Role::Viewer | Role::Administrator if has_tenant => Requester::Tenant,
                 Role::Viewer => Requester::Viewer,
                 Role::Administrator => Requester::Administrator,
             };
@@ -426,7 +429,7 @@ mod tests {
             // A long download. The flood also comes from its address.
             let mut download = Client::connect(&connections, 1).await;
             let request = download.info.start_request();
-            download.info.mark_authenticated(Role::Viewer);
+            download.info.mark_authenticated(Role::Viewer, false);
             let _earlier = flood(&connections, addresses, 2 * LIMIT).await;
             assert!(download.is_open(), "{addresses} addresses");
             drop(request);

@@ -91,7 +91,9 @@ impl From<ManageError> for ApiError {
 impl From<LoginError> for ApiError {
     fn from(error: LoginError) -> Self {
         let (status, retry_after_s) = match error {
-            LoginError::WrongPassword => (StatusCode::UNAUTHORIZED, None),
+            LoginError::WrongPassword | LoginError::InactiveTenant => {
+                (StatusCode::UNAUTHORIZED, None)
+            }
             LoginError::TooManyLogins => (StatusCode::TOO_MANY_REQUESTS, Some(LOGIN_RETRY_AFTER_S)),
             LoginError::Other(error) => return error.into(),
         };

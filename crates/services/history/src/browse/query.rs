@@ -1,9 +1,14 @@
 //! Which past messages are wanted.
 
+use std::sync::Arc;
+
 use regex::bytes::{Regex, RegexBuilder};
 use sluice_mqtt::TopicFilter;
-use sluice_storage::{Batch, Cursor, History, HistoryError, MessageView, Seek};
+use sluice_payloads::{Decoded, Payloads};
+use sluice_storage::{Batch, Cursor, History, HistoryError, MessageView, PastMessage, Seek};
 use sluice_telemetry::clock;
+
+use crate::view::View;
 
 const MAX_TEXT_CHARS: usize = 256;
 /// The log is only roughly ordered by time, so a scan includes this much after its period.
@@ -28,17 +33,25 @@ pub(super) fn containing(text: &str) -> Result<Regex, InvalidQuery> {
     pattern.map_err(|_| InvalidQuery::Text)
 }
 
-/// The default selects all messages, including those whose topic begins with `$`.
-#[derive(Clone, Debug, Default)]
+/// Names in a query and in its results are those of its view.
+#[derive(Clone)]
 pub struct Query {
+    pub(super) view: View,
     filter: Option<String>,
     publishers: Vec<String>,
-    text: Option<Regex>,
+    pub(super) text: Option<Regex>,
+    payloads: Option<Arc<Payloads>>,
     from_ms: Option<u64>,
     to_ms: Option<u64>,
 }
 
 impl Query {
+    /// Selects all messages of the view, including those whose topic begins with `$`.
+    pub fn new(view: &View) -> Self {
+        let (filter, publishers, text, from_ms, to_ms) = Default::default();
+        Self { view: view.clone(), filter, publishers, text, payloads: None, from_ms, to_ms }
+    }
+
     pub fn filter(self, filter: Option<&str>) -> Result<Self, InvalidQuery> {
         match filter.map(TopicFilter::new) {
             Some(Err(error)) => Err(InvalidQuery::Filter(error.to_string())),
@@ -50,8 +63,8 @@ impl Query {
     }
 
     /// The topic `parent` and all topics below it.
-    pub(super) fn branch(parent: Option<&str>) -> Self {
-        Self { filter: parent.map(|parent| format!("{parent}/#")), ..Self::default() }
+    pub(super) fn branch(view: &View, parent: Option<&str>) -> Self {
+        Self { filter: parent.map(|parent| format!("{parent}/#")), ..Self::new(view) }
     }
 
     /// The client IDs of the wanted publishers. Without any, all are wanted.
@@ -64,6 +77,11 @@ impl Query {
         Ok(Self { text: text.map(containing).transpose()?, ..self })
     }
 
+    /// The results include the JSON of payloads that have a schema, and the text can be in there.
+    pub fn decoding(self, payloads: &Arc<Payloads>) -> Self {
+        Self { payloads: Some(Arc::clone(payloads)), ..self }
+    }
+
     /// Both ends are included.
     pub fn period(self, from_ms: Option<u64>, to_ms: Option<u64>) -> Result<Self, InvalidQuery> {
         if to_ms.is_some() && to_ms < from_ms {
@@ -72,13 +90,28 @@ impl Query {
         Ok(Self { from_ms, to_ms, ..self })
     }
 
-    pub(super) fn matches(&self, batch: &Batch, message: &MessageView<'_>) -> bool {
+    /// See [`Payloads::decode_some`].
+    pub(super) async fn decode_some(&self, messages: &[PastMessage]) -> Vec<Option<Decoded>> {
+        match &self.payloads {
+            Some(payloads) => payloads.decode_some(messages).await,
+            None => vec![None; messages.len()],
+        }
+    }
+
+    pub(super) fn has_text(&self, payload: &[u8]) -> bool {
+        self.text.as_ref().is_none_or(|text| text.is_match(payload))
+    }
+
+    /// `None` if the message is not in the view. A payload with a schema matches any text here.
+    pub(super) fn matches(&self, batch: &Batch, message: &MessageView<'_>) -> Option<bool> {
         let period = self.from_ms.unwrap_or(0)..=self.to_ms.unwrap_or(u64::MAX);
-        let publisher = batch.publisher().client_id.as_str();
-        period.contains(&batch.received_at_ms())
+        let (publisher, topic) = self.view.own_names(batch, message.topic)?;
+        let is_match = period.contains(&batch.received_at_ms())
             && (self.publishers.is_empty() || self.publishers.iter().any(|id| id == publisher))
-            && self.filter.as_ref().is_none_or(|filter| sluice_mqtt::matches(filter, message.topic))
-            && self.text.as_ref().is_none_or(|text| text.is_match(message.payload))
+            && self.filter.as_ref().is_none_or(|filter| sluice_mqtt::matches(filter, topic))
+            && (self.has_text(message.payload)
+                || self.payloads.as_ref().is_some_and(|it| it.has_schema(message)));
+        Some(is_match)
     }
 
     /// The start and the end of the part of the log that can contain the messages.
@@ -88,7 +121,9 @@ impl Query {
     ) -> Result<(Cursor, Cursor), HistoryError> {
         let end_ms = self.to_ms.map(|to_ms| to_ms.saturating_add(DISORDER_MS));
         let end = end_ms.filter(|end_ms| *end_ms < clock::wall_ms()).map_or(Seek::End, Seek::Time);
-        let start = history.seek(self.from_ms.map_or(Seek::Oldest, Seek::Time)).await?;
+        let since_ms = self.view.since_ms().min(self.to_ms.unwrap_or(u64::MAX));
+        let from_ms = self.from_ms.max((since_ms > 0).then_some(since_ms));
+        let start = history.seek(from_ms.map_or(Seek::Oldest, Seek::Time)).await?;
         Ok((start, history.seek(end).await?))
     }
 }

@@ -4,13 +4,15 @@
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use sluice_storage::{Cursor, History, HistoryError, InvalidId, PastMessage, Step};
+use sluice_payloads::Decoded;
+use sluice_storage::{Cursor, History, HistoryError, InvalidId, PastMessage, Selector, Step};
 use tokio::time::Instant;
 
 use super::query::Query;
-use super::scan::{SCANS, selector};
+use super::scan::SCANS;
 
 /// After this time, a page is returned even if it is empty, so that the caller sees progress.
 const PAGE_TIME: Duration = Duration::from_millis(500);
@@ -59,8 +61,8 @@ impl FromStr for SearchCursor {
 
 #[derive(Debug, Default)]
 pub struct Page {
-    pub messages: Vec<PastMessage>,
-    /// How many messages were examined for this page.
+    pub messages: Vec<(PastMessage, Option<Decoded>)>,
+    /// How many messages of the view were examined for this page.
     pub scanned: u64,
     /// `None`: the search is complete.
     pub next: Option<SearchCursor>,
@@ -73,18 +75,38 @@ impl Page {
     }
 
     /// Takes the messages that fit, and moves `cursor` past them. Returns whether more can follow.
-    fn take(&mut self, step: Step, cursor: &mut SearchCursor, order: Order, limit: usize) -> bool {
+    async fn take(
+        &mut self,
+        step: Step,
+        cursor: &mut SearchCursor,
+        query: &Query,
+        order: Order,
+        limit: usize,
+        deadline: Instant,
+    ) -> bool {
         self.scanned += step.scanned;
-        for PastMessage { id, message } in step.messages {
-            if self.is_full(limit) {
+        let mut round = Vec::new().into_iter();
+        for (index, PastMessage { id, message }) in step.messages.iter().enumerate() {
+            let needs_round = round.len() == 0;
+            if self.is_full(limit) || (needs_round && index > 0 && Instant::now() >= deadline) {
                 return true;
             }
-            match order {
-                Order::NewestFirst => cursor.end.move_before(id),
-                Order::OldestFirst => cursor.start.move_after(id),
+            if needs_round {
+                let rest = &step.messages[index..];
+                let wanted = if query.text.is_some() { rest.len() } else { limit };
+                round = query.decode_some(&rest[..wanted.min(rest.len())]).await.into_iter();
             }
-            self.bytes += message.view().bytes();
-            self.messages.push(PastMessage { id, message: message.detached() });
+            match order {
+                Order::NewestFirst => cursor.end.move_before(*id),
+                Order::OldestFirst => cursor.start.move_after(*id),
+            }
+            let decoded = round.next().flatten();
+            let json = decoded.as_ref().and_then(|it| it.json.as_deref().ok()).unwrap_or_default();
+            if query.has_text(message.view().payload) || query.has_text(json.as_bytes()) {
+                self.bytes += message.view().bytes() + json.len();
+                let message = query.view.shown_message(message).detached();
+                self.messages.push((PastMessage { id: *id, message }, decoded));
+            }
         }
         match order {
             Order::NewestFirst => cursor.end = step.next,
@@ -110,7 +132,8 @@ pub async fn search(
             SearchCursor { total: end.distance_from(&start), start, end }
         }
     };
-    let select = selector(query.clone(), Arc::default());
+    let outside = Arc::new(AtomicU64::new(0));
+    let select = selector(query.clone(), Arc::clone(&outside));
     let deadline = Instant::now() + PAGE_TIME;
     let mut page = Page::default();
     loop {
@@ -118,12 +141,23 @@ pub async fn search(
             Order::NewestFirst => history.read_back(&cursor.end, Some(&cursor.start), &select),
             Order::OldestFirst => history.read(&cursor.start, Some(&cursor.end), &select),
         };
-        let step = step.await?;
-        if !page.take(step, &mut cursor, order, limit) {
+        let mut step = step.await?;
+        step.scanned = step.scanned.saturating_sub(outside.swap(0, Ordering::Relaxed));
+        if !page.take(step, &mut cursor, query, order, limit, deadline).await {
             return Ok(page);
         }
         if page.is_full(limit) || Instant::now() >= deadline {
             return Ok(Page { next: Some(cursor), ..page });
         }
     }
+}
+
+/// Also counts the messages outside the view.
+fn selector(query: Query, outside: Arc<AtomicU64>) -> Selector {
+    Arc::new(move |batch, message| {
+        query.matches(batch, message).unwrap_or_else(|| {
+            outside.fetch_add(1, Ordering::Relaxed);
+            false
+        })
+    })
 }

@@ -8,13 +8,22 @@ use sluice_topic_index::RetainedCursor;
 use super::level::Level;
 use super::query::Query;
 use super::scan::{Coverage, summarize};
+use crate::view::View;
 
 pub async fn add_history(
     level: Level,
     history: &dyn History,
+    view: &View,
     time_limit: Duration,
 ) -> Result<(Level, Coverage), HistoryError> {
-    summarize(history, Query::branch(level.parent()), time_limit, level, Level::add_past).await
+    summarize(
+        history,
+        Query::branch(view, level.parent()),
+        time_limit,
+        level,
+        |level, message, _| level.add_past(message),
+    )
+    .await
 }
 
 /// `page` lists all retained messages from a cursor on. They are sorted by code point, so any name

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use sluice_events::history::{ClientEvent, ClientEventKind};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{TopicFilter, matches};
 use sluice_routing::SessionRoute;
 use sluice_storage::facts::{Gap, RowHistory};
@@ -19,6 +20,7 @@ use super::tables::{Session, Subscription, may_replay};
 
 /// What is known about one client.
 pub(super) struct Client<'a> {
+    pub(super) mount: &'a Mount,
     pub(super) subscriptions: Vec<&'a Subscription>,
     pub(super) gap: Option<Gap>,
     pub(super) session: &'a Session,
@@ -79,6 +81,7 @@ impl Client<'_> {
     }
 
     fn cause(&self, topic: &str) -> Cause {
+        let Some(own_topic) = self.mount.own_topic(topic) else { return Cause::OutsideTenant };
         if let Some(gap) = self.gap {
             return Cause::Unknown(gap);
         }
@@ -112,7 +115,10 @@ impl Client<'_> {
             let known = self.subscriptions.iter().filter(|it| it.row.then.is_ok());
             known.filter(|it| !it.was_absent(self.session)).map(|it| &it.filter)
         };
-        let near = present().filter_map(|it| Some((it, NearMiss::between(it.plain(), topic)?)));
+        // With the tenant's prefix, all filters would resemble the topic.
+        let miss =
+            |it: &TopicFilter| NearMiss::between(self.mount.own_topic(it.plain())?, own_topic);
+        let near = present().filter_map(|it| Some((it, miss(it)?)));
         match near.min_by_key(|(_, miss)| *miss) {
             Some((filter, miss)) => Cause::NearMiss(filter.clone(), miss),
             None if matches!(self.session.then, Ok(None)) && present().next().is_none() => {

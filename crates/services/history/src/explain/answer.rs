@@ -132,6 +132,8 @@ pub enum Cause {
     /// the timeline, and begins with "moved" or "not moved".
     RuleChange(Box<str>),
     NearMiss(TopicFilter, NearMiss),
+    /// The client belongs to a tenant, and the topic does not belong to that one.
+    OutsideTenant,
     NoMatch,
     NoSession,
     Unknown(Gap),

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use sluice_events::history::{ClientEvent, History as Timeline};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, TopicFilter, matches};
 use sluice_routing::{DecodeSession, SubscriptionRow};
 use sluice_storage::facts::{CopyKey, Facts, Gap, GroupFate, Inquiry, QueueFate, Routed, Rows};
@@ -21,13 +22,16 @@ use super::moments::{Moment, Moments};
 use super::retained;
 use super::search::count_twins;
 use super::tables::{Sessions, Subscriptions, may_replay};
+use crate::view::View;
 
 /// Most copies are settled within this time, so later pages are read only if necessary.
 const SETTLING_MS: u64 = 30_000;
 /// How many of a client's events are searched for reasons, up to the last message and after it.
 const EVENTS: usize = 5000;
 
+#[derive(Clone)]
 pub(super) struct Sources {
+    pub(super) view: View,
     pub(super) history: Arc<dyn History>,
     pub(super) facts: Arc<dyn Facts>,
     pub(super) timeline: Arc<Timeline>,
@@ -56,6 +60,7 @@ impl<'a> Scope<'a> {
         inquiry: &dyn Inquiry,
         messages: &Arc<[PastMessage]>,
         moments: &[Moment],
+        view: &View,
     ) -> Result<Moments<Subscriptions>, HistoryError> {
         if let Self::All(client) = self {
             let topics =
@@ -63,9 +68,9 @@ impl<'a> Scope<'a> {
             let is_wanted = move |filter: &TopicFilter| {
                 topics.iter().any(|it| matches(filter.plain(), it) || may_replay(filter, it))
             };
-            return Subscriptions::read(inquiry, moments, client, is_wanted).await;
+            return Subscriptions::read(inquiry, moments, view, client, is_wanted).await;
         }
-        let own = Subscriptions::read(inquiry, moments, self.client(), |_| false).await?;
+        let own = Subscriptions::read(inquiry, moments, view, self.client(), |_| false).await?;
         let groups: BTreeSet<_> = own
             .keys()
             .filter_map(|key| Some(SubscriptionRow::parse_key(key).ok()?.1))
@@ -75,7 +80,8 @@ impl<'a> Scope<'a> {
             return Ok(own);
         }
         // A client can get the messages that a group has kept for its earlier members.
-        Subscriptions::read(inquiry, moments, self.client(), move |it| groups.contains(it)).await
+        Subscriptions::read(inquiry, moments, view, self.client(), move |it| groups.contains(it))
+            .await
     }
 }
 
@@ -118,7 +124,8 @@ impl<'a> Cases<'a> {
     ) -> Result<Self, HistoryError> {
         let inquiry = sources.facts.inquire(Arc::clone(messages)).await?;
         let moments = Vec::from_iter((0..messages.len()).map(|index| inquiry.matched_at(index)));
-        let mut subscriptions = scope.subscriptions(&*inquiry, messages, &moments).await?;
+        let mut subscriptions =
+            scope.subscriptions(&*inquiry, messages, &moments, &sources.view).await?;
         let (mut subscribers, mut groups) = (BTreeSet::new(), BTreeSet::new());
         for (index, past) in messages.iter().enumerate() {
             consume_budget().await;
@@ -139,8 +146,15 @@ impl<'a> Cases<'a> {
         }
         let mut others = BTreeSet::from_iter(scope.client().cloned());
         others.extend(fates.iter().flat_map(members).map(|(member, _)| member.clone()));
-        let sessions =
-            Sessions::read(&*inquiry, &moments, sources.decode, &subscribers, &others).await?;
+        let sessions = Sessions::read(
+            &*inquiry,
+            &moments,
+            &sources.view,
+            sources.decode,
+            &subscribers,
+            &others,
+        )
+        .await?;
         let twins = HashMap::new();
         Ok(Self {
             sources,
@@ -263,7 +277,7 @@ impl<'a> Cases<'a> {
         client_id: &ClientId,
         explanations: &mut [Explanation],
     ) -> Result<(), HistoryError> {
-        let events = self.events(client_id);
+        let (events, mount) = (self.events(client_id), &Mount::of_client(client_id.as_str()));
         for (index, Explanation { recipients, gap, absence, .. }) in
             explanations.iter_mut().enumerate()
         {
@@ -272,6 +286,7 @@ impl<'a> Cases<'a> {
             let all = self.subscriptions.at(moment)?.all.iter();
             let own = Vec::from_iter(all.filter(|it| it.client_id == *client_id));
             let client = Client {
+                mount,
                 gap: gap.or((own.len() >= Rows::MAX).then_some(Gap::Overflow)),
                 subscriptions: own,
                 session: self.sessions.at(moment)?.of(client_id),
@@ -291,7 +306,9 @@ impl<'a> Cases<'a> {
         let last_ms = times.max().unwrap_or(0) + SETTLING_MS;
         let events = [true, false].into_iter().flat_map(|is_later| {
             self.sources.timeline.clients.find(None, EVENTS, |event| {
-                is_later == (event.time > last_ms) && event.is_about(client_id.as_str())
+                is_later == (event.time > last_ms)
+                    && event.is_about(client_id.as_str())
+                    && self.sources.view.has_event(event)
             })
         });
         events.map(|(_, event)| event).collect()
@@ -343,7 +360,8 @@ impl<'a> Cases<'a> {
 }
 
 fn replays(subscriptions: &Subscriptions, sessions: &Sessions, topic: &str) -> Vec<Recipient> {
-    let replays = subscriptions.all.iter().filter(|it| may_replay(&it.filter, topic));
+    let replays =
+        subscriptions.all.iter().filter(|it| may_replay(&it.filter, topic) && it.can_see(topic));
     let present = replays.filter(|it| !it.was_absent(sessions.of(&it.client_id)));
     Vec::from_iter(present.map(|it| Recipient {
         client_id: it.client_id.clone(),

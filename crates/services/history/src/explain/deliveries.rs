@@ -72,6 +72,7 @@ impl Finding {
                 Cause::Replay(_) | Cause::Retained | Cause::Imported | Cause::Unknown(_) => {
                     Status::Unknown
                 }
+                Cause::OutsideTenant => Status::Skipped,
                 Cause::Ended(..)
                 | Cause::Denied { .. }
                 | Cause::Rewritten { .. }

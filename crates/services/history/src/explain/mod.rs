@@ -10,6 +10,7 @@
 //! | `near_miss` | why a filter almost matches a topic |
 //! | `away` | why a client had no connection |
 //! | `answer` | the result |
+//! | `own_names` | the result in a tenant's names |
 //! | `moments` | a table at the time of each of many messages |
 //! | `tables` | sessions and subscriptions around the time of the message |
 //! | `records` | what the journals say about the message, and where they have holes |
@@ -36,6 +37,7 @@ mod journals;
 mod missing;
 mod moments;
 mod near_miss;
+mod own_names;
 mod period;
 mod records;
 mod retained;

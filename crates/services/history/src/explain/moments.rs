@@ -5,6 +5,9 @@ use std::sync::Arc;
 use sluice_storage::facts::{Gap, Inquiry, RowHistory, RowSelector, RowSpan, RowState, Rows};
 use sluice_storage::{HistoryError, LogOffset, StorageError, Table};
 
+use super::away::SAME_MOMENT_MS;
+use crate::view::View;
+
 /// See [`Inquiry::matched_at`].
 pub(super) type Moment = Result<LogOffset, Gap>;
 /// Gets the rows of one moment, or none and the reason.
@@ -23,15 +26,19 @@ impl<T> Moments<T> {
     pub(super) async fn read(
         inquiry: &dyn Inquiry,
         moments: &[Moment],
+        view: &View,
         table: Table,
         select: RowSelector,
         decode: Decode<T>,
     ) -> Result<Self, HistoryError> {
         let ends = moments.iter().flatten().min().zip(moments.iter().flatten().max());
-        let rows = match ends {
+        let mut rows = match ends {
             Some((first, last)) => inquiry.rows(table, RowSpan::new(*first, *last), select).await?,
             None => Rows::default(),
         };
+        if !view.is_whole() {
+            rows.rows.retain_mut(|row| forget_before(row, view.since_ms()));
+        }
         let changes = rows.rows.iter().flat_map(|row| &row.after).map(|it| it.position.offset);
         let mut changes = Vec::from_iter(changes);
         changes.sort_unstable();
@@ -56,6 +63,17 @@ impl<T> Moments<T> {
         };
         Ok(&self.last.insert((changes, table)).1)
     }
+}
+
+/// Removes the changes of an earlier tenant with the same name. They end with a deletion, whose
+/// time is not exact. Returns whether anything is left.
+fn forget_before(row: &mut RowHistory, since_ms: u64) -> bool {
+    let is_early = |ms| ms < since_ms + SAME_MOMENT_MS;
+    let early = row.before.iter().take_while(|it| it.time_ms.is_none_or(is_early)).count();
+    if let Some(deletion) = row.before[..early].iter().rposition(|it| it.value.is_none()) {
+        row.before.drain(..=deletion);
+    }
+    !(row.before.is_empty() && row.after.is_empty() && matches!(row.then, RowState::Absent))
 }
 
 /// What the engine returns for a span of only this offset.

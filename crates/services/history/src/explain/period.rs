@@ -9,6 +9,7 @@ use sluice_storage::{Cursor, History, HistoryError, PastMessage, Seek, Selector}
 use tokio::time::Instant;
 
 use super::search::{Wanted, after};
+use crate::view::View;
 
 const PART_BYTES: usize = 32 << 20;
 /// An estimate of the memory for the facts about one message.
@@ -39,7 +40,11 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    pub(super) async fn open(history: &dyn History, period: Period) -> Result<Self, HistoryError> {
+    pub(super) async fn open(
+        history: &dyn History,
+        view: View,
+        period: Period,
+    ) -> Result<Self, HistoryError> {
         let Period { times, wanted } = period;
         let start = history.seek(Seek::Time(*times.start())).await?;
         let cursor = (!wanted.is_empty()).then_some(history.seek(after(*times.end())).await?);
@@ -47,7 +52,7 @@ impl Parts {
         let oldest_ms = Arc::clone(&reached_ms);
         let select: Selector = Arc::new(move |batch, message| {
             oldest_ms.fetch_min(batch.received_at_ms(), Ordering::Relaxed);
-            wanted.iter().any(|it| it.selects(batch, message))
+            wanted.iter().any(|it| it.selects(&view, batch, message))
         });
         Ok(Self { start, cursor, rest: Vec::new().into_iter(), select, reached_ms })
     }

@@ -17,6 +17,7 @@ use sluice_telemetry::clock;
 use super::away::Away;
 use super::journals::key_of;
 use super::near_miss::NearMiss;
+use crate::view::View;
 
 /// How far a message may be from its place in the order of time, and a note from its page.
 const DISORDER_MS: u64 = 10_000;
@@ -41,7 +42,7 @@ pub struct Wanted {
 
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The newest message that fits.
+    /// The newest message that fits. Only this field has global names.
     pub message: Option<PastMessage>,
     /// Newest first.
     pub refusals: Vec<Refusal>,
@@ -61,12 +62,13 @@ impl Wanted {
     }
 
     /// A Will or a delayed message got its topic at an earlier time, which the log does not have.
-    pub(super) fn selects(&self, batch: &Batch, message: &MessageView<'_>) -> bool {
+    pub(super) fn selects(&self, view: &View, batch: &Batch, message: &MessageView<'_>) -> bool {
+        let Some((publisher, topic)) = view.own_names(batch, message.topic) else { return false };
         let (from, time_ms) = (batch.publisher(), batch.received_at_ms());
         // A message from the REST API looks the same.
         let was_delayed = from.epoch == Epoch::NONE && !is_integration(from.client_id.as_str());
         let since_ms = if was_delayed || message.kind == MessageKind::Will { 0 } else { time_ms };
-        self.fits_since(from.client_id.as_str(), message.topic, since_ms, time_ms)
+        self.fits_since(publisher, topic, since_ms, time_ms)
     }
 
     /// Tries all rules that were in force from `since_ms` to `time_ms`.
@@ -86,8 +88,9 @@ impl Wanted {
         &self,
         history: &dyn History,
         facts: &dyn Facts,
+        view: View,
     ) -> Result<Found, HistoryError> {
-        let message = self.newest(history).await?;
+        let message = self.newest(history, view.clone()).await?;
         let received_ms = message.as_ref().map_or(0, |it| it.message.batch().received_at_ms());
         let since_ms = received_ms.saturating_sub(RECENT_REFUSALS_MS).max(*self.period.start());
         let found = Arc::new(Mutex::new(Found { message, ..Found::default() }));
@@ -96,17 +99,25 @@ impl Wanted {
             let Ok(page) = JournalPage::decode(bytes) else { return };
             let mut found = shared.lock();
             found.omits_refusals |= page.omits_refusals;
-            let fits = |client_id: &str, topic: &str, time_ms| {
-                wanted.fits(client_id, topic, time_ms) && !policy.excludes(topic)
+            // Returns the own names of a note that fits.
+            let fit = |client_id: &str, topic: &str, time_ms| {
+                let client_id = view.own_client_at(client_id, time_ms)?;
+                let own = view.own_topic(topic).unwrap_or(topic);
+                (wanted.fits(client_id, own, time_ms) && !policy.excludes(topic))
+                    .then(|| (Box::<str>::from(client_id), Box::<str>::from(own)))
             };
             for it in page.refusals {
                 let topic = Cancellation::of(&it).map_or(&*it.topic, |(_, topic)| topic);
-                if fits(&it.client_id, topic, it.time_ms) {
-                    found.add(it);
+                if let Some((client_id, own)) = fit(&it.client_id, topic, it.time_ms) {
+                    let cause = it.topic.strip_suffix(topic).unwrap_or_default();
+                    found.add(Refusal { client_id, topic: [cause, &own].concat().into(), ..it });
                 }
             }
             let wills = page.wills.into_iter().filter(|it| it.time_ms >= received_ms);
-            let wills = wills.filter(|it| fits(&it.client_id, &it.topic, it.time_ms));
+            let wills = wills.filter_map(|it| {
+                let (client_id, topic) = fit(&it.client_id, &it.topic, it.time_ms)?;
+                Some(WillNote { client_id, topic, ..it })
+            });
             found.will = found.will.take().into_iter().chain(wills).max_by_key(|it| it.time_ms);
         };
         let until_ms = clock::wall_ms().min(*self.period.end()) + DISORDER_MS;
@@ -114,9 +125,14 @@ impl Wanted {
         Ok(std::mem::take(&mut *found.lock()))
     }
 
-    async fn newest(&self, history: &dyn History) -> Result<Option<PastMessage>, HistoryError> {
+    async fn newest(
+        &self,
+        history: &dyn History,
+        view: View,
+    ) -> Result<Option<PastMessage>, HistoryError> {
         let wanted = self.clone();
-        let select: Selector = Arc::new(move |batch, message| wanted.selects(batch, message));
+        let select: Selector =
+            Arc::new(move |batch, message| wanted.selects(&view, batch, message));
         newest(history, &self.period, &select).await
     }
 }

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, TopicFilter, matches};
 use sluice_routing::{DecodeSession, SessionRoute, SubscriptionRow};
 use sluice_storage::facts::{Gap, Inquiry, RowChange, RowHistory, RowState, Rows, Want};
 use sluice_storage::{HistoryError, Position, StorageError, Table};
 
 use super::moments::{Moment, Moments};
+use crate::view::View;
 
 /// A decoded [`RowHistory`].
 pub(super) struct Past<T> {
@@ -82,7 +84,11 @@ pub(super) struct Subscription {
 
 impl Subscription {
     pub(super) fn matches(&self, topic: &str) -> bool {
-        !self.filter.is_replay() && matches(self.filter.plain(), topic)
+        !self.filter.is_replay() && matches(self.filter.plain(), topic) && self.can_see(topic)
+    }
+
+    pub(super) fn can_see(&self, topic: &str) -> bool {
+        Mount::of_client(self.client_id.as_str()).own_topic(topic).is_some()
     }
 
     /// When it began, if it replaced another of the client's subscriptions because of a rule.
@@ -126,11 +132,13 @@ impl Subscriptions {
     pub(super) async fn read(
         inquiry: &dyn Inquiry,
         moments: &[Moment],
+        view: &View,
         client: Option<&ClientId>,
         is_wanted: impl Fn(&TopicFilter) -> bool + Send + Sync + 'static,
     ) -> Result<Moments<Self>, HistoryError> {
-        let client = client.cloned();
+        let (client, visible) = (client.cloned(), view.clone());
         let select = move |key: &[u8]| match SubscriptionRow::parse_key(key) {
+            Ok((client_id, _)) if visible.own_client_id(client_id.as_str()).is_none() => Want::No,
             Ok((client_id, _)) if Some(&client_id) == client.as_ref() => Want::Always,
             Ok((_, filter)) if is_wanted(&filter) => Want::IfPresent,
             Ok(_) | Err(_) => Want::No,
@@ -138,6 +146,7 @@ impl Subscriptions {
         Moments::read(
             inquiry,
             moments,
+            view,
             Table::Subscriptions,
             Arc::new(select),
             Arc::new(Self::decode),
@@ -181,6 +190,7 @@ impl Sessions {
     pub(super) async fn read(
         inquiry: &dyn Inquiry,
         moments: &[Moment],
+        view: &View,
         decode: DecodeSession,
         subscribers: &BTreeSet<ClientId>,
         others: &BTreeSet<ClientId>,
@@ -191,7 +201,8 @@ impl Sessions {
         }
         let select = move |key: &[u8]| wanted.get(key).copied().unwrap_or(Want::No);
         let decode = move |rows: &Rows, gap| Self::decode(rows, gap, decode);
-        Moments::read(inquiry, moments, Table::Sessions, Arc::new(select), Arc::new(decode)).await
+        Moments::read(inquiry, moments, view, Table::Sessions, Arc::new(select), Arc::new(decode))
+            .await
     }
 
     fn decode(rows: &Rows, gap: Option<Gap>, decode: DecodeSession) -> Result<Self, StorageError> {

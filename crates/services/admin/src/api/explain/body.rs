@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use sluice_history::explain::{Cause, Explanation, Found, Outcome, Recipient, Wanted};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, QoS, matches};
 use sluice_routing::DelayedMessage;
 use sluice_storage::facts::{Cancellation, Refusal, Rows};
@@ -9,10 +10,10 @@ use sluice_storage::{MessageKind, PastMessage};
 use sluice_telemetry::clock;
 use utoipa::ToSchema;
 
-use super::lookups::{holdup, name};
+use super::lookups::Lookups;
 use super::sentences::{self, Verdict};
 use crate::api::browsing::PastPayload;
-use crate::api::state::Api;
+use crate::api::decoding::DecodedPayload;
 
 const SHOWN_BYTES: usize = 1024;
 
@@ -54,6 +55,8 @@ struct ExplainedMessage {
     #[serde(flatten)]
     #[schema(value_type = PastPayload)]
     payload: Option<PastPayload>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedPayload>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -89,11 +92,11 @@ struct RefusedPublish {
 }
 
 impl ExplanationBody {
-    pub(super) fn new(api: &Api, found: &Found, kept_since: u64) -> Self {
+    pub(super) fn new(lookups: Lookups<'_>, found: &Found, kept_since: u64) -> Self {
         let note = "More PUBLISH packets were refused in this period than Sluice can list.";
         let refusals = found.refusals.iter().filter(|it| Cancellation::of(it).is_none());
         Self {
-            refusals: refusals.map(|it| RefusedPublish::new(api, it)).collect(),
+            refusals: refusals.map(|it| RefusedPublish::new(lookups, it)).collect(),
             notes: Vec::from_iter(found.omits_refusals.then(|| note.to_owned())),
             kept_since,
             ..Self::default()
@@ -101,8 +104,8 @@ impl ExplanationBody {
     }
 
     /// Adds a message that is not in the history yet.
-    pub(super) fn with_delayed(mut self, api: &Api, delayed: &DelayedMessage) -> Self {
-        let publisher = name(api, delayed.message.batch().publisher().client_id.as_str());
+    pub(super) fn with_delayed(mut self, lookups: Lookups<'_>, delayed: &DelayedMessage) -> Self {
+        let publisher = lookups.name(delayed.message.batch().publisher().client_id.as_str());
         let summary = sentences::delayed(delayed, &publisher);
         if self.message.is_none() {
             return Self { outcome: Some("DELAYED"), summary, ..self };
@@ -112,7 +115,12 @@ impl ExplanationBody {
     }
 
     /// Adds the rule by which the message was found, and what has failed since.
-    pub(super) fn with_search(mut self, api: &Api, wanted: &Wanted, found: &Found) -> Self {
+    pub(super) fn with_search(
+        mut self,
+        lookups: Lookups<'_>,
+        wanted: &Wanted,
+        found: &Found,
+    ) -> Self {
         if wanted.rewritten.is_incomplete {
             let note = "A rule may have rewritten some of these topics. Ask about a single topic.";
             self.notes.push(note.to_owned());
@@ -123,7 +131,7 @@ impl ExplanationBody {
         if !matches(&wanted.topic, topic) {
             self.summary.extend(rewrite(wanted, publisher, topic, *time));
         }
-        let later = unpublished(api, found).filter(|(time_ms, _)| time_ms >= time);
+        let later = unpublished(lookups, found).filter(|(time_ms, _)| time_ms >= time);
         let failure = turned_away(found).map(|failure| format!("{failure}."));
         for sentence in later.map(|(_, (_, sentence))| sentence).into_iter().chain(failure) {
             self.notes.push(format!("A newer message may be missing. {sentence}"));
@@ -131,12 +139,21 @@ impl ExplanationBody {
         self
     }
 
-    pub(super) fn without_message(mut self, api: &Api, wanted: &Wanted, found: &Found) -> Self {
-        let policy = api.explainer.history().policy();
+    pub(super) fn without_message(
+        mut self,
+        lookups: Lookups<'_>,
+        wanted: &Wanted,
+        found: &Found,
+    ) -> Self {
+        let policy = lookups.api.explainer.history().policy();
         let topic = &wanted.topic;
-        let new = api.sessions.rules().current().rewrites().topic(topic, None).ok().flatten();
-        let is_excluded = new.iter().chain([topic]).any(|it| policy.excludes(it));
-        let (outcome, summary) = if let Some((_, verdict)) = unpublished(api, found) {
+        let ((mount, own), rules) =
+            (lookups.unmounted(topic), lookups.api.sessions.rules().current());
+        let new = rules.rewrites().topic(own, None).ok().flatten();
+        let new = new.and_then(|new| Some(mount.topic(&new).ok()?.into_owned()));
+        let is_excluded =
+            new.iter().chain([topic]).any(|it| policy.excludes(&lookups.scope.topic(it)));
+        let (outcome, summary) = if let Some((_, verdict)) = unpublished(lookups, found) {
             verdict
         } else if is_excluded || topic.starts_with("$SYS/") {
             ("EXCLUDED", format!("Messages on {topic} are excluded from the history."))
@@ -144,8 +161,8 @@ impl ExplanationBody {
             let from = wanted
                 .publisher
                 .as_ref()
-                .map_or_else(String::new, |id| format!(" from {}", name(api, id)));
-            let hint = hint(api, wanted, found).unwrap_or_default();
+                .map_or_else(String::new, |id| format!(" from {}", lookups.name(id)));
+            let hint = hint(lookups, wanted, found).unwrap_or_default();
             let none = format!("The history has no message on {topic}{from} in this period");
             ("NO_MESSAGE", format!("{none}{hint}."))
         };
@@ -158,22 +175,30 @@ impl ExplanationBody {
         Self { outcome: Some(outcome), summary, ..self }
     }
 
+    /// `global` is the explained message. Does nothing if its payload is hidden.
+    pub(super) async fn add_decoded(&mut self, lookups: Lookups<'_>, global: &[PastMessage]) {
+        if let Some(message) = self.message.as_mut().filter(|message| message.payload.is_some()) {
+            let decoded = lookups.api.payloads.decode_some(global).await.pop().flatten();
+            message.decoded = decoded.map(|decoded| DecodedPayload::new(decoded, SHOWN_BYTES));
+        }
+    }
+
     pub(super) fn with_message(
         mut self,
-        api: &Api,
+        lookups: Lookups<'_>,
         past: &PastMessage,
         shows_payload: bool,
         explanation: &Explanation,
         client: Option<&ClientId>,
     ) -> Self {
-        let message = ExplainedMessage::new(api, past, shows_payload);
+        let message = ExplainedMessage::new(lookups, past, shows_payload);
         self.recipients =
-            explanation.recipients.iter().map(|it| ExplainedRecipient::new(api, it)).collect();
+            explanation.recipients.iter().map(|it| ExplainedRecipient::new(lookups, it)).collect();
         let verdict = client.and_then(|client| {
-            let shown = name(api, client.as_str());
+            let shown = lookups.name(client.as_str());
             Some(match &explanation.absence {
                 Some(absence) => sentences::absence(&shown, absence, &past.message),
-                None => verdict(api, explanation.closest(client)?, &shown),
+                None => verdict(lookups, explanation.closest(client)?, &shown),
             })
         });
         self.outcome = verdict.as_ref().map(|(outcome, _)| *outcome);
@@ -187,8 +212,9 @@ impl ExplanationBody {
         if let Some(Cause::Rewritten { requested, .. }) =
             explanation.absence.as_ref().map(|it| &it.cause)
         {
-            let rules = api.sessions.rules().rewrites_until(u64::MAX);
-            let rule = rules.rule_for_filter(requested, message.time);
+            let rules = lookups.api.sessions.rules().rewrites_until(u64::MAX);
+            let own = client.and_then(|id| Mount::of_client(id.as_str()).own_filter(requested));
+            let rule = own.and_then(|own| rules.rule_for_filter(&own, message.time));
             self.summary.extend(rule.map(|rule| format!(" That was {rule}.")));
         }
         if explanation.is_truncated {
@@ -207,9 +233,9 @@ impl ExplanationBody {
     }
 }
 
-pub(super) fn verdict(api: &Api, recipient: &Recipient, name: &str) -> Verdict {
+pub(super) fn verdict(lookups: Lookups<'_>, recipient: &Recipient, name: &str) -> Verdict {
     if recipient.outcome == Outcome::Waiting
-        && let Some(holdup) = holdup(api, recipient.client_id.as_str())
+        && let Some(holdup) = lookups.holdup(recipient.client_id.as_str())
     {
         return ("WAITING", format!("It is waiting for {name}, which {holdup}."));
     }
@@ -233,10 +259,10 @@ pub(super) fn rewrite(
 }
 
 /// A message that is known not to have reached the log, with its time.
-fn unpublished(api: &Api, found: &Found) -> Option<(u64, Verdict)> {
+fn unpublished(lookups: Lookups<'_>, found: &Found) -> Option<(u64, Verdict)> {
     let refusal = found.refusals.first().map(|it| {
         let outcome = if Cancellation::of(it).is_some() { "CANCELLED" } else { "PUBLISH_REFUSED" };
-        (it.time_ms, (outcome, sentences::refusal(it, &name(api, &it.client_id))))
+        (it.time_ms, (outcome, sentences::refusal(it, &lookups.name(&it.client_id))))
     });
     let will = found.will.as_ref().and_then(|it| Some((it.time_ms, sentences::will(it)?)));
     // A client that reports its state on its Will's topic discards the Will just after a refusal.
@@ -249,9 +275,9 @@ fn turned_away(found: &Found) -> Option<String> {
 }
 
 /// Continues the sentence that there is no message.
-fn hint(api: &Api, wanted: &Wanted, found: &Found) -> Option<String> {
+fn hint(lookups: Lookups<'_>, wanted: &Wanted, found: &Found) -> Option<String> {
     let similar = found.similar.as_ref().map(|(past, miss)| {
-        let publisher = name(api, past.message.batch().publisher().client_id.as_str());
+        let publisher = lookups.name(past.message.batch().publisher().client_id.as_str());
         let topic = past.message.view().topic;
         let difference = sentences::near_miss(*miss, &wanted.topic, topic);
         format!(", but {publisher} published to {topic}: {difference}")
@@ -264,7 +290,7 @@ fn hint(api: &Api, wanted: &Wanted, found: &Found) -> Option<String> {
 }
 
 impl ExplainedMessage {
-    fn new(api: &Api, past: &PastMessage, shows_payload: bool) -> Self {
+    fn new(lookups: Lookups<'_>, past: &PastMessage, shows_payload: bool) -> Self {
         let (view, batch) = (past.message.view(), past.message.batch());
         let size = view.payload.len();
         let shown = &view.payload[..size.min(SHOWN_BYTES)];
@@ -273,20 +299,21 @@ impl ExplainedMessage {
             time: batch.received_at_ms(),
             topic: view.topic.to_owned(),
             publisher: batch.publisher().client_id.as_str().to_owned(),
-            publisher_name: name(api, batch.publisher().client_id.as_str()),
+            publisher_name: lookups.name(batch.publisher().client_id.as_str()),
             qos: view.qos.bits(),
             retain: view.retain,
             will: view.kind == MessageKind::Will,
             payload_size: size,
             payload: shows_payload.then(|| PastPayload::new(shown, size)),
+            decoded: None,
         }
     }
 }
 
 impl ExplainedRecipient {
-    fn new(api: &Api, recipient: &Recipient) -> Self {
-        let name = name(api, recipient.client_id.as_str());
-        let (outcome, sentence) = verdict(api, recipient, &name);
+    fn new(lookups: Lookups<'_>, recipient: &Recipient) -> Self {
+        let name = lookups.name(recipient.client_id.as_str());
+        let (outcome, sentence) = verdict(lookups, recipient, &name);
         let mut explained = Self {
             client_id: recipient.client_id.as_str().to_owned(),
             name,
@@ -310,14 +337,14 @@ impl ExplainedRecipient {
 }
 
 impl RefusedPublish {
-    fn new(api: &Api, refusal: &Refusal) -> Self {
+    fn new(lookups: Lookups<'_>, refusal: &Refusal) -> Self {
         Self {
             time: refusal.time_ms,
             publisher: refusal.client_id.to_string(),
             topic: refusal.topic.to_string(),
             reason: refusal.reason.text(),
             count: refusal.count,
-            sentence: sentences::refusal(refusal, &name(api, &refusal.client_id)),
+            sentence: sentences::refusal(refusal, &lookups.name(&refusal.client_id)),
         }
     }
 }

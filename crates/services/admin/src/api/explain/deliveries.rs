@@ -15,8 +15,11 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::body::{rewrite, verdict};
-use super::{lookups, question, sentences};
-use crate::api::access::{QueryParams, Viewer};
+use super::lookups::Lookups;
+use super::{question, sentences};
+use crate::api::access::QueryParams;
+use crate::api::browsing::excluded_topics;
+use crate::api::scope::Scope;
 use crate::api::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -113,21 +116,22 @@ struct ExplainedGap {
         (status = 409, description = "The history is off", body = ErrorBody)))]
 async fn count_deliveries(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    scope: Scope,
     QueryParams(params): QueryParams<DeliveriesParams>,
 ) -> Result<Json<DeliveriesBody>, ApiError> {
+    let lookups = Lookups { api: &api, scope: &scope };
     let times = question::period(params.since, params.until)?;
     let topic = params.topic.as_deref().map(question::filter).transpose()?;
-    let client = lookups::client_id(&api, Some(params.client_id)).await;
+    let client = lookups.client_id(Some(params.client_id)).await;
     let client = ClientId::new(&client.ok_or_else(|| ApiError::invalid("clientId is required"))?);
-    let publisher = lookups::client_id(&api, params.publisher).await;
+    let publisher = lookups.client_id(params.publisher).await;
     let deadline = Instant::now() + question::PARTIAL_AFTER;
     let answer = async {
-        let _turn = TURN.acquire().await;
-        let (filters, mut omission) = filters(&api, &client, topic).await?;
+        let _turns = (scope.scan_turn().await, TURN.acquire().await);
+        let (filters, mut omission) = filters(lookups, &client, topic).await?;
         let mut wanted = Vec::new();
         for (topic, since_ms) in filters {
-            let rewritten = lookups::rewritten(&api, &topic).await;
+            let rewritten = lookups.rewritten(&topic).await;
             if rewritten.is_incomplete {
                 omission = Some(format!("A rule may have rewritten some topics of {topic}."));
             }
@@ -136,8 +140,8 @@ async fn count_deliveries(
             wanted.push(Wanted { topic, rewritten, publisher, period });
         }
         let period = Period { times, wanted: wanted.clone() };
-        let found = api.explainer.deliveries(&client, period, deadline).await?;
-        let body = DeliveriesBody::new(&api, &client, &wanted, &found);
+        let found = api.explainer.within(&scope).deliveries(&client, period, deadline).await?;
+        let body = DeliveriesBody::new(lookups, &client, &wanted, &found);
         Ok(body.with_coverage(&found, params.since, omission))
     };
     question::in_time(answer).await.map(Json)
@@ -145,14 +149,15 @@ async fn count_deliveries(
 
 /// The filters of a question with their start times, and a note if some topics cannot be counted.
 async fn filters(
-    api: &Api,
+    lookups: Lookups<'_>,
     client: &ClientId,
     topic: Option<String>,
 ) -> Result<(Vec<(String, u64)>, Option<String>), HistoryError> {
     let mut filters = match topic {
         Some(topic) => vec![(topic, 0)],
         None => {
-            api.explainer.filters(client).await?.map_or(vec![("#".to_owned(), 0)], Vec::from_iter)
+            let known = lookups.api.explainer.within(lookups.scope).filters(client).await?;
+            known.map_or(vec![("#".to_owned(), 0)], Vec::from_iter)
         }
     };
     if filters.len() > MAX_FILTERS {
@@ -160,8 +165,8 @@ async fn filters(
         let note = format!("Only {MAX_FILTERS} of its filters are counted. Ask about a topic.");
         return Ok((filters, Some(note)));
     }
-    let policy = api.explainer.history().policy();
-    let excluded = policy.excluded.iter().map(String::as_str).chain(["$SYS/#"]);
+    let excluded = excluded_topics(lookups.api, lookups.scope);
+    let excluded = excluded.iter().map(String::as_str).chain(["$SYS/#"]);
     let excluded =
         Vec::from_iter(excluded.filter(|it| filters.iter().any(|(own, _)| overlap(it, own))));
     let note = format!("Messages on {} are excluded from the history.", excluded.join(", "));
@@ -169,10 +174,9 @@ async fn filters(
 }
 
 impl DeliveriesBody {
-    fn new(api: &Api, client: &ClientId, wanted: &[Wanted], found: &Deliveries) -> Self {
+    fn new(lookups: Lookups<'_>, client: &ClientId, wanted: &[Wanted], found: &Deliveries) -> Self {
         let topic_filters = Vec::from_iter(wanted.iter().map(|it| it.topic.clone()));
-        let (name, counts) =
-            (lookups::name(api, client.as_str()), DeliveryCounts::new(&found.counts));
+        let (name, counts) = (lookups.name(client.as_str()), DeliveryCounts::new(&found.counts));
         let mut notes = Vec::new();
         if counts.sent > 0 {
             let note = "QoS 0 has no acknowledgement, so a message that was sent just before a \
@@ -195,7 +199,11 @@ impl DeliveriesBody {
             until: found.until_ms,
             complete: true,
             counts,
-            gaps: found.gaps.iter().map(|gap| ExplainedGap::new(api, &name, wanted, gap)).collect(),
+            gaps: found
+                .gaps
+                .iter()
+                .map(|gap| ExplainedGap::new(lookups, &name, wanted, gap))
+                .collect(),
             intervals: intervals.collect(),
             notes,
         }
@@ -276,9 +284,9 @@ impl DeliveryCounts {
 }
 
 impl ExplainedGap {
-    fn new(api: &Api, client: &str, wanted: &[Wanted], gap: &DeliveryGap) -> Self {
+    fn new(lookups: Lookups<'_>, client: &str, wanted: &[Wanted], gap: &DeliveryGap) -> Self {
         let (outcome, mut sentence) = match &gap.finding {
-            Finding::Copy(copy) => verdict(api, copy, client),
+            Finding::Copy(copy) => verdict(lookups, copy, client),
             Finding::Absence(absence) => sentences::absence(client, absence, &gap.first.message),
         };
         let message = &gap.first.message;

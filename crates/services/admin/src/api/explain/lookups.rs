@@ -3,82 +3,116 @@
 use serde::Deserialize;
 use sluice_history::explain::{Recipient, Wanted};
 use sluice_mqtt::matches;
+use sluice_mqtt::mount::Mount;
 use sluice_routing::DelayedMessage;
 use sluice_rules::RewrittenTopics;
 use sluice_server::integrations::{IntegrationState, StatusView, public_error};
 use sluice_storage::INTEGRATION_PREFIX;
 
+use crate::api::scope::Scope;
 use crate::api::state::Api;
 
 const DELAYED_PAGE: usize = 1000;
 
-/// Turns the name of an integration into its client ID. A session with this ID has precedence.
-pub(super) async fn client_id(api: &Api, given: Option<String>) -> Option<String> {
-    let given = given.filter(|id| !id.is_empty())?;
-    let name = given.strip_prefix(INTEGRATION_PREFIX).unwrap_or(&given);
-    let named = api.integrations.all().into_iter().find(|it| it.name == name);
-    let Some(integration) = named else { return Some(given) };
-    let is_client = api.sessions.views().view(&given).await.is_some();
-    Some(if is_client { given } else { format!("{INTEGRATION_PREFIX}{}", integration.id) })
+/// The broker as the caller sees it. Names are those of the scope, and only the operator's has
+/// integrations.
+#[derive(Clone, Copy)]
+pub(super) struct Lookups<'a> {
+    pub(super) api: &'a Api,
+    pub(super) scope: &'a Scope,
 }
 
-/// A client ID for people: an integration has its name instead of its ID.
-pub(super) fn name(api: &Api, client_id: &str) -> String {
-    let id = client_id.strip_prefix(INTEGRATION_PREFIX);
-    let integration = id.and_then(|id| api.integrations.get(id));
-    integration
-        .map_or_else(|| client_id.to_owned(), |it| format!("{INTEGRATION_PREFIX}{}", it.name))
-}
-
-/// Where the rewrite rules of each time have sent the messages of a topic or filter.
-pub(super) async fn rewritten(api: &Api, filter: &str) -> RewrittenTopics {
-    let (rules, filter) = (api.sessions.rules().rewrites_until(u64::MAX), filter.to_owned());
-    tokio::task::spawn_blocking(move || rules.topics(&filter)).await.unwrap_or_default()
-}
-
-/// Why an integration sends nothing at present, such as "is disabled".
-pub(super) fn holdup(api: &Api, client_id: &str) -> Option<String> {
-    let id = client_id.strip_prefix(INTEGRATION_PREFIX)?;
-    if !api.integrations.get(id)?.enabled {
-        return Some("is disabled".to_owned());
+impl Lookups<'_> {
+    /// Turns the name of an integration into its client ID. A session with this ID has precedence.
+    pub(super) async fn client_id(self, given: Option<String>) -> Option<String> {
+        let given = given.filter(|id| !id.is_empty())?;
+        let name = given.strip_prefix(INTEGRATION_PREFIX).unwrap_or(&given);
+        let named = self.api.integrations.all().into_iter().find(|it| it.name == name);
+        let Some(integration) = named.filter(|_| self.scope.is_whole()) else { return Some(given) };
+        let is_client = self.api.sessions.views().view(&given).await.is_some();
+        Some(if is_client { given } else { format!("{INTEGRATION_PREFIX}{}", integration.id) })
     }
-    let status = api.integrations.supervisor().status(id).or_else(|| {
-        let mut reports = api.monitoring.reports().into_iter();
-        reports.find_map(|report| StatusView::deserialize(report.integrations.get(id)?).ok())
-    })?;
-    // Viewers can ask, and a target's response may contain secrets.
-    match status.state {
-        IntegrationState::Running => None,
-        IntegrationState::Paused => Some("is paused".to_owned()),
-        IntegrationState::Retrying { error, .. } => {
-            Some(format!("is retrying after an error ({})", public_error(&error)))
+
+    /// A client ID for people: an integration has its name instead of its ID.
+    pub(super) fn name(self, client_id: &str) -> String {
+        let id = client_id.strip_prefix(INTEGRATION_PREFIX).filter(|_| self.scope.is_whole());
+        let integration = id.and_then(|id| self.api.integrations.get(id));
+        integration
+            .map_or_else(|| client_id.to_owned(), |it| format!("{INTEGRATION_PREFIX}{}", it.name))
+    }
+
+    /// Where the rewrite rules of each time have sent the messages of a topic or filter.
+    pub(super) async fn rewritten(self, filter: &str) -> RewrittenTopics {
+        let (rules, filter) =
+            (self.api.sessions.rules().rewrites_until(u64::MAX), filter.to_owned());
+        let (own, (tenant, _)) = (self.scope.mount().clone(), self.unmounted(&filter));
+        let topics = move || match tenant.is_root() {
+            true => rules.own_topics(&own, &filter),
+            false => rules.global_topics(&tenant, &filter),
+        };
+        tokio::task::spawn_blocking(topics).await.unwrap_or_default()
+    }
+
+    /// Why an integration sends nothing at present, such as "is disabled".
+    pub(super) fn holdup(self, client_id: &str) -> Option<String> {
+        let id = client_id.strip_prefix(INTEGRATION_PREFIX).filter(|_| self.scope.is_whole())?;
+        if !self.api.integrations.get(id)?.enabled {
+            return Some("is disabled".to_owned());
         }
-        IntegrationState::Failed { error } => {
-            Some(format!("cannot run ({})", public_error(&error)))
+        let status = self.api.integrations.supervisor().status(id).or_else(|| {
+            let mut reports = self.api.monitoring.reports().into_iter();
+            reports.find_map(|report| StatusView::deserialize(report.integrations.get(id)?).ok())
+        })?;
+        // Viewers can ask, and a target's response may contain secrets.
+        match status.state {
+            IntegrationState::Running => None,
+            IntegrationState::Paused => Some("is paused".to_owned()),
+            IntegrationState::Retrying { error, .. } => {
+                Some(format!("is retrying after an error ({})", public_error(&error)))
+            }
+            IntegrationState::Failed { error } => {
+                Some(format!("cannot run ({})", public_error(&error)))
+            }
         }
     }
-}
 
-/// Whether this is the replay of a whole stream that does not include the topic.
-pub(super) fn is_other_stream(api: &Api, recipient: &Recipient, topic: &str) -> bool {
-    let Some(name) = recipient.filter.as_str().strip_prefix("$stream/") else { return false };
-    let rules = api.sessions.rules().current();
-    rules.streams().iter().any(|it| it.name() == name && !matches(it.filter().as_str(), topic))
-}
+    /// Whether this is the replay of a whole stream that does not include the topic.
+    pub(super) fn is_other_stream(self, recipient: &Recipient, topic: &str) -> bool {
+        let Some(name) = recipient.filter.as_str().strip_prefix("$stream/") else { return false };
+        let rules = self.api.sessions.rules().current();
+        let topic =
+            Mount::of_client(recipient.client_id.as_str()).own_topic(topic).unwrap_or(topic);
+        rules.streams().iter().any(|it| it.name() == name && !matches(it.filter().as_str(), topic))
+    }
 
-/// The delayed message that fits, and is due first.
-pub(super) async fn delayed(api: &Api, wanted: &Wanted) -> Option<DelayedMessage> {
-    let fits = |it: &DelayedMessage| {
-        let (batch, topic) = (it.message.batch(), it.message.view().topic);
-        wanted.fits(batch.publisher().client_id.as_str(), topic, batch.received_at_ms())
-    };
-    let mut after = String::new();
-    loop {
-        let page = api.delayed.messages().page(&after, DELAYED_PAGE);
-        after.clone_from(&page.last()?.id);
-        if let Some(found) = page.into_iter().find(fits) {
-            return Some(found);
+    /// The delayed message that fits, and is due first.
+    pub(super) async fn delayed(self, wanted: &Wanted) -> Option<DelayedMessage> {
+        let fits = |it: &DelayedMessage| {
+            let (batch, topic) = (it.message.batch(), it.message.view().topic);
+            let publisher = self.scope.own_client_id(batch.publisher().client_id.as_str());
+            publisher.is_some_and(|id| {
+                wanted.fits(id, self.scope.shown_topic(topic), batch.received_at_ms())
+            })
+        };
+        let mut after = String::new();
+        loop {
+            let page = self.api.delayed.messages().page(&after, DELAYED_PAGE);
+            after.clone_from(&page.last()?.id);
+            if let Some(found) = page.into_iter().find(fits) {
+                return Some(DelayedMessage {
+                    message: self.scope.shown_message(&found.message),
+                    ..found
+                });
+            }
+            tokio::task::yield_now().await;
         }
-        tokio::task::yield_now().await;
+    }
+
+    /// The mount in which the message rules see a topic or filter, and its name there.
+    pub(super) fn unmounted(self, topic: &str) -> (Mount, &str) {
+        let tenant = self.api.security.tenants().of_topic(topic).filter(|_| self.scope.is_whole());
+        let mount = tenant.map(|tenant| tenant.mount().clone()).unwrap_or_default();
+        let own = mount.own_topic(topic).unwrap_or(topic);
+        (mount, own)
     }
 }

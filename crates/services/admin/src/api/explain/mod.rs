@@ -11,16 +11,17 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
-use sluice_history::explain::{Found, Wanted};
+use sluice_history::explain::Wanted;
 use sluice_mqtt::ClientId;
-use sluice_storage::{HistoryError, SourceId};
+use sluice_storage::{HistoryError, PastMessage, SourceId};
 use tokio::sync::Semaphore;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::body::ExplanationBody;
-use super::access::{HistoryViewer, QueryParams};
+use self::lookups::Lookups;
+use super::access::{HistoryViewer, QueryParams, Scoped};
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -55,7 +56,7 @@ enum Question {
 }
 
 impl ExplainParams {
-    async fn question(self, api: &Api) -> Result<Question, ApiError> {
+    async fn question(self, lookups: Lookups<'_>) -> Result<Question, ApiError> {
         if let Some(id) = self.message {
             let id = id.parse().map_err(|error| ApiError::invalid(format!("message: {error}")))?;
             return Ok(Question::Id(id));
@@ -63,7 +64,7 @@ impl ExplainParams {
         let topic = self.topic.ok_or_else(|| ApiError::invalid("topic or message is required"))?;
         let (topic, period) =
             (question::filter(&topic)?, question::period(self.since, self.until)?);
-        let rewritten = lookups::rewritten(api, &topic).await;
+        let rewritten = lookups.rewritten(&topic).await;
         Ok(Question::Newest(Wanted { topic, rewritten, publisher: self.publisher, period }))
     }
 }
@@ -78,49 +79,51 @@ impl ExplainParams {
         (status = 410, description = "The message was deleted", body = ErrorBody)))]
 async fn explain_message(
     State(api): State<Arc<Api>>,
-    viewer: HistoryViewer,
+    Scoped(viewer, scope): Scoped<HistoryViewer>,
     QueryParams(mut params): QueryParams<ExplainParams>,
 ) -> Result<Json<ExplanationBody>, ApiError> {
-    params.publisher = lookups::client_id(&api, params.publisher.take()).await;
-    let client =
-        lookups::client_id(&api, params.client_id.take()).await.map(|id| ClientId::new(&id));
-    let answer = answer(&api, &viewer, params.question(&api).await?, client.as_ref());
+    let lookups = Lookups { api: &api, scope: &scope };
+    params.publisher = lookups.client_id(params.publisher.take()).await;
+    let client = lookups.client_id(params.client_id.take()).await.map(|id| ClientId::new(&id));
+    let answer = answer(lookups, &viewer, params.question(lookups).await?, client.as_ref());
     let body = question::in_time(answer).await?;
     body.map(Json).ok_or_else(|| ApiError::not_found("message"))
 }
 
 async fn answer(
-    api: &Api,
+    lookups: Lookups<'_>,
     viewer: &HistoryViewer,
     question: Question,
     client: Option<&ClientId>,
 ) -> Result<Option<ExplanationBody>, HistoryError> {
-    let _permit = PERMITS.acquire().await;
-    let explainer = &api.explainer;
-    let history = explainer.history();
-    let kept_since = history.kept().await?.since_ms;
+    let Lookups { api, scope } = lookups;
+    let _turns = (scope.scan_turn().await, PERMITS.acquire().await);
+    let explainer = api.explainer.within(scope);
+    let kept_since = explainer.kept_since_ms().await?;
     let found = match &question {
-        Question::Id(id) => Found { message: history.message(*id).await?, ..Found::default() },
+        Question::Id(id) => explainer.find_by_id(*id).await?,
         Question::Newest(wanted) => explainer.find(wanted).await?,
     };
-    let body = ExplanationBody::new(api, &found, kept_since);
+    let body = ExplanationBody::new(lookups, &found, kept_since);
     let mut body = match (&found.message, &question) {
         (Some(past), _) => {
             let mut explanation = explainer.message(past, client).await?;
+            let past = &PastMessage { id: past.id, message: scope.shown_message(&past.message) };
             let topic = past.message.view().topic;
-            explanation.recipients.retain(|it| {
-                Some(&it.client_id) == client || !lookups::is_other_stream(api, it, topic)
-            });
+            explanation
+                .recipients
+                .retain(|it| Some(&it.client_id) == client || !lookups.is_other_stream(it, topic));
             let shows_payload = viewer.try_read_payloads("message explained", topic);
-            body.with_message(api, past, shows_payload, &explanation, client)
+            body.with_message(lookups, past, shows_payload, &explanation, client)
         }
-        (None, Question::Newest(wanted)) => body.without_message(api, wanted, &found),
+        (None, Question::Newest(wanted)) => body.without_message(lookups, wanted, &found),
         (None, Question::Id(_)) => return Ok(None),
     };
+    body.add_decoded(lookups, found.message.as_slice()).await;
     if let Question::Newest(wanted) = &question {
-        body = body.with_search(api, wanted, &found);
-        if let Some(delayed) = lookups::delayed(api, wanted).await {
-            body = body.with_delayed(api, &delayed);
+        body = body.with_search(lookups, wanted, &found);
+        if let Some(delayed) = lookups.delayed(wanted).await {
+            body = body.with_delayed(lookups, &delayed);
         }
     }
     Ok(Some(body))

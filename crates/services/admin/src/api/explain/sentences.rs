@@ -4,6 +4,7 @@ use sluice_history::explain::{
     Absence, Away, Cause, Change, Doubt, Ending, Explanation, NearMiss, Outcome, Recipient, WhyAway,
 };
 use sluice_mqtt::ReasonCode;
+use sluice_mqtt::mount::Mount;
 use sluice_routing::DelayedMessage;
 use sluice_storage::facts::{Cancellation, Gap, Refusal, WillFate, WillNote};
 use sluice_storage::{MessageRef, is_integration};
@@ -118,6 +119,9 @@ pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> 
             return unknown(client, &why);
         }
         (Cause::Retained, _) => return unknown(client, &doubt(Doubt::Retained)),
+        (Cause::OutsideTenant, _) => {
+            ("NOT_SUBSCRIBED", "the topic is outside its tenant".to_owned())
+        }
         (Cause::Imported, _) => {
             let why = "its session was imported or restored later, without its earlier records";
             return unknown(client, why);
@@ -141,7 +145,9 @@ pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> 
         }
         (_, Some(later)) => ("SUBSCRIBED_LATER", was_offline.unwrap_or(later)),
         (Cause::NearMiss(filter, miss), None) => {
-            let but = near_miss(*miss, filter.plain(), message.view().topic);
+            let mount = Mount::of_client(client);
+            let own = |name| mount.own_topic(name).unwrap_or(name);
+            let but = near_miss(*miss, own(filter.plain()), own(message.view().topic));
             ("NEAR_MISS", format!("its filter {} nearly matches, but {but}", filter.as_str()))
         }
         (Cause::NoMatch, None) => ("NOT_SUBSCRIBED", "it had no matching subscription".to_owned()),
