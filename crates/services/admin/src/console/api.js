@@ -23,6 +23,12 @@ export const canChange = () => session?.role === 'ADMINISTRATOR';
 /** Whether the account may read the payloads of past messages. */
 export const canReadHistory = () => canChange() || Boolean(session?.readHistory);
 
+/**
+ * The tenant to which the account is confined. Null for the operator.
+ * @returns {string | null}
+ */
+export const ownTenant = () => session?.tenant ?? null;
+
 function storeSession(next) {
   session = next;
   if (session) sessionStorage.setItem(SESSION_KEY, JSON.stringify(session));
@@ -88,11 +94,11 @@ export async function login(username, password) {
 export async function startSession(tokens) {
   const times = { ...withTimes(tokens), share: newShare() };
   session = times;
-  const { username, role, readHistory, hasPassword } = await get('auth/user');
+  const { username, role, readHistory, hasPassword, tenant } = await get('auth/user');
   // The MQTT port is only needed for the example commands, so the login succeeds even if this request fails.
-  const settings = await get('settings').catch(() => null);
+  const settings = tenant ? null : await get('settings').catch(() => null);
   const mqttPort = settings?.data.find(({ key }) => key === 'listener.tcp.bind_port').value ?? '1883';
-  setSession({ ...times, username, role, readHistory, hasPassword, mqttPort });
+  setSession({ ...times, username, role, readHistory, hasPassword, tenant, mqttPort });
 }
 
 /** Ends the session at once, and then revokes its tokens. */

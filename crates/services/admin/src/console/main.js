@@ -3,7 +3,7 @@
 // A page is a function that returns elements (dom.js). Its parts load their data themselves, and refresh it (live.js,
 // table.js). The browser loads these files as they are: there is no build step.
 
-import { currentSession, logout } from './api.js';
+import { currentSession, logout, ownTenant } from './api.js';
 import { h } from './dom.js';
 import { visible } from './format.js';
 import { staleness } from './live.js';
@@ -19,15 +19,17 @@ import { messageRules } from './pages/message-rules.js';
 import { overview } from './pages/overview.js';
 import { problems } from './pages/problems.js';
 import { settings } from './pages/settings.js';
+import { tenants } from './pages/tenants.js';
 import { topics } from './pages/topics.js';
 import { problemCount } from './problem-count.js';
-import { address, choose, route } from './router.js';
+import { address, choose, isAvailable, route } from './router.js';
 import { isReturning } from './single-sign-on.js';
 import { button, empty, heading, icon, link } from './ui.js';
+import { usagePanel } from './usage.js';
 
 /** The pages, keyed by the first part of the address. Each is a function from the route to its elements. */
 const PAGES = {
-  overview: ['Overview', overview],
+  overview: ['Overview', (at) => (ownTenant() ? [heading(`Tenant ${ownTenant()}`), usagePanel(ownTenant())] : overview(at))],
   problems: ['Problems', problems],
   clients: ['Clients', clients],
   topics: ['Topics', topics],
@@ -36,6 +38,7 @@ const PAGES = {
   integrations: ['Integrations', integrations],
   rules: ['Message rules', messageRules],
   access: ['Access control', access],
+  tenants: ['Tenants', tenants],
   listeners: ['Listeners', listeners],
   cluster: ['Cluster', cluster],
   settings: ['Settings', settings],
@@ -49,7 +52,7 @@ const notFound = () => [
 const main = h('main', { id: 'main' });
 
 function frame({ username, role }) {
-  const links = Object.entries(PAGES).map(([name, [title]]) => {
+  const links = Object.entries(PAGES).filter(([name]) => isAvailable([name])).map(([name, [title]]) => {
     const count = name === 'problems' && problemCount();
     return h('a', { href: address([name]), 'aria-describedby': count.id }, icon(name), title, count);
   });
@@ -65,6 +68,7 @@ function frame({ username, role }) {
         icon('menu'))),
     h('nav.pages-menu', { 'aria-label': 'Pages' }, links, h('footer',
       link(['settings', 'account'], {}, username),
+      ownTenant() && h('small', `tenant ${ownTenant()}`),
       role === 'VIEWER' && h('small', 'read-only'),
       button('Log out', logout))),
     h('div.content', staleness, main),
@@ -79,7 +83,7 @@ function focusPage(event) {
 function showPage() {
   const current = route();
   const name = current.path[0] || 'overview';
-  const [title, page] = choose(PAGES, name) ?? ['Not found', notFound];
+  const [title, page] = (isAvailable(current.path) && choose(PAGES, name)) || ['Not found', notFound];
   document.title = visible(`${current.path[0] === 'clients' && current.path[1] || title} · Sluice`);
   document.body.classList.remove('menu-open');
   document.querySelector('.menu').setAttribute('aria-expanded', 'false');

@@ -1,5 +1,21 @@
 // The address of a page, for example `#/clients/sensor-17?type=REFUSED`.
 
+import { ownTenant } from './api.js';
+
+/** The pages that a tenant has, with all their tabs or only these. */
+const TENANT_PAGES = {
+  overview: 'all', clients: 'all', live: 'all', dropped: 'all',
+  topics: ['search', 'explain', 'subscriptions', 'retained', 'delayed', 'shared'],
+  access: ['test', 'refused'],
+  settings: ['account', 'keys', 'api'],
+};
+
+/** Whether the account has the page at this path. */
+export function isAvailable([page, tab]) {
+  const tabs = ownTenant() ? choose(TENANT_PAGES, page || 'overview') : 'all';
+  return tabs === 'all' || (tabs !== undefined && (!tab || tabs.includes(tab)));
+}
+
 export function route() {
   const [, path, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/s);
   try {

@@ -1,16 +1,18 @@
 // Small elements that several pages use.
 
-import { canChange, currentSession } from './api.js';
+import { canChange, currentSession, ownTenant } from './api.js';
 import { h, render } from './dom.js';
 import { date, duration, sentence, time, visible } from './format.js';
-import { address } from './router.js';
+import { address, isAvailable } from './router.js';
 
 export const icon = (name) =>
   h('svg.icon', { 'aria-hidden': 'true' }, h('use', { href: `icons.svg#${name}` }));
 
 export const link = (path, query, ...content) => h('a', { href: address(path, query) }, content);
 
-export const clientLink = (clientId) => h('a.id', { href: address(['clients', clientId]) }, clientId);
+export const clientLink = (clientId) => (ownTenant() && clientId === '(outside)'
+  ? h('span.muted', { title: 'This client does not belong to your tenant' }, clientId)
+  : h('a.id', { href: address(['clients', clientId]) }, clientId));
 
 export const topicLink = (topic) => h('a.id', { href: address(['topics'], { topic }) }, topic);
 
@@ -41,7 +43,7 @@ export const heading = (title, ...actions) =>
 
 /** Links between the parts of a page: `[[path, label], …]`. */
 export function tabs(label, current, parts) {
-  const links = parts.filter(Boolean).map(([path, name]) =>
+  const links = parts.filter((part) => part && isAvailable(part[0])).map(([path, name]) =>
     h('a', { href: address(path), 'aria-current': String(path) === String(current) && 'page' }, name));
   return h('nav.tabs', { 'aria-label': label }, links);
 }
@@ -80,7 +82,7 @@ export function prose(text) {
   return text.split('`').map((part, index) => {
     if (index % 2 === 0) return part;
     const isSetting = /^[a-z][a-z-]*\.[\w.-]+$/.test(part);
-    return isSetting ? link(['settings'], { search: part }, h('code', part)) : h('code', part);
+    return isSetting && !ownTenant() ? link(['settings'], { search: part }, h('code', part)) : h('code', part);
   });
 }
 

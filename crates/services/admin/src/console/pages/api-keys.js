@@ -4,15 +4,15 @@ import { request } from '../api.js';
 import { h } from '../dom.js';
 import { date, quote } from '../format.js';
 import { ask, show } from '../forms.js';
-import { live } from '../live.js';
-import { roleFields, roleOf, roleText } from '../roles.js';
-import { grid } from '../table.js';
+import { roleFields, roleOf, roleText, tenantField } from '../roles.js';
+import { table } from '../table.js';
 import { ago, badge, button, command, empty, field, input, notice, select } from '../ui.js';
 
 /**
  * @typedef {object} ApiKey
  * @property {string} name
  * @property {'ADMINISTRATOR' | 'VIEWER'} role
+ * @property {string | null} tenant
  * @property {boolean} readHistory
  * @property {string} createdBy
  * @property {number} createdTime
@@ -22,8 +22,6 @@ import { ago, badge, button, command, empty, field, input, notice, select } from
 
 const DAY_MS = 86_400_000;
 const LIFETIMES = { 1: 'in 1 day', 30: 'in 30 days', 90: 'in 90 days', 365: 'in 1 year', never: 'never' };
-/** The broker stores no more keys than this. */
-const MAX_KEYS = 1000;
 
 export function apiKeys() {
   /** @type {{ title: string, class?: string, cell: (key: ApiKey) => unknown }[]} */
@@ -32,19 +30,19 @@ export function apiKeys() {
     { title: 'Role', cell: roleText },
     { title: 'Expires', cell: expiry },
     { title: 'Created', class: 'wide', cell: (key) => [ago(key.createdTime), ' by ', h('bdi', key.createdBy)] },
-    { title: 'Actions', class: 'buttons', cell: ({ name }) => button('Delete', () => deleteKey(name, list.refresh)) },
+    { title: 'Actions', class: 'buttons', cell: (key) => button('Delete', () => deleteKey(key, list.refresh)) },
   ];
-  /** @param {{ data: ApiKey[] }} page */
-  const view = ({ data }) => (data.length
-    ? grid(columns, data, (/** @type {ApiKey} */ { name }) => name)
-    : empty('There are no API keys', h('p', 'Create one for each script, so that the audit log tells them apart.')));
-  const list = live(30, () => request('GET', 'api-keys', { pageSize: MAX_KEYS }), view);
-  return [
-    h('div.toolbar',
-      h('p.muted', 'A key lets a script use the REST API and ', h('code', 'sluice ctl'), ' without a password.'),
-      h('div.actions', button('New API key', () => createKey(list.refresh)))),
-    list,
-  ];
+  const list = table({
+    path: 'api-keys',
+    key: (/** @type {ApiKey} */ { tenant, name }) => `${tenant ?? ''}/${name}`,
+    order: 'name',
+    ascending: true,
+    filters: [['textSearch', 'Search']],
+    actions: button('New API key', () => createKey(list.refresh)),
+    columns,
+    empty: () => empty('There are no API keys', h('p', 'Create one for each script, so that the audit log tells them apart.')),
+  });
+  return [h('p.muted', 'A key lets a script use the REST API and ', h('code', 'sluice ctl'), ' without a password.'), list];
 }
 
 /** @param {ApiKey} key */
@@ -59,35 +57,38 @@ const createKey = (onDone) => ask({
   content: [
     field('Name', input('name', { required: true, maxlength: 100 }), 'Identifies the key in the audit log.'),
     roleFields({}),
+    tenantField(),
     field('Expires', select('days', LIFETIMES, '90')),
   ],
   submit: 'Create',
   danger: false,
   /** @param {FormData} form */
   async run(form) {
-    const { name, days } = Object.fromEntries(form);
+    const { name, days, tenant } = Object.fromEntries(form);
     const expirationTime = days === 'never' ? null : Date.now() + Number(days) * DAY_MS;
-    const { key } = await request('POST', 'api-keys', {}, { name, ...roleOf(form), expirationTime });
+    const body = { name, ...roleOf(form), expirationTime, tenant: tenant || undefined };
+    const { key, tenant: owner } = await request('POST', 'api-keys', {}, body);
+    const example = owner ? `api/tenants/${owner}/usage` : 'api/overview';
     onDone();
     show('Your new API key',
       notice('warning', 'Copy the key now. Sluice cannot show it again.'),
       command(key),
       h('p', 'Try it:'),
-      command(`curl -H 'Authorization: Bearer ${key}' ${quote(new URL('api/overview', location.href).href)}`));
+      command(`curl -H 'Authorization: Bearer ${key}' ${quote(new URL(example, location.href).href)}`));
   },
 });
 
 /**
- * @param {string} name
+ * @param {ApiKey} key
  * @param {() => void} onDone
  */
-const deleteKey = (name, onDone) => ask({
-  title: `Delete the API key ${name}?`,
+const deleteKey = ({ name, tenant }, onDone) => ask({
+  title: `Delete the API key ${name}${tenant ? ` of ${tenant}` : ''}?`,
   content: h('p', 'Scripts that use it stop working at once. Keys that were created with it are deleted too.'),
   submit: 'Delete',
   danger: true,
   async run() {
-    await request('DELETE', 'api-keys', { name });
+    await request('DELETE', 'api-keys', { name, tenant });
     onDone();
     return `${name} is deleted`;
   },

@@ -1,5 +1,5 @@
 import { explain } from '../advice.js';
-import { canChange, find, get, request } from '../api.js';
+import { canChange, find, get, ownTenant, request } from '../api.js';
 import { ask } from '../forms.js';
 import { h } from '../dom.js';
 import { EVENT_TYPES, timeline } from '../events.js';
@@ -29,13 +29,14 @@ export const clients = ({ path: [, clientId], query }) => (clientId ? client(cli
 const isConnected = (session) => session.connectionState === 'CONNECTED';
 const stateOf = (session) => (isConnected(session) ? badge('ok', 'Connected') : badge('muted', 'Offline'));
 
-function list({ view }) {
-  const top = [heading('Clients', connectDevice()), h('nav.tabs', { 'aria-label': 'Clients' },
+function list({ view, tenant }) {
+  const top = [heading('Clients', connectDevice()), !ownTenant() && h('nav.tabs', { 'aria-label': 'Clients' },
     h('a', { href: address(['clients']), 'aria-current': view !== 'slow' && 'page' }, 'All sessions'),
     h('a', { href: address(['clients'], { view: 'slow' }), 'aria-current': view === 'slow' && 'page' }, 'Slow subscribers'))];
-  if (view === 'slow') return [...top, slowSubscribers()];
+  if (view === 'slow' && !ownTenant()) return [...top, slowSubscribers()];
   return [
     ...top,
+    tenant && h('p.muted', 'These are the clients of the tenant ', h('span.id', tenant), '. ', link(['clients'], {}, 'Show all')),
     table({
       path: 'v2/client-session',
       key: (session) => session.clientId,
@@ -101,7 +102,7 @@ function client(clientId, { type }) {
     h('div.actions',
       session && isConnected(session) && action('Disconnect', () => disconnect(clientId, details.refresh)),
       session && action('End session', () => endSession(clientId, details.refresh)),
-      action('Block', () => block('CLIENT_ID', clientId, details.refresh))),
+      !ownTenant() && action('Block', () => block('CLIENT_ID', clientId, details.refresh))),
     session && delivery && facts(...messages(session, delivery), ...properties(session, delivery)),
     delivery?.traffic
       ? traffic('This connection', delivery.traffic) : lastEnd?.traffic && traffic('Last connection', lastEnd.traffic),
@@ -185,6 +186,7 @@ function properties(session, { credential, listener }) {
     : `Kept for ${duration(session.sessionExpiryInterval * 1000)} offline`;
   return [
     ['User', session.username ?? session.owner ?? 'anonymous'],
+    ['Tenant', !ownTenant() && session.tenant && link(['tenants', session.tenant], {}, session.tenant)],
     ['Authenticated by', PROVIDERS[session.authProvider] ?? session.authProvider],
     ['Credential', credential && link(['access'], { textSearch: credential }, credential)],
     ['Listener', listener],
@@ -198,7 +200,8 @@ function properties(session, { credential, listener }) {
 
 const disconnect = (clientId, onDone) => ask({
   title: `Disconnect ${clientId}?`,
-  content: h('p', 'A persistent session is kept. The client can connect again at once; to prevent this, block it.'),
+  content: h('p', 'A persistent session is kept. The client can connect again at once; to prevent this, ',
+    ownTenant() ? 'delete its credential.' : 'block it.'),
   submit: 'Disconnect',
   async run() {
     await request('DELETE', 'client-session/disconnect', { clientId });

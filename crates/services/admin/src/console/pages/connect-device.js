@@ -1,6 +1,6 @@
 // Connects a device: turns passwords on, creates a credential, shows a command, and waits.
 
-import { get, request } from '../api.js';
+import { get, ownTenant, request } from '../api.js';
 import { h } from '../dom.js';
 import { generatePassword, quote } from '../format.js';
 import { ask, show } from '../forms.js';
@@ -21,9 +21,10 @@ export const connectDevice = (onDone) => action('Connect a device', () => begin(
 
 /** @param {() => void} [onDone] */
 async function begin(onDone) {
-  const [providers, settings] = await Promise.all([get('mqtt/auth/providers'), get('settings')]);
+  // Providers and listeners are the operator's.
+  const [providers, settings] = ownTenant() ? [] : await Promise.all([get('mqtt/auth/providers'), get('settings')]);
   /** @type {{ type: string, enabled: boolean }[]} */
-  const states = providers.data;
+  const states = providers?.data ?? [{ type: 'MQTT_BASIC', enabled: true }];
   const hasPasswords = states.some(({ type, enabled }) => type === 'MQTT_BASIC' && enabled);
   /** @type {string | undefined} Set if only turning passwords on has failed. */
   let id;
@@ -45,9 +46,9 @@ async function begin(onDone) {
       const credential = { id, name, credentialsValue: { clientId: name, userName: name, password, authRules } };
       const saved = await request('POST', 'mqtt/client/credentials', {}, credential);
       id = saved.id;
-      await request('POST', 'mqtt/auth/provider/MQTT_BASIC/enable');
+      if (providers) await request('POST', 'mqtt/auth/provider/MQTT_BASIC/enable');
       onDone?.();
-      showInstructions({ name, password, createdTime: saved.createdTime }, findListener(settings.data));
+      showInstructions({ name, password, createdTime: saved.createdTime }, settings && findListener(settings.data));
     },
   });
 }
@@ -62,7 +63,8 @@ function findListener(settings) {
   const listeners = settings.flatMap(({ key, value: port }) => {
     const name = key.match(/^listener\.([^.]+)\.bind_port$/)?.[1];
     const setting = (/** @type {string} */ last) => values.get(`listener.${name}.${last}`) ?? '';
-    const takesPassword = !setting('realm') && /^$|basic/i.test(setting('auth_providers'));
+    const limits = ['realm', 'mount_point', 'tenant', 'tenant_separator', 'tenant_domain', 'tenant_certificate_field'];
+    const takesPassword = !limits.some(setting) && /^$|basic/i.test(setting('auth_providers'));
     if (!name || setting('enabled') === 'false' || !takesPassword) return [];
     const host = /^(0\.0\.0\.0|\[?::]?|)$/.test(setting('bind_address')) ? location.hostname : setting('bind_address');
     return [{ type: setting('type') || name, host: host.replace(/[[\]]/g, ''), port }];
@@ -90,7 +92,8 @@ function showInstructions(device, listener) {
       h('p', 'Or try it in a terminal.', isTls && prose(' `ca.pem` is the certificate of the broker’s CA.')),
       command(`mosquitto_pub ${words.join(' ')}${isTls ? ' --cafile ca.pem' : ''}`),
     ],
-    !listener && notice('warning', 'No network listener accepts this password. Check the settings of the listeners.'),
+    !listener && (ownTenant() ? notice('info', 'Use the host and the port that the broker’s operator has given you.')
+      : notice('warning', 'No network listener accepts this password. Check the settings of the listeners.')),
     h('div', { role: 'status' }, progress(device)));
 }
 

@@ -1,5 +1,5 @@
 import { DROP_REASONS } from '../advice.js';
-import { get, request } from '../api.js';
+import { get, ownTenant, request } from '../api.js';
 import { chart } from '../chart.js';
 import { ask } from '../forms.js';
 import { h } from '../dom.js';
@@ -11,7 +11,7 @@ import { action, ago, clientLink, empty, heading, link, prose, topicLink } from 
 const PERIODS = { 900: '15 minutes', 86_400: '24 hours' };
 
 export function dropped() {
-  const history = h('div.charts', Object.entries(PERIODS).map(([period, name]) =>
+  const history = !ownTenant() && h('div.charts', Object.entries(PERIODS).map(([period, name]) =>
     live(10, () => get('timeseries', { period }), ({ from, stepMs, series }) => chart({
       title: `Dropped per second, last ${name}`, from, stepMs, format: number,
       series: [{ values: series.messagesDropped, tone: 'bad' }],
@@ -25,7 +25,7 @@ export function dropped() {
       ['topic', 'Topic'],
       ['reason', 'Any reason', Object.fromEntries(Object.keys(DROP_REASONS).map((reason) => [reason, reason]))],
     ],
-    actions: action('Clear', () => clear(list)),
+    actions: !ownTenant() && action('Clear', () => clear(list)),
     above: ({ reasons, totalCount }) => reasons?.length > 0 && reasonList(reasons, totalCount),
     columns: [
       { title: 'Client', sort: 'clientId', cell: ({ clientId }) => clientId && clientLink(clientId) },

@@ -1,6 +1,6 @@
 // The setting that keeps past messages, and the offer to turn it on after an upgrade.
 
-import { canChange, request } from '../api.js';
+import { canChange, ownTenant, request } from '../api.js';
 import { h } from '../dom.js';
 import { duration, number } from '../format.js';
 import { ask } from '../forms.js';
@@ -31,7 +31,7 @@ const size = (bytes) => `${number(bytes / MIB)} MiB`;
 
 /** @param {string} consequence */
 export const historyIsOff = (consequence) => notice('info', h('strong', 'Message history is off.'), ` ${consequence} `,
-  canChange() && link(['settings', 'history'], {}, 'Turn it on'));
+  canChange() && !ownTenant() && link(['settings', 'history'], {}, 'Turn it on'));
 
 /**
  * Shows `content()` if the history is on.

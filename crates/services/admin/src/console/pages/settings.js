@@ -1,9 +1,9 @@
-import { canChange, currentSession, get, request, startSession } from '../api.js';
+import { canChange, currentSession, get, ownTenant, request, startSession } from '../api.js';
 import { h, render } from '../dom.js';
 import { ask, panel } from '../forms.js';
 import { count } from '../format.js';
 import { live } from '../live.js';
-import { roleFields, roleOf, roleText } from '../roles.js';
+import { roleFields, roleOf, roleText, tenantField } from '../roles.js';
 import { choose, remember } from '../router.js';
 import { grid, table } from '../table.js';
 import {
@@ -18,10 +18,11 @@ export function settings({ path, query }) {
   const parts = {
     history: historySetting, logging, certificates, administrators, keys: apiKeys, backup, audit, account, api,
   };
+  const shown = ownTenant() && !path[1] ? ['settings', 'account'] : path;
   return [
     heading('Settings'),
-    tabs('Settings', path, [
-      [['settings'], 'Configuration'],
+    tabs('Settings', shown, [
+      !ownTenant() && [['settings'], 'Configuration'],
       [['settings', 'history'], 'Message history'],
       [['settings', 'logging'], 'Log level'],
       [['settings', 'certificates'], 'Certificates'],
@@ -32,7 +33,7 @@ export function settings({ path, query }) {
       [['settings', 'account'], 'Your account'],
       [['settings', 'api'], 'REST API'],
     ]),
-    (choose(parts, path[1]) ?? configuration)(query),
+    (choose(parts, shown[1]) ?? configuration)(query),
   ].flat();
 }
 
@@ -167,12 +168,13 @@ const editAccount = ({ username, role, readHistory }, onDone) => ask({
   content: [
     field('User name', input('username', { value: username, readonly: Boolean(username), required: true })),
     roleFields({ role, readHistory }),
+    !username && tenantField(),
     field('New password', input('password', { type: 'password', autocomplete: 'new-password', required: !username }),
       username ? 'Leave it empty to keep the password. The account has to log in again.' : PASSWORD_ADVICE),
   ],
   submit: username ? 'Save' : 'Create',
   async run(form) {
-    const body = { ...Object.fromEntries(form), ...roleOf(form), createOnly: !username };
+    const body = { ...Object.fromEntries(form), ...roleOf(form), tenant: form.get('tenant') || undefined, createOnly: !username };
     if (body.password) await request('POST', 'admin', {}, body);
     else await request('PUT', `admin/${encodeURIComponent(username)}/role`, {}, roleOf(form));
     onDone();

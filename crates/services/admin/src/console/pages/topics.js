@@ -1,5 +1,5 @@
 import { DROP_REASONS } from '../advice.js';
-import { find, get, request } from '../api.js';
+import { find, get, ownTenant, request } from '../api.js';
 import { ask, show } from '../forms.js';
 import { h } from '../dom.js';
 import { bytes, count, number } from '../format.js';
@@ -15,13 +15,14 @@ import { delayed } from './delayed.js';
 import { explain } from './explain.js';
 import { state as integrationState } from './integrations.js';
 import { messageSearch } from './message-search.js';
+import { schemas } from './schemas.js';
 import { topicBrowser } from './topic-browser.js';
 import { topicHistory } from './topic-history.js';
 
 const SHOWN = 50;
 
 export function topics({ path, query }) {
-  const parts = { search: messageSearch, explain, subscriptions, retained, delayed, shared };
+  const parts = { search: messageSearch, explain, subscriptions, retained, delayed, shared, schemas };
   return [
     heading('Topics'),
     tabs('Topics', path, [
@@ -32,6 +33,7 @@ export function topics({ path, query }) {
       [['topics', 'retained'], 'Retained messages'],
       [['topics', 'delayed'], 'Delayed messages'],
       [['topics', 'shared'], 'Shared subscriptions'],
+      [['topics', 'schemas'], 'Schemas'],
     ]),
     (choose(parts, path[1]) ?? browse)(query),
   ].flat();
@@ -79,7 +81,7 @@ function present(topic) {
 /** Integrations subscribe like clients. */
 function integrationId({ clientId }) {
   const [prefix, id] = clientId.split('/');
-  return prefix === '$integration' ? id : undefined;
+  return prefix === '$integration' && !ownTenant() ? id : undefined;
 }
 
 function subscriberLink({ clientId, integration }) {
@@ -166,7 +168,7 @@ async function view(topicName) {
         ['QoS', message.qos],
         ['Expires', message.expiresAt && moment(message.expiresAt)],
       ),
-      payload(decode(message.payload)),
+      payload(decode(message.payload), message.payloadSize, message.decoded),
     ]
     : notice('info', 'This message has since been deleted.'));
 }
