@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use sluice_harness::support::wire::RETAIN;
-use sluice_harness::support::{Client, Connect, Level, Packet, free_port, parse};
+use sluice_harness::support::{Client, Connect, Level, Packet, free_port, parse, prop};
 
 use super::setup::{Site, mosquitto, mosquitto_with};
 
@@ -157,6 +157,37 @@ fn an_outdated_message_of_the_bridge_itself_is_replaced() {
     await_retained(&site, &mut local, "mode=new");
     let topics = json!([{"pattern": "t/#", "direction": "both"}]);
     site.bridge(port, json!({"mqttVersion": 5, "topics": topics}));
+    for client in [&mut remote, &mut local] {
+        await_retained(&site, client, "mode=new");
+    }
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn a_rollback_to_a_message_of_the_bridge_does_not_replace_a_newer_received_one() {
+    let (mut site, port) = (Site::start(), free_port());
+    let first = mosquitto(port);
+    let mut remote = first.connect(&Connect::v5("remote"));
+    remote.retain("t/mode", "initial");
+    let mut local = site.client("local");
+    site.bridge(port, json!({"topics": [{"pattern": "t/#", "direction": "both"}]}));
+    await_retained(&site, &mut local, "mode=initial");
+    remote.subscribe("t/mode", 0);
+    local.retain("t/mode", "old");
+    let old = std::iter::repeat_with(|| remote.recv_and_ack()).find(|m| m.payload() == "old");
+    site.await_count("sent", 1);
+    remote.retain("t/mode", "new");
+    await_retained(&site, &mut local, "mode=new");
+
+    site.broker.pause();
+    drop(first);
+    let second = mosquitto(port);
+    let mut remote = second.connect(&Connect::v5("remote"));
+    let properties = old.unwrap().properties.user().into_iter();
+    let properties = Vec::from_iter(properties.flat_map(|(name, value)| prop::user(name, value)));
+    remote.publish_with("t/mode", "old", RETAIN, &properties);
+    remote.ping();
+    site.broker.resume();
     for client in [&mut remote, &mut local] {
         await_retained(&site, client, "mode=new");
     }

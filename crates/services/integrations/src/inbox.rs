@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{BoxFuture, Message, ReceivedMessage};
+use crate::{BoxFuture, Message, Outcome, ReceivedMessage};
 
 /// Stores messages from another system.
 pub trait Inbox: Send + Sync {
@@ -18,9 +18,9 @@ pub trait Inbox: Send + Sync {
     /// Called when such a target cannot connect.
     fn not_connected(&self, _error: String, _retry_delay: Duration) {}
 
-    /// Starts to publish the message in Sluice, without waiting for it to be stored. Fails with the
-    /// reason if Sluice cannot accept the message now.
-    fn publish(&self, message: ReceivedMessage) -> Result<StoreFuture, String>;
+    /// Publishes the messages in order, and counts the rejected ones as dropped. The first message
+    /// is appended even if the future is not polled.
+    fn publish(&self, messages: Vec<ReceivedMessage>) -> StoreFuture;
 
     /// When Sluice received the oldest message that the integration has yet to send, or an earlier
     /// time. `None` if no message waits.
@@ -35,25 +35,27 @@ pub trait Inbox: Send + Sync {
     fn retained_topics<'a>(&'a self, filter: &'a str) -> TopicPages<'a>;
 }
 
-/// Resolves when a received message is stored. The error says why it could not be stored.
-pub type StoreFuture = BoxFuture<'static, Result<(), String>>;
+pub type StoreFuture = BoxFuture<'static, Published>;
+
+/// How far Sluice has got with a list of messages.
+#[derive(Debug, Default)]
+pub struct Published {
+    /// One entry for each of the first messages, which are stored or rejected.
+    pub outcomes: Vec<Outcome>,
+    /// Why the remaining messages must be retried.
+    pub error: Option<String>,
+}
 
 /// Publishes in Sluice. Unlike an [`Inbox`], it also exists while the integration does not run.
 pub struct LocalPublisher {
     pub integration_id: String,
-    /// Appends the message at once.
-    pub publish: Box<dyn Fn(ReceivedMessage) -> Result<StoreFuture, NotPublished> + Send + Sync>,
+    /// Publishes the messages in order.
+    pub publish: Box<dyn Fn(Vec<ReceivedMessage>) -> StoreFuture + Send + Sync>,
     /// Selects the messages that are not the current retained message of their topic.
     pub no_longer_retained: Box<dyn Fn(Vec<Message>) -> Selection + Send + Sync>,
 }
 
 type Selection = BoxFuture<'static, Vec<Message>>;
-
-/// Why Sluice has refused a message.
-pub enum NotPublished {
-    Never(String),
-    NotNow(String),
-}
 
 pub type TopicPages<'a> = Box<dyn Iterator<Item = Vec<String>> + Send + 'a>;
 

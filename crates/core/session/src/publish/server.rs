@@ -1,13 +1,20 @@
 //! Publishes messages that come from no connection: Wills, and the messages of administrators and
 //! integrations.
+//!
+//! The log can fail one append and store the next. To keep their order, an integration's messages
+//! are therefore published in *rounds*. The messages of a round share one record, and the next round
+//! begins only when that record is stored.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_mqtt::sparkplug::certificate_topic;
+use sluice_delivery::SessionHandles;
+use sluice_limits::quota::{Charge, QuotaDecision};
+use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, QoS, check_topic_name, is_reserved};
-use sluice_routing::{DelayedMessages, RateLimits, RetainedTable, Subscriptions};
+use sluice_routing::{DelayedMessages, OnShortage, RateLimits, RetainedTable, Subscriptions};
 use sluice_rules::{Client, RuleStore};
 use sluice_storage::facts::Journal;
 use sluice_storage::{
@@ -15,7 +22,7 @@ use sluice_storage::{
     MessageKind, MessageRef, MessageView, PendingAppend, PublishLog, Publisher, TableStore,
     pending_append, retained_rows_for_put,
 };
-use sluice_telemetry::{Direction, DropReason, clock, metrics};
+use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
 
 use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
@@ -59,6 +66,62 @@ pub enum PublishError {
     NotConfirmed,
 }
 
+/// What happens to a message at the limit for retained or for delayed messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AtLimit {
+    Reject,
+    /// A retained message is published without being retained. A delayed message must be retried.
+    KeepMessage,
+}
+
+/// Why a message was left out. It does not hold up the next one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    pub reason: DropReason,
+    pub topic: String,
+    pub text: String,
+}
+
+/// The result of [`ServerPublisher::publish_in_order`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// One entry for each of the first messages, which are stored or rejected.
+    pub outcomes: Vec<Result<(), Rejection>>,
+    /// Why the remaining messages must be retried.
+    pub error: Option<PublishError>,
+}
+
+/// The admitted messages of one round.
+struct Round {
+    publisher: Arc<Publisher>,
+    batch: BatchBuilder,
+    certificates: BatchBuilder,
+    delayed: DelayedRows,
+    charge: Charge,
+    shortage_cost: u64,
+}
+
+impl Round {
+    fn new(publisher: &Arc<Publisher>) -> Self {
+        let now_ms = clock::wall_ms();
+        Self {
+            publisher: Arc::clone(publisher),
+            batch: BatchBuilder::new(Arc::clone(publisher), now_ms),
+            certificates: BatchBuilder::new(Arc::clone(publisher), now_ms),
+            delayed: DelayedRows::default(),
+            charge: Charge::default(),
+            shortage_cost: 0,
+        }
+    }
+
+    fn size(&self) -> BatchSize {
+        BatchSize {
+            messages: self.batch.len() + self.certificates.len() + self.delayed.len(),
+            bytes: self.batch.bytes() + self.certificates.bytes() + self.delayed.bytes(),
+        }
+    }
+}
+
 /// Space in the table of retained messages is reserved before a message is appended. This callback
 /// releases that space if the append fails or is in doubt, even if the caller has stopped waiting.
 struct ReleaseOnFailure {
@@ -72,14 +135,14 @@ impl AppendCallback for ReleaseOnFailure {
         match outcome {
             AppendOutcome::Stored(_) => {}
             AppendOutcome::NotStored | AppendOutcome::InDoubt => {
-                self.table.release(&self.batch.view(0))
+                (0..self.batch.len()).for_each(|index| self.table.release(&self.batch.view(index)))
             }
         }
         self.callback.on_complete(append_id, outcome);
     }
 }
 
-/// Appends single messages to the log, as if a client had published them.
+/// Appends messages to the log, as if a client had published them.
 pub struct ServerPublisher {
     config: Config,
     flow: Arc<FlowControl>,
@@ -89,6 +152,7 @@ pub struct ServerPublisher {
     tables: Arc<dyn TableStore>,
     retained: Arc<RetainedTable>,
     subscriptions: Arc<Subscriptions>,
+    session_handles: Arc<SessionHandles>,
     limits: Arc<RateLimits>,
     rules: Arc<RuleStore>,
     delayed: Arc<DelayedMessages>,
@@ -107,6 +171,7 @@ impl ServerPublisher {
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),
             subscriptions: Arc::clone(&dependencies.subscriptions),
+            session_handles: Arc::clone(&dependencies.session_handles),
             limits: Arc::clone(&dependencies.limits),
             rules: Arc::clone(&dependencies.rules),
             delayed: Arc::clone(&dependencies.delayed),
@@ -117,13 +182,28 @@ impl ServerPublisher {
     /// Publishes an administrator's message and waits until it is stored. Returns whether it has
     /// subscribers.
     pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
-        let client_id = ClientId::new(ADMINISTRATION_CLIENT_ID);
-        let (destination, _) = self.apply_rules(&client_id, &message)?;
+        self.publish_in(Mount::root(), message).await
+    }
+
+    /// Like [`Self::publish`], for a message with the own names of a tenant.
+    pub async fn publish_in(
+        &self,
+        tenant: &Mount,
+        message: ServerMessage,
+    ) -> Result<bool, PublishError> {
+        let client_id = tenant.client_id(ADMINISTRATION_CLIENT_ID);
         let publisher = Publisher { client_id, incarnation: Incarnation::NONE, epoch: Epoch::NONE };
-        let (stored, _) = self.submit(Arc::new(publisher), &message)?;
+        let (destination, stored) = {
+            let _publishing = self.rules.publishing();
+            let (destination, properties) = self.apply_rules(&publisher.client_id, &message)?;
+            let mut round = Round::new(&Arc::new(publisher));
+            self.admit(&mut round, &destination, &view_of(&message, &destination, &properties))?;
+            (destination, self.submit(round))
+        };
         stored.await?;
-        let (_, subscription_count) = self.subscriptions.matching(destination.topic(), 0);
-        Ok(subscription_count > 0)
+        let (matching, _) = self.subscriptions.matching(destination.topic(), usize::MAX);
+        let mut subscribers = matching.into_iter().filter_map(|id| self.session_handles.by_id(id));
+        Ok(subscribers.any(|it| tenant.own_client_id(it.client_id().as_str()).is_some()))
     }
 
     /// Returns the destination and the properties with which a message is published.
@@ -143,125 +223,198 @@ impl ServerPublisher {
             return Err(PublishError::InvalidTopic);
         }
         let sender = Client { id: publisher.as_str(), username: None, address: None };
-        let properties = destination.stamp(&rules, &message.properties, message.retain, &sender);
-        Ok((destination, properties))
+        let mount = Mount::of_client(publisher.as_str());
+        let properties =
+            destination.stamp(&rules, &mount, &message.properties, message.retain, &sender);
+        destination.mounted(&mount, properties).ok_or(PublishError::InvalidTopic)
     }
 
-    /// Returns the reason why a message can never be published, if any: it is too large for the
-    /// log, or it needs more tokens than the throughput quota provides in a whole period.
-    pub fn permanent_refusal(
-        &self,
-        publisher: &ClientId,
-        message: &ServerMessage,
-    ) -> Option<DropReason> {
-        let (destination, properties) = self.apply_rules(publisher, message).ok()?;
-        let (topic, ServerMessage { payload, qos, .. }) = (destination.topic(), message);
-        if topic.len() + properties.len() + payload.len() > self.log.max_message_bytes() {
-            return Some(DropReason::PacketTooLarge);
+    /// The maximum size of a message's topic, properties and payload.
+    pub fn max_message_bytes(&self) -> usize {
+        self.log.max_message_bytes()
+    }
+
+    /// Publishes the messages until one must be retried. No later message overtakes that one. The
+    /// first round is appended at once. The future also waits while publishers are paused.
+    pub fn publish_in_order(
+        self: &Arc<Self>,
+        publisher: &Arc<Publisher>,
+        messages: Vec<ServerMessage>,
+        at_limit: AtLimit,
+    ) -> impl Future<Output = Progress> + Send + use<> {
+        let first = self.start_round(publisher, &messages, at_limit);
+        let (this, publisher) = (Arc::clone(self), Arc::clone(publisher));
+        async move {
+            let mut progress = first.await;
+            while progress.error.is_none() && progress.outcomes.len() < messages.len() {
+                let rest = &messages[progress.outcomes.len()..];
+                let next = this.start_round(&publisher, rest, at_limit).await;
+                progress.outcomes.extend(next.outcomes);
+                progress.error = next.error;
+            }
+            progress
         }
-        let capacity = self.limits.throughput.enabled()?.capacity();
-        let cost = self.subscriptions.quota_cost(topic, *qos, publisher);
-        (cost > capacity).then_some(DropReason::RateLimits)
     }
 
-    /// Appends a message to the log at once, as if a client had published it. The returned future
-    /// waits until it is stored, and longer if it is for a queue that waits for memory.
-    pub fn append(
-        &self,
-        publisher: Arc<Publisher>,
-        message: &ServerMessage,
-    ) -> Result<impl Future<Output = Result<(), PublishError>> + Send + use<>, PublishError> {
-        let (stored, shortage_cost) = self.submit(publisher, message)?;
-        let flow = Arc::clone(&self.flow);
-        Ok(async move {
-            stored.await?;
-            flow.admit_in_shortage(shortage_cost).await;
-            Ok(())
-        })
-    }
-
-    /// Returns a future that waits until the message is stored, and its cost in a shortage.
-    fn submit(
-        &self,
-        publisher: Arc<Publisher>,
-        message: &ServerMessage,
-    ) -> Result<(impl Future<Output = Result<(), PublishError>> + Send + use<>, u64), PublishError>
-    {
+    /// Appends as many of the messages as fit into one record.
+    fn start_round(
+        self: &Arc<Self>,
+        publisher: &Arc<Publisher>,
+        messages: &[ServerMessage],
+        at_limit: AtLimit,
+    ) -> impl Future<Output = Progress> + Send + use<> {
         let _publishing = self.rules.publishing();
-        let (destination, properties) = self.apply_rules(&publisher.client_id, message)?;
-        let message = MessageView {
-            kind: MessageKind::Publish,
-            qos: message.qos,
-            retain: message.retain,
-            packet_id: None,
-            expiry_s: message.expiry_s,
-            topic: destination.topic(),
-            properties: &properties,
-            payload: &message.payload,
+        let (mut round, mut progress) = (Round::new(publisher), Progress::default());
+        for message in messages.iter().take(BATCH_MESSAGES) {
+            if progress.error.is_some() || !self.has_room(round.size(), message) {
+                break;
+            }
+            match self.admit_or_reject(&mut round, message, at_limit) {
+                Ok(outcome) => progress.outcomes.push(outcome),
+                Err(error) => progress.error = Some(error),
+            }
+        }
+        let (this, shortage_cost) = (Arc::clone(self), round.shortage_cost);
+        let stored = self.submit(round);
+        async move {
+            if let Err(error) = stored.await {
+                return Progress { outcomes: Vec::new(), error: Some(error) };
+            }
+            if !progress.outcomes.is_empty() {
+                this.flow.admit_in_shortage(shortage_cost).await;
+                this.wait_for_routing().await;
+            }
+            progress
+        }
+    }
+
+    fn has_room(&self, size: BatchSize, next: &ServerMessage) -> bool {
+        let bytes = size.bytes + next.topic.len() + next.properties.len() + next.payload.len();
+        let fills_gate = || self.admission.as_ref().is_some_and(|gate| gate.lock().is_full(size));
+        size.messages == 0 || (bytes <= BATCH_BYTES.min(self.max_message_bytes()) && !fills_gate())
+    }
+
+    /// Fails if the message must be retried.
+    fn admit_or_reject(
+        &self,
+        round: &mut Round,
+        message: &ServerMessage,
+        at_limit: AtLimit,
+    ) -> Result<Result<(), Rejection>, PublishError> {
+        let reject = |reason, text: &dyn ToString| {
+            Ok(Err(Rejection { reason, topic: message.topic.clone(), text: text.to_string() }))
         };
-        let shortage_cost = self.flow.shortage_cost(&publisher.client_id, &message);
-        let batch = batch_of(publisher, &message);
-        let mut appends = match destination.due_ms() {
-            Some(due_ms) => vec![self.store_delayed(&batch, due_ms)?],
-            None => self.append_now(&batch)?,
+        let (destination, properties) = match self.apply_rules(&round.publisher.client_id, message)
+        {
+            Ok(applied) => applied,
+            Err(error) => return reject(DropReason::InvalidBridgeTopic, &error),
         };
+        let view = view_of(message, &destination, &properties);
+        if view.topic.len() + properties.len() + view.payload.len() > self.max_message_bytes() {
+            return reject(DropReason::PacketTooLarge, &"the message is too large");
+        }
+        let cost =
+            || self.subscriptions.quota_cost(view.topic, view.qos, &round.publisher.client_id);
+        if self.limits.throughput.enabled().is_some_and(|quota| cost() > quota.capacity()) {
+            let text = "the message has more recipients than the throughput quota allows";
+            return reject(DropReason::RateLimits, &text);
+        }
+        let reason = DropReason::QuotaExceeded;
+        match (self.admit(round, &destination, &view), at_limit) {
+            (Err(PublishError::RetainedLimit), AtLimit::KeepMessage) => {
+                self.admit(round, &destination, &MessageView { retain: false, ..view })?;
+                let client = round.publisher.client_id.as_str();
+                record_dropped(reason, Direction::Inbound, client, view.topic, 1);
+                Ok(Ok(()))
+            }
+            (
+                Err(error @ (PublishError::RetainedLimit | PublishError::DelayedLimit)),
+                AtLimit::Reject,
+            ) => reject(reason, &error),
+            (admitted, _) => admitted.map(Ok),
+        }
+    }
+
+    /// Adds a message to the round, if the limits and the quota allow it.
+    fn admit(
+        &self,
+        round: &mut Round,
+        destination: &Destination<'_>,
+        message: &MessageView<'_>,
+    ) -> Result<(), PublishError> {
+        let client_id = &round.publisher.client_id;
+        let charge;
+        if let Some(due_ms) = destination.due_ms() {
+            let rows =
+                self.delayed.admit(&round.publisher, message, None, clock::wall_ms(), due_ms);
+            let rows = rows.ok_or(PublishError::DelayedLimit)?;
+            charge = self.charge(client_id, message)?;
+            round.delayed.push_message(rows);
+        } else {
+            if !self.retained.reserve(client_id, message) {
+                return Err(PublishError::RetainedLimit);
+            }
+            charge =
+                self.charge(client_id, message).inspect_err(|_| self.retained.release(message))?;
+            let mount = Mount::of_client(client_id.as_str());
+            if let Some(topic) = mount.certificate_topic(message.topic) {
+                let certificate = admit_certificate(&self.retained, client_id, &topic, message);
+                round.certificates.push(&certificate);
+            }
+            round.batch.push(message);
+        }
+        round.charge = round.charge.and(charge);
+        round.shortage_cost += self.flow.shortage_cost(client_id, message);
         if let Some(old) = destination.replaced() {
             self.subscriptions.samples().rewritten.note([old, destination.topic()]);
         }
-        let timeout = self.config.append_timeout;
-        let stored = async move {
-            match tokio::time::timeout(timeout, all_stored(&mut appends)).await {
-                Ok(true) => Ok(()),
-                Ok(false) | Err(_) => Err(PublishError::NotConfirmed),
+        Ok(())
+    }
+
+    /// Appends a round at once. The future waits until it is stored.
+    fn submit(
+        &self,
+        round: Round,
+    ) -> impl Future<Output = Result<(), PublishError>> + Send + use<> {
+        let Round { batch, certificates, delayed, charge, .. } = round;
+        let batches = [certificates, batch].into_iter().filter(|batch| batch.len() > 0);
+        let mut appends =
+            Vec::from_iter(batches.flat_map(|one| self.append_reserved(&one.finish())));
+        if delayed.len() > 0 {
+            let (callback, pending) = pending_append();
+            delayed.store(&*self.tables, callback, 0);
+            appends.push(pending);
+        }
+        let (timeout, limits) = (self.config.append_timeout, Arc::clone(&self.limits));
+        async move {
+            let stored = tokio::time::timeout(timeout, all_stored(&mut appends)).await;
+            if stored.map_err(|_| PublishError::NotConfirmed)? {
+                return Ok(());
             }
-        };
-        Ok((stored, shortage_cost))
+            // Messages that may still be routed stay charged (QUO-2).
+            let mut may_be_routed = false;
+            for pending in &mut appends {
+                may_be_routed |= pending.outcome().await != AppendOutcome::NotStored;
+            }
+            if !may_be_routed {
+                limits.throughput.refund(charge);
+            }
+            Err(PublishError::NotConfirmed)
+        }
     }
 
-    fn append_now(&self, batch: &Arc<Batch>) -> Result<Vec<PendingAppend>, PublishError> {
-        let (publisher, message) = (batch.publisher(), batch.view(0));
-        let (client_id, topic) = (&publisher.client_id, message.topic);
-        if !self.retained.reserve(client_id, &message) {
-            return Err(PublishError::RetainedLimit);
-        }
-        // The message is charged to the quota and appended in the same way as a Will.
-        if !self.try_charge_quota(batch) {
-            self.retained.release(&message);
-            return Err(PublishError::QuotaExceeded);
-        }
-        let certificate = certificate_topic(topic).map(|topic| {
-            let certificate = admit_certificate(&self.retained, client_id, &topic, &message);
-            batch_of(Arc::clone(publisher), &certificate)
-        });
-        Ok(certificate.iter().chain([batch]).flat_map(|one| self.append_reserved(one)).collect())
-    }
-
-    /// Appends a message for which the table of retained messages has reserved any needed space.
+    /// Appends messages for which the table of retained messages has reserved any needed space.
     fn append_reserved(&self, batch: &Arc<Batch>) -> Vec<PendingAppend> {
-        self.append_batch(batch, batch.view(0).retain, |callback| {
+        self.append_batch(batch, true, |callback| {
             let table = Arc::clone(&self.retained);
             Arc::new(ReleaseOnFailure { table, batch: Arc::clone(batch), callback })
         })
     }
 
-    fn store_delayed(&self, batch: &Batch, due_ms: u64) -> Result<PendingAppend, PublishError> {
-        let now_ms = batch.received_at_ms();
-        let admitted = self.delayed.admit(batch.publisher(), &batch.view(0), None, now_ms, due_ms);
-        let admitted = admitted.ok_or(PublishError::DelayedLimit)?;
-        if !self.try_charge_quota(batch) {
-            return Err(PublishError::QuotaExceeded);
-        }
-        let mut rows = DelayedRows::default();
-        rows.push_message(admitted);
-        let (callback, pending) = pending_append();
-        rows.store(&*self.tables, callback, 0);
-        Ok(pending)
-    }
-
     /// Waits while routing lags behind the log. In a cluster, this does not wait for the turns of
     /// clients, because a remote broker may drop messages while its bridge is paused. Cancel safe:
     /// yes.
-    pub async fn wait_for_routing(&self) {
+    pub(crate) async fn wait_for_routing(&self) {
         self.flow.wait_for_routing().await;
         if let Some(admission) = &self.admission {
             let has_room = admission.lock().wait_for_room();
@@ -280,48 +433,50 @@ impl ServerPublisher {
         Arc::new(ClusterAppend::new(callback, admission.lock().admit_now(size)))
     }
 
-    /// Charges a Will, or a message from an administrator or an integration, to the throughput
-    /// quota, like any other message (QUO-2). If the quota is exhausted, counts the message as
-    /// dropped and returns `false`.
+    /// Charges a Will. A failed append brings no refund, because the Will is retried until it is
+    /// stored, without another charge.
     pub(crate) fn try_charge_quota(&self, batch: &Batch) -> bool {
-        let view = batch.view(0);
-        let publisher = &batch.publisher().client_id;
-        let cost = || self.subscriptions.quota_cost(view.topic, view.qos, publisher);
-        let charged = self.limits.charge_now(cost);
-        if !charged {
-            metrics::LIMITED_BY_QUOTA.inc();
-            let reason = DropReason::RateLimits;
-            let client = publisher.as_str();
-            self.journal.note_refusal(client, view.topic, reason);
-            sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
-        }
-        charged
+        self.charge(&batch.publisher().client_id, &batch.view(0)).is_ok()
     }
 
-    /// Appends a message and, if it is retained, its row in the table of retained messages. To
-    /// learn whether that row was stored, the caller can wrap the row's callback with
-    /// `wrap_row_callback`.
+    /// Charges a message to the throughput quota (QUO-2), or counts it as dropped.
+    fn charge(&self, publisher: &ClientId, view: &MessageView<'_>) -> Result<Charge, PublishError> {
+        let cost = || self.subscriptions.quota_cost(view.topic, view.qos, publisher);
+        if let QuotaDecision::Admitted(charge) = self.limits.charge(OnShortage::DecideNow, cost) {
+            return Ok(charge);
+        }
+        metrics::LIMITED_BY_QUOTA.inc();
+        let (reason, client) = (DropReason::RateLimits, publisher.as_str());
+        self.journal.note_refusal(client, view.topic, reason);
+        record_dropped(reason, Direction::Inbound, client, view.topic, 1);
+        Err(PublishError::QuotaExceeded)
+    }
+
+    /// Appends a batch and, if `may_retain` is set, the rows of its retained messages. To learn
+    /// whether these rows were stored, the caller can wrap their callback with `wrap_row_callback`.
     pub(crate) fn append_batch(
         &self,
         batch: &Arc<Batch>,
-        is_retained: bool,
+        may_retain: bool,
         wrap_row_callback: impl FnOnce(Arc<dyn AppendCallback>) -> Arc<dyn AppendCallback>,
     ) -> Vec<PendingAppend> {
         let (callback, pending) = pending_append();
         let mut appends = vec![pending];
         let batch = Arc::clone(batch);
-        if !is_retained {
+        let is_retained = |index: &u32| may_retain && batch.view(*index as usize).retain;
+        let retained_indices: Vec<u32> = (0..batch.len() as u32).filter(is_retained).collect();
+        if retained_indices.is_empty() {
             let callback = self.admitted(&batch, callback);
             self.log.append(batch, Durability::Durable, callback, 0);
             return appends;
         }
         if let Some(log) = self.log.retaining() {
-            let retained_indices = [0];
             let callback = self.admitted(&batch, wrap_row_callback(callback));
             log.append_and_retain(batch, &retained_indices, callback, 0);
             return appends;
         }
-        let rows = retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), 0));
+        let rows_of = |index| retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), index));
+        let rows = retained_indices.iter().flat_map(|index| rows_of(*index as usize)).collect();
         let (row_callback, pending) = pending_append();
         self.retained.with_shared_order_lock(|| {
             self.log.append(batch, Durability::Durable, callback, 0);
@@ -332,10 +487,21 @@ impl ServerPublisher {
     }
 }
 
-fn batch_of(publisher: Arc<Publisher>, message: &MessageView<'_>) -> Arc<Batch> {
-    let mut batch = BatchBuilder::new(publisher, clock::wall_ms());
-    batch.push(message);
-    batch.finish()
+fn view_of<'a>(
+    message: &'a ServerMessage,
+    destination: &'a Destination<'_>,
+    properties: &'a [u8],
+) -> MessageView<'a> {
+    MessageView {
+        kind: MessageKind::Publish,
+        qos: message.qos,
+        retain: message.retain,
+        packet_id: None,
+        expiry_s: message.expiry_s,
+        topic: destination.topic(),
+        properties,
+        payload: &message.payload,
+    }
 }
 
 /// Waits for all appends, even after one has failed, and returns whether all were stored.

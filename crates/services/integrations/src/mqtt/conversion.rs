@@ -209,6 +209,17 @@ impl Converter {
         forwarded_properties(&publish.properties).any(|property| marks.contains(&property))
     }
 
+    /// The ID with which this bridge has sent a message that has come back.
+    pub(super) fn own_id(&self, publish: &Publish<'_>) -> Option<MessageId> {
+        let mark = ForwardedProperty::User(ORIGIN, self.broker.client_id());
+        let properties = || forwarded_properties(&publish.properties);
+        let marked = properties().zip(properties().skip(1)).filter(|(_, next)| *next == mark);
+        let (ForwardedProperty::User(MESSAGE_ID, id), _) = marked.last()? else { return None };
+        let mut parts = id.split('-');
+        let mut next = || parts.next()?.parse::<u64>().ok();
+        Some(MessageId { incarnation: next()?, seq: next()?, received_ms: next()? })
+    }
+
     pub(super) fn incoming(&self, publish: &Publish<'_>, topic: String) -> ReceivedMessage {
         let mut properties = publish.properties.to_vec();
         let mark = ForwardedProperty::User(ORIGIN, &self.origin_id);

@@ -8,6 +8,7 @@ use sluice_mqtt::ProtocolVersion;
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
 
 use super::conversion::Publication;
+use crate::message::is_disallowed;
 
 /// Mosquitto closes the connection if a topic has more levels.
 const MAX_TOPIC_LEVELS: usize = 201;
@@ -32,12 +33,4 @@ pub(super) fn reason(message: &Publication, version: ProtocolVersion) -> Option<
     } else {
         None
     }
-}
-
-/// Whether the text contains a Disallowed Unicode code point (MQTT 5 section 1.5.4).
-fn is_disallowed(text: &str) -> bool {
-    text.chars().any(|character| {
-        let code = u32::from(character);
-        character.is_control() || (0xfdd0..=0xfdef).contains(&code) || (code & 0xffff) >= 0xfffe
-    })
 }

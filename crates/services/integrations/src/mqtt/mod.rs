@@ -6,12 +6,13 @@
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials`, `malformed` | sending |
 //! | `receiver`, `subscriber` | receiving, on the sender's connection or on a second one |
-//! | `upkeep`, `state`, `retained`, `replay` | the work after each connect |
+//! | `upkeep`, `state`, `retained`, `replay`, `echoes` | the work after each connect |
 
 mod check;
 mod connection;
 mod conversion;
 mod denials;
+mod echoes;
 mod error;
 mod malformed;
 mod notices;

@@ -13,6 +13,7 @@ use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::sync::Mutex;
 
 use super::conversion::{Converter, local_topic};
+use super::echoes::Echoes;
 use super::error::BridgeError;
 use super::notices::Notices;
 use super::reader::{Incoming, Reader};
@@ -22,7 +23,7 @@ use super::replay::Replay;
 use super::retained::RetainedSync;
 use super::subscriber::Subscriber;
 use super::topics::Topics;
-use crate::{Inbox, ReceivedMessage, StoreFuture};
+use crate::{Inbox, Published, ReceivedMessage};
 
 pub(super) struct Receiver {
     client_id: String,
@@ -31,6 +32,7 @@ pub(super) struct Receiver {
     sync: Option<Arc<RetainedSync>>,
     subscriber: Subscriber,
     notices: Arc<Notices>,
+    echoes: Echoes,
     previous: Mutex<PreviousConnection>,
 }
 
@@ -45,10 +47,9 @@ struct PreviousConnection {
     was_overloaded: bool,
 }
 
-/// The remaining work for a received packet: wait until its message is stored, and then send the
-/// acknowledgement.
+/// The remaining work for a received packet: store its message, and then send the acknowledgement.
 struct PendingAck {
-    storing: Option<StoreFuture>,
+    message: Option<ReceivedMessage>,
     ack: Option<(AckKind, PacketId)>,
 }
 
@@ -67,6 +68,7 @@ impl Receiver {
             subscriber: Subscriber::new(broker, topics, sync.clone(), notices),
             sync,
             notices: Arc::clone(notices),
+            echoes: Echoes::default(),
             previous: Mutex::default(),
         }
     }
@@ -121,31 +123,28 @@ impl Receiver {
             // this future then forgets the IDs, which can cause duplicates. Keeping them could lose
             // a message: if it was not stored, its repeat would be ignored as a duplicate.
             let mut unreleased = std::mem::take(saved_ids);
-            let mut pending = Vec::new();
-            let mut result = reader.handle_buffered(|packet| {
-                pending.push(self.handle(packet, &mut unreleased, inbox, replay, replacements)?);
+            let (mut messages, mut pending) = (Vec::new(), Vec::new());
+            let decoded = reader.handle_buffered(|packet| {
+                let PendingAck { message, ack } =
+                    self.handle(packet, &mut unreleased, inbox, replay, replacements);
+                let has_message = message.is_some();
+                messages.extend(message);
+                pending.extend(ack.map(|ack| (ack, has_message, messages.len())));
                 Ok(())
             });
-            // Even after an error, wait to learn whether each message was stored. The other broker
-            // sends the unstored messages again on the next connection, and they must not count as
-            // duplicates then.
+            // After an error, the connection ends, and the other broker sends the unstored messages
+            // again. They must not count as duplicates then.
+            let Published { outcomes, error } = inbox.publish(messages).await;
+            let result = error.map_or(decoded, |reason| Err(BridgeError::NotStored(reason)));
             let mut acks = Vec::new();
-            let mut has_failed = false;
-            for PendingAck { storing, ack } in pending {
-                if let Some(storing) = storing
-                    && let Err(reason) = storing.await
-                {
-                    result = result.and(Err(BridgeError::NotStored(reason)));
-                    has_failed = true;
-                    if let Some((AckKind::Pubrec, id)) = ack {
-                        unreleased.remove(&id);
-                    }
-                    continue;
-                }
+            for ((kind, id), has_message, messages_so_far) in pending {
                 // Acknowledgements must be in the order of the messages (MQTT-4.6.0-2), so none may
                 // follow a message that the inbox has failed to store.
-                let Some((kind, id)) = ack.filter(|_| !has_failed) else { continue };
-                acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
+                if messages_so_far <= outcomes.len() {
+                    acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
+                } else if has_message && kind == AckKind::Pubrec {
+                    unreleased.remove(&id);
+                }
             }
             *saved_ids = unreleased;
             // Acknowledge even after an error. Otherwise, the other broker would repeat the stored
@@ -157,9 +156,6 @@ impl Receiver {
         }
     }
 
-    /// Handles one packet. A PUBLISH goes to the inbox at once, so that messages are stored in the
-    /// order in which they arrive. If the inbox refuses a message, this returns an error that ends
-    /// the connection, so that no later message overtakes the refused one.
     fn handle(
         &self,
         packet: Incoming<'_>,
@@ -167,26 +163,29 @@ impl Receiver {
         inbox: &dyn Inbox,
         replay: &Replay,
         replacements: &Replacements<'_>,
-    ) -> Result<PendingAck, BridgeError> {
-        let (storing, ack) = match packet {
+    ) -> PendingAck {
+        let (message, ack) = match packet {
             Incoming::Publish(publish) => {
                 let is_witness = replay.record(&publish);
                 let qos_2_id = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce);
                 let is_duplicate =
                     is_witness || qos_2_id.is_some_and(|id| unreleased.contains(&id));
-                let message = if is_duplicate { None } else { self.convert(&publish, inbox) };
-                if publish.retain && !replacements.has_ended() {
+                let is_in_replay = publish.retain && !replacements.has_ended();
+                let is_old = publish.retain && self.record_retained(&publish) && is_in_replay;
+                let message =
+                    if is_duplicate || is_old { None } else { self.convert(&publish, inbox) };
+                if is_in_replay {
                     match &message {
                         Some(new) if self.topics.state() == Some(new.topic.as_str()) => {}
                         Some(new) => replacements.check(inbox, new),
-                        None if self.is_outdated(&publish, inbox) => replay.forget(publish.topic),
+                        None if self.is_outdated(&publish, is_old, inbox) => {
+                            replay.mark_outdated(publish.topic)
+                        }
                         None => {}
                     }
                 }
-                let storing = message.map(|message| inbox.publish(message)).transpose();
-                let storing = storing.map_err(BridgeError::NotStored)?;
                 unreleased.extend(qos_2_id);
-                (storing, publish.packet_id.map(|id| (ack_of(publish.qos), id)))
+                (message, publish.packet_id.map(|id| (ack_of(publish.qos), id)))
             }
             Incoming::TooLarge { topic, qos, packet_id } => {
                 // Acknowledge the message, or the other broker would resend it forever.
@@ -198,7 +197,7 @@ impl Receiver {
                 (None, Some((AckKind::Pubcomp, id)))
             }
         };
-        Ok(PendingAck { storing, ack })
+        PendingAck { message, ack }
     }
 
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
@@ -221,14 +220,26 @@ impl Receiver {
         Some(self.converter.incoming(publish, topic))
     }
 
-    /// Whether the bridge has sent this message, and a local client has replaced it since.
-    fn is_outdated(&self, publish: &Publish<'_>, inbox: &dyn Inbox) -> bool {
+    /// Returns whether this is one of the bridge's own retained messages, and known to be old.
+    fn record_retained(&self, publish: &Publish<'_>) -> bool {
+        if !self.converter.has_looped_back(publish) {
+            self.echoes.record_other(publish);
+            return false;
+        }
+        self.converter.own_id(publish).is_some_and(|id| self.echoes.record_own(publish, id))
+    }
+
+    /// Whether the bridge has sent this message, and it has been replaced since. A received message
+    /// is known to be newer only than an old echo.
+    fn is_outdated(&self, publish: &Publish<'_>, is_old: bool, inbox: &dyn Inbox) -> bool {
         let current = || {
             let rename = self.topics.for_receiving(publish.topic)?;
             inbox.retained(&rename.apply(publish.topic).ok()?)
         };
         self.converter.has_looped_back(publish)
-            && current().is_some_and(|it| !it.is_received && it.message.payload != publish.payload)
+            && current().is_some_and(|it| {
+                (is_old || !it.is_received) && it.message.payload != publish.payload
+            })
     }
 
     fn count_dropped(&self, reason: DropReason, topic: &str) {

@@ -36,6 +36,8 @@ pub(super) struct Replay {
 struct Received {
     /// The hashes of the retained messages' topics on the other broker.
     topics: HashSet<u64>,
+    /// Those of `topics` for which Sluice is known to have a newer message.
+    outdated: HashSet<u64>,
     /// The messages that may have waited in the other broker's queue.
     messages: usize,
     witness: Option<Witness>,
@@ -57,6 +59,9 @@ impl Replay {
         let is_new = retain
             && received.topics.len() < MAX_TOPICS
             && received.topics.insert(self.hasher.hash_one(topic));
+        if retain && !received.outdated.is_empty() {
+            received.outdated.remove(&self.hasher.hash_one(topic));
+        }
         let may_have_waited = is_new || qos != QoS::AtMostOnce;
         received.messages = received.messages.saturating_add(may_have_waited.into());
         if !retain || received.witness.as_ref().is_some_and(|witness| witness.topic != topic) {
@@ -82,9 +87,15 @@ impl Replay {
         Some((witness.topic.clone(), repeated))
     }
 
-    /// Makes the topic count as missing, so that the bridge sends its retained message again.
-    pub(super) fn forget(&self, topic: &str) {
-        self.received.lock().topics.remove(&self.hasher.hash_one(topic));
+    /// Makes the bridge send its retained message again.
+    pub(super) fn mark_outdated(&self, topic: &str) {
+        if self.contains(topic) {
+            self.received.lock().outdated.insert(self.hasher.hash_one(topic));
+        }
+    }
+
+    pub(super) fn is_outdated(&self, topic: &str) -> bool {
+        self.received.lock().outdated.contains(&self.hasher.hash_one(topic))
     }
 
     pub(super) fn contains(&self, topic: &str) -> bool {

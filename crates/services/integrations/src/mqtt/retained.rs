@@ -117,8 +117,8 @@ impl RetainedSync {
         (self.may_delete || may_send) && self.missing(inbox, replay, 0).await.is_none()
     }
 
-    /// Sends or deletes the retained messages from before `before_ms` that a replay lacks. Returns
-    /// a notice if that fails.
+    /// Sends or deletes the retained messages from before `before_ms` that a replay lacks, or has
+    /// in an outdated version. Returns a notice if that fails.
     pub(super) async fn settle_missing(
         &self,
         inbox: &dyn Inbox,
@@ -127,10 +127,13 @@ impl RetainedSync {
         absence: Absence,
     ) -> Option<String> {
         let decide = |RetainedMessage { message, is_received }: &RetainedMessage| {
-            if self.topics.source(&message.topic).is_none_or(|source| replay.contains(&source)) {
-                return Action::Keep;
+            let Some(source) = self.topics.source(&message.topic) else { return Action::Keep };
+            let is_two_way = self.topics.is_two_way(&message.topic);
+            if replay.contains(&source) {
+                let is_newer = is_two_way && replay.is_outdated(&source);
+                return if is_newer { Action::Send } else { Action::Keep };
             }
-            match (is_received, absence, self.topics.is_two_way(&message.topic)) {
+            match (is_received, absence, is_two_way) {
                 (true, Absence::Confirmed, _) if self.may_delete => Action::Delete,
                 (true, Absence::Total, _) if self.may_delete => Action::Keep,
                 (true, Absence::Unknown, _) | (_, _, false) => Action::Keep,
@@ -201,11 +204,11 @@ impl RetainedSync {
                     Ok(publication) => publications.extend(publication),
                     Err(reason) => refusal = Some(reason),
                 },
-                Action::Delete => deletions.push(inbox.publish(local_retained(topic, b""))),
+                Action::Delete => deletions.push(local_retained(topic, b"")),
             }
         }
-        for deletion in deletions {
-            deletion.map_err(BridgeError::NotStored)?.await.map_err(BridgeError::NotStored)?;
+        if let Some(reason) = inbox.publish(deletions).await.error {
+            return Err(BridgeError::NotStored(reason));
         }
         if publications.is_empty() {
             return Ok(refusal);

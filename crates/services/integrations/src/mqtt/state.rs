@@ -65,7 +65,7 @@ impl StateTopic {
 
     fn show(&self, inbox: &dyn Inbox, payload: &[u8]) {
         // Like a Will, the message is dropped and counted if Sluice cannot accept it.
-        drop(inbox.publish(local_retained(&self.topic, payload)));
+        drop(inbox.publish(vec![local_retained(&self.topic, payload)]));
     }
 }
 

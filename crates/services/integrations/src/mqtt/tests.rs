@@ -11,8 +11,8 @@ use tokio::net::TcpListener;
 
 use crate::test_process::{Server, free_port};
 use crate::{
-    BoxFuture, Inbox, Message, Outcome, ReceivedMessage, RetainedMessage, StoreFuture, Target,
-    TargetRestrictions, TopicPages, open,
+    BoxFuture, Inbox, Message, Outcome, Published, ReceivedMessage, RetainedMessage, StoreFuture,
+    Target, TargetRestrictions, TopicPages, open,
 };
 
 async fn mosquitto(settings: &str) -> Server {
@@ -210,7 +210,6 @@ struct TestInbox {
     /// The payloads of the stored messages, concatenated.
     stored: Mutex<Vec<u8>>,
     refuses_next: AtomicBool,
-    fails_to_store_next: AtomicBool,
     refused_payload: Option<u8>,
 }
 
@@ -235,18 +234,18 @@ impl Inbox for TestInbox {
         Box::new(std::iter::empty())
     }
 
-    fn publish(&self, message: ReceivedMessage) -> Result<StoreFuture, String> {
-        let is_refused = self.refused_payload.is_some_and(|byte| message.payload == [byte]);
-        if is_refused || self.refuses_next.swap(false, Ordering::Relaxed) {
-            return Err("the quota is reached".to_owned());
-        }
-        let result = if self.fails_to_store_next.swap(false, Ordering::Relaxed) {
-            Err("storage has failed".to_owned())
-        } else {
+    fn publish(&self, messages: Vec<ReceivedMessage>) -> StoreFuture {
+        let mut published = Published::default();
+        for message in messages {
+            let is_refused = self.refused_payload.is_some_and(|byte| message.payload == [byte]);
+            if is_refused || self.refuses_next.swap(false, Ordering::Relaxed) {
+                published.error = Some("the quota is reached".to_owned());
+                break;
+            }
             self.stored.lock().extend(message.payload);
-            Ok(())
-        };
-        Ok(Box::pin(std::future::ready(result)))
+            published.outcomes.push(Outcome::Delivered);
+        }
+        Box::pin(std::future::ready(published))
     }
 }
 
@@ -344,12 +343,11 @@ async fn a_qos_2_message_after_a_refused_one_is_published_once() {
     assert_eq!(*inbox.stored.lock(), [1_u8, 2]);
 }
 
-/// Message 2 is already in the inbox when the failure to store message 1 becomes known.
 #[tokio::test]
-async fn a_qos_2_message_after_a_storage_failure_is_published_once() {
-    let inbox = TestInbox { fails_to_store_next: AtomicBool::new(true), ..TestInbox::default() };
+async fn a_qos_2_message_before_a_failure_is_published_once() {
+    let inbox = TestInbox { refused_payload: Some(2), ..TestInbox::default() };
     send_two_messages_twice(&inbox, &[]).await;
-    assert_eq!(*inbox.stored.lock(), [2_u8, 1]);
+    assert_eq!(*inbox.stored.lock(), [1_u8]);
 }
 
 #[tokio::test]

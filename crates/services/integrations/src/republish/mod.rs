@@ -14,7 +14,7 @@ use crate::batch::TargetBatch;
 use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::format::Format;
-use crate::inbox::{LocalPublisher, NotPublished};
+use crate::inbox::{LocalPublisher, Published};
 use crate::template::{Escape, Template};
 use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, ReceivedMessage, Target, TemporaryError,
@@ -136,32 +136,16 @@ impl RepublishTarget {
         publisher: &LocalPublisher,
         messages: Vec<ReceivedMessage>,
     ) -> (Vec<Option<Outcome>>, Option<String>) {
-        let mut outcomes = vec![None; messages.len()];
-        let (mut appends, mut error) = (Vec::new(), None);
-        for (index, message) in messages.into_iter().enumerate() {
-            // Routing ends this kind of loop, because no integration gets its own messages.
-            let is_loop = self.filters.iter().any(|own| matches(own.as_str(), &message.topic));
-            match (publisher.publish)(message) {
-                Ok(stored) => appends.push((index, is_loop, stored)),
-                Err(NotPublished::Never(reason)) => {
-                    outcomes[index] = Some(Outcome::Rejected(reason));
-                }
-                Err(NotPublished::NotNow(reason)) => {
-                    error = Some(reason);
-                    break;
-                }
-            }
-        }
-        for (index, is_loop, stored) in appends {
-            if let Err(reason) = stored.await {
-                return (outcomes, Some(reason));
-            }
-            outcomes[index] = Some(Outcome::Delivered);
-            if is_loop {
+        // Routing ends this kind of loop, because no integration gets its own messages.
+        let is_own = |topic: &str| self.filters.iter().any(|own| matches(own.as_str(), topic));
+        let loops = Vec::from_iter(messages.iter().map(|message| is_own(&message.topic)));
+        let Published { outcomes, error } = (publisher.publish)(messages).await;
+        for (outcome, is_loop) in outcomes.iter().zip(loops) {
+            if is_loop && *outcome == Outcome::Delivered {
                 self.count_loop();
             }
         }
-        (outcomes, error)
+        (outcomes.into_iter().map(Some).collect(), error)
     }
 }
 

@@ -8,17 +8,18 @@ use std::time::Duration;
 use sluice_integrations::{
     BoxFuture, Inbox, ReceivedMessage, RetainedMessage, StoreFuture, Target, TopicPages,
 };
+use sluice_payloads::Payloads;
 use sluice_rules::RuleStore;
 use sluice_session::{
-    IntegrationQueue, IntegrationSessions, PublishError, RetainedMessages, ServerMessage,
-    ServerPublisher,
+    AtLimit, IntegrationQueue, IntegrationSessions, Rejection, RetainedMessages, ServerPublisher,
 };
 use sluice_storage::Publisher;
-use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
+use sluice_telemetry::{Direction, clock, record_dropped};
 
 use super::error::RESTART_DELAY;
+use super::local_publisher::{to_published, to_server};
 use super::status::{IntegrationState, SharedStatus};
-use super::worker::to_target_message;
+use super::worker::{set_decoded, to_target_message};
 
 /// How often the target's notices are copied to the status.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,6 +30,7 @@ pub(super) struct SessionInbox {
     server: Arc<ServerPublisher>,
     retained: Arc<RetainedMessages>,
     rules: Arc<RuleStore>,
+    payloads: Option<Arc<Payloads>>,
     publisher: Arc<Publisher>,
     status: Arc<SharedStatus>,
 }
@@ -39,12 +41,14 @@ impl SessionInbox {
         sessions: &IntegrationSessions,
         queue: &IntegrationQueue,
         status: &Arc<SharedStatus>,
+        payloads: Option<Arc<Payloads>>,
     ) -> Self {
         let publisher = Arc::new(queue.publisher.clone());
         Self {
             server: Arc::clone(server),
             retained: Arc::clone(sessions.retained()),
             rules: Arc::clone(sessions.rules()),
+            payloads,
             publisher,
             status: Arc::clone(status),
         }
@@ -110,6 +114,10 @@ impl Inbox for SessionInbox {
         let stored = self.retained.get(topic)?;
         let mut message = to_target_message(self.publisher.incarnation, 0, &stored, &self.rules);
         message.retain = true;
+        set_decoded(
+            &mut message,
+            self.payloads.as_ref().and_then(|it| it.decode_retained(&stored)),
+        );
         let is_received = *message.client_id == *self.publisher.client_id.as_str();
         Some(RetainedMessage { message, is_received })
     }
@@ -122,45 +130,21 @@ impl Inbox for SessionInbox {
         Box::new(pages.map(|(page, _)| page.iter().map(|m| m.view().topic.to_owned()).collect()))
     }
 
-    fn publish(&self, message: ReceivedMessage) -> Result<StoreFuture, String> {
-        let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
-        let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
-        let client_id = &self.publisher.client_id;
-        if let Some(reason) = self.server.permanent_refusal(client_id, &message) {
-            // Acknowledge the message, or the remote broker would resend it forever.
-            record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
-            return Ok(Box::pin(std::future::ready(Ok(()))));
-        }
-        let mut appended = self.server.append(Arc::clone(&self.publisher), &message);
-        if matches!(appended, Err(PublishError::RetainedLimit)) {
-            // A limit on retained messages is reached. Publish the message without retaining it, as
-            // Sluice does with a Will, and count the retained copy as dropped. If the message were
-            // refused, the remote broker would resend it and the following messages forever.
-            message.retain = false;
-            appended = self.server.append(Arc::clone(&self.publisher), &message);
-            if appended.is_ok() {
-                let reason = DropReason::QuotaExceeded;
-                record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
+    fn publish(&self, messages: Vec<ReceivedMessage>) -> StoreFuture {
+        let (publisher, status) = (Arc::clone(&self.publisher), Arc::clone(&self.status));
+        let progress =
+            self.server.publish_in_order(&publisher, to_server(messages), AtLimit::KeepMessage);
+        Box::pin(async move {
+            let progress = progress.await;
+            let client = publisher.client_id.as_str();
+            for outcome in &progress.outcomes {
+                if let Err(Rejection { reason, topic, .. }) = outcome {
+                    record_dropped(*reason, Direction::Inbound, client, topic, 1);
+                } else {
+                    status.received.fetch_add(1, Ordering::Relaxed);
+                }
             }
-        }
-        let storing = match appended {
-            Ok(storing) => Some(storing),
-            Err(PublishError::InvalidTopic) => {
-                let reason = DropReason::InvalidBridgeTopic;
-                record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
-                None
-            }
-            Err(error) => return Err(error.to_string()),
-        };
-        let server = Arc::clone(&self.server);
-        let status = Arc::clone(&self.status);
-        Ok(Box::pin(async move {
-            if let Some(storing) = storing {
-                storing.await.map_err(|error| error.to_string())?;
-                status.received.fetch_add(1, Ordering::Relaxed);
-            }
-            server.wait_for_routing().await;
-            Ok(())
-        }))
+            to_published(progress)
+        })
     }
 }

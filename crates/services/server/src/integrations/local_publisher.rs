@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use sluice_integrations::{
-    BoxFuture, LocalPublisher, Message, NotPublished, ReceivedMessage, StoreFuture,
+    BoxFuture, LocalPublisher, Message, Outcome, Published, ReceivedMessage, StoreFuture,
 };
 use sluice_session::{
-    PublishError, RetainedMessages, ServerMessage, ServerPublisher, integration_client,
+    AtLimit, Progress, RetainedMessages, ServerMessage, ServerPublisher, integration_client,
 };
 use sluice_storage::{Epoch, Incarnation, Publisher};
-use sluice_telemetry::DropReason;
 
 /// The messages have the integration's client ID, so they are not routed back to it.
 pub(super) fn local_publisher(
@@ -20,7 +19,10 @@ pub(super) fn local_publisher(
     let server = Arc::clone(server);
     let (incarnation, epoch) = (Incarnation::NONE, Epoch::NONE);
     let publisher = Arc::new(Publisher { client_id: integration_client(id), incarnation, epoch });
-    let publish = Box::new(move |message| publish(&server, &publisher, message));
+    let publish = Box::new(move |messages| -> StoreFuture {
+        let progress = server.publish_in_order(&publisher, to_server(messages), AtLimit::Reject);
+        Box::pin(async { to_published(progress.await) })
+    });
     let retained = Arc::clone(retained);
     let no_longer_retained = Box::new(move |all| no_longer_retained(Arc::clone(&retained), all));
     LocalPublisher { integration_id: id.to_owned(), publish, no_longer_retained }
@@ -44,30 +46,17 @@ fn no_longer_retained(
     })
 }
 
-fn publish(
-    server: &Arc<ServerPublisher>,
-    publisher: &Arc<Publisher>,
-    message: ReceivedMessage,
-) -> Result<StoreFuture, NotPublished> {
-    let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
-    let message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
-    if let Some(reason) = server.permanent_refusal(&publisher.client_id, &message) {
-        let text = match reason == DropReason::PacketTooLarge {
-            true => "the message is too large",
-            false => "the message has more recipients than the throughput quota allows",
-        };
-        return Err(NotPublished::Never(text.into()));
-    }
-    let stored = server.append(Arc::clone(publisher), &message).map_err(|error| {
-        match matches!(error, PublishError::QuotaExceeded | PublishError::NotConfirmed) {
-            true => NotPublished::NotNow(error.to_string()),
-            false => NotPublished::Never(error.to_string()),
-        }
-    })?;
-    let server = Arc::clone(server);
-    Ok(Box::pin(async move {
-        stored.await.map_err(|error| error.to_string())?;
-        server.wait_for_routing().await;
-        Ok(())
-    }))
+pub(super) fn to_server(messages: Vec<ReceivedMessage>) -> Vec<ServerMessage> {
+    let convert = |ReceivedMessage { topic, payload, qos, retain, expiry_s, properties }| {
+        ServerMessage { topic, payload, qos, retain, expiry_s, properties }
+    };
+    messages.into_iter().map(convert).collect()
+}
+
+pub(super) fn to_published(Progress { outcomes, error }: Progress) -> Published {
+    let outcomes = outcomes.into_iter().map(|outcome| match outcome {
+        Ok(()) => Outcome::Delivered,
+        Err(rejection) => Outcome::Rejected(rejection.text),
+    });
+    Published { outcomes: outcomes.collect(), error: error.map(|error| error.to_string()) }
 }
