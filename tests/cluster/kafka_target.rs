@@ -34,7 +34,7 @@ async fn create_topic(servers: &str, name: &str) {
     create_topic_with(servers, name, &[]).await;
 }
 
-async fn create_topic_with(servers: &str, name: &str, settings: &[(&str, &str)]) {
+pub(crate) async fn create_topic_with(servers: &str, name: &str, settings: &[(&str, &str)]) {
     let mut config = ClientConfig::new();
     let admin: AdminClient<DefaultClientContext> =
         config.set("bootstrap.servers", servers).create().unwrap();
@@ -77,10 +77,10 @@ async fn records_have_keys_and_headers_and_stay_in_order() {
     create_topic(services.kafka(), "target-order").await;
     let mut messages: Vec<_> =
         (0..5000).map(|number| message("order/key", number.to_string())).collect();
+    // Only the topic's limit counts, which applies after compression.
     messages.push(message("order/key", "x".repeat(2_000_000)));
     let outcomes = target.deliver(&messages).await.unwrap();
-    assert!(outcomes[..5000].iter().all(|outcome| *outcome == Outcome::Delivered));
-    assert!(matches!(outcomes[5000], Outcome::Rejected(_)), "the message is too large");
+    assert_eq!(outcomes, vec![Outcome::Delivered; messages.len()]);
     let servers = services.kafka().to_owned();
     let records = tokio::task::spawn_blocking(move || receive(&servers, "target-order", 5000));
     let expected: Vec<_> = (0..5000)

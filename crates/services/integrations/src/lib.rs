@@ -1,4 +1,4 @@
-//! Sends messages to other systems, and receives messages from other MQTT brokers.
+//! Sends messages to other systems, and receives messages from other MQTT brokers and from Kafka.
 //!
 //! [`Target::deliver`] makes one attempt to send messages, and reports which of them have arrived.
 //! The caller stores the messages until they have arrived, and sends them again after a
@@ -9,6 +9,7 @@
 //! | name | number | job |
 //! |---|---|---|
 //! | file age timer | 1 per file that an integration writes | closes the file when it reaches its maximum age |
+//! | kafka-source (thread) | 2 per Kafka source, and 1 per test or rewind | reads and commits records; measures the lag |
 //! | MQTT bridge reader | 1 per connection on which a bridge only sends | reads acknowledgements, and sends PINGREQs |
 //! | PostgreSQL connection | 1 per connection to a PostgreSQL target | reads from and writes to the connection |
 
@@ -17,6 +18,7 @@ mod batch;
 mod config_reader;
 mod credentials;
 mod expression;
+mod feed;
 mod file;
 mod format;
 mod functions;
@@ -45,6 +47,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::Value;
+use tokio::sync::mpsc;
 
 use config_reader::ConfigReader;
 use file::FileTarget;
@@ -53,11 +56,12 @@ use mqtt::MqttTarget;
 use republish::RepublishTarget;
 
 pub use credentials::{hide_private_settings, hide_secrets, keep_secrets};
+pub use feed::{Feed, FeedBatch, dead_letter_content, is_source};
 pub use http::without_response_body;
-pub use inbox::{Inbox, LocalPublisher, NotPublished, RetainedMessage, StoreFuture, TopicPages};
+pub use inbox::{Inbox, LocalPublisher, Published, RetainedMessage, StoreFuture, TopicPages};
 pub use message::{Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
-pub use new_features::new_feature;
+pub use new_features::{new_feature, reads_decoded};
 
 /// In an error, the words of a database function follow this. They can quote a payload.
 pub const TRIGGER_FAILED: &str = "a trigger or function of the database has failed";
@@ -159,6 +163,21 @@ pub trait Target: Send + Sync {
         None
     }
 
+    /// Starts to read the records of a source, in batches of this size.
+    fn feed(&self, _max_records: usize, _max_bytes: usize) -> Option<Feed> {
+        None
+    }
+
+    /// Reports again and again how many records of a source are not committed, or why that is unknown.
+    fn watch_lag(&self) -> Option<mpsc::Receiver<Result<u64, String>>> {
+        None
+    }
+
+    /// Makes the next feed repeat the records since this time. No feed may be open.
+    fn rewind_feed(&self, _since_ms: u64) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Does the work that needs no message, for as long as the integration runs.
     fn maintain<'a>(&'a self, _inbox: &'a dyn Inbox) -> BoxFuture<'a, Infallible> {
         Box::pin(std::future::pending())
@@ -182,6 +201,8 @@ pub struct TargetRestrictions {
     pub files_dir: Option<PathBuf>,
     /// Refuses addresses of this machine and of private networks.
     pub only_public_addresses: bool,
+    /// A source may read neither these topics, nor those that add a dot and a suffix to them.
+    pub own_kafka_topics: Vec<String>,
 }
 
 /// The caller of [`open`] reads these settings itself, so they are not reported as unknown.
@@ -224,6 +245,8 @@ fn open_with(
         #[cfg(feature = "kafka")]
         "KAFKA" => kafka::KafkaTarget::open(&mut settings, restrictions)
             .map(|target| Arc::new(target) as _),
+        #[cfg(feature = "kafka")]
+        "KAFKA_SOURCE" => Some(Arc::new(kafka::KafkaSource::open(&mut settings, restrictions))),
         #[cfg(feature = "postgresql")]
         "POSTGRESQL" => postgresql::PostgresqlTarget::open(&mut settings, restrictions)
             .map(|target| Arc::new(target) as _),
@@ -238,8 +261,8 @@ fn open_with(
 fn unavailable(kind: &str) -> String {
     // The command keeps the features that the build has already.
     let features = match kind {
-        "KAFKA" if cfg!(feature = "postgresql") => "cluster,postgresql",
-        "KAFKA" => "cluster",
+        "KAFKA" | "KAFKA_SOURCE" if cfg!(feature = "postgresql") => "cluster,postgresql",
+        "KAFKA" | "KAFKA_SOURCE" => "cluster",
         "POSTGRESQL" if cfg!(feature = "kafka-tls") => "postgresql,kafka-tls",
         "POSTGRESQL" if cfg!(feature = "kafka") => "postgresql,cluster",
         "POSTGRESQL" => "postgresql",
@@ -251,7 +274,33 @@ fn unavailable(kind: &str) -> String {
     )
 }
 
-/// Something that only one integration can use: a folder, or a client ID on another broker.
+/// Whether two integrations, each given by its type and its configuration, would feed each other.
+pub fn form_loop(pair: [(&str, &Value); 2]) -> bool {
+    match pair {
+        #[cfg(feature = "kafka")]
+        [("KAFKA_SOURCE", source), ("KAFKA", target)]
+        | [("KAFKA", target), ("KAFKA_SOURCE", source)] => kafka::forms_loop(source, target),
+        _ => false,
+    }
+}
+
+/// Gives a new Kafka target the partitioner of Java clients, and keeps it through later changes.
+/// Older targets keep librdkafka's default, or their keys would move to other partitions.
+pub fn pin_partitioner(configuration: &mut Value, previous: Option<&Value>) {
+    const JAVA: &str = "murmur2_random";
+    let has_java =
+        |old: &Value| old["clientConfiguration"]["otherProperties"]["partitioner"] == JAVA;
+    if previous.is_none_or(has_java)
+        && let Some(client @ Value::Object(_)) = configuration.get_mut("clientConfiguration")
+        && let properties @ (Value::Null | Value::Object(_)) = &mut client["otherProperties"]
+        && ["partitioner", "topic.partitioner"].iter().all(|name| properties.get(name).is_none())
+    {
+        properties["partitioner"] = JAVA.into();
+    }
+}
+
+/// Something that only one integration can use: a folder, a client ID on another broker, or a
+/// consumer group.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ExclusiveResource {
     /// The setting that names the resource.
@@ -271,6 +320,12 @@ impl ExclusiveResource {
             "MQTT" => {
                 mqtt::remote_sessions(&mut settings, !receive_filters(configuration).is_empty())
             }
+            "KAFKA_SOURCE" => {
+                let field = "clientConfiguration.groupId";
+                let servers = settings.text("clientConfiguration.bootstrapServers").unwrap_or("");
+                let name = settings.text(field).map(|group| format!("{servers} {group}"));
+                Vec::from_iter(name.map(|name| Self { field, name }))
+            }
             _ => Vec::new(),
         }
     }
@@ -284,6 +339,8 @@ pub fn kinds() -> &'static [&'static str] {
         "MQTT",
         #[cfg(feature = "kafka")]
         "KAFKA",
+        #[cfg(feature = "kafka")]
+        "KAFKA_SOURCE",
         #[cfg(feature = "postgresql")]
         "POSTGRESQL",
         "REPUBLISH",

@@ -40,6 +40,9 @@ pub struct Message {
     pub id: MessageId,
     pub topic: String,
     pub payload: Bytes,
+    /// The JSON of a payload that has a schema, or why it cannot be decoded. The caller sets this if
+    /// the integration [reads it](crate::reads_decoded).
+    pub decoded: Option<Result<Bytes, String>>,
     pub qos: u8,
     pub retain: bool,
     /// The client ID of the publisher.
@@ -120,6 +123,14 @@ impl Message {
             }
         }
     }
+}
+
+/// Whether the text contains a Disallowed Unicode code point (MQTT 5 section 1.5.4).
+pub(crate) fn is_disallowed(text: &str) -> bool {
+    text.chars().any(|character| {
+        let code = u32::from(character);
+        character.is_control() || (0xfdd0..=0xfdef).contains(&code) || (code & 0xffff) >= 0xfffe
+    })
 }
 
 /// A message from another system.

@@ -4,19 +4,36 @@
 use serde_json::Value;
 use sluice_mqtt::{TopicFilter, has_reserved_prefix};
 
-use crate::expression::Expression;
+use crate::expression::{DECODED_VARIABLES, Expression};
 use crate::template::Template;
 
 /// That release's limit for the entries of `topics`.
 const MAX_TOPICS: usize = 100;
+const NEW_VARIABLES: [&str; 3] = ["username", "payloadJson", "payloadError"];
+
+/// Whether any expression needs [`Message::decoded`](crate::Message::decoded).
+pub fn reads_decoded(configuration: &Value) -> bool {
+    let in_expression = |text: &str| expression_uses(text, &DECODED_VARIABLES);
+    ["condition", "fields"].iter().any(|name| any_text(&configuration[name], in_expression))
+        || any_text(configuration, |text| template_uses(text, &DECODED_VARIABLES))
+}
+
+fn expression_uses(text: &str, variables: &[&str]) -> bool {
+    Expression::parse(text).is_ok_and(|it| variables.iter().any(|name| it.uses_variable(name)))
+}
+
+fn template_uses(text: &str, variables: &[&str]) -> bool {
+    Template::parse(text).is_ok_and(|it| variables.iter().any(|name| it.uses_variable(name)))
+}
 
 /// Returns the path of such a setting, if a valid configuration has one.
 pub fn new_feature(kind: &str, configuration: &Value) -> Option<String> {
-    let uses_username =
-        |text: &str| Expression::parse(text).is_ok_and(|it| it.uses_variable("username"));
+    if crate::is_source(kind) {
+        return Some("type".into());
+    }
     let common = configuration.as_object()?.iter().find(|(name, value)| match name.as_str() {
         "topicFilters" => any_text(value, is_dollar_topic),
-        "condition" | "fields" => any_text(value, uses_username),
+        "condition" | "fields" => any_text(value, |text| expression_uses(text, &NEW_VARIABLES)),
         _ => false,
     });
     if let Some((name, _)) = common {
@@ -44,9 +61,7 @@ fn is_new(kind: &str, client: &Value, name: &str) -> bool {
         }),
         _ => false,
     };
-    let uses_username =
-        |text: &str| Template::parse(text).is_ok_and(|it| it.uses_variable("username"));
-    is_unknown || any_text(value, uses_username)
+    is_unknown || any_text(value, |text| template_uses(text, &NEW_VARIABLES))
 }
 
 /// Whether a topic, a filter or a template begins with a level such as `$aws`.
@@ -78,12 +93,15 @@ mod tests {
         for (kind, configuration, is_new) in [
             ("HTTP", json!({"topicFilters": ["a", "$aws/#"]}), true),
             ("HTTP", json!({"condition": "username == 'a'"}), true),
+            ("HTTP", json!({"fields": {"*": "payloadJson"}}), true),
+            ("HTTP", json!({"condition": "payload.level > 1"}), false),
             ("HTTP", json!({"fields": {"username": "payload.username"}}), false),
             ("HTTP", client(json!({"headers": {"user": "${username}"}})), true),
             ("MQTT", client(json!({"verifyHostName": true})), true),
             ("MQTT", client(json!({"topicName": "$aws/${topic}"})), false),
             ("MQTT", client(json!({"stateTopic": "$SYS/broker/connection/a/state"})), false),
             ("MQTT", client(json!({"receiveTopicFilters": ["$share/g/$aws/#"]})), true),
+            ("KAFKA_SOURCE", json!({}), true),
             ("MQTT", entry("localPrefix"), true),
             ("MQTT", entry("remotePrefix"), false),
             ("REPUBLISH", client(json!({"topicName": "$aws/${topic}"})), true),

@@ -25,19 +25,27 @@ pub(crate) enum Escape {
     Form,
 }
 
+/// Converts the fixed texts, and the contents of each `${…}` between them.
+pub(crate) fn split<T>(
+    text: &str,
+    fixed: fn(String) -> T,
+    variable: fn(&str) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    let mut parts = Vec::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once("${") {
+        let (inner, after) = after.split_once('}').ok_or("an expression has no closing brace")?;
+        parts.extend([fixed(before.to_owned()), variable(inner)?]);
+        rest = after;
+    }
+    parts.push(fixed(rest.to_owned()));
+    Ok(parts)
+}
+
 impl Template {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let mut parts = Vec::new();
-        let mut rest = text;
-        while let Some((before, after)) = rest.split_once("${") {
-            let (expression, after) =
-                after.split_once('}').ok_or("an expression has no closing brace")?;
-            parts.push(TemplatePart::Text(before.to_owned()));
-            parts.push(TemplatePart::Expression(Expression::parse(expression)?));
-            rest = after;
-        }
-        parts.push(TemplatePart::Text(rest.to_owned()));
-        Ok(Self(parts))
+        let expression = |text: &str| Expression::parse(text).map(TemplatePart::Expression);
+        split(text, TemplatePart::Text, expression).map(Self)
     }
 
     pub(crate) fn has_expressions(&self) -> bool {
@@ -63,7 +71,9 @@ impl Template {
 
     /// Like [`Self::lacks_value`], but only for values from the payload.
     pub(crate) fn lacks_field(&self, context: &ExpressionContext<'_>) -> bool {
-        self.has_null(context, |expression| expression.uses_variable("payload"))
+        self.has_null(context, |expression| {
+            expression.uses_variable("payload") || expression.uses_variable("payloadJson")
+        })
     }
 
     fn has_null(&self, context: &ExpressionContext<'_>, counts: fn(&Expression) -> bool) -> bool {

@@ -21,6 +21,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, HistoryViewer, JsonBody, QueryParams, Viewer};
+use super::decoding::DecodedPayload;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
 use super::tbmq;
@@ -149,7 +150,7 @@ struct StatusBody {
     rejected: u64,
     /// Whether messages are held because the target has rejected all recent ones.
     rejecting: bool,
-    /// Messages that an MQTT bridge has received.
+    /// Messages that an MQTT bridge or a source has received.
     received: u64,
     /// Limits of the target that an operator should know about.
     notices: Vec<String>,
@@ -158,7 +159,7 @@ struct StatusBody {
     /// Messages that were dropped before they were sent, because of the limits in
     /// `configuration.retention`.
     lost: u64,
-    /// Messages waiting to be sent.
+    /// Messages waiting to be sent, or the uncommitted records of a source.
     lag_messages: u64,
     /// The age of the oldest waiting message, in milliseconds.
     lag_ms: u64,
@@ -229,11 +230,14 @@ struct DeadLetterView {
     rejected_time: u64,
     received_time: u64,
     topic: String,
+    /// For a record of a source: its partition and offset.
     client_id: String,
     /// The first 4 KiB, in base64. Missing unless the caller may read past payloads.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<String>,
     payload_size: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedPayload>,
 }
 
 #[derive(Default, Deserialize, IntoParams)]
@@ -535,10 +539,20 @@ async fn list_dead_letters(
             pager.push(format!("{:020}", letter.number), letter);
         }
     }
-    Ok(Json(pager.finish().map(|letter| dead_letter_view(&by, &letter, with_payloads))))
+    let page = pager.finish();
+    let shown: Vec<_> =
+        page.entries().iter().filter(|_| with_payloads).map(|it| it.message.clone()).collect();
+    let mut decoded =
+        DecodedPayload::of_each(&api.payloads, &shown, SHOWN_PAYLOAD_BYTES).await.into_iter();
+    Ok(Json(page.map(|it| dead_letter_view(&by, &it, with_payloads, decoded.next().flatten()))))
 }
 
-fn dead_letter_view(by: &HistoryViewer, letter: &DeadLetter, with_payload: bool) -> DeadLetterView {
+fn dead_letter_view(
+    by: &HistoryViewer,
+    letter: &DeadLetter,
+    with_payload: bool,
+    decoded: Option<DecodedPayload>,
+) -> DeadLetterView {
     let batch = letter.message.batch();
     let message = letter.message.view();
     let shown = &message.payload[..message.payload.len().min(SHOWN_PAYLOAD_BYTES)];
@@ -551,6 +565,7 @@ fn dead_letter_view(by: &HistoryViewer, letter: &DeadLetter, with_payload: bool)
         client_id: batch.publisher().client_id.to_string(),
         payload: with_payload.then(|| STANDARD.encode(shown)),
         payload_size: message.payload.len(),
+        decoded,
     }
 }
 

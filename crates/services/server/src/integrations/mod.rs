@@ -11,6 +11,7 @@
 //! The `store` holds the integrations and their dead letters. The `supervisor` runs a `worker` for
 //! each integration of this node, and follows the changes in the store. Administrators make these
 //! changes through `manage`, after `validation`, and resend messages through `dead_letters`.
+//! A `source` needs no worker, because its messages wait in the other system.
 //!
 //! # Tasks
 //!
@@ -29,6 +30,7 @@ mod manage;
 mod offline;
 mod public_errors;
 mod settings;
+mod source;
 mod status;
 mod store;
 mod supervisor;

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde_json::Value;
-use sluice_integrations::{FieldError, bridged_filters};
+use sluice_integrations::{FieldError, bridged_filters, is_source};
 use sluice_mqtt::{EventType, TopicFilter, has_reserved_prefix};
 use sluice_storage::RetentionLimits;
 
@@ -43,6 +43,7 @@ pub(super) struct IntegrationSettings {
     /// Whether all messages are sent in the order of the queue. A bridge keeps the order of each
     /// topic and of each publisher, and these overlap.
     pub(super) is_sequential: bool,
+    pub(super) is_source: bool,
     pub(super) retention: RetentionLimits,
 }
 
@@ -56,20 +57,25 @@ impl IntegrationSettings {
     /// `kind` is the type of the target, such as `HTTP`.
     pub(super) fn read(kind: &str, configuration: &Value) -> Result<Self, Vec<FieldError>> {
         // The Kafka target waits for each round of requests to finish before it sends the next, so
-        // it needs larger batches for the same throughput.
-        let batch_messages = if kind == "KAFKA" { 2000 } else { 500 };
+        // it needs larger batches for the same throughput. A source waits for each commit.
+        let batch_messages = match kind {
+            "KAFKA" => 2000,
+            "KAFKA_SOURCE" => 10_000,
+            _ => 500,
+        };
         let mut reader = SettingsReader { configuration, errors: Vec::new() };
         for (section, _) in SECTIONS {
             reader.check_section(section);
         }
         let settings = Self {
-            filters: reader.filters(),
+            filters: if is_source(kind) { Vec::new() } else { reader.filters() },
             batch_messages: reader.number("batch.maxMessages", batch_messages, 1..=10_000) as usize,
             batch_bytes: reader.number("batch.maxBytes", MIB, 1..=64 * MIB) as usize,
             batch_wait: Duration::from_millis(reader.number("batch.maxWaitMs", 0, 0..=60_000)),
             parallel_requests: reader.number("parallelRequests", 4, 1..=64) as usize,
             orders_by_publisher: !matches!(kind, "MQTT" | "REPUBLISH"),
             is_sequential: kind == "MQTT",
+            is_source: is_source(kind),
             retention: RetentionLimits {
                 max_bytes: reader.number("retention.maxBytes", GIB, MIB..=PIB),
                 max_age: Duration::from_millis(reader.number(

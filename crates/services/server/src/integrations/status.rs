@@ -68,7 +68,7 @@ pub(super) struct SharedStatus {
     pub(super) skipped: AtomicU64,
     pub(super) rejected: AtomicU64,
     rejections_in_a_row: AtomicUsize,
-    /// Messages that a bridge has received and stored.
+    /// Messages that a bridge or a source has received and stored.
     pub(super) received: AtomicU64,
     /// Failed requests for which a retry was scheduled.
     pub(super) retries: AtomicU64,
@@ -173,6 +173,10 @@ impl SharedStatus {
         has_backlog.then(|| self.oldest_ms.load(Ordering::Relaxed))
     }
 
+    pub(super) fn set_source_lag(&self, records: u64) {
+        self.lag_messages.store(records, Ordering::Relaxed);
+    }
+
     pub(super) fn set_notices(&self, notices: Vec<String>) {
         *self.notices.lock() = notices;
     }
@@ -256,12 +260,14 @@ impl SharedStatus {
         let progress = *self.progress.lock();
         let (lag_messages, lag_ms) = self.lag();
         let limits = settings.retention;
-        let limit_used_percent = match lag_messages {
+        // The retention limits do not apply to the records of a source.
+        let queued = if settings.is_source { 0 } else { lag_messages };
+        let limit_used_percent = match queued {
             0 => 0,
             _ => percent_of_limits(limits, progress.unsent_bytes, lag_ms),
         };
         let keeps_up = is_sending && is_backlog_normal(settings, progress.unsent_bytes, lag_ms);
-        let time_until_loss_ms = if lag_messages == 0 || keeps_up {
+        let time_until_loss_ms = if queued == 0 || keeps_up {
             None
         } else if is_sending {
             self.trend.lock().time_until_loss_if_sending(limits)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
+use sluice_integrations::is_source;
 use sluice_session::{IntegrationQueue, IntegrationSessions, ServerPublisher};
 use sluice_storage::{IntegrationProgress, Position};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::{IntegrationError, RESTART_DELAY};
 use super::inbox::SessionInbox;
 use super::settings::IntegrationSettings;
+use super::source::Source;
 use super::status::{IntegrationState, SharedStatus, StatusView};
 use super::store::{Integration, Store, StoredIntegration};
 use super::targets::Targets;
@@ -258,6 +260,10 @@ impl Supervisor {
             }
             self.sessions.set_filters(id, &settings.filters, None).await?;
         }
+        // The queue of a source stays empty. Its session only decides which node runs it.
+        if settings.is_source {
+            return self.run_source(stored, &settings, status, stop).await;
+        }
         status.set_filters(&settings.filters);
         if let Some(since_ms) = integration.rewind_to_ms {
             // A rewind enlarges the backlog at once, which would distort its estimated growth rate.
@@ -277,13 +283,16 @@ impl Supervisor {
         }
         let target = self.targets.open(integration)?;
         target.recover().await;
-        let inbox = SessionInbox::new(&self.publisher, &self.sessions, &queue, status);
+        let payloads = self.targets.payloads_for(integration);
+        let inbox =
+            SessionInbox::new(&self.publisher, &self.sessions, &queue, status, payloads.clone());
         let sender = IntegrationSender {
             id: Arc::from(id),
             target: Arc::clone(&target),
             store: Arc::clone(&self.store),
             status: Arc::clone(status),
             rules: Arc::clone(self.sessions.rules()),
+            payloads,
             journal: self.sessions.journal().clone(),
             stop: stop.clone(),
         };
@@ -301,8 +310,24 @@ impl Supervisor {
         }
     }
 
-    /// Rewinds the queue position, and then saves the integration without `rewind_to_ms`. Saving
-    /// restarts the integration.
+    async fn run_source(
+        &self,
+        stored: &StoredIntegration,
+        settings: &IntegrationSettings,
+        status: &SharedStatus,
+        stop: &CancellationToken,
+    ) -> Result<(), IntegrationError> {
+        let (integration, store) = (&stored.integration, &*self.store);
+        let target = &*self.targets.open(integration)?;
+        if let Some(since_ms) = integration.rewind_to_ms {
+            target.rewind_feed(since_ms).await.map_err(IntegrationError::Invalid)?;
+            return self.finish_rewind(stored).await;
+        }
+        let max_message_bytes = self.publisher.max_message_bytes();
+        Source { integration, target, store, status, stop, max_message_bytes }.run(settings).await;
+        Ok(())
+    }
+
     async fn rewind_queue(
         &self,
         stored: &StoredIntegration,
@@ -319,6 +344,11 @@ impl Supervisor {
         // Clear `rewind_to_ms` only after the position is durable, so that a crash cannot lose the
         // rewind.
         queues.flush_position(key, incarnation).await?;
+        self.finish_rewind(stored).await
+    }
+
+    /// Saves the integration without `rewind_to_ms`, which restarts it.
+    async fn finish_rewind(&self, stored: &StoredIntegration) -> Result<(), IntegrationError> {
         let _guard = self.store.change_lock().lock().await;
         if self.store.is_current(stored) {
             let integration = Integration { rewind_to_ms: None, ..stored.integration.clone() };
@@ -370,7 +400,12 @@ impl Supervisor {
             let status = self.status(&stored.integration.id)?;
             Some(IntegrationMetrics {
                 name: stored.integration.name.clone(),
-                sent: status.sent,
+                // The target of a source is Sluice.
+                sent: if is_source(&stored.integration.r#type) {
+                    status.received
+                } else {
+                    status.sent
+                },
                 skipped: status.skipped,
                 rejected: status.rejected,
                 lost: status.lost,

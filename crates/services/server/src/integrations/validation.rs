@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use sluice_integrations::{
-    ExclusiveResource, FieldError, Target, TargetRestrictions, keep_secrets,
+    ExclusiveResource, FieldError, Target, TargetRestrictions, form_loop, is_source, keep_secrets,
+    pin_partitioner,
 };
 use sluice_telemetry::clock;
 
-use super::error::IntegrationError;
+use super::error::{IntegrationError, invalid};
 use super::settings::{IntegrationSettings, target_configuration};
 use super::store::{Integration, Store, StoredIntegration};
 
@@ -63,11 +64,16 @@ pub(super) fn validate(
     }
     errors.extend(conflict(&draft, store));
     let mut configuration = draft.configuration;
-    if let Some(existing) = &existing
-        && existing.integration.r#type == draft.r#type
-    {
-        keep_secrets(&mut configuration, &existing.integration.configuration)
-            .map_err(IntegrationError::Invalid)?;
+    let previous = existing.as_ref().map(|existing| &existing.integration);
+    if previous.is_some_and(|previous| is_source(&previous.r#type) != is_source(&draft.r#type)) {
+        return Err(invalid("type", "cannot change to or from a source: create a new integration"));
+    }
+    let same_type = previous.filter(|it| it.r#type == draft.r#type).map(|it| &it.configuration);
+    if let Some(same_type) = same_type {
+        keep_secrets(&mut configuration, same_type).map_err(IntegrationError::Invalid)?;
+    }
+    if draft.r#type == "KAFKA" {
+        pin_partitioner(&mut configuration, same_type);
     }
     let settings = IntegrationSettings::read(&draft.r#type, &configuration)
         .map_err(|new_errors| errors.extend(new_errors))
@@ -82,7 +88,6 @@ pub(super) fn validate(
     let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
         return Err(IntegrationError::Invalid(errors));
     };
-    let previous = existing.as_ref().map(|existing| &existing.integration);
     let mut integration = Integration {
         id: previous.map_or_else(new_id, |previous| previous.id.clone()),
         created_time: previous.map_or_else(clock::wall_ms, |previous| previous.created_time),
@@ -100,12 +105,17 @@ pub(super) fn validate(
     Ok(ValidatedDraft { integration, settings, target, is_new: existing.is_none() })
 }
 
-/// Returns an error if another integration already uses the draft's folder or MQTT client ID.
+/// Returns an error if another integration uses one of the draft's resources, or loops with it.
 fn conflict(draft: &Draft, store: &Store) -> Option<FieldError> {
     let needed = ExclusiveResource::of(&draft.r#type, &draft.configuration);
     let all = store.all().into_iter().map(|stored| stored.integration.without_secrets());
     let mut others = all.filter(|other| Some(&other.id) != draft.id.as_ref());
     others.find_map(|other| {
+        if form_loop([(&draft.r#type, &draft.configuration), (&other.r#type, &other.configuration)])
+        {
+            let reason = format!("messages would loop through the integration {}", other.name);
+            return Some(FieldError { field: "clientConfiguration".into(), reason });
+        }
         let used = ExclusiveResource::of(&other.r#type, &other.configuration);
         let resource = needed.iter().find(|resource| used.contains(resource))?;
         let reason = format!("already used by the integration {}", other.name);

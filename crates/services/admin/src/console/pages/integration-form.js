@@ -102,7 +102,7 @@ function section(title, content) {
 
 /** @type {(type: string, available: string[], configuration: Json) => Input} */
 function missingFeature(type, available, configuration) {
-  const features = [type, ...available].map((name) => TYPES[name].feature).filter(Boolean);
+  const features = [...new Set([type, ...available].map((name) => TYPES[name].feature))].filter(Boolean);
   const element = notice('info', `This program was built without the ${type} integration. Use the Docker image, or build it with:`,
     command(`cargo build --release --features ${features}`));
   return { element, read: () => configuration };
@@ -117,8 +117,9 @@ export const exampleFields = (defaultTopic) => [
 /** @param {FormData} form */
 export const exampleQuery = (form) => ({ topic: form.get('exampleTopic'), payload: form.get('examplePayload') });
 
-/** @param {{ example: Json, warning: string | null }} result */
-function testResult({ example, warning }) {
+/** @type {(result: { example: Json, warning: string | null }, type: string) => HTMLElement} */
+function testResult({ example, warning }, type) {
+  if (TYPES[type].isSource) return notice('ok', `The Kafka topics exist. Records would be published to topics like ${example.topic}.`);
   const reached = warning ? `The target can be reached, but ${warning}.` : 'The target can be reached.';
   if (typeof example.rejected === 'string') {
     return notice('warning', `${reached} The example message would be rejected: ${example.rejected}`);
@@ -137,7 +138,8 @@ function connectionTest(draft, result) {
     render(result, h('p', 'Connecting…'));
     try {
       const values = new FormData(form);
-      render(result, testResult(await request('POST', 'integration/check', exampleQuery(values), draft(values))));
+      const body = draft(values);
+      render(result, testResult(await request('POST', 'integration/check', exampleQuery(values), body), body.type));
     } catch (error) {
       render(result, problem(error));
     }
@@ -161,7 +163,8 @@ export async function edit(integration, onDone) {
   /** @type {(type: string) => Input} */
   const inputsOf = (type) => {
     const { clientConfiguration, ...shared } = integration?.configuration ?? { topicFilters: ['#'] };
-    const configuration = type === integration?.type ? { ...shared, clientConfiguration } : { ...TYPES[type].initial, ...shared };
+    const initial = TYPES[type].isSource ? {} : { ...TYPES[type].initial, ...shared };
+    const configuration = type === integration?.type ? { ...shared, clientConfiguration } : initial;
     inputs[type] ??= available.includes(type) ? settingsOf(type, configuration) : missingFeature(type, available, configuration);
     return inputs[type];
   };
@@ -182,13 +185,18 @@ export async function edit(integration, onDone) {
     additionalInfo: integration?.additionalInfo,
     configuration: inputsOf(type.value).read(),
   });
+  const [example, ...test] = connectionTest(draft, result);
+  const showExample = () => { example.hidden = Boolean(TYPES[type.value].isSource); };
+  type.addEventListener('change', showExample);
+  showExample();
   ask({
     title: integration ? `Edit ${integration.name}` : 'New integration',
     content: [
       field('Name', input('name', { value: integration?.name, required: true })),
       field('Type', type),
       settings,
-      connectionTest(draft, result),
+      example,
+      test,
       h('label.check', h('input', { type: 'checkbox', name: 'skipCheck' }), 'Save even if the target cannot be reached'),
     ],
     submit: integration ? 'Save' : 'Create',

@@ -35,6 +35,8 @@ const EVENTS = common('lifecycleEventTypes', 'Send an event when a client', {
   ],
 });
 const TLS = client('ssl', 'Use TLS', { kind: 'flag' });
+const KAFKA_BROKERS = client('bootstrapServers', 'Kafka brokers', required('kafka-1:9092,kafka-2:9092'));
+const SASL = client('saslMechanism', 'SASL mechanism', { authentication: 'basic', ...oneOf('PLAIN', 'SCRAM-SHA-256', 'SCRAM-SHA-512') });
 
 /** @type {(...more: [string, string][]) => Setting[]} */
 const credentials = (...more) => [
@@ -80,6 +82,7 @@ const limits = (batchSize) => [
  * @property {string} [feature] The Cargo feature that adds the type to a build.
  * @property {(settings: Record<string, any>) => string} target Describes a `clientConfiguration`.
  * @property {Record<string, any>} [initial] The settings of a new integration.
+ * @property {boolean} [isSource] Whether it only brings messages into Sluice.
  * @property {Setting[]} main
  * @property {Record<string, Setting[]>} sections Collapsed at first.
  */
@@ -190,11 +193,11 @@ export const TYPES = {
     target: ({ topic, bootstrapServers }) => `topic ${topic} on ${bootstrapServers}`,
     main: [
       TOPICS,
-      client('bootstrapServers', 'Kafka brokers', required('kafka-1:9092,kafka-2:9092')),
+      KAFKA_BROKERS,
       TLS,
       client('topic', 'Kafka topic', required('plant')),
       ...credentials(),
-      client('saslMechanism', 'SASL mechanism', { authentication: 'basic', ...oneOf('PLAIN', 'SCRAM-SHA-256', 'SCRAM-SHA-512') }),
+      SASL,
     ],
     sections: {
       'Client events': [EVENTS],
@@ -208,6 +211,30 @@ export const TYPES = {
       Certificates: CERTIFICATES,
       'Filter and format': content(false),
       'Backlog and batches': limits(2000),
+    },
+  },
+  KAFKA_SOURCE: {
+    title: 'Kafka source',
+    feature: 'cluster',
+    isSource: true,
+    target: ({ bootstrapServers }) => bootstrapServers,
+    main: [
+      KAFKA_BROKERS,
+      TLS,
+      client('kafkaTopics', 'Kafka topics', { kind: 'lines', ...required('commands', 'One per line.') }),
+      client('topicName', 'MQTT topic', required('devices/${key}/commands', 'Can contain ${key}, ${topic} and ${header.NAME}.')),
+      client('autoOffsetReset', 'At the first start, read', { choices: [['latest', 'only new records'], ['earliest', 'all records']] }),
+      ...credentials(),
+      SASL,
+    ],
+    sections: {
+      'Consumer and QoS': [
+        client('groupId', 'Consumer group', { hint: 'If empty, the integration has a group of its own.' }),
+        client('qos', 'QoS', qos('1 (default)')),
+        common('batch.maxMessages', 'Records per commit', { ...number(10_000), hint: 'A crash repeats at most this many.' }),
+        client('otherProperties', 'librdkafka properties', pairs('property')),
+      ],
+      Certificates: CERTIFICATES,
     },
   },
   POSTGRESQL: {

@@ -33,7 +33,7 @@ export const state = ({ status }) => {
 };
 
 const waiting = ({ lagMessages, lagMs }) =>
-  (lagMessages ? `${count(lagMessages, 'message')}, ${duration(lagMs, 1)}` : 'nothing');
+  (lagMessages ? count(lagMessages, 'message') + (lagMs ? `, ${duration(lagMs, 1)}` : '') : 'nothing');
 
 /** When the retention limits will drop waiting messages, or null if no loss is expected. */
 function dataLoss({ status }) {
@@ -74,9 +74,9 @@ function list() {
 /** Returns a function that returns how many messages an integration has sent per second since the last call. */
 function rateMeter() {
   const last = new Map();
-  return ({ id, status }) => {
+  return ({ id, type, status }) => {
     if (!status) return null;
-    const now = { at: Date.now(), sent: status.sent };
+    const now = { at: Date.now(), sent: TYPES[type].isSource ? status.received : status.sent };
     const before = last.get(id);
     last.set(id, now);
     if (!before || now.sent < before.sent) return null;
@@ -98,7 +98,21 @@ function routes({ topicFilters, clientConfiguration: { receiveTopicFilters, topi
 
 const routeList = (all) => (all.length ? all.map(([from, to]) => h('div.id', from === to ? from : `${from} → ${to}`)) : 'no topics');
 
+/** @type {(integration: Record<string, any>, rate: number | null) => HTMLElement} */
+function sourceFacts(integration, rate) {
+  const { id, status, deadLetters, configuration: { clientConfiguration: { kafkaTopics, topicName, groupId } } } = integration;
+  return facts(
+    ['State', state(integration)],
+    ['Reads', routeList(kafkaTopics.map((topic) => [topic, topicName]))],
+    ['Consumer group', h('span.id', groupId || `sluice-source-${id}`)],
+    ['Lag', status && (status.lagMessages ? waiting(status) : 'none')],
+    ['Published since startup', status && number(status.received)],
+    ['Published per second', number(rate)],
+    ['Rejected', deadLetters]);
+}
+
 function details(id) {
+  const letters = h('div');
   const rates = rateMeter();
   const path = `integration/${encodeURIComponent(id)}`;
   const control = (name, done) => async () => {
@@ -112,6 +126,8 @@ function details(id) {
     const { sent, received } = routes(configuration);
     const events = configuration.lifecycleEventTypes ?? [];
     const isBridge = type === 'MQTT';
+    const { isSource } = TYPES[type];
+    if (!letters.firstChild) letters.append(h('h2', 'Rejected messages'), deadLetterList(path, isSource, () => main.refresh()));
     return [
       heading(name,
         action('Edit', () => edit(integration, main.refresh)),
@@ -119,8 +135,8 @@ function details(id) {
           : action('Resume', control('resume', 'The integration has resumed')),
         sent.length + events.length > 0
           && action('Send an example', () => sendExample(path, sent[0]?.[0] ?? `$integration/events/${events[0]}`)),
-        action('Rewind…', () => rewind(path, main.refresh)),
-        action('Delete', () => remove(path, name))),
+        action('Rewind…', () => rewind(path, isSource, main.refresh)),
+        action('Delete', () => remove(path, name, isSource))),
       h('p', `${TYPES[type].title}: `, h('span.id', TYPES[type].target(configuration.clientConfiguration))),
       status?.error && notice(status.state === 'FAILED' || status.rejecting ? 'error' : 'warning', sentence(status.error),
         status.nextAttempt && [h('br'), `Messages wait. The next attempt is in ${duration(status.nextAttempt - Date.now())}. `,
@@ -129,7 +145,7 @@ function details(id) {
         `The backlog uses ${status.limitUsedPercent} % of the limit. At 100 %, the oldest messages are lost. `,
         'To keep them, raise the limit, or repair the target.'),
       status?.notices.map((text) => notice('info', sentence(text))),
-      facts(
+      isSource ? sourceFacts(integration, rates(integration)) : facts(
         ['State', state(integration)],
         ['Sends', routeList(sent)],
         ['Client events', events.length > 0 && events.map((event) => h('div.id', event))],
@@ -148,11 +164,11 @@ function details(id) {
   });
   return [
     h('p.back', link(['integrations'], {}, 'Integrations')),
-    main, h('h2', 'Rejected messages'), deadLetterList(path, main.refresh),
+    main, letters,
   ];
 }
 
-function deadLetterList(path, onDone) {
+function deadLetterList(path, isSource, onDone) {
   const done = async (method, suffix, query, text) => {
     const { count: changed } = await request(method, `${path}/dead-letters${suffix}`, query);
     announce(`${count(changed, 'message')} ${text}`);
@@ -178,25 +194,27 @@ function deadLetterList(path, onDone) {
     columns: [
       { title: 'Time', cell: ({ rejectedTime }) => ago(rejectedTime) },
       { title: 'Reason', cell: ({ reason }) => h('span.reason', reason) },
-      { title: 'Topic', cell: ({ topic }) => topicLink(topic) },
-      { title: 'Client', class: 'wide', cell: ({ clientId }) => clientLink(clientId) },
+      { title: 'Topic', cell: ({ topic }) => (isSource ? h('span.id', topic) : topicLink(topic)) },
+      { title: isSource ? 'Record' : 'Client', class: 'wide', cell: ({ clientId }) => (isSource ? clientId : clientLink(clientId)) },
       { title: 'Payload', class: 'wide', cell: (row) => ('payload' in row ? payloadButton(row) : h('span.muted', 'Hidden')) },
       canChange() && { title: 'Actions', class: 'buttons', cell: ({ number: key }) => [
         button('Send', () => send({ number: key })),
         button('Delete', () => forget({ number: key })),
       ] },
     ],
-    empty: () => h('p.empty', 'Messages that the target rejects appear here with the reason. They do not stop the others.'),
+    empty: () => h('p.empty', isSource ? 'Records that cannot be published' : 'Messages that the target rejects',
+      ' appear here with the reason. They do not stop the others.'),
   });
   return letters;
 }
 
-const payloadButton = ({ topic, payload: data, payloadSize }) =>
-  button(preview(decode(data)).slice(0, 40), () => show(topic, payload(decode(data), payloadSize)));
+const payloadButton = ({ topic, payload: data, payloadSize, decoded }) =>
+  button((decoded?.preview ?? preview(decode(data))).slice(0, 40), () => show(topic, payload(decode(data), payloadSize, decoded)));
 
-const remove = (path, name) => ask({
+const remove = (path, name, isSource) => ask({
   title: `Delete ${name}?`,
-  content: h('p', 'Its waiting messages and the rejected ones are deleted, too.'),
+  content: h('p', isSource ? 'Its rejected messages are deleted, too. Kafka keeps its records.'
+    : 'Its waiting messages and the rejected ones are deleted, too.'),
   submit: 'Delete',
   danger: true,
   async run() {
@@ -231,7 +249,7 @@ function periodStart(form) {
   return period === 'time' ? new Date(form.get('time')).getTime() : Date.now() - period * 3_600_000;
 }
 
-function rewind(path, onDone) {
+function rewind(path, isSource, onDone) {
   const time = input('time', { type: 'datetime-local', step: 1, min: '1970-01-02T00:00' });
   const timeField = h('div.fields', { hidden: true }, field('Since', time, 'In your time zone.'));
   const periodChanged = ({ target }) => {
@@ -241,7 +259,8 @@ function rewind(path, onDone) {
   ask({
     title: 'Send messages again',
     content: [
-      h('p', 'The target receives these messages a second time, with the same IDs.'),
+      h('p', isSource ? 'Subscribers receive all records of this period, even those that they have already received.'
+        : 'The target receives these messages a second time, with the same IDs.'),
       field('Period', select('period', PERIODS, '1', { onchange: periodChanged })),
       timeField,
     ],

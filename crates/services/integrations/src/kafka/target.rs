@@ -23,9 +23,11 @@ use serde_json::{Value, json};
 use tokio::sync::{RwLock, oneshot};
 use tokio::task::JoinHandle;
 
+use super::client::{self, ConnectError, OTHER_PROPERTIES, SERVERS, check_topic, is_true};
+use super::mapping::SOURCE_MARK;
 use crate::batch::{PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
-use crate::credentials::{CA, CREDENTIALS, Credentials, is_secret};
+use crate::credentials::is_secret;
 use crate::expression::ExpressionContext;
 use crate::format::Format;
 use crate::template::{Escape, Template};
@@ -33,11 +35,9 @@ use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, Target, TargetRestrictions, TemporaryError,
 };
 
-const SERVERS: &str = "clientConfiguration.bootstrapServers";
 const TOPIC: &str = "clientConfiguration.topic";
 const KEY: &str = "clientConfiguration.key";
 const HEADERS: &str = "clientConfiguration.kafkaHeaders";
-const OTHER_PROPERTIES: &str = "clientConfiguration.otherProperties";
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long Kafka may take to store a message.
@@ -50,6 +50,8 @@ const LINGER_UNTIL_FLUSH_MS: i32 = 100;
 const FLUSH_END_TIMEOUT: Duration = Duration::from_millis(5);
 /// librdkafka's default for `batch.size`.
 const DEFAULT_BATCH_BYTES: usize = 1_000_000;
+/// Leaves the limit to the topic. By default, Kafka closes the connection above 100 MiB.
+const MAX_MESSAGE_BYTES: &str = "100000000";
 /// The size of an empty record in a Kafka batch.
 const MIN_RECORD_BYTES: usize = 7;
 
@@ -168,15 +170,13 @@ fn is_too_large(error: &KafkaError) -> bool {
 struct DeliveryContext {
     /// The `batch.size` of this producer.
     batch_bytes: usize,
-    /// The cause of a connection failure. It is saved here because the error of a failed request
-    /// only says that there is no connection.
-    connect_error: Mutex<Option<FieldError>>,
+    connect_error: ConnectError,
 }
 
 impl DeliveryContext {
     /// Returns the error message. For a timeout, it names the connection failure, if there is one.
     fn describe(&self, error: &KafkaError) -> String {
-        match (error.rdkafka_error_code(), &*self.connect_error.lock()) {
+        match (error.rdkafka_error_code(), self.connect_error.get()) {
             (Some(RDKafkaErrorCode::MessageTimedOut), Some(cause)) => {
                 format!("Kafka did not confirm the messages in time: {}", cause.reason)
             }
@@ -194,16 +194,7 @@ impl ClientContext for DeliveryContext {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        tracing::debug!(%error, reason, "Kafka client error");
-        let error_in = |field: &str| FieldError { field: field.into(), reason: reason.into() };
-        let mut cause = self.connect_error.lock();
-        match error.rdkafka_error_code() {
-            Some(RDKafkaErrorCode::Authentication) => *cause = Some(error_in(CREDENTIALS)),
-            Some(RDKafkaErrorCode::SSL) => *cause = Some(error_in(CA)),
-            // This error always follows other errors, and does not name a cause.
-            Some(RDKafkaErrorCode::AllBrokersDown) => {}
-            Some(_) | None => *cause = cause.take().or_else(|| Some(error_in(SERVERS))),
-        }
+        self.connect_error.record(&error, reason);
     }
 }
 
@@ -222,18 +213,12 @@ impl KafkaTarget {
         settings: &mut ConfigReader<'_>,
         restrictions: &TargetRestrictions,
     ) -> Option<Self> {
-        if restrictions.only_public_addresses {
-            // librdkafka connects to any address that a Kafka broker advertises, public or not.
-            settings.error("type", "KAFKA is disabled, because only public addresses are allowed");
-        }
-        let mut config = ClientConfig::new();
+        let mut config = client::read(settings, restrictions);
         config
-            .set("bootstrap.servers", settings.required_text(SERVERS, "kafka-1:9092,kafka-2:9092"))
             .set("message.timeout.ms", DELIVERY_TIMEOUT_MS)
             // Otherwise, messages for an unknown topic fail with a timeout, which does not say why.
             .set("topic.metadata.propagation.max.ms", "3000")
-            .set("topic.metadata.refresh.interval.ms", "60000")
-            .set("socket.keepalive.enable", "true");
+            .set("message.max.bytes", MAX_MESSAGE_BYTES);
         let topic = settings.required_text(TOPIC, "sensors");
         let topic = settings.value_or_report(TOPIC, parse_topic(topic));
         // Kafka keeps the order only among records with the same key.
@@ -244,28 +229,11 @@ impl KafkaTarget {
         // the next batch.
         let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
         configure_producer(settings, &mut config, linger_ms);
-        configure_security(settings, &mut config);
         let format = Format::read(settings);
         let acks_setting_is_all = has_acks_all(&config);
-        set_other_properties(settings, &mut config);
-        if let Some((name, value)) = sluice_outbound::kafka_trust_default(|name| config.get(name)) {
-            config.set(name, value);
-        }
+        client::set_other_properties(settings, &mut config);
         let is_idempotent = configure_idempotence(&mut config, acks_setting_is_all, linger_ms);
-        match config.create_native_config() {
-            _ if !cfg!(feature = "kafka-tls") && needs_openssl(&config) => settings.error(
-                "clientConfiguration",
-                "these TLS or SASL settings need OpenSSL, which this program was built without: \
-                 build it with `cargo build --release --features kafka-tls`, or use the Docker \
-                 image",
-            ),
-            Ok(_) => {}
-            // Do not show the whole error: it ends with the value, which may be a password.
-            Err(KafkaError::ClientConfig(_, reason, name, _)) => {
-                settings.error(OTHER_PROPERTIES, format!("{name}: {reason}"));
-            }
-            Err(error) => settings.error(OTHER_PROPERTIES, error.to_string()),
-        }
+        client::validate(settings, &config);
         let batch_bytes = config.get("batch.size").and_then(|text| text.parse().ok());
         let batch_bytes = AtomicUsize::new(batch_bytes.unwrap_or(DEFAULT_BATCH_BYTES));
         Some(Self {
@@ -288,6 +256,8 @@ impl KafkaTarget {
         }
         let fill = |template: &Template| template.fill(context, Escape::No);
         let headers = self.headers.iter().map(|(name, value)| Ok((name.clone(), fill(value)?)));
+        let marks = context.message.user_properties.iter().filter(|(name, _)| name == SOURCE_MARK);
+        let headers = headers.chain(marks.cloned().map(Ok));
         let topic = fill(&self.topic)?;
         check_topic(&topic)?;
         Ok(Some(KafkaRecord {
@@ -356,7 +326,7 @@ impl KafkaTarget {
             self.batch_bytes.fetch_min(batch_bytes / 4, Ordering::Relaxed);
         }
         if reports.error.is_none() {
-            *context.connect_error.lock() = None;
+            context.connect_error.clear();
         }
         let error = reports.error.as_ref().map(|error| context.describe(error));
         (std::mem::take(&mut reports.outcomes), error)
@@ -409,7 +379,7 @@ impl KafkaTarget {
         let producer = producer.map_err(|reason| error(OTHER_PROPERTIES, reason))?;
         let metadata = producer.client().fetch_metadata(topic.as_deref(), CHECK_TIMEOUT);
         let metadata = metadata.map_err(|reason| {
-            let cause = producer.context().connect_error.lock().take();
+            let cause = producer.context().connect_error.get();
             cause.unwrap_or_else(|| error(SERVERS, reason))
         })?;
         let mut topics = metadata.topics().iter().filter(|_| topic.is_some());
@@ -452,15 +422,6 @@ fn parse_topic(text: &str) -> Result<Template, String> {
     Ok(template)
 }
 
-fn check_topic(name: &str) -> Result<(), String> {
-    let is_legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    if matches!(name, "" | "." | "..") || name.len() > 249 || !name.chars().all(is_legal) {
-        let expected = "1 to 249 letters, digits, dots, hyphens or underscores";
-        return Err(format!("invalid Kafka topic: expected {expected}"));
-    }
-    Ok(())
-}
-
 fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(String, Template)> {
     let mut headers = Vec::new();
     for (name, value) in settings.pairs(HEADERS) {
@@ -476,40 +437,6 @@ fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(String, Template)> {
         ));
     }
     headers
-}
-
-/// Whether a property makes librdkafka read a file, load a library or run a command. The Kerberos
-/// properties become part of a shell command.
-fn reads_files_or_runs_code(name: &str) -> bool {
-    let prefixes = ["plugin.", "sasl.kerberos.", "ssl.engine.", "ssl.providers"];
-    let last_part = name.rsplit('.').next();
-    prefixes.iter().any(|prefix| name.starts_with(prefix))
-        || matches!(last_part, Some("file" | "location" | "path"))
-}
-
-fn set_other_properties(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
-    for (name, value) in settings.pairs(OTHER_PROPERTIES) {
-        let field = format!("{OTHER_PROPERTIES}.{name}");
-        // A refused property must not reach `config`: merely validating it would load plugins.
-        if reads_files_or_runs_code(name) {
-            settings.error(&field, "properties that read files or run code are not allowed");
-        } else if name == "delivery.report.only.error" && is_true(value) {
-            settings.error(&field, "must be false, because Sluice waits for every delivery report");
-        } else {
-            // Use one name for each property, because `config` applies aliases in random order.
-            let name = match name.strip_prefix("topic.").unwrap_or(name) {
-                "acks" | "request.required.acks" => "acks",
-                _ if name == "queue.buffering.max.ms" => "linger.ms",
-                _ => name,
-            };
-            config.set(name, value);
-        }
-    }
-}
-
-/// Whether librdkafka reads this value as true.
-fn is_true(value: &str) -> bool {
-    matches!(value.to_ascii_lowercase().as_str(), "true" | "t" | "1")
 }
 
 fn has_acks_all(config: &ClientConfig) -> bool {
@@ -540,7 +467,6 @@ fn configure_idempotence(
 }
 
 fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig, linger_ms: u64) {
-    let client_id = settings.text("clientConfiguration.clientIdPrefix").unwrap_or("sluice");
     let compression = settings.choice(
         "clientConfiguration.compression",
         &["none", "gzip", "snappy", "lz4", "zstd"].map(|name| (name, name)),
@@ -562,7 +488,6 @@ fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
         settings.value(ignored);
     }
     config
-        .set("client.id", client_id)
         // How long keyless records stick to one partition. The default is twice `linger.ms`.
         .set("sticky.partitioning.linger.ms", (2 * linger_ms).to_string())
         .set("compression.type", compression)
@@ -570,47 +495,6 @@ fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
     // 0 keeps the default of librdkafka.
     if batch_bytes > 0 {
         config.set("batch.size", batch_bytes.to_string());
-    }
-}
-
-fn needs_openssl(config: &ClientConfig) -> bool {
-    let value = |name| config.get(name).unwrap_or_default().to_ascii_uppercase();
-    let mechanisms = [value("sasl.mechanism"), value("sasl.mechanisms")];
-    value("security.protocol").ends_with("SSL")
-        || mechanisms.iter().any(|name| name.starts_with("SCRAM-") || name == "OAUTHBEARER")
-}
-
-fn configure_security(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
-    let credentials = Credentials::read(settings);
-    let has_ssl = settings.flag(crate::credentials::SSL, false);
-    let mechanism = settings.choice(
-        "clientConfiguration.saslMechanism",
-        &["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].map(|name| (name, name)),
-    );
-    let protocol = match (credentials.is_basic(), has_ssl) {
-        (false, false) => "plaintext",
-        (false, true) => "ssl",
-        (true, false) => "sasl_plaintext",
-        (true, true) => "sasl_ssl",
-    };
-    config.set("security.protocol", protocol);
-    if credentials.is_basic() {
-        config
-            .set("sasl.mechanism", mechanism)
-            .set("sasl.username", &credentials.username)
-            .set("sasl.password", &credentials.password);
-    }
-    if !has_ssl {
-        return;
-    }
-    for (name, field) in [
-        ("ssl.ca.pem", "clientConfiguration.credentials.caCert"),
-        ("ssl.certificate.pem", "clientConfiguration.credentials.cert"),
-        ("ssl.key.pem", "clientConfiguration.credentials.privateKey"),
-    ] {
-        if let Some(pem) = settings.text(field) {
-            config.set(name, pem);
-        }
     }
 }
 

@@ -1,0 +1,21 @@
+//! Sends messages to Kafka, and publishes its records in Sluice.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `client` | the settings of a connection |
+//! | `target` | sending |
+//! | `source`, `mapping` | the settings of a source, and their effect on one record |
+//! | `group`, `reader` | the offsets of a consumer group, and reading as one of its members |
+//! | `loops` | finds a source and a target that would feed each other |
+
+mod client;
+mod group;
+mod loops;
+mod mapping;
+mod reader;
+mod source;
+mod target;
+
+pub(crate) use self::loops::forms_loop;
+pub(crate) use self::source::KafkaSource;
+pub(crate) use self::target::KafkaTarget;

@@ -1,0 +1,151 @@
+//! Reads records as a member of the consumer group, on a thread of its own.
+//!
+//! The reader hands over one batch, and polls again only when that batch is completed and
+//! committed. Partitions are revoked inside a poll, so a rebalance repeats no record.
+
+use std::ffi::CStr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::{ptr, slice};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use rdkafka::Message as _;
+use rdkafka::bindings::{rd_kafka_header_get_all, rd_kafka_message_headers};
+use rdkafka::consumer::Consumer;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::message::BorrowedMessage;
+use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
+use sluice_telemetry::clock;
+use tokio::sync::mpsc::{Receiver, Sender};
+
+use super::group::{Group, Offsets, offsets_of};
+use crate::message::is_disallowed;
+use crate::{FeedBatch, Message, MessageId};
+
+/// An idle reader notices this late that it should stop.
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The other end of a [`crate::Feed`].
+pub(super) struct Reader {
+    pub(super) batches: Sender<FeedBatch>,
+    pub(super) completed: Receiver<usize>,
+    pub(super) max_records: usize,
+    pub(super) max_bytes: usize,
+}
+
+impl Reader {
+    pub(super) fn run(&mut self, group: &Group) -> Result<(), KafkaError> {
+        // `None` until the group has accepted this member.
+        let mut committed = None;
+        while !self.completed.is_closed() {
+            let batch = Arc::new(self.poll(group)?);
+            if group.consumer.context().has_rebalanced.swap(false, Ordering::Relaxed) {
+                // All partitions were revoked. Their next owners read these records again.
+                committed = Some(Offsets::new());
+                continue;
+            }
+            let Some(committed) = &mut committed else { continue };
+            if self.batches.blocking_send(Ok(Arc::clone(&batch))).is_err() {
+                break;
+            }
+            while let Some(count) = self.completed.blocking_recv() {
+                commit_before(group, &batch[count..], committed)?;
+                if count == batch.len() {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns at a rebalance, at the latest.
+    fn poll(&self, group: &Group) -> Result<Vec<Message>, KafkaError> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < self.max_records && bytes < self.max_bytes {
+            let timeout = if batch.is_empty() { POLL_TIMEOUT } else { Duration::ZERO };
+            let record = match group.consumer.poll(timeout) {
+                Some(Ok(record)) => record,
+                Some(Err(error)) if !is_about_connection(&error) => return Err(error),
+                Some(Err(_)) | None => break,
+            };
+            let message = to_message(&record);
+            let size = |pair: &(String, String)| size_of_val(pair) + pair.0.len() + pair.1.len();
+            bytes += message.user_properties.iter().map(size).sum::<usize>();
+            bytes += record.key_len() + record.payload_len();
+            batch.push(message);
+        }
+        Ok(batch)
+    }
+}
+
+/// Commits all that was polled, except for `rest`. That includes the markers of transactions.
+fn commit_before(
+    group: &Group,
+    rest: &[Message],
+    committed: &mut Offsets,
+) -> Result<(), KafkaError> {
+    let mut offsets = offsets_of(&group.consumer.position()?)?;
+    for Message { topic, id, .. } in rest.iter().rev() {
+        offsets.insert((topic.clone(), id.incarnation as i32), id.seq as i64);
+    }
+    offsets.retain(|key, offset| committed.get(key) != Some(offset));
+    group.commit(&offsets)?;
+    committed.extend(offsets);
+    Ok(())
+}
+
+/// librdkafka reconnects by itself. A lasting failure shows when the lag is measured.
+fn is_about_connection(error: &KafkaError) -> bool {
+    matches!(
+        error,
+        KafkaError::MessageConsumption(
+            RDKafkaErrorCode::AllBrokersDown
+                | RDKafkaErrorCode::BrokerTransportFailure
+                | RDKafkaErrorCode::OperationTimedOut
+                | RDKafkaErrorCode::Resolve
+        )
+    )
+}
+
+fn to_message(record: &BorrowedMessage<'_>) -> Message {
+    let now_ms = clock::wall_ms();
+    let received_ms = record.timestamp().to_millis().map_or(now_ms, |ms| now_ms.min(ms as u64));
+    let (incarnation, seq) = (record.partition() as u64, record.offset() as u64);
+    Message {
+        id: MessageId { incarnation, seq, received_ms },
+        topic: record.topic().to_owned(),
+        payload: Bytes::copy_from_slice(record.payload().unwrap_or_default()),
+        correlation_data: record.key().map(Bytes::copy_from_slice),
+        user_properties: (0..).map_while(|index| header(record, index)).map(to_text).collect(),
+        received_ms,
+        ..Message::default()
+    }
+}
+
+fn to_text((name, value): (&CStr, &[u8])) -> (String, String) {
+    let name = name.to_string_lossy();
+    match str::from_utf8(value).ok().filter(|text| !is_disallowed(text)) {
+        Some(text) => (name.into_owned(), text.to_owned()),
+        None => (format!("{name}.base64"), STANDARD.encode(value)),
+    }
+}
+
+#[expect(unsafe_code, reason = "rdkafka's own accessor panics if a name is not UTF-8")]
+fn header<'a>(record: &'a BorrowedMessage<'_>, index: usize) -> Option<(&'a CStr, &'a [u8])> {
+    let (mut headers, mut name, mut value, mut len) =
+        (ptr::null_mut(), ptr::null(), ptr::null(), 0);
+    // SAFETY: the record owns its headers. After a success, `name` ends with a zero byte, and `value`
+    // is null or has `len` bytes.
+    unsafe {
+        if rd_kafka_message_headers(record.ptr(), &mut headers) != NO_ERROR
+            || rd_kafka_header_get_all(headers, index, &mut name, &mut value, &mut len) != NO_ERROR
+        {
+            return None;
+        }
+        let value = if value.is_null() { &[] } else { slice::from_raw_parts(value.cast(), len) };
+        Some((CStr::from_ptr(name), value))
+    }
+}

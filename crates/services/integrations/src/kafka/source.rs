@@ -1,0 +1,217 @@
+//! Publishes the records of Kafka topics in Sluice.
+
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
+
+use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, oneshot};
+
+use super::client::{self, OTHER_PROPERTIES, SERVERS, check_topic};
+use super::group::{Group, GroupSettings, TOPICS};
+use super::mapping::Mapping;
+use super::reader::Reader;
+use crate::config_reader::ConfigReader;
+use crate::{
+    BoxFuture, Feed, FieldError, IsStopped, LocalPublisher, Message, Outcome, Published, Target,
+    TargetRestrictions, TemporaryError,
+};
+
+const MAX_TOPICS: usize = 100;
+const LAG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// `otherProperties` can change these.
+const DEFAULTS: [(&str, &str); 7] = [
+    // After a crash, the partitions stay with the dead member for this long.
+    ("session.timeout.ms", "10000"),
+    ("heartbeat.interval.ms", "1000"),
+    ("queued.min.messages", "50000"),
+    ("queued.max.messages.kbytes", "8192"),
+    ("fetch.max.bytes", "2097152"),
+    ("fetch.queue.backoff.ms", "10"),
+    ("fetch.wait.max.ms", "100"),
+];
+
+/// The reader relies on these.
+const FIXED: [(&str, &str); 6] = [
+    ("enable.auto.commit", "false"),
+    ("enable.auto.offset.store", "false"),
+    ("enable.partition.eof", "false"),
+    ("auto.offset.reset", "earliest"),
+    // With these two, a rebalance revokes all partitions.
+    ("group.protocol", "classic"),
+    ("partition.assignment.strategy", "range,roundrobin"),
+];
+
+pub(crate) struct KafkaSource {
+    group: GroupSettings,
+    group_id: Option<String>,
+    mapping: Mapping,
+    publisher: OnceLock<LocalPublisher>,
+}
+
+impl KafkaSource {
+    pub(crate) fn open(settings: &mut ConfigReader<'_>, restrictions: &TargetRestrictions) -> Self {
+        for key in ["topicFilters", "lifecycleEventTypes", "retention", "parallelRequests"] {
+            if settings.value(key).is_some_and(|value| *value != json!([])) {
+                settings.error(key, "does not apply to a source, which sends nothing");
+            }
+        }
+        let topics = read_topics(settings.value(TOPICS), restrictions);
+        let starts = [("latest", true), ("earliest", false)];
+        let group = GroupSettings {
+            config: read_config(settings, restrictions),
+            topics: settings.value_or_report(TOPICS, topics),
+            starts_at_end: settings.choice("clientConfiguration.autoOffsetReset", &starts),
+            gap: Arc::default(),
+        };
+        let group_id = settings.text("clientConfiguration.groupId").map(str::to_owned);
+        Self { group, group_id, mapping: Mapping::read(settings), publisher: OnceLock::new() }
+    }
+
+    /// A shutdown would wait for Tokio's blocking threads, even while Kafka is unavailable.
+    fn spawn(&self, work: impl FnOnce(Result<Group, FieldError>) + Send + 'static) {
+        let id = self.publisher.get().map_or("check", |publisher| &publisher.integration_id);
+        let mut settings = self.group.clone();
+        let group_id = self.group_id.clone().unwrap_or_else(|| format!("sluice-source-{id}"));
+        settings.config.set("group.id", group_id);
+        let thread = thread::Builder::new().name("kafka-source".into());
+        if let Err(error) = thread.spawn(move || work(Group::open(settings))) {
+            tracing::error!(%error, "cannot start a thread for a Kafka source");
+        }
+    }
+
+    async fn request(
+        &self,
+        work: impl FnOnce(&Group) -> Result<(), FieldError> + Send + 'static,
+    ) -> Result<(), Vec<FieldError>> {
+        let (sender, result) = oneshot::channel();
+        self.spawn(move |group| {
+            drop(sender.send(group.as_ref().map_err(Clone::clone).and_then(work)))
+        });
+        let ended = || FieldError { field: SERVERS.into(), reason: "the client has failed".into() };
+        result.await.unwrap_or_else(|_| Err(ended())).map_err(|error| vec![error])
+    }
+}
+
+fn read_config(settings: &mut ConfigReader<'_>, restrictions: &TargetRestrictions) -> ClientConfig {
+    let mut config = client::read(settings, restrictions);
+    let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+    config.extend(DEFAULTS.into_iter().chain(FIXED).map(owned));
+    config.set_log_level(RDKafkaLogLevel::Warning);
+    for (name, _) in settings.pairs(OTHER_PROPERTIES) {
+        let reason = match name.trim_start_matches("topic.") {
+            "group.id" => "use the setting groupId",
+            "auto.offset.reset" => "use the setting autoOffsetReset",
+            name if FIXED.iter().any(|(fixed, _)| *fixed == name) => {
+                "cannot be changed, because Sluice commits the offsets of stored messages itself"
+            }
+            _ => continue,
+        };
+        settings.error(&format!("{OTHER_PROPERTIES}.{name}"), reason);
+    }
+    client::set_other_properties(settings, &mut config);
+    client::validate(settings, &config);
+    config
+}
+
+fn read_topics(
+    list: Option<&Value>,
+    restrictions: &TargetRestrictions,
+) -> Result<Vec<String>, String> {
+    let expected = || format!("expected a list of 1 to {MAX_TOPICS} Kafka topics");
+    let list = list.and_then(Value::as_array).filter(|list| (1..=MAX_TOPICS).contains(&list.len()));
+    let mut topics = Vec::new();
+    for name in list.ok_or_else(expected)? {
+        let name = name.as_str().ok_or_else(expected)?;
+        check_topic(name)?;
+        let own = restrictions.own_kafka_topics.iter();
+        let mut suffixes = own.filter_map(|own| name.strip_prefix(own.as_str()));
+        if name.starts_with("__") || suffixes.any(|rest| rest.is_empty() || rest.starts_with('.')) {
+            return Err(format!("{name} is an internal topic of Sluice or Kafka"));
+        }
+        topics.push(name.to_owned());
+    }
+    topics.sort();
+    topics.dedup();
+    Ok(topics)
+}
+
+impl Target for KafkaSource {
+    fn set_local_publisher(&self, publisher: LocalPublisher) {
+        self.publisher.get_or_init(|| publisher);
+    }
+
+    fn deliver_until<'a>(
+        &'a self,
+        records: &'a [Message],
+        _is_stopped: IsStopped<'a>,
+    ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
+        Box::pin(async move {
+            let publisher = self.publisher.get().expect("it is set before messages are sent");
+            let (mut messages, mut rejections) = (Vec::with_capacity(records.len()), Vec::new());
+            for record in records {
+                let mapped = self.mapping.apply(record, &publisher.integration_id);
+                rejections.push(mapped.map(|message| messages.push(message)).err());
+            }
+            let Published { outcomes, error } = (publisher.publish)(messages).await;
+            let mut published = outcomes.into_iter();
+            let outcomes = rejections
+                .into_iter()
+                .map_while(|reason| reason.map(Outcome::Rejected).or_else(|| published.next()));
+            let Some(message) = error else { return Ok(outcomes.collect()) };
+            let mut outcomes = Vec::from_iter(outcomes.map(Some));
+            outcomes.resize(records.len(), None);
+            Err(TemporaryError { message, outcomes, ..TemporaryError::default() })
+        })
+    }
+
+    fn feed(&self, max_records: usize, max_bytes: usize) -> Option<Feed> {
+        let ((sender, batches), (completed, receiver)) = (mpsc::channel(1), mpsc::channel(1));
+        let mut reader = Reader { batches: sender, completed: receiver, max_records, max_bytes };
+        self.spawn(move |group| {
+            let joined = group.and_then(|group| group.join().map(|()| group));
+            let ended = match joined {
+                Ok(group) => reader.run(&group).map_err(|error| error.to_string()),
+                Err(error) => Err(error.reason),
+            };
+            if let Err(error) = ended {
+                drop(reader.batches.blocking_send(Err(error)));
+            }
+        });
+        Some(Feed { batches, completed })
+    }
+
+    fn watch_lag(&self) -> Option<mpsc::Receiver<Result<u64, String>>> {
+        let (sender, lags) = mpsc::channel(1);
+        self.spawn(move |group| {
+            let lag = || group.as_ref().map_err(Clone::clone).and_then(Group::lag);
+            while !sender.is_closed() {
+                drop(sender.blocking_send(lag().map_err(|error| error.reason)));
+                thread::sleep(LAG_INTERVAL);
+            }
+        });
+        Some(lags)
+    }
+
+    fn rewind_feed(&self, since_ms: u64) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
+        Box::pin(self.request(move |group| group.rewind(since_ms)))
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
+        Box::pin(self.request(|group| group.partitions().map(drop)))
+    }
+
+    fn notices(&self) -> Vec<String> {
+        Vec::from_iter(self.group.gap.lock().clone())
+    }
+
+    fn preview(&self, message: &Message) -> Value {
+        json!({
+            "topic": self.mapping.topic_with("example"),
+            "qos": self.mapping.qos().bits(),
+            "payload": String::from_utf8_lossy(&message.payload),
+        })
+    }
+}

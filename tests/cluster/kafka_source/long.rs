@@ -1,0 +1,186 @@
+//! Sources during crashes, rebalances and pauses.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use rdkafka::admin::{AdminClient, AdminOptions};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::producer::{BaseProducer, Producer};
+use rdkafka::{Offset, TopicPartitionList};
+use serde_json::{Value, json};
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::Broker;
+
+use super::setup::{
+    Backend, PARTITIONS, Saved, TIMEOUT, device, receive_numbers, receive_once, single_node, with,
+};
+use crate::cluster_backup::{back_up, check, sluice};
+use crate::nodes::nodes_with;
+
+const RECORDS: usize = 3000;
+const BATCH: usize = 10;
+
+/// Small batches make reading take a while.
+fn slow_source(backend: &Backend) -> Value {
+    let mut source = with(backend.source(), "otherProperties", json!({}));
+    source["configuration"]["batch"] = json!({ "maxMessages": BATCH });
+    source
+}
+
+/// Returns the offsets that were committed before the kill.
+fn kill_while_reading(broker: &mut Broker, backend: &Backend) -> Vec<usize> {
+    device(broker).disconnect();
+    Saved::new(broker, &slow_source(backend));
+    backend.await_committed(broker, 0);
+    backend.send_numbers(0..RECORDS);
+    let mut committed = Vec::new();
+    broker.eventually("reading has begun", |_| {
+        committed = backend.committed().unwrap_or_default();
+        committed.iter().sum::<usize>() > 0
+    });
+    broker.kill();
+    eprintln!("killed at the offsets {committed:?}");
+    backend.send_numbers(RECORDS..RECORDS + 30);
+    committed
+}
+
+fn expect_all_records(broker: &Broker, committed: &[usize]) {
+    let repeated = receive_numbers(&mut device(broker), 0..RECORDS + 30);
+    let is_uncommitted = |number: &usize| number / PARTITIONS >= committed[number % PARTITIONS];
+    assert!(repeated.len() <= BATCH && repeated.iter().all(is_uncommitted), "{repeated:?}");
+}
+
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn a_crash_repeats_only_uncommitted_records() {
+    let mut broker = single_node().allow_log("WARN").start();
+    let committed = kill_while_reading(&mut broker, &Backend::new());
+    broker.start_again();
+    expect_all_records(&broker, &committed);
+}
+
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn another_node_continues_after_the_death_of_the_first() {
+    let mut nodes = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &["WARN"]);
+    let committed = kill_while_reading(&mut nodes[0], &Backend::new());
+    expect_all_records(&nodes[1], &committed);
+}
+
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn rebalances_and_restarts_repeat_no_record() {
+    let (mut broker, backend) = (single_node().start(), Backend::new());
+    device(&broker).disconnect();
+    let source = Saved::new(&broker, &slow_source(&backend));
+    backend.await_committed(&broker, 0);
+    let sent = AtomicUsize::new(0);
+    thread::scope(|scope| {
+        let faults = scope.spawn(|| {
+            let mut config = backend.config.clone();
+            config.set("group.id", &backend.topic).set("enable.auto.commit", "false");
+            let is_reading = |_: &Broker| source.get()["status"]["received"].as_u64() > Some(0);
+            broker.eventually("the source reads", is_reading);
+            let other: BaseConsumer = config.create().unwrap();
+            other.subscribe(&[&backend.topic]).unwrap();
+            broker.eventually("another member gets records", |_| {
+                other.poll(Duration::from_millis(50)).is_some_and(|record| record.is_ok())
+            });
+            drop(other);
+            let count = sent.load(Ordering::Relaxed);
+            broker.eventually("the source has caught up", |_| {
+                backend.committed().is_some_and(|all| all.iter().all(|n| n * PARTITIONS >= count))
+            });
+            broker.restart();
+        });
+        while !faults.is_finished() {
+            let first = sent.fetch_add(30, Ordering::Relaxed);
+            backend.send_numbers(first..first + 30);
+            thread::sleep(Duration::from_millis(30));
+        }
+    });
+    receive_once(&mut device(&broker), 0..sent.into_inner());
+}
+
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn records_that_the_broker_does_not_accept_stay_uncommitted() {
+    let start = single_node().allow_log("quota").env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true);
+    let mut broker = start.env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "100:86400").start();
+    let backend = Backend::new();
+    device(&broker).disconnect();
+    let source = Saved::new(&broker, &backend.source());
+    backend.await_committed(&broker, 0);
+    backend.send_numbers(0..300);
+    source.await_status(
+        &broker,
+        "error",
+        "cannot receive messages: the throughput quota is reached",
+    );
+    // Each message and its copy cost two tokens.
+    source.await_status(&broker, "lagMessages", 250);
+    broker.change_setting("MQTT_TOTAL_RATE_LIMITS_ENABLED", false);
+    broker.restart();
+    receive_once(&mut device(&broker), 0..300);
+}
+
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn a_restored_source_reports_deleted_records_and_can_rewind() {
+    let start = operator::setup().allow_log("Kafka no longer had");
+    let (mut old, backend) = (start.clone().start(), Backend::new());
+    let Saved { path, .. } = Saved::new(&old, &backend.source());
+    backend.await_committed(&old, 0);
+    backend.send((0..3).map(|partition| backend.record(b"#").partition(partition)));
+    backend.await_committed(&old, 3);
+    let file = old.folder().join("backup");
+    check(&back_up(&old, &file), true, "");
+    old.stop();
+
+    backend.send_numbers(0..30);
+    let admin: AdminClient<DefaultClientContext> = backend.config.create().unwrap();
+    let ends: TopicPartitionList =
+        (0..3).map(|at| (backend.topic.clone(), at, Offset::Offset(2))).collect();
+    let deleted = async { admin.delete_records(&ends, &AdminOptions::new()).await };
+    tokio::runtime::Runtime::new().unwrap().block_on(deleted).unwrap();
+    let mut new = start.start();
+    new.stop();
+    check(
+        &sluice(&["restore", file.to_str().unwrap(), "--overwrite"], &new.storage_settings()),
+        true,
+        "",
+    );
+    new.start_again();
+    let source = Saved { operator: Operator::login(&new), path };
+    source.await_letters(&new, 3);
+    backend.await_committed(&new, 33);
+    new.eventually("a notice", |_| source.get()["status"]["notices"][0].is_string());
+    let mut device = device(&new);
+    source.operator.post(&format!("{}/rewind", source.path), &json!({ "since": 0 })).ok();
+    receive_once(&mut device, 3..30);
+}
+
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn aborted_transactions_are_skipped_and_leave_no_lag() {
+    let (broker, backend) = (single_node().start(), Backend::new());
+    let mut device = device(&broker);
+    Saved::new(&broker, &backend.source());
+    backend.await_committed(&broker, 0);
+    let mut config = backend.config.clone();
+    let producer: BaseProducer = config.set("transactional.id", &backend.topic).create().unwrap();
+    producer.init_transactions(TIMEOUT).unwrap();
+    let begin_with = |payload: &str| {
+        producer.begin_transaction().unwrap();
+        assert!(producer.send(backend.record(b"pump").payload(payload)).is_ok());
+        producer.flush(TIMEOUT).unwrap();
+    };
+    begin_with("aborted");
+    producer.abort_transaction(TIMEOUT).unwrap();
+    begin_with("committed");
+    producer.commit_transaction(TIMEOUT).unwrap();
+    assert_eq!(device.recv_and_ack().payload(), "committed");
+    backend.await_committed(&broker, 4);
+}
