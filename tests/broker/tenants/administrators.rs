@@ -46,6 +46,21 @@ fn watch(caller: &Operator) -> Lines<BufReader<TcpStream>> {
 }
 
 #[test]
+fn only_the_operator_sees_the_metrics_of_tenants() {
+    let broker = setup().start();
+    let operator = Operator::login(&broker);
+    operator.tenant("acme");
+    operator.tenant("globex");
+    operator.tenant_credential("acme", "device", &json!({ "userName": "acme", "password": "p" }));
+    let _client = Client::connect(&broker, &login("acme", "device"));
+    let page = |caller: &Operator| caller.get("/actuator/prometheus").text;
+    broker.eventually("the tenant's metrics", |_| page(&operator).contains("acme"));
+    for page in [broker.scrape(), page(&key(&operator, "globex"))] {
+        assert!(page.contains("connectedSessions") && !page.contains("acme"), "{page}");
+    }
+}
+
+#[test]
 fn an_account_never_leaves_its_tenant() {
     let mut broker = setup().start();
     let operator = Operator::login(&broker);

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator};
+use sluice_harness::scenarios::message_rules::set;
 use sluice_harness::scenarios::tenant_quotas::{self as cases, Site};
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, Will, wire};
@@ -32,6 +33,56 @@ fn concurrent_clients_get_exactly_the_quota() {
     clients.iter_mut().for_each(|client| client.send(&subscribe));
     clients.retain_mut(|it| matches!(it.recv(), Packet::Suback { codes, .. } if codes == [0]));
     assert_eq!(clients.len(), 5);
+}
+
+#[test]
+fn connects_and_subscriptions_have_a_rate() {
+    let nodes = node();
+    let site = Site::create(&nodes, "acme", &json!({ "requestsPerSecond": 1 }));
+    let mut client = site.connect(0, "a");
+    // This uses up the quota for a quarter of an hour.
+    client.unsubscribe(&[&b"t"[..]; 1000]);
+    assert_eq!(client.publish("t", "m", 1), 0);
+    client.send(&wire::subscribe(Level::V5, 9, &[], &[(b"t", 0)]));
+    site.expect_refused(0, "b");
+    site.expect("current", &json!({ "subscriptions": 0 }));
+    site.set_quotas(&json!({}));
+    assert!(matches!(client.recv(), Packet::Suback { codes, .. } if codes == [0]));
+}
+
+#[test]
+fn the_first_queue_length_reaches_a_session_with_a_short_queue() {
+    let nodes = node();
+    let site = Site::create(&nodes, "acme", &json!({}));
+    let (mut reader, mut publisher) = (site.connect(0, "reader"), site.connect(0, "publisher"));
+    reader.subscribe("#", 1);
+    reader.disconnect();
+    site.set_quotas(&json!({ "queueLength": 2 }));
+    // A CONNECT keeps the old limit if storage is slow.
+    nodes[0].eventually("the queue keeps two messages", |_| {
+        site.connect(0, "reader").disconnect();
+        site.expect("current", &json!({ "connections": 1 }));
+        assert_eq!(["1", "2", "3"].map(|topic| publisher.publish(topic, "m", 1)), [0; 3]);
+        let mut reader = site.connect(0, "reader");
+        let first = reader.recv_and_ack().topic();
+        while reader.recv_and_ack().topic() != "3" {}
+        reader.ping();
+        first == "2"
+    });
+}
+
+#[test]
+fn a_tenant_leaves_a_part_of_the_broker_limits_to_others() {
+    let start = operator::setup_basic().env("MQTT_REPLAY_MAX_PER_NODE", 2);
+    let start = start.env("MQTT_DELAYED_PUBLISH_MAX_BYTES_PER_CLIENT", 50_000);
+    let nodes = [cases::ALLOWED_LOG.into_iter().fold(start, Start::allow_log).start()];
+    set(&nodes[0], &nodes[0], "streams", &json!([{ "name": "s", "topic_filter": "t" }]));
+    let [acme, globex] = ["acme", "globex"].map(|name| Site::create(&nodes, name, &json!({})));
+    let mut clients = [acme.connect(0, "a"), acme.connect(0, "b"), globex.connect(0, "a")];
+    let codes = clients.each_mut().map(|client| {
+        [client.subscribe("$stream/s", 0), client.publish("$delayed/900/t", [0; 30_000], 1)]
+    });
+    assert_eq!(codes, [[0, 0], [0x97, 0x97], [0, 0]]);
 }
 
 mod long {
@@ -66,7 +117,9 @@ mod long {
             operator.tenant_credential(&name, &name, &json!({ "userName": name }));
             Client::connect(&broker, &Connect::v5("a").user(name))
         }));
-        broker.await_metric("tenantConnections{tenant=\"(other)\"}", 3.0);
-        assert_eq!(broker.scrape().matches("\ntenantConnections{").count(), 101);
+        let page = || operator.get("/actuator/prometheus").text;
+        let others = "tenantConnections{tenant=\"(other)\"} 3\n";
+        broker.eventually(others, |_| page().contains(others));
+        assert_eq!(page().matches("\ntenantConnections{").count(), 101);
     }
 }

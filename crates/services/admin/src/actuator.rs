@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Map, Value, json};
+use sluice_accounts::Accounts;
 use sluice_telemetry::metrics;
 
+use crate::api::token;
 use crate::config::Config;
 use crate::health::{Component, HealthSource, Status};
 
@@ -27,7 +30,19 @@ struct HealthEndpoint {
     show_components: bool,
 }
 
-pub(crate) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>) -> Router {
+#[derive(Clone)]
+struct MetricsEndpoint {
+    health: Arc<dyn HealthSource>,
+    /// `None` during startup.
+    accounts: Option<Arc<Accounts>>,
+}
+
+pub(crate) fn router(
+    config: &Config,
+    info: Info,
+    source: Arc<dyn HealthSource>,
+    accounts: Option<Arc<Accounts>>,
+) -> Router {
     let mut router = Router::new();
     if config.health {
         let source = Arc::clone(&source);
@@ -38,7 +53,8 @@ pub(crate) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>)
         router = router.route("/actuator/info", get(info_reply).with_state(info));
     }
     if config.prometheus {
-        router = router.route("/actuator/prometheus", get(prometheus_reply).with_state(source));
+        let endpoint = MetricsEndpoint { health: source, accounts };
+        router = router.route("/actuator/prometheus", get(prometheus_reply).with_state(endpoint));
     }
     router
 }
@@ -83,10 +99,13 @@ async fn info_reply(State(info): State<Info>) -> Json<Value> {
 }
 
 /// Counting open file descriptors can be slow, so this runs on a thread that may block.
-async fn prometheus_reply(State(health): State<Arc<dyn HealthSource>>) -> Response {
+async fn prometheus_reply(State(endpoint): State<MetricsEndpoint>, request: Parts) -> Response {
+    let MetricsEndpoint { health, accounts } = endpoint;
+    let caller = accounts.and_then(|accounts| accounts.caller(token(&request)));
+    let is_operator = caller.is_some_and(|caller| caller.tenant().is_none());
     let render = move || {
         metrics::READY.set(health.components().iter().all(|part| is_ready(part.status)).into());
-        metrics::render()
+        if is_operator { metrics::render() } else { metrics::render_without_tenants() }
     };
     match tokio::task::spawn_blocking(render).await {
         Ok(Ok(page)) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response(),

@@ -71,7 +71,8 @@ impl Admin {
     ) -> Result<Admin, HttpBindError> {
         let failed = |error| HttpBindError { address: config.bind, error };
         let listener = socket.socket.try_clone().and_then(TcpListener::from_std).map_err(failed)?;
-        let mut router = actuator::router(config, info, health);
+        let accounts = api.as_ref().map(|api| Arc::clone(&api.accounts));
+        let mut router = actuator::router(config, info, health, accounts);
         let certificates = api.as_ref().map(|api| api.certificates.clone());
         let tls_server = config.tls.as_ref().map(|tls| {
             let loaded = TlsServer::load("server.ssl", tls, &certificates.unwrap_or_default());

@@ -394,6 +394,11 @@ pub fn version() -> u64 {
     total_dropped() + STATS.table.lock().removals
 }
 
+/// Gives the latest drops their time now, instead of within the next second. May block.
+pub fn flush() {
+    STATS.merge(clock::wall_ms());
+}
+
 /// Returns all rows, in any order. Reads the whole table, so do not call it once per message.
 pub fn rows() -> Vec<DroppedRow> {
     STATS.merge(clock::wall_ms());

@@ -154,7 +154,7 @@ pub(super) struct JsonBody<T>(pub(super) T);
 pub(super) struct QueryParams<T>(pub(super) T);
 
 /// Returns the bearer token of the request, or an empty string if it has none.
-fn token(parts: &Parts) -> &str {
+pub(crate) fn token(parts: &Parts) -> &str {
     let header = parts.headers.get(TOKEN_HEADER).or_else(|| parts.headers.get(AUTHORIZATION));
     let text = header.and_then(|value| value.to_str().ok()).unwrap_or_default();
     let token = text.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));

@@ -3,11 +3,13 @@
 //! `state` holds the parts of the broker that the handlers use, `access` checks a request's role,
 //! `filters` narrows lists, `page` divides them, and `tbmq` serves scripts that were written for
 //! TBMQ. The other modules contain the handlers of one resource each, and `router` combines them.
+//! `scope` confines a tenant's administrators to their part, and `allowance` limits their load.
 //! The doc comments of handlers and of their bodies are part of the OpenAPI document.
 
 mod access;
 mod access_check;
 mod affected_clients;
+mod allowance;
 mod api_keys;
 mod audit_log;
 mod auth;
@@ -25,6 +27,7 @@ mod credential_columns;
 mod credential_import;
 mod credentials;
 mod database_test;
+mod decoding;
 mod delayed_messages;
 mod dropped_messages;
 mod explain;
@@ -44,13 +47,16 @@ mod openapi;
 mod overview;
 mod page;
 mod partitions;
+mod payload_schemas;
 mod problem_webhook;
 mod problems;
 mod provider_configuration;
 mod retained;
+mod retained_pages;
 mod rewrite_changes;
 mod router;
 mod schemas;
+mod scope;
 mod settings;
 mod shares;
 mod slow_subscribers;
@@ -58,9 +64,12 @@ mod state;
 mod storage;
 mod subscriptions;
 mod tbmq;
+mod tenant_usage;
+mod tenants;
 mod topic_tree;
 mod topics;
 
+pub(crate) use access::token;
 pub(crate) use router::router;
 pub use state::{
     Api, BackupSource, MeasuredStorage, PlanInfo, ReloadReport, ReloadRequest, WriteBackup,

@@ -83,6 +83,13 @@ pub fn render() -> Result<String, prometheus::Error> {
     TextEncoder::new().encode_to_string(&registry()?.gather())
 }
 
+/// Like [`render`], for readers who may be tenants themselves.
+pub fn render_without_tenants() -> Result<String, prometheus::Error> {
+    let mut families = registry()?.gather();
+    families.retain(|family| tenant_metrics(family.name()).is_none());
+    TextEncoder::new().encode_to_string(&families)
+}
+
 fn registry() -> Result<&'static Registry, prometheus::Error> {
     static REGISTRY: OnceLock<Result<Registry, String>> = OnceLock::new();
     let registry = REGISTRY.get_or_init(|| make_registry().map_err(|error| error.to_string()));
