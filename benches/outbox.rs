@@ -92,6 +92,7 @@ fn outboxes(socket: &Arc<NullSocket>) -> Vec<Arc<Outbox>> {
             topic_alias_maximum: 0,
             problem_information: true,
             permissions: None,
+            mount: sluice_mqtt::mount::Mount::default(),
         };
         let outbox = Outbox::new(settings, Arc::clone(&config), Arc::clone(&queues));
         outbox.attach_socket(Arc::clone(socket) as _, Weak::<NullSocket>::new());

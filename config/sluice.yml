@@ -442,6 +442,13 @@ listener:
     unverified_user_credential: "${LISTENER_TCP_UNVERIFIED_USER_CREDENTIAL:}"
     # [true or false, default false] Replace the client ID with the user name.
     use_username_as_client_id: "${LISTENER_TCP_USE_USERNAME_AS_CLIENT_ID:false}"
+    # [text, default empty] Prefix for all topics of clients without a tenant, such as `site/`. It
+    # can contain `$${username}/` and `$${clientid}/`.
+    mount_point: "${LISTENER_TCP_MOUNT_POINT:}"
+    # [text, default empty] All clients belong to this tenant.
+    tenant: "${LISTENER_TCP_TENANT:}"
+    # [text, default empty] The user name starts with the tenant and this text, as in `acme:alice`.
+    tenant_separator: "${LISTENER_TCP_TENANT_SEPARATOR:}"
     # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
     # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_TCP_MAX_CONNECTIONS:0}"
@@ -485,6 +492,19 @@ listener:
     unverified_user_credential: "${LISTENER_SSL_UNVERIFIED_USER_CREDENTIAL:}"
     # [true or false, default false] Replace the client ID with the user name.
     use_username_as_client_id: "${LISTENER_SSL_USE_USERNAME_AS_CLIENT_ID:false}"
+    # [text, default empty] Prefix for all topics of clients without a tenant, such as `site/`. It
+    # can contain `$${username}/` and `$${clientid}/`.
+    mount_point: "${LISTENER_SSL_MOUNT_POINT:}"
+    # [text, default empty] All clients belong to this tenant.
+    tenant: "${LISTENER_SSL_TENANT:}"
+    # [text, default empty] The user name starts with the tenant and this text, as in `acme:alice`.
+    tenant_separator: "${LISTENER_SSL_TENANT_SEPARATOR:}"
+    # [text, default empty] The host name that a client requests (SNI) is its tenant, a dot, and
+    # this domain.
+    tenant_domain: "${LISTENER_SSL_TENANT_DOMAIN:}"
+    # [O, OU or empty, default empty] The field of the client certificate's subject that names the
+    # tenant.
+    tenant_certificate_field: "${LISTENER_SSL_TENANT_CERTIFICATE_FIELD:}"
     # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
     # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_SSL_MAX_CONNECTIONS:0}"
@@ -563,6 +583,13 @@ listener:
     unverified_user_credential: "${LISTENER_WS_UNVERIFIED_USER_CREDENTIAL:}"
     # [true or false, default false] Replace the client ID with the user name.
     use_username_as_client_id: "${LISTENER_WS_USE_USERNAME_AS_CLIENT_ID:false}"
+    # [text, default empty] Prefix for all topics of clients without a tenant, such as `site/`. It
+    # can contain `$${username}/` and `$${clientid}/`.
+    mount_point: "${LISTENER_WS_MOUNT_POINT:}"
+    # [text, default empty] All clients belong to this tenant.
+    tenant: "${LISTENER_WS_TENANT:}"
+    # [text, default empty] The user name starts with the tenant and this text, as in `acme:alice`.
+    tenant_separator: "${LISTENER_WS_TENANT_SEPARATOR:}"
     # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
     # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_WS_MAX_CONNECTIONS:0}"
@@ -620,6 +647,19 @@ listener:
     unverified_user_credential: "${LISTENER_WSS_UNVERIFIED_USER_CREDENTIAL:}"
     # [true or false, default false] Replace the client ID with the user name.
     use_username_as_client_id: "${LISTENER_WSS_USE_USERNAME_AS_CLIENT_ID:false}"
+    # [text, default empty] Prefix for all topics of clients without a tenant, such as `site/`. It
+    # can contain `$${username}/` and `$${clientid}/`.
+    mount_point: "${LISTENER_WSS_MOUNT_POINT:}"
+    # [text, default empty] All clients belong to this tenant.
+    tenant: "${LISTENER_WSS_TENANT:}"
+    # [text, default empty] The user name starts with the tenant and this text, as in `acme:alice`.
+    tenant_separator: "${LISTENER_WSS_TENANT_SEPARATOR:}"
+    # [text, default empty] The host name that a client requests (SNI) is its tenant, a dot, and
+    # this domain.
+    tenant_domain: "${LISTENER_WSS_TENANT_DOMAIN:}"
+    # [O, OU or empty, default empty] The field of the client certificate's subject that names the
+    # tenant.
+    tenant_certificate_field: "${LISTENER_WSS_TENANT_CERTIFICATE_FIELD:}"
     # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
     # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_WSS_MAX_CONNECTIONS:0}"
@@ -712,6 +752,13 @@ listener:
     unverified_user_credential: "${LISTENER_UNIX_UNVERIFIED_USER_CREDENTIAL:}"
     # [true or false, default false] Replace the client ID with the user name.
     use_username_as_client_id: "${LISTENER_UNIX_USE_USERNAME_AS_CLIENT_ID:false}"
+    # [text, default empty] Prefix for all topics of clients without a tenant, such as `site/`. It
+    # can contain `$${username}/` and `$${clientid}/`.
+    mount_point: "${LISTENER_UNIX_MOUNT_POINT:}"
+    # [text, default empty] All clients belong to this tenant.
+    tenant: "${LISTENER_UNIX_TENANT:}"
+    # [text, default empty] The user name starts with the tenant and this text, as in `acme:alice`.
+    tenant_separator: "${LISTENER_UNIX_TENANT_SEPARATOR:}"
     # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
     # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_UNIX_MAX_CONNECTIONS:0}"
@@ -1058,6 +1105,9 @@ security:
       # [text, default empty] Claim that must be equal to the user name. If empty, the user name is
       # not checked.
       username-claim: "${SECURITY_MQTT_JWT_USERNAME_CLAIM:}"
+      # [text, default empty] Claim that names the client's tenant. If this is set, every token
+      # needs the claim.
+      tenant-claim: "${SECURITY_MQTT_JWT_TENANT_CLAIM:}"
       # [text, default empty] Claim that contains the type of the client, `DEVICE` or `APPLICATION`.
       # If empty, or if the token has no such claim, the client is a DEVICE client.
       client-type-claim: "${SECURITY_MQTT_JWT_CLIENT_TYPE_CLAIM:}"
@@ -1118,6 +1168,10 @@ security:
       # [true or false, default false] Deny publishing or subscribing if the response has no rules
       # for it. Otherwise, all topics are allowed.
       require-rules: "${SECURITY_MQTT_HTTP_REQUIRE_RULES:false}"
+      # [text, default empty] Field of the response that names the client's tenant, such as
+      # `client_attrs.tns`. If this is set, every response needs the field. In a request,
+      # `$${tenant}` is the tenant that the client names.
+      tenant-field: "${SECURITY_MQTT_HTTP_TENANT_FIELD:}"
       # [sluice or emqx, default sluice] With `emqx`, Sluice reads responses as EMQX does, and
       # `headers` can contain placeholders (docs/migration-emqx.md). `rules-after` and `no-match`
       # then replace `require-rules`.
@@ -1194,6 +1248,10 @@ security:
       rules-after: "${SECURITY_MQTT_DATABASE_RULES_AFTER:}"
       # [text, default empty] For `vernemq`: only rows with this mountpoint count.
       mountpoint: "${SECURITY_MQTT_DATABASE_MOUNTPOINT:}"
+      # [text, default empty] For `emqx`: the column of the login query that names the client's
+      # tenant. If this is set, every row needs a tenant. In a query or as the mountpoint,
+      # `$${tenant}` is the tenant that the client names.
+      tenant-column: "${SECURITY_MQTT_DATABASE_TENANT_COLUMN:}"
       # [ms, 10 to 60000, default 5000] Time limit for a query, including the wait for a connection.
       # After it, the client is refused with 0x88 (MQTT 3.x: return code 3).
       timeout-ms: "${SECURITY_MQTT_DATABASE_TIMEOUT_MS:5000}"

@@ -1,5 +1,5 @@
 //! The command line program. Exit codes: 0 for success, 1 for an error while running, 2 for invalid
-//! arguments or an invalid configuration. `ctl`, `bench` and `plan` define their own exit codes.
+//! arguments or an invalid configuration. `ctl`, `bench`, `verify` and `plan` define their own.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ use sluice::transfer::backup::{self, BackupArgs};
 use sluice::transfer::import::{self, ImportArgs};
 use sluice::transfer::restore::{self, RestoreArgs};
 use sluice_ctl::CtlArgs;
-use sluice_loadgen::BenchArgs;
+use sluice_loadgen::{BenchArgs, VerifyArgs};
 
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;
@@ -66,6 +66,9 @@ enum Command {
     /// Put load on any MQTT broker, measure its performance, and check that no message is lost.
     #[command(arg = ignored_config())]
     Bench(Box<BenchArgs>),
+    /// Check whether any MQTT broker loses messages while you restart or kill its nodes. The exit
+    /// code is 1 if it violates the chosen QoS, and 2 if it could not be judged.
+    Verify(Box<VerifyArgs>),
     /// Import users, topic rules, sessions and messages from another broker.
     Import(ImportArgs),
     /// Show or sign a plan: an optional license file that limits throughput and sessions, for
@@ -112,6 +115,7 @@ fn main() -> ExitCode {
         Command::Health(args) => health(file(args)),
         Command::Ctl(args) => sluice_ctl::run(*args),
         Command::Bench(args) => sluice_loadgen::run(*args),
+        Command::Verify(args) => sluice_loadgen::verify(&args),
         Command::Import(args) => import::run(file(ConfigArgs { file: args.config.clone() }), &args),
         Command::Plan(args) => plan::run(args),
         Command::Backup(args) => backup::create_or_verify(&args),

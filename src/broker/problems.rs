@@ -30,6 +30,7 @@ pub(super) fn checks(
     let disk = DataDisk { folder: embedded.path.clone(), min_free_bytes: embedded.min_free_bytes };
     let (health, accounts) = (health.clone(), Arc::clone(node.accounts()));
     let import = node.lacks_imported_data().then(incomplete_import);
+    let (quotas, window) = (Arc::clone(node.sessions().quotas()), config.problems.window);
     let sources = Sources {
         history: Arc::clone(node.sessions().history()),
         run_log,
@@ -44,7 +45,7 @@ pub(super) fn checks(
         disk: (config.storage.engine == EngineKind::Embedded).then_some(disk),
         others: Box::new(move || {
             let found = [import.clone(), weak_passwords(&accounts), expiring_keys(&accounts)];
-            found.into_iter().flatten().collect()
+            found.into_iter().flatten().chain(quotas.findings(window)).collect()
         }),
     };
     Checks::new(&config.problems, sources)

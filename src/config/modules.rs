@@ -31,6 +31,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
     let memory_bytes = auto::read(r, "service.memory-bytes", "bytes", 4 << 20..=MAX_BUDGET_BYTES)
         .map_or_else(sluice_platform::memory_bytes, |bytes| Some(bytes as u64));
     let storage = storage::read(r);
+    let own_kafka_topics = super::kafka::topic_names(&storage.kafka);
     let log_volume_bytes =
         storage.embedded.volume_bytes.filter(|_| storage.engine == EngineKind::Embedded);
     let config = Config {
@@ -50,6 +51,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
         integrations: TargetRestrictions {
             files_dir: r.text("integrations.files.path").map(PathBuf::from),
             only_public_addresses: !r.flag("integrations.allow-local-network-hosts"),
+            own_kafka_topics,
         },
         system_topics_interval: Some(r.seconds("mqtt.sys-topics.interval-seconds", 0..=3600))
             .filter(|interval| !interval.is_zero()),

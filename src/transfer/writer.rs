@@ -305,6 +305,7 @@ impl ImportWriter {
             expiry_s,
             application: session.is_application,
             has_left_group: false,
+            queue_limit: None,
             offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
             owner: owner.as_deref().map(Into::into),
         };

@@ -519,7 +519,7 @@ fn hmac(key: &[u8], data: &[u8]) -> Vec<u8> {
 }
 
 /// Computes the client's last message of SCRAM-SHA-256, and the expected response of the server.
-fn scram_final(first_bare: &str, server_first: &str, password: &str) -> (String, String) {
+pub(crate) fn scram_final(first_bare: &str, server_first: &str, password: &str) -> (String, String) {
     let field = |name: &str| {
         let parts = server_first.split(',');
         parts.filter_map(|part| part.strip_prefix(name)).next().unwrap().to_owned()
@@ -538,17 +538,17 @@ fn scram_final(first_bare: &str, server_first: &str, password: &str) -> (String,
     (format!("{without_proof},p={proof}"), format!("v={}", STANDARD.encode(server)))
 }
 
-fn auth(code: u8, method: &str, data: &str) -> Vec<u8> {
+pub(crate) fn auth(code: u8, method: &str, data: &str) -> Vec<u8> {
     let properties = [prop::text(0x15, method), prop::text(0x16, data)].concat();
     wire::frame(0xF0, &wire::concat(&[&[code], &wire::block(Level::V5, &properties)]))
 }
 
-const METHOD: &str = "SCRAM-SHA-256";
+pub(crate) const METHOD: &str = "SCRAM-SHA-256";
 const FIRST: &str = "n=scram-user,r=clientnonce";
 
 /// Receives an AUTH with code 0x18, and returns the server's challenge.
 #[track_caller]
-fn challenge(client: &mut Client) -> String {
+pub(crate) fn challenge(client: &mut Client) -> String {
     match client.recv() {
         Packet::Auth { code: 0x18, properties } => {
             assert_eq!(properties.bytes(0x15), Some(METHOD.as_bytes()));

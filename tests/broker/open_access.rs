@@ -53,6 +53,16 @@ fn ctl_says_what_a_new_credential_leaves_open() {
 }
 
 #[test]
+fn ctl_says_that_password_logins_are_switched_off() {
+    let broker = operator::setup().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let output = ctl.run_with(&["credentials", "create", "a", "--username", "a"], "pw\n");
+    let printed = text(&output);
+    assert!(output.status.success() && printed.contains("logins are switched off"), "{printed}");
+}
+
+#[test]
 fn responses_and_the_requests_of_tbmq_are_accepted() {
     let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);

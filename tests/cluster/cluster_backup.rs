@@ -25,7 +25,7 @@ use crate::integrations::{Received, serve};
 use crate::redis_server::RedisServer;
 use crate::startup::append_damaged_copy;
 
-fn sluice(arguments: &[&str], settings: &[(String, String)]) -> Output {
+pub(crate) fn sluice(arguments: &[&str], settings: &[(String, String)]) -> Output {
     command(arguments, settings).output().unwrap()
 }
 
@@ -37,13 +37,13 @@ fn command(arguments: &[&str], settings: &[(String, String)]) -> Command {
 }
 
 #[track_caller]
-fn check(output: &Output, is_success: bool, expected: &str) {
+pub(crate) fn check(output: &Output, is_success: bool, expected: &str) {
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.success(), is_success, "{text}");
     assert!(text.contains(expected), "no `{expected}` in: {text}");
 }
 
-fn back_up(node: &Broker, file: &Path) -> Output {
+pub(crate) fn back_up(node: &Broker, file: &Path) -> Output {
     backup_command(node, file.to_str().unwrap()).output().unwrap()
 }
 

@@ -54,10 +54,12 @@ fn modules_have_no_import_cycles() {
         "core/rules",
         "core/security",
         "core/session",
+        "core/tenants",
         "core/topic-index",
         "services/accounts",
         "services/admin",
         "services/history",
+        "services/payloads",
         "services/server",
         "storage/storage",
     ];

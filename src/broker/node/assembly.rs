@@ -8,6 +8,7 @@ use sluice_accounts::Accounts;
 use sluice_delivery::SessionHandles;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::WILL_GRACE_MS;
+use sluice_payloads::{Births, Payloads, Schemas};
 use sluice_routing::{
     ClusterRouting, DelayedScheduler, Dispatcher, GroupBacklogs, LocalRouting, RateLimits,
     RetainedTable, Router, Routing, Subscriptions,
@@ -65,6 +66,7 @@ struct LocalDispatcher {
 pub struct Node {
     sessions: Sessions,
     integrations: Arc<Integrations>,
+    payloads: Arc<Payloads>,
     security: Arc<Security>,
     accounts: Arc<Accounts>,
     routing: Routing,
@@ -110,11 +112,15 @@ impl Node {
             HistorySetting::new(config.message_history.clone(), &stores.history, &stores.tables);
         let only_public = config.integrations.only_public_addresses;
         let webhook = WebhookChoice::new(config.problems.webhook.clone(), only_public);
+        let schemas = Schemas::new(&stores.tables);
+        let births = Births::new(&stores.history, &routing.retained, &router, security.tenants());
+        let payloads = Payloads::new(Arc::clone(&schemas), births);
         let last_observers: Vec<Arc<dyn TableObserver>> = vec![
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
             Arc::clone(&history_setting) as _,
             Arc::clone(&webhook) as _,
+            schemas,
         ];
         let silences = Silences::new(Arc::new(last_observers));
         let rules = RuleStore::new(Arc::clone(&stores.tables), Arc::clone(&silences) as _);
@@ -123,13 +129,18 @@ impl Node {
         history_setting.activate();
         let sessions =
             Sessions::new(session_dependencies(config, stores, &routing, router, &security, rules));
-        let integrations =
-            Integrations::load(&sessions, config.integrations.clone(), Arc::clone(&stores.tables))?;
+        let integrations = Integrations::load(
+            &sessions,
+            config.integrations.clone(),
+            Arc::clone(&stores.tables),
+            Some(Arc::clone(&payloads)),
+        )?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
         let node = Self {
             sessions,
             integrations,
+            payloads,
             security,
             accounts,
             delayed: DelayedScheduler::new(&routing.delayed, &routing.retained, stores),
@@ -149,6 +160,10 @@ impl Node {
 
     pub fn integrations(&self) -> &Arc<Integrations> {
         &self.integrations
+    }
+
+    pub(crate) fn payloads(&self) -> &Arc<Payloads> {
+        &self.payloads
     }
 
     pub(crate) fn accounts(&self) -> &Arc<Accounts> {

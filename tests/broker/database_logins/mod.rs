@@ -6,6 +6,7 @@ mod emqx;
 mod fast_logins;
 mod go_auth;
 mod hashes;
+mod tenants;
 mod vernemq;
 
 use serde_json::{Value, json};
@@ -125,6 +126,7 @@ fn existing_tables_in_mysql_work_unchanged() {
     site.check_sql();
     fast_logins::spellings_of_a_name_share_a_keyed_hash(&site);
     emqx::denials_and_blocks_cover_spellings_of_a_name(&site);
+    tenants::rows_name_the_tenant(site);
 }
 
 #[test]

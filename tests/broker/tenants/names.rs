@@ -205,6 +205,36 @@ fn replays(broker: &Broker) {
     }
 }
 
+#[test]
+fn a_backend_follows_the_rewrites_within_a_tenant() {
+    let broker = setup().start();
+    add_tenants(&broker);
+    let (mut device, mut other) =
+        (member(&broker, "acme", "old/#"), member(&broker, "globex", "#"));
+    let (mut moved, _wide) = (subscriber(&broker, "acme/old/#"), subscriber(&broker, "+/old/#"));
+    let rules = json!([rewrite("old/#", "^old/(.+)$", "new/$1"),
+        { "action": "publish", "source_topic": "+/+/door", "re": "/(.+)", "dest_topic": "$1" }]);
+    let operator = Operator::login(&broker);
+    let preview = operator.post("/api/rules/rewrite/preview", &rules).text;
+    set(&broker, &broker, "rewrite", &rules);
+    let mut group = subscriber(&broker, "$share/g/acme/old/#");
+    let connect = Connect::v5("backend").will(Will::new("acme/old/1", ""));
+    let mut backend = Client::connect(&broker, &connect);
+    for topic in ["acme/globex/door", "globex/end", "acme/old/1"] {
+        backend.publish(topic, "", 1);
+    }
+    expect(&mut other, "end");
+    backend.reset();
+    operator.post("/api/mqtt/publish", &json!({ "topic": "acme/old/1", "payload": "" })).ok();
+    device.publish("old/1", "", 0);
+    for _ in 0..4 {
+        expect(&mut device, "old/1");
+        expect(&mut moved, "acme/old/1");
+        expect(&mut group, "acme/old/1");
+    }
+    assert!(preview.contains("within tenants, rewrite rule 1"), "{preview}");
+}
+
 /// Both kinds of mounts must be known for a session whose client has not returned since a restart.
 #[test]
 fn rules_and_wills_stay_inside_the_mount_across_a_crash() {

@@ -90,6 +90,12 @@ impl Authority {
         sign(params(cn, &["device"]), serial, &self.issuer)
     }
 
+    pub fn issue(&self, cn: &str, organization: &str, host: &str) -> Certificate {
+        let mut params = params(cn, &[host]);
+        params.distinguished_name.push(DnType::OrganizationName, organization);
+        sign(params, 2, &self.issuer)
+    }
+
     pub fn intermediate(&self, cn: &str) -> Intermediate {
         let key = KeyPair::generate().unwrap();
         Intermediate(CertifiedIssuer::signed_by(authority_params(cn), key, &self.issuer).unwrap())
@@ -135,6 +141,15 @@ impl Authority {
         let chain = CertificateDer::pem_slice_iter(certificate.pem.as_bytes()).map(Result::unwrap);
         let key = PrivateKeyDer::try_from(certificate.key.serialize_der()).unwrap();
         Arc::new(builder.with_client_auth_cert(chain.collect(), key).unwrap())
+    }
+
+    /// Connects to a local port, and requests `host` with SNI.
+    pub fn connect_as(&self, host: &str, port: u16, own: Option<&Certificate>) -> ClientStream {
+        let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let name = host.to_owned().try_into().unwrap();
+        let tls = rustls::ClientConnection::new(self.client_config(own), name).unwrap();
+        ClientStream::Tls(Box::new(rustls::StreamOwned::new(tls, socket)))
     }
 
     /// Connects to a TLS port with a client certificate, if given. Returns `None` if the handshake

@@ -1,7 +1,7 @@
 //! The code that the test programs in `tests` share: it starts brokers and other servers, and
 //! connects to them as a client or an operator.
 //!
-//! This crate uses none of Sluice's code, so that a bug cannot hide by being on both sides of a
+//! This crate uses none of the broker's code, so that a bug cannot hide by being on both sides of a
 //! test. Tests can share a process, or each run in their own.
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]
@@ -22,6 +22,8 @@ pub mod scenarios;
 pub mod services;
 pub mod shared_groups;
 pub mod support;
+mod tenants;
 pub mod tokens;
 #[cfg(feature = "kafka")]
 mod topic_cleanup;
+pub mod verify;

@@ -26,10 +26,19 @@ impl Mosquitto {
         // folder.
         let text = format!("user root\nlistener {port} 127.0.0.1\nlog_dest stderr\n{settings}\n");
         std::fs::write(&file, text).unwrap();
+        Mosquitto { child: Self::spawn(file), port, folder }
+    }
+
+    fn spawn(config_file: PathBuf) -> Child {
         let mut command = Command::new("mosquitto");
-        let child = command.arg("-c").arg(file).stdin(Stdio::null()).spawn();
-        let child = child.expect("mosquitto is missing: use `tests/run install`");
-        Mosquitto { child, port, folder }
+        let child = command.arg("-c").arg(config_file).stdin(Stdio::null()).spawn();
+        child.expect("mosquitto is missing: use `tests/run install`")
+    }
+
+    pub fn kill_and_restart(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+        self.child = Self::spawn(self.config_file());
     }
 
     pub fn connect(&self, connect: &Connect) -> Client {

@@ -99,8 +99,12 @@ impl Operator {
 
     /// Does not wait for the response.
     pub fn start_post(&self, path: &str, body: &Value) -> TcpStream {
+        self.start_request("POST", path, Some(&body.to_string()))
+    }
+
+    pub(crate) fn start_request(&self, method: &str, path: &str, body: Option<&str>) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).unwrap();
-        self.send(&mut stream, "POST", path, Some(&body.to_string()));
+        self.send(&mut stream, method, path, body);
         stream
     }
 

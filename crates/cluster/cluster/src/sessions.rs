@@ -23,6 +23,7 @@ pub(crate) fn resolve(offset: LogOffset, rows: &Rows, row: Row) -> Option<Row> {
                 key.and_then(|(client, _)| rows.value(Table::Sessions, client.as_str().as_bytes()));
             resolve_subscription(session, before, row)
         }
+        Table::Settings if sluice_tenants::is_outdated(&row, before) => None,
         Table::Settings => resolve_setting(rows, row),
         Table::Retained | Table::Credentials | Table::Blocked | Table::Integrations => Some(row),
     }

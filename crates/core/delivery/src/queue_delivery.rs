@@ -109,6 +109,13 @@ impl Outbox {
         self.store_reservation(reservation);
     }
 
+    /// How far retained messages and the backlogs of groups may fill the client's queue: up to
+    /// `common`, but they leave half of a short queue to new messages.
+    pub fn refill_limit(&self, queue: &QueueKey, common: u64) -> u64 {
+        let own = self.queues.own_limits().map_or(u64::MAX, |own| own.of(queue.name(), u64::MAX));
+        common.min(own.div_ceil(2))
+    }
+
     /// Tells storage which messages were sent, so that the queue limit does not drop them (DEV-5).
     /// This is rarely needed, because every call to [`SessionQueues::ack`] reports the same. The
     /// state stays locked, so that this report cannot follow the final one in [`Self::close`].

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use sluice_limits::{Adjustable, DataLimit};
+use sluice_limits::{Adjustable, DataLimit, Tally};
 use sluice_mqtt::ClientId;
+use sluice_mqtt::mount::Mount;
 use sluice_storage::{
     LogOffset, MessageRef, MessageView, Position, Row, StorageError, Table, TableObserver,
     retained_message,
@@ -28,6 +29,7 @@ pub struct RetainedTable {
     messages: RwLock<Retained<EncodedMessage>>,
     pending: Mutex<PendingRetained>,
     publishers: Mutex<Publishers>,
+    tally: Arc<Tally>,
     /// Orders appends to the log. See [`Self::with_shared_order_lock`] and
     /// [`Self::with_exclusive_order_lock`].
     log_order: RwLock<()>,
@@ -48,9 +50,17 @@ fn decode(value: &EncodedMessage) -> Result<MessageRef, StorageError> {
     retained_message(&Bytes::from_owner(Arc::clone(&value.bytes)))
 }
 
-/// The number and size of each publisher's retained messages, keyed by a hash of its client ID.
+/// Whose part of a [`DataLimit`] a client uses. All clients of a tenant share one, because a tenant
+/// can have any number of client IDs.
+pub(crate) fn limit_holder(client: &ClientId) -> ClientId {
+    let mount = Mount::of_client(client.as_str());
+    if mount.is_root() { client.clone() } else { mount.client_id("") }
+}
+
+/// The number and size of each publisher's retained messages, keyed by a hash of its
+/// [`limit_holder`].
 #[derive(Debug, Default)]
-struct Publishers(HashMap<u64, RetainedUsage, ahash::RandomState>);
+struct Publishers(HashMap<u64, RetainedUsage, ahash::RandomState>, Arc<Tally>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct RetainedUsage {
@@ -76,7 +86,7 @@ impl RetainedUsage {
 
 impl Publishers {
     fn hash(&self, client_id: &ClientId) -> u64 {
-        self.0.hasher().hash_one(client_id)
+        self.0.hasher().hash_one(limit_holder(client_id))
     }
 
     fn usage(&self, client_id: &ClientId) -> RetainedUsage {
@@ -84,18 +94,21 @@ impl Publishers {
     }
 
     fn add(&mut self, message: &MessageRef) {
-        let publisher = self.hash(&message.batch().publisher().client_id);
+        let publisher = &message.batch().publisher().client_id;
         self.replace(publisher, RetainedUsage::default(), RetainedUsage::of(message));
     }
 
     fn remove(&mut self, value: &EncodedMessage) {
         let Ok(message) = decode(value) else { return };
-        let publisher = self.hash(&message.batch().publisher().client_id);
+        let publisher = &message.batch().publisher().client_id;
         self.replace(publisher, RetainedUsage::of(&message), RetainedUsage::default());
     }
 
     /// Subtracts `old` from a publisher's usage, and adds `new`.
-    fn replace(&mut self, publisher: u64, old: RetainedUsage, new: RetainedUsage) {
+    fn replace(&mut self, client_id: &ClientId, old: RetainedUsage, new: RetainedUsage) {
+        self.1.add(client_id, new.count);
+        self.1.remove(client_id, old.count);
+        let publisher = self.hash(client_id);
         let usage = self.0.entry(publisher).or_default();
         *usage = usage.plus(new).minus(old);
         if *usage == RetainedUsage::default() {
@@ -114,7 +127,7 @@ struct PendingRetained {
     publishers: Publishers,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct PendingTopic {
     /// The number of pending messages for this topic.
     count: u32,
@@ -122,17 +135,17 @@ struct PendingTopic {
     /// replaces the previous one.
     max_bytes: u64,
     growth: RetainedUsage,
-    /// The hashed client ID of the first pending message's publisher. `growth` counts towards that
-    /// publisher's limits.
-    publisher: u64,
+    /// The publisher of the first pending message. `growth` counts towards its limits.
+    publisher: ClientId,
 }
 
 impl PendingRetained {
     /// `stored_bytes` is the size of the topic's message in the table.
     fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored_bytes: Option<u64>) {
         if !self.topics.contains_key(topic) {
-            let publisher = self.publishers.hash(publisher);
-            self.topics.insert(topic.into(), PendingTopic { publisher, ..PendingTopic::default() });
+            let (growth, publisher) = (RetainedUsage::default(), publisher.clone());
+            let first = PendingTopic { count: 0, max_bytes: 0, growth, publisher };
+            self.topics.insert(topic.into(), first);
         }
         let Some(pending) = self.topics.get_mut(topic) else { return };
         pending.count += 1;
@@ -148,7 +161,7 @@ impl PendingRetained {
             return self.update_growth(topic, stored_bytes);
         }
         self.growth = self.growth.minus(pending.growth);
-        self.publishers.replace(pending.publisher, pending.growth, RetainedUsage::default());
+        self.publishers.replace(&pending.publisher, pending.growth, RetainedUsage::default());
         self.topics.remove(topic);
     }
 
@@ -160,7 +173,7 @@ impl PendingRetained {
             bytes: pending.max_bytes.saturating_sub(stored_bytes.unwrap_or(0)),
         };
         self.growth = self.growth.plus(growth).minus(pending.growth);
-        self.publishers.replace(pending.publisher, pending.growth, growth);
+        self.publishers.replace(&pending.publisher, pending.growth, growth);
         pending.growth = growth;
     }
 
@@ -171,14 +184,22 @@ impl PendingRetained {
 
 impl RetainedTable {
     pub fn new(max_count: Option<DataLimit>, max_bytes: Option<DataLimit>) -> Self {
+        let tally = Arc::<Tally>::default();
+        let publishers = || Publishers(HashMap::default(), Arc::clone(&tally));
         Self {
             messages: RwLock::new(Retained::new()),
-            pending: Mutex::default(),
-            publishers: Mutex::default(),
+            pending: Mutex::new(PendingRetained { publishers: publishers(), ..Default::default() }),
+            publishers: Mutex::new(publishers()),
+            tally,
             log_order: RwLock::default(),
             max_count: max_count.into(),
             max_bytes: max_bytes.into(),
         }
+    }
+
+    /// Counts the messages by publisher, including those that are being stored.
+    pub fn tally(&self) -> &Arc<Tally> {
+        &self.tally
     }
 
     /// Stored messages remain, even if they exceed the new limits.
@@ -233,6 +254,9 @@ impl RetainedTable {
         let exceeds_limit =
             |max: DataLimit| total > max.total || publisher_usage.bytes + added > max.per_client;
         if added > 0 && self.max_bytes.get().is_some_and(exceeds_limit) {
+            return false;
+        }
+        if counted.is_none() && !self.tally.admits(publisher) {
             return false;
         }
         pending.add(publisher, topic, bytes, stored_bytes);

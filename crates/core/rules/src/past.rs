@@ -9,6 +9,7 @@ use regex::Regex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_mqtt::TopicFilter;
+use sluice_mqtt::mount::Mount;
 
 use crate::rewrite::Rewrites;
 use crate::template::Client;
@@ -51,6 +52,8 @@ struct Holders {
 #[derive(Clone, Debug, Default)]
 pub struct RewrittenTopics {
     routes: Vec<Route>,
+    /// The routes of a tenant's topics, in its own names.
+    tenant: Option<Box<(Mount, Self)>>,
     /// A rule covers a part of the filter, and its results are not known.
     pub is_incomplete: bool,
 }
@@ -136,6 +139,26 @@ impl PastRewrites {
         found
     }
 
+    /// Like [`Self::topics`], but the filter and the result have a mount's own names.
+    pub fn own_topics(&self, mount: &Mount, filter: &str) -> RewrittenTopics {
+        let mut found = self.topics(filter);
+        for Holders { clients, .. } in found.routes.iter_mut().flat_map(|it| &mut it.holders) {
+            let own = clients.iter().filter_map(|id| mount.own_client_id(id));
+            *clients = own.map(str::to_owned).collect();
+        }
+        found
+    }
+
+    /// Like [`Self::topics`], for a global filter inside a tenant.
+    pub fn global_topics(&self, tenant: &Mount, filter: &str) -> RewrittenTopics {
+        let mut found = self.topics(filter);
+        if let Some(own) = tenant.own_topic(filter).map(|own| self.own_topics(tenant, own)) {
+            found.is_incomplete |= own.is_incomplete;
+            found.tenant = Some(Box::new((tenant.clone(), own)));
+        }
+        found
+    }
+
     /// Names the last rule up to this time that covered a subscription's filter.
     pub fn rule_for_filter(&self, filter: &TopicFilter, time_ms: u64) -> Option<String> {
         let mut lists = self.0.iter().rev().filter(|it| *it.period.start() <= time_ms);
@@ -158,6 +181,10 @@ impl RewrittenTopics {
     }
 
     fn route(&self, publisher: &str, topic: &str, times: RangeInclusive<u64>) -> Option<&Route> {
+        if let Some((mount, own)) = self.tenant.as_deref() {
+            let publisher = mount.own_client_id(publisher).unwrap_or(publisher);
+            return own.route(publisher, mount.own_topic(topic)?, times);
+        }
         let may_hold = |it: &Holders| *times.end() <= it.since_ms || it.clients.contains(publisher);
         let fits = |route: &&Route| {
             let start = if route.is_replay { times.end() } else { times.start() };

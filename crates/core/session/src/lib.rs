@@ -100,6 +100,7 @@
 //! | shared groups | `lifecycle::groups` | 1 | moves messages from the backlogs of shared groups to members that can take them |
 //! | group return | `lifecycle::groups` | at most 1 per session, on a single node | returns unacknowledged messages to their shared groups before a session ends or is replaced, even if the replacing CONNECT times out |
 //! | clock check | `lifecycle::wall_clock` | 1 | rewrites the expiry times of offline sessions after the system clock changes |
+//! | tenant usage | `state::quotas` | 1 | collects and stores the usage of tenants |
 //! | unstored sessions | `engine::unstored` | 1 | retries failed writes of session rows |
 //! | late claim | `claim::single_node` | 1 per claim in doubt, on a single node | corrects the session's row if the claim is stored after its CONNECT was refused |
 //! | retained expiry | `retained` | 1 on a single node | deletes expired retained messages |
@@ -138,6 +139,7 @@ pub use admin::empty_queue::Emptied;
 pub use admin::inspector::{ClientCount, ClientInspector, DeliverySnapshot};
 pub use admin::rewrites::{RewriteEditor, RewriteError, RewriteReport};
 pub use admin::shares::{GroupView, MemberView, ShareDraft, ShareError, Shares};
+pub use admin::tenant_data::TenantData;
 pub use admin::unacknowledged::Unacknowledged;
 pub use admin::views::{SessionView, SessionViews, SubscriptionView};
 pub use client::conn::EndReason;
@@ -155,7 +157,9 @@ pub use publish::delayed_access::delayed_access_check;
 #[doc(hidden)]
 pub use publish::limiter::{LimitDecision, PublishLimiter};
 pub use publish::rules::Destination;
-pub use publish::server::{PublishError, ServerMessage, ServerPublisher};
+pub use publish::server::{
+    AtLimit, Progress, PublishError, Rejection, ServerMessage, ServerPublisher,
+};
 pub use retained::RetainedMessages;
 pub use row::offline::OfflineSession;
 pub use row::route::{session_route, without_wills};
@@ -163,6 +167,7 @@ pub use row::subscriptions::resolve_subscription;
 pub use row::updates::resolve_session;
 pub use row::will::WillView;
 pub use sessions::Sessions;
+pub use state::quotas::checks::{CurrentUsage, TenantQuotas};
 pub use state::reporter::WantedEvents;
 pub use subscribe::edit::{EditError, SubscriptionEdit};
 pub use subscribe::moves::impact::{Affected, AffectedKind, AffectedList};

@@ -19,6 +19,7 @@ use crate::admin::commands::SessionCommands;
 use crate::admin::inspector::ClientInspector;
 use crate::admin::rewrites::RewriteEditor;
 use crate::admin::shares::Shares;
+use crate::admin::tenant_data::TenantData;
 use crate::admin::views::SessionViews;
 use crate::assembly::{Components, assemble};
 use crate::client::incoming::IncomingConnection;
@@ -30,6 +31,7 @@ use crate::integrations::IntegrationSessions;
 use crate::orphan_topics::OrphanTopics;
 use crate::publish::server::ServerPublisher;
 use crate::retained::RetainedMessages;
+use crate::state::quotas::checks::TenantQuotas;
 use crate::state::reporter::WantedEvents;
 
 /// All sessions of this node. Cheap to clone.
@@ -72,6 +74,7 @@ impl Sessions {
                 "denied wills",
                 Arc::clone(&parts.checks).cancel_denied_wills(Arc::clone(&parts.lifecycle)),
             ),
+            task::spawn("tenant usage", Arc::clone(self.quotas()).run_meter()),
             task::spawn_essential("clock check", Arc::clone(&parts.clock_check).run()),
         ];
         tasks.push(match &parts.ownership {
@@ -170,6 +173,11 @@ impl Sessions {
     pub async fn stop(&self, timeout: Duration) {
         self.components.drain.stop(timeout).await;
         self.components.members.wait_for_commit().await;
+        self.quotas().stop().await;
+    }
+
+    pub fn quotas(&self) -> &Arc<TenantQuotas> {
+        self.components.registry.quotas()
     }
 
     pub fn views(&self) -> &Arc<SessionViews> {
@@ -196,14 +204,19 @@ impl Sessions {
     /// refused under any rules.
     pub fn checked_filters(
         &self,
+        mount: &sluice_mqtt::mount::Mount,
         filter: &TopicFilter,
         client: &sluice_rules::Client<'_>,
     ) -> Result<Vec<TopicFilter>, &'static str> {
-        self.components.subscribing.checked_filters(filter, client)
+        self.components.subscribing.checked_filters(mount, filter, client)
     }
 
     pub fn shares(&self) -> &Arc<Shares> {
         &self.components.shares
+    }
+
+    pub fn tenant_data(&self) -> &TenantData {
+        &self.components.tenant_data
     }
 
     pub fn retained(&self) -> &Arc<RetainedMessages> {

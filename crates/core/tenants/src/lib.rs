@@ -19,4 +19,4 @@ pub use quotas::{Quota, Quotas};
 pub use registry::{TenantError, Tenants};
 pub use row::{TenantState, is_outdated, is_tenant_row};
 pub use tenant::Tenant;
-pub use usage::{DAY_MS, DailyUsage, Demand, KEPT_DAYS, Totals, Usage};
+pub use usage::{DAY_MS, DailyUsage, Demand, KEPT_DAYS, Requests, Totals, Usage};

@@ -437,6 +437,17 @@ impl IntegrationQueues for EmbeddedQueues {
         None
     }
 
+    fn read_again(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max_messages: usize,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        Box::pin(self.page(queue.clone(), incarnation, after, ALL_SENT, max_messages, max_bytes))
+    }
+
     fn set_position(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) {
         if self.queues.set_position(queue, incarnation, position, &log_range(&self.wal)) {
             self.checkpoint_trigger.request_soon();

@@ -14,6 +14,8 @@ use crate::der::{Signed, Value, tag};
 pub(crate) const BASIC_CONSTRAINTS: Oid = Oid::new_unwrap("2.5.29.19");
 pub(crate) const SUBJECT_ALT_NAME: Oid = Oid::new_unwrap("2.5.29.17");
 const COMMON_NAME: Oid = Oid::new_unwrap("2.5.4.3");
+const ORGANIZATION: Oid = Oid::new_unwrap("2.5.4.10");
+const ORGANIZATIONAL_UNIT: Oid = Oid::new_unwrap("2.5.4.11");
 /// MD5 with RSA, SHA-1 with RSA, and SHA-1 with ECDSA.
 const BROKEN_SIGNATURES: [Oid; 3] = [
     Oid::new_unwrap("1.2.840.113549.1.1.4"),
@@ -80,16 +82,28 @@ impl<'a> Certificate<'a> {
 
     /// The readable common names of the subject.
     pub fn common_names(&self) -> Vec<&'a str> {
-        let common_name = |attribute: Value<'a>| {
+        self.subject_texts(COMMON_NAME)
+    }
+
+    pub fn organizations(&self) -> Vec<&'a str> {
+        self.subject_texts(ORGANIZATION)
+    }
+
+    pub fn organizational_units(&self) -> Vec<&'a str> {
+        self.subject_texts(ORGANIZATIONAL_UNIT)
+    }
+
+    fn subject_texts(&self, field: Oid) -> Vec<&'a str> {
+        let text_of = |attribute: Value<'a>| {
             let [id, value] = attribute.children()?[..] else { return None };
             // Old OpenSSL configurations use TeletexString for names that contain `_` or `*`.
             let is_text = tag::UTF8_COMPATIBLE.contains(&value.tag)
                 || (value.tag == tag::TELETEX_STRING && value.content.is_ascii());
             let text = str::from_utf8(value.content).ok()?;
-            (is_text && id.content == COMMON_NAME.as_bytes()).then_some(text)
+            (is_text && id.content == field.as_bytes()).then_some(text)
         };
         let sets = self.subject.children().unwrap_or_default();
-        sets.into_iter().filter_map(Value::children).flatten().filter_map(common_name).collect()
+        sets.into_iter().filter_map(Value::children).flatten().filter_map(text_of).collect()
     }
 
     /// The validity period, in seconds since 1970-01-01 UTC.

@@ -12,4 +12,6 @@ mod pem;
 mod text;
 
 pub use pem::{normalize_pem, read_pem};
-pub use text::{normalize_text, read_commented_text, read_text, read_text_from};
+pub use text::{
+    INVALID, normalize_text, read_commented_text, read_mixed_text, read_text, read_text_from,
+};

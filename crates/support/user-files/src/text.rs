@@ -23,8 +23,19 @@ pub fn read_text_from(file: impl Read) -> io::Result<String> {
 
 /// Like [`read_text`], but lines that start with `#` can have any encoding.
 pub fn read_commented_text(path: impl AsRef<Path>) -> io::Result<String> {
-    let is_comment = |line: &str| line.trim_start().starts_with('#');
     decode(&read_bytes(File::open(path)?)?, is_comment, SAVE_AS_UTF8)
+}
+
+/// Like [`read_commented_text`], but any line can have an 8-bit encoding. [`INVALID`] then stands
+/// for its bytes that are not UTF-8.
+pub fn read_mixed_text(path: impl AsRef<Path>) -> io::Result<String> {
+    let bytes = read_bytes(File::open(path)?)?;
+    let is_8_bit = !bytes.contains(&0);
+    decode(&bytes, |line| is_8_bit || is_comment(line), SAVE_AS_UTF8)
+}
+
+fn is_comment(line: &str) -> bool {
+    line.trim_start().starts_with('#')
 }
 
 /// Ends every line with LF, and removes byte order marks. In a file that was joined from several
@@ -60,7 +71,7 @@ pub(crate) fn decode(
 }
 
 /// Stands for bytes that cannot be decoded. Unlike U+FFFD, it occurs in no text file.
-const INVALID: char = '\0';
+pub const INVALID: char = '\0';
 
 /// Detects the encoding as YAML 1.2 does (section 5.2): by the byte order mark, or else by the zero
 /// bytes of the first character.

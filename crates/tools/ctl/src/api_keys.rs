@@ -24,15 +24,16 @@ pub(crate) fn api_keys(
     };
     match command {
         ApiKeysCommand::List(limit) => {
-            let columns: [TableColumn<'_>; 4] = [
+            let columns: [TableColumn<'_>; 5] = [
                 ("NAME", &field("name")),
                 ("ROLE", &role_and_grant),
                 ("EXPIRES", &expires),
                 ("CREATED BY", &field("createdBy")),
+                ("TENANT", &field("tenant")),
             ];
             output.table(&client.get(PATH, &[("pageSize", &limit.limit.to_string())])?, &columns)
         }
-        ApiKeysCommand::Create { name, role, read_history, expires_in, no_expiry } => {
+        ApiKeysCommand::Create { name, role, read_history, expires_in, no_expiry, tenant } => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let end_ms =
                 u64::try_from(now.saturating_add(expires_in).as_millis()).unwrap_or(u64::MAX);
@@ -40,6 +41,9 @@ pub(crate) fn api_keys(
             let mut body = role_body(&role, read_history);
             body["name"] = name.into();
             body["expirationTime"] = end_ms.into();
+            if let Some(tenant) = tenant {
+                body["tenant"] = tenant.into();
+            }
             let created = client.post(PATH, &body)?;
             output.value(&created, |output| {
                 output.line(&text(&created["key"]))?;
@@ -47,8 +51,8 @@ pub(crate) fn api_keys(
                 output.note(&format!("this key is shown only once; role: {role}; expires: {end}"))
             })
         }
-        ApiKeysCommand::Delete { name } => {
-            client.delete(PATH, &[("name", &name)])?;
+        ApiKeysCommand::Delete { name, tenant } => {
+            client.delete(PATH, &[("name", &name), ("tenant", &tenant.unwrap_or_default())])?;
             output.notice("deleted")
         }
     }

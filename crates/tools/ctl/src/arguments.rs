@@ -13,6 +13,8 @@ use super::messages::MessagesArgs;
 use super::periods::{parse_period, parse_since};
 use super::providers::ProvidersCommand;
 use super::rules::RulesCommand;
+use super::schemas::SchemasCommand;
+use super::tenants::TenantsCommand;
 
 /// The help heading for options shared by all commands.
 const GLOBAL: &str = "Global options";
@@ -82,6 +84,9 @@ pub(crate) enum CtlCommand {
     /// List or cancel delayed messages.
     #[command(subcommand)]
     Delayed(DelayedCommand),
+    /// Upload .proto files, and bind their types to topics.
+    #[command(subcommand)]
+    Schemas(SchemasCommand),
     /// Publish a message.
     Publish(PublishArgs),
     /// Show messages as they arrive, up to 50 per second.
@@ -89,8 +94,13 @@ pub(crate) enum CtlCommand {
     /// Show which messages were dropped, and why.
     Drops(DropsArgs),
     /// Manage the credentials of MQTT clients.
-    #[command(subcommand)]
-    Credentials(CredentialsCommand),
+    Credentials {
+        /// Manage the credentials of this tenant.
+        #[arg(long, global = true, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        tenant: Option<String>,
+        #[command(subcommand)]
+        command: CredentialsCommand,
+    },
     /// Block clients by their ID, user name or address.
     #[command(subcommand)]
     Blocks(BlocksCommand),
@@ -103,6 +113,9 @@ pub(crate) enum CtlCommand {
     /// Manage the API keys of scripts.
     #[command(subcommand)]
     ApiKeys(ApiKeysCommand),
+    /// Manage tenants: customers with their own topics, client IDs and quotas.
+    #[command(subcommand)]
+    Tenants(Box<TenantsCommand>),
     /// Show the certificates of the listeners, and when they expire.
     Certificates,
     /// Manage integrations, which send messages to other systems.
@@ -247,6 +260,9 @@ pub(crate) struct ClientListArgs {
     /// Show the clients with the most waiting messages first.
     #[arg(long, conflicts_with = "all")]
     pub(crate) by_backlog: bool,
+    /// Only the clients of this tenant.
+    #[arg(long)]
+    pub(crate) tenant: Option<String>,
     #[command(flatten)]
     pub(crate) list: ListArgs,
 }
@@ -298,13 +314,22 @@ pub(crate) enum AccountsCommand {
     /// List accounts.
     List(LimitArgs),
     /// Create an account. Asks for its password, or reads it from standard input.
-    Create(AccountArgs),
+    Create(NewAccountArgs),
     /// Like create, but replace the password and the role if the account exists.
-    Save(AccountArgs),
+    Save(NewAccountArgs),
     /// Change the role of an account, and keep its password.
     SetRole(AccountArgs),
     /// Delete an account.
     Delete { username: String },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NewAccountArgs {
+    #[command(flatten)]
+    pub(crate) account: AccountArgs,
+    /// Confine the account to this tenant. An existing account keeps its tenant.
+    #[arg(long)]
+    pub(crate) tenant: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -338,9 +363,17 @@ pub(crate) enum ApiKeysCommand {
         /// Keep the key valid until it is deleted.
         #[arg(long, conflicts_with = "expires_in")]
         no_expiry: bool,
+        /// Confine the key to this tenant.
+        #[arg(long)]
+        tenant: Option<String>,
     },
     /// Delete a key, and the keys that were created with it. They stop working on all nodes.
-    Delete { name: String },
+    Delete {
+        name: String,
+        /// The tenant of the key.
+        #[arg(long)]
+        tenant: Option<String>,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -390,6 +423,9 @@ pub(crate) struct SubscribeArgs {
     /// MQTT topic filter.
     #[arg(default_value = "#")]
     pub(crate) filter: String,
+    /// Print Protobuf and Sparkplug B payloads as JSON.
+    #[arg(long)]
+    pub(crate) decode: bool,
     /// Only messages that this client publishes.
     #[arg(long)]
     pub(crate) client: Option<String>,
@@ -425,7 +461,7 @@ pub(crate) enum CredentialsCommand {
 #[derive(Debug, Args)]
 pub(crate) struct ImportCredentialsArgs {
     /// CSV file whose first line names the columns: name, username, client_id, password,
-    /// password_hash, client_type, realm, pub_auth_rule_patterns, sub_auth_rule_patterns.
+    /// password_hash, client_type, realm, tenant, pub_auth_rule_patterns, sub_auth_rule_patterns.
     pub(crate) file: PathBuf,
     /// Require a password, and deny publishing or subscribing if there are no rules for it. By
     /// default, all topics are then allowed.

@@ -54,6 +54,7 @@ fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> 
     let limit = args.list.limit.to_string();
     let mut query = vec![("pageSize", if args.list.all { SCAN_PAGE_SIZE } else { &limit })];
     query.extend(args.search.as_deref().map(|text| ("textSearch", text)));
+    query.extend(args.tenant.as_deref().map(|name| ("tenant", name)));
     if args.by_backlog {
         query.extend([("sortProperty", "lag"), ("sortOrder", "DESC")]);
     }

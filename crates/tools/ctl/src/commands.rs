@@ -26,10 +26,12 @@ use super::messages::messages;
 use super::output::{Output, TableColumn, client_name, text};
 use super::password::read_password;
 use super::problems::{problems, show_overview_problems};
-use super::providers::providers;
+use super::providers::{note_disabled_passwords, providers};
 use super::reload::reload;
 use super::rules::rules;
+use super::schemas::{decoded_line, schemas};
 use super::security::{accounts, blocks, certificates};
+use super::tenants::{tenant_status, tenants};
 
 type Result<T> = std::result::Result<T, CtlError>;
 
@@ -64,14 +66,18 @@ pub(crate) fn run(command: CtlCommand, mut client: Client, output: &Output) -> R
         CtlCommand::History { command } => history(client, command, output),
         CtlCommand::Retained(command) => retained(client, command, output),
         CtlCommand::Delayed(command) => delayed(client, command, output),
+        CtlCommand::Schemas(command) => schemas(client, command, output),
         CtlCommand::Publish(args) => publish(client, args, output),
         CtlCommand::Subscribe(args) => subscribe(client, &args, output),
         CtlCommand::Drops(args) => drops(client, &args, output),
-        CtlCommand::Credentials(command) => credentials(client, command, output),
+        CtlCommand::Credentials { tenant, command } => {
+            credentials(client, tenant.as_deref(), command, output)
+        }
         CtlCommand::Blocks(command) => blocks(client, command, output),
         CtlCommand::Providers(command) => providers(client, command, output),
         CtlCommand::Accounts(command) => accounts(client, command, output),
         CtlCommand::ApiKeys(command) => api_keys(client, command, output),
+        CtlCommand::Tenants(command) => tenants(client, *command, output),
         CtlCommand::Reload => reload(client, output),
         CtlCommand::Certificates => certificates(client, output),
         CtlCommand::Integrations(command) => integrations(client, command, output),
@@ -89,6 +95,9 @@ pub(crate) fn field(name: &'static str) -> impl Fn(&Value) -> String {
 }
 
 fn status(client: &mut Client, output: &Output) -> Result<()> {
+    if let Some(tenant) = client.get("/api/auth/user", &[])?["tenant"].as_str() {
+        return tenant_status(client, tenant, output);
+    }
     let overview = client.get("/api/overview", &[])?;
     output.value(&overview, |output| {
         let totals = &overview["totals"];
@@ -325,7 +334,10 @@ fn show_stream(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Re
             Some(count) => output.line(&format!("({count} messages were skipped)")),
             None => {
                 let payload = STANDARD.decode(text(&message["payload"])).unwrap_or_default();
-                let payload = String::from_utf8_lossy(&payload);
+                let mut payload = String::from_utf8_lossy(&payload).into_owned();
+                if args.decode {
+                    payload = decoded_line(&message, "json", payload);
+                }
                 output.line(&format!("{} {payload}", text(&message["topic"])))
             }
         })?;
@@ -350,28 +362,46 @@ fn drops(client: &mut Client, args: &DropsArgs, output: &Output) -> Result<()> {
     output.table(&page, &columns)
 }
 
-fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output) -> Result<()> {
+fn credentials(
+    client: &mut Client,
+    tenant: Option<&str>,
+    command: CredentialsCommand,
+    output: &Output,
+) -> Result<()> {
     const PATH: &str = "/api/mqtt/client/credentials";
+    let mut query = Vec::from_iter(tenant.map(|name| ("tenant", name)));
     match command {
         CredentialsCommand::List(list) => {
             let time = |credential: &Value| output.time(&credential["createdTime"]);
+            let name = |credential: &Value| match credential["tenant"].as_str() {
+                Some(tenant) => format!("{} (tenant {tenant})", text(&credential["name"])),
+                None => text(&credential["name"]),
+            };
             let columns: [TableColumn<'_>; 5] = [
-                ("NAME", &field("name")),
+                ("NAME", &name),
                 ("TYPE", &field("credentialsType")),
                 ("KEY", &field("credentialsId")),
                 ("CREATED", &time),
                 ("OPEN ACCESS", &open_access),
             ];
             if list.all {
-                return list_all(client, PATH, &[("pageSize", SCAN_PAGE_SIZE)], &columns, output);
+                query.push(("pageSize", SCAN_PAGE_SIZE));
+                return list_all(client, PATH, &query, &columns, output);
             }
-            let page = client.get(PATH, &[("pageSize", &list.limit.to_string())])?;
+            let limit = list.limit.to_string();
+            query.push(("pageSize", &limit));
+            let page = client.get(PATH, &query)?;
             output.table(&page, &columns)
         }
         CredentialsCommand::Create(args) => {
             let omits_rules =
                 !args.strict && (args.publish.is_empty() || args.subscribe.is_empty());
-            let created = client.post(PATH, &credential_body(args)?)?;
+            let mut body = credential_body(args)?;
+            if let Some(tenant) = tenant {
+                body["tenant"] = tenant.into();
+            }
+            let created = client.post(PATH, &body)?;
+            note_disabled_passwords(client, output)?;
             let open = open_access(&created);
             if !open.is_empty() {
                 let hint =
@@ -380,9 +410,10 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
             }
             output.value(&created, |output| output.line("created"))
         }
-        CredentialsCommand::Import(args) => import_credentials(client, &args, output),
+        CredentialsCommand::Import(args) => import_credentials(client, tenant, &args, output),
         CredentialsCommand::Delete { name } => {
-            let credential = client.get(PATH, &[("name", &name)])?;
+            query.push(("name", &name));
+            let credential = client.get(PATH, &query)?;
             client.delete(&format!("{PATH}/{}", text(&credential["id"])), &[])?;
             output.notice("deleted")
         }

@@ -39,6 +39,7 @@ struct FilePart<'a> {
 
 pub(crate) fn import_credentials(
     client: &mut Client,
+    tenant: Option<&str>,
     args: &ImportCredentialsArgs,
     output: &Output,
 ) -> Result<(), CtlError> {
@@ -46,6 +47,10 @@ pub(crate) fn import_credentials(
     let text = csv::read(&args.file).map_err(|error| file_error(&error.to_string()))?;
     if text.trim().is_empty() {
         return Err(file_error("the file is empty"));
+    }
+    // A release without tenants would ignore the field `tenant`, but refuses such a column.
+    if tenant.is_some() {
+        client.post(PATH, &json!({ "file": "name,tenant", "checkOnly": true }))?;
     }
     let header_line = find_header(client, &text, output)?;
     let mut lines = (1..).zip(text.lines());
@@ -58,6 +63,7 @@ pub(crate) fn import_credentials(
             "headerLine": header,
             "firstLine": part.first_line,
             "strict": args.strict,
+            "tenant": tenant,
             "checkOnly": pass == ImportPass::Check,
         });
         client.post(PATH, &body)

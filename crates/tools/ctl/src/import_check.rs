@@ -23,6 +23,7 @@ struct CheckedPart {
 struct CheckedLine {
     line: usize,
     name: String,
+    tenant: Option<String>,
     credentials_id: String,
     open_access: Vec<String>,
 }
@@ -33,7 +34,7 @@ pub(crate) struct FileCheck {
     ignored_columns: BTreeSet<String>,
     /// The lines with each kind of open access.
     open_access: BTreeMap<String, Vec<usize>>,
-    first_line_by_name: HashMap<String, usize>,
+    first_line_by_name: HashMap<(Option<String>, String), usize>,
     first_line_by_client: HashMap<String, usize>,
 }
 
@@ -44,8 +45,8 @@ impl FileCheck {
             .map_err(|error| CtlError::Other(format!("unexpected response: {error}")))?;
         self.errors.extend(part.errors_list);
         self.ignored_columns.extend(part.ignored_columns);
-        for CheckedLine { line, name, credentials_id, open_access } in part.checked {
-            let by_name = *self.first_line_by_name.entry(name).or_insert(line);
+        for CheckedLine { line, name, tenant, credentials_id, open_access } in part.checked {
+            let by_name = *self.first_line_by_name.entry((tenant, name)).or_insert(line);
             let by_client = *self.first_line_by_client.entry(credentials_id).or_insert(line);
             if by_name < by_client {
                 self.errors.push(format!("Line {line}: line {by_name} has the same name"));

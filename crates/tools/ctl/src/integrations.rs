@@ -113,7 +113,7 @@ fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
         ("NAME", &field("name")),
         ("TYPE", &field("type")),
         ("STATE", &status("state")),
-        ("SENT", &status("sent")),
+        ("SENT", &|entry| text(sent(entry))),
         ("SENT/S", &per_second),
         ("WAITING", &status("lagMessages")),
         ("OLDEST", &oldest),
@@ -130,7 +130,12 @@ fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
 fn sent_since(integration: &Value, earlier: &Value) -> Option<u64> {
     let before =
         earlier["data"].as_array()?.iter().find(|entry| entry["id"] == integration["id"])?;
-    integration["status"]["sent"].as_u64()?.checked_sub(before["status"]["sent"].as_u64()?)
+    sent(integration).as_u64()?.checked_sub(sent(before).as_u64()?)
+}
+
+/// A source sends its records to Sluice.
+fn sent(integration: &Value) -> &Value {
+    &integration["status"][if integration["type"] == "KAFKA_SOURCE" { "received" } else { "sent" }]
 }
 
 /// The age of the oldest waiting message, or an empty string if no message is waiting.
@@ -164,7 +169,7 @@ fn show(integration: &Value, output: &Output) -> Result<()> {
         ("type", text(&integration["type"])),
         ("state", text(&status["state"])),
         ("error", text(&status["error"])),
-        ("sent", text(&status["sent"])),
+        ("sent", text(sent(integration))),
         ("received", if is_bridge { text(&status["received"]) } else { String::new() }),
         ("waiting", text(&status["lagMessages"])),
         ("oldest waiting", oldest_age(status)),

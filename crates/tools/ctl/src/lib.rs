@@ -31,7 +31,9 @@ mod reload;
 mod rest_client;
 mod rewrite_changes;
 mod rules;
+mod schemas;
 mod security;
+mod tenants;
 
 use std::io::{Read, Write};
 use std::process::ExitCode;

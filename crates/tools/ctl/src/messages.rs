@@ -7,6 +7,7 @@ use super::client::{Client, CtlError};
 use super::commands::field;
 use super::output::{Output, TableColumn, client_name, text};
 use super::periods::{parse_since, parse_until};
+use super::schemas::decoded_line;
 
 /// The largest page of `/api/messages`.
 const PAGE_SIZE: usize = 5000;
@@ -212,6 +213,10 @@ fn export(client: &mut Client, selection: Selection) -> Result<(), CtlError> {
 }
 
 fn preview(message: &Value) -> String {
+    decoded_line(message, "preview", original_preview(message))
+}
+
+fn original_preview(message: &Value) -> String {
     let Some(size) = message["payloadSize"].as_u64() else { return String::new() };
     match message["payload"].as_str() {
         None => format!("({size} bytes, hidden)"),

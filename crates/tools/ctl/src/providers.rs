@@ -51,6 +51,22 @@ pub(crate) enum ProvidersCommand {
     },
 }
 
+/// Says nothing if the account may not list the providers.
+pub(crate) fn note_disabled_passwords(
+    client: &mut Client,
+    output: &Output,
+) -> Result<(), CtlError> {
+    let Ok(page) = client.get(ALL, &[]) else { return Ok(()) };
+    let mut providers = page["data"].as_array().into_iter().flatten();
+    if providers.any(|it| it["type"] == "MQTT_BASIC" && it["enabled"] == true) {
+        return Ok(());
+    }
+    output.note(
+        "password logins are switched off, so this credential has no effect; add MQTT_BASIC to \
+         the enabled providers with `sluice ctl providers select`",
+    )
+}
+
 pub(crate) fn providers(
     client: &mut Client,
     command: ProvidersCommand,

@@ -51,17 +51,27 @@ pub(crate) fn accounts(
             let note = |account: &Value| {
                 if account["hasWeakPassword"] == true { "weak password" } else { "" }.to_owned()
             };
-            let columns: [TableColumn<'_>; 3] =
-                [("USER", &field("username")), ("ROLE", &role_and_grant), ("NOTE", &note)];
+            let columns: [TableColumn<'_>; 4] = [
+                ("USER", &field("username")),
+                ("ROLE", &role_and_grant),
+                ("NOTE", &note),
+                ("TENANT", &field("tenant")),
+            ];
             output.table(&page, &columns)
         }
-        AccountsCommand::Create(account) | AccountsCommand::Save(account) => {
+        AccountsCommand::Create(new) | AccountsCommand::Save(new) => {
+            // A broker without tenants would ignore the field, and give access to everything.
+            if let Some(tenant) = &new.tenant {
+                client.get(&format!("/api/tenants/{}", escape(tenant)), &[])?;
+            }
+            let account = new.account;
             let body = json!({
                 "username": account.username,
                 "password": read_password(&format!("New password for {}", account.username))?,
                 "role": account.role.to_uppercase(),
                 "readHistory": account.read_history,
                 "createOnly": create_only,
+                "tenant": new.tenant,
             });
             if client.post(PATH, &body)?["hasWeakPassword"] == true {
                 output.note(

@@ -110,6 +110,9 @@ pub(crate) struct QuotaArgs {
     /// Messages in the queue of one DEVICE client.
     #[arg(long, value_name = "N", value_parser = parse_quota)]
     queue_length: Option<Value>,
+    /// Connects, and filters in SUBSCRIBE and UNSUBSCRIBE, on each node.
+    #[arg(long, value_name = "N", value_parser = parse_quota)]
+    requests_per_second: Option<Value>,
 }
 
 fn parse_quota(text: &str) -> Result<Value, &'static str> {
@@ -121,7 +124,7 @@ fn parse_quota(text: &str) -> Result<Value, &'static str> {
 
 impl QuotaArgs {
     /// The option, the field in the REST API, and the requested value of each quota.
-    fn all(&self) -> [(&str, &str, &Option<Value>); 8] {
+    fn all(&self) -> [(&str, &str, &Option<Value>); 9] {
         [
             ("connections", "connections", &self.connections),
             ("sessions", "sessions", &self.sessions),
@@ -131,6 +134,7 @@ impl QuotaArgs {
             ("retained-messages", "retainedMessages", &self.retained_messages),
             ("delayed-messages", "delayedMessages", &self.delayed_messages),
             ("queue-length", "queueLength", &self.queue_length),
+            ("requests-per-second", "requestsPerSecond", &self.requests_per_second),
         ]
     }
 

@@ -68,7 +68,7 @@ impl<'a> Site<'a> {
         Client::connect(self.node(node), &self.session(id))
     }
 
-    fn expect_refused(&self, node: usize, id: &str) {
+    pub fn expect_refused(&self, node: usize, id: &str) {
         let mut client = Client::open(self.node(node), Level::V5);
         client.send(&self.session(id).bytes());
         assert!(matches!(client.recv(), Packet::Connack { code: QUOTA_EXCEEDED, .. }));
@@ -205,7 +205,6 @@ fn queues(nodes: &[Broker]) -> Site<'_> {
         client.disconnect();
     }
     site.set_quotas(&json!({ "queueLength": 1 }));
-    site.connect(1, "now").disconnect();
     site.expect("current", &json!({ "connections": 1 }));
     overflow(&site, &mut publisher, "now");
     burst(&mut publisher, QOS_1, "r", 5);

@@ -26,6 +26,7 @@ fn attach(node: &TestNode, client_id: &ClientId) -> Arc<Outbox> {
         topic_alias_maximum: 0,
         problem_information: true,
         permissions: None,
+        mount: sluice_mqtt::mount::Mount::default(),
     };
     let config = DeliveryConfig {
         write_buffer_high_bytes: 64 << 10,

@@ -32,6 +32,8 @@ pub enum ClientEventKind {
     TlsFailed,
     /// An administrator has deleted the client's waiting messages.
     QueueEmptied,
+    /// A quota of the client's tenant has slowed, refused or dropped a message.
+    QuotaReached,
 }
 
 /// The subscription that an event is about. Only a new or changed one has its options.
@@ -154,22 +156,6 @@ impl ClientEvent {
 }
 
 impl EventList<ClientEvent> {
-    /// Like [`Self::find`], optionally filtered by client, event kind and address.
-    pub fn search(
-        &self,
-        before: Option<u64>,
-        limit: usize,
-        client_id: Option<&str>,
-        kind: Option<ClientEventKind>,
-        address: Option<IpAddr>,
-    ) -> Vec<(u64, ClientEvent)> {
-        self.find(before, limit, |event| {
-            kind.is_none_or(|kind| kind == event.kind)
-                && client_id.is_none_or(|wanted| event.is_about(wanted))
-                && address.is_none_or(|wanted| event.address == Some(wanted))
-        })
-    }
-
     /// For each pair of a client ID and a filter, returns when the client added or last changed
     /// this subscription, if the events show that.
     pub fn subscription_times(&self, wanted: &[(&str, &str)]) -> Vec<Option<u64>> {

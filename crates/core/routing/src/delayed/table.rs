@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ahash::{AHashMap, AHashSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_limits::DataLimit;
+use sluice_limits::{DataLimit, Tally};
 use sluice_mqtt::{ClientId, PacketId, QoS};
 use sluice_storage::delayed::{RECEIPT_PREFIX, SENDER_PREFIX};
 use sluice_storage::{
@@ -23,6 +23,8 @@ use sluice_storage::{
     TableObserver, delayed,
 };
 use tokio::sync::Notify;
+
+use crate::retained::limit_holder;
 
 /// A client that has not sent its PUBREL within a week is not expected back.
 const RECEIPT_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -44,6 +46,7 @@ pub struct DelayedMessage {
 pub struct DelayedMessages {
     max_bytes: DataLimit,
     state: Mutex<State>,
+    tally: Arc<Tally>,
     /// Saves each PUBREL the lock.
     has_receipts: AtomicBool,
     has_new_first: Notify,
@@ -84,7 +87,12 @@ impl DelayedMessages {
         let last_number = RandomState::new().hash_one(0) >> 1;
         let state = Mutex::new(State { last_number, ..State::default() });
         let (has_receipts, has_new_first) = Default::default();
-        Arc::new(Self { max_bytes, state, has_receipts, has_new_first })
+        Arc::new(Self { max_bytes, state, tally: Arc::default(), has_receipts, has_new_first })
+    }
+
+    /// Counts the messages by publisher, including those that are being stored.
+    pub fn tally(&self) -> &Arc<Tally> {
+        &self.tally
     }
 
     /// Returns the rows for a new message, or `None` at the limit.
@@ -105,11 +113,15 @@ impl DelayedMessages {
         let entry = Entry { batch: batch.finish(), sender };
         let (client, bytes) = (publisher.client_id.clone(), entry.bytes());
         let mut state = self.state.lock();
-        let own_bytes = state.bytes_by_client.get(&client).copied().unwrap_or(0);
+        let own_bytes = state.bytes_by_client.get(&limit_holder(&client)).copied().unwrap_or(0);
         let DataLimit { total, per_client } = self.max_bytes;
         if state.bytes + bytes > total || own_bytes + bytes > per_client {
             return None;
         }
+        if !self.tally.admits(&client) {
+            return None;
+        }
+        self.tally.add(&client, 1);
         state.add_bytes(&client, bytes);
         state.last_number += 1;
         let id = format!("{due_ms:0TIME_DIGITS$x}-{:016x}", state.last_number);
@@ -167,14 +179,19 @@ impl DelayedMessages {
 
     /// Up to `max` messages whose IDs follow `after`, the next one due first.
     pub fn page(&self, after: &str, max: usize) -> Vec<DelayedMessage> {
-        self.page_of(None, after, max)
+        self.page_of(|_| true, after, max)
     }
 
-    /// Like [`Self::page`], but only for the publisher with this client ID, if there is one.
-    pub fn page_of(&self, publisher: Option<&str>, after: &str, max: usize) -> Vec<DelayedMessage> {
+    /// Like [`Self::page`], but only for the publishers whose client IDs are wanted.
+    pub fn page_of(
+        &self,
+        is_wanted: impl Fn(&str) -> bool,
+        after: &str,
+        max: usize,
+    ) -> Vec<DelayedMessage> {
         let state = self.state.lock();
         let following = state.messages.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        let wanted = following.filter(|(_, entry)| publisher.is_none_or(|id| entry.is_from(id)));
+        let wanted = following.filter(|(_, entry)| is_wanted(entry.client().as_str()));
         wanted.take(max).map(|(id, entry)| delayed_message(id, entry)).collect()
     }
 
@@ -186,8 +203,13 @@ impl DelayedMessages {
         self.state.lock().messages.len()
     }
 
-    pub fn count_of(&self, publisher: &str) -> usize {
-        self.state.lock().messages.values().filter(|entry| entry.is_from(publisher)).count()
+    pub fn count_of(&self, is_wanted: impl Fn(&str) -> bool) -> usize {
+        self.state.lock().messages.values().filter(|it| is_wanted(it.client().as_str())).count()
+    }
+
+    pub fn bytes_of(&self, is_wanted: impl Fn(&str) -> bool) -> u64 {
+        let state = self.state.lock();
+        state.bytes_by_client.iter().filter(|(id, _)| is_wanted(id.as_str())).map(|it| it.1).sum()
     }
 
     /// The bytes in use, and their limit.
@@ -216,10 +238,11 @@ impl TableObserver for DelayedMessages {
             batch.filter(|batch| batch.len() == usize::from(id.is_some())).map(Arc::new)
         });
         let mut state = self.state.lock();
-        state.expected.remove(name);
+        let is_counted = state.expected.remove(name);
         let new = new.map(|batch| Entry { batch, sender: None });
         if let Some(new) = &new {
             state.add_bytes(new.client(), new.bytes());
+            self.tally.add(new.client(), (id.is_some() && !is_counted).into());
         } else if row.value.is_some() {
             tracing::error!(key, "skipping a delayed message that cannot be decoded");
         }
@@ -230,6 +253,7 @@ impl TableObserver for DelayedMessages {
         };
         if let Some(old) = &old {
             state.free_bytes(old.client(), old.bytes());
+            self.tally.remove(old.client(), id.is_some().into());
             if let Some(removal) = state.removals.get_mut(name) {
                 *removal = Some(position);
             }
@@ -260,13 +284,14 @@ impl State {
 
     fn add_bytes(&mut self, client: &ClientId, bytes: u64) {
         self.bytes += bytes;
-        *self.bytes_by_client.entry(client.clone()).or_default() += bytes;
+        *self.bytes_by_client.entry(limit_holder(client)).or_default() += bytes;
     }
 
     fn free_bytes(&mut self, client: &ClientId, bytes: u64) {
         self.bytes -= bytes;
-        if let Some(own) = self.bytes_by_client.remove(client).filter(|own| *own > bytes) {
-            self.bytes_by_client.insert(client.clone(), own - bytes);
+        let holder = limit_holder(client);
+        if let Some(own) = self.bytes_by_client.remove(&holder).filter(|own| *own > bytes) {
+            self.bytes_by_client.insert(holder, own - bytes);
         }
     }
 }
@@ -281,7 +306,9 @@ impl DelayedReservation {
 impl Drop for DelayedReservation {
     fn drop(&mut self) {
         let mut state = self.table.state.lock();
-        state.expected.remove(&self.id);
+        if state.expected.remove(&self.id) {
+            self.table.tally.remove(&self.client, 1);
+        }
         state.free_bytes(&self.client, self.bytes);
     }
 }
@@ -289,10 +316,6 @@ impl Drop for DelayedReservation {
 impl Entry {
     fn client(&self) -> &ClientId {
         &self.batch.publisher().client_id
-    }
-
-    fn is_from(&self, client_id: &str) -> bool {
-        self.client().as_str() == client_id
     }
 
     fn bytes(&self) -> u64 {

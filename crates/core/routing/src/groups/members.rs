@@ -110,8 +110,9 @@ impl GroupMembers {
         if !persistent {
             return usize::from(outbox.available_credit());
         }
-        let depth = self.queues.depth(&QueueKey::of(handle.client_id(), application));
-        self.refill_limit.saturating_sub(depth) as usize
+        let queue = QueueKey::of(handle.client_id(), application);
+        let limit = outbox.refill_limit(&queue, self.refill_limit);
+        limit.saturating_sub(self.queues.depth(&queue)) as usize
     }
 
     /// The key of a group's backlog. If the group has APPLICATION members, a new backlog is stored

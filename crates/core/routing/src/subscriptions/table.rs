@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use sluice_delivery::{HandleId, SessionHandles};
-use sluice_limits::SUBSCRIPTION_BYTES;
+use sluice_limits::{SUBSCRIPTION_BYTES, Tally};
 use sluice_mqtt::{ClientId, QoS, RequestedFilter, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     GroupId, LogOffset, Position, Row, StorageError, Table, TableObserver, is_integration,
@@ -52,6 +52,7 @@ pub struct Subscriptions {
     state: RwLock<SubscriptionState>,
     ended: Mutex<Ended>,
     samples: Samples,
+    tally: Arc<Tally>,
     /// Increases whenever the recipients of a message may have changed, to invalidate caches.
     version: AtomicU64,
 }
@@ -140,6 +141,7 @@ impl Subscriptions {
             state: RwLock::default(),
             ended: Mutex::default(),
             samples: Samples::default(),
+            tally: Arc::default(),
             version: AtomicU64::new(0),
         }
     }
@@ -407,6 +409,7 @@ impl Subscriptions {
         if state.newest(handle.id(), &filter).is_none() {
             let added = state.filters.entry(handle.id()).or_default().add(filter.clone());
             state.bytes += added;
+            self.tally.add(handle.client_id(), 1);
         }
         state.set_note(handle.id(), &filter, note);
         state.change(position, handle.id(), filter, Some(entry));
@@ -429,8 +432,14 @@ impl Subscriptions {
             }
         }
         state.bytes -= removed;
+        self.tally.remove(handle.client_id(), 1);
         state.change(position, handle.id(), filter, None);
         self.increase_version();
+    }
+
+    /// Counts the subscriptions as the sessions see them.
+    pub fn tally(&self) -> &Arc<Tally> {
+        &self.tally
     }
 
     pub fn samples(&self) -> &Samples {
@@ -461,6 +470,9 @@ impl Subscriptions {
         let SubscriptionState { index, filters, notes, bytes, pending_by_handle, .. } = &mut *state;
         let removed = filters.remove(&handle).unwrap_or_default();
         *bytes -= removed.bytes;
+        if let Some(session) = &session {
+            self.tally.set(session.client_id(), 0);
+        }
         // The index may also contain subscriptions of this session whose removal is still pending.
         let changes = pending_by_handle.remove(&handle);
         let changed = changes.iter().flat_map(|changes| changes.by_filter.keys());

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{DelayedMessages, RetainedTable, Subscriptions};
 use sluice_rules::{Edit, Kind, RewriteChange, RuleStore, SaveError, checked_row};
@@ -282,7 +281,7 @@ impl RewriteEditor {
             let (page, next) = self.retained.page(None, cursor.as_ref());
             for message in &page {
                 let (topic, from) = (message.view().topic, &message.batch().publisher().client_id);
-                let own = Mount::of_client(from.as_str()).own_topic(topic).unwrap_or(topic);
+                let own = self.subscribing.topic_for_rules(topic);
                 if let Some(reason) = change.retained(own) {
                     staying.push(AffectedKind::RetainedMessage, from.as_str(), topic, reason);
                 }
@@ -300,7 +299,7 @@ impl RewriteEditor {
         while let Some(last) = page.last() {
             for message in page.iter().map(|delayed| &delayed.message) {
                 let (topic, from) = (message.view().topic, &message.batch().publisher().client_id);
-                let own = Mount::of_client(from.as_str()).own_topic(topic).unwrap_or(topic);
+                let own = self.subscribing.topic_for_rules(topic);
                 if change.cut_off(own, own, None).is_some() {
                     let kind = AffectedKind::DelayedMessage;
                     staying.push(kind, from.as_str(), topic, "it keeps this topic");

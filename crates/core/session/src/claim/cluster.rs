@@ -16,7 +16,7 @@ use crate::client::request::ConnectRequest;
 use crate::dependencies::Dependencies;
 use crate::directory::{ClaimInProgress, Directory};
 use crate::engine::BoxFuture;
-use crate::lifecycle::wills::count_denied;
+use crate::lifecycle::wills::{allows_will, count_denied};
 use crate::row::claim::{Claim, has_denied_will};
 use crate::row::format::{SessionCommand, SessionRow};
 use crate::row::updates::command_row;
@@ -57,7 +57,7 @@ impl ClusterClaims {
         let is_same_identity = row.owner.is_some() && row.owner.as_ref() == request.owner();
         let new_grant = request.grant.as_ref().filter(|_| is_same_identity);
         let grant = session.and_then(|session| session.grant.as_ref()).or(new_grant)?;
-        (!grant.may_publish_will(row.will?.topic())).then_some(row.epoch)
+        (!allows_will(grant, row.will.as_deref()?)).then_some(row.epoch)
     }
 }
 

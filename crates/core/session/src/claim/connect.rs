@@ -113,6 +113,10 @@ impl Connector {
         connack: Connack,
     ) -> Result<Arc<Conn>, ConnectError> {
         let client_id = request.client_id.clone();
+        if let Some(tenant) = request.tenant() {
+            let turn = self.registry.quotas().admit_connect(tenant, &client_id);
+            turn.await.map_err(ConnectError::Quota)?;
+        }
         let deadlines = Deadlines::from_now(&self.config);
         let claimed = match timeout_at(deadlines.claim, self.order.lock(&client_id)).await {
             Ok(_guard) => {
@@ -145,7 +149,13 @@ impl Connector {
         let permits = self.session_limits.acquire(&request, locked.session().as_ref())?;
 
         // Step 9: store the claim. If this succeeds, the older connection can no longer append.
-        let claim = request.claim(&self.node.0);
+        let mut claim = request.claim(&self.node.0);
+        if let Some(tenant) = request.tenant() {
+            let current = self.store.current_row(&request.client_id, locked.session().as_ref());
+            let resumed = current.filter(|row| claim.would_resume(row));
+            let limit = self.registry.quotas().queue_limit(tenant, &request.client_id, resumed);
+            claim = claim.with_queue_limit(Box::pin(limit).await);
+        }
         let claim = self.store.prepare_claim(claim, locked.session().as_ref(), Some(&request));
         let connected_ms = claim.connected_ms();
         let reporter = self.lifecycle.reporter();

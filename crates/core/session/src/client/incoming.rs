@@ -15,6 +15,8 @@ pub struct TlsPeer {
     /// The verified certificate chain in DER, beginning with the peer's own certificate. Empty if
     /// the peer sent none.
     pub chain: Vec<Vec<u8>>,
+    /// The host name that the peer has requested (SNI), in lower case.
+    pub server_name: Option<Box<str>>,
 }
 
 /// The client side of a connection.

@@ -7,6 +7,7 @@ use sluice_mqtt::ClientId;
 use sluice_security::{ClientType, Grant};
 use sluice_storage::{Epoch, Incarnation};
 use sluice_telemetry::clock;
+use sluice_tenants::Tenant;
 
 use super::incoming::PeerInfo;
 use crate::row::claim::Claim;
@@ -39,6 +40,10 @@ impl ConnectRequest {
     /// Returns the identity that will own the session.
     pub(crate) fn owner(&self) -> Option<&Arc<str>> {
         self.grant.as_deref().and_then(Grant::owner)
+    }
+
+    pub(crate) fn tenant(&self) -> Option<&Arc<Tenant>> {
+        self.grant.as_deref().and_then(Grant::tenant)
     }
 
     /// Returns the claim for a connection to this `node`.

@@ -44,6 +44,7 @@ use crate::lifecycle::transitions::Lifecycle;
 use crate::publish::flow::FlowControl;
 use crate::publish::inbound::{Inbound, PublishResult, Publishing};
 use crate::state::events::Events;
+use crate::state::quotas::checks::try_take_turn;
 use crate::subscribe::change::Subscribing;
 use crate::subscribe::handler::SubscribeHandler;
 use crate::subscribe::pipelined::{SubscriptionChange, take_pipelined};
@@ -235,6 +236,7 @@ impl Connections {
             max_packet_bytes,
             buffer,
             packet_len: 0,
+            has_turn: false,
             packet_memory: None,
             deferred_stop: None,
             acks: ThinVec::new(),
@@ -262,6 +264,8 @@ enum DecodeStop {
     Flush,
     /// Wait until the throughput quota has tokens, then decode the same packet again.
     WaitForQuota,
+    /// Wait until the rates of the client's tenant allow the next packet.
+    WaitForTurn,
     /// Let other tasks run, then continue to decode.
     Yield,
     Subscribe(Subscribe),
@@ -277,6 +281,8 @@ struct SessionTask {
     buffer: ReadBuffer,
     /// Length of the packet whose header was read last, or 0 if the next header is incomplete.
     packet_len: usize,
+    /// That packet has been charged to the rates of the client's tenant.
+    has_turn: bool,
     /// Created on first use, normally when the client sends PUBLISH or PUBREL.
     inbound: Option<Box<Inbound>>,
     /// The memory reserved for a packet that is larger than one read.
@@ -445,6 +451,7 @@ impl SessionTask {
             }
             DecodeStop::ReadMore | DecodeStop::Flush => Ok(()),
             DecodeStop::WaitForQuota => self.inbound().wait_for_quota().await,
+            DecodeStop::WaitForTurn => self.wait_for_turn(read).await,
             DecodeStop::Yield => {
                 tokio::task::yield_now().await;
                 Ok(())
@@ -463,6 +470,25 @@ impl SessionTask {
             }
             DecodeStop::End(end) => Err(end),
         }
+    }
+
+    /// Reads nothing until the next packet has its turn. Meanwhile the keep-alive timer is paused.
+    async fn wait_for_turn(
+        &mut self,
+        read: &mut (impl AsyncRead + Unpin),
+    ) -> Result<(), EndReason> {
+        self.packet_memory = None;
+        let Self { conn, buffer, shared, packet_len, .. } = self;
+        let _pause = conn.mark_paused();
+        let turn = shared.publishing.quotas.wait_for_turn(conn, buffer.unread()[0], *packet_len);
+        let waited = tokio::select! {
+            biased;
+            end = conn.ended() => Err(end),
+            () = turn => Ok(()),
+            never = find_disconnect(conn, buffer, read, shared.read_ahead_bytes) => match never {},
+        };
+        self.has_turn = true;
+        waited.inspect_err(|_| count_discarded(conn, buffer))
     }
 
     /// Decodes and handles complete packets until there is a reason to stop. Acknowledgements do
@@ -486,6 +512,11 @@ impl SessionTask {
             let version = Some(self.conn.version);
             let frame = codec::frame_length(unread, version, Peer::Client, self.max_packet_bytes)?;
             self.packet_len = frame.map_or(0, |frame| frame.total);
+            if frame.is_some()
+                && !try_take_turn(&self.conn, &mut self.has_turn, unread[0], self.packet_len)
+            {
+                break DecodeStop::WaitForTurn;
+            }
             if frame.is_none() || unread.len() < self.packet_len {
                 break DecodeStop::ReadMore;
             }
@@ -515,6 +546,7 @@ impl SessionTask {
             if !matches!(stop, Some(DecodeStop::WaitForQuota | DecodeStop::Yield)) {
                 handled.count(payload_bytes);
                 self.buffer.consume(self.packet_len);
+                self.has_turn = false;
                 self.conn.activity.count_packet(is_publish, bytes);
             }
             if let Some(stop) = stop {
@@ -632,6 +664,11 @@ impl SessionTask {
         let packets =
             take_pipelined(first, &mut self.buffer, self.conn.version, self.max_packet_bytes);
         self.conn.activity.count_packet(false, unread - self.buffer.unread().len());
+        if let Some(tenant) = self.conn.tenant() {
+            // The turn of the first packet has covered one filter.
+            let further = packets.iter().flat_map(P::filters).skip(1).count();
+            tenant.usage().requests.charge(&tenant.quotas(), further);
+        }
         packets
     }
 

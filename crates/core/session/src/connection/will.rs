@@ -14,6 +14,7 @@ use crate::client::conn::mount_of;
 use crate::client::incoming::PeerInfo;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
+use crate::publish::rules::rewrite_in_tenant;
 
 static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
 
@@ -57,7 +58,9 @@ impl WillChecks {
         let username = grant.and_then(Grant::verified_username);
         let client = Client { id: own_id, username, address: peer.address };
         let rules = self.rules.current();
-        let rewritten = rules.rewrites().topic(&will.topic, Some(&client)).map_err(|error| {
+        let rewrite = |own: &str| rules.rewrites().topic(own, Some(&client));
+        let rewritten = rewrite_in_tenant(self.security.tenants(), mount, &will.topic, rewrite);
+        let rewritten = rewritten.map_err(|error| {
             let reason = format!("it cannot be rewritten: {error}");
             refuse_will(ReasonCode::TopicNameInvalid, id, &will.topic, &reason)
         })?;

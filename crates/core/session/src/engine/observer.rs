@@ -67,12 +67,14 @@ impl RowObserver {
         });
         handle.set_connected_remotely(self.directory.is_connected_elsewhere(row));
         self.directory.load(client_id, row, stored);
+        self.registry.quotas().session_changed(client_id, Some(row));
     }
 
     /// A connection has claimed the session. The connection's epoch is the log offset of the claim.
     fn session_claimed(&self, client_id: &ClientId, new_row: SessionRow, encoded: Bytes) {
         let (before, mut exceeded_limit) =
             self.directory.apply_claim(client_id, &new_row, encoded.clone());
+        self.registry.quotas().session_changed(client_id, Some(&new_row));
         let is_local = self.directory.is_own_claim(&new_row);
         let handle = self.session_handles.ensure(client_id);
         let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
@@ -125,6 +127,7 @@ impl RowObserver {
             handle.set_connected_remotely(self.directory.is_connected_elsewhere(new_row));
         }
         self.directory.update(client_id, new_row, stored);
+        self.registry.quotas().session_changed(client_id, Some(new_row));
         if !self.directory.owns(client_id, new_row) {
             return;
         }
@@ -139,6 +142,7 @@ impl RowObserver {
 
     fn session_ended(&self, client_id: &ClientId) {
         let Some(old) = self.directory.remove(client_id) else { return };
+        self.registry.quotas().session_changed(client_id, None);
         let is_local = self.directory.owns(client_id, &old);
         if let Some(handle) = self.session_handles.by_client(client_id.as_str()) {
             match is_local {

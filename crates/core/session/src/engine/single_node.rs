@@ -99,6 +99,10 @@ impl SingleNode {
         }
     }
 
+    pub(crate) fn count_for_quotas(&self, client_id: &ClientId, row: &SessionRow) {
+        self.registry.quotas().session_changed(client_id, Some(row));
+    }
+
     /// Only the message history needs to know when unsynced rows end.
     fn delete_unsynced(&self, rows: Vec<Row>) {
         drop(self.tables.begin_put(rows, Durability::Unsynced));
@@ -165,6 +169,7 @@ impl Engine for SingleNode {
             application: row.is_application(),
             outbox: None,
         });
+        self.count_for_quotas(client_id, row);
         // New epochs must be higher than those of earlier runs.
         self.last_epoch.fetch_max(row.epoch.max(row.incarnation.first_epoch()), Ordering::Relaxed);
         true
@@ -233,6 +238,7 @@ impl Engine for SingleNode {
     }
 
     fn end(&self, client_id: &ClientId, session: &Session) {
+        self.registry.quotas().session_changed(client_id, None);
         if session.has_durable_row {
             let mut rows = self.subscription_tombstones(client_id, session);
             rows.push(tombstone(client_id));

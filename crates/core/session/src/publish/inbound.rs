@@ -251,7 +251,7 @@ impl Inbound {
         publish: &Publish<'_>,
     ) -> Result<PublishResult, DecodeError> {
         let rules = ConnectionRules::current(&mut self.rules, &self.shared.rules);
-        let applied = rules.apply(topic, publish, &self.conn);
+        let applied = rules.apply(topic, publish, &self.conn, &self.shared.quotas.tenants);
         let Some((destination, properties)) = applied else {
             return self.refuse(topic, publish, Refusal::FailedRewrite);
         };

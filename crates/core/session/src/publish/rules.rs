@@ -10,6 +10,7 @@ use sluice_mqtt::mount::Mount;
 use sluice_routing::split_delayed;
 use sluice_rules::{Client, FillError, RuleStore, Rules, sender};
 use sluice_telemetry::{Throttle, clock};
+use sluice_tenants::Tenants;
 
 use crate::client::conn::Conn;
 
@@ -30,12 +31,16 @@ pub struct Destination<'a> {
 }
 
 impl<'a> Destination<'a> {
+    /// `topic` and the result are own names of `mount`.
     pub fn new(
         topic: &'a str,
         rules: &Rules,
+        tenants: &Tenants,
+        mount: &Mount,
         client: Option<&Client<'_>>,
     ) -> Result<Self, FillError> {
-        Self::of(topic, |topic| Ok(rules.rewrites().topic(topic, client)?.map(Arc::from)))
+        let rewrite = |own: &str| Ok(rules.rewrites().topic(own, client)?.map(Arc::from));
+        Self::of(topic, |topic| rewrite_in_tenant(tenants, mount, topic, rewrite))
     }
 
     fn of(
@@ -102,6 +107,22 @@ impl<'a> Destination<'a> {
     }
 }
 
+/// Rules see a tenant's topic under its own name, even if the publisher is outside. The message thus
+/// stays in that tenant, and follows its subscriptions.
+pub(crate) fn rewrite_in_tenant<T: AsRef<str> + From<String>>(
+    tenants: &Tenants,
+    publisher: &Mount,
+    topic: &str,
+    rewrite: impl FnOnce(&str) -> Result<Option<T>, FillError>,
+) -> Result<Option<T>, FillError> {
+    let tenant = if publisher.is_root() { tenants.of_topic(topic) } else { None };
+    let Some(mount) = tenant.as_ref().map(|tenant| tenant.mount()) else { return rewrite(topic) };
+    let Some(new) = rewrite(mount.own_topic(topic).unwrap_or(topic))? else { return Ok(None) };
+    let (_, own) = split(new.as_ref());
+    let delay = new.as_ref().strip_suffix(own).unwrap_or_default();
+    Ok(Some(format!("{delay}{}", mount.topic(own)?).into()))
+}
+
 fn split(topic: &str) -> (Option<u64>, &str) {
     split_delayed(topic, clock::wall_ms).map_or((None, topic), |(due, rest)| (Some(due), rest))
 }
@@ -130,10 +151,13 @@ impl ConnectionRules {
         topic: &'a str,
         publish: &'a Publish<'_>,
         conn: &Conn,
+        tenants: &Tenants,
     ) -> Option<(Destination<'a>, Cow<'a, [u8]>)> {
         let client = conn.rule_client();
         let sender = Client { id: conn.client_id.as_str(), ..client };
-        let destination = Destination::of(topic, |topic| self.rewrite(topic, &client));
+        let destination = Destination::of(topic, |topic| {
+            rewrite_in_tenant(tenants, conn.mount(), topic, |own| self.rewrite(own, &client))
+        });
         let destination = destination.inspect_err(|error| warn(sender.id, topic, *error)).ok()?;
         let properties = destination.stamp(
             &self.rules,

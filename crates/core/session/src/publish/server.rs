@@ -23,6 +23,7 @@ use sluice_storage::{
     pending_append, retained_rows_for_put,
 };
 use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
+use sluice_tenants::Tenants;
 
 use super::admission::{Admission, BatchSize};
 use super::cluster_append::ClusterAppend;
@@ -155,6 +156,7 @@ pub struct ServerPublisher {
     session_handles: Arc<SessionHandles>,
     limits: Arc<RateLimits>,
     rules: Arc<RuleStore>,
+    tenants: Arc<Tenants>,
     delayed: Arc<DelayedMessages>,
     journal: Journal,
 }
@@ -174,6 +176,7 @@ impl ServerPublisher {
             session_handles: Arc::clone(&dependencies.session_handles),
             limits: Arc::clone(&dependencies.limits),
             rules: Arc::clone(&dependencies.rules),
+            tenants: Arc::clone(dependencies.security.tenants()),
             delayed: Arc::clone(&dependencies.delayed),
             journal: dependencies.journal.clone(),
         })
@@ -213,7 +216,8 @@ impl ServerPublisher {
         message: &'a ServerMessage,
     ) -> Result<(Destination<'a>, Cow<'a, [u8]>), PublishError> {
         let rules = self.rules.current();
-        let destination = Destination::new(&message.topic, &rules, None)
+        let mount = Mount::of_client(publisher.as_str());
+        let destination = Destination::new(&message.topic, &rules, &self.tenants, &mount, None)
             .map_err(|_| PublishError::InvalidTopic)?;
         let topic = destination.topic();
         if check_topic_name(topic).is_err()
@@ -223,7 +227,6 @@ impl ServerPublisher {
             return Err(PublishError::InvalidTopic);
         }
         let sender = Client { id: publisher.as_str(), username: None, address: None };
-        let mount = Mount::of_client(publisher.as_str());
         let properties =
             destination.stamp(&rules, &mount, &message.properties, message.retain, &sender);
         destination.mounted(&mount, properties).ok_or(PublishError::InvalidTopic)

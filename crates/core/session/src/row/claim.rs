@@ -1,6 +1,7 @@
 //! The rules of a claim: whether it takes effect, whether it resumes the session, and which Wills
 //! it makes due. A single node and a cluster use the same rules.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
@@ -33,6 +34,10 @@ impl Claim {
 
     pub(crate) fn with_report(self, report: Report) -> Self {
         Self(self.0.with_report(report))
+    }
+
+    pub(crate) fn with_queue_limit(self, limit: Option<NonZeroU32>) -> Self {
+        Self(self.0.with_queue_limit(limit))
     }
 
     /// When the client connected. In a cluster, the other nodes see the same time.
@@ -116,8 +121,6 @@ impl Claim {
             // The client type determines where the messages of the session are stored.
             row = row.with_application(before.is_application());
             row = row.with_left_group(before.has_left_group());
-            // A lower limit would drop messages that the queue has already accepted.
-            row.queue_limit = row.queue_limit.zip(before.queue_limit).map(|(a, b)| a.max(b));
         }
         let mut wills = wills_after_claim(before, resumes, claim.at_ms);
         let denied = row.stamp.as_ref().and_then(|stamp| stamp.denied);

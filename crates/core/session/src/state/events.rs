@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use sluice_events::history::{
     ClientEvent, ClientEventKind, EventConnection, EventSubscription, History,
 };
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, ReasonCode, SubscriptionOptions, TopicFilter};
 use sluice_storage::NodeId;
 use sluice_telemetry::{Throttle, clock, metrics};
@@ -101,7 +102,8 @@ impl Events {
         self.record_limited(client_id, conn, ClientEventKind::Subscribed, |event| {
             let (qos, no_local) = (Some(options.qos.bits()), options.no_local);
             event.subscription = Some(EventSubscription { qos, no_local, ..about(filter) }.into());
-            event.reason = filter.unserved_prefix().map(|prefix| {
+            let own = conn.map_or(Mount::root(), Conn::mount).own_filter(filter);
+            event.reason = own.as_ref().and_then(TopicFilter::unserved_prefix).map(|prefix| {
                 format!("nothing will arrive: Sluice does not serve the prefix {prefix:.64}/")
                     .into()
             });

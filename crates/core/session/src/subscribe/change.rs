@@ -17,14 +17,13 @@ use sluice_rules::RuleStore;
 use sluice_security::{Grant, Security};
 use sluice_storage::{Durability, Epoch, Incarnation, NodeId, Position, Row};
 use sluice_telemetry::metrics;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::checks::{Allowance, Checks};
 use super::denial::Denial;
 use super::retained_replay::Replayer;
 use super::streams::bookmark::Bookmark;
-use super::streams::catalog::{Catalog, requested_offset};
+use super::streams::catalog::{Catalog, ReplayPermit, requested_offset};
 use super::streams::running::RunningReplays;
 use super::transition::Transition;
 use crate::client::conn::{Conn, EndReason, mount_of};
@@ -171,7 +170,7 @@ struct Replay {
     bookmark: Bookmark,
     /// The bookmark is not the stored one, so a running task must be replaced.
     restarts: bool,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<ReplayPermit>,
 }
 
 #[derive(Default)]
@@ -425,7 +424,8 @@ impl Change<'_> {
         if is_new && count > config.max_replays_per_client {
             return Err(Denial::ClientReplayLimit);
         }
-        let permit = (is_new && self.conn.is_some()).then(|| catalog.permit()).transpose()?;
+        let permit =
+            (is_new && self.conn.is_some()).then(|| catalog.permit(self.client_id)).transpose()?;
         let replay = match Bookmark::load(subscriptions, self.handle, filter) {
             Some(bookmark) if offset.is_none_or(|offset| offset == bookmark.offset) => {
                 Replay { bookmark, restarts: false, permit }

@@ -28,6 +28,7 @@ pub(crate) enum Denial {
     HistoryUnavailable,
     ClientReplayLimit,
     NodeReplayLimit,
+    TenantReplayLimit,
 }
 
 impl Denial {
@@ -54,6 +55,7 @@ impl Denial {
             | Self::TenantQuota
             | Self::TooManyGroups
             | Self::ClientReplayLimit
+            | Self::TenantReplayLimit
             | Self::NodeReplayLimit => ReasonCode::QuotaExceeded,
         }
     }
@@ -89,6 +91,7 @@ impl Denial {
             Self::HistoryUnavailable => "the message history cannot be read",
             Self::ClientReplayLimit => "mqtt.replay.max-per-client is reached",
             Self::NodeReplayLimit => "mqtt.replay.max-per-node is reached",
+            Self::TenantReplayLimit => "the tenant uses half of mqtt.replay.max-per-node",
         }
     }
 }

@@ -88,7 +88,7 @@ impl SubscribeHandler<'_> {
             }
             Err(_) => return self.deny(None, None, Denial::Unmountable),
         };
-        let client = self.conn.rule_client();
+        let (mount, client) = (&self.shared.rule_mount(mount, &own), self.conn.rule_client());
         // In this order, a change that has just settled cannot come with the old rules.
         let (transition, rules) = (self.shared.transition.unsettled(), self.shared.rules.current());
         let (new, requested) = match rewrite(rules.rewrites(), mount, &own, &client) {
@@ -123,7 +123,8 @@ impl SubscribeHandler<'_> {
         added: &TopicFilter,
         options: SubscriptionOptions,
     ) {
-        let (mount, client) = (self.conn.mount(), self.conn.rule_client());
+        let mount = &self.shared.rule_mount(self.conn.mount(), own);
+        let client = self.conn.rule_client();
         for list in [rules.before(), rules.after()] {
             let Ok(rewritten) = rewrite(list, mount, own, &client) else { continue };
             let (filter, requested) = rewritten.unzip();

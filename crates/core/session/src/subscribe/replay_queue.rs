@@ -85,7 +85,8 @@ impl QueueFiller {
         self.store_all().await;
         let store = &self.shared.store;
         store.wait_until_queued().await;
-        let (queue, limit) = (self.queue(), self.shared.refill_limit);
+        let queue = self.queue();
+        let limit = self.conn.outbox.refill_limit(&queue, self.shared.refill_limit);
         let mut pause = POLL_INTERVAL;
         loop {
             let depth = store.depth(&queue, self.conn.incarnation).await.unwrap_or(u64::MAX);

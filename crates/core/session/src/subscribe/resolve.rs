@@ -42,17 +42,39 @@ pub(super) fn cause_of_move(
 }
 
 impl Subscribing {
+    /// A global topic as rewrite rules see it.
+    pub(crate) fn topic_for_rules<'a>(&self, topic: &'a str) -> &'a str {
+        let tenant = self.security.tenants().of_topic(topic);
+        tenant.and_then(|tenant| tenant.mount().own_topic(topic)).unwrap_or(topic)
+    }
+
+    /// The mount in which rewrite rules see a global filter. If a client outside names a tenant's
+    /// topics, its subscription must follow them.
+    pub(super) fn rule_mount(&self, client: &Mount, filter: &TopicFilter) -> Mount {
+        let is_outside = client.is_root() && !filter.is_replay();
+        match self.security.tenants().of_topic(filter.plain()).filter(|_| is_outside) {
+            Some(tenant) if !filter.is_shared() => tenant.mount().clone(),
+            // The group stays outside.
+            Some(tenant) if !filter.plain().starts_with('$') => {
+                Mount::prefix(tenant.mount().topic_prefix()).unwrap_or_default()
+            }
+            Some(_) | None => client.clone(),
+        }
+    }
+
     /// Returns the filters that the client's topic rules must allow for a SUBSCRIBE, or why it is
     /// refused under any rules.
     pub(crate) fn checked_filters(
         &self,
+        mount: &Mount,
         filter: &TopicFilter,
         client: &Client<'_>,
     ) -> Result<Vec<TopicFilter>, &'static str> {
         let own = filter.expanded().map_err(|_| Denial::IncompleteFilter.text())?;
         let rules = self.rules.current();
+        let within = if mount.is_root() { self.rule_mount(mount, &own) } else { Mount::default() };
         let (new, _) =
-            rewrite(rules.rewrites(), Mount::root(), &own, client).map_err(Denial::text)?.unzip();
+            rewrite(rules.rewrites(), &within, &own, client).map_err(Denial::text)?.unzip();
         requested_offset(new.as_ref().unwrap_or(&own), None).map_err(Denial::text)?;
         let topics = |filter: TopicFilter| match self.catalog.topics(Mount::root(), &filter) {
             Ok(topics) if is_integration_topic(topics.plain()) => {

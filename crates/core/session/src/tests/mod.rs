@@ -8,6 +8,7 @@ pub(crate) mod cluster_support;
 mod groups;
 mod moves;
 mod prefixes;
+mod server_order;
 mod storage_faults;
 mod support;
 mod wills;

@@ -5,17 +5,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::pace::{BURST, Demand, Pace};
+use super::pace::{BURST, Demand, MAX_PAUSE, Pace};
+use super::requests::Requests;
 use super::totals::Totals;
 use crate::quotas::{Quota, Quotas};
 
 /// A slowed tenant appends in batches, instead of causing a write for each message.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
-/// A waiting publisher notices a changed quota within this time.
-const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub struct Usage {
+    pub requests: Requests,
     state: Mutex<State>,
     /// Waiting publishers take turns, and only the first one has a timer.
     turn: tokio::sync::Mutex<()>,

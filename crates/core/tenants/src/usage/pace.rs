@@ -11,6 +11,8 @@ use crate::quotas::{Quota, Quotas};
 const RATES: [Quota; 2] = [Quota::MessagesPerSecond, Quota::BytesPerSecond];
 /// A tenant may be this far ahead of its rates.
 pub(super) const BURST: Duration = Duration::from_secs(1);
+/// A waiting client notices a changed quota within this time.
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// What a tenant has published through one node between two reports of that node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

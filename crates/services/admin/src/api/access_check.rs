@@ -179,13 +179,16 @@ fn checked_topics(
     address: Option<IpAddr>,
 ) -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let address = Some((address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0).into());
-    let id = api.security.mount_of(query.client_id).own_client_id(query.client_id);
+    let mount = api.security.mount_of(query.client_id);
+    let id = mount.own_client_id(query.client_id);
     let client = Client { id: id.unwrap_or(query.client_id), username: query.username, address };
     if query.operation != Operation::Publish {
-        let filters = api.sessions.checked_filters(&TopicFilter::new(query.topic)?, &client)?;
+        let filter = TopicFilter::new(query.topic)?;
+        let filters = api.sessions.checked_filters(&mount, &filter, &client)?;
         return Ok(filters.iter().map(ToString::to_string).collect());
     }
-    let to = Destination::new(query.topic, &api.sessions.rules().current(), Some(&client))?;
+    let rules = api.sessions.rules().current();
+    let to = Destination::new(query.topic, &rules, api.security.tenants(), &mount, Some(&client))?;
     if to.has_invalid_delay() {
         return Err("expected `$delayed/SECONDS/TOPIC`".into());
     }

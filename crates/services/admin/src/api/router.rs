@@ -17,9 +17,9 @@ use super::{
     blocked_clients, certificates, client_details, client_queue, client_subscriptions, clients,
     credential_import, credentials, database_test, delayed_messages, dropped_messages, explain,
     filters, history, history_setting, integrations, license, log_level, message_rules,
-    message_search, message_series, messages, nodes, oidc, openapi, overview, partitions, problems,
-    provider_configuration, retained, settings, shares, slow_subscribers, storage, subscriptions,
-    tbmq, topic_tree, topics,
+    message_search, message_series, messages, nodes, oidc, openapi, overview, partitions,
+    payload_schemas, problems, provider_configuration, retained, settings, shares,
+    slow_subscribers, storage, subscriptions, tbmq, tenant_usage, tenants, topic_tree, topics,
 };
 use crate::config::Dialect;
 use crate::http::error::ApiError;
@@ -130,6 +130,9 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(topic_tree::routes())
         .merge(history_setting::routes())
         .merge(delayed_messages::routes())
+        .merge(payload_schemas::routes())
+        .merge(tenants::routes())
+        .merge(tenant_usage::routes())
         .merge(tbmq::routes())
 }
 

@@ -1,4 +1,4 @@
-//! Describes the enumerations of other crates in the OpenAPI document.
+//! Describes the types of other crates in the OpenAPI document.
 #![allow(dead_code, reason = "only the schemas of these types are used")]
 
 use utoipa::ToSchema;
@@ -25,6 +25,49 @@ pub(super) enum BlockTypeName {
     Username,
     IpAddress,
     Regex,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "UPPERCASE")]
+pub(super) enum TenantStateName {
+    Active,
+    Suspended,
+    Deleting,
+}
+
+/// How much of each quota a tenant uses.
+#[derive(ToSchema)]
+#[schema(rename_all = "camelCase")]
+pub(super) struct TenantCurrentUsage {
+    connections: u64,
+    sessions: u64,
+    subscriptions: u64,
+    messages_per_second: u64,
+    bytes_per_second: u64,
+    retained_messages: u64,
+    delayed_messages: u64,
+}
+
+/// The limits of a tenant. A missing or null field sets no limit.
+#[derive(ToSchema)]
+#[schema(rename_all = "camelCase")]
+pub(super) struct TenantQuotas {
+    connections: Option<u64>,
+    /// Connected or not.
+    sessions: Option<u64>,
+    subscriptions: Option<u64>,
+    #[schema(minimum = 1)]
+    messages_per_second: Option<u64>,
+    #[schema(minimum = 1)]
+    bytes_per_second: Option<u64>,
+    retained_messages: Option<u64>,
+    delayed_messages: Option<u64>,
+    /// The messages in the queue of one DEVICE client.
+    #[schema(minimum = 1)]
+    queue_length: Option<u64>,
+    /// Connects, and filters in SUBSCRIBE and UNSUBSCRIBE, on each node.
+    #[schema(minimum = 1)]
+    requests_per_second: Option<u64>,
 }
 
 #[derive(ToSchema)]

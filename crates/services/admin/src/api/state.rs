@@ -9,6 +9,7 @@ use sluice_accounts::Accounts;
 use sluice_history::explain::Explainer;
 use sluice_limits::quota::Quota;
 use sluice_listener::Certificates;
+use sluice_payloads::Payloads;
 use sluice_routing::DelayedScheduler;
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
@@ -41,6 +42,7 @@ pub struct Api {
     pub history_setting: Arc<HistorySetting>,
     pub delayed: Arc<DelayedScheduler>,
     pub explainer: Explainer,
+    pub payloads: Arc<Payloads>,
     /// The throughput quota.
     pub throughput: Arc<Quota>,
     /// The signed license, if one is installed.

@@ -21,6 +21,7 @@ export const EVENT_TYPES = {
   UNSUBSCRIBED: 'Unsubscribed',
   EVENTS_OMITTED: 'Events omitted',
   QUEUE_EMPTIED: 'Queue emptied',
+  QUOTA_REACHED: 'Quota reached',
   MESSAGES_DROPPED: 'Messages dropped',
   SESSION_EXPIRED: 'Session expired',
   SESSION_REMOVED: 'Session ended',

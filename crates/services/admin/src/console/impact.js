@@ -11,7 +11,7 @@ const NAMES_PER_REQUEST = 200;
 /**
  * The body of `POST /api/affected-clients`. With `atMost`, the change may spare some of these clients.
  * @typedef {{ credentials?: string[], authRules?: object, providers?: string[], block?: object,
- *   anonymous?: boolean, atMost?: boolean }} Selector
+ *   anonymous?: boolean, tenant?: string, atMost?: boolean }} Selector
  */
 
 /** The user has to read a warning, and submit again. */

@@ -8,7 +8,8 @@ import { button, clientLink, link, moment, notice } from './ui.js';
 
 /**
  * A payload, or its beginning. Only the size is present if the user may not read it.
- * @typedef {{ time: number, payloadSize: number, payload?: string, encoding?: string }} Value
+ * @typedef {{ time: number, payloadSize: number, payload?: string, encoding?: string,
+ *   decoded?: import('./payload.js').Decoded }} Value
  * @typedef {{ since: number, complete: boolean }} Coverage
  * @typedef {{ topicFilter?: string, publisher?: string, text?: string, since?: number, until?: number }} Search
  */
@@ -60,7 +61,7 @@ export const bytesOf = ({ payload, encoding }) => (encoding === 'TEXT' ? new Tex
 /** @param {Value} value */
 export const valuePreview = (value) => (value.payload === undefined
   ? h('span.preview.muted', `hidden, ${bytes(value.payloadSize)}`)
-  : h('span.preview', preview(bytesOf(value), value.payloadSize)));
+  : h('span.preview', value.decoded?.preview ?? preview(bytesOf(value), value.payloadSize)));
 
 /** @param {Branch} branch */
 export function lastValue({ last, retained }) {

@@ -48,18 +48,36 @@ export function preview(data, size = data.length) {
   return text === null ? `binary, ${bytes(size)}` : text.slice(0, 200);
 }
 
-/** `size`: the size of the whole payload, if `data` is only its beginning. */
-export function payload(data, size = data.length) {
+/**
+ * What the broker has made of a payload whose topic has a schema.
+ * @typedef {{ messageType: string, json?: unknown, preview?: string, error?: string, note?: string }} Decoded
+ */
+
+/** @param {Decoded} decoded */
+export const decoding = ({ messageType, error, note }) => h('p.muted',
+  error ? `Cannot decode this as ${messageType}: ${error}.` : `Decoded as ${messageType}${note ? `; ${note}` : ''}.`);
+
+/** @param {Decoded} decoded */
+export const decodedText = ({ json, preview: start }) => (json === undefined ? start : JSON.stringify(json, null, 2));
+
+/**
+ * @param {Uint8Array} data
+ * @param {number} [size] The size of the whole payload, if `data` is only its beginning.
+ * @param {Decoded} [decoded]
+ */
+export function payload(data, size = data.length, decoded = undefined) {
   const shown = data.slice(0, SHOWN_BYTES);
   const text = textOf(data, size > data.length);
-  const views = { JSON: jsonOf(text), Text: text?.slice(0, SHOWN_BYTES), Hex: hexOf(shown) };
+  const json = (decoded && decodedText(decoded)) ?? jsonOf(text);
+  const views = { JSON: json, Text: text?.slice(0, SHOWN_BYTES), Hex: hexOf(shown) };
   const names = Object.keys(views).filter((name) => typeof views[name] === 'string');
   const area = h('div.payload');
   const choose = (chosen) => render(area,
     h('div.choices', names.map((name) =>
       h('button', { type: 'button', 'aria-pressed': String(name === chosen), onclick: () => choose(name) }, name)),
     h('span', bytes(size), size > SHOWN_BYTES && chosen !== 'JSON' && `, the first ${number(SHOWN_BYTES)} bytes are shown`)),
-    h('pre', { tabindex: 0 }, views[chosen] || 'empty'));
+    h('pre', { tabindex: 0 }, views[chosen] || 'empty'),
+    decoded && decoding(decoded));
   choose(names[0]);
   return area;
 }

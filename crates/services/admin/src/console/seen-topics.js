@@ -6,7 +6,8 @@ import { naturalOrder } from './format.js';
 /**
  * @typedef {import('./past.js').Branch} Branch
  * @typedef {import('./past.js').Level} Level
- * @typedef {{ time: number, topic: string, clientId: string, payload: string, payloadSize: number }} Seen
+ * @typedef {{ time: number, topic: string, clientId: string, payload: string, payloadSize: number,
+ *   decoded?: import('./payload.js').Decoded }} Seen
  */
 
 /** The topic that has been quiet for longest is forgotten first. */
@@ -42,14 +43,15 @@ export class SeenTopics {
    * @param {string} type
    * @param {Seen} message
    */
-  #receive(type, { time, topic, clientId, payload, payloadSize }) {
+  #receive(type, { time, topic, clientId, payload, payloadSize, decoded }) {
     if (type === 'skipped') {
       this.isSample = true;
       return;
     }
     const arrivals = [...this.#recent(topic), Date.now()];
     this.#topics.delete(topic);
-    this.#topics.set(topic, { time, topic, clientId, payload: payload.slice(0, PREVIEW_CHARS), payloadSize, arrivals });
+    const start = { payload: payload.slice(0, PREVIEW_CHARS), decoded: decoded && { ...decoded, json: undefined } };
+    this.#topics.set(topic, { time, topic, clientId, ...start, payloadSize, arrivals });
     const [oldest] = this.#topics.keys();
     if (this.#topics.size > MAX_TOPICS) this.#topics.delete(oldest);
   }

@@ -38,6 +38,8 @@ export function grid(columns, rows, key, sorting) {
  * `refresh`: seconds between updates.
  * `above(page)`: content above the table. `empty()`: what to show if the list has no entries.
  * `noMatch(filters)`: what to suggest if no entry matches.
+ * @param {{ path: string, columns: unknown[], key: Function, filters?: unknown[], order?: string, ascending?: boolean,
+ *   refresh?: number | Function, actions?: unknown, above?: Function, empty: Function, noMatch?: Function }} options
  */
 export function table({
   path, columns, key, filters = [], order, ascending, refresh = pauseAfter, actions, above, empty, noMatch,

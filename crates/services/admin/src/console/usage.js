@@ -19,6 +19,7 @@ export const QUOTAS = Object.entries({
   queueLength: 'Queue length',
   messagesPerSecond: 'Messages per second',
   bytesPerSecond: 'Bytes per second',
+  requestsPerSecond: 'Requests per second',
   retainedMessages: 'Retained messages',
   delayedMessages: 'Delayed messages',
 });
@@ -38,7 +39,7 @@ const COLUMNS = [
 ];
 
 /**
- * @param {number | undefined} used Missing for a quota that applies to each client.
+ * @param {number | undefined} used Missing for a quota that applies to each client or node.
  * @param {number | null} limit
  */
 export function quotaUse(used, limit) {

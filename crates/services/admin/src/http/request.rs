@@ -15,9 +15,10 @@ use super::error::ApiError;
 
 /// Body of an HTTP request. A larger one gets status 413.
 const ADMIN_BODY_BYTES: usize = 64 * KB;
-/// The same for the requests that contain the topic rules of a credential.
-const RULES_BODY_BYTES: usize = 1024 * KB;
-const PATHS_WITH_RULES: [&str; 2] = ["/api/mqtt/client/credentials", "/api/affected-clients"];
+/// The same for the requests that contain the topic rules of a credential, or a schema.
+const LARGE_BODY_BYTES: usize = 1024 * KB;
+const LARGE_PATHS: [&str; 3] =
+    ["/api/schemas", "/api/mqtt/client/credentials", "/api/affected-clients"];
 /// Bodies are read before the sender is known, so only this many can be large, and one address
 /// cannot take them all. Further ones get status 503: a connection that waited here would notice
 /// neither its timeout nor its eviction.
@@ -32,9 +33,8 @@ pub(crate) async fn buffer_request(
     next: Next,
 ) -> Response {
     let bytes = request.body().size_hint().lower();
-    let is_large =
-        bytes > ADMIN_BODY_BYTES as u64 && PATHS_WITH_RULES.contains(&request.uri().path());
-    let limit = if is_large { RULES_BODY_BYTES } else { ADMIN_BODY_BYTES };
+    let is_large = bytes > ADMIN_BODY_BYTES as u64 && LARGE_PATHS.contains(&request.uri().path());
+    let limit = if is_large { LARGE_BODY_BYTES } else { ADMIN_BODY_BYTES };
     if bytes > limit as u64 {
         return refuse_large_body(&connection, limit);
     }

@@ -16,6 +16,7 @@ use super::query::{InvalidQuery, containing};
 const MAX_DISTINCT: usize = 100;
 const NAMED_PUBLISHERS: usize = 3;
 const PREVIEW_BYTES: usize = 256;
+const WHOLE_BYTES: usize = 32 << 10;
 const RATE_WINDOW_MS: u64 = 60_000;
 
 #[derive(Debug)]
@@ -179,6 +180,8 @@ pub struct LastMessage {
     pub payload_bytes: usize,
     /// The beginning of the payload.
     pub preview: Vec<u8>,
+    /// For decoding, unless the message is large.
+    pub whole: Option<MessageRef>,
 }
 
 impl LastMessage {
@@ -188,6 +191,7 @@ impl LastMessage {
             time_ms: message.batch().received_at_ms(),
             payload_bytes: payload.len(),
             preview: payload[..payload.len().min(PREVIEW_BYTES)].to_vec(),
+            whole: (message.view().bytes() <= WHOLE_BYTES).then(|| message.detached()),
         }
     }
 }

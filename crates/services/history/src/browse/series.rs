@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sluice_payloads::Decoded;
 use sluice_storage::{History, HistoryError, MessageRef};
 
 use super::numbers::each_number;
@@ -68,8 +69,14 @@ impl Series {
         self.skipped
     }
 
-    fn add(&mut self, message: &MessageRef) {
-        match self.read(message.view().payload) {
+    fn add(&mut self, message: &MessageRef, decoded: Option<Decoded>) {
+        // The position of a Sparkplug metric varies, so only the values by name are suggested.
+        let wants_values = self.field.as_ref().is_none_or(|field| field.starts_with("values."));
+        let json = decoded.and_then(|it| match it.is_sparkplug() && wants_values {
+            true => it.values.map(|values| format!(r#"{{"values":{values}}}"#)),
+            false => it.json.ok(),
+        });
+        match self.read(json.as_ref().map_or(message.view().payload, String::as_bytes)) {
             Some(value) => self.add_value(message.batch().received_at_ms(), value),
             None => self.skipped += 1,
         }

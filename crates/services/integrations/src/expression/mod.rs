@@ -6,6 +6,7 @@ use std::thread;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use cel::common::ast::{CallExpr, EntryExpr, Expr, operators};
 use cel::{Context, Env, ExecutionError, IdedExpr};
 use serde_json::{Map, Value};
@@ -61,10 +62,12 @@ const FUNCTIONS: [&str; 15] = [
 const TYPE_NAMES: [&str; 9] =
     ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint"];
 /// The variables available in expressions.
-pub(crate) const VARIABLES: [&str; 18] = [
+pub(crate) const VARIABLES: [&str; 20] = [
     "topic",
     "levels",
     "payload",
+    "payloadJson",
+    "payloadError",
     "payloadBytes",
     "payloadText",
     "payloadEncoding",
@@ -82,10 +85,18 @@ pub(crate) const VARIABLES: [&str; 18] = [
     "eventType",
 ];
 
+/// Stands for `payload` where an expression reads a field of it, and means `payloadJson`. A bare
+/// `payload` is never decoded, because targets may expect its bytes. No expression can spell this.
+const PAYLOAD_FIELDS: &str = "payload fields";
+pub(crate) const DECODED_VARIABLES: [&str; 3] = [PAYLOAD_FIELDS, "payloadJson", "payloadError"];
+
 /// Provides the variables of one message. The payload is parsed on first use, and all expressions
 /// share the result.
 pub(crate) struct ExpressionContext<'a> {
     pub(crate) message: &'a Message,
+    /// The payload, or in the context `decoded` its JSON.
+    bytes: &'a Bytes,
+    decoded: Option<Box<Self>>,
     payload: OnceCell<Value>,
     cel_payload: OnceCell<cel::Value>,
     raw_payload: OnceCell<Output>,
@@ -95,8 +106,16 @@ pub(crate) struct ExpressionContext<'a> {
 
 impl<'a> ExpressionContext<'a> {
     pub(crate) fn new(message: &'a Message) -> Self {
+        let json = message.decoded.as_ref().and_then(|decoded| decoded.as_ref().ok());
+        let decoded = json.map(|json| Box::new(Self::of_bytes(message, json)));
+        Self { decoded, ..Self::of_bytes(message, &message.payload) }
+    }
+
+    fn of_bytes(message: &'a Message, bytes: &'a Bytes) -> Self {
         Self {
             message,
+            bytes,
+            decoded: None,
             payload: OnceCell::new(),
             cel_payload: OnceCell::new(),
             raw_payload: OnceCell::new(),
@@ -104,10 +123,15 @@ impl<'a> ExpressionContext<'a> {
         }
     }
 
+    /// The context whose payload is `payloadJson`.
+    fn decoded(&self) -> &Self {
+        self.decoded.as_deref().unwrap_or(self)
+    }
+
     /// The payload as JSON if it is valid JSON, else as text if it is valid UTF-8, else in base64.
     pub(crate) fn payload(&self) -> &Value {
         self.payload.get_or_init(|| {
-            let payload = &self.message.payload;
+            let payload = self.bytes;
             let as_string = || match str::from_utf8(payload) {
                 Ok(text) => text.into(),
                 Err(_) => STANDARD.encode(payload).into(),
@@ -119,7 +143,7 @@ impl<'a> ExpressionContext<'a> {
     /// Like [`Self::payload`], but leaves the numbers as they are.
     fn raw_payload(&self) -> &Output {
         self.raw_payload.get_or_init(|| {
-            let payload = &self.message.payload;
+            let payload = self.bytes;
             let Ok(text) = str::from_utf8(payload) else { return Output::Bytes(payload.clone()) };
             serde_json::from_str(text).map_or_else(|_| Output::Value(text.into()), Output::from_raw)
         })
@@ -128,6 +152,9 @@ impl<'a> ExpressionContext<'a> {
     /// Returns `None` if a field is missing.
     fn resolve_path(&self, variable: &str, steps: &[String]) -> Option<Output> {
         let (start, steps) = match (variable, steps) {
+            ("payloadJson" | PAYLOAD_FIELDS, _) => {
+                return self.decoded().resolve_path("payload", steps);
+            }
             ("payload", [first, rest @ ..]) => {
                 match self.raw_fields.get_or_init(|| self.raw_payload().fields()) {
                     Some(fields) => (fields.get(first)?.clone(), rest),
@@ -145,12 +172,13 @@ impl<'a> ExpressionContext<'a> {
     }
 
     fn payload_has_fields(&self) -> bool {
-        matches!(self.payload(), Value::Object(_) | Value::Array(_))
+        matches!(self.decoded().payload(), Value::Object(_) | Value::Array(_))
     }
 
     fn cel_variable(&self, name: &str) -> cel::Value {
         match name {
             "payload" => self.cel_payload.get_or_init(|| to_cel(self.payload())).clone(),
+            "payloadJson" | PAYLOAD_FIELDS => self.decoded().cel_variable("payload"),
             "payloadBytes" => self.message.payload.to_vec().into(),
             other => to_cel(&self.variable(other)),
         }
@@ -164,7 +192,9 @@ impl<'a> ExpressionContext<'a> {
             Handle::try_current()
                 .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
         };
-        match self.message.payload.len() > LARGE_PAYLOAD_BYTES && is_multi_threaded() {
+        match self.bytes.len().max(self.decoded().bytes.len()) > LARGE_PAYLOAD_BYTES
+            && is_multi_threaded()
+        {
             true => tokio::task::block_in_place(work),
             false => work(),
         }
@@ -173,6 +203,7 @@ impl<'a> ExpressionContext<'a> {
     fn variable(&self, name: &str) -> Value {
         let message = self.message;
         match name {
+            "payloadError" => message.decoded.clone().and_then(Result::err).into(),
             "payloadText" => str::from_utf8(&message.payload).ok().into(),
             "payloadEncoding" => str::from_utf8(&message.payload).err().map(|_| "base64").into(),
             "topic" => message.topic.as_str().into(),
@@ -225,18 +256,23 @@ impl Expression {
         }
         let program = compile(text)?;
         let used = program.references();
-        let is_known = |name: &&str| VARIABLES.contains(name) || TYPE_NAMES.contains(name);
+        let variables: Vec<_> = VARIABLES
+            .into_iter()
+            .chain([PAYLOAD_FIELDS])
+            .filter(|name| used.has_variable(name))
+            .collect();
+        let is_known = |name: &&str| variables.contains(name) || TYPE_NAMES.contains(name);
         if let Some(unknown) = used.variables().into_iter().find(|name| !is_known(name)) {
             return Err(unknown_variable(unknown));
         }
-        let variables = VARIABLES.into_iter().filter(|name| used.has_variable(name)).collect();
         Ok(Expression::Program { program, variables })
     }
 
     pub(crate) fn uses_variable(&self, name: &str) -> bool {
+        let is_it = |used: &str| used == name || (used, name) == (PAYLOAD_FIELDS, "payload");
         match self {
-            Expression::Path { variable, .. } => variable == name,
-            Expression::Program { variables, .. } => variables.contains(&name),
+            Expression::Path { variable, .. } => is_it(variable),
+            Expression::Program { variables, .. } => variables.iter().copied().any(is_it),
         }
     }
 
@@ -263,7 +299,7 @@ impl Expression {
     /// to `null`, for example because it needs a field that is missing.
     pub(crate) fn is_true(&self, context: &ExpressionContext<'_>) -> Result<bool, String> {
         if let Expression::Path { variable, steps } = self
-            && variable == "payload"
+            && matches!(variable.as_str(), "payloadJson" | PAYLOAD_FIELDS)
             && !steps.is_empty()
             && !context.payload_has_fields()
         {
@@ -280,7 +316,8 @@ impl Expression {
         let (program, variables) = match self {
             Expression::Path { variable, steps } => {
                 let resolve = || context.resolve_path(variable, steps);
-                let is_parsed = variable == "payload";
+                let is_parsed =
+                    matches!(variable.as_str(), "payload" | "payloadJson" | PAYLOAD_FIELDS);
                 let found =
                     if is_parsed { context.run_blocking_if_large(resolve) } else { resolve() };
                 return found.ok_or(EvaluationError::MissingField);
@@ -304,7 +341,10 @@ impl Expression {
                 {
                     Err(EvaluationError::MissingField)
                 }
-                Err(error) => Err(EvaluationError::Other(error.to_string())),
+                Err(error) => Err(EvaluationError::Other(match &context.message.decoded {
+                    Some(Err(reason)) => format!("{error}; cannot decode the payload: {reason}"),
+                    Some(Ok(_)) | None => error.to_string(),
+                })),
             }
         })
     }
@@ -377,6 +417,17 @@ fn rewrite(expression: &mut IdedExpr, is_inside_has: bool) {
         id,
         expr: Expr::Call(CallExpr { func_name: name.into(), target: None, args }),
     };
+    let container = match &mut expression.expr {
+        Expr::Select(select) => Some(&mut *select.operand),
+        Expr::Call(call) if call.func_name == operators::INDEX => call.args.first_mut(),
+        Expr::Call(call) if call.func_name == operators::IN => call.args.last_mut(),
+        _ => None,
+    };
+    if let Some(IdedExpr { expr: Expr::Ident(name), .. }) = container
+        && name == "payload"
+    {
+        *name = PAYLOAD_FIELDS.into();
+    }
     match &mut expression.expr {
         // A nested `has` stays as it is. The rewrite copies `x`, so each level would double the
         // size of the expression.
@@ -435,6 +486,8 @@ fn parse_path(text: &str) -> Option<Result<Expression, String>> {
     if !VARIABLES.contains(&variable.as_str()) {
         return Some(Err(unknown_variable(&variable)));
     }
+    let reads_field = variable == "payload" && !steps.is_empty();
+    let variable = if reads_field { PAYLOAD_FIELDS.into() } else { variable };
     Some(Ok(Expression::Path { variable, steps }))
 }
 

@@ -9,12 +9,12 @@ use sluice_storage::{
     Incarnation, IntegrationQueues, MessageRef, QueueKey, QueuedMessage, StorageError,
 };
 
-use super::moment::{Question, hash};
+use super::moment::{Moment, Question, hash};
 use crate::cache::Cache;
 use crate::sparkplug::Topic;
 
-const PAGE_MESSAGES: usize = 1000;
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_MESSAGES: usize = 20_000;
+const PAGE_BYTES: usize = 4 << 20;
 
 pub struct QueuedBirths {
     queues: Arc<dyn IntegrationQueues>,
@@ -51,7 +51,9 @@ impl QueuedBirths {
             self.read_up_to(page[0].seq).await?;
         }
         // A full queue drops its oldest messages, also unread ones. None follows a birth it still has.
-        let oldest_seq = self.read(0, 1).await?.first().map_or(u64::MAX, |oldest| oldest.seq);
+        let has_any = open.iter().any(|it| self.births.get(&hash(it.topics[0].as_str())).is_some());
+        let oldest = if has_any { self.read(0, 1).await?.pop() } else { None };
+        let oldest_seq = oldest.map_or(u64::MAX, |oldest| oldest.seq);
         let (mut on_page, mut passed) = (HashMap::new(), 0);
         for question in open {
             on_page.extend(births(&page[passed..question.index]));
@@ -76,31 +78,37 @@ impl QueuedBirths {
         *read_seq = last.seq;
         for (key, (seq, birth)) in births(taken) {
             let bytes = birth.batch().memory();
-            self.births.insert(key, (seq, birth), bytes);
+            let is_late_duplicate = self.births.get(&key).is_some_and(|(_, known)| {
+                known.batch().publisher().client_id == birth.batch().publisher().client_id
+                    && Moment::of(&birth, None).precedes(&Moment::of(&known, None))
+            });
+            if !is_late_duplicate {
+                self.births.insert(key, (seq, birth), bytes);
+            }
         }
     }
 
     async fn read_up_to(&mut self, end_seq: u64) -> Result<(), StorageError> {
         loop {
             let after = *self.read_seq.get_or_insert(0);
-            let mut page = self.read(after, PAGE_MESSAGES).await?;
-            page.retain(|queued| queued.seq < end_seq);
+            let page = self.read(after, PAGE_MESSAGES).await?;
             if page.is_empty() {
+                // The unread part can hide a birth.
+                self.births = Cache::new();
+            }
+            self.follow(&page[..page.partition_point(|queued| queued.seq < end_seq)]);
+            if page.last().is_none_or(|last| last.seq >= end_seq) {
                 return Ok(());
             }
-            self.follow(&page);
             tokio::task::yield_now().await;
         }
     }
 
-    async fn read(&mut self, after: u64, max: usize) -> Result<Vec<QueuedMessage>, StorageError> {
+    async fn read(&self, after: u64, max: usize) -> Result<Vec<QueuedMessage>, StorageError> {
         let (key, incarnation) = &self.queue;
-        match self.queues.read(key, *incarnation, after, max, PAGE_BYTES).await {
-            // Damage among the sent messages can hide a birth, but must not stop the integration.
-            Err(StorageError::Damaged(_)) => {
-                self.births = Cache::new();
-                Ok(Vec::new())
-            }
+        match self.queues.read_again(key, *incarnation, after, max, PAGE_BYTES).await {
+            // Damage among the sent messages must not stop the integration.
+            Err(StorageError::Damaged(_)) => Ok(Vec::new()),
             page => Ok(page?.messages),
         }
     }

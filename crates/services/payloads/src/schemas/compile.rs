@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 
 use prost_reflect::DescriptorPool;
+use protox_parse::ParseError;
 use sluice_user_files::normalize_text;
 
 use super::reduce::Reducer;
@@ -49,6 +50,16 @@ fn check_sizes(files: &ProtoFiles) -> Result<(), String> {
     Ok(())
 }
 
+/// Only the debug form has the line. The parser reports an invalid import as an invalid group.
+fn describe(error: ParseError) -> String {
+    format!("{error:?}")
+        .replace("found 'edition'", "editions are not supported; use proto2 or proto3")
+        .replace(
+            "invalid group name",
+            "invalid group name, or import path with ./, ../ or a leading /",
+        )
+}
+
 struct Compiler<'a> {
     files: &'a ProtoFiles,
     pool: DescriptorPool,
@@ -65,14 +76,10 @@ impl Compiler<'_> {
         if self.importers.iter().any(|importer| importer == name) {
             return Err(format!("circular import: {} -> {name}", self.importers.join(" -> ")));
         }
-        let text = normalize_text(&self.files[name]);
+        // Text that was copied from a web page can have non-breaking spaces.
+        let text = normalize_text(&self.files[name]).replace('\u{a0}', " ");
         text::check(&text).map_err(|error| format!("{name}: {error}"))?;
-        let mut file = protox_parse::parse(name, &text).map_err(|error| {
-            match error.to_string().ends_with("found 'edition'") {
-                true => format!("{name}: editions are not supported; use proto2 or proto3"),
-                false => format!("{error:?}"),
-            }
-        })?;
+        let mut file = protox_parse::parse(name, &text).map_err(describe)?;
         // Projects often contain copies of the well-known types.
         if file.package() == "google.protobuf" {
             return Ok(());

@@ -10,7 +10,7 @@ use super::error::{IntegrationError, invalid};
 use super::settings::IntegrationSettings;
 use super::store::{DeadLetter, Store};
 use super::targets::Targets;
-use super::worker::{self, to_target_message};
+use super::worker::{self, set_decoded, to_target_message};
 
 /// The dead letters of all integrations. Each method takes the ID of an integration.
 pub struct DeadLetters {
@@ -52,10 +52,20 @@ impl DeadLetters {
             to_target_message(incarnation, letter.queue_seq(), &letter.message, rules)
         };
         let messages: Vec<Message> = letters.iter().map(convert).collect();
+        let payloads = self.targets.payloads_for(integration);
         let (mut start, mut deleted) = (0, 0);
         while start < messages.len() {
-            let end = start + settings.batch_len(messages[start..].iter().map(worker::size));
-            let (outcomes, error) = match target.deliver(&messages[start..end]).await {
+            let len = settings.batch_len(messages[start..].iter().map(worker::size));
+            let mut batch = messages[start..][..len].to_vec();
+            if let Some(payloads) = &payloads {
+                let stored: Vec<_> =
+                    letters[start..][..len].iter().map(|it| it.message.clone()).collect();
+                let decoded = payloads.decode_some(&stored).await;
+                batch.truncate(decoded.len());
+                batch.iter_mut().zip(decoded).for_each(|(message, it)| set_decoded(message, it));
+            }
+            let end = start + batch.len();
+            let (outcomes, error) = match target.deliver(&batch).await {
                 Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
                 Err(error) => (error.outcomes, Some(error.message)),
             };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use sluice_integrations::{Message, Outcome, Target, TargetRestrictions, new_feature};
+use sluice_payloads::Payloads;
 use sluice_session::{IntegrationSessions, Sessions};
 use sluice_storage::{StorageError, TableStore};
 use sluice_telemetry::clock;
@@ -41,12 +42,14 @@ impl Integrations {
         sessions: &Sessions,
         restrictions: TargetRestrictions,
         tables: Arc<dyn TableStore>,
+        payloads: Option<Arc<Payloads>>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load_with(tables, Arc::clone(sessions.wanted_events()))?;
         let publisher = Arc::clone(sessions.publisher());
         let sessions = Arc::clone(sessions.integrations());
         let retained = Arc::clone(sessions.retained());
-        let targets = Arc::new(Targets::new(restrictions, Arc::clone(&publisher), retained));
+        let targets =
+            Arc::new(Targets::new(restrictions, Arc::clone(&publisher), retained, payloads));
         let supervisor = Arc::new(Supervisor::new(
             Arc::clone(&sessions),
             publisher,
@@ -248,7 +251,7 @@ pub(super) mod tests {
         node: &Node,
     ) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
-        let integrations = Integrations::load(&node.sessions, Default::default(), tables);
+        let integrations = Integrations::load(&node.sessions, Default::default(), tables, None);
         let integrations = integrations.expect("the table is empty");
         let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
         let id = integrations.save(draft).await.expect("it is stored").id;

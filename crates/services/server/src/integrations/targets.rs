@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use sluice_integrations::{Target, TargetRestrictions};
+use sluice_integrations::{Target, TargetRestrictions, reads_decoded};
+use sluice_payloads::Payloads;
 use sluice_session::{RetainedMessages, ServerPublisher};
 
 use super::error::IntegrationError;
@@ -18,6 +19,7 @@ pub(super) struct Targets {
     restrictions: TargetRestrictions,
     publisher: Arc<ServerPublisher>,
     retained: Arc<RetainedMessages>,
+    payloads: Option<Arc<Payloads>>,
     by_id: Mutex<HashMap<String, OpenTarget>>,
 }
 
@@ -34,8 +36,14 @@ impl Targets {
         restrictions: TargetRestrictions,
         publisher: Arc<ServerPublisher>,
         retained: Arc<RetainedMessages>,
+        payloads: Option<Arc<Payloads>>,
     ) -> Self {
-        Self { restrictions, publisher, retained, by_id: Mutex::default() }
+        Self { restrictions, publisher, retained, payloads, by_id: Mutex::default() }
+    }
+
+    /// `None` if the integration's messages need not be decoded.
+    pub(super) fn payloads_for(&self, integration: &Integration) -> Option<Arc<Payloads>> {
+        self.payloads.clone().filter(|_| reads_decoded(&integration.configuration))
     }
 
     pub(super) fn restrictions(&self) -> &TargetRestrictions {

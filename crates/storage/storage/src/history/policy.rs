@@ -46,7 +46,8 @@ impl HistoryPolicy {
     /// Also excludes the broker's own messages to integrations.
     pub fn excludes(&self, topic: &str) -> bool {
         // Excluding a Sparkplug birth also excludes its retained copy.
-        let mut topics = std::iter::once(topic).chain(sluice_mqtt::sparkplug::birth_topic(topic));
+        let birth = sluice_mqtt::sparkplug::birth_topic(topic);
+        let mut topics = std::iter::once(topic).chain(birth.as_deref());
         is_integration_topic(topic)
             || topics.any(|topic| self.excluded.iter().any(|filter| matches(filter, topic)))
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::lifecycle::QueueLifecycle;
-use super::read::QueueReader;
+use super::read::{Page, QueueReader};
 use crate::ids::{Incarnation, QueueKey};
 use crate::operation::{BoxFuture, StorageError};
 
@@ -45,6 +45,19 @@ pub trait IntegrationQueues: QueueLifecycle + QueueReader {
     /// The number of messages from `position` to the end of an integration's queue. Returns `None`
     /// if the queue's sequence numbers are consecutive, so that the caller can subtract them.
     fn count_from(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) -> Option<u64>;
+
+    /// Like [`QueueReader::read`], but includes the messages that were sent, and has no effect on the
+    /// reader. It can also return the duplicates that a failed node has written.
+    fn read_again(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max_messages: usize,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        self.read(queue, incarnation, after, max_messages, max_bytes)
+    }
 
     /// Sets the position of an integration: all messages below `position` were sent. The position
     /// can also move back. A crash may undo the last changes.

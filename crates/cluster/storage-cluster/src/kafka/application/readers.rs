@@ -244,6 +244,32 @@ impl IntegrationQueues for Readers {
         Some(self.registry.log(queue, incarnation).map_or(0, |log| log.count_from(position)))
     }
 
+    fn read_again(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max_messages: usize,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        let log = self.registry.log(queue, incarnation);
+        let consumers = Arc::clone(&self.context.consumers);
+        Box::pin(blocking(move || {
+            let log = log.ok_or(StorageError::Fenced)?;
+            let bounds = consumers.bounds(&log.topic)?;
+            let (mut messages, mut bytes, mut position) = (Vec::new(), 0, after + 1);
+            let records = log.numbering.record_of(position).max(bounds.low)..bounds.end;
+            consumers.scan(&log.topic, records, |record| {
+                bytes += record.summary().bytes;
+                let found = record.read_from(log.numbering, &mut position);
+                messages.extend(found.into_iter().map(|(_, message)| message));
+                messages.is_empty() || (messages.len() < max_messages && bytes < max_bytes)
+            })?;
+            messages.truncate(max_messages);
+            Ok(Page { messages, next_seq: log.numbering.end(bounds.end) })
+        }))
+    }
+
     fn set_position(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) {
         if let Some(log) = self.registry.log(queue, incarnation) {
             log.move_to(&self.context, position);

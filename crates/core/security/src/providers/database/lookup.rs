@@ -52,7 +52,7 @@ impl Database {
             Account { is_superuser, ..Account::default() }
         } else {
             let accounts = self.accounts(login, b"").await.map_err(|error| self.failed(&error))?;
-            if accounts.is_empty() {
+            if accounts.iter().all(|account| account.contradicts(login)) {
                 return Ok(Standing::Deleted);
             }
             if login.row.is_none() && accounts.len() > 1 {
@@ -79,7 +79,7 @@ impl Database {
         for query in &self.queries.login {
             let arguments = query.arguments(login, password);
             let rows = self.ask(login.address, &query.statement, &arguments).await?;
-            accounts.extend(self.convention.accounts(&rows).map_err(QueryError::Failed)?);
+            accounts.extend(self.convention.accounts(&rows, login).map_err(QueryError::Failed)?);
         }
         Ok(accounts)
     }

@@ -1,12 +1,13 @@
 //! Connects the quotas of tenants to the tables that count for them.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use sluice_limits::{Reservation, Tally};
 use sluice_mqtt::ClientId;
-use sluice_storage::{OwnLimits, SessionQueues};
+use sluice_storage::{OwnLimits, QueueInspector, QueueKey, SessionQueues};
 use sluice_telemetry::problems::Finding;
 use sluice_tenants::{Quota, Tenant, Tenants, Totals};
 use tokio::time::{sleep, timeout};
@@ -22,8 +23,33 @@ const METER_INTERVAL: Duration = Duration::from_secs(5);
 /// Outdated usage is removed once an hour.
 const ROUNDS_PER_CLEANUP: u64 = 720;
 const WRITES_PER_ROUND: usize = 4;
+/// How long a quota may delay a CONNECT. A client that waited longer might have given up.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for storage.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+// The high four bits of a packet's first byte.
+const PUBLISH: u8 = 3;
+const SUBSCRIBE: u8 = 8;
+const UNSUBSCRIBE: u8 = 10;
+
+/// Charges a packet to the client's tenant, once, unless it has to wait. This needs only the header,
+/// so a large packet waits before it takes memory that other tenants need.
+#[inline]
+pub(crate) fn try_take_turn(
+    conn: &Conn,
+    has_turn: &mut bool,
+    first_byte: u8,
+    bytes: usize,
+) -> bool {
+    let Some(tenant) = conn.tenant().filter(|_| !*has_turn) else { return true };
+    *has_turn = match first_byte >> 4 {
+        PUBLISH => tenant.usage().try_admit(&tenant.quotas(), bytes).is_ok(),
+        SUBSCRIBE | UNSUBSCRIBE => tenant.usage().requests.try_admit(&tenant.quotas()),
+        _ => true,
+    };
+    *has_turn
+}
 
 /// How much of each quota a tenant uses on all nodes.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -39,13 +65,14 @@ pub struct CurrentUsage {
 }
 
 pub struct TenantQuotas {
-    tenants: Arc<Tenants>,
+    pub(crate) tenants: Arc<Tenants>,
     connections: Arc<Tally>,
     sessions: Arc<Tally>,
     subscriptions: Arc<Tally>,
     retained: Arc<Tally>,
     delayed: Arc<Tally>,
     queues: Arc<dyn SessionQueues>,
+    inspector: Arc<dyn QueueInspector>,
     /// In a cluster, the rows of sessions show the connections of all nodes.
     rows_show_connections: bool,
     notices: Notices,
@@ -64,6 +91,7 @@ impl TenantQuotas {
             retained: Arc::clone(dependencies.retained.tally()),
             delayed: Arc::clone(dependencies.delayed.tally()),
             queues: Arc::clone(&dependencies.queues.session),
+            inspector: Arc::clone(&dependencies.queues.inspect),
             rows_show_connections: dependencies.peers.is_some(),
             notices: Notices::new(events),
         });
@@ -106,9 +134,48 @@ impl TenantQuotas {
         Ok([connection, reserve(&self.sessions, Quota::Sessions)?])
     }
 
-    /// Waits until the rates allow a client's message. Cancel safe: yes.
-    pub(crate) async fn wait_for_turn(&self, conn: &Conn, bytes: usize) {
+    /// Waits for the turn of a CONNECT. The wait also slows a client that retries at once.
+    pub(crate) async fn admit_connect(
+        &self,
+        tenant: &Tenant,
+        client: &ClientId,
+    ) -> Result<(), Quota> {
+        let waited = timeout(CONNECT_WAIT, self.wait_for_request(tenant, client)).await;
+        let admitted = waited.map_err(|_| Quota::RequestsPerSecond);
+        admitted.inspect_err(|quota| self.note_refusal(tenant, *quota, None))
+    }
+
+    async fn wait_for_request(&self, tenant: &Tenant, client: &ClientId) {
+        let note = || self.notices.note(tenant, Quota::RequestsPerSecond, Some(client));
+        tenant.usage().requests.admit(|| tenant.quotas(), note).await;
+    }
+
+    /// The limit that a claim stores. A lower one must not drop what the queue has accepted, so it
+    /// applies only if it leaves as much room again for the messages that are on their way.
+    pub(crate) async fn queue_limit(
+        &self,
+        tenant: &Tenant,
+        client: &ClientId,
+        resumed: Option<SessionRow>,
+    ) -> Option<NonZeroU32> {
+        let quota = tenant.quotas().queue_length?;
+        let is_lowered = |row: &SessionRow| {
+            !row.is_application() && row.queue_limit.is_none_or(|old| quota < old)
+        };
+        let Some(row) = resumed.filter(is_lowered) else { return Some(quota) };
+        let queue = QueueKey::Device(client.clone());
+        match timeout(CONNECT_WAIT, self.inspector.summary(&queue, row.incarnation)).await {
+            Ok(Ok(queued)) if queued.messages <= u64::from(quota.get() / 2) => Some(quota),
+            Ok(_) | Err(_) => row.queue_limit,
+        }
+    }
+
+    /// Waits until the rates allow a client's packet. Cancel safe: yes.
+    pub(crate) async fn wait_for_turn(&self, conn: &Conn, first_byte: u8, bytes: usize) {
         let Some(tenant) = conn.tenant() else { return };
+        if first_byte >> 4 != PUBLISH {
+            return self.wait_for_request(tenant, &conn.client_id).await;
+        }
         let note = |quota| self.notices.note(tenant, quota, Some(&conn.client_id));
         tenant.usage().admit(|| tenant.quotas(), bytes, note).await;
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{RequestedFilter, TopicFilter, overlap};
 use sluice_rules::{Client, RewriteChange};
 use sluice_security::{AccessDecision, AccessQuery, Operation};
@@ -96,13 +97,13 @@ impl Planner<'_> {
         let (client, mut moves) = (Some(&self.client), Vec::new());
         for (own, stored) in by_own {
             consume_budget().await;
+            let mount = self.shared.rule_mount(change.mount(), &own);
             // The client may have subscribed on a listener with another mount point.
-            let Some(from) = change.mount().own_filter(&own) else { continue };
+            let Some(from) = mount.own_filter(&own) else { continue };
             let mut name = |reason: &str| {
                 staying.push(AffectedKind::Subscription, self.global_id, own.as_str(), reason);
             };
-            let Ok(rewritten) = rewrite(self.rules.after(), change.mount(), &own, &self.client)
-            else {
+            let Ok(rewritten) = rewrite(self.rules.after(), &mount, &own, &self.client) else {
                 // The address of an offline client is unknown, which matters only to a new rule.
                 if !self.rules.keeps_rule(&from) || stored.contains(&own) {
                     name(Denial::RewriteFailed.text());
@@ -111,17 +112,20 @@ impl Planner<'_> {
             };
             let (target, requested) = rewritten.unzip();
             let target = target.unwrap_or_else(|| own.clone());
-            let to = change.unmounted(&target);
+            let to = mount.own_filter(&target).unwrap_or_else(|| target.clone());
+            let in_tenants = self.cut_off_in_tenants(&mount, &own);
             if stored.iter().all(|it| *it == target) && change.requested(&target) == requested {
-                self.rules.cut_off(from.plain(), to.plain(), client).as_deref().map(name);
+                let cut_off = self.rules.cut_off(from.plain(), to.plain(), client);
+                cut_off.or(in_tenants).as_deref().map(name);
                 continue;
             }
             let mut next = Move { own: own.clone(), target, requested, stored, obstacle: None };
-            next.obstacle = self.obstacle(change, &next, &taken);
+            next.obstacle = self.obstacle(change, &next, &from, &taken);
             if next.obstacle.is_none() {
                 taken.insert(&next.target, &own);
-                let diverted = self.rules.diverted(from.plain(), to.plain(), client);
-                let is_unchecked = next.target != own && self.is_unchecked(change, &to);
+                let diverted = self.rules.diverted(from.plain(), to.plain(), client).or(in_tenants);
+                let is_unchecked = next.target != own
+                    && self.is_unchecked(change, &change.unmounted(&next.target));
                 diverted.as_deref().or(is_unchecked.then_some(UNCHECKED)).map(name);
             }
             moves.push(next);
@@ -129,14 +133,29 @@ impl Planner<'_> {
         moves
     }
 
-    fn obstacle(&self, change: &Change<'_>, next: &Move, taken: &Taken) -> Option<&'static str> {
+    /// A filter such as `+/old/#` spans tenants and other topics, so it cannot follow their rewrites.
+    fn cut_off_in_tenants(&self, mount: &Mount, filter: &TopicFilter) -> Option<String> {
+        let sees_tenants = mount.is_root() && !self.shared.security.tenants().is_empty();
+        let own = filter.plain().strip_prefix("+/").filter(|_| sees_tenants)?;
+        Some(format!("within tenants, {}", self.rules.cut_off(own, own, None)?))
+    }
+
+    /// `for_rules` is the client's filter as rewrite rules see it.
+    fn obstacle(
+        &self,
+        change: &Change<'_>,
+        next: &Move,
+        for_rules: &TopicFilter,
+        taken: &Taken,
+    ) -> Option<&'static str> {
         let Move { own, target, stored, .. } = next;
         let (from, to) = (change.unmounted(own), change.unmounted(target));
         if target.is_replay() || stored.iter().any(TopicFilter::is_replay) {
             Some("a replay begins or ends only when the client subscribes again")
         } else if next.has_target() {
             None
-        } else if stored.contains(own) && !self.rules.after().covers_filter(&from, &self.client) {
+        } else if stored.contains(own) && !self.rules.after().covers_filter(for_rules, &self.client)
+        {
             Some("the filter is wider than the rule")
         } else if stored.contains(own) && is_wider(target.plain(), own.plain()) {
             Some("the new filter is wider than the client's")

@@ -62,8 +62,8 @@ impl Subscribing {
         for next in planner.plan(&mut change, &mut impact.staying).await {
             let Move { own, target, .. } = &next;
             let (kind, origin) = (AffectedKind::Subscription, next.origin().as_str());
-            let cause =
-                cause_of_move(change.mount(), own, target, Some(rules.before()), rules.after());
+            let mount = self.rule_mount(change.mount(), own);
+            let cause = cause_of_move(&mount, own, target, Some(rules.before()), rules.after());
             if let Err(obstacle) = take_step(&mut change, &next, step, &cause).await {
                 impact.staying.push(kind, id, own.as_str(), &format!("{obstacle} ({target})"));
                 if matches!(step, Step::RemoveOld { .. }) {

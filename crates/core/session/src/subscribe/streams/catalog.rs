@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::mount::Mount;
-use sluice_mqtt::{ReplayFilter, ReplayOffset, TopicFilter, covers};
+use sluice_limits::Tally;
+use sluice_mqtt::mount::{Mount, tenant_of_client};
+use sluice_mqtt::{ClientId, ReplayFilter, ReplayOffset, TopicFilter, covers};
 use sluice_rules::RuleStore;
 use sluice_storage::{Cursor, History, HistoryError, Seek};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -16,6 +17,21 @@ pub(crate) struct Catalog {
     rules: Arc<RuleStore>,
     history: Arc<dyn History>,
     permits: Arc<Semaphore>,
+    running: Arc<Tally>,
+    max_per_tenant: u64,
+}
+
+/// Counts a replay towards the limit of this node, and its tenant's part of that.
+pub(crate) struct ReplayPermit {
+    _node: OwnedSemaphorePermit,
+    running: Arc<Tally>,
+    client: ClientId,
+}
+
+impl Drop for ReplayPermit {
+    fn drop(&mut self) {
+        self.running.remove(&self.client, 1);
+    }
 }
 
 impl Catalog {
@@ -24,6 +40,8 @@ impl Catalog {
             rules: Arc::clone(&dependencies.rules),
             history: Arc::clone(&dependencies.message_history),
             permits: Arc::new(Semaphore::new(dependencies.config.max_replays)),
+            running: Arc::default(),
+            max_per_tenant: dependencies.config.max_replays.div_ceil(2) as u64,
         })
     }
 
@@ -55,9 +73,16 @@ impl Catalog {
         TopicFilter::new(topics).map_err(|_| Denial::IncompleteFilter)
     }
 
-    /// Counts a replay towards the limit of this node.
-    pub(crate) fn permit(&self) -> Result<OwnedSemaphorePermit, Denial> {
-        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| Denial::NodeReplayLimit)
+    pub(crate) fn permit(&self, client: &ClientId) -> Result<ReplayPermit, Denial> {
+        let node = Arc::clone(&self.permits).try_acquire_owned();
+        let permit = ReplayPermit {
+            _node: node.map_err(|_| Denial::NodeReplayLimit)?,
+            running: Arc::clone(&self.running),
+            client: client.clone(),
+        };
+        self.running.add(client, 1);
+        let count = tenant_of_client(client.as_str()).map_or(0, |name| self.running.of(name));
+        if count > self.max_per_tenant { Err(Denial::TenantReplayLimit) } else { Ok(permit) }
     }
 
     pub(crate) async fn seek(&self, offset: ReplayOffset) -> Result<Cursor, Denial> {

@@ -9,10 +9,9 @@ use sluice_delivery::HandleId;
 use sluice_mqtt::TopicFilter;
 use sluice_storage::Epoch;
 use sluice_telemetry::task;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, ReplayPermit};
 use super::task::Shared;
 use crate::client::conn::Conn;
 use crate::dependencies::Dependencies;
@@ -43,7 +42,7 @@ impl RunningReplays {
         conn: &Arc<Conn>,
         handle: HandleId,
         filter: &TopicFilter,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<ReplayPermit>,
     ) {
         let mut tasks = self.tasks.lock();
         if conn.is_ended() {

@@ -16,11 +16,10 @@ use sluice_storage::{
     BatchBuilder, Cursor, History, HistoryError, MessageRef, MessageView, PastMessage, Selector,
 };
 use sluice_telemetry::{CountGuard, Throttle, metrics};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::bookmark::{Bookmark, first_ms};
-use super::catalog::{Catalog, requested_offset};
+use super::catalog::{Catalog, ReplayPermit, requested_offset};
 use super::pace::next_burst;
 use super::progress::Progress;
 use crate::client::conn::{Conn, EndReason};
@@ -84,7 +83,7 @@ impl Shared {
         conn: Arc<Conn>,
         handle: HandleId,
         filter: TopicFilter,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<ReplayPermit>,
     ) {
         // The packet IDs of the session's queue are unknown until it is attached.
         let Ok(()) = conn.attached().await else { return };
@@ -146,7 +145,7 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    async fn run(&self, mut permit: Option<OwnedSemaphorePermit>) {
+    async fn run(&self, mut permit: Option<ReplayPermit>) {
         let mut reported = None;
         while self.options().is_some() {
             let Err(interruption) = self.follow(permit.take()).await;
@@ -165,13 +164,10 @@ impl Replay<'_> {
         }
     }
 
-    async fn follow(
-        &self,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<Infallible, Interruption> {
+    async fn follow(&self, permit: Option<ReplayPermit>) -> Result<Infallible, Interruption> {
         let Shared { catalog, history, limits, .. } = self.shared;
         let topics = self.topics()?;
-        let _permit = permit.map_or_else(|| catalog.permit(), Ok)?;
+        let _permit = permit.map_or_else(|| catalog.permit(&self.conn.client_id), Ok)?;
         let _counted = CountGuard::new(&metrics::REPLAYS);
         let mut next_id = PacketId::MIN;
         loop {

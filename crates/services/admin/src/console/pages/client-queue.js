@@ -13,7 +13,8 @@ const PAGE_SIZE = 10;
 const PATH = 'client-session/queue';
 
 /**
- * @typedef {{ topic: string, qos: number, payload: string, payloadSize: number }} Message
+ * @typedef {{ topic: string, qos: number, payload: string, payloadSize: number,
+ *   decoded?: import('../payload.js').Decoded }} Message
  * @typedef {Message & { sequence: number, publisher: string, receivedAt: number, expiresAt: number | null }} Queued
  */
 
@@ -24,13 +25,13 @@ const view = (message) => show(message.topic,
     ['Received', moment(message.receivedAt)],
     ['QoS', message.qos],
     ['Expires', message.expiresAt && moment(message.expiresAt)]),
-  payload(decode(message.payload), message.payloadSize));
+  payload(decode(message.payload), message.payloadSize, message.decoded));
 
 /** @type {{ title: string, class?: string, cell: (message: Queued) => unknown }[]} */
 const COLUMNS = [
   { title: 'Received', cell: ({ receivedAt }) => ago(receivedAt) },
   { title: 'Topic', cell: ({ topic }) => topicLink(topic) },
-  { title: 'Payload', class: 'wide', cell: (message) => clipped(preview(decode(message.payload))) },
+  { title: 'Payload', class: 'wide', cell: (message) => clipped(message.decoded?.preview ?? preview(decode(message.payload))) },
   { title: 'Actions', class: 'buttons', cell: (message) => button('Show', () => view(message)) },
 ];
 

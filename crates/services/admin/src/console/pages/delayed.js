@@ -24,7 +24,7 @@ async function view(id) {
       ['Received', moment(message.receivedAt)],
       ['Due', moment(message.dueAt)],
       ['Options', `QoS ${message.qos}${message.retain ? ', retained' : ''}`]),
-    payload(decode(message.payload), message.payloadSize));
+    payload(decode(message.payload), message.payloadSize, message.decoded));
 }
 
 /**

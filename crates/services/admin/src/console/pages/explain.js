@@ -5,6 +5,7 @@ import { get } from '../api.js';
 import { h } from '../dom.js';
 import { bytes, number } from '../format.js';
 import { live } from '../live.js';
+import { decodedText, decoding } from '../payload.js';
 import { address } from '../router.js';
 import { grid } from '../table.js';
 import { badge, clientLink, empty, facts, field, icon, input, link, moment, notice, prose, topicLink } from '../ui.js';
@@ -13,7 +14,8 @@ import { timeInput } from './message-search.js';
 
 /**
  * @typedef {{ id: string, time: number, topic: string, publisher: string, qos: number, retain: boolean,
- *   publisherName: string, will: boolean, payloadSize: number, payload?: string, encoding?: string }} Message
+ *   publisherName: string, will: boolean, payloadSize: number, payload?: string, encoding?: string,
+ *   decoded?: import('../payload.js').Decoded }} Message
  * @typedef {{ clientId: string, name: string, topicFilter: string, qos: number | null, outcome: string,
  *   reason: keyof typeof DROP_REASONS | null, sentence: string }} Recipient
  * @typedef {{ time: number, count: number, sentence: string }} Refusal
@@ -137,7 +139,7 @@ function view({ summary, outcome, message, recipients, refusals, notes }, client
 }
 
 /** @param {Message} message */
-function describe({ time, topic, publisher, publisherName, qos, retain, will, payloadSize, payload, encoding }) {
+function describe({ time, topic, publisher, publisherName, qos, retain, will, payloadSize, payload, encoding, decoded }) {
   const isCut = new TextEncoder().encode(payload).length < payloadSize;
   return h('div.explained.payload',
     facts(
@@ -147,5 +149,8 @@ function describe({ time, topic, publisher, publisherName, qos, retain, will, pa
       ['QoS', `${qos}${retain ? ', retained' : ''}`],
       ['Size', `${bytes(payloadSize)}${encoding === 'BASE64' ? ', binary' : ''}`],
     ),
-    encoding === 'TEXT' && payload && h('pre.wrapped', { tabindex: 0 }, payload, isCut && '…'));
+    decoded?.preview
+      ? h('pre.wrapped', { tabindex: 0 }, decodedText(decoded))
+      : encoding === 'TEXT' && payload && h('pre.wrapped', { tabindex: 0 }, payload, isCut && '…'),
+    decoded && decoding(decoded));
 }

@@ -81,14 +81,14 @@ function watcher(topicFilter) {
   return h('section', form, state, list);
 }
 
-function row({ time: at, topic, clientId, qos, retain, contentType, userProperties, payload: base64, payloadSize }) {
+function row({ time: at, topic, clientId, qos, retain, contentType, userProperties, payload: base64, payloadSize, decoded }) {
   const data = decode(base64);
   const properties = userProperties.map(({ name, value }) => `${name}: ${value}`);
   const about = [`QoS ${qos}`, retain && 'retained', contentType, ...properties].filter(Boolean);
   const details = h('details',
-    h('summary', h('time', time(at)), h('span.id', topic), h('span.preview', preview(data))),
+    h('summary', h('time', time(at)), h('span.id', topic), h('span.preview', decoded?.preview ?? preview(data))),
     h('p', 'From ', clientLink(clientId), ' to ', topicLink(topic), `, ${about.join(', ')}`));
-  details.addEventListener('toggle', () => details.append(payload(data, payloadSize)), { once: true });
+  details.addEventListener('toggle', () => details.append(payload(data, payloadSize, decoded)), { once: true });
   return h('li', details);
 }
 

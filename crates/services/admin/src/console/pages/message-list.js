@@ -46,7 +46,7 @@ function details(message, hints) {
       ['Correlation data (base64)', correlationData],
       ['Expiry (seconds)', messageExpiryInterval],
       ['User properties', userProperties.length > 0 && userProperties.map(({ name, value }) => h('div.id', `${name}: ${value}`))]),
-    message.payload === undefined ? hiddenPayloads() : payload(bytesOf(message), message.payloadSize),
+    message.payload === undefined ? hiddenPayloads() : payload(bytesOf(message), message.payloadSize, message.decoded),
     h('p', 'Who received it? ', explainLink(message)));
 }
 

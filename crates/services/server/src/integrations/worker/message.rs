@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sluice_integrations::{Message, MessageId};
+use sluice_payloads::Decoded;
 use sluice_rules::{RuleStore, sender};
 use sluice_storage::{Incarnation, MessageRef, QueuedMessage};
 
@@ -28,6 +29,7 @@ pub(in crate::integrations) fn size(message: &Message) -> usize {
     let user_property = |pair: &(String, String)| size_of_val(pair) + pair.0.len() + pair.1.len();
     message.topic.len()
         + message.payload.len()
+        + message.decoded.iter().flatten().map(bytes::Bytes::len).sum::<usize>()
         + message.client_id.len()
         + message.username.as_ref().map_or(0, String::len)
         + message.content_type.as_ref().map_or(0, String::len)
@@ -60,6 +62,10 @@ pub(super) fn detach_from_large_batches(messages: &mut [QueuedMessage]) {
     }
 }
 
+pub(in crate::integrations) fn set_decoded(message: &mut Message, decoded: Option<Decoded>) {
+    message.decoded = decoded.map(|decoded| decoded.json.map(Into::into));
+}
+
 /// Converts a stored message for a target.
 pub(in crate::integrations) fn to_target_message(
     incarnation: Incarnation,
@@ -73,6 +79,7 @@ pub(in crate::integrations) fn to_target_message(
         id: MessageId { incarnation: incarnation.get(), seq, received_ms: batch.received_at_ms() },
         topic: view.topic.to_owned(),
         payload: batch.payload(stored.index()),
+        decoded: None,
         qos: view.qos.bits(),
         retain: view.retain,
         client_id: Arc::from(batch.publisher().client_id.as_str()),
@@ -86,9 +93,9 @@ pub(in crate::integrations) fn to_target_message(
         user_properties: Vec::new(),
     };
     message.add_properties(view.properties);
-    let name = message.user_properties.iter().find(|(key, _)| key == sender::USERNAME);
+    let name = sender::username(view.properties, &message.client_id);
     let name = name.filter(|_| rules.guarded_senders_at(message.received_ms));
-    message.username = name.map(|(_, name)| name.clone());
+    message.username = name.map(Into::into);
     if message.event_type().is_some() {
         message.qos = 1;
         message.content_type = Some("application/json".into());

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sluice_payloads::QueuedBirths;
 use sluice_session::IntegrationQueue;
 use sluice_storage::{IntegrationQueues, Page, StorageError};
 use tokio::task::{JoinError, JoinSet};
@@ -38,7 +39,7 @@ use tokio::time::Instant;
 
 use self::held::Attempts;
 use self::message::{WaitingMessage, detach_from_large_batches};
-pub(super) use self::message::{size, to_target_message};
+pub(super) use self::message::{set_decoded, size, to_target_message};
 use self::pending::PendingMessages;
 use self::probe::Prober;
 use self::send_queue::{Conditions, Request, SendQueue};
@@ -65,6 +66,7 @@ pub(super) struct Worker {
     settings: IntegrationSettings,
     queues: Arc<dyn IntegrationQueues>,
     queue: IntegrationQueue,
+    births: QueuedBirths,
     send_queues: Vec<SendQueue>,
     hasher: ahash::RandomState,
     last_read_seq: u64,
@@ -105,6 +107,11 @@ impl Worker {
         let count = if settings.is_sequential { 1 } else { settings.parallel_requests };
         Self {
             prober: Arc::new(Prober::new(sender.clone(), Arc::clone(&queues), queue.clone())),
+            births: QueuedBirths::new(
+                Arc::clone(&queues),
+                (queue.key.clone(), queue.incarnation),
+                settings.filters.clone(),
+            ),
             send_queues: (0..count).map(|_| SendQueue::new(settings.is_sequential)).collect(),
             sender,
             settings,
@@ -183,6 +190,11 @@ impl Worker {
             return Ok(0);
         }
         let Page { mut messages, next_seq } = page?;
+        let mut decoded = Vec::new().into_iter();
+        if let Some(payloads) = &self.sender.payloads {
+            decoded = payloads.decode_queued(&messages, &mut self.births).await?.into_iter();
+            messages.truncate(decoded.len());
+        }
         detach_from_large_batches(&mut messages);
         self.next_seq = next_seq;
         if messages.is_empty() {
@@ -194,7 +206,9 @@ impl Worker {
         for queued in messages {
             self.last_read_seq = queued.seq;
             let seq = queued.seq;
-            let message = to_target_message(*incarnation, seq, &queued.message, &self.sender.rules);
+            let mut message =
+                to_target_message(*incarnation, seq, &queued.message, &self.sender.rules);
+            set_decoded(&mut message, decoded.next().flatten());
             self.pending.add(seq, message.received_ms, size(&message));
             let topic = message.stream_topic();
             let publisher = (self.settings.orders_by_publisher || topic.is_none())

@@ -13,7 +13,7 @@ use sluice_session::IntegrationQueue;
 use sluice_storage::IntegrationQueues;
 use tokio::sync::Mutex;
 
-use super::message::to_target_message;
+use super::message::{set_decoded, to_target_message};
 use super::sender::IntegrationSender;
 
 /// The maximum number of unread messages that follow one failed retry.
@@ -82,10 +82,16 @@ impl Prober {
             }
             tokio::task::yield_now().await;
         }
-        let found = newest.values().map(|queued| {
-            to_target_message(*incarnation, queued.seq, &queued.message, &self.sender.rules)
-        });
-        (found.collect(), after)
+        let mut found = Vec::new();
+        for queued in newest.into_values() {
+            let mut message =
+                to_target_message(*incarnation, queued.seq, &queued.message, &self.sender.rules);
+            if let Some(payloads) = &self.sender.payloads {
+                set_decoded(&mut message, payloads.decode(&queued.message).await);
+            }
+            found.push(message);
+        }
+        (found, after)
     }
 
     async fn send_until_accepted(&self, probes: Vec<Message>) -> Option<u64> {

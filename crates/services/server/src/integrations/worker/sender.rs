@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sluice_integrations::{Message, Outcome, Target, TemporaryError};
+use sluice_payloads::Payloads;
 use sluice_rules::RuleStore;
 use sluice_session::integration_client;
 use sluice_storage::MessageRef;
@@ -27,6 +28,8 @@ pub(in crate::integrations) struct IntegrationSender {
     pub(in crate::integrations) store: Arc<Store>,
     pub(in crate::integrations) status: Arc<SharedStatus>,
     pub(in crate::integrations) rules: Arc<RuleStore>,
+    /// Set if the target needs decoded payloads.
+    pub(in crate::integrations) payloads: Option<Arc<Payloads>>,
     pub(in crate::integrations) journal: Journal,
     /// No request begins after this is cancelled.
     pub(in crate::integrations) stop: CancellationToken,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use sluice_mqtt::mount::{Mount, TenantName, tenant_of_topic};
 use sluice_rules::Rewrites;
 use sluice_telemetry::problems::{Finding, ProblemKind};
 
@@ -113,6 +114,11 @@ impl Diversion {
 
 /// The source of the rule for `old`, unless that rule is known to have another result by now.
 fn source<'a>(rewrites: &'a Rewrites, old: &str, new: &str) -> Option<&'a str> {
-    let index = rewrites.rule_for_topic(old)?;
-    rewrites.may_turn(index, old, new).then(|| rewrites.source(index))
+    let within = |mount: &Mount| {
+        let (old, new) = (mount.own_topic(old)?, mount.own_topic(new)?);
+        let index = rewrites.rule_for_topic(old)?;
+        rewrites.may_turn(index, old, new).then(|| rewrites.source(index))
+    };
+    let tenant = || TenantName::new(tenant_of_topic(old)?).ok();
+    within(Mount::root()).or_else(|| within(&Mount::tenant(&tenant()?)))
 }

@@ -56,6 +56,7 @@ fn rejecting_sender(storage: &Memory) -> IntegrationSender {
         store: Store::load(storage.stores().tables).expect("an empty table"),
         status: Arc::default(),
         rules: no_rules(),
+        payloads: None,
         journal: Default::default(),
         stop: CancellationToken::new(),
     }
