@@ -23,7 +23,8 @@ fn a_deletion_survives_a_crash_and_a_backup_undoes_it() {
     cases::fill(&broker, &broker);
     cases::a_suspension_loses_nothing(&broker, &broker);
     let backup = broker.folder().join("backup");
-    succeeds(&back_up(&broker, &backup));
+    let printed = text(&back_up(&broker, &backup));
+    assert!(printed.contains(" 3 credentials"), "{printed}");
     let _request = cases::begin_deletion(&broker);
     assert!(!broker.await_exit().success());
     drop(trigger);

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::http_service::HttpService;
 use sluice_harness::operator::{self, Operator, Response};
+use sluice_harness::programs::text;
 use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, free_port, prop};
 
 use crate::access_mistakes::{token, with_tokens};
@@ -122,17 +123,15 @@ fn answer_challenge(client: &mut Client, bare: &str, password: &str) {
 fn a_credential_from_any_source_is_enough_with_the_default_settings() {
     let folder = tempfile::TempDir::new().unwrap();
     let [file, csv] = ["users.yml", "users.csv"].map(|name| folder.path().join(name));
-    let entry = |it| format!("- {{ tenant: {it}, userName: filed, password: {it} }}\n");
+    let entry = |it| format!("- {{ tenant: {it}, userName: filed, password: p }}\n");
     std::fs::write(
         &file,
         format!("credentials:\n{}", ["acme", "bolt", "none"].map(entry).concat()),
     )
     .unwrap();
-    let site = Site::start(operator::setup().env("SECURITY_CREDENTIALS_FILE", file.display()));
-    assert_eq!(
-        ["acme", "bolt", "none", "x"].map(|it| site.login("filed", it)),
-        [ACME, BOLT, DENIED, WRONG]
-    );
+    let start = operator::setup().allow_log("only for clients that name its tenant");
+    let site = Site::start(start.env("SECURITY_CREDENTIALS_FILE", file.display()));
+    assert_eq!(["filed", "bolt:filed"].map(|it| site.login(it, "p")), [ACME, BOLT]);
 
     let ctl = Ctl::new(&site.broker);
     ctl.log_in();
@@ -142,14 +141,16 @@ fn a_credential_from_any_source_is_enough_with_the_default_settings() {
     assert!(!ctl.run_with(&import, "").status.success());
     std::fs::write(&csv, "tenant,username,password\nacme,row,a\nbolt,row,b\n").unwrap();
     assert!(!ctl.run_with(&[&import[..], &["--tenant", "acme"]].concat(), "").status.success());
-    ctl.run(&import);
-    assert_eq!(["a", "b"].map(|it| site.login("row", it)), [ACME, BOLT]);
+    assert!(text(&ctl.run_with(&import, "")).contains("1 of these credentials need"));
+    assert_eq!(["a", "b"].map(|it| site.login("row", it)), [ACME, WRONG]);
     run("credentials delete row --tenant acme");
-    assert_eq!(["a", "b"].map(|it| site.login("row", it)), [WRONG, BOLT]);
+    assert_eq!([site.login("acme:row", "a"), site.login("bolt:row", "b")], [DENIED, BOLT]);
 
     run("credentials create pump --tenant acme --username pump --password p");
     assert!(!run("credentials list --tenant bolt").contains("pump"));
     assert_eq!([site.login("pump", "p"), site.connect(&anonymous())], [ACME, OUTSIDE]);
+    let twin = "credentials create pump --tenant bolt --username pump --password p";
+    assert!(text(&ctl.run_with(&Vec::from_iter(twin.split(' ')), "")).contains("as bolt:pump"));
     refused(&site.broker, &Connect::v5("typo").user("pump").password("q"), 0x86);
     site.operator.get("/api/unauthorized/client?clientId=$tenant/acme/typo").ok();
     site.operator.post("/api/tenants/acme/suspend", &json!({})).ok();
@@ -175,7 +176,8 @@ fn a_tenant_cannot_capture_or_lock_out_other_clients() {
     bolt.change_credential(&trusted, "door", &json!({ "clientId": "gate" }));
     assert_eq!(site.connect(&Connect::v5("gate")), OUTSIDE);
     bolt.credential("backend", &user("backend", "b"));
-    assert_eq!(["o", "b", "x"].map(|it| site.login("backend", it)), [OUTSIDE, BOLT, WRONG]);
+    assert_eq!(["o", "b"].map(|it| site.login("backend", it)), [OUTSIDE, WRONG]);
+    assert_eq!(["spare", "bolt:spare"].map(|it| site.login(it, "s")), [WRONG, BOLT]);
     assert_eq!(site.login("spare", &token(&json!({}))), OUTSIDE);
     refused(&site.broker, &Connect::v5("private").user("spare").password("x"), 0x86);
     operator.get("/api/unauthorized/client?clientId=$tenant/bolt/private").refused(404);
@@ -186,8 +188,8 @@ fn a_tenant_cannot_capture_or_lock_out_other_clients() {
     for name in ["backend", "$tenant/acme/pump"] {
         operator.post("/api/blockedClient", &json!({ "type": "USERNAME", "value": name })).ok();
     }
-    assert_eq!(["o", "b"].map(|it| site.login("backend", it)), [BANNED, BOLT]);
-    assert_eq!(["a", "b"].map(|it| site.login("pump", it)), [BANNED, BOLT]);
+    assert_eq!(["backend", "bolt:backend"].map(|it| site.login(it, "b")), [BANNED, BOLT]);
+    assert_eq!(["pump", "bolt:pump"].map(|it| site.login(it, "b")), [BANNED, BOLT]);
     let query =
         json!({ "clientId": "c", "username": "pump", "operation": "PUBLISH", "topic": "t" });
     assert_eq!(bolt.post("/api/access-check", &query).ok()["allowed"], true);
@@ -198,6 +200,47 @@ fn a_tenant_cannot_capture_or_lock_out_other_clients() {
     change["tenant"] = "bolt".into();
     operator.post(CREDENTIALS, &change).refused(400);
     save(&bolt, "acme", "MQTT_BASIC", "x", &user("x", "x")).refused(403);
+}
+
+#[test]
+fn a_name_leads_to_one_tenant_whatever_the_password() {
+    let start = with_tokens(operator::setup_basic()).env("SECURITY_MQTT_SCRAM_ENABLED", true);
+    let mut site = Site::start(start);
+    let operator = &site.operator;
+    let add = |tenant, name| save(operator, tenant, "MQTT_BASIC", name, &user(name, "p"));
+    let [first, second] = ["acme", "bolt"].map(|tenant| add(tenant, "u").ok());
+    assert_eq!(site.login("u", &token(&json!({}))), WRONG);
+    assert!(first["needsNamedTenant"] == false && second["needsNamedTenant"] == true);
+    assert_eq!(["u", "acme:u", "bolt:u"].map(|it| site.login(it, "p")), [ACME, ACME, BOLT]);
+    add("", "u").refused(409);
+    operator.credential("door", &json!({ "clientId": "door" }));
+    assert_eq!(site.connect(&Connect::v5("door").user("u").password("p")), ACME);
+    operator.delete(&format!("{CREDENTIALS}/{}", first["id"].as_str().unwrap())).ok();
+    assert_eq!(site.login("u", "p"), WRONG);
+
+    add("", "acme:old").ok();
+    assert_eq!(site.login("acme:old", "p"), OUTSIDE);
+    operator.tenant_credential("acme", "one", &json!({ "userName": "v", "clientId": "one" }));
+    add("bolt", "v").ok();
+    assert_eq!(site.connect(&Connect::v5("one").user("v").password("p")), DENIED);
+    let value = json!({ "userName": "s", "password": "p", "algorithm": "SHA-256" });
+    for tenant in ["acme", "bolt"] {
+        save(operator, tenant, "SCRAM", "s", &value).ok();
+    }
+    assert_eq!(["s", "bolt:s"].map(|it| site.scram(it, "p").0), [ACME, BOLT]);
+
+    let body = json!({ "name": "r", "realm": "staff", "credentialsValue": user("r", "p") });
+    site.administrator("bolt").post(CREDENTIALS, &body).ok();
+    site.restart_with("LISTENER_TCP_REALM", "staff");
+    assert_eq!(["r", "bolt:r"].map(|it| site.login(it, "p")), [WRONG; 2]);
+}
+
+#[test]
+fn an_empty_tenant_does_not_mean_the_whole_broker() {
+    let site = Site::start(operator::setup_basic());
+    let body = json!({ "tenant": "", "file": "username,password\nu,p" });
+    site.operator.post(&format!("{CREDENTIALS}/bulk_import"), &body).refused(400);
+    site.operator.get(&format!("{CREDENTIALS}?name=u&tenant=")).refused(400);
 }
 
 #[test]

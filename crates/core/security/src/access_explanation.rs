@@ -165,9 +165,7 @@ impl Security {
         let scram = |hash: ScramHash| {
             Some(CredentialKey::Scram(query.username?.into(), hash.name().into()))
         };
-        let is_implied = tenant.is_some()
-            && listener.uses(BASIC)
-            && self.enabled_providers().check_tenant_passwords();
+        let is_implied = tenant.is_some() && self.checks_tenant_passwords(listener);
         let mut keys = Vec::new();
         if is_implied || self.uses_provider(listener, BASIC) {
             keys = CredentialKey::of_basic(query.client_id, query.username);
@@ -177,7 +175,8 @@ impl Security {
         }
         let mut found =
             keys.iter().filter_map(|key| self.credentials.find(tenant, &listener.realm, key));
-        found.find(|it| listener.tenant_sources.expect_a_tenant() || !it.needs_named_tenant())
+        let can_be_named = listener.tenant_sources.expect_a_tenant() || listener.realm.is_empty();
+        found.find(|it| can_be_named || !it.needs_named_tenant())
     }
 }
 

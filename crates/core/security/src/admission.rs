@@ -15,8 +15,7 @@ use super::hashing::{Busy, Lane};
 use super::identity::{AuthError, ConnectAttempt, Grant, Identity, PeerIdentity};
 use super::listener_access::{Anonymous, ListenerAccess};
 use super::provider_selection::EnabledProviders;
-use super::providers::{ANONYMOUS, AuthOutcome, BASIC, SCRAM, X509, database};
-use super::tenant_logins::responsible_tenant;
+use super::providers::{ANONYMOUS, AuthOutcome, BASIC, SCRAM, X509, basic, database};
 
 static REJECTION_LOG: Throttle = Throttle::per_minute();
 static OVERLOAD_LOG: Throttle = Throttle::per_minute();
@@ -69,6 +68,10 @@ impl Security {
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Option<Arc<Grant>>, AuthError> {
         let attempt = &self.with_named_tenant(attempt);
+        let deciding =
+            self.deciding_credential(attempt).map_err(|error| self.reject(attempt, error))?;
+        let tenant = attempt.tenant.or_else(|| deciding.as_ref()?.tenant());
+        let attempt = &ConnectAttempt { tenant, ..*attempt };
         let admitted = async {
             self.check_before_login(attempt)?;
             let result = self.authenticate(attempt).await;
@@ -126,36 +129,12 @@ impl Security {
     ) -> Result<Option<Arc<Grant>>, AuthError> {
         let providers = self.enabled_providers();
         let listener = self.config.listener(&attempt.peer.listener);
-        let has_providers = providers.apply_to(listener);
+        if !providers.apply_to(listener) {
+            return self.admit_without_providers(listener, attempt).await;
+        }
         let mut objections = Objections::default();
         if let Some(grant) = self.ask_providers(&providers, attempt, &mut objections).await? {
             return Ok(Some(grant));
-        }
-        let is_searched = attempt.tenant.is_some() && has_providers;
-        let mut candidates = if is_searched { Vec::new() } else { self.tenant_candidates(attempt) };
-        candidates.retain(|it| objections.is_stranger() || it.password_hash().is_some());
-        if !candidates.is_empty() {
-            let outcome = self.log_in_to_tenant(attempt, &candidates).await;
-            if let AuthOutcome::Success(identity, credential) =
-                outcome.map_err(|Busy| AuthError::busy())?
-            {
-                return self.grant(BASIC, *identity, attempt, credential).map(Some);
-            }
-            let detail =
-                format!("{BASIC}: wrong password, or the credentials of several tenants match");
-            // Only a credential that the operator has chosen can keep an anonymous client out.
-            if objections.is_stranger()
-                && (attempt.tenant.is_some() || candidates.iter().any(|it| !it.is_self_service()))
-            {
-                let error = AuthError::new(ReasonCode::BadUserNameOrPassword, detail);
-                return Err(self.attribute(error, responsible_tenant(&candidates)));
-            }
-            objections.details.push(detail);
-            objections.is_unknown_user = false;
-        }
-        if !has_providers {
-            self.check_anonymous(attempt.peer)?;
-            return self.anonymous_grant(listener, attempt);
         }
         // Check anonymous access last, because a client without a user name or password may match a
         // credential that consists of the client ID alone.
@@ -163,6 +142,26 @@ impl Security {
             return self.anonymous_grant(listener, attempt);
         }
         Err(self.refusal(attempt, objections).await)
+    }
+
+    async fn admit_without_providers(
+        &self,
+        listener: &ListenerAccess,
+        attempt: &ConnectAttempt<'_>,
+    ) -> Result<Option<Arc<Grant>>, AuthError> {
+        if attempt.tenant.is_some() && self.checks_tenant_passwords(listener) {
+            match basic::check(attempt, self).await.map_err(|Busy| AuthError::busy())? {
+                AuthOutcome::Success(identity, credential) => {
+                    return self.grant(BASIC, *identity, attempt, credential).map(Some);
+                }
+                AuthOutcome::Failure(reason) | AuthOutcome::Unavailable(reason) => {
+                    return Err(AuthError::new(ReasonCode::BadUserNameOrPassword, reason));
+                }
+                AuthOutcome::Skipped(_) => {}
+            }
+        }
+        self.check_anonymous(attempt.peer)?;
+        self.anonymous_grant(listener, attempt)
     }
 
     async fn ask_providers(

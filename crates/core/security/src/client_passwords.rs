@@ -67,7 +67,7 @@ impl Security {
 
     /// The job itself records a correct password. Its work is thus not lost if the client gives up:
     /// the client's next attempt succeeds at once.
-    pub(super) async fn check_and_learn(
+    async fn check_and_learn(
         &self,
         address: Option<IpAddr>,
         credential: &Arc<Credential>,

@@ -66,11 +66,13 @@ pub struct Tenancy {
     /// The tenant, and not the operator, has chosen to which clients the credential applies. In a
     /// request: the tenant asks for the change.
     pub is_self_service: bool,
+    /// When it was saved, another tenant or the operator had a credential for the same client.
+    pub is_name_taken: bool,
 }
 
 impl Tenancy {
     pub fn by_operator(tenant: String) -> Self {
-        Self { tenant, is_self_service: false }
+        Self { tenant, is_self_service: false, is_name_taken: false }
     }
 }
 
@@ -181,13 +183,15 @@ pub enum CredentialKey {
 impl CredentialKey {
     /// The keys of the `MQTT_BASIC` credentials for a client, in the order in which they are tried.
     pub(super) fn of_basic(client_id: &str, username: Option<&str>) -> Vec<Self> {
-        let with_user = |name: &str| {
-            [
-                Self::Both { username: name.into(), client_id: client_id.into() },
-                Self::Username(name.into()),
-            ]
-        };
-        username.into_iter().flat_map(with_user).chain([Self::ClientId(client_id.into())]).collect()
+        let of_user = username.into_iter().flat_map(|name| Self::of_user(client_id, name));
+        of_user.chain([Self::ClientId(client_id.into())]).collect()
+    }
+
+    pub(super) fn of_user(client_id: &str, name: &str) -> [Self; 2] {
+        [
+            Self::Both { username: name.into(), client_id: client_id.into() },
+            Self::Username(name.into()),
+        ]
     }
 }
 
@@ -246,12 +250,9 @@ impl Credential {
         self.tenancy.as_ref().is_some_and(|it| it.is_self_service)
     }
 
-    /// Whether only clients that name its tenant can use it. Otherwise, a tenant could capture other
-    /// clients with a credential that has no secret, or enter the operator's private listeners.
+    /// Whether only clients that name its tenant can use it. `tenant_logins.rs` has the reasons.
     pub fn needs_named_tenant(&self) -> bool {
-        let has_secret =
-            self.password_hash().is_some() || matches!(self.value, CredentialValue::Scram(_));
-        self.is_self_service() && !(has_secret && self.realm.is_empty())
+        self.tenancy.as_ref().is_some_and(|it| it.is_self_service || it.is_name_taken)
     }
 
     /// Returns why the credential is invalid, or `None` if it is valid.

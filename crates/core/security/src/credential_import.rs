@@ -72,6 +72,8 @@ pub struct ImportReport {
     pub created: usize,
     pub updated: usize,
     pub unchanged: usize,
+    /// See [`Credential::needs_named_tenant`].
+    pub need_named_tenant: usize,
     /// The index of each invalid credential in the import, and the error message.
     pub errors: Vec<(usize, String)>,
     /// The valid credentials, if the import was only a check.
@@ -160,6 +162,7 @@ impl Security {
             }
         }
         for change in changes {
+            report.need_named_tenant += usize::from(change.new.needs_named_tenant());
             match change.old {
                 None => report.created += 1,
                 Some(_) if change.is_empty() && !check_only => report.unchanged += 1,
@@ -208,10 +211,15 @@ impl Security {
         let mut changes: Vec<CredentialChange> = Vec::new();
         let mut position_by_name = HashMap::new();
         let mut keys = HashSet::new();
+        let mut first_tenants = HashMap::new();
         let mut added = 0;
         for (index, imported) in credentials.into_iter().enumerate() {
             match self.check_imported(imported, existing).await {
-                Ok(change) => {
+                Ok(mut change) => {
+                    if let Some(it) = change.new.tenancy.as_mut().filter(|it| !it.is_name_taken) {
+                        let first = first_tenants.entry(change.key.clone());
+                        it.is_name_taken = *first.or_insert_with(|| it.tenant.clone()) != it.tenant;
+                    }
                     on_valid(index, &change);
                     let tenant = change.new.tenant().map(str::to_owned);
                     let name = (tenant.clone(), change.new.name.clone());

@@ -16,10 +16,6 @@ use super::changed_clients::ChangedClients;
 use super::credential::{Credential, CredentialKey, TENANT_ROW_PREFIX, anchored_regex};
 use super::identity::Grant;
 
-/// Tenants whose credentials are tried for a name if the client names no tenant. The clients of
-/// further tenants with that name must name theirs.
-const TENANTS_PER_NAME: usize = 8;
-
 /// All credentials. The operator can add any number, and `self_service.rs` limits tenants.
 #[derive(Debug, Default)]
 pub(super) struct CredentialStore {
@@ -219,9 +215,17 @@ impl CredentialStore {
         self.inner.read().directory(tenant)?.find(realm, key).next()
     }
 
-    /// The oldest credentials of tenants for a client that names no tenant.
-    pub(super) fn find_in_tenants(&self, realm: &str, key: &CredentialKey) -> Vec<Arc<Credential>> {
-        self.inner.read().unnamed.find(realm, key).take(TENANTS_PER_NAME).collect()
+    /// The credentials of the operator and of all tenants for a client that names no tenant.
+    pub(super) fn find_unnamed(&self, realm: &str, keys: &[CredentialKey]) -> Vec<Arc<Credential>> {
+        let Inner { operator, unnamed, .. } = &*self.inner.read();
+        keys.iter()
+            .flat_map(|key| operator.find(realm, key).chain(unnamed.find(realm, key)))
+            .collect()
+    }
+
+    /// Whether any tenant has such a credential.
+    pub(super) fn has_unnamed(&self) -> bool {
+        !self.inner.read().unnamed.by_key.is_empty()
     }
 
     pub(super) fn find_by_name(&self, tenant: Option<&str>, name: &str) -> Option<Arc<Credential>> {
@@ -229,7 +233,7 @@ impl CredentialStore {
     }
 
     /// Returns the credential with this common name, or else the matching regular expression with the
-    /// best [`RegexCredential::rank`]. `or_unnamed` adds those of [`Self::find_in_tenants`].
+    /// best [`RegexCredential::rank`]. `or_unnamed` adds those of [`Self::find_unnamed`].
     pub(super) fn find_by_cn(
         &self,
         tenant: Option<&str>,

@@ -189,7 +189,15 @@ impl Security {
             // change and disconnects the credential's clients on all nodes.
             draft.password = None;
         }
-        entry.verified = Some(self.put_draft(None, draft, old).await?);
+        let saved = self.put_draft(None, draft, old).await?;
+        if saved.needs_named_tenant() {
+            tracing::warn!(
+                entry = saved.name,
+                tenant = saved.tenant(),
+                "an entry of the credentials file works only for clients that name its tenant"
+            );
+        }
+        entry.verified = Some(saved);
         Ok(true)
     }
 

@@ -40,13 +40,15 @@ impl Security {
         }
         let username = login.username.unwrap_or_default();
         let (realm, key) =
-            (&listener.realm, &CredentialKey::Scram(username.into(), hash.name().into()));
-        let mut credential =
-            self.credential_owners(login).find_map(|it| self.credentials.find(it, realm, key));
-        // The challenge has room for one salt, so the password cannot choose between tenants.
-        if credential.is_none() && login.tenant.is_none() {
-            credential = self.credentials.find_in_tenants(realm, key).into_iter().next();
-        }
+            (&listener.realm, CredentialKey::Scram(username.into(), hash.name().into()));
+        let credential = match login.tenant {
+            Some(_) => {
+                self.credential_owners(login).find_map(|it| self.credentials.find(it, realm, &key))
+            }
+            None => self
+                .unambiguous_credential(realm, &[key])
+                .map_err(|error| self.reject(login, error))?,
+        };
         // For an unknown user, the exchange derives a fake salt from this secret, so that the
         // challenge does not show which users exist.
         let Some(secret) = self.installation_key() else {

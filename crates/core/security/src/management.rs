@@ -153,12 +153,12 @@ impl Security {
         if draft.tenant().is_some() && old.is_some_and(|old| old.tenant() != draft.tenant()) {
             return Err(ManageError::Invalid("the tenant of a credential cannot change".into()));
         }
-        let CredentialDraft { name, client_type, realm, tenancy, value, password, .. } = draft;
+        let CredentialDraft { name, client_type, realm, tenancy, value, .. } = draft;
         let realm = realm.as_deref().or(old.map(|old| old.realm.as_str()));
         let mut credential = Credential {
             id: old.map_or_else(new_id, |old| Arc::clone(&old.id)),
             name: name.trim().to_owned(),
-            created_ms: clock::wall_ms(),
+            created_ms: old.map_or_else(clock::wall_ms, |old| old.created_ms),
             client_type,
             realm: realm.unwrap_or_default().trim().to_owned(),
             tenancy: tenancy.or_else(|| Some(Tenancy::by_operator(old?.tenant()?.into()))),
@@ -171,17 +171,10 @@ impl Security {
                 self_service::check_count(count + 1).map_err(ManageError::Conflict)?;
             }
         }
-        // A tenant's credential that applies to other clients counts as new. It must inherit neither
-        // the operator's trust nor its precedence over other tenants.
-        let has_same_clients = |old: &Credential| {
-            let keeps_kind =
-                password.as_ref().is_none_or(|new| new.is_empty() == old.password_hash().is_none());
-            old.realm == credential.realm
-                && old.key() == credential.key()
-                && (keeps_kind || !matches!(old.value, CredentialValue::Basic(_)))
-        };
-        if let Some(old) = old.filter(|old| old.tenancy.is_none() || has_same_clients(old)) {
-            (credential.created_ms, credential.tenancy) = (old.created_ms, old.tenancy.clone());
+        // A credential for other clients counts as new, and must not inherit the operator's trust.
+        match old.filter(|old| old.realm == credential.realm && old.key() == credential.key()) {
+            Some(old) => credential.tenancy.clone_from(&old.tenancy),
+            None => self.claim_name(&mut credential).map_err(ManageError::Conflict)?,
         }
         // Compiling regular expressions would block a Tokio worker. Every thread that compiles them
         // retains several megabytes, so use the few threads of the hashing pool rather than
@@ -338,9 +331,6 @@ impl Security {
             }
         }
         basic.password = Some(self.hash(address, new).await?);
-        if old.needs_named_tenant() && !changed.needs_named_tenant() {
-            changed.created_ms = clock::wall_ms();
-        }
         let saved = self.put_credential(changed, Some(new)).await?;
         self.undo_if_orphaned(&saved).await.map(|()| saved)
     }

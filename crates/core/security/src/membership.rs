@@ -22,7 +22,11 @@ impl Security {
         &'a self,
         attempt: &ConnectAttempt<'a>,
     ) -> ConnectAttempt<'a> {
-        self.config.listener(&attempt.peer.listener).tenant_sources.apply(attempt)
+        let listener = self.config.listener(&attempt.peer.listener);
+        if listener.tenant_sources.expect_a_tenant() {
+            return listener.tenant_sources.apply(attempt);
+        }
+        self.split_prefix(listener, attempt).unwrap_or(*attempt)
     }
 
     /// Does not look the tenant up, so that a client without a login cannot tell whether it exists.

@@ -1,97 +1,121 @@
-//! Logs a client in with a tenant's credential, although the client names no tenant.
+//! Finds the tenant that a client's names point to, on a listener without settings for tenants.
 //!
-//! Tenants choose their user names freely, so a name alone must never decide. This search runs only
-//! after no provider has accepted the client, and tries older credentials first. A new credential
-//! therefore neither changes nor delays a login that works.
+//! Only the operator can give a name to a tenant, so no tenant can capture, lock out or discover the
+//! clients of others. The name alone decides, never the password: the client joins that tenant, or
+//! is refused. All other credentials of a tenant need a prefix, as in `acme:alice`.
 
 use std::sync::Arc;
 
-use sluice_telemetry::metrics::Authentications;
+use sluice_mqtt::ReasonCode;
 
 use super::Security;
-use super::credential::{Credential, CredentialKey};
-use super::hashing::Busy;
-use super::identity::ConnectAttempt;
-use super::keyed_hashes::Lookup;
-use super::providers::{AuthOutcome, BASIC, basic};
+use super::credential::{Credential, CredentialKey, ScramHash};
+use super::identity::{AuthError, ConnectAttempt, PeerIdentity};
+use super::listener_access::ListenerAccess;
+use super::providers::{BASIC, X509};
+
+const SEPARATOR: char = ':';
 
 impl Security {
-    /// The tenants' credentials for the client's names, beginning with the oldest.
-    pub(super) fn tenant_candidates(&self, attempt: &ConnectAttempt<'_>) -> Vec<Arc<Credential>> {
+    /// For explanations: the tenant that a login leads to, and its user name there. Returns `None`
+    /// if a realm has this login outside all tenants.
+    pub fn tenant_of_login<'a>(
+        &self,
+        client_id: &str,
+        username: Option<&'a str>,
+    ) -> Option<(String, Option<&'a str>)> {
+        let keys = CredentialKey::of_basic(client_id, username);
+        let has_login =
+            |realm: &str| keys.iter().any(|key| self.credentials.find(None, realm, key).is_some());
+        if self.config.listeners.values().any(|it| !it.realm.is_empty() && has_login(&it.realm)) {
+            return None;
+        }
+        let peer = &PeerIdentity::default();
+        let attempt = ConnectAttempt { client_id, username, password: None, peer, tenant: None };
+        if self.split_prefix(self.config.listener(&peer.listener), &attempt).is_some() {
+            return username?.split_once(SEPARATOR).map(|(name, own)| (name.into(), Some(own)));
+        }
+        Some((self.deciding_credential(&attempt).ok()??.tenant()?.into(), username))
+    }
+
+    /// Moves the name of an existing tenant out of the user name, unless a credential has the whole
+    /// name. A realm keeps tenants out.
+    pub(super) fn split_prefix<'a>(
+        &self,
+        listener: &ListenerAccess,
+        attempt: &ConnectAttempt<'a>,
+    ) -> Option<ConnectAttempt<'a>> {
+        let whole = attempt.username.filter(|_| listener.realm.is_empty())?;
+        let (tenant, own) = whole.split_once(SEPARATOR)?;
+        self.tenants.get(tenant)?;
+        let scram = [ScramHash::Sha256, ScramHash::Sha512]
+            .map(|hash| CredentialKey::Scram(whole.into(), hash.name().into()));
+        let keys = [CredentialKey::of_user(attempt.client_id, whole), scram].concat();
+        let split = ConnectAttempt { tenant: Some(tenant), username: Some(own), ..*attempt };
+        self.credentials.find_unnamed("", &keys).is_empty().then_some(split)
+    }
+
+    /// The credential that decides the tenant of a client that names none. The client ID counts only
+    /// if there is nothing else, because tenants can have equal ones.
+    pub(super) fn deciding_credential(
+        &self,
+        attempt: &ConnectAttempt<'_>,
+    ) -> Result<Option<Arc<Credential>>, AuthError> {
         let listener = self.config.listener(&attempt.peer.listener);
-        if !listener.uses(BASIC) || !self.enabled_providers().check_tenant_passwords() {
-            return Vec::new();
-        }
-        let mut found = Vec::new();
-        for key in CredentialKey::of_basic(attempt.client_id, attempt.username) {
-            match attempt.tenant {
-                None => found.extend(self.credentials.find_in_tenants(&listener.realm, &key)),
-                named => found.extend(self.credentials.find(named, &listener.realm, &key)),
-            }
-        }
-        // A tenant must not make the operator's unverified users wait for a hash.
-        if attempt.tenant.is_none() && listener.accepts_unverified(attempt.username) {
-            found.retain(|credential| !credential.is_self_service());
-        }
-        found.sort_by_key(|credential| credential.created_ms);
-        found
-    }
-
-    /// Finds the client's tenant, and then checks the client as if it had named that tenant.
-    pub(super) async fn log_in_to_tenant(
-        &self,
-        attempt: &ConnectAttempt<'_>,
-        candidates: &[Arc<Credential>],
-    ) -> Result<AuthOutcome, Busy> {
-        let tenant = match self.tenant_with_password(attempt, candidates).await? {
-            None => only_tenant(candidates.iter().filter(|it| it.password_hash().is_none())),
-            found => found,
-        };
-        if tenant.is_none() {
-            return Ok(AuthOutcome::Failure("wrong password".into()));
-        }
-        let outcome = basic::check(&ConnectAttempt { tenant, ..*attempt }, self).await?;
-        if matches!(outcome, AuthOutcome::Success(..)) {
-            Authentications::of(BASIC).success.inc();
-        }
-        Ok(outcome)
-    }
-
-    async fn tenant_with_password<'a>(
-        &self,
-        attempt: &ConnectAttempt<'_>,
-        candidates: &'a [Arc<Credential>],
-    ) -> Result<Option<&'a str>, Busy> {
-        let (Some(password), address) = (attempt.password, attempt.peer.address) else {
+        if attempt.tenant.is_some()
+            || listener.tenant_sources.expect_a_tenant()
+            || !self.credentials.has_unnamed()
+        {
             return Ok(None);
-        };
-        let (mut different, mut has_hashed) = (None, false);
-        for candidate in candidates {
-            match self.keyed_hashes.look_up(candidate, password) {
-                Lookup::Same => return Ok(candidate.tenant()),
-                Lookup::Different => different = different.or(Some(candidate)),
-                Lookup::Unknown => {
-                    if self.check_and_learn(address, candidate, password).await? {
-                        return Ok(candidate.tenant());
-                    }
-                    has_hashed |= candidate.password_hash().is_some();
-                }
-            }
         }
-        // A wrong password costs one hash, however many tenants have the name.
-        let Some(candidate) = different.filter(|_| !has_hashed) else { return Ok(None) };
-        let is_correct = self.check_and_learn(address, candidate, password).await?;
-        Ok(candidate.tenant().filter(|_| is_correct))
+        let realm = &listener.realm;
+        let certificate =
+            attempt.peer.certificate.iter().filter(|_| self.uses_provider(listener, X509));
+        let certified = certificate
+            .flat_map(|it| &it.common_names)
+            .find_map(|cn| self.credentials.find_by_cn(None, true, realm, cn));
+        let keys = match (certified, attempt.username.filter(|name| !name.is_empty())) {
+            (Some(credential), _) if credential.tenant().is_some() => vec![credential.key()],
+            _ if !self.checks_tenant_passwords(listener) => Vec::new(),
+            (_, Some(name)) => CredentialKey::of_user(attempt.client_id, name).into(),
+            (None, None) => vec![CredentialKey::ClientId(attempt.client_id.into())],
+            (Some(_), None) => Vec::new(),
+        };
+        self.unambiguous_credential(realm, &keys)
     }
-}
 
-/// The tenant that may see a failed login with these credentials. If its own administrators could
-/// choose the names, they could watch the clients of others.
-pub(super) fn responsible_tenant(candidates: &[Arc<Credential>]) -> Option<&str> {
-    only_tenant(candidates.iter()).filter(|_| candidates.iter().any(|it| !it.is_self_service()))
-}
+    /// Several tenants can match if their keys overlap, or if two nodes have saved them at once.
+    pub(super) fn unambiguous_credential(
+        &self,
+        realm: &str,
+        keys: &[CredentialKey],
+    ) -> Result<Option<Arc<Credential>>, AuthError> {
+        let found = self.credentials.find_unnamed(realm, keys);
+        if found.iter().any(|other| other.tenant() != found[0].tenant()) {
+            let detail = "the credentials for this client do not agree on its tenant";
+            return Err(AuthError::new(ReasonCode::NotAuthorized, detail));
+        }
+        Ok(found.into_iter().next())
+    }
 
-fn only_tenant<'a>(mut credentials: impl Iterator<Item = &'a Arc<Credential>>) -> Option<&'a str> {
-    let tenant = credentials.next()?.tenant();
-    tenant.filter(|_| credentials.all(|other| other.tenant() == tenant))
+    pub(super) fn checks_tenant_passwords(&self, listener: &ListenerAccess) -> bool {
+        listener.uses(BASIC) && self.enabled_providers().check_tenant_passwords()
+    }
+
+    /// A name stays with its first holder. The result is stored, so that the devices of a deleted
+    /// credential do not move to another tenant.
+    pub(super) fn claim_name(&self, new: &mut Credential) -> Result<(), String> {
+        let mut keys = vec![new.key()];
+        if let CredentialKey::Both { username, .. } = new.key() {
+            keys.push(CredentialKey::Username(username));
+        }
+        let found = self.credentials.find_unnamed(&new.realm, &keys);
+        let Some(holder) = found.iter().find(|it| it.tenant() != new.tenant()) else {
+            return Ok(());
+        };
+        let tenant = holder.tenant().unwrap_or_default();
+        let taken = || format!("the tenant {tenant} has a credential for the same client");
+        new.tenancy.as_mut().ok_or_else(taken)?.is_name_taken = true;
+        Ok(())
+    }
 }

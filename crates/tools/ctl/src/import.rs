@@ -78,6 +78,7 @@ pub(crate) fn import_credentials(
     }
     check.finish()?.iter().try_for_each(|note| output.note(note))?;
     let mut totals = ["created", "updated", "unchanged"].map(|name| (name, 0));
+    let mut need_prefix = 0;
     // With `--check`, the second pass is skipped.
     for (index, part) in parts.iter().enumerate().filter(|_| !args.check) {
         let first_line = part.first_line;
@@ -95,7 +96,11 @@ pub(crate) fn import_credentials(
         for (name, total) in &mut totals {
             *total += result[*name].as_u64().unwrap_or(0);
         }
+        need_prefix += result["needNamedTenant"].as_u64().unwrap_or(0);
         show_progress("imported", &parts, index)?;
+    }
+    if need_prefix > 0 {
+        output.note(&format!("{need_prefix} of these credentials need a login as TENANT:USER"))?;
     }
     let totals = Value::from_iter(totals);
     output.value(&totals, |output| match args.check {

@@ -40,15 +40,8 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
     }
     let realm = &security.config.listener(&attempt.peer.listener).realm;
     for cn in &certificate.common_names {
-        let is_unnamed = attempt.tenant.is_none();
-        let find = |owner| security.credentials.find_by_cn(owner, is_unnamed, realm, cn);
+        let find = |owner| security.credentials.find_by_cn(owner, false, realm, cn);
         let Some(credential) = security.credential_owners(attempt).find_map(find) else { continue };
-        if is_unnamed && credential.tenant().is_some() {
-            let rivals = security.credentials.find_in_tenants(realm, &credential.key());
-            if rivals.iter().any(|rival| rival.tenant() != credential.tenant()) {
-                return AuthOutcome::Failure("the credentials of several tenants match".into());
-            }
-        }
         let identity = Identity {
             client_type: credential.client_type,
             // Use the client's own common name. `cn` can be the name of a CA, which all clients of

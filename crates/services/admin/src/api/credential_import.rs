@@ -85,6 +85,9 @@ struct ImportResult {
     /// With `checkOnly`, this includes unchanged credentials.
     updated: usize,
     unchanged: usize,
+    /// How many of the credentials have `needsNamedTenant`. Omitted if none has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    need_named_tenant: Option<usize>,
     /// The number of invalid lines. If there are any, nothing was imported.
     errors: usize,
     /// For example `Line 7: expected 3 fields, found 2`.
@@ -179,6 +182,7 @@ async fn import(
         created,
         updated,
         unchanged,
+        need_named_tenant: Some(report.need_named_tenant).filter(|count| *count > 0),
         header,
         ignored_columns: columns.into_iter().filter_map(Column::into_ignored_name).collect(),
         checked: report.checked.into_iter().map(checked_line).collect(),

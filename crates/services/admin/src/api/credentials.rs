@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Scoped};
 use super::credential_body::CredentialBody;
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
-use super::scope::Scope;
+use super::scope::{Scope, existing_tenant};
 use super::state::Api;
 use super::tbmq;
 use crate::config::Dialect;
@@ -48,7 +48,7 @@ pub(super) struct CredentialView {
     #[serde(skip_serializing_if = "Option::is_none")]
     tenant: Option<String>,
     /// For a tenant's credential: it works only if the listener, the certificate, the host name or the
-    /// user name names the tenant.
+    /// user name (`acme:alice`) names the tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     needs_named_tenant: Option<bool>,
     credentials_type: &'static str,
@@ -173,8 +173,14 @@ pub(super) fn credentials_id(key: &CredentialKey) -> String {
 
 /// The tenant for which a request acts. `named` is its field `tenant`.
 pub(super) fn tenancy(scope: &Scope, named: Option<&str>) -> Result<Option<Tenancy>, ApiError> {
+    // An unset variable in a script must not reach the credentials outside all tenants.
+    if named == Some("") {
+        return Err(ApiError::invalid("tenant must not be empty"));
+    }
     let is_self_service = scope.tenant().is_some();
-    Ok(scope.select_name(named)?.map(|name| Tenancy { tenant: name.into(), is_self_service }))
+    Ok(scope
+        .select_name(named)?
+        .map(|name| Tenancy { is_self_service, ..Tenancy::by_operator(name.into()) }))
 }
 
 fn find(api: &Api, scope: &Scope, id: &str) -> Result<Arc<Credential>, ApiError> {
@@ -237,7 +243,7 @@ async fn list(
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<ByName>,
 ) -> Result<Json<CredentialReply>, ApiError> {
-    let tenant = scope.select_name(query.tenant.as_deref())?.map(str::to_owned);
+    let tenant = tenancy(&scope, query.tenant.as_deref())?.map(|it| it.tenant);
     Ok(match query.name {
         Some(name) => {
             let found = api.security.credential_in(tenant.as_deref(), &name);
@@ -307,7 +313,12 @@ fn page(
             ("credentialsId", |credential| SortKey::Text(credentials_id(&credential.key()))),
         ],
     )?;
-    for credential in visible(api, tenant) {
+    let credentials = visible(api, tenant);
+    // The credentials file can name a tenant that does not exist yet.
+    if let Some(name) = tenant.filter(|_| credentials.is_empty()) {
+        existing_tenant(api, name)?;
+    }
+    for credential in credentials {
         if pager.matches_search(&[&credential.name]) && matches(&credential) {
             pager.push(credential.id.to_string(), credential);
         }

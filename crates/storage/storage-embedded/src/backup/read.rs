@@ -100,7 +100,7 @@ impl<R: Read> BackupReader<R> {
                     while !rows.is_empty() {
                         let (key, value) = read_row(&mut rows)?;
                         sink.row(space, key, value)?;
-                        contents.count_row(space);
+                        contents.count_row(space, key);
                     }
                 }
                 (BlockKind::Messages, _) => {
@@ -127,11 +127,14 @@ impl<R: Read> BackupReader<R> {
 }
 
 impl Contents {
-    fn count_row(&mut self, space: Space) {
+    fn count_row(&mut self, space: Space, key: &[u8]) {
         match space {
             Space::Table(Table::Sessions) => self.sessions += 1,
             Space::Table(Table::Retained) => self.retained_messages += 1,
             Space::Table(Table::Credentials) => self.credentials += 1,
+            Space::Table(Table::Settings) if key.starts_with(b"tenant-credential/") => {
+                self.credentials += 1;
+            }
             Space::Table(
                 Table::Subscriptions | Table::Blocked | Table::Settings | Table::Integrations,
             )

@@ -58,6 +58,7 @@ export function importCredentials(onDone) {
       // The broker counts within one tenant.
       if (!otherTenants.length) await confirm({ credentials, tenant, atMost: true });
       const total = { created: 0, updated: 0, unchanged: 0 };
+      let needPrefix = 0;
       for (const part of parts) {
         // The dialog was closed.
         if (!progress.isConnected) break;
@@ -66,12 +67,14 @@ export function importCredentials(onDone) {
           throw new Error(`The lines before ${part.firstLine} were imported.\n${result.errorsList.join('\n')}`);
         }
         for (const name of Object.keys(total)) total[name] += result[name];
+        needPrefix += result.needNamedTenant ?? 0;
       }
       onDone();
       const summary = Object.entries(total).map(([name, count]) => `${number(count)} ${name}`).join(', ');
       const ignored = (checks[0]?.ignoredColumns ?? []).map((name) => `The column “${name}” is ignored.`);
       const titles = header.titleLines.map((line) => `Line ${line} is ignored: it is above the names of the columns.`);
       const notes = [...titles, ...ignored, ...openAccess(checked)];
+      if (needPrefix) notes.push(`${number(needPrefix)} of these credentials need a login as TENANT:USER.`);
       if (!notes.length) return summary;
       return show('Imported credentials', h('p', summary), notes.map((note) => notice('warning', note)));
     },

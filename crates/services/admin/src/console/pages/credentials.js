@@ -78,7 +78,7 @@ function subject(credential) {
     userName && clientId && ', ',
     clientId && ['client ', h('span.id', clientId)],
     certCnPattern && ['certificate ', h('span.id', certCnPattern)],
-    credential.needsNamedTenant && h('div', 'Only if the connection names the tenant'),
+    credential.needsNamedTenant && h('div', 'Logs in as ', h('span.id', `${credential.tenant}:${userName ?? ''}`)),
   ];
 }
 
@@ -142,10 +142,10 @@ function edit(credential, onDone) {
       if (!credential && !saved.credentialsValue.password && !form.has('anyPassword')) {
         throw new Error('Enter a password, or choose to accept any password.');
       }
-      const openAccess = openAccessOf(await request('POST', 'mqtt/client/credentials', {}, saved));
+      const stored = await request('POST', 'mqtt/client/credentials', {}, saved);
       onDone();
-      if (credential) return `${saved.name} is saved. ${openAccess}`;
-      return showCommand(saved, openAccess);
+      if (credential) return `${saved.name} is saved. ${openAccessOf(stored)}`;
+      return showCommand(saved, stored);
     },
   });
 }
@@ -201,14 +201,17 @@ function draft(form, credentialsType, value, credential) {
   };
 }
 
-function showCommand({ name, credentialsValue: { userName, clientId, password, authRules } }, openAccess) {
+function showCommand({ name, credentialsValue: { userName, clientId, password, authRules } }, stored) {
+  const openAccess = openAccessOf(stored);
+  const user = stored.needsNamedTenant ? `${stored.tenant}:${userName ?? ''}` : userName;
   const id = clientId ?? 'my-client';
   const rule = authRules?.rules?.find((one) => one.action === 'allow' && ['all', 'publish'].includes(one.operation));
   const topic = (rule?.filter ?? 'test/hello').replace('#', 'hello').replaceAll('+', 'x')
     .replaceAll('${clientId}', id).replaceAll('${username}', userName ?? '');
-  const login = [userName && `-u ${quote(userName)}`, password && `-P ${quote(password)}`].filter(Boolean);
+  const login = [user && `-u ${quote(user)}`, password && `-P ${quote(password)}`].filter(Boolean);
   show(`${name} is ready`,
     openAccess && notice('warning', openAccess),
+    stored.needsNamedTenant && h('p', 'Its clients log in as ', h('span.id', user), '.'),
     h('p', 'Try it. The password is not shown again.'),
     command(`mosquitto_pub ${brokerOptions()} -i ${quote(id)} ${login.join(' ')} -t ${quote(topic)} -q 1 -m hello`));
 }
