@@ -18,6 +18,7 @@ use super::setup::{
 };
 use crate::cluster_backup::{back_up, check, sluice};
 use crate::nodes::nodes_with;
+use crate::partition::Partition;
 
 const RECORDS: usize = 3000;
 const BATCH: usize = 10;
@@ -67,6 +68,24 @@ fn another_node_continues_after_the_death_of_the_first() {
     let mut nodes = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &["WARN"]);
     let committed = kill_while_reading(&mut nodes[0], &Backend::new());
     expect_all_records(&nodes[1], &committed);
+}
+
+/// The node still reaches the backend's Kafka, which is not that of the cluster.
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn an_isolated_node_leaves_the_records_to_another() {
+    let (mut nodes, backend) = (Partition::start(), Backend::new());
+    let mut device = device(&nodes.a);
+    Saved::new(&nodes.b, &backend.source());
+    backend.await_committed(&nodes.b, 0);
+    backend.send_numbers(0..3);
+    backend.await_committed(&nodes.b, 3);
+    nodes.kafka.block();
+    backend.send_numbers(3..30);
+    nodes.b.eventually("the node is isolated", |b| b.get("/actuator/health").0 == 503);
+    backend.await_committed(&nodes.a, 30);
+    receive_numbers(&mut device, 0..30);
+    nodes.b.kill();
 }
 
 #[test]
@@ -121,9 +140,25 @@ fn records_that_the_broker_does_not_accept_stay_uncommitted() {
     );
     // Each message and its copy cost two tokens.
     source.await_status(&broker, "lagMessages", 250);
+    assert_eq!(broker.metric("droppedMsgs_total"), Some(0.0));
     broker.change_setting("MQTT_TOTAL_RATE_LIMITS_ENABLED", false);
     broker.restart();
     receive_once(&mut device(&broker), 0..300);
+}
+
+/// By default, librdkafka leaves the group after five minutes without a poll.
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn a_batch_that_takes_more_than_five_minutes_repeats_no_record() {
+    let start = single_node().allow_log("quota").env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true);
+    let broker = start.env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "4:1").start();
+    let (backend, mut device) = (Backend::new(), device(&broker));
+    let numbers = Vec::from_iter((0..630).map(|number| number.to_string()));
+    backend.send(numbers.iter().map(|number| backend.record(b"pump").payload(number)));
+    Saved::new(&broker, &with(backend.source(), "autoOffsetReset", "earliest"));
+    for number in numbers {
+        assert_eq!(device.recv_and_ack().payload(), number);
+    }
 }
 
 #[test]

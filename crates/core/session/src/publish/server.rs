@@ -100,6 +100,8 @@ struct Round {
     delayed: DelayedRows,
     charge: Charge,
     shortage_cost: u64,
+    /// Whether the caller keeps every message that the quota refuses. A bridge loses those of QoS 0.
+    is_retried: bool,
 }
 
 impl Round {
@@ -112,6 +114,7 @@ impl Round {
             delayed: DelayedRows::default(),
             charge: Charge::default(),
             shortage_cost: 0,
+            is_retried: false,
         }
     }
 
@@ -232,6 +235,13 @@ impl ServerPublisher {
         destination.mounted(&mount, properties).ok_or(PublishError::InvalidTopic)
     }
 
+    /// If a message to this global topic would reach a tenant, returns when that was created.
+    pub fn tenant_created_ms(&self, topic: &str) -> Option<u64> {
+        let rules = (!self.tenants.is_empty()).then(|| self.rules.current())?;
+        let to = Destination::new(topic, &rules, &self.tenants, Mount::root(), None).ok()?;
+        Some(self.tenants.of_topic(to.topic())?.created_ms())
+    }
+
     /// The maximum size of a message's topic, properties and payload.
     pub fn max_message_bytes(&self) -> usize {
         self.log.max_message_bytes()
@@ -268,6 +278,7 @@ impl ServerPublisher {
     ) -> impl Future<Output = Progress> + Send + use<> {
         let _publishing = self.rules.publishing();
         let (mut round, mut progress) = (Round::new(publisher), Progress::default());
+        round.is_retried = at_limit == AtLimit::Reject;
         for message in messages.iter().take(BATCH_MESSAGES) {
             if progress.error.is_some() || !self.has_room(round.size(), message) {
                 break;
@@ -346,19 +357,19 @@ impl ServerPublisher {
         message: &MessageView<'_>,
     ) -> Result<(), PublishError> {
         let client_id = &round.publisher.client_id;
+        let try_charge = || self.charge(client_id, message, round.is_retried);
         let charge;
         if let Some(due_ms) = destination.due_ms() {
             let rows =
                 self.delayed.admit(&round.publisher, message, None, clock::wall_ms(), due_ms);
             let rows = rows.ok_or(PublishError::DelayedLimit)?;
-            charge = self.charge(client_id, message)?;
+            charge = try_charge()?;
             round.delayed.push_message(rows);
         } else {
             if !self.retained.reserve(client_id, message) {
                 return Err(PublishError::RetainedLimit);
             }
-            charge =
-                self.charge(client_id, message).inspect_err(|_| self.retained.release(message))?;
+            charge = try_charge().inspect_err(|_| self.retained.release(message))?;
             let mount = Mount::of_client(client_id.as_str());
             if let Some(topic) = mount.certificate_topic(message.topic) {
                 let certificate = admit_certificate(&self.retained, client_id, &topic, message);
@@ -439,19 +450,26 @@ impl ServerPublisher {
     /// Charges a Will. A failed append brings no refund, because the Will is retried until it is
     /// stored, without another charge.
     pub(crate) fn try_charge_quota(&self, batch: &Batch) -> bool {
-        self.charge(&batch.publisher().client_id, &batch.view(0)).is_ok()
+        self.charge(&batch.publisher().client_id, &batch.view(0), false).is_ok()
     }
 
-    /// Charges a message to the throughput quota (QUO-2), or counts it as dropped.
-    fn charge(&self, publisher: &ClientId, view: &MessageView<'_>) -> Result<Charge, PublishError> {
+    /// Charges a message to the throughput quota (QUO-2), or counts it as dropped unless it is retried.
+    fn charge(
+        &self,
+        publisher: &ClientId,
+        view: &MessageView<'_>,
+        is_retried: bool,
+    ) -> Result<Charge, PublishError> {
         let cost = || self.subscriptions.quota_cost(view.topic, view.qos, publisher);
         if let QuotaDecision::Admitted(charge) = self.limits.charge(OnShortage::DecideNow, cost) {
             return Ok(charge);
         }
         metrics::LIMITED_BY_QUOTA.inc();
-        let (reason, client) = (DropReason::RateLimits, publisher.as_str());
-        self.journal.note_refusal(client, view.topic, reason);
-        record_dropped(reason, Direction::Inbound, client, view.topic, 1);
+        if !is_retried {
+            let (reason, client) = (DropReason::RateLimits, publisher.as_str());
+            self.journal.note_refusal(client, view.topic, reason);
+            record_dropped(reason, Direction::Inbound, client, view.topic, 1);
+        }
         Err(PublishError::QuotaExceeded)
     }
 

@@ -22,10 +22,13 @@ const MAX_TOPICS: usize = 100;
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `otherProperties` can change these.
-const DEFAULTS: [(&str, &str); 7] = [
+const DEFAULTS: [(&str, &str); 8] = [
     // After a crash, the partitions stay with the dead member for this long.
     ("session.timeout.ms", "10000"),
     ("heartbeat.interval.ms", "1000"),
+    // The reader does not poll while a batch waits, and cannot commit it after this time. This is
+    // librdkafka's maximum.
+    ("max.poll.interval.ms", "86400000"),
     ("queued.min.messages", "50000"),
     ("queued.max.messages.kbytes", "8192"),
     ("fetch.max.bytes", "2097152"),

@@ -204,11 +204,12 @@ impl RetainedSync {
                     Ok(publication) => publications.extend(publication),
                     Err(reason) => refusal = Some(reason),
                 },
-                Action::Delete => deletions.push(local_retained(topic, b"")),
+                // Each is appended at once. In a list, it could wait, and delete a newer message.
+                Action::Delete => deletions.push(inbox.publish(vec![local_retained(topic, b"")])),
             }
         }
-        if let Some(reason) = inbox.publish(deletions).await.error {
-            return Err(BridgeError::NotStored(reason));
+        for deletion in deletions {
+            deletion.await.error.map(BridgeError::NotStored).map_or(Ok(()), Err)?;
         }
         if publications.is_empty() {
             return Ok(refusal);

@@ -174,6 +174,10 @@ impl Supervisor {
     fn start_and_stop(self: &Arc<Self>, running: &mut HashMap<String, RunningIntegration>) {
         let mut wanted = self.store.all();
         wanted.retain(|stored| self.sessions.runs(&stored.integration.id));
+        if self.sessions.is_isolated() {
+            // A source would keep its partitions from the node that takes over.
+            wanted.retain(|stored| !is_source(&stored.integration.r#type));
+        }
         let is_wanted = |id: &str| wanted.iter().any(|stored| stored.integration.id == id);
         running.retain(|_, current| !(current.is_stopping() && current.task.is_finished()));
         let to_stop: Vec<_> =
