@@ -211,11 +211,12 @@ fn a_backend_follows_the_rewrites_within_a_tenant() {
     add_tenants(&broker);
     let (mut device, mut other) =
         (member(&broker, "acme", "old/#"), member(&broker, "globex", "#"));
-    let (mut moved, _wide) = (subscriber(&broker, "acme/old/#"), subscriber(&broker, "+/old/#"));
+    let (mut moved, _wide) = (subscriber(&broker, "acme/old/#"), subscriber(&broker, "+/old/+"));
     let rules = json!([rewrite("old/#", "^old/(.+)$", "new/$1"),
         { "action": "publish", "source_topic": "+/+/door", "re": "/(.+)", "dest_topic": "$1" }]);
     let operator = Operator::login(&broker);
-    let preview = operator.post("/api/rules/rewrite/preview", &rules).text;
+    let edit = json!({ "add": rewrite("old/+", "^old/(.+)$", "new/$1") });
+    let preview = operator.post("/api/rewrite-preview", &edit).text;
     set(&broker, &broker, "rewrite", &rules);
     let mut group = subscriber(&broker, "$share/g/acme/old/#");
     let connect = Connect::v5("backend").will(Will::new("acme/old/1", ""));

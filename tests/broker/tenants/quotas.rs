@@ -1,5 +1,7 @@
 //! The quotas and the usage of tenants (docs/tenant-quotas.md).
 
+use std::time::Duration;
+
 use serde_json::json;
 use sluice_harness::operator::{self, Operator};
 use sluice_harness::scenarios::message_rules::set;
@@ -56,13 +58,18 @@ fn the_first_queue_length_reaches_a_session_with_a_short_queue() {
     let site = Site::create(&nodes, "acme", &json!({}));
     let (mut reader, mut publisher) = (site.connect(0, "reader"), site.connect(0, "publisher"));
     reader.subscribe("#", 1);
+    publisher.subscribe("3", 0);
     reader.disconnect();
     site.set_quotas(&json!({ "queueLength": 2 }));
-    // A CONNECT keeps the old limit if storage is slow.
+    // A CONNECT keeps the old limit if storage is slow, and a cluster shortens queues later.
+    let mut pause = Duration::from_millis(25);
     nodes[0].eventually("the queue keeps two messages", |_| {
         site.connect(0, "reader").disconnect();
         site.expect("current", &json!({ "connections": 1 }));
         assert_eq!(["1", "2", "3"].map(|topic| publisher.publish(topic, "m", 1)), [0; 3]);
+        publisher.recv_and_ack();
+        std::thread::sleep(pause);
+        pause *= 2;
         let mut reader = site.connect(0, "reader");
         let first = reader.recv_and_ack().topic();
         while reader.recv_and_ack().topic() != "3" {}

@@ -584,6 +584,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_clients_of_a_tenant_share_one_limit() {
+        let table = RetainedTable::new(None, Some(DataLimit { total: 100, per_client: 50 }));
+        let admit = |client: &str| table.admit(&ClientId::new(client), client, 30);
+        assert_eq!(["$tenant/a/1", "$tenant/a/2", "$tenant/b/1"].map(admit), [true, false, true]);
+    }
+
     /// MEM-8: messages that were replaced or deleted do not count.
     #[test]
     fn each_publisher_has_its_own_limit() {
