@@ -301,6 +301,28 @@ async fn the_drops_of_a_paused_integration_are_counted_once() {
     assert_eq!(node.lag_and_lost().await, (30, 60));
 }
 
+/// INT-1: the search for probes reads far ahead of the worker, and the two take turns.
+#[tokio::test]
+async fn a_read_that_jumps_ahead_discards_nothing() {
+    let cluster = Cluster::start().await;
+    let node = cluster.owner(1).await;
+    for pack in [0, 1, 2, 3, 2, 4, 5] {
+        node.append(10 * pack..10 * pack + 10).await;
+    }
+    let messages = node.all().await;
+    for reads in [[2, 55], [39, 2], [2, 15]] {
+        for index in reads {
+            let page = node.queues.read(&queue(), FIRST, messages[index].0, 1, 1).await.unwrap();
+            assert_eq!(page.messages[0].seq, messages[index + 1].0, "{index} of {reads:?}");
+        }
+        assert_eq!(node.texts().await, numbers(0..60), "{reads:?}");
+        // The next jumps pass messages that the reader has not seen.
+        node.open(1).await;
+    }
+    assert_eq!(node.lag_and_lost().await.1, 0);
+    assert_eq!(cluster.owner(2).await.all().await, messages);
+}
+
 /// STO-14.
 #[tokio::test]
 async fn single_messages_of_earlier_builds_keep_their_sequence_numbers() {

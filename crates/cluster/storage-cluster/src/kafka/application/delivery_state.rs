@@ -90,6 +90,10 @@ impl DeliveryState {
         Self { acked_below: 1, read_below: 1, ..Self::default() }
     }
 
+    pub(super) fn read_below(&self) -> u64 {
+        self.read_below
+    }
+
     pub(super) fn acked_below(&self) -> u64 {
         self.acked_below
     }

@@ -211,18 +211,21 @@ impl ApplicationLog {
         let mut read_ahead = self.read_ahead.lock().await;
         let after = after.max(self.state.lock().acked_below() - 1);
         let record_of = |seq| self.numbering.record_of(seq);
-        // An integration skips unread records only if retention has removed them.
-        let skips_removed =
+        let jumps_ahead =
             self.queue.is_integration() && record_of(after + 1) > record_of(read_ahead.next);
-        if skips_removed {
-            let removed = self.discard_below(&mut self.state.lock(), record_of(after + 1));
+        // Only a jump to the start of the topic, as Kafka has reported it, is caused by retention.
+        // After any other jump, the integration comes back for the messages in between.
+        let low = self.counts.lock().low.record;
+        if jumps_ahead && after + 1 == self.numbering.start_of(low, after + 1) {
+            let removed = self.discard_below(&mut self.state.lock(), low);
             self.count_lost_to_retention(removed);
         }
         let reads_again = after < read_ahead.last_sent;
-        if reads_again || skips_removed {
-            stream = self.reopen_stream(consumers, &stream, after + 1).await?;
-            *read_ahead =
-                ReadAhead { messages: VecDeque::new(), last_sent: after, next: after + 1 };
+        if reads_again || jumps_ahead {
+            // The state must see every record: it never delivers one that the stream has skipped.
+            let next = (after + 1).min(self.state.lock().read_below());
+            stream = self.reopen_stream(consumers, &stream, next).await?;
+            *read_ahead = ReadAhead { messages: VecDeque::new(), last_sent: after, next };
         }
         read_ahead.discard_finished(after, &self.state.lock());
         loop {
@@ -281,7 +284,9 @@ impl ApplicationLog {
             self.extend_to(record.number + 1);
             let mut state = self.state.lock();
             for (source, mut message) in record.read_from(self.numbering, &mut read_ahead.next) {
-                if let Some(has_pubrec) = state.register_record(message.seq, source) {
+                if let Some(has_pubrec) = state.register_record(message.seq, source)
+                    && message.seq > read_ahead.last_sent
+                {
                     message.has_pubrec = has_pubrec;
                     bytes += size(&message);
                     read_ahead.messages.push_back(message);
