@@ -519,7 +519,11 @@ fn hmac(key: &[u8], data: &[u8]) -> Vec<u8> {
 }
 
 /// Computes the client's last message of SCRAM-SHA-256, and the expected response of the server.
-pub(crate) fn scram_final(first_bare: &str, server_first: &str, password: &str) -> (String, String) {
+pub(crate) fn scram_final(
+    first_bare: &str,
+    server_first: &str,
+    password: &str,
+) -> (String, String) {
     let field = |name: &str| {
         let parts = server_first.split(',');
         parts.filter_map(|part| part.strip_prefix(name)).next().unwrap().to_owned()

@@ -15,16 +15,16 @@ use crate::tcp_proxy::TcpProxy;
 
 /// Node `a` is connected to Kafka and Redis directly, node `b` through proxies that can block
 /// traffic.
-struct Partition {
-    a: Broker,
-    b: Broker,
-    kafka: TcpProxy,
+pub(crate) struct Partition {
+    pub(crate) a: Broker,
+    pub(crate) b: Broker,
+    pub(crate) kafka: TcpProxy,
     redis: TcpProxy,
     _services: Services,
 }
 
 impl Partition {
-    fn start() -> Partition {
+    pub(crate) fn start() -> Partition {
         let (kafka_port, redis_port) = (free_port(), free_port());
         let services = Services::start(&["--kafka-proxy-port", &kafka_port.to_string()]).unwrap();
         let settings = services.settings();

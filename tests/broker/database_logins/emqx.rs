@@ -85,7 +85,7 @@ pub(super) fn an_unusable_hash_denies(site: &Site) {
 
 pub(super) fn placeholders_are_bound(site: &Site) {
     for condition in [
-        "username = \"${username}\" AND '${clientid}' = 'c1' AND ${peerhost} = '127.0.0.1'",
+        "username = \"${username}\" AND '${clientid}' = 'of-pump' AND ${peerhost} = '127.0.0.1'",
         "username = '%u' /* whose ${row}? */ AND 'it''s $1?' <> '%c' -- that's all",
         "username = ${username} AND 'data' LIKE '%a'",
         "username = ${username} AND ${password} = 's3cret' AND ${cert_common_name} = ''",

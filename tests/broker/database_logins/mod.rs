@@ -86,8 +86,9 @@ impl Site {
         check_access(&mut self.connect(user, client_id), allowed, denied);
     }
 
+    /// Each user has its own client ID, because the previous user's session may still exist.
     fn answer(&self, user: &str, password: &str) -> u8 {
-        answer(&self.broker, &login(user, "c1").password(password))
+        answer(&self.broker, &login(user, &format!("of-{user}")).password(password))
     }
 
     /// The wrong password comes second, when Sluice has seen the right one.

@@ -1,15 +1,9 @@
 //! Tenants in a column, and in VerneMQ's mountpoints.
 
 use serde_json::json;
-use sluice_harness::tokens::answer;
 
 use super::hashes::{BCRYPT, OTHER};
-use super::{DENIED, REFUSED, Site, login};
-
-/// Each user has its own client ID, because the previous user's session may still exist.
-fn code(site: &Site, user: &str) -> u8 {
-    answer(&site.broker, &login(user, user))
-}
+use super::{DENIED, REFUSED, SECRET, Site};
 
 /// MySQL ignores case, but the names of tenants do not. Needs VerneMQ's table.
 pub(super) fn rows_name_the_tenant(mut site: Site) {
@@ -23,9 +17,9 @@ pub(super) fn rows_name_the_tenant(mut site: Site) {
     let by_name = json!({ "loginQuery": query });
     let column = json!({ "tenantColumn": "tenant", "recheckIntervalMs": 1 });
     site.configure(&[&by_name]);
-    assert_eq!(["stray", "lost"].map(|user| code(&site, user)), [0, 0]);
+    assert_eq!(["stray", "lost"].map(|user| site.answer(user, SECRET)), [0, 0]);
     site.configure(&[&by_name, &column]);
-    assert_eq!(["stray", "lost"].map(|user| code(&site, user)), [REFUSED, DENIED]);
+    assert_eq!(["stray", "lost"].map(|user| site.answer(user, SECRET)), [REFUSED, DENIED]);
     let mut mover = site.connect("mover", "c2");
     site.operator.get("/api/client-session?clientId=$tenant/m/c2").ok();
     site.database.run("UPDATE members SET tenant = 'n' WHERE name = 'mover'");
@@ -38,7 +32,7 @@ pub(super) fn rows_name_the_tenant(mut site: Site) {
     site.broker.change_setting("LISTENER_TCP_TENANT_SEPARATOR", ":");
     site.broker.restart();
     site.operator.address = site.broker.http_address();
-    let answers = |user| ["m", "M", "n"].map(|it| code(&site, &format!("{it}:{user}")));
+    let answers = |user| ["m", "M", "n"].map(|it| site.answer(&format!("{it}:{user}"), SECRET));
     assert_eq!(answers("ida"), [0, REFUSED, REFUSED]);
     site.configure(&[&json!({ "convention": "vernemq", "mountpoint": "${tenant}" })]);
     assert_eq!(answers("valve"), [0, REFUSED, REFUSED]);

@@ -38,7 +38,8 @@ pub(super) fn with_sql(site: &Site) {
     let rows = rows().map(|(texts, publish, subscribe)| {
         format!("('{}', '{publish}', '{subscribe}')", texts.join("', '"))
     });
-    let hashed = |(number, call)| format!("('m', 'c1', 'user-{number}', {call}, NULL, NULL)");
+    let hashed =
+        |(number, call)| format!("('m', 'of-user-{number}', 'user-{number}', {call}, NULL, NULL)");
     let rows: Vec<String> = functions.iter().enumerate().map(hashed).chain(rows).collect();
     site.database.run(&format!(
         "{setup} CREATE TABLE vmq_auth_acl (mountpoint varchar(10), client_id varchar(128),

@@ -1,5 +1,6 @@
 //! Protobuf and Sparkplug B payloads become JSON.
 
+mod expressions;
 mod limits;
 
 use std::process::Command;

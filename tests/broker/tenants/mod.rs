@@ -6,4 +6,5 @@ mod membership;
 mod names;
 mod operations;
 mod quotas;
+mod tools;
 mod twins;

@@ -98,6 +98,14 @@ fn a_missing_message_is_lost_only_if_the_broker_is_to_blame() {
 }
 
 #[test]
+fn a_forgotten_session_fails_even_without_a_lost_message() {
+    let broker = Broker::start();
+    let report =
+        through_proxy(&broker, Fault::ForgetSession, "--timeout 60 --drain 1").finish("failed");
+    assert!(report["reasons"].to_string().contains("1 of the sessions lost"), "{report}");
+}
+
+#[test]
 fn a_killed_node_passes_with_tls_and_passwords() {
     let port = free_port();
     let settings = Transport::Tls.settings(port).into_iter();

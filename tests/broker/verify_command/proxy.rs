@@ -28,6 +28,8 @@ pub(super) enum Fault {
     CutAfter(u8),
     /// Passes nothing more from a client's connection after such a packet, but keeps it open.
     HangAfter(u8),
+    /// Closes the publisher's connection once, and makes the broker start its session anew.
+    ForgetSession,
 }
 
 #[derive(Default)]
@@ -88,6 +90,10 @@ fn pass_to_broker(
             client.shutdown(Shutdown::Both)?;
             return server.write_all(&packet);
         }
+        if fault == Fault::ForgetSession && kind == 1 {
+            // The flag Clean Start.
+            packet[9] |= 2;
+        }
         if kind == 3 {
             let (id_at, number_at) = (4 + usize::from(packet[3]), packet.len() - NUMBER_FROM_END);
             let number = u64::from_be_bytes(packet[number_at..][..8].try_into().unwrap());
@@ -108,6 +114,7 @@ fn pass_to_broker(
                     // At QoS 0, the packet has no ID.
                     packet[id_at] += u8::from(packet[0] & 6 != 0);
                 }
+                Fault::ForgetSession => return client.shutdown(Shutdown::Both),
                 Fault::Reorder => held = std::mem::take(&mut packet),
                 Fault::Corrupt => packet[number_at] = 0xFF,
             }

@@ -7,7 +7,7 @@ use rdkafka::message::{Header, OwnedHeaders};
 use serde_json::json;
 use sluice_harness::operator::{self, Response};
 use sluice_harness::services::services;
-use sluice_harness::support::{Broker, Client};
+use sluice_harness::support::{Broker, Client, Connect};
 
 use self::setup::{Backend, Saved, device, receive_once, single_node, with};
 
@@ -72,6 +72,22 @@ fn bad_records_are_set_aside(
         let message = device.recv_and_ack();
         assert_eq!((&*message.topic(), &*message.payload()), ("devices/7", "late"));
     }
+}
+
+#[test]
+fn a_key_can_name_any_topic_that_is_not_reserved() {
+    let (broker, backend) = (single_node().start(), Backend::new());
+    let admin = operator::Operator::login(&broker);
+    admin.tenant("acme");
+    admin.tenant_credential("acme", "pump", &json!({ "userName": "pump" }));
+    let mut pump = Client::connect(&broker, &Connect::v5("pump").user("pump"));
+    pump.subscribe("$aws/#", 1);
+    let keys = ["$SYS/x", "$tenant/acme/$SYS/x", "$tenant/acme/$aws/x"];
+    backend.send(keys.map(|key| backend.record(key.as_bytes())));
+    let source = with(backend.source(), "autoOffsetReset", "earliest");
+    let source = Saved::new(&broker, &with(source, "topicName", "${key}"));
+    assert_eq!(&*pump.recv_and_ack().topic(), "$aws/x");
+    source.await_letters(&broker, 2);
 }
 
 #[track_caller]

@@ -132,6 +132,11 @@ impl IntegrationSessions {
         self.engine.owns(&integration_client(id))
     }
 
+    /// Whether this node is cut off from its cluster, so that [`Self::runs`] may be outdated.
+    pub fn is_isolated(&self) -> bool {
+        self.peers.as_ref().is_some_and(|peers| peers.is_isolated())
+    }
+
     /// The IDs of all integrations that have a session.
     pub fn ids(&self) -> Vec<String> {
         // Client IDs are sorted, so those of integrations form one range that starts at the prefix.

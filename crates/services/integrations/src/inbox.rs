@@ -53,8 +53,11 @@ pub struct LocalPublisher {
     pub publish: Box<dyn Fn(Vec<ReceivedMessage>) -> StoreFuture + Send + Sync>,
     /// Selects the messages that are not the current retained message of their topic.
     pub no_longer_retained: Box<dyn Fn(Vec<Message>) -> Selection + Send + Sync>,
+    /// If a message to this topic would reach a tenant, returns when that was created.
+    pub tenant_created_ms: Box<TimeOfTopic>,
 }
 
+type TimeOfTopic = dyn Fn(&str) -> Option<u64> + Send + Sync;
 type Selection = BoxFuture<'static, Vec<Message>>;
 
 pub type TopicPages<'a> = Box<dyn Iterator<Item = Vec<String>> + Send + 'a>;

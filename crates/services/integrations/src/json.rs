@@ -11,7 +11,7 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 /// Like `serde_json::from_slice`, but no key has a special meaning.
-pub(crate) fn parse(json: &[u8]) -> serde_json::Result<Value> {
+pub fn parse(json: &[u8]) -> serde_json::Result<Value> {
     let mut parser = serde_json::Deserializer::from_slice(json);
     let value = PlainValue.deserialize(&mut parser)?;
     parser.end()?;

@@ -59,6 +59,7 @@ pub use credentials::{hide_private_settings, hide_secrets, keep_secrets};
 pub use feed::{Feed, FeedBatch, dead_letter_content, is_source};
 pub use http::without_response_body;
 pub use inbox::{Inbox, LocalPublisher, Published, RetainedMessage, StoreFuture, TopicPages};
+pub use json::parse as parse_json;
 pub use message::{Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
 pub use new_features::{new_feature, reads_decoded};

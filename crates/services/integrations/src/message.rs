@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{EventType, QoS, is_integration_topic};
 
 /// Identifies a message by its sequence number in the queue of an integration. It stays the same
@@ -43,6 +44,8 @@ pub struct Message {
     /// The JSON of a payload that has a schema, or why it cannot be decoded. The caller sets this if
     /// the integration [reads it](crate::reads_decoded).
     pub decoded: Option<Result<Bytes, String>>,
+    /// `decoded` with its 64-bit integers as numbers instead of strings.
+    pub numeric_json: Option<Bytes>,
     pub qos: u8,
     pub retain: bool,
     /// The client ID of the publisher.
@@ -64,6 +67,11 @@ pub struct Message {
 impl Message {
     pub fn event_type(&self) -> Option<EventType> {
         EventType::from_topic(&self.topic)
+    }
+
+    /// The publisher's client ID without its tenant.
+    pub(crate) fn own_client_id(&self) -> &str {
+        Mount::of_client(&self.client_id).own_client_id(&self.client_id).unwrap_or(&self.client_id)
     }
 
     pub(crate) fn event_name(&self) -> &'static str {

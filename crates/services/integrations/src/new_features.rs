@@ -9,7 +9,8 @@ use crate::template::Template;
 
 /// That release's limit for the entries of `topics`.
 const MAX_TOPICS: usize = 100;
-const NEW_VARIABLES: [&str; 3] = ["username", "payloadJson", "payloadError"];
+const NEW_VARIABLES: [&str; 5] =
+    ["username", "tenant", "ownClientId", "payloadJson", "payloadError"];
 
 /// Whether any expression needs [`Message::decoded`](crate::Message::decoded).
 pub fn reads_decoded(configuration: &Value) -> bool {

@@ -1,10 +1,9 @@
 //! One payload as JSON.
 
-use prost_reflect::SerializeOptions;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::protobuf::{DecodeError, to_json, write_json};
+use crate::protobuf::{DecodeError, Integers, to_json, write_json};
 use crate::schemas::Schema;
 use crate::sparkplug::{Completion, Definitions, payload_type};
 
@@ -14,6 +13,8 @@ pub struct Decoded {
     pub message_type: String,
     /// The JSON text, or why there is none.
     pub json: Result<String, String>,
+    /// For integrations, `json` with [`Integers::Numbers`].
+    pub numeric_json: Option<String>,
     /// For Sparkplug, the field `values` of `json`, unless it is empty.
     pub values: Option<String>,
     /// What `json` leaves out.
@@ -25,19 +26,40 @@ impl Decoded {
 
     pub(crate) fn failed(message_type: &str, reason: impl ToString) -> Self {
         let json = Err(reason.to_string());
-        Self { message_type: message_type.to_owned(), json, values: None, note: None }
+        Self {
+            message_type: message_type.to_owned(),
+            json,
+            numeric_json: None,
+            values: None,
+            note: None,
+        }
     }
 
     fn new(message_type: &str, json: String, unknown_fields: usize) -> Self {
         let note = (unknown_fields > 0)
             .then(|| format!("fields that are not in the schema: {unknown_fields}"));
-        Self { message_type: message_type.to_owned(), json: Ok(json), values: None, note }
+        Self {
+            message_type: message_type.to_owned(),
+            json: Ok(json),
+            numeric_json: None,
+            values: None,
+            note,
+        }
+    }
+
+    pub(crate) fn in_both_forms(decode: impl Fn(Integers) -> Self) -> Self {
+        Self { numeric_json: decode(Integers::Numbers).json.ok(), ..decode(Integers::Strings) }
     }
 
     /// Blocks.
-    pub fn protobuf(payload: &[u8], schema: &Schema, message_type: &str) -> Self {
+    pub fn protobuf(
+        payload: &[u8],
+        schema: &Schema,
+        message_type: &str,
+        integers: Integers,
+    ) -> Self {
         // Proto3 does not encode a reading of 0, but charts and conditions need it.
-        let options = SerializeOptions::new().skip_default_fields(false);
+        let options = integers.options().skip_default_fields(false);
         let descriptor = schema.message_type(message_type).map_err(DecodeError::Other);
         match descriptor.and_then(|descriptor| to_json(&descriptor, payload, &options)) {
             Ok((json, unknown_fields)) => Self::new(message_type, json, unknown_fields),
@@ -46,17 +68,21 @@ impl Decoded {
     }
 
     /// Blocks.
-    pub fn sparkplug(payload: &[u8], birth: Option<&Definitions>) -> Self {
-        Self::try_sparkplug(payload, birth)
+    pub fn sparkplug(payload: &[u8], birth: Option<&Definitions>, integers: Integers) -> Self {
+        Self::try_sparkplug(payload, birth, integers)
             .unwrap_or_else(|error| Self::failed(Self::SPARKPLUG, error))
     }
 
-    fn try_sparkplug(payload: &[u8], birth: Option<&Definitions>) -> Result<Self, DecodeError> {
+    fn try_sparkplug(
+        payload: &[u8],
+        birth: Option<&Definitions>,
+        integers: Integers,
+    ) -> Result<Self, DecodeError> {
         let descriptor = payload_type().map_err(DecodeError::Other)?;
         // By way of text, a float of 0.1 does not become a double of 0.10000000149011612.
-        let (json, unknown_fields) = to_json(&descriptor, payload, &SerializeOptions::new())?;
+        let (json, unknown_fields) = to_json(&descriptor, payload, &integers.options())?;
         let mut message: Value = serde_json::from_str(&json).map_err(DecodeError::other)?;
-        let mut completion = Completion::default();
+        let mut completion = Completion::new(integers);
         message["values"] = completion.complete(&mut message, birth)?;
         let json = write_json(|json| message.serialize(json))?;
         let mut decoded = Self::new(Self::SPARKPLUG, json, unknown_fields);
@@ -75,5 +101,6 @@ impl Decoded {
 
     pub fn bytes(&self) -> usize {
         self.json.as_ref().map_or_else(String::len, String::len)
+            + self.numeric_json.as_ref().map_or(0, String::len)
     }
 }

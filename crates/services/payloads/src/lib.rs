@@ -10,11 +10,12 @@
 //! | `schemas` | compiles and stores `.proto` files, and binds their types to topics |
 //! | `sparkplug` | its topics, what a birth defines, and the values of metrics |
 //! | `births` | finds the birth that preceded a message |
-//! | `decoded`, `payloads` | the result, and [`Payloads`] |
+//! | `decoded`, `example`, `payloads` | the result, also for an example in JSON, and [`Payloads`] |
 
 mod births;
 mod cache;
 mod decoded;
+mod example;
 mod payloads;
 mod protobuf;
 mod schemas;
@@ -24,5 +25,6 @@ mod wire;
 pub use births::{Births, QueuedBirths, Subject};
 pub use decoded::Decoded;
 pub use payloads::Payloads;
+pub use protobuf::Integers;
 pub use schemas::{Binding, ProtoFiles, Schema, SchemaError, Schemas};
 pub use sparkplug::Definitions;

@@ -13,6 +13,8 @@ use tokio::time::{Instant, timeout};
 use crate::births::{Births, Question, QueuedBirths, Subject};
 use crate::cache::Cache;
 use crate::decoded::Decoded;
+use crate::example;
+use crate::protobuf::Integers;
 use crate::schemas::{Binding, Schemas};
 use crate::sparkplug::{Definitions, Topic};
 
@@ -29,6 +31,13 @@ static ROUNDS: Semaphore = Semaphore::const_new(2);
 enum Format {
     Sparkplug,
     Protobuf(Arc<Binding>),
+}
+
+#[derive(Clone, Copy)]
+enum Reader {
+    Administrator,
+    /// Also needs [`Decoded::numeric_json`].
+    Integration,
 }
 
 /// In all results, `None` stands for a message whose topic has no schema.
@@ -65,11 +74,38 @@ impl Payloads {
     where
         for<'a> Subject: From<&'a T>,
     {
-        let (subjects, mut questions) = prepare(messages.iter().map(Subject::from));
+        self.decode_for(Reader::Administrator, prepare(messages.iter().map(Subject::from))).await
+    }
+
+    /// Like [`Self::decode_some`], for messages that an integration sends out of turn.
+    pub async fn decode_to_send(self: &Arc<Self>, messages: &[MessageRef]) -> Vec<Option<Decoded>> {
+        self.decode_for(Reader::Integration, prepare(messages.iter().map(Subject::from))).await
+    }
+
+    /// What an integration would get for the message that `json` describes.
+    pub async fn decode_example(&self, topic: &str, json: serde_json::Value) -> Option<Decoded> {
+        let (format, schemas) = (self.format_of_topic(topic)?, Arc::clone(&self.schemas));
+        let decode = move |integers| match &format {
+            Format::Sparkplug => example::sparkplug(json.clone(), integers)
+                .unwrap_or_else(|error| Decoded::failed(Decoded::SPARKPLUG, error)),
+            Format::Protobuf(binding) => {
+                example::protobuf(json.clone(), &schemas, binding, integers)
+                    .unwrap_or_else(|error| Decoded::failed(&binding.message_type, error))
+            }
+        };
+        let _permit = ROUNDS.acquire().await;
+        tokio::task::spawn_blocking(|| Decoded::in_both_forms(decode)).await.ok()
+    }
+
+    async fn decode_for(
+        self: &Arc<Self>,
+        reader: Reader,
+        (subjects, mut questions): (Vec<Subject>, Vec<Question>),
+    ) -> Vec<Option<Decoded>> {
         let found = timeout(PATIENCE, self.births.find(&mut questions)).await;
         // Without its birth, a message shows aliases, and says so.
         let end = found.ok().and_then(Result::ok).flatten();
-        self.round(subjects, questions, end).await
+        self.round(subjects, questions, end, reader).await
     }
 
     pub async fn decode(self: &Arc<Self>, message: &MessageRef) -> Option<Decoded> {
@@ -79,7 +115,7 @@ impl Payloads {
     pub async fn decode_live(self: &Arc<Self>, message: &MessageRef) -> Option<Decoded> {
         let (subjects, mut questions) = prepare(std::iter::once(message.into()));
         drop(timeout(PATIENCE, self.births.find_live(&mut questions)).await);
-        self.round(subjects, questions, None).await.pop()?
+        self.round(subjects, questions, None, Reader::Administrator).await.pop()?
     }
 
     /// Like [`Self::decode_some`], for the next page of an integration. What that sends is final,
@@ -92,7 +128,7 @@ impl Payloads {
         let (subjects, mut questions) = prepare(page.iter().map(|it| Subject::from(&it.message)));
         let end = self.births.find(&mut questions).await?;
         queued.find(page, &mut questions).await?;
-        let decoded = self.round(subjects, questions, end).await;
+        let decoded = self.round(subjects, questions, end, Reader::Integration).await;
         queued.follow(&page[..decoded.len()]);
         Ok(decoded)
     }
@@ -102,7 +138,7 @@ impl Payloads {
     pub fn decode_retained(&self, message: &MessageRef) -> Option<Decoded> {
         let mut question = Question::new((0, &message.into()));
         question.iter_mut().for_each(|question| self.births.ask_own_certificate(question));
-        self.decode_with(message, question.and_then(|question| question.birth))
+        self.decode_with(message, question.and_then(|question| question.birth), Reader::Integration)
     }
 
     async fn round(
@@ -110,6 +146,7 @@ impl Payloads {
         mut subjects: Vec<Subject>,
         questions: Vec<Question>,
         end: Option<usize>,
+        reader: Reader,
     ) -> Vec<Option<Decoded>> {
         subjects.truncate(end.unwrap_or(usize::MAX));
         if !subjects.iter().any(|subject| self.has_schema(&subject.message.view())) {
@@ -122,7 +159,7 @@ impl Payloads {
             let (mut all, mut bytes, start) = (Vec::new(), 0, Instant::now());
             for (index, subject) in subjects.iter().enumerate() {
                 let birth = questions.next_if(|it| it.index == index).and_then(|it| it.birth);
-                let decoded = this.decode_with(&subject.message, birth);
+                let decoded = this.decode_with(&subject.message, birth, reader);
                 bytes += decoded.as_ref().map_or(0, Decoded::bytes);
                 all.push(decoded);
                 if bytes >= ROUND_JSON_BYTES || start.elapsed() >= ROUND_TIME {
@@ -134,17 +171,29 @@ impl Payloads {
         round.await.expect("the panics of decoders are caught")
     }
 
-    fn decode_with(&self, message: &MessageRef, birth: Option<MessageRef>) -> Option<Decoded> {
+    fn decode_with(
+        &self,
+        message: &MessageRef,
+        birth: Option<MessageRef>,
+        reader: Reader,
+    ) -> Option<Decoded> {
         let view = message.view();
         let format = self.format(&view)?;
-        let decoded = catch_sync_panic("payload decoder", || match format {
+        let decode = |integers| match &format {
             Format::Sparkplug => {
-                Decoded::sparkplug(view.payload, birth.map(|it| self.definitions(it)).as_deref())
+                let birth = birth.clone().map(|it| self.definitions(it));
+                Decoded::sparkplug(view.payload, birth.as_deref(), integers)
             }
             Format::Protobuf(binding) => match self.schemas.get(&binding.schema) {
-                Ok(schema) => Decoded::protobuf(view.payload, &schema, &binding.message_type),
+                Ok(schema) => {
+                    Decoded::protobuf(view.payload, &schema, &binding.message_type, integers)
+                }
                 Err(error) => Decoded::failed(&binding.message_type, error),
             },
+        };
+        let decoded = catch_sync_panic("payload decoder", || match reader {
+            Reader::Administrator => decode(Integers::Strings),
+            Reader::Integration => Decoded::in_both_forms(decode),
         });
         decoded.or_else(|| self.refuse(&view, "internal error; see the broker's log"))
     }
@@ -163,11 +212,15 @@ impl Payloads {
 
     fn format(&self, message: &MessageView<'_>) -> Option<Format> {
         let is_deletion = message.retain && message.payload.is_empty();
-        if is_deletion || is_integration_topic(message.topic) {
+        if is_deletion { None } else { self.format_of_topic(message.topic) }
+    }
+
+    fn format_of_topic(&self, topic: &str) -> Option<Format> {
+        if is_integration_topic(topic) {
             return None;
         }
-        let bound = || self.schemas.binding_of(message.topic).map(Format::Protobuf);
-        Topic::parse(message.topic).map(|_| Format::Sparkplug).or_else(bound)
+        let bound = || self.schemas.binding_of(topic).map(Format::Protobuf);
+        Topic::parse(topic).map(|_| Format::Sparkplug).or_else(bound)
     }
 }
 

@@ -42,6 +42,21 @@ impl DecodeError {
     }
 }
 
+/// How 64-bit integers are written.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Integers {
+    /// As the mapping requires, because many readers of JSON would round them.
+    #[default]
+    Strings,
+    Numbers,
+}
+
+impl Integers {
+    pub(crate) fn options(self) -> SerializeOptions {
+        SerializeOptions::new().stringify_64_bit_integers(self == Self::Strings)
+    }
+}
+
 /// Also returns how many fields the schema lacks.
 pub(crate) fn to_json(
     descriptor: &MessageDescriptor,

@@ -31,6 +31,9 @@ pub(crate) struct AccessArgs {
     client_id: String,
     operation: OperationArg,
     topic: String,
+    /// The tenant of the client. The client ID and the topic are then its own names.
+    #[arg(long)]
+    tenant: Option<String>,
     /// User name with which the client connects.
     #[arg(long)]
     username: Option<String>,
@@ -69,6 +72,7 @@ pub(crate) fn access(
     output: &Output,
 ) -> Result<(), CtlError> {
     let body = json!({
+        "tenant": args.tenant,
         "clientId": args.client_id,
         "username": args.username,
         "address": args.address,

@@ -374,6 +374,9 @@ fn credentials(
         CredentialsCommand::List(list) => {
             let time = |credential: &Value| output.time(&credential["createdTime"]);
             let name = |credential: &Value| match credential["tenant"].as_str() {
+                Some(tenant) if credential["needsNamedTenant"] == true => {
+                    format!("{} (only with the prefix {tenant}:)", text(&credential["name"]))
+                }
                 Some(tenant) => format!("{} (tenant {tenant})", text(&credential["name"])),
                 None => text(&credential["name"]),
             };
@@ -401,13 +404,8 @@ fn credentials(
                 body["tenant"] = tenant.into();
             }
             let created = client.post(PATH, &body)?;
-            note_disabled_passwords(client, output)?;
-            let open = open_access(&created);
-            if !open.is_empty() {
-                let hint =
-                    if omits_rules { "; --strict allows only the listed topics" } else { "" };
-                output.note(&format!("clients of this credential can {open}{hint}"))?;
-            }
+            note_disabled_passwords(client, tenant.is_some(), output)?;
+            note_access(&created, &body, omits_rules, output)?;
             output.value(&created, |output| output.line("created"))
         }
         CredentialsCommand::Import(args) => import_credentials(client, tenant, &args, output),
@@ -418,6 +416,23 @@ fn credentials(
             output.notice("deleted")
         }
     }
+}
+
+/// Says how the clients of a new credential must log in, and what they can then do.
+fn note_access(created: &Value, body: &Value, omits_rules: bool, output: &Output) -> Result<()> {
+    let mut clients = "clients of this credential".to_owned();
+    if created["needsNamedTenant"] == true {
+        let user = body["credentialsValue"]["userName"].as_str().unwrap_or_default();
+        let login = format!("{}:{user}", text(&created["tenant"]));
+        output.note(&format!("its clients must name the tenant: log in as {login}"))?;
+        clients = format!("clients with the user name {login:?}");
+    }
+    let open = open_access(created);
+    if !open.is_empty() {
+        let hint = if omits_rules { "; --strict allows only the listed topics" } else { "" };
+        output.note(&format!("{clients} can {open}{hint}"))?;
+    }
+    Ok(())
 }
 
 /// Lists what the clients of a credential can do without restriction.

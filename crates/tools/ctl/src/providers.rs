@@ -54,10 +54,17 @@ pub(crate) enum ProvidersCommand {
 /// Says nothing if the account may not list the providers.
 pub(crate) fn note_disabled_passwords(
     client: &mut Client,
+    has_tenant: bool,
     output: &Output,
 ) -> Result<(), CtlError> {
     let Ok(page) = client.get(ALL, &[]) else { return Ok(()) };
     let mut providers = page["data"].as_array().into_iter().flatten();
+    if has_tenant && providers.clone().all(|it| it["enabled"] != true) {
+        return output.note(
+            "this credential works, but no provider is enabled, so any anonymous client that may \
+             connect sees all tenants; enable MQTT_BASIC with `sluice ctl providers select`",
+        );
+    }
     if providers.any(|it| it["type"] == "MQTT_BASIC" && it["enabled"] == true) {
         return Ok(());
     }

@@ -96,10 +96,10 @@ pub(crate) struct QuotaArgs {
     #[arg(long, value_name = "N", value_parser = parse_quota)]
     subscriptions: Option<Value>,
     /// Published messages per second.
-    #[arg(long, value_name = "N", value_parser = parse_quota)]
+    #[arg(long, value_name = "N", value_parser = parse_positive_quota)]
     messages_per_second: Option<Value>,
     /// Published bytes per second.
-    #[arg(long, value_name = "N", value_parser = parse_quota)]
+    #[arg(long, value_name = "N", value_parser = parse_positive_quota)]
     bytes_per_second: Option<Value>,
     /// Retained messages.
     #[arg(long, value_name = "N", value_parser = parse_quota)]
@@ -108,10 +108,10 @@ pub(crate) struct QuotaArgs {
     #[arg(long, value_name = "N", value_parser = parse_quota)]
     delayed_messages: Option<Value>,
     /// Messages in the queue of one DEVICE client.
-    #[arg(long, value_name = "N", value_parser = parse_quota)]
+    #[arg(long, value_name = "N", value_parser = parse_positive_quota)]
     queue_length: Option<Value>,
     /// Connects, and filters in SUBSCRIBE and UNSUBSCRIBE, on each node.
-    #[arg(long, value_name = "N", value_parser = parse_quota)]
+    #[arg(long, value_name = "N", value_parser = parse_positive_quota)]
     requests_per_second: Option<Value>,
 }
 
@@ -120,6 +120,10 @@ fn parse_quota(text: &str) -> Result<Value, &'static str> {
         "unlimited" => Ok(Value::Null),
         _ => text.parse::<u64>().map(Value::from).map_err(|_| "expected a number or `unlimited`"),
     }
+}
+
+fn parse_positive_quota(text: &str) -> Result<Value, &'static str> {
+    parse_quota(text).ok().filter(|limit| *limit != 0).ok_or("expected at least 1, or `unlimited`")
 }
 
 impl QuotaArgs {
@@ -205,7 +209,10 @@ pub(crate) fn tenants(
             output.value(&contents, |output| {
                 output.line(&format!("deleting {name} removes its usage records, and:"))?;
                 let lines = CONTENTS.map(|(field, what)| format!("  {what}: {}", contents[field]));
-                lines.iter().try_for_each(|line| output.line(line))
+                lines.iter().try_for_each(|line| output.line(line))?;
+                let Some(names) = contents["integrations"].as_array() else { return Ok(()) };
+                let names = Vec::from_iter(names.iter().map(text)).join(", ");
+                output.line(&format!("these integrations stay, and name its topics: {names}"))
             })?;
             if dry_run { Ok(()) } else { delete(client, &name, yes, output) }
         }

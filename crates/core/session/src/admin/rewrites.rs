@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::{DelayedMessages, RetainedTable, Subscriptions};
 use sluice_rules::{Edit, Kind, RewriteChange, RuleStore, SaveError, checked_row};
@@ -243,7 +244,9 @@ impl RewriteEditor {
         drained: &BTreeSet<String>,
     ) -> RewriteReport {
         let mut check = |kind, name: &str, filter: &TopicFilter| {
-            if let Some(reason) = change.cut_off(filter.plain(), filter.plain(), None) {
+            let own = self.subscribing.topic_for_rules(filter.plain());
+            let in_tenants = || self.subscribing.cut_off_in_tenants(change, Mount::root(), filter);
+            if let Some(reason) = change.cut_off(own, own, None).or_else(in_tenants) {
                 report.staying.push(kind, name, filter.as_str(), &reason);
             }
         };

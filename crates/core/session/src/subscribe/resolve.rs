@@ -2,7 +2,7 @@
 
 use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{RequestedFilter, TopicFilter, is_integration_topic};
-use sluice_rules::{Client, Rewrites};
+use sluice_rules::{Client, RewriteChange, Rewrites};
 
 use super::change::Subscribing;
 use super::denial::Denial;
@@ -60,6 +60,19 @@ impl Subscribing {
             }
             Some(_) | None => client.clone(),
         }
+    }
+
+    /// A filter such as `+/old/#` spans tenants and other topics, so it cannot follow their rewrites.
+    pub(crate) fn cut_off_in_tenants(
+        &self,
+        rules: &RewriteChange,
+        mount: &Mount,
+        filter: &TopicFilter,
+    ) -> Option<String> {
+        let sees_tenants = mount.is_root() && !self.security.tenants().is_empty();
+        let own = ["+/", "$tenant/+/"].iter().find_map(|any| filter.plain().strip_prefix(any));
+        let own = own.filter(|_| sees_tenants)?;
+        Some(format!("within tenants, {}", rules.cut_off(own, own, None)?))
     }
 
     /// Returns the filters that the client's topic rules must allow for a SUBSCRIBE, or why it is

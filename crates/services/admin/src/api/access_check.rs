@@ -44,7 +44,8 @@ impl From<CheckedOperation> for Operation {
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct CheckBody {
-    /// The client's tenant, if `clientId` is not the global ID. Default: the caller's.
+    /// The client's tenant, if `clientId` is not the global ID. Default: the caller's, or the one
+    /// that the login leads to.
     tenant: Option<String>,
     client_id: String,
     /// By default, that of the session, if its client has logged in through the login database.
@@ -53,7 +54,8 @@ struct CheckBody {
     #[schema(value_type = Option<String>)]
     address: Option<IpAddr>,
     operation: CheckedOperation,
-    /// A topic, or a filter for `SUBSCRIBE`, as the client sends it.
+    /// A topic, or a filter for `SUBSCRIBE`, as the client sends it. With a global client ID, it is
+    /// global too, such as `acme/plant/7`.
     topic: String,
 }
 
@@ -87,9 +89,22 @@ impl From<AccessDecision> for CheckReply {
 async fn check(
     State(api): State<Arc<Api>>,
     scope: Scope,
-    JsonBody(body): JsonBody<CheckBody>,
+    JsonBody(mut body): JsonBody<CheckBody>,
 ) -> Result<Json<CheckReply>, ApiError> {
-    let tenant = scope.select(&api, body.tenant.as_deref())?;
+    let mut tenant = scope.select(&api, body.tenant.as_deref())?;
+    let mut preface = String::new();
+    if tenant.is_none() {
+        let mount = api.security.mount_of(&body.client_id);
+        if !mount.is_root() {
+            body.topic = own_topic(&mount, &body.topic)?;
+        } else if let Some((name, username)) =
+            api.security.tenant_of_login(&body.client_id, body.username.as_deref())
+        {
+            tenant = scope.select(&api, Some(&name))?;
+            preface = format!("The login belongs to the tenant {name}. ");
+            body.username = username.map(str::to_owned);
+        }
+    }
     let client_id =
         tenant.as_ref().map_or(Mount::root(), |it| it.mount()).client_id(&body.client_id);
     let client_id = client_id.as_str();
@@ -127,7 +142,20 @@ async fn check(
         };
         answer = refused(answer, explanation);
     }
+    answer.explanation.insert_str(0, &preface);
     Ok(Json(answer.into()))
+}
+
+fn own_topic(mount: &Mount, global: &str) -> Result<String, ApiError> {
+    let filter =
+        TopicFilter::new(global).map_err(|error| ApiError::invalid(format!("topic {error}")))?;
+    mount.own_filter(&filter).map(|own| own.to_string()).ok_or_else(|| {
+        let example = mount.topic_prefix();
+        ApiError::invalid(format!(
+            "the topic is outside the client's tenant: give a global one, such as {example}a, or \
+             name the tenant (tenant, --tenant) and use its own client ID and topic"
+        ))
+    })
 }
 
 /// Checks each topic that a session would check. Fails if the query's topic is invalid.

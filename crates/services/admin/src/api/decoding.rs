@@ -37,7 +37,7 @@ pub(super) struct DecodedPayload {
 impl DecodedPayload {
     /// `shown_bytes` is the response's limit for a payload.
     pub(super) fn new(decoded: Decoded, shown_bytes: usize) -> Self {
-        let Decoded { message_type, json, values, note } = decoded;
+        let Decoded { message_type, json, values, note, .. } = decoded;
         let (error, json) = (json.as_ref().err().cloned(), json.ok());
         let preview = values.as_ref().or(json.as_ref()).map(|text| {
             let end = text.char_indices().nth(PREVIEW_CHARS);

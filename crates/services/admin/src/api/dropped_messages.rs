@@ -181,11 +181,12 @@ fn describe(row: DroppedRow) -> Value {
 /// A row that began before the scope includes the messages of an earlier tenant.
 fn own_row(row: DroppedRow, scope: &Scope) -> Option<DroppedRow> {
     let client = scope.own_client_at(&row.client, row.first_ms)?.into();
-    Some(DroppedRow {
-        client,
-        topic: scope.own_topic(&row.topic).unwrap_or_default().into(),
-        ..row
-    })
+    let topic = scope.own_topic(&row.topic);
+    // A topic such as `acme/$x` matches the tenant's `#`, but the tenant has not lost that message.
+    let is_foreign = topic.is_none()
+        && (row.reason, row.direction) == (DropReason::NotAuthorized, Direction::Outbound);
+    let topic = topic.unwrap_or_default().into();
+    (!is_foreign).then_some(DroppedRow { client, topic, ..row })
 }
 
 /// Lists dropped messages by client, topic, reason and direction.

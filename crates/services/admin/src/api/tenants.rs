@@ -89,6 +89,10 @@ struct TenantContents {
     credentials: usize,
     accounts: usize,
     api_keys: usize,
+    /// The integrations whose settings name its topics. They stay, and so do their messages.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    integrations: Vec<String>,
 }
 
 impl TenantContents {
@@ -278,7 +282,19 @@ async fn contents(
     let stored = TenantContents::under(&api, tenant.mount().clone()).await?;
     let (accounts, api_keys) = api.accounts.count_of_tenant(&tenant);
     let credentials = api.security.credential_count(&name);
-    Ok(Json(TenantContents { credentials, accounts, api_keys, ..stored }))
+    let integrations = integrations_naming(&api, tenant.mount());
+    Ok(Json(TenantContents { credentials, accounts, api_keys, integrations, ..stored }))
+}
+
+/// Each type has other settings for topics, so this looks at the start of all strings.
+fn integrations_naming(api: &Api, mount: &Mount) -> Vec<String> {
+    let starts = [mount.topic_prefix(), mount.client_prefix()].map(|prefix| format!("\"{prefix}"));
+    let all = api.integrations.all().into_iter();
+    let found =
+        all.filter(|it| starts.iter().any(|start| it.configuration.to_string().contains(start)));
+    let mut names = Vec::from_iter(found.map(|it| it.name));
+    names.sort_unstable();
+    names
 }
 
 /// Suspends a tenant, and starts to remove all its data. This cannot be undone. The tenant is

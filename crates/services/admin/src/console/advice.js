@@ -14,7 +14,7 @@ export const DROP_REASONS = {
   'Delivery failed': 'The topic is reserved, like those below `$SYS`, or has too many levels, or Kafka refused the message. The log of the node names the reason, for example a message size that Kafka does not accept. For an integration, these are the oldest of too many rejected messages: repair its target, and then rewind it.',
   'Processing give up': 'An MQTT integration received a message for which it has no valid topic. Check the topic settings of the integration.',
   'Internal error': 'A QoS 0 message could not be stored. Check the storage on the “Cluster” page, and the log of the node.',
-  'Not authorized': 'A topic rule does not allow the client to publish or receive the message. “Test access” shows which rule decides.',
+  'Not authorized': 'A topic rule does not allow the client to publish or receive the message, or the topic is outside its tenant. “Test access” shows which rule decides.',
   'Queue emptied': 'An administrator deleted the messages that waited for the client.',
   'Storage damaged': 'A stored message cannot be read. The log of the node names the damaged file. Check the disk.',
 };

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use cel::common::ast::{CallExpr, EntryExpr, Expr, operators};
 use cel::{Context, Env, ExecutionError, IdedExpr};
 use serde_json::{Map, Value};
+use sluice_mqtt::mount::tenant_of_client;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::output::{Fields, Output};
@@ -62,7 +63,7 @@ const FUNCTIONS: [&str; 15] = [
 const TYPE_NAMES: [&str; 9] =
     ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint"];
 /// The variables available in expressions.
-pub(crate) const VARIABLES: [&str; 20] = [
+pub(crate) const VARIABLES: [&str; 22] = [
     "topic",
     "levels",
     "payload",
@@ -83,20 +84,26 @@ pub(crate) const VARIABLES: [&str; 20] = [
     "responseTopic",
     "correlationData",
     "eventType",
+    "tenant",
+    "ownClientId",
 ];
 
-/// Stands for `payload` where an expression reads a field of it, and means `payloadJson`. A bare
+/// Stands for `payload` where an expression reads a field of it, which may be decoded. A bare
 /// `payload` is never decoded, because targets may expect its bytes. No expression can spell this.
 const PAYLOAD_FIELDS: &str = "payload fields";
+/// The same for `payloadJson`. In a program, both have their 64-bit integers as numbers.
+const JSON_FIELDS: &str = "payloadJson fields";
+const FIELDS_OF: [(&str, &str); 2] = [(PAYLOAD_FIELDS, "payload"), (JSON_FIELDS, "payloadJson")];
 pub(crate) const DECODED_VARIABLES: [&str; 3] = [PAYLOAD_FIELDS, "payloadJson", "payloadError"];
 
 /// Provides the variables of one message. The payload is parsed on first use, and all expressions
 /// share the result.
 pub(crate) struct ExpressionContext<'a> {
     pub(crate) message: &'a Message,
-    /// The payload, or in the context `decoded` its JSON.
+    /// The payload, or in the contexts `decoded` and `numeric` its JSON.
     bytes: &'a Bytes,
     decoded: Option<Box<Self>>,
+    numeric: Option<Box<Self>>,
     payload: OnceCell<Value>,
     cel_payload: OnceCell<cel::Value>,
     raw_payload: OnceCell<Output>,
@@ -108,7 +115,9 @@ impl<'a> ExpressionContext<'a> {
     pub(crate) fn new(message: &'a Message) -> Self {
         let json = message.decoded.as_ref().and_then(|decoded| decoded.as_ref().ok());
         let decoded = json.map(|json| Box::new(Self::of_bytes(message, json)));
-        Self { decoded, ..Self::of_bytes(message, &message.payload) }
+        let numeric =
+            message.numeric_json.as_ref().map(|json| Box::new(Self::of_bytes(message, json)));
+        Self { decoded, numeric, ..Self::of_bytes(message, &message.payload) }
     }
 
     fn of_bytes(message: &'a Message, bytes: &'a Bytes) -> Self {
@@ -116,6 +125,7 @@ impl<'a> ExpressionContext<'a> {
             message,
             bytes,
             decoded: None,
+            numeric: None,
             payload: OnceCell::new(),
             cel_payload: OnceCell::new(),
             raw_payload: OnceCell::new(),
@@ -126,6 +136,12 @@ impl<'a> ExpressionContext<'a> {
     /// The context whose payload is `payloadJson`.
     fn decoded(&self) -> &Self {
         self.decoded.as_deref().unwrap_or(self)
+    }
+
+    /// Why the variable has no value. `payload` always has one, because JSON can use any topic.
+    fn decoding_error(&self, variable: &str) -> Option<&String> {
+        let error = self.message.decoded.as_ref()?.as_ref().err();
+        error.filter(|_| matches!(variable, "payloadJson" | JSON_FIELDS))
     }
 
     /// The payload as JSON if it is valid JSON, else as text if it is valid UTF-8, else in base64.
@@ -178,7 +194,10 @@ impl<'a> ExpressionContext<'a> {
     fn cel_variable(&self, name: &str) -> cel::Value {
         match name {
             "payload" => self.cel_payload.get_or_init(|| to_cel(self.payload())).clone(),
-            "payloadJson" | PAYLOAD_FIELDS => self.decoded().cel_variable("payload"),
+            "payloadJson" => self.decoded().cel_variable("payload"),
+            PAYLOAD_FIELDS | JSON_FIELDS => {
+                self.numeric.as_deref().unwrap_or(self).cel_variable("payload")
+            }
             "payloadBytes" => self.message.payload.to_vec().into(),
             other => to_cel(&self.variable(other)),
         }
@@ -209,6 +228,8 @@ impl<'a> ExpressionContext<'a> {
             "topic" => message.topic.as_str().into(),
             "levels" => message.topic.split('/').collect(),
             "clientId" => (*message.client_id).into(),
+            "tenant" => tenant_of_client(&message.client_id).into(),
+            "ownClientId" => message.own_client_id().into(),
             "username" => message.username.clone().into(),
             "eventType" => message.event_name().into(),
             "qos" => message.qos.into(),
@@ -258,7 +279,7 @@ impl Expression {
         let used = program.references();
         let variables: Vec<_> = VARIABLES
             .into_iter()
-            .chain([PAYLOAD_FIELDS])
+            .chain([PAYLOAD_FIELDS, JSON_FIELDS])
             .filter(|name| used.has_variable(name))
             .collect();
         let is_known = |name: &&str| variables.contains(name) || TYPE_NAMES.contains(name);
@@ -269,7 +290,7 @@ impl Expression {
     }
 
     pub(crate) fn uses_variable(&self, name: &str) -> bool {
-        let is_it = |used: &str| used == name || (used, name) == (PAYLOAD_FIELDS, "payload");
+        let is_it = |used: &str| used == name || FIELDS_OF.contains(&(used, name));
         match self {
             Expression::Path { variable, .. } => is_it(variable),
             Expression::Program { variables, .. } => variables.iter().copied().any(is_it),
@@ -315,6 +336,10 @@ impl Expression {
     fn evaluate(&self, context: &ExpressionContext<'_>) -> Result<Output, EvaluationError> {
         let (program, variables) = match self {
             Expression::Path { variable, steps } => {
+                if let Some(reason) = context.decoding_error(variable) {
+                    let reason = format!("cannot decode the payload: {reason}");
+                    return Err(EvaluationError::Other(reason));
+                }
                 let resolve = || context.resolve_path(variable, steps);
                 let is_parsed =
                     matches!(variable.as_str(), "payload" | "payloadJson" | PAYLOAD_FIELDS);
@@ -326,7 +351,7 @@ impl Expression {
         };
         context.run_blocking_if_large(|| {
             let mut cel_context = Context::with_env(Arc::clone(&ENVIRONMENT));
-            for variable in variables {
+            for variable in variables.iter().filter(|it| context.decoding_error(it).is_none()) {
                 cel_context.add_variable_from_value(*variable, context.cel_variable(variable));
             }
             match cel_context.resolve(program) {
@@ -424,9 +449,9 @@ fn rewrite(expression: &mut IdedExpr, is_inside_has: bool) {
         _ => None,
     };
     if let Some(IdedExpr { expr: Expr::Ident(name), .. }) = container
-        && name == "payload"
+        && let Some((fields, _)) = FIELDS_OF.into_iter().find(|it| it.1 == name.as_str())
     {
-        *name = PAYLOAD_FIELDS.into();
+        *name = fields.into();
     }
     match &mut expression.expr {
         // A nested `has` stays as it is. The rewrite copies `x`, so each level would double the

@@ -65,7 +65,7 @@ impl Mapping {
         let example = mapping.topic_with("x");
         // The example is empty after one of the errors above.
         if !example.is_empty() {
-            settings.value_or_report(TOPIC, mapping.check(&example));
+            settings.value_or_report(TOPIC, Self::check(&example));
         }
         mapping
     }
@@ -87,7 +87,7 @@ impl Mapping {
         }
         let topic: String =
             self.topic.iter().map(|part| part.value(record)).collect::<Result<_, _>>()?;
-        self.check(&topic)?;
+        Self::check(&topic)?;
         let headers = record.user_properties.iter().map(|(name, value)| (&**name, &**value));
         if headers.clone().any(|header| header == (SOURCE_MARK, id)) {
             return Err("the record would loop: this source has already published it".into());
@@ -107,11 +107,9 @@ impl Mapping {
         Ok(ReceivedMessage { topic, payload, qos, retain: false, expiry_s: None, properties })
     }
 
-    fn check(&self, topic: &str) -> Result<(), String> {
+    fn check(topic: &str) -> Result<(), String> {
         check_topic_name(topic).map_err(|error| format!("the topic {topic:?} {error}"))?;
-        let has_fixed_start =
-            matches!(self.topic.first(), Some(Part::Text(text)) if !text.is_empty());
-        if has_reserved_prefix(topic) || (topic.starts_with('$') && !has_fixed_start) {
+        if has_reserved_prefix(topic) {
             return Err(format!("the topic {topic:?} is reserved for the broker"));
         }
         if is_disallowed(topic) {

@@ -107,8 +107,11 @@ impl RepublishTarget {
         }
         let added = added.iter().map(|(name, value)| (*name, value.as_str())).chain([(MARK, id)]);
         let is_same_payload = self.body.is_none() && self.format.is_raw_payload();
+        let topic = self.topic.of(context)?;
+        let tenant_created_ms = self.publisher.get().and_then(|it| (it.tenant_created_ms)(&topic));
+        self.topic.check_tenant(&topic, tenant_created_ms, message)?;
         Ok(Some(ReceivedMessage {
-            topic: self.topic.of(context)?,
+            topic,
             payload,
             qos: self.qos.or(QoS::from_bits(message.qos)).unwrap_or(QoS::AtLeastOnce),
             retain,

@@ -3,8 +3,10 @@
 //! The integration publishes on behalf of its administrator. A publisher that could choose the new
 //! topic would get around its own topic rules, so the administrator must set a limit for that.
 
+use sluice_mqtt::mount::{tenant_of_client, tenant_of_topic};
 use sluice_mqtt::{EventType, TopicFilter, check_topic_name, has_reserved_prefix, matches};
 
+use crate::Message;
 use crate::config_reader::ConfigReader;
 use crate::expression::{ExpressionContext, VARIABLES};
 use crate::template::{Escape, Template};
@@ -13,7 +15,8 @@ const TOPIC: &str = "clientConfiguration.topicName";
 const ALLOWED: &str = "clientConfiguration.allowedTopics";
 
 /// Topic rules have checked these variables, or can rely on them in the same way.
-const CHECKED_VARIABLES: [&str; 5] = ["topic", "levels", "clientId", "username", "eventType"];
+const CHECKED_VARIABLES: [&str; 7] =
+    ["topic", "levels", "clientId", "tenant", "ownClientId", "username", "eventType"];
 
 pub(super) struct NewTopic {
     template: Template,
@@ -52,8 +55,17 @@ impl NewTopic {
                 context.message.event_type(),
                 Some(EventType::AuthenticationFailed | EventType::ConnectionFailed)
             );
-            if self.template.uses_variable("clientId")
-                && (is_refused || context.message.client_id.contains('/'))
+            let message = context.message;
+            let tenant = tenant_of_client(&message.client_id);
+            let is_unsafe = |name, value: &str| {
+                self.template.uses_variable(name) && (is_refused || value.contains('/'))
+            };
+            if tenant.is_some() && self.template.uses_variable("clientId") {
+                return Err("the clientId of a tenant's client has slashes: use ownClientId".into());
+            }
+            if is_unsafe("clientId", &message.client_id)
+                || is_unsafe("ownClientId", message.own_client_id())
+                || is_unsafe("tenant", tenant.unwrap_or_default())
             {
                 return Err(
                     "a client ID with a slash, or of a refused client, needs allowedTopics".into(),
@@ -66,6 +78,32 @@ impl NewTopic {
             return Err(format!("the topic {topic:?} matches none of the allowedTopics"));
         }
         Ok(topic)
+    }
+
+    /// `created_ms` is that of the tenant that the new topic leads to, if any.
+    pub(super) fn check_tenant(
+        &self,
+        topic: &str,
+        created_ms: Option<u64>,
+        message: &Message,
+    ) -> Result<(), &'static str> {
+        // It may be from or for a deleted tenant of the same name.
+        if created_ms.is_some_and(|created_ms| message.received_ms < created_ms) {
+            return Err("the message is older than the tenant of its new topic");
+        }
+        let uses = |name| self.template.uses_variable(name);
+        let is_unique = match tenant_of_client(&message.client_id) {
+            Some(own) if tenant_of_topic(topic) == Some(own) => true,
+            Some(_) => created_ms.is_none() && uses("tenant"),
+            None => created_ms.is_none(),
+        };
+        if !is_unique && (uses("ownClientId") || uses("username")) {
+            return Err(
+                "ownClientId and username are unique only within a tenant: the topic must \
+                        be in the publisher's tenant, or outside all tenants and use ${tenant}",
+            );
+        }
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@ use prost_reflect::MessageDescriptor;
 use serde_json::{Map, Value};
 
 use super::definitions::Definitions;
-use crate::protobuf::{DecodeError, MAX_JSON_BYTES};
+use crate::protobuf::{DecodeError, Integers, MAX_JSON_BYTES};
 use crate::schemas::Schema;
 
 const INT8: u64 = 1;
@@ -34,9 +34,14 @@ pub(crate) struct Completion {
     pub(crate) unresolved: usize,
     /// A short alias can stand for a long name.
     name_bytes: usize,
+    integers: Integers,
 }
 
 impl Completion {
+    pub(crate) fn new(integers: Integers) -> Self {
+        Self { integers, ..Self::default() }
+    }
+
     /// `parent` is a payload or a template. Returns the current values of its metrics.
     pub(crate) fn complete(
         &mut self,
@@ -59,7 +64,7 @@ impl Completion {
             }
             let value = match metric.get_mut("templateValue") {
                 Some(template) => Some(self.complete(template, known.map(|it| &it.members))?),
-                None => value(metric),
+                None => value(metric, self.integers),
             };
             match name(metric).zip(value) {
                 Some(_) if metric["isHistorical"] == true => {}
@@ -84,7 +89,7 @@ fn unsigned(value: &Value) -> Option<u64> {
 }
 
 /// `None` for an integer that may be negative, if its type is unknown.
-fn value(metric: &Value) -> Option<Value> {
+fn value(metric: &Value, integers: Integers) -> Option<Value> {
     if metric["isNull"] == true {
         return Some(Value::Null);
     }
@@ -103,6 +108,8 @@ fn value(metric: &Value) -> Option<Value> {
         None if bits >> sign_bit != 0 => return None,
         Some(_) | None => i128::from(bits),
     };
-    let is_exact = number.unsigned_abs() <= MAX_EXACT_INTEGER;
-    Some(if is_exact { (number as i64).into() } else { number.to_string().into() })
+    if integers == Integers::Strings && number.unsigned_abs() > MAX_EXACT_INTEGER {
+        return Some(number.to_string().into());
+    }
+    Some(i64::try_from(number).map_or(bits.into(), Value::from))
 }

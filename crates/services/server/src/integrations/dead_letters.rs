@@ -60,7 +60,7 @@ impl DeadLetters {
             if let Some(payloads) = &payloads {
                 let stored: Vec<_> =
                     letters[start..][..len].iter().map(|it| it.message.clone()).collect();
-                let decoded = payloads.decode_some(&stored).await;
+                let decoded = payloads.decode_to_send(&stored).await;
                 batch.truncate(decoded.len());
                 batch.iter_mut().zip(decoded).for_each(|(message, it)| set_decoded(message, it));
             }

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use sluice_integrations::{Message, MessageId};
+use sluice_integrations::{Message, MessageId, parse_json};
 use sluice_mqtt::{EventType, TopicFilter, check_topic_name, matches};
+use sluice_payloads::Payloads;
 use sluice_telemetry::clock;
 
 use super::error::{IntegrationError, invalid};
+use super::worker::set_decoded;
 
 const DEFAULT_PAYLOAD: &str = r#"{"temperature":21.5}"#;
 
@@ -21,7 +23,11 @@ pub struct Example {
 
 impl Example {
     /// Fails if an integration with these filters would never get a message with the chosen topic.
-    pub(super) fn into_message(self, filters: &[TopicFilter]) -> Result<Message, IntegrationError> {
+    pub(super) async fn into_message(
+        self,
+        filters: &[TopicFilter],
+        payloads: Option<Arc<Payloads>>,
+    ) -> Result<Message, IntegrationError> {
         if let Some(topic) = &self.topic {
             check_topic_name(topic)
                 .map_err(|error| invalid("topic", format!("{topic:?} {error}")))?;
@@ -34,8 +40,13 @@ impl Example {
         }
         let first_filter = filters.first().map_or("example", |filter| filter.as_str());
         let topic = self.topic.unwrap_or_else(|| first_filter.replace(['+', '#'], "example"));
+        let mut decoded = None;
+        if let (Some(payloads), Some(text)) = (payloads, &self.payload) {
+            let json = parse_json(text.as_bytes()).unwrap_or_else(|_| text.as_str().into());
+            decoded = payloads.decode_example(&topic, json).await;
+        }
         let payload = self.payload.or_else(|| EventType::from_topic(&topic).map(example_event));
-        Ok(Message {
+        let mut message = Message {
             // No real message has this ID, so the target cannot mistake a real message for a
             // duplicate of the example.
             id: MessageId { incarnation: 0, seq: 0, received_ms: 0 },
@@ -47,7 +58,9 @@ impl Example {
             received_ms: clock::wall_ms(),
             payload_is_text: true,
             ..Message::default()
-        })
+        };
+        set_decoded(&mut message, decoded);
+        Ok(message)
     }
 }
 

@@ -16,6 +16,8 @@ pub(super) fn local_publisher(
     retained: &Arc<RetainedMessages>,
     id: &str,
 ) -> LocalPublisher {
+    let lookup = Arc::clone(server);
+    let tenant_created_ms = Box::new(move |topic: &str| lookup.tenant_created_ms(topic));
     let server = Arc::clone(server);
     let (incarnation, epoch) = (Incarnation::NONE, Epoch::NONE);
     let publisher = Arc::new(Publisher { client_id: integration_client(id), incarnation, epoch });
@@ -25,7 +27,7 @@ pub(super) fn local_publisher(
     });
     let retained = Arc::clone(retained);
     let no_longer_retained = Box::new(move |all| no_longer_retained(Arc::clone(&retained), all));
-    LocalPublisher { integration_id: id.to_owned(), publish, no_longer_retained }
+    LocalPublisher { integration_id: id.to_owned(), publish, no_longer_retained, tenant_created_ms }
 }
 
 fn no_longer_retained(

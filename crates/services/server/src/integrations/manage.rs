@@ -90,8 +90,9 @@ impl Integrations {
         draft: Draft,
         example: Example,
     ) -> Result<(Value, Option<String>), IntegrationError> {
-        let ValidatedDraft { settings, target, .. } = self.validate(draft)?;
-        let message = example.into_message(&settings.filters)?;
+        let ValidatedDraft { integration, settings, target, .. } = self.validate(draft)?;
+        let payloads = self.targets.payloads_for(&integration);
+        let message = example.into_message(&settings.filters, payloads).await?;
         let warning = check_target(&*target).await?;
         Ok((target.preview(&message), warning))
     }
@@ -121,7 +122,8 @@ impl Integrations {
             ));
         }
         let target = self.targets.open(integration)?;
-        let messages = [example.into_message(&settings.filters)?];
+        let payloads = self.targets.payloads_for(integration);
+        let messages = [example.into_message(&settings.filters, payloads).await?];
         let sent = tokio::time::timeout(CHECK_TIMEOUT, target.deliver(&messages)).await;
         let sent = sent.map_err(|_| no_response())?;
         match sent.map_err(|error| invalid("clientConfiguration", error.message))?.pop() {

@@ -103,6 +103,7 @@ impl Report {
             (if self.qos == 1 { 0 } else { self.duplicated }, "duplicated"),
             (self.reordered, "reordered"),
             (self.unexpected, "unexpected"),
+            (if self.qos == 0 { 0 } else { self.sessions_lost }, "of the sessions lost"),
         ];
         let violations = violations.iter().filter(|(count, _)| *count > 0);
         let violations = Vec::from_iter(violations.map(|(count, kind)| format!("{count} {kind}")));

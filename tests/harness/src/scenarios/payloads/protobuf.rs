@@ -34,7 +34,8 @@ fn expected() -> Value {
 pub fn a_binding_makes_payloads_readable(front: &Broker, back: &Broker) {
     let (uploader, admin, reading) = (Operator::login(front), Operator::login(back), reading());
     let fields = json!({
-        "whole": "payloadJson", "phase": "payload.phases[1]", "error": "payloadError",
+        "whole": "payloadError == null ? payloadJson : payload",
+        "phase": "payload.phases[1]", "error": "payloadError",
         "original": "payload", "bytes": "payloadBytes",
     });
     let condition = "payloadError != null || has(payload.state) && payload['celsius'] > 20";

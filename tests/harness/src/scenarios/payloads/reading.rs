@@ -21,16 +21,11 @@ pub fn decoded(operator: &Operator, query: &str) -> Vec<Value> {
 /// An HTTP integration, which starts paused.
 pub struct Hook {
     service: HttpService,
-    path: String,
+    pub path: String,
 }
 
 impl Hook {
-    pub(super) fn new(
-        operator: &Operator,
-        filter: &str,
-        condition: &str,
-        mut fields: Value,
-    ) -> Self {
+    pub fn new(operator: &Operator, filter: &str, condition: &str, mut fields: Value) -> Self {
         let service = HttpService::start(|_| (200, String::new()));
         let url = format!("http://127.0.0.1:{}/", service.port());
         fields["id"] = "id".into();
@@ -43,12 +38,12 @@ impl Hook {
         Self { service, path: format!("/api/integration/{}", saved["id"].as_str().unwrap()) }
     }
 
-    pub(super) fn post(&self, broker: &Broker, action: &str) {
+    pub fn post(&self, broker: &Broker, action: &str) {
         Operator::login(broker).post(&format!("{}/{action}", self.path), &json!({})).ok();
     }
 
     /// Waits for this many messages. One that is sent again must be the same.
-    pub(super) fn received(&self, broker: &Broker, count: usize) -> Vec<Value> {
+    pub fn received(&self, broker: &Broker, count: usize) -> Vec<Value> {
         let mut all: Vec<Value> = Vec::new();
         broker.eventually("the integration sends its messages", |_| {
             for request in self.service.requests().iter().filter(|it| !it.body.is_empty()) {

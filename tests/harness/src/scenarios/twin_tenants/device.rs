@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Will, wire};
 
 pub(super) const USER: &str = "device";
+pub(super) const PASSWORD: &str = "shared";
 /// The packet ID of all QoS 2 messages, so that those of different tenants are equal.
 const EXCHANGE_ID: u16 = 60_000;
 
@@ -23,9 +24,10 @@ pub(super) struct Device {
 }
 
 impl Device {
-    pub(super) fn new(number: usize, level: Level, password: &str) -> Self {
+    pub(super) fn new(number: usize, level: Level, tenant: &str) -> Self {
+        let user = format!("{tenant}:{USER}");
         Self {
-            connect: Connect::new(level, format!("sensor-{number}")).user(USER).password(password),
+            connect: Connect::new(level, format!("sensor-{number}")).user(user).password(PASSWORD),
             client: None,
             node: 0,
             will: None,

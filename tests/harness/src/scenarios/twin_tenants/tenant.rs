@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use super::device::{Device, USER};
+use super::device::{Device, PASSWORD, USER};
 use super::model::{GROUP, Message, Model, Promise};
 use crate::operator::Operator;
 use crate::support::{Broker, Level, Random, TIMEOUT, Will, wire};
@@ -28,13 +28,13 @@ pub(super) struct Tenant {
 }
 
 impl Tenant {
-    /// Only the password tells the clients of two tenants apart.
+    /// Only a prefix of the user name tells the clients of two tenants apart.
     pub(super) fn create(nodes: &[Broker], name: &str, names: Names, seed: u64) -> Self {
-        let (operator, password) = (Operator::login(&nodes[0]), format!("password of {name}"));
+        let operator = Operator::login(&nodes[0]);
         operator.tenant(name);
         let rules = ["#", "$app/#"].map(|filter| json!({ "action": "allow", "filter": filter }));
         let value =
-            json!({ "userName": USER, "password": password, "authRules": { "rules": rules } });
+            json!({ "userName": USER, "password": PASSWORD, "authRules": { "rules": rules } });
         let id = operator.tenant_credential(name, USER, &value);
         for node in &nodes[1..] {
             let (operator, path) =
@@ -42,8 +42,7 @@ impl Tenant {
             node.eventually("the node has the credential", |_| operator.get(&path).status == 200);
         }
         let mut random = Random::seeded(seed);
-        let device =
-            |number| Device::new(number, *random.pick(&[Level::V311, Level::V5]), &password);
+        let device = |number| Device::new(number, *random.pick(&[Level::V311, Level::V5]), name);
         let devices = (0..DEVICES).map(device).collect();
         let mut tenant = Self { names, random, devices, model: Model::new(name) };
         tenant.connect_all(nodes);

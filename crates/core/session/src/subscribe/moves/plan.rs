@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{RequestedFilter, TopicFilter, overlap};
 use sluice_rules::{Client, RewriteChange};
 use sluice_security::{AccessDecision, AccessQuery, Operation};
@@ -113,7 +112,7 @@ impl Planner<'_> {
             let (target, requested) = rewritten.unzip();
             let target = target.unwrap_or_else(|| own.clone());
             let to = mount.own_filter(&target).unwrap_or_else(|| target.clone());
-            let in_tenants = self.cut_off_in_tenants(&mount, &own);
+            let in_tenants = self.shared.cut_off_in_tenants(self.rules, &mount, &own);
             if stored.iter().all(|it| *it == target) && change.requested(&target) == requested {
                 let cut_off = self.rules.cut_off(from.plain(), to.plain(), client);
                 cut_off.or(in_tenants).as_deref().map(name);
@@ -131,13 +130,6 @@ impl Planner<'_> {
             moves.push(next);
         }
         moves
-    }
-
-    /// A filter such as `+/old/#` spans tenants and other topics, so it cannot follow their rewrites.
-    fn cut_off_in_tenants(&self, mount: &Mount, filter: &TopicFilter) -> Option<String> {
-        let sees_tenants = mount.is_root() && !self.shared.security.tenants().is_empty();
-        let own = filter.plain().strip_prefix("+/").filter(|_| sees_tenants)?;
-        Some(format!("within tenants, {}", self.rules.cut_off(own, own, None)?))
     }
 
     /// `for_rules` is the client's filter as rewrite rules see it.

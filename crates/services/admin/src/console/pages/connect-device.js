@@ -12,7 +12,7 @@ const TRANSPORTS = new Map([['tcp', 'MQTT'], ['ssl', 'MQTT over TLS'], ['ws', 'W
 
 /**
  * @typedef {{ type: string, host: string, port: string }} Listener
- * @typedef {{ name: string, password: string, createdTime: number }} Device
+ * @typedef {{ name: string, user: string, password: string, createdTime: number }} Device
  * @typedef {{ type: string, time: number, clientId: string, username?: string, address?: string, reason?: string }} Event
  */
 
@@ -48,7 +48,9 @@ async function begin(onDone) {
       id = saved.id;
       if (providers) await request('POST', 'mqtt/auth/provider/MQTT_BASIC/enable');
       onDone?.();
-      showInstructions({ name, password, createdTime: saved.createdTime }, settings && findListener(settings.data));
+      const user = saved.needsNamedTenant ? `${saved.tenant}:${name}` : name;
+      const device = { name, user, password, createdTime: saved.createdTime };
+      showInstructions(device, settings && findListener(settings.data));
     },
   });
 }
@@ -77,16 +79,16 @@ function findListener(settings) {
  * @param {Listener | undefined} listener
  */
 function showInstructions(device, listener) {
-  const { name, password } = device;
+  const { name, user, password } = device;
   const topic = `devices/${name}/hello`;
   const isTls = listener?.type === 'ssl';
-  const options = { h: listener?.host, p: listener?.port, i: name, u: name, P: password, t: topic, q: '1', m: 'hello' };
+  const options = { h: listener?.host, p: listener?.port, i: name, u: user, P: password, t: topic, q: '1', m: 'hello' };
   const words = Object.entries(options).map(([option, value]) => `-${option} ${quote(value ?? '')}`);
   show(`Connect ${name}`,
     h('p', 'Enter these values in the device. The password is not shown again.'),
     facts(
       ['Host', listener?.host], ['Port', listener?.port], ['Protocol', listener && TRANSPORTS.get(listener.type)],
-      ['Client ID', h('code', name)], ['User name', h('code', name)],
+      ['Client ID', h('code', name)], ['User name', h('code', user)],
       ['Password', h('code', password)], ['Topic', h('code', topic)]),
     (isTls || listener?.type === 'tcp') && [
       h('p', 'Or try it in a terminal.', isTls && prose(' `ca.pem` is the certificate of the broker’s CA.')),

@@ -37,6 +37,8 @@ const upload = (onDone, replaced) => ask({
       throw new Error('Another schema has this name.');
     }
     const files = await Promise.all(/** @type {File[]} */ (form.getAll('files')).map(read));
+    const twin = files.map(([file]) => file).find((file, index, all) => all.indexOf(file) < index);
+    if (twin) throw new Error(`Several files are named ${twin}, and the browser hides their folders. Use sluice ctl schemas upload.`);
     await request('POST', 'schemas', {}, { name, files: Object.fromEntries(files) });
     onDone();
     return `Saved ${name}`;

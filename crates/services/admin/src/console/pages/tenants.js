@@ -158,6 +158,7 @@ async function deleteTenant(name, onDone) {
     content: [
       h('p', 'This disconnects its clients, and cannot be undone. It removes:'),
       h('ul', lines.map((line) => h('li', line))),
+      contents.integrations && h('p', `These integrations stay, and name its topics: ${contents.integrations.join(', ')}`),
       field('Type the name to confirm', input('confirmed', { required: true })),
     ],
     submit: 'Delete',

@@ -30,6 +30,7 @@ pub(in crate::integrations) fn size(message: &Message) -> usize {
     message.topic.len()
         + message.payload.len()
         + message.decoded.iter().flatten().map(bytes::Bytes::len).sum::<usize>()
+        + message.numeric_json.as_ref().map_or(0, bytes::Bytes::len)
         + message.client_id.len()
         + message.username.as_ref().map_or(0, String::len)
         + message.content_type.as_ref().map_or(0, String::len)
@@ -63,7 +64,9 @@ pub(super) fn detach_from_large_batches(messages: &mut [QueuedMessage]) {
 }
 
 pub(in crate::integrations) fn set_decoded(message: &mut Message, decoded: Option<Decoded>) {
-    message.decoded = decoded.map(|decoded| decoded.json.map(Into::into));
+    let Some(decoded) = decoded else { return };
+    message.decoded = Some(decoded.json.map(Into::into));
+    message.numeric_json = decoded.numeric_json.map(Into::into);
 }
 
 /// Converts a stored message for a target.
@@ -80,6 +83,7 @@ pub(in crate::integrations) fn to_target_message(
         topic: view.topic.to_owned(),
         payload: batch.payload(stored.index()),
         decoded: None,
+        numeric_json: None,
         qos: view.qos.bits(),
         retain: view.retain,
         client_id: Arc::from(batch.publisher().client_id.as_str()),

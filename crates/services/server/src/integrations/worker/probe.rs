@@ -87,7 +87,8 @@ impl Prober {
             let mut message =
                 to_target_message(*incarnation, queued.seq, &queued.message, &self.sender.rules);
             if let Some(payloads) = &self.sender.payloads {
-                set_decoded(&mut message, payloads.decode(&queued.message).await);
+                let stored = std::slice::from_ref(&queued.message);
+                set_decoded(&mut message, payloads.decode_to_send(stored).await.pop().flatten());
             }
             found.push(message);
         }
