@@ -85,7 +85,7 @@ mod unauthorized;
 mod write_locks;
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -180,7 +180,8 @@ pub type SettingsReader =
 
 /// Forwards rows of the settings table to the components that share it.
 struct SettingsObserver {
-    tenants: Arc<Tenants>,
+    /// Weak, because it holds the tables that hold this observer, and storage would never close.
+    tenants: Weak<Tenants>,
     credentials: Arc<CredentialStore>,
     installation_key: Arc<InstallationKey>,
     providers: Arc<ProviderSelection>,
@@ -194,7 +195,9 @@ struct SettingsObserver {
 impl SettingsObserver {
     /// Returns whether the row concerns the providers.
     fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageError> {
-        self.tenants.set(key, value)?;
+        if let Some(tenants) = self.tenants.upgrade() {
+            tenants.set(key, value)?;
+        }
         self.credentials.apply_setting(key, value)?;
         self.keyed_hashes.set(key, value);
         self.fingerprint.set(key, value);
@@ -265,7 +268,7 @@ impl Security {
         })?;
         self.tables.load(Table::Blocked, &mut |_, _, value| collect(self.blocked.load(value)))?;
         let settings = SettingsObserver {
-            tenants: Arc::clone(&self.tenants),
+            tenants: Arc::downgrade(&self.tenants),
             credentials: Arc::clone(&self.credentials),
             installation_key: Arc::clone(&self.installation_key),
             providers: Arc::clone(&self.providers),
