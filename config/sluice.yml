@@ -940,8 +940,8 @@ mqtt:
     # closed); QoS 0 is dropped and counted. `auto` means 1/32 of the memory or the volume, up to
     # 128 MiB. 0 refuses all.
     max-bytes: "${MQTT_DELAYED_PUBLISH_MAX_BYTES:auto}"
-    # [bytes, 0 to 1125899906842624, or auto, default auto] The part that one client may use. `auto`
-    # means a quarter.
+    # [bytes, 0 to 1125899906842624, or auto, default auto] The part that one client, or one
+    # tenant, may use. `auto` means a quarter.
     max-bytes-per-client: "${MQTT_DELAYED_PUBLISH_MAX_BYTES_PER_CLIENT:auto}"
   client-session-expiry:
     # [s, 0 to 4294967294, default 604800] Longest Session Expiry Interval of MQTT 5 clients.
