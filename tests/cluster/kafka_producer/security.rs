@@ -1,14 +1,16 @@
-//! A node writes its logs through TLS and SASL.
+//! A node writes its logs, and a Kafka source reads, through TLS and SASL.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use serde_json::json;
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::services::Services;
 use sluice_harness::support::{Client, Connect};
 
-use super::{PLAIN_LOGIN, admin, cluster};
+use super::{PLAIN_LOGIN, admin, cluster, program};
+use crate::kafka_source::check_connection;
 
 const FALLBACK: &str = "writing the logs with librdkafka";
 const SESSION: Duration = Duration::from_secs(3);
@@ -45,6 +47,29 @@ fn a_node_works_with_each_kind_of_security() {
             .is_err()
     });
     assert!(cases.is_empty(), "these cases failed: {cases:#?}");
+    check_sources(&services, &authority);
+}
+
+fn check_sources(services: &Services, authority: &Authority) {
+    let own = authority.device("source", 3);
+    let mutual =
+        json!({"type": "cert.PEM", "cert": own.pem, "privateKey": own.key.serialize_pem()});
+    let login = |user, password| json!({"type": "basic", "username": user, "password": password});
+    for (listener, mechanism, mut credentials) in [
+        ("TLS", "PLAIN", json!({"type": "anonymous"})),
+        ("MUTUAL", "PLAIN", mutual),
+        ("SASL", "PLAIN", login("sluice", "secret")),
+        ("SASL", "SCRAM-SHA-256", login(USER, PASSWORD)),
+        ("SASL", "SCRAM-SHA-512", login(USER, PASSWORD)),
+    ] {
+        eprintln!("source: {listener}, {mechanism}");
+        credentials["caCert"] = authority.pem().into();
+        let client = json!({
+            "bootstrapServers": services.setting(&format!("SERVICES_KAFKA_{listener}")),
+            "ssl": true, "saslMechanism": mechanism, "credentials": credentials,
+        });
+        check_connection(program(), services, &client);
+    }
 }
 
 /// `fallback` is the property that selects librdkafka's producer.

@@ -11,14 +11,17 @@ use rdkafka::producer::{BaseProducer, Producer};
 use rdkafka::{Offset, TopicPartitionList};
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator, PASSWORD};
-use sluice_harness::support::Broker;
+use sluice_harness::services::Services;
+use sluice_harness::support::{Broker, free_port};
 
+use super::headers;
 use super::setup::{
     Backend, PARTITIONS, Saved, TIMEOUT, device, receive_numbers, receive_once, single_node, with,
 };
 use crate::cluster_backup::{back_up, check, sluice};
 use crate::nodes::nodes_with;
 use crate::partition::Partition;
+use crate::tcp_proxy::TcpProxy;
 
 const RECORDS: usize = 3000;
 const BATCH: usize = 10;
@@ -144,6 +147,32 @@ fn records_that_the_broker_does_not_accept_stay_uncommitted() {
     broker.change_setting("MQTT_TOTAL_RATE_LIMITS_ENABLED", false);
     broker.restart();
     receive_once(&mut device(&broker), 0..300);
+}
+
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn a_waiting_source_stops_fetching_large_keys_and_headers() {
+    let port = free_port();
+    let services =
+        Services::start(&["--redis=none", &format!("--kafka-proxy-port={port}")]).unwrap();
+    let proxy = TcpProxy::start(port, services.port("KAFKA_BEHIND_PROXY"));
+    let start = single_node().allow_log("quota").env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true);
+    let broker = start.env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "10:86400").start();
+    let (backend, large) = (Backend::on(&services), [b'x'; 10_000]);
+    let record = || backend.record(&large).headers(headers(&[("large", &large)]));
+    backend.send((0..1500).map(|number| record().partition(number % PARTITIONS as i32)));
+    let source = with(backend.source(), "bootstrapServers", format!("127.0.0.1:{port}"));
+    let source = with(with(source, "autoOffsetReset", "earliest"), "topicName", "devices/all");
+    let source = Saved::new(&broker, &source);
+    broker.eventually("it waits", |_| source.get()["status"]["retries"].as_u64() > Some(3));
+    // Two batches, 16 records and one response, out of 30 MB.
+    let fetched = proxy.bytes_from_server();
+    assert!(fetched < 8 << 20, "{fetched}");
+
+    // Only the low default has stopped it.
+    let properties = json!({"queued.min.messages": "50000"});
+    source.save(&with(source.get(), "otherProperties", properties)).ok();
+    broker.eventually("it fetches all", |_| proxy.bytes_from_server() > 30_000_000);
 }
 
 /// By default, librdkafka leaves the group after five minutes without a poll.

@@ -4,10 +4,10 @@ mod long;
 mod setup;
 
 use rdkafka::message::{Header, OwnedHeaders};
-use serde_json::json;
+use serde_json::{Value, json};
 use sluice_harness::operator::{self, Response};
-use sluice_harness::services::services;
-use sluice_harness::support::{Broker, Client, Connect};
+use sluice_harness::services::{Services, services};
+use sluice_harness::support::{Broker, Client, Connect, Start};
 
 use self::setup::{Backend, Saved, device, receive_once, single_node, with};
 
@@ -88,6 +88,32 @@ fn a_key_can_name_any_topic_that_is_not_reserved() {
     let source = Saved::new(&broker, &with(source, "topicName", "${key}"));
     assert_eq!(&*pump.recv_and_ack().topic(), "$aws/x");
     source.await_letters(&broker, 2);
+}
+
+#[test]
+fn a_source_logs_in_with_sasl() {
+    let credentials = json!({"type": "basic", "username": "sluice", "password": "secret"});
+    let client =
+        json!({"bootstrapServers": services().kafka_with_sasl(), "credentials": credentials});
+    check_connection(Start::new(), services(), &client);
+}
+
+/// Reading, committing and measuring the lag work with these settings in `clientConfiguration`.
+pub(crate) fn check_connection(start: Start, services: &Services, client: &Value) {
+    let start = start.env("SECURITY_ADMIN_PASSWORD", operator::PASSWORD);
+    let broker = start.env("STORAGE_TYPE", "embedded").start();
+    let (backend, mut device) = (Backend::on(services), device(&broker));
+    let settings = client.as_object().unwrap().iter();
+    let source = settings.fold(backend.source(), |all, (name, one)| with(all, name, one.clone()));
+    let source = Saved::new(&broker, &source);
+    backend.await_committed(&broker, 0);
+    backend.send_numbers(0..30);
+    receive_once(&mut device, 0..30);
+    backend.await_committed(&broker, 30);
+    source.post("pause");
+    source.await_status(&broker, "state", "PAUSED");
+    backend.send_numbers(30..33);
+    source.await_status(&broker, "lagMessages", 3);
 }
 
 #[track_caller]

@@ -8,7 +8,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{ClientConfig, TopicPartitionList};
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator, Response};
-use sluice_harness::services::services;
+use sluice_harness::services::{Services, services};
 use sluice_harness::support::{Broker, Client, Connect, Start};
 
 use crate::kafka_target::create_topic_with;
@@ -36,7 +36,11 @@ pub(super) struct Backend {
 
 impl Backend {
     pub(super) fn new() -> Self {
-        let (servers, topic) = (services().kafka(), format!("{}commands", services().prefix()));
+        Self::on(services())
+    }
+
+    pub(super) fn on(services: &Services) -> Self {
+        let (servers, topic) = (services.kafka(), format!("{}commands", services.prefix()));
         let created = create_topic_with(servers, &topic, &[("max.message.bytes", "3000000")]);
         tokio::runtime::Runtime::new().unwrap().block_on(created);
         let mut config = ClientConfig::new();
@@ -79,7 +83,7 @@ impl Backend {
 
     pub(super) fn source(&self) -> Value {
         let client = json!({
-            "bootstrapServers": services().kafka(),
+            "bootstrapServers": self.config.get("bootstrap.servers"),
             "kafkaTopics": [self.topic],
             "groupId": self.topic,
             "topicName": "devices/${key}",

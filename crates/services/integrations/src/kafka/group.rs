@@ -12,6 +12,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 
 use super::client::{ConnectError, OTHER_PROPERTIES, SERVERS};
+use super::commits::Commits;
 use crate::FieldError;
 
 pub(super) const TOPICS: &str = "clientConfiguration.kafkaTopics";
@@ -35,6 +36,7 @@ pub(super) struct GroupContext {
     connect_error: ConnectError,
     gap: Arc<Mutex<Option<String>>>,
     pub(super) has_rebalanced: AtomicBool,
+    pub(super) commits: Mutex<Commits>,
 }
 
 impl ClientContext for GroupContext {
@@ -56,7 +58,8 @@ impl ClientContext for GroupContext {
 }
 
 impl ConsumerContext for GroupContext {
-    fn pre_rebalance(&self, _: &BaseConsumer<Self>, _: &Rebalance<'_>) {
+    fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, _: &Rebalance<'_>) {
+        self.commits.lock().before_rebalance(consumer);
         self.has_rebalanced.store(true, Ordering::Relaxed);
     }
 }
@@ -126,16 +129,8 @@ impl Group {
         Ok(partitions)
     }
 
-    pub(super) fn commit(&self, offsets: &Offsets) -> Result<(), KafkaError> {
-        if offsets.is_empty() {
-            return Ok(());
-        }
-        let list = offsets.iter().map(|(key, offset)| (key.clone(), Offset::Offset(*offset)));
-        self.consumer.commit(&list.collect(), CommitMode::Sync)
-    }
-
     fn commit_as_outsider(&self, offsets: &Offsets) -> Result<(), FieldError> {
-        self.commit(offsets).map_err(|error| match error.rdkafka_error_code() {
+        commit(&self.consumer, offsets).map_err(|error| match error.rdkafka_error_code() {
             Some(RDKafkaErrorCode::UnknownMemberId) => error_in(
                 "clientConfiguration.groupId",
                 "cannot set the offsets while the consumer group has other members",
@@ -188,6 +183,17 @@ impl Group {
     fn handle_events(&self) {
         while self.consumer.poll(Duration::from_millis(10)).is_some() {}
     }
+}
+
+pub(super) fn commit(
+    consumer: &BaseConsumer<GroupContext>,
+    offsets: &Offsets,
+) -> Result<(), KafkaError> {
+    if offsets.is_empty() {
+        return Ok(());
+    }
+    let list = offsets.iter().map(|(key, offset)| (key.clone(), Offset::Offset(*offset)));
+    consumer.commit(&list.collect(), CommitMode::Sync)
 }
 
 /// Omits the partitions that have no offset.

@@ -5,10 +5,11 @@
 //! | `client` | the settings of a connection |
 //! | `target` | sending |
 //! | `source`, `mapping` | the settings of a source, and their effect on one record |
-//! | `group`, `reader` | the offsets of a consumer group, and reading as one of its members |
+//! | `group`, `reader`, `commits` | the offsets of a consumer group, and reading as one of its members |
 //! | `loops` | finds a source and a target that would feed each other |
 
 mod client;
+mod commits;
 mod group;
 mod loops;
 mod mapping;

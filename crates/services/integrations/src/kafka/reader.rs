@@ -1,13 +1,13 @@
 //! Reads records as a member of the consumer group, on a thread of its own.
 //!
-//! The reader hands over one batch, and polls again only when that batch is completed and
-//! committed. Partitions are revoked inside a poll, so a rebalance repeats no record.
+//! The reader polls the next batch while the current one is being stored, but hands it over only
+//! after the commit. A rebalance also waits for that commit, and so repeats no record.
 
 use std::ffi::CStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use std::{ptr, slice};
+use std::{mem, ptr, slice};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,51 +21,57 @@ use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
 use sluice_telemetry::clock;
 use tokio::sync::mpsc::{Receiver, Sender};
 
-use super::group::{Group, Offsets, offsets_of};
+use super::group::Group;
 use crate::message::is_disallowed;
 use crate::{FeedBatch, Message, MessageId};
 
 /// An idle reader notices this late that it should stop.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// The wait for the next batch can delay a commit by this much.
+const READ_AHEAD_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The other end of a [`crate::Feed`].
 pub(super) struct Reader {
     pub(super) batches: Sender<FeedBatch>,
-    pub(super) completed: Receiver<usize>,
     pub(super) max_records: usize,
     pub(super) max_bytes: usize,
 }
 
+#[derive(Default)]
+struct Batch {
+    records: Vec<Message>,
+    bytes: usize,
+}
+
 impl Reader {
-    pub(super) fn run(&mut self, group: &Group) -> Result<(), KafkaError> {
-        // `None` until the group has accepted this member.
-        let mut committed = None;
-        while !self.completed.is_closed() {
-            let batch = Arc::new(self.poll(group)?);
-            if group.consumer.context().has_rebalanced.swap(false, Ordering::Relaxed) {
+    pub(super) fn run(&self, group: &Group, completed: Receiver<usize>) -> Result<(), KafkaError> {
+        let (consumer, context) = (&group.consumer, group.consumer.context());
+        context.commits.lock().completed = Some(completed);
+        let (mut next, mut is_member) = (Batch::default(), false);
+        while !context.commits.lock().is_closed() {
+            if context.has_rebalanced.swap(false, Ordering::Relaxed) {
                 // All partitions were revoked. Their next owners read these records again.
-                committed = Some(Offsets::new());
+                (next, is_member) = (Batch::default(), true);
+            }
+            self.fill(group, &mut next, POLL_TIMEOUT)?;
+            if !is_member || context.has_rebalanced.load(Ordering::Relaxed) {
                 continue;
             }
-            let Some(committed) = &mut committed else { continue };
-            if self.batches.blocking_send(Ok(Arc::clone(&batch))).is_err() {
+            let records = Arc::new(mem::take(&mut next).records);
+            context.commits.lock().begin(consumer, Arc::clone(&records))?;
+            if self.batches.blocking_send(Ok(records)).is_err() {
                 break;
             }
-            while let Some(count) = self.completed.blocking_recv() {
-                commit_before(group, &batch[count..], committed)?;
-                if count == batch.len() {
-                    break;
-                }
-            }
+            let filled = self.fill(group, &mut next, READ_AHEAD_TIMEOUT);
+            context.commits.lock().finish(consumer).and(filled)?;
         }
         Ok(())
     }
 
-    /// Returns at a rebalance, at the latest.
-    fn poll(&self, group: &Group) -> Result<Vec<Message>, KafkaError> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < self.max_records && bytes < self.max_bytes {
-            let timeout = if batch.is_empty() { POLL_TIMEOUT } else { Duration::ZERO };
+    /// Waits only for the first record. Returns at a rebalance, at the latest.
+    fn fill(&self, group: &Group, batch: &mut Batch, wait: Duration) -> Result<(), KafkaError> {
+        while batch.records.len() < self.max_records && batch.bytes < self.max_bytes {
+            let timeout = if batch.records.is_empty() { wait } else { Duration::ZERO };
             let record = match group.consumer.poll(timeout) {
                 Some(Ok(record)) => record,
                 Some(Err(error)) if !is_about_connection(&error) => return Err(error),
@@ -73,28 +79,12 @@ impl Reader {
             };
             let message = to_message(&record);
             let size = |pair: &(String, String)| size_of_val(pair) + pair.0.len() + pair.1.len();
-            bytes += message.user_properties.iter().map(size).sum::<usize>();
-            bytes += record.key_len() + record.payload_len();
-            batch.push(message);
+            batch.bytes += message.user_properties.iter().map(size).sum::<usize>();
+            batch.bytes += record.key_len() + record.payload_len();
+            batch.records.push(message);
         }
-        Ok(batch)
+        Ok(())
     }
-}
-
-/// Commits all that was polled, except for `rest`. That includes the markers of transactions.
-fn commit_before(
-    group: &Group,
-    rest: &[Message],
-    committed: &mut Offsets,
-) -> Result<(), KafkaError> {
-    let mut offsets = offsets_of(&group.consumer.position()?)?;
-    for Message { topic, id, .. } in rest.iter().rev() {
-        offsets.insert((topic.clone(), id.incarnation as i32), id.seq as i64);
-    }
-    offsets.retain(|key, offset| committed.get(key) != Some(offset));
-    group.commit(&offsets)?;
-    committed.extend(offsets);
-    Ok(())
 }
 
 /// librdkafka reconnects by itself. A lasting failure shows when the lag is measured.

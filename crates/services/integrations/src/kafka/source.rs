@@ -29,10 +29,12 @@ const DEFAULTS: [(&str, &str); 8] = [
     // The reader does not poll while a batch waits, and cannot commit it after this time. This is
     // librdkafka's maximum.
     ("max.poll.interval.ms", "86400000"),
-    ("queued.min.messages", "50000"),
+    // librdkafka fetches while its queue is below both limits. The second counts neither keys nor
+    // headers, so the first must be low. With 1, every response would delay the next request.
+    ("queued.min.messages", "16"),
     ("queued.max.messages.kbytes", "8192"),
     ("fetch.max.bytes", "2097152"),
-    ("fetch.queue.backoff.ms", "10"),
+    ("fetch.queue.backoff.ms", "1"),
     ("fetch.wait.max.ms", "100"),
 ];
 
@@ -172,11 +174,11 @@ impl Target for KafkaSource {
 
     fn feed(&self, max_records: usize, max_bytes: usize) -> Option<Feed> {
         let ((sender, batches), (completed, receiver)) = (mpsc::channel(1), mpsc::channel(1));
-        let mut reader = Reader { batches: sender, completed: receiver, max_records, max_bytes };
+        let reader = Reader { batches: sender, max_records, max_bytes };
         self.spawn(move |group| {
             let joined = group.and_then(|group| group.join().map(|()| group));
             let ended = match joined {
-                Ok(group) => reader.run(&group).map_err(|error| error.to_string()),
+                Ok(group) => reader.run(&group, receiver).map_err(|error| error.to_string()),
                 Err(error) => Err(error.reason),
             };
             if let Err(error) = ended {
