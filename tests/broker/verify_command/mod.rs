@@ -40,6 +40,8 @@ fn each_fault_of_a_proxy_gets_its_verdict() {
         (Fault::Duplicate, 0, "failed", "duplicated"),
         (Fault::Duplicate, 1, "passed", "duplicated"),
         (Fault::Duplicate, 2, "failed", "duplicated"),
+        (Fault::DuplicateAtEnd, 2, "failed", "duplicated"),
+        (Fault::DuplicateAtRelease, 2, "failed", "duplicated"),
         (Fault::Reorder, 1, "failed", "reordered"),
         // After PUBLISH, PUBACK, PUBREC, PUBREL and PUBCOMP.
         (Fault::CutAfter(3), 1, "passed", "connections_lost"),
@@ -95,6 +97,18 @@ fn a_missing_message_is_lost_only_if_the_broker_is_to_blame() {
             });
         }
     });
+}
+
+#[test]
+fn a_broker_that_still_sends_duplicates_has_not_lost_the_rest() {
+    let broker = Broker::start();
+    let mut verify = through_proxy(&broker, Fault::RepeatFrom(5), "--timeout 60 --drain 1");
+    while verify.await_line("publishing") < 5 {}
+    verify.interrupt();
+    // There is one line per second.
+    (0..3).for_each(|_| _ = verify.await_line("waiting"));
+    let report = verify.finish("inconclusive");
+    assert!(has(&report, "pending", 4) && report["lost"] == 0, "{report}");
 }
 
 #[test]

@@ -13,6 +13,8 @@ const VICTIM: u64 = 5;
 /// Each payload is just the stamp of `sluice verify`, which ends with its number and its time.
 pub(super) const PAYLOAD: usize = 24;
 const NUMBER_FROM_END: usize = 16;
+/// The high byte of the packet ID of [`State::copy`].
+const COPY_ID: u8 = 0x70;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -22,6 +24,12 @@ pub(super) enum Fault {
     SwallowFrom(u64),
     /// Publishes a message twice, with different packet IDs.
     Duplicate,
+    /// Delivers a message again at the subscriber's third PINGREQ. Clients send these at the end.
+    DuplicateAtEnd,
+    /// Holds a PUBREL until long after the last message, and publishes its message again before.
+    DuplicateAtRelease,
+    /// Like `SwallowFrom`, but delivers a duplicate with each PINGRESP.
+    RepeatFrom(u64),
     Reorder,
     Corrupt,
     /// Closes the connection after passing on a packet of this type from a client.
@@ -37,6 +45,8 @@ pub(super) struct State {
     pub(super) has_struck: bool,
     /// The number of the publisher's latest message.
     pub(super) latest: u64,
+    /// The first PUBLISH, with another packet ID.
+    copy: Vec<u8>,
 }
 
 /// Returns the port of the proxy.
@@ -82,7 +92,7 @@ fn pass_to_broker(
     state: &Mutex<State>,
 ) -> io::Result<()> {
     let strikes = || !std::mem::replace(&mut state.lock().has_struck, true);
-    let mut held = Vec::new();
+    let (mut held, mut pings, mut is_subscriber) = (Vec::new(), 0, false);
     loop {
         let mut packet = read_packet(client)?;
         let kind = packet[0] >> 4;
@@ -94,19 +104,39 @@ fn pass_to_broker(
             // The flag Clean Start.
             packet[9] |= 2;
         }
+        is_subscriber |= kind == 8;
+        pings += u32::from(kind == 12);
+        match (fault, kind, is_subscriber, pings) {
+            (Fault::DuplicateAtEnd, 12, true, 3) | (Fault::RepeatFrom(_), 12, true, _) => {
+                client.write_all(&[state.lock().copy.as_slice(), &[0xD0, 0]].concat())?;
+                continue;
+            }
+            (Fault::DuplicateAtEnd | Fault::RepeatFrom(_), 4 | 5, ..) if packet[2] == COPY_ID => {
+                continue;
+            }
+            (Fault::DuplicateAtRelease, 6, ..) if strikes() => held = std::mem::take(&mut packet),
+            (Fault::DuplicateAtRelease, 12, false, 8) => packet.extend(&state.lock().copy),
+            (Fault::DuplicateAtRelease, 12, false, 10) => packet.append(&mut held),
+            _ => {}
+        }
         if kind == 3 {
             let (id_at, number_at) = (4 + usize::from(packet[3]), packet.len() - NUMBER_FROM_END);
             let number = u64::from_be_bytes(packet[number_at..][..8].try_into().unwrap());
             state.lock().latest = number;
+            if number == 0 {
+                state.lock().copy = [&packet[..id_at], &[COPY_ID], &packet[id_at + 1..]].concat();
+            }
             let mut answer = |packet: Vec<u8>, code| {
                 client.write_all(&wire::frame(0x40, &[packet[id_at], packet[id_at + 1], code]))
             };
             match fault {
-                Fault::SwallowFrom(first) if number >= first => {
+                Fault::SwallowFrom(first) | Fault::RepeatFrom(first) if number >= first => {
                     strikes();
                     answer(std::mem::take(&mut packet), 0)?;
                 }
                 Fault::SwallowFrom(_) | Fault::CutAfter(_) | Fault::HangAfter(_) => {}
+                Fault::RepeatFrom(_) | Fault::DuplicateAtRelease => {}
+                Fault::DuplicateAtEnd => _ = strikes(),
                 _ if number != VICTIM || !strikes() => packet.append(&mut held),
                 Fault::Answer(code) => answer(std::mem::take(&mut packet), code)?,
                 Fault::Duplicate => {

@@ -13,6 +13,8 @@ pub(super) struct Pair {
     pub(super) oracle: Oracle,
     /// When the latest new message arrived. Before the first one, when publishing started.
     pub(super) progress_ns: u64,
+    /// When the latest PUBLISH arrived, even if it was a duplicate.
+    pub(super) delivery_ns: u64,
     /// The longest wait for a new message that has ended.
     pub(super) longest_pause_ns: u64,
 }

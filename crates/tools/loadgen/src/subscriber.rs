@@ -66,9 +66,12 @@ impl LoadSubscriber {
                 append_ack(out, PUBREC, publish.packet_id);
             }
         }
-        if was_unreleased && self.pair.is_some() {
-            // A client discards this packet (MQTT-4.3.3-2), even if it contains a new message.
-            return Ok(());
+        if let Some(pair) = &self.pair {
+            pair.borrow_mut().delivery_ns = now_ns;
+            if was_unreleased {
+                // A client discards this packet (MQTT-4.3.3-2), even if it contains a new message.
+                return Ok(());
+            }
         }
         let stamp = publish.stamp().filter(|stamp| stamp.run_tag == self.run_tag);
         let expected = stamp.and_then(|stamp| {

@@ -17,7 +17,7 @@ use report::Report;
 use sluice_oracle::Counts;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::pair::SharedPair;
+use crate::pair::{Pair, SharedPair};
 use crate::plan::LoadPlan;
 use crate::run_state::{RunState, SECOND_NS};
 use crate::sessions;
@@ -28,6 +28,8 @@ use crate::worker::LoadWorker;
 const STEP_NS: u64 = SECOND_NS / 10;
 /// The oracles remember each unknown message, so publishing ends early at this number.
 const MAX_UNKNOWN: u64 = 1_000_000;
+/// A duplicate can follow the last message, so each client then waits for this many more answers.
+const FINAL_ROUNDS: u32 = 5;
 
 /// Runs the check, and prints its progress and its results.
 pub fn verify(args: &VerifyArgs) -> ExitCode {
@@ -115,24 +117,42 @@ impl<'a> Check<'a> {
     fn drain(&mut self, end_ns: u64) -> Result<(), String> {
         let drain_ns = u64::from(self.args.drain) * SECOND_NS;
         let (mut connects, mut connected_ns) = (self.worker.tally().ready, end_ns);
+        let (mut rounds, mut round_ns) = (0, end_ns);
         while !self.is_interrupted() {
             let heard_ns = self.step(STEP_NS)?;
             self.show_progress("waiting");
-            let (now_ns, counts) = (self.run.now_ns(), self.counts());
+            let now_ns = self.run.now_ns();
             if self.worker.tally().ready > connects {
                 (connects, connected_ns) = (self.worker.tally().ready, now_ns);
             }
-            let progress = self.pairs.iter().map(|pair| pair.borrow().progress_ns);
-            let progress_ns = progress.fold(end_ns, u64::max);
-            let is_complete = counts.ok == counts.sent && heard_ns > end_ns;
-            if is_complete || heard_ns > progress_ns.max(connected_ns) + drain_ns {
+            if connected_ns == now_ns || !self.is_complete() {
+                (rounds, round_ns) = (0, now_ns);
+            } else if heard_ns > round_ns {
+                (rounds, round_ns) = (rounds + 1, now_ns);
+            }
+            let latest = |time: fn(&Pair) -> u64| {
+                self.pairs.iter().map(|pair| time(&pair.borrow())).fold(end_ns, u64::max)
+            };
+            // The missing messages may be queued behind duplicates.
+            let delivery_ns = latest(|pair| pair.delivery_ns);
+            if rounds == FINAL_ROUNDS || heard_ns > delivery_ns.max(connected_ns) + drain_ns {
                 return Ok(());
             }
-            if now_ns > progress_ns + 2 * drain_ns + self.timeout_ns() {
-                return Err("the broker did not keep all clients connected at the end".to_owned());
+            if now_ns > latest(|pair| pair.progress_ns) + 2 * drain_ns + self.timeout_ns() {
+                return Err(if now_ns < delivery_ns + drain_ns {
+                    "the broker was still repeating messages at the end (raise --drain)".to_owned()
+                } else {
+                    "the broker did not keep all clients connected at the end".to_owned()
+                });
             }
         }
         Err("interrupted while waiting for the last messages".to_owned())
+    }
+
+    /// Whether all messages have arrived, and no publisher would resend a packet.
+    fn is_complete(&self) -> bool {
+        let (Counts { sent, ok, .. }, tally) = (self.counts(), self.worker.tally());
+        ok == sent && (self.args.qos == 0 || tally.acked + tally.refused == sent)
     }
 
     /// Serves the clients for a moment. Returns the result of [`LoadWorker::keep_connected`].
