@@ -311,8 +311,11 @@ async fn a_read_that_jumps_ahead_discards_nothing() {
     }
     let messages = node.all().await;
     for reads in [[2, 55], [39, 2], [2, 15]] {
-        for index in reads {
-            let page = node.queues.read(&queue(), FIRST, messages[index].0, 1, 1).await.unwrap();
+        // The second read begins before the first has replaced the stream.
+        let begin =
+            |index: usize| (index, node.queues.read(&queue(), FIRST, messages[index].0, 1, 1));
+        for (index, read) in reads.map(begin) {
+            let page = read.await.unwrap();
             assert_eq!(page.messages[0].seq, messages[index + 1].0, "{index} of {reads:?}");
         }
         assert_eq!(node.texts().await, numbers(0..60), "{reads:?}");

@@ -209,6 +209,10 @@ impl ApplicationLog {
     ) -> Result<Page, StorageError> {
         let deadline = Instant::now() + PAGE_TIMEOUT;
         let mut read_ahead = self.read_ahead.lock().await;
+        if self.queue.is_integration() {
+            // Its worker and its search for probes take turns, and each can replace the stream.
+            stream = self.stream().ok_or(StorageError::Fenced)?;
+        }
         let after = after.max(self.state.lock().acked_below() - 1);
         let record_of = |seq| self.numbering.record_of(seq);
         let jumps_ahead =
