@@ -240,7 +240,7 @@ impl Engine for ClusterStorage {
             }),
             event_logs: EventLogs {
                 clients: events("clients", 1),
-                audit: AuditStorage::open(events),
+                audit: AuditStorage::open(config.history.max_events, events),
             },
             problem_log: redis.events("problems", STORED_RECORDS),
             run_log: redis.events("runs", STORED_RUNS),

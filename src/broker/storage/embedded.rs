@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use sluice_admin::{MeasuredStorage, disk};
-use sluice_events::history::{AuditStorage, EventLogs};
+use sluice_events::history::{AuditStorage, EVENT_BYTES, EventLogs};
 use sluice_server::monitoring::{Archive, DropFile, DropStore};
 use sluice_server::problems::STORED_RECORDS;
 use sluice_storage::{EventLog, Stores};
@@ -16,8 +16,6 @@ use super::engine::{Engine, EngineLimits, EngineServices, StoredData, blocking};
 use crate::config::Config;
 use crate::error::BoxError;
 
-/// The typical size of a history or audit log event on disk.
-const EVENT_BYTES: u64 = 250;
 /// Enough for the history of problems, at the typical size of its records.
 const PROBLEM_LOG_BYTES: u64 = STORED_RECORDS as u64 * 600;
 /// A single node needs only the last record.
@@ -123,10 +121,11 @@ fn archive(config: &Config) -> Archive {
 fn event_logs(config: &Config) -> EventLogs {
     let folder = &config.storage.embedded.path;
     let volume_bytes = config.storage.embedded.volume_bytes.unwrap_or(u64::MAX);
-    let max_bytes =
-        (config.history.max_events as u64 * EVENT_BYTES).min(volume_bytes / EVENTS_VOLUME_DIVISOR);
+    let max_bytes = (config.history.max_events as u64 * EVENT_BYTES as u64)
+        .min(volume_bytes / EVENTS_VOLUME_DIVISOR);
     let open = |name, divisor: usize| -> Arc<dyn EventLog> {
         Arc::new(EventFiles::new(folder, name, max_bytes / divisor as u64))
     };
-    EventLogs { clients: open("clients", 1), audit: AuditStorage::open(open) }
+    let audit = AuditStorage::open((max_bytes / EVENT_BYTES as u64) as usize, open);
+    EventLogs { clients: open("clients", 1), audit }
 }

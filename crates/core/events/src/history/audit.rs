@@ -1,5 +1,8 @@
 //! The audit log. Each kind of entry has a list and a limit of its own, so that neither failed
 //! logins nor a script that publishes can displace the record of a change.
+//!
+//! The entries beyond a tenant's [share](Shares) of a list go to a second, *surplus* list. So a busy
+//! tenant displaces only other surplus, and cannot keep its next change from being recorded.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,10 +17,12 @@ use sluice_telemetry::clock;
 use tokio_util::sync::CancellationToken;
 
 use super::Config;
+use super::audit_shares::Shares;
 use super::event_list::{Event, EventList};
 
 const KINDS: [AuditKind; 4] =
     [AuditKind::Change, AuditKind::Login, AuditKind::Publish, AuditKind::Read];
+const LISTS: usize = 2 * KINDS.len();
 /// A read that is repeated within this time is recorded once.
 const REPEATED_READ_MS: u64 = 300_000;
 /// How many reads are remembered for that purpose. A forgotten read is recorded again.
@@ -36,22 +41,42 @@ pub enum AuditKind {
     Read,
 }
 
-impl AuditKind {
+/// One of the lists. Each has its own positions.
+#[derive(Clone, Copy, Debug)]
+pub struct AuditList {
+    pub kind: AuditKind,
+    pub is_surplus: bool,
+}
+
+impl AuditList {
+    fn all() -> [Self; LISTS] {
+        std::array::from_fn(|at| Self {
+            kind: KINDS[at % KINDS.len()],
+            is_surplus: at >= KINDS.len(),
+        })
+    }
+
+    fn index(self) -> usize {
+        self.kind as usize + usize::from(self.is_surplus) * KINDS.len()
+    }
+
     fn log_name(self) -> &'static str {
-        match self {
-            Self::Change => "administration",
-            Self::Login => "logins",
-            Self::Publish => "publishes",
-            Self::Read => "reads",
-        }
+        let names = match self.kind {
+            AuditKind::Change => ["administration", "surplus-administration"],
+            AuditKind::Login => ["logins", "surplus-logins"],
+            AuditKind::Publish => ["publishes", "surplus-publishes"],
+            AuditKind::Read => ["reads", "surplus-reads"],
+        };
+        names[usize::from(self.is_surplus)]
     }
 
     /// The limits of the event history are divided by this.
     fn divisor(self) -> usize {
-        match self {
-            Self::Change => 1,
-            Self::Login | Self::Publish | Self::Read => 10,
-        }
+        let of_kind = match self.kind {
+            AuditKind::Change => 1,
+            AuditKind::Login | AuditKind::Publish | AuditKind::Read => 10,
+        };
+        if self.is_surplus { 4 * of_kind } else { of_kind }
     }
 }
 
@@ -79,6 +104,13 @@ impl AuditEntry {
             target: target[..target.floor_char_boundary(MAX_TARGET_BYTES)].to_owned(),
         }
     }
+
+    /// An estimate, on the high side.
+    fn stored_bytes(&self) -> usize {
+        let texts = [&self.username, &self.action, &self.target].into_iter().chain(&self.address);
+        let escaped = |byte| if matches!(byte, ..b' ' | b'"' | b'\\') { 6 } else { 1 };
+        80 + texts.flat_map(|text| text.bytes()).map(escaped).sum::<usize>()
+    }
 }
 
 impl Event for AuditEntry {
@@ -87,29 +119,34 @@ impl Event for AuditEntry {
     }
 }
 
-/// Where the entries of each kind are stored.
+/// Where the entries of each list are stored.
 #[derive(Clone)]
-pub struct AuditStorage([Arc<dyn EventLog>; KINDS.len()]);
+pub struct AuditStorage {
+    logs: [Arc<dyn EventLog>; LISTS],
+    capacity: usize,
+}
 
 impl AuditStorage {
     /// `open` receives the name of a log, and the number by which to divide its size limit.
-    pub fn open(open: impl Fn(&'static str, usize) -> Arc<dyn EventLog>) -> Self {
-        Self(KINDS.map(|kind| open(kind.log_name(), kind.divisor())))
+    /// `capacity` is that limit, in events.
+    pub fn open(capacity: usize, open: impl Fn(&'static str, usize) -> Arc<dyn EventLog>) -> Self {
+        Self { logs: AuditList::all().map(|list| open(list.log_name(), list.divisor())), capacity }
     }
 }
 
-/// For each kind, the position before which a listing continues.
+/// For each list, the position before which a listing continues.
 #[derive(Clone, Copy, Debug)]
-pub struct AuditCursor([u64; KINDS.len()]);
+pub struct AuditCursor([u64; LISTS]);
 
 impl AuditCursor {
-    pub const NEWEST: Self = Self([u64::MAX; KINDS.len()]);
+    pub const NEWEST: Self = Self([u64::MAX; LISTS]);
 }
 
 impl fmt::Display for AuditCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [changes, logins, publishes, reads] = self.0;
-        write!(f, "{changes}-{logins}-{publishes}-{reads}")
+        // A node of a release without tenants reads no further positions.
+        let len = if self.0.ends_with(&[0; KINDS.len()]) { KINDS.len() } else { LISTS };
+        f.write_str(&self.0.map(|position| position.to_string())[..len].join("-"))
     }
 }
 
@@ -118,8 +155,8 @@ impl FromStr for AuditCursor {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut positions = [0; KINDS.len()];
-        for (position, part) in positions.iter_mut().zip(text.splitn(KINDS.len(), '-')) {
+        let mut positions = [0; LISTS];
+        for (position, part) in positions.iter_mut().zip(text.splitn(LISTS, '-')) {
             *position = part.parse()?;
         }
         Ok(Self(positions))
@@ -128,17 +165,25 @@ impl FromStr for AuditCursor {
 
 #[derive(Debug, Default)]
 pub struct AuditLog {
-    lists: [EventList<AuditEntry>; KINDS.len()],
+    lists: [EventList<AuditEntry>; LISTS],
+    shares: [Mutex<Shares>; KINDS.len()],
     recent_reads: Mutex<VecDeque<AuditEntry>>,
 }
 
 impl AuditLog {
     pub fn record(&self, kind: AuditKind, entry: AuditEntry) {
-        self.lists[kind as usize].record(entry);
+        self.record_for(None, kind, entry);
+    }
+
+    /// With a tenant, the entry's user name must start with the tenant's name and `/`.
+    pub fn record_for(&self, tenant: Option<&str>, kind: AuditKind, entry: AuditEntry) {
+        let mut shares = self.shares[kind as usize].lock();
+        let is_surplus = tenant.is_some_and(|name| !shares.try_add(name, entry.stored_bytes()));
+        self.lists[AuditList { kind, is_surplus }.index()].record(entry);
     }
 
     /// Skips repetitions: a search takes many requests, and the console refreshes its pages.
-    pub fn record_read(&self, entry: AuditEntry) {
+    pub fn record_read(&self, tenant: Option<&str>, entry: AuditEntry) {
         let mut recent = self.recent_reads.lock();
         let is_repeated = recent.iter().any(|old| {
             old.time.abs_diff(entry.time) < REPEATED_READ_MS
@@ -148,7 +193,7 @@ impl AuditLog {
         if !is_repeated {
             recent.truncate(RECENT_READS - 1);
             recent.push_front(entry.clone());
-            self.record(AuditKind::Read, entry);
+            self.record_for(tenant, AuditKind::Read, entry);
         }
     }
 
@@ -157,25 +202,39 @@ impl AuditLog {
         &self,
         cursor: &mut AuditCursor,
         only: Option<AuditKind>,
-    ) -> Option<(AuditKind, u64, AuditEntry)> {
-        let newest_of = |kind: AuditKind| {
-            let before = Some(cursor.0[kind as usize]);
-            let (position, entry) = self.lists[kind as usize].find(before, 1, |_| true).pop()?;
-            Some((kind, position, entry))
+    ) -> Option<(AuditList, u64, AuditEntry)> {
+        let newest_of = |list: AuditList| {
+            let before = Some(cursor.0[list.index()]);
+            let (position, entry) = self.lists[list.index()].find(before, 1, |_| true).pop()?;
+            Some((list, position, entry))
         };
-        let wanted = KINDS.into_iter().filter(|kind| only.is_none_or(|only| only == *kind));
+        let is_wanted = |list: &AuditList| only.is_none_or(|only| only == list.kind);
+        let wanted = AuditList::all().into_iter().filter(is_wanted);
         let candidates: Vec<_> = wanted.filter_map(newest_of).collect();
         // Entries that are added from now on must not appear on a later page.
-        cursor.0 = [0; KINDS.len()];
-        for (kind, position, _) in &candidates {
-            cursor.0[*kind as usize] = position + 1;
+        cursor.0 = [0; LISTS];
+        for (list, position, _) in &candidates {
+            cursor.0[list.index()] = position + 1;
         }
         // A login precedes whatever its user does in the same millisecond.
-        let (kind, position, entry) = candidates
+        let (list, position, entry) = candidates
             .into_iter()
-            .max_by_key(|(kind, _, entry)| (entry.time, *kind != AuditKind::Login))?;
-        cursor.0[kind as usize] = position;
-        Some((kind, position, entry))
+            .max_by_key(|(list, _, entry)| (entry.time, list.kind != AuditKind::Login))?;
+        cursor.0[list.index()] = position;
+        Some((list, position, entry))
+    }
+
+    /// Takes the entries of other nodes and the removed ones into account.
+    fn count_shares(&self, list: AuditList, capacity: usize) {
+        let Some(mut shares) = self.shares.get(list.index()).map(Mutex::lock) else { return };
+        if !shares.is_current {
+            *shares = Shares::new(capacity.div_ceil(list.divisor()));
+            self.lists[list.index()].visit_all(|entry| {
+                if let Some((tenant, _)) = entry.username.split_once('/') {
+                    shares.add(tenant, entry.stored_bytes());
+                }
+            });
+        }
     }
 
     pub(super) async fn run(
@@ -184,17 +243,24 @@ impl AuditLog {
         config: Config,
         stop: &CancellationToken,
     ) {
-        let [changes, logins, publishes, reads] = KINDS.map(|kind| {
+        let run = |list: AuditList| {
             let config =
-                Config { max_events: config.max_events.div_ceil(kind.divisor()), ..config };
-            self.lists[kind as usize].run(&*storage.0[kind as usize], config, |_| {}, stop)
-        });
-        tokio::join!(changes, logins, publishes, reads);
+                Config { max_events: config.max_events.div_ceil(list.divisor()), ..config };
+            let on_new = move |loaded: &[(u64, AuditEntry)]| {
+                if loaded.is_empty() {
+                    self.count_shares(list, storage.capacity);
+                }
+            };
+            self.lists[list.index()].run(&*storage.logs[list.index()], config, on_new, stop)
+        };
+        join(AuditList::all().map(run)).await;
     }
 
     pub(super) async fn store(&self, storage: &AuditStorage) {
-        let [changes, logins, publishes, reads] =
-            KINDS.map(|kind| self.lists[kind as usize].store(&*storage.0[kind as usize]));
-        tokio::join!(changes, logins, publishes, reads);
+        join(std::array::from_fn(|at| self.lists[at].store(&*storage.logs[at]))).await;
     }
+}
+
+async fn join([a, b, c, d, e, f, g, h]: [impl Future<Output = ()>; LISTS]) {
+    tokio::join!(a, b, c, d, e, f, g, h);
 }

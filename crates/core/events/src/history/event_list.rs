@@ -88,6 +88,12 @@ impl<E: Event> EventList<E> {
         stored.back().map_or(after, |(position, _)| *position)
     }
 
+    /// Visits the loaded and the pending events.
+    pub(super) fn visit_all(&self, mut visit: impl FnMut(&E)) {
+        self.visit_after(0, &mut visit);
+        self.pending.lock().iter().for_each(visit);
+    }
+
     /// Periodically stores pending events and loads new ones, until `stop` is cancelled. Calls
     /// `on_new` with the events that were loaded, and their positions, and then with none.
     pub(super) async fn run(

@@ -5,6 +5,7 @@
 //! can therefore answer all queries from memory.
 
 mod audit;
+mod audit_shares;
 mod client_event;
 mod event_list;
 
@@ -12,7 +13,8 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-pub use audit::{AuditCursor, AuditEntry, AuditKind, AuditLog, AuditStorage};
+pub use audit::{AuditCursor, AuditEntry, AuditKind, AuditList, AuditLog, AuditStorage};
+pub use audit_shares::EVENT_BYTES;
 pub use client_event::{ClientEvent, ClientEventKind, EventConnection, EventSubscription, Traffic};
 pub use event_list::{Event, EventList};
 

@@ -77,7 +77,7 @@ impl Administrator {
     /// Adds a read of stored payloads to the audit log.
     pub(super) fn log_read(&self, action: &'static str, target: &str) {
         let entry = AuditEntry::new(self.username(), self.address, action, target);
-        self.history.audit.record_read(entry);
+        self.history.audit.record_read(tenant_name(&self.caller), entry);
     }
 
     /// Logs a change, and adds it to the audit log. `target` is what was changed, for example the
@@ -89,10 +89,13 @@ impl Administrator {
     }
 
     pub(super) fn audit(&self, kind: AuditKind, action: &'static str, target: &str) {
-        self.history
-            .audit
-            .record(kind, AuditEntry::new(self.username(), self.address, action, target));
+        let entry = AuditEntry::new(self.username(), self.address, action, target);
+        self.history.audit.record_for(tenant_name(&self.caller), kind, entry);
     }
+}
+
+fn tenant_name(caller: &Caller) -> Option<&str> {
+    caller.tenant().map(|tenant| tenant.name().as_str())
 }
 
 /// A caller with any role who asks about past messages. All roles see topics, publishers and times.
@@ -114,7 +117,7 @@ impl HistoryViewer {
         let is_allowed = self.caller.privileges().may_read_history();
         if is_allowed {
             let entry = AuditEntry::new(&self.caller.full_name(), self.address, action, target);
-            self.history.audit.record_read(entry);
+            self.history.audit.record_read(tenant_name(&self.caller), entry);
         }
         is_allowed
     }
@@ -138,10 +141,13 @@ pub(super) fn log_login(
     action: &'static str,
     detail: &str,
 ) {
+    let account = api.accounts.account(by);
+    let tenant = account.as_ref().and_then(|account| account.tenant());
+    let by = &*sluice_accounts::full_name(tenant, by);
     let entry = AuditEntry::new(by, address, action, detail);
     let detail = Some(detail).filter(|detail| !detail.is_empty());
     tracing::info!(by, address = entry.address, detail, "{action}");
-    api.sessions.history().audit.record(AuditKind::Login, entry);
+    api.sessions.history().audit.record_for(tenant, AuditKind::Login, entry);
 }
 
 /// The IP address that the request came from.

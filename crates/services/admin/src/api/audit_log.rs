@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use sluice_events::history::{AuditCursor, AuditEntry, AuditKind};
+use sluice_events::history::{AuditCursor, AuditEntry, AuditKind, AuditList};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -68,13 +68,14 @@ struct AuditEntryView {
     target: String,
 }
 
-fn view((kind, position, entry): (AuditKind, u64, AuditEntry)) -> AuditEntryView {
-    let (r#type, id) = match kind {
+fn view((list, position, entry): (AuditList, u64, AuditEntry)) -> AuditEntryView {
+    let (r#type, id) = match list.kind {
         AuditKind::Change => (AuditType::Change, position.to_string()),
         AuditKind::Login => (AuditType::Login, format!("login-{position}")),
         AuditKind::Publish => (AuditType::Publish, format!("publish-{position}")),
         AuditKind::Read => (AuditType::Read, format!("read-{position}")),
     };
+    let id = if list.is_surplus { format!("surplus-{id}") } else { id };
     let AuditEntry { time, username, address, action, target } = entry;
     AuditEntryView { id, r#type, time, username, address, action, target }
 }

@@ -244,8 +244,8 @@ async fn change_password(
     let changed =
         api.accounts.change_own_password(address, name, &current_password, &new_password, kind);
     let tokens = changed.await?;
-    let entry = AuditEntry::new(name, address, "password changed", name);
-    api.sessions.history().audit.record(AuditKind::Change, entry);
+    let entry = AuditEntry::new(&caller.full_name(), address, "password changed", name);
+    api.sessions.history().audit.record_for(account.tenant(), AuditKind::Change, entry);
     Ok(Json(tokens.into()))
 }
 
