@@ -26,11 +26,49 @@ impl<K: Eq + Hash, V: Clone> Cache<K, V> {
         let bytes = bytes + ENTRY_BYTES;
         self.bytes -= self.entries.remove(&key).map_or(0, |(_, bytes)| bytes);
         self.bytes += bytes;
-        while self.bytes > MAX_BYTES
-            && let Some((_, (_, freed))) = self.entries.extract_if(|_, _| true).next()
-        {
-            self.bytes -= freed;
-        }
+        while self.bytes > MAX_BYTES && self.drop_any().is_some() {}
         self.entries.insert(key, (value, bytes));
+    }
+
+    /// Returns the size of the dropped entry.
+    fn drop_any(&mut self) -> Option<usize> {
+        let (_, (_, freed)) = self.entries.extract_if(|_, _| true).next()?;
+        self.bytes -= freed;
+        Some(freed)
+    }
+}
+
+/// A holder, and a key among its entries.
+pub(crate) type FairKey = (u64, u64);
+
+/// Like [`Cache`], but drops the entries of the holder that uses the most memory.
+pub(crate) struct FairCache<V> {
+    parts: HashMap<u64, Cache<u64, V>>,
+    bytes: usize,
+}
+
+impl<V: Clone> FairCache<V> {
+    pub(crate) fn new() -> Self {
+        Self { parts: HashMap::new(), bytes: 0 }
+    }
+
+    pub(crate) fn get(&self, (holder, key): &FairKey) -> Option<V> {
+        self.parts.get(holder)?.get(key)
+    }
+
+    pub(crate) fn insert(&mut self, (holder, key): FairKey, value: V, bytes: usize) {
+        // Making room first keeps the new entry.
+        while self.bytes + bytes + ENTRY_BYTES > MAX_BYTES
+            && let Some((&largest, part)) = self.parts.iter_mut().max_by_key(|(_, it)| it.bytes)
+        {
+            self.bytes -= part.drop_any().unwrap_or(0);
+            if part.entries.is_empty() {
+                self.parts.remove(&largest);
+            }
+        }
+        let part = self.parts.entry(holder).or_insert_with(Cache::new);
+        self.bytes -= part.bytes;
+        part.insert(key, value, bytes);
+        self.bytes += part.bytes;
     }
 }

@@ -83,6 +83,12 @@ impl Moment {
     }
 }
 
+/// Whose part of a limit a birth uses. The first level of its topic is the name of its tenant, if it
+/// has one.
+pub(super) fn holder(topic: &str) -> u64 {
+    hash(topic.split('/').next())
+}
+
 /// The key is secret, so publishers cannot provoke a collision.
 pub(super) fn hash(value: impl Hash) -> u64 {
     static STATE: LazyLock<RandomState> = LazyLock::new(RandomState::new);

@@ -14,12 +14,14 @@ use sluice_storage::{
 };
 use tokio::time::Instant;
 
-use super::moment::{Moment, Question, hash};
+use super::moment::{Moment, Question, hash, holder};
 use crate::cache::Cache;
 use crate::sparkplug::Topic;
 
-/// An index of this size reads no older births. At twice the size, it starts again.
+/// The index reads back this many births of one [`holder`]. After as many new ones, it starts again.
 const MAX_BIRTHS: usize = 50_000;
+/// The index reads back this many births in total.
+const MAX_OLDER: usize = 3 * MAX_BIRTHS;
 /// After this time without a reader, the index starts again instead of catching up.
 const MAX_IDLE: Duration = Duration::from_secs(600);
 /// How far the log is searched beyond the time of a message.
@@ -36,7 +38,7 @@ pub(super) enum Answer {
     Unordered,
 }
 
-/// All births from `start` to `end`.
+/// All births from `start` to `end`, except the oldest of a holder that has too many.
 #[derive(Default)]
 struct Index {
     start: Cursor,
@@ -44,7 +46,10 @@ struct Index {
     has_oldest: bool,
     /// By the hash of their topic, oldest first.
     births: HashMap<u64, VecDeque<Moment>>,
-    len: usize,
+    /// How many births were read forwards and backwards.
+    newer: usize,
+    older: usize,
+    older_by_holder: HashMap<u64, usize>,
     /// Another policy can reveal births.
     policy: Arc<HistoryPolicy>,
     used_at: Option<Instant>,
@@ -52,7 +57,6 @@ struct Index {
 
 impl Index {
     fn add(&mut self, births: &[PastMessage], push: fn(&mut VecDeque<Moment>, Moment)) {
-        self.len += births.len();
         for PastMessage { id, message } in births {
             let list = self.births.entry(hash(message.view().topic));
             push(
@@ -60,6 +64,21 @@ impl Index {
                 Moment::of(message, Some(*id)),
             );
         }
+    }
+
+    /// `births` begin with the newest.
+    fn add_older(&mut self, mut births: Vec<PastMessage>) {
+        births.retain(|birth| {
+            let count = self.older_by_holder.entry(holder(birth.message.view().topic)).or_default();
+            *count += 1;
+            *count <= MAX_BIRTHS
+        });
+        self.older += births.len();
+        self.add(&births, VecDeque::push_front);
+    }
+
+    fn is_full_for(&self, topic: &str) -> bool {
+        self.older >= MAX_OLDER || self.older_by_holder.get(&holder(topic)) >= Some(&MAX_BIRTHS)
     }
 
     fn answer(&self, topics: &[String; 2], message: &Moment) -> Answer {
@@ -142,12 +161,13 @@ impl PastBirths {
         let is_useful =
             index.policy == policy && index.used_at.is_some_and(|at| at.elapsed() < MAX_IDLE);
         let used_at = Some(Instant::now());
-        while is_useful && index.len < 2 * MAX_BIRTHS {
+        while is_useful && index.newer < MAX_BIRTHS {
             let step = match self.history.read(&index.end, Some(&end), &self.is_birth).await {
                 Err(HistoryError::Gone) => break,
                 step => step?,
             };
             index.add(&step.messages, VecDeque::push_back);
+            index.newer += step.messages.len();
             index.end = step.next;
             if step.is_last {
                 index.used_at = used_at;
@@ -163,11 +183,11 @@ impl PastBirths {
         loop {
             let mut index = self.index.lock().await;
             let answer = index.answer(topics, &message);
-            if answer != Answer::NoBirth || index.has_oldest || index.len >= MAX_BIRTHS {
+            if answer != Answer::NoBirth || index.has_oldest || index.is_full_for(&topics[0]) {
                 return Ok(answer);
             }
             let step = self.history.read_back(&index.start, None, &self.is_birth).await?;
-            index.add(&step.messages, VecDeque::push_front);
+            index.add_older(step.messages);
             (index.start, index.has_oldest) = (step.next, step.is_last);
         }
     }

@@ -9,8 +9,8 @@ use sluice_storage::{
     Incarnation, IntegrationQueues, MessageRef, QueueKey, QueuedMessage, StorageError,
 };
 
-use super::moment::{Moment, Question, hash};
-use crate::cache::Cache;
+use super::moment::{Moment, Question, hash, holder};
+use crate::cache::{FairCache, FairKey};
 use crate::sparkplug::Topic;
 
 const PAGE_MESSAGES: usize = 20_000;
@@ -20,8 +20,8 @@ pub struct QueuedBirths {
     queues: Arc<dyn IntegrationQueues>,
     queue: (QueueKey, Incarnation),
     filters: Vec<TopicFilter>,
-    /// The newest births up to `read_seq` and their sequence numbers, by the hash of their topic.
-    births: Cache<u64, (u64, MessageRef)>,
+    /// The newest births up to `read_seq` and their sequence numbers.
+    births: FairCache<(u64, MessageRef)>,
     /// `None` until a birth is needed. From then on, this follows the worker.
     read_seq: Option<u64>,
 }
@@ -32,7 +32,7 @@ impl QueuedBirths {
         queue: (QueueKey, Incarnation),
         filters: Vec<TopicFilter>,
     ) -> Self {
-        Self { queues, queue, filters, births: Cache::new(), read_seq: None }
+        Self { queues, queue, filters, births: FairCache::new(), read_seq: None }
     }
 
     /// Answers the open questions about the worker's next page.
@@ -51,7 +51,7 @@ impl QueuedBirths {
             self.read_up_to(page[0].seq).await?;
         }
         // A full queue drops its oldest messages, also unread ones. None follows a birth it still has.
-        let has_any = open.iter().any(|it| self.births.get(&hash(it.topics[0].as_str())).is_some());
+        let has_any = open.iter().any(|it| self.births.get(&key_of(&it.topics[0])).is_some());
         let oldest = if has_any { self.read(0, 1).await?.pop() } else { None };
         let oldest_seq = oldest.map_or(u64::MAX, |oldest| oldest.seq);
         let (mut on_page, mut passed) = (HashMap::new(), 0);
@@ -59,7 +59,7 @@ impl QueuedBirths {
             on_page.extend(births(&page[passed..question.index]));
             passed = question.index;
             let [own, node] = question.topics.each_ref().map(|topic| {
-                let key = hash(topic.as_str());
+                let key = key_of(topic);
                 let earlier = || self.births.get(&key).filter(|(seq, _)| *seq >= oldest_seq);
                 on_page.get(&key).cloned().or_else(earlier)
             });
@@ -94,7 +94,7 @@ impl QueuedBirths {
             let page = self.read(after, PAGE_MESSAGES).await?;
             if page.is_empty() {
                 // The unread part can hide a birth.
-                self.births = Cache::new();
+                self.births = FairCache::new();
             }
             self.follow(&page[..page.partition_point(|queued| queued.seq < end_seq)]);
             if page.last().is_none_or(|last| last.seq >= end_seq) {
@@ -114,9 +114,13 @@ impl QueuedBirths {
     }
 }
 
-fn births(messages: &[QueuedMessage]) -> impl Iterator<Item = (u64, (u64, MessageRef))> {
+fn births(messages: &[QueuedMessage]) -> impl Iterator<Item = (FairKey, (u64, MessageRef))> {
     messages.iter().filter_map(|QueuedMessage { seq, message, .. }| {
         let topic = message.view().topic;
-        Topic::parse(topic)?.is_birth().then(|| (hash(topic), (*seq, message.detached())))
+        Topic::parse(topic)?.is_birth().then(|| (key_of(topic), (*seq, message.detached())))
     })
+}
+
+fn key_of(topic: &str) -> FairKey {
+    (holder(topic), hash(topic))
 }
