@@ -15,6 +15,7 @@ mod nested_fields;
 pub(crate) mod stored;
 mod stored_fields;
 mod tenant_field;
+mod tenant_turns;
 #[cfg(test)]
 mod tests;
 mod x509;

@@ -176,7 +176,8 @@ impl Database {
             Ok(RowHash::Cheap(_)) => WRONG_PASSWORD.into(),
             Ok(RowHash::Crypt(hash)) => {
                 let arguments = [password.into(), hash.into()].map(Argument::Bytes);
-                match self.ask(address, "SELECT 1 WHERE crypt($1, $2) = $2", &arguments).await {
+                let login = Login { tenant: tenant.map(Box::from), ..super::login_of(attempt) };
+                match self.ask(&login, "SELECT 1 WHERE crypt($1, $2) = $2", &arguments).await {
                     Ok(rows) if rows.first().is_some() => return Ok(None),
                     Ok(_) | Err(QueryError::InvalidValue) => WRONG_PASSWORD.into(),
                     Err(error) => return Ok(Some(self.outcome_of(&error))),

@@ -1,6 +1,5 @@
 //! Runs the queries for a client, and watches whether they work.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,7 +77,7 @@ impl Database {
         let mut accounts = Vec::new();
         for query in &self.queries.login {
             let arguments = query.arguments(login, password);
-            let rows = self.ask(login.address, &query.statement, &arguments).await?;
+            let rows = self.ask(login, &query.statement, &arguments).await?;
             accounts.extend(self.convention.accounts(&rows, login).map_err(QueryError::Failed)?);
         }
         Ok(accounts)
@@ -115,7 +114,7 @@ impl Database {
 
     async fn is_superuser(&self, login: &Login) -> Result<bool, QueryError> {
         let Some(query) = &self.queries.superuser else { return Ok(false) };
-        let rows = self.ask(login.address, &query.statement, &query.arguments(login, b"")).await?;
+        let rows = self.ask(login, &query.statement, &query.arguments(login, b"")).await?;
         // With `SELECT *`, the first column could be an ID, which would count as true.
         if rows.columns.len() > 1 {
             return Err(QueryError::Failed("the superuser query must return one column".into()));
@@ -136,19 +135,21 @@ impl Database {
             return Ok(rows);
         }
         let asked = Instant::now();
-        let rows = Arc::new(self.ask(login.address, &query.statement, &key.1).await?);
+        let rows = Arc::new(self.ask(login, &query.statement, &key.1).await?);
         self.cache.insert(key, asked, &rows);
         Ok(rows)
     }
 
     pub(super) async fn ask(
         &self,
-        client: Option<IpAddr>,
+        login: &Login,
         statement: &str,
         arguments: &[Argument],
     ) -> Result<Rows, QueryError> {
         let parameters: Vec<_> = arguments.iter().map(parameter).collect();
-        self.server.query(client.map(source_of), statement, &parameters).await
+        let turn = self.turns.wait(login.tenant.as_deref(), login.address, self.timeout() / 2);
+        let _turn = turn.await.map_err(|_| QueryError::Busy)?;
+        self.server.query(login.address.map(source_of), statement, &parameters).await
     }
 
     /// Describes an error, and lets [`Self::watch`] find out whether it affects all clients.

@@ -30,6 +30,7 @@ use convention::{Convention, Queries};
 use query::Field;
 use rule_list::{Placeholders, RuleList};
 
+use super::tenant_turns::TenantTurns;
 use super::{AuthOutcome, Authenticator, Built, Provider, checked};
 use crate::Security;
 use crate::hashing::Busy;
@@ -55,6 +56,7 @@ pub(crate) struct Database {
     config: Config,
     driver: Driver,
     server: sluice_databases::Database,
+    turns: TenantTurns,
     convention: Box<dyn Convention>,
     queries: Queries,
     cache: Cache,
@@ -148,6 +150,7 @@ impl Database {
         let connection = config.connection(source)?;
         let driver = connection.driver;
         let (convention, queries) = convention_of(&config, driver)?;
+        let turns = TenantTurns::new(connection.pool_size);
         let server = sluice_databases::Database::open(connection).map_err(|error| match error {
             ConfigError::NotBuilt(_) | ConfigError::Database(_) => format!("url: {error}"),
             ConfigError::CaCertificates(_) => format!("caCert: {error}"),
@@ -155,7 +158,7 @@ impl Database {
         })?;
         let cache = Cache::new(Duration::from_millis(config.cache_ttl_ms));
         let (outage, failure) = Default::default();
-        Ok(Self { config, driver, server, convention, queries, cache, outage, failure })
+        Ok(Self { config, driver, server, turns, convention, queries, cache, outage, failure })
     }
 
     pub(crate) fn timeout(&self) -> Duration {

@@ -30,8 +30,9 @@ use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::{Throttle, metrics};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
+use super::tenant_turns::TenantTurns;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::Security;
 use crate::credential::random;
@@ -153,6 +154,7 @@ struct HttpAuthenticator {
     require_rules: bool,
     /// One permit for each simultaneous request.
     permits: Semaphore,
+    turns: TenantTurns,
     waiting: Mutex<WaitingClients>,
     /// Recent decisions, by a keyed hash of the client's data.
     cache: Mutex<HashMap<[u8; 32], (Instant, Decision), ahash::RandomState>>,
@@ -240,6 +242,7 @@ impl HttpAuthenticator {
             tenant_field: config.tenant_field.clone(),
             require_rules: config.require_rules,
             permits: Semaphore::new(config.max_parallel),
+            turns: TenantTurns::new(config.max_parallel.min(HTTP_AUTH_WAITING_CLIENTS / 4)),
             waiting: Mutex::default(),
             cache: Mutex::default(),
             cache_ttl: config.cache_ttl,
@@ -258,9 +261,11 @@ impl HttpAuthenticator {
             Ok(request) => request,
             Err(reason) => return Ok(AuthOutcome::Skipped(reason)),
         };
-        let waiting_client = self.enqueue(attempt.peer.address).ok_or(Busy)?;
         let max_wait = Duration::from_millis(limits::AUTHENTICATION_TIMEOUT_MS);
-        let permit = timeout(max_wait, self.permits.acquire()).await;
+        let deadline = Instant::now() + max_wait;
+        let _turn = self.turns.wait(attempt.tenant, attempt.peer.address, max_wait).await?;
+        let waiting_client = self.enqueue(attempt.peer.address).ok_or(Busy)?;
+        let permit = timeout_at(deadline, self.permits.acquire()).await;
         // The semaphore is never closed, so an error means that the wait timed out.
         let Ok(Ok(_permit)) = permit else { return Err(Busy) };
         let Ok(probe_permit) = self.pass_circuit_breaker() else {

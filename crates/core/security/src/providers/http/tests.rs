@@ -2,6 +2,7 @@
 
 use sluice_telemetry::clock;
 use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
 
 use super::*;
 use crate::credential::ClientType;
