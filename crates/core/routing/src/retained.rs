@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use sluice_limits::{Adjustable, DataLimit, Tally};
 use sluice_mqtt::ClientId;
-use sluice_mqtt::mount::Mount;
+use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_storage::{
     LogOffset, MessageRef, MessageView, Position, Row, StorageError, Table, TableObserver,
     retained_message,
@@ -243,8 +243,12 @@ impl RetainedTable {
         let publisher_usage =
             self.publishers.lock().usage(publisher).plus(pending.publishers.usage(publisher));
         let count = messages.len() as u64 + pending.growth.count;
-        let is_full =
-            |max: DataLimit| count >= max.total || publisher_usage.count >= max.per_client;
+        // An explicit limit lets one client use all of it, but a tenant must leave room for others.
+        let part = |max: DataLimit| match tenant_of_client(publisher.as_str()) {
+            Some(_) => max.per_client.min(max.total.div_ceil(2)),
+            None => max.per_client,
+        };
+        let is_full = |max: DataLimit| count >= max.total || publisher_usage.count >= part(max);
         if counted.is_none() && self.max_count.get().is_some_and(is_full) {
             return false;
         }
@@ -252,7 +256,7 @@ impl RetainedTable {
         let added = bytes.saturating_sub(counted.unwrap_or(0));
         let total = messages.bytes() + pending.growth.bytes + added;
         let exceeds_limit =
-            |max: DataLimit| total > max.total || publisher_usage.bytes + added > max.per_client;
+            |max: DataLimit| total > max.total || publisher_usage.bytes + added > part(max);
         if added > 0 && self.max_bytes.get().is_some_and(exceeds_limit) {
             return false;
         }
