@@ -100,6 +100,21 @@ impl PastRewrites {
 
     /// This compiles regular expressions, so it needs a thread that may block.
     pub fn topics(&self, filter: &str) -> RewrittenTopics {
+        self.topics_below("", filter)
+    }
+
+    /// Like [`Self::topics`], for each way to split a global filter into a mount point and the rest.
+    pub fn mounted_topics(&self, names: &[(&str, &str)]) -> RewrittenTopics {
+        let mut all = RewrittenTopics::default();
+        for (prefix, own) in names {
+            let found = self.topics_below(&prefix.replace('+', ANY_LEVEL), own);
+            all.is_incomplete |= found.is_incomplete;
+            all.routes.extend(found.routes);
+        }
+        all
+    }
+
+    fn topics_below(&self, prefix: &str, filter: &str) -> RewrittenTopics {
         let client = Client { id: PUBLISHER, username: Some(ANY_LEVEL), address: None };
         let mut found = RewrittenTopics::default();
         for PastList { period, list, holders } in self.0.iter().filter(|_| filter != "#") {
@@ -110,7 +125,7 @@ impl PastRewrites {
             examples.dedup();
             found.is_incomplete |= examples.len() > MAX_EXAMPLES;
             for topic in examples.iter().take(MAX_EXAMPLES) {
-                if let Some((index, topics)) = replayed(&rewrites, topic, &client) {
+                if let Some((index, topics)) = replayed(&rewrites, prefix, topic, &client) {
                     // A replay also has the messages from before its rule.
                     let (period, rule) = (0..=*period.end(), name(list, index));
                     found.routes.push(Route {
@@ -123,7 +138,7 @@ impl PastRewrites {
                 }
                 let Some(index) = rewrites.rule_for_topic(topic) else { continue };
                 let new = rewrites.topic(topic, Some(&client)).ok().flatten();
-                let Some(topics) = new.as_deref().and_then(pattern) else {
+                let Some(topics) = new.and_then(|new| pattern(prefix, &new)) else {
                     found.is_incomplete |= topic != filter;
                     continue;
                 };
@@ -201,13 +216,18 @@ impl RewrittenTopics {
 }
 
 /// If a subscription to this example becomes a replay, returns the rule and the replayed topics.
-fn replayed(rewrites: &Rewrites, example: &str, client: &Client<'_>) -> Option<(usize, Regex)> {
+fn replayed(
+    rewrites: &Rewrites,
+    prefix: &str,
+    example: &str,
+    client: &Client<'_>,
+) -> Option<(usize, Regex)> {
     let alias = TopicFilter::new(example).ok()?;
     let subscriber = Client { id: ANY_LEVEL, ..*client };
     let (replay, _) = rewrites.filter(&alias, &subscriber).ok()??;
     let topics = replay.as_str().splitn(3, '/').nth(2).filter(|_| replay.is_replay())?;
     let topics = topics.replace('+', ANY_LEVEL).replace('#', ANY_LEVELS);
-    Some((rewrites.rule_for_filter(&alias)?, pattern(&topics)?))
+    Some((rewrites.rule_for_filter(&alias)?, pattern(prefix, &topics)?))
 }
 
 fn source(rule: &Value) -> &str {
@@ -242,10 +262,10 @@ fn example(a: &str, b: &str) -> Option<String> {
     Some(levels.join("/").replace('+', ANY_LEVEL).replace('#', ANY_LEVELS))
 }
 
-fn pattern(example: &str) -> Option<Regex> {
+fn pattern(prefix: &str, example: &str) -> Option<Regex> {
     let delayed = example.strip_prefix("$delayed/").and_then(|rest| rest.split_once('/'));
     let topic = delayed.map_or(example, |(_, topic)| topic);
-    let text = regex::escape(topic)
+    let text = regex::escape(&[prefix, topic].concat())
         .replace(ANY_LEVEL, "[^/]*")
         .replace(ANY_LEVELS, ".*")
         .replace(PUBLISHER, "([^/]+)");

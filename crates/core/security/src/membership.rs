@@ -87,6 +87,18 @@ impl Security {
         self.tenants.of_client(client_id).map(|tenant| tenant.mount().clone()).unwrap_or_default()
     }
 
+    /// Each name under which message rules can see a global topic or filter, after the prefix that
+    /// they do not see. Below a listener's mount point, that depends on the client.
+    pub fn names_for_rules<'a>(&self, global: &'a str) -> Vec<(&'a str, &'a str)> {
+        let split = |own: &str| global.split_at(global.len() - own.len());
+        if let Some(tenant) = self.tenants.of_topic(global) {
+            return vec![split(tenant.mount().own_topic(global).unwrap_or(global))];
+        }
+        let listeners = self.config.listeners.values();
+        let mounted = listeners.filter_map(|it| it.mount_point.as_ref()?.strip(global));
+        mounted.chain([global]).map(split).collect()
+    }
+
     /// Only a tenant that exists has a lane, or a client could multiply its share.
     pub(super) fn lane(&self, tenant: Option<&str>, otherwise: Lane) -> Lane {
         tenant.filter(|name| self.tenants.get(name).is_some()).map_or(otherwise, Lane::of_tenant)

@@ -27,6 +27,21 @@ impl MountPoint {
         Ok(Self::PerClient { template, varies_in_first_level: text.find("${") < text.find('/') })
     }
 
+    /// A global topic or filter without this prefix, for whichever client.
+    pub(super) fn strip<'a>(&self, global: &'a str) -> Option<&'a str> {
+        let pattern = match self {
+            Self::Fixed(mount) => mount.topic_prefix().to_owned(),
+            Self::PerClient { template, .. } => template.fill(|_| Ok("+".into())).ok()?,
+        };
+        let own = pattern.split_inclusive('/').try_fold(global, |rest, part| {
+            let Some(wanted) = part.strip_suffix('/') else { return rest.strip_prefix(part) };
+            let (level, rest) = rest.split_once('/')?;
+            let fits = wanted.strip_suffix('+').map_or(level == wanted, |it| level.starts_with(it));
+            (fits || level == "+").then_some(rest)
+        });
+        own.filter(|own| !own.is_empty() && !global.starts_with('$'))
+    }
+
     pub(super) fn for_client(
         &self,
         client_id: &str,

@@ -244,9 +244,10 @@ impl RewriteEditor {
         drained: &BTreeSet<String>,
     ) -> RewriteReport {
         let mut check = |kind, name: &str, filter: &TopicFilter| {
-            let own = self.subscribing.topic_for_rules(filter.plain());
+            let mut forms = self.subscribing.topics_for_rules(filter.plain());
+            let cut_off = forms.find_map(|own| change.cut_off(own, own, None));
             let in_tenants = || self.subscribing.cut_off_in_tenants(change, Mount::root(), filter);
-            if let Some(reason) = change.cut_off(own, own, None).or_else(in_tenants) {
+            if let Some(reason) = cut_off.or_else(in_tenants) {
                 report.staying.push(kind, name, filter.as_str(), &reason);
             }
         };
@@ -284,8 +285,8 @@ impl RewriteEditor {
             let (page, next) = self.retained.page(None, cursor.as_ref());
             for message in &page {
                 let (topic, from) = (message.view().topic, &message.batch().publisher().client_id);
-                let own = self.subscribing.topic_for_rules(topic);
-                if let Some(reason) = change.retained(own) {
+                let mut forms = self.subscribing.topics_for_rules(topic);
+                if let Some(reason) = forms.find_map(|own| change.retained(own)) {
                     staying.push(AffectedKind::RetainedMessage, from.as_str(), topic, reason);
                 }
             }
@@ -302,8 +303,8 @@ impl RewriteEditor {
         while let Some(last) = page.last() {
             for message in page.iter().map(|delayed| &delayed.message) {
                 let (topic, from) = (message.view().topic, &message.batch().publisher().client_id);
-                let own = self.subscribing.topic_for_rules(topic);
-                if change.cut_off(own, own, None).is_some() {
+                let mut forms = self.subscribing.topics_for_rules(topic);
+                if forms.any(|own| change.cut_off(own, own, None).is_some()) {
                     let kind = AffectedKind::DelayedMessage;
                     staying.push(kind, from.as_str(), topic, "it keeps this topic");
                 }

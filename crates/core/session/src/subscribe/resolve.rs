@@ -42,10 +42,16 @@ pub(super) fn cause_of_move(
 }
 
 impl Subscribing {
-    /// A global topic as rewrite rules see it.
-    pub(crate) fn topic_for_rules<'a>(&self, topic: &'a str) -> &'a str {
-        let tenant = self.security.tenants().of_topic(topic);
-        tenant.and_then(|tenant| tenant.mount().own_topic(topic)).unwrap_or(topic)
+    /// A global topic in each form in which rewrite rules can see it.
+    pub(crate) fn topics_for_rules<'a>(&self, topic: &'a str) -> impl Iterator<Item = &'a str> {
+        self.security.names_for_rules(topic).into_iter().map(|(_, own)| own)
+    }
+
+    /// A global filter as rewrite rules see it for the publishers with another mount point.
+    pub(super) fn filters_of_others<'a>(&self, mount: &Mount, filter: &'a str) -> Vec<&'a str> {
+        let own = mount.own_topic(filter);
+        let is_outside_tenants = self.security.tenants().of_topic(filter).is_none();
+        self.topics_for_rules(filter).filter(|it| is_outside_tenants && Some(*it) != own).collect()
     }
 
     /// The mount in which rewrite rules see a global filter. If a client outside names a tenant's

@@ -37,7 +37,18 @@ impl Client<'_> {
         });
         let subscribed_later = later.min_by_key(|(position, _)| *position).map(|(_, it)| it);
         let cause = self.cause(topic);
-        Absence { away: self.away(&cause), cause, subscribed_later }
+        Absence {
+            away: self.away(&cause),
+            cause,
+            mount_point: self.mount_point(),
+            subscribed_later,
+        }
+    }
+
+    fn mount_point(&self) -> Option<Mount> {
+        let mut present = self.subscriptions.iter().filter(|it| !it.was_absent(self.session));
+        let first = &present.next()?.mount_point;
+        first.clone().filter(|_| present.all(|it| it.mount_point == *first))
     }
 
     /// Adds what the timeline knows to one of the client's copies.
@@ -81,7 +92,9 @@ impl Client<'_> {
     }
 
     fn cause(&self, topic: &str) -> Cause {
-        let Some(own_topic) = self.mount.own_topic(topic) else { return Cause::OutsideTenant };
+        if self.mount.own_topic(topic).is_none() {
+            return Cause::OutsideTenant;
+        }
         if let Some(gap) = self.gap {
             return Cause::Unknown(gap);
         }
@@ -115,9 +128,11 @@ impl Client<'_> {
             let known = self.subscriptions.iter().filter(|it| it.row.then.is_ok());
             known.filter(|it| !it.was_absent(self.session)).map(|it| &it.filter)
         };
-        // With the tenant's prefix, all filters would resemble the topic.
-        let miss =
-            |it: &TopicFilter| NearMiss::between(self.mount.own_topic(it.plain())?, own_topic);
+        // With the prefix, all filters would resemble the topic.
+        let mount = self.mount_point().unwrap_or_else(|| self.mount.clone());
+        let miss = |it: &TopicFilter| {
+            NearMiss::between(mount.own_topic(it.plain())?, mount.own_topic(topic)?)
+        };
         let near = present().filter_map(|it| Some((it, miss(it)?)));
         match near.min_by_key(|(_, miss)| *miss) {
             Some((filter, miss)) => Cause::NearMiss(filter.clone(), miss),

@@ -1,5 +1,6 @@
 //! What happened to a message. Times are Unix times in milliseconds.
 
+use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, QoS, TopicFilter};
 use sluice_storage::facts::Gap;
 use sluice_telemetry::DropReason;
@@ -104,6 +105,8 @@ impl From<Gap> for Outcome {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Absence {
     pub cause: Cause,
+    /// The mount point of its listener, if its subscriptions show one.
+    pub mount_point: Option<Mount>,
     /// Its first matching subscription after the message.
     pub subscribed_later: Option<Change>,
     /// Why its session had ended, or why it had none.

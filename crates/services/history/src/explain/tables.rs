@@ -79,6 +79,7 @@ pub(super) struct Subscription {
     /// The client's own filter, even if the subscription had ended or not yet begun. A move to new
     /// rewrite rules keeps it.
     pub(super) own: TopicFilter,
+    pub(super) mount_point: Option<Mount>,
     pub(super) row: Past<SubscriptionRow>,
 }
 
@@ -88,7 +89,8 @@ impl Subscription {
     }
 
     pub(super) fn can_see(&self, topic: &str) -> bool {
-        Mount::of_client(self.client_id.as_str()).own_topic(topic).is_some()
+        let of_tenant = || Mount::of_client(self.client_id.as_str());
+        self.mount_point.clone().unwrap_or_else(of_tenant).own_topic(topic).is_some()
     }
 
     /// When it began, if it replaced another of the client's subscriptions because of a rule.
@@ -169,11 +171,13 @@ impl Subscriptions {
                     row.before.iter().rev().chain(&row.after).find_map(|it| it.value.as_deref())
                 }
             };
-            let own = nearest.and_then(SubscriptionRow::requested).map(|it| it.filter().clone());
+            let note = nearest.and_then(SubscriptionRow::note).unwrap_or_default();
+            let (own, mount_point) =
+                (note.requested.map(|it| it.filter().clone()), note.mount_point);
             let requested = own.clone().filter(|_| matches!(row.then, RowState::Present(_)));
             let own = own.unwrap_or_else(|| filter.clone());
             let row = Past::decode(row, &SubscriptionRow::decode)?;
-            all.push(Subscription { client_id, filter, requested, own, row });
+            all.push(Subscription { client_id, filter, requested, own, mount_point, row });
         }
         Ok(Self { all, is_truncated: rows.is_truncated, gap })
     }

@@ -14,6 +14,7 @@ use crate::subscribe::resolve::rewrite;
 
 const DENIED: &str = "the client's topic rules deny the new filter";
 const UNCHECKED: &str = "it moves, but the offline client's topic rules may deny the new filter";
+const OTHER_MOUNT: &str = "it moves, but the messages of clients with another mount point do not";
 
 /// A subscription that is not stored as the new rules would store it.
 pub(super) struct Move {
@@ -113,9 +114,18 @@ impl Planner<'_> {
             let target = target.unwrap_or_else(|| own.clone());
             let to = mount.own_filter(&target).unwrap_or_else(|| target.clone());
             let in_tenants = self.shared.cut_off_in_tenants(self.rules, &mount, &own);
+            let others = if own.is_replay() {
+                vec![]
+            } else {
+                self.shared.filters_of_others(&mount, own.plain())
+            };
             if stored.iter().all(|it| *it == target) && change.requested(&target) == requested {
                 let cut_off = self.rules.cut_off(from.plain(), to.plain(), client);
-                cut_off.or(in_tenants).as_deref().map(name);
+                let elsewhere = || {
+                    let reason = others.iter().find_map(|it| self.rules.cut_off(it, it, None))?;
+                    Some(format!("for clients with another mount point, {reason}"))
+                };
+                cut_off.or(in_tenants).or_else(elsewhere).as_deref().map(name);
                 continue;
             }
             let mut next = Move { own: own.clone(), target, requested, stored, obstacle: None };
@@ -125,7 +135,8 @@ impl Planner<'_> {
                 let diverted = self.rules.diverted(from.plain(), to.plain(), client).or(in_tenants);
                 let is_unchecked = next.target != own
                     && self.is_unchecked(change, &change.unmounted(&next.target));
-                diverted.as_deref().or(is_unchecked.then_some(UNCHECKED)).map(name);
+                let elsewhere = (!others.is_empty()).then_some(OTHER_MOUNT);
+                diverted.as_deref().or(is_unchecked.then_some(UNCHECKED)).or(elsewhere).map(name);
             }
             moves.push(next);
         }

@@ -147,10 +147,7 @@ impl ExplanationBody {
     ) -> Self {
         let policy = lookups.api.explainer.history().policy();
         let topic = &wanted.topic;
-        let ((mount, own), rules) =
-            (lookups.unmounted(topic), lookups.api.sessions.rules().current());
-        let new = rules.rewrites().topic(own, None).ok().flatten();
-        let new = new.and_then(|new| Some(mount.topic(&new).ok()?.into_owned()));
+        let new = lookups.new_topic(topic);
         let is_excluded =
             new.iter().chain([topic]).any(|it| policy.excludes(&lookups.scope.topic(it)));
         let (outcome, summary) = if let Some((_, verdict)) = unpublished(lookups, found) {
@@ -209,11 +206,13 @@ impl ExplanationBody {
                 sentences::summary(explanation, all.iter().map(|it| it.outcome).collect())
             }
         };
-        if let Some(Cause::Rewritten { requested, .. }) =
-            explanation.absence.as_ref().map(|it| &it.cause)
+        if let Some(absence) = &explanation.absence
+            && let Cause::Rewritten { requested, .. } = &absence.cause
         {
             let rules = lookups.api.sessions.rules().rewrites_until(u64::MAX);
-            let own = client.and_then(|id| Mount::of_client(id.as_str()).own_filter(requested));
+            let of_tenant = client.map(|id| Mount::of_client(id.as_str()));
+            let mount = absence.mount_point.clone().or(of_tenant);
+            let own = mount.and_then(|mount| mount.own_filter(requested));
             let rule = own.and_then(|own| rules.rule_for_filter(&own, message.time));
             self.summary.extend(rule.map(|rule| format!(" That was {rule}.")));
         }

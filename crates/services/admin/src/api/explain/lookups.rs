@@ -1,5 +1,7 @@
 //! What a question and its answer need from the broker's present state.
 
+use std::sync::Arc;
+
 use serde::Deserialize;
 use sluice_history::explain::{Recipient, Wanted};
 use sluice_mqtt::matches;
@@ -46,7 +48,9 @@ impl Lookups<'_> {
         let (rules, filter) =
             (self.api.sessions.rules().rewrites_until(u64::MAX), filter.to_owned());
         let (own, (tenant, _)) = (self.scope.mount().clone(), self.unmounted(&filter));
+        let security = Arc::clone(&self.api.security);
         let topics = move || match tenant.is_root() {
+            true if own.is_root() => rules.mounted_topics(&security.names_for_rules(&filter)),
             true => rules.own_topics(&own, &filter),
             false => rules.global_topics(&tenant, &filter),
         };
@@ -80,9 +84,27 @@ impl Lookups<'_> {
     pub(super) fn is_other_stream(self, recipient: &Recipient, topic: &str) -> bool {
         let Some(name) = recipient.filter.as_str().strip_prefix("$stream/") else { return false };
         let rules = self.api.sessions.rules().current();
-        let topic =
-            Mount::of_client(recipient.client_id.as_str()).own_topic(topic).unwrap_or(topic);
-        rules.streams().iter().any(|it| it.name() == name && !matches(it.filter().as_str(), topic))
+        let own = Mount::of_client(recipient.client_id.as_str()).own_topic(topic).unwrap_or(topic);
+        let mounted = self.below_mount_points(topic);
+        let covers = |filter: &str| {
+            matches(filter, own) || mounted.iter().any(|(_, own)| matches(filter, own))
+        };
+        rules.streams().iter().any(|it| it.name() == name && !covers(it.filter().as_str()))
+    }
+
+    /// What the present rules make of a topic.
+    pub(super) fn new_topic(self, topic: &str) -> Option<String> {
+        let ((mount, own), rules) = (self.unmounted(topic), self.api.sessions.rules().current());
+        let rewrite = |own| rules.rewrites().topic(own, None).ok().flatten();
+        let mut mounted = self.below_mount_points(topic).into_iter();
+        let new = mounted.find_map(|(prefix, own)| Some(format!("{prefix}{}", rewrite(own)?)));
+        new.or_else(|| Some(mount.topic(&rewrite(own)?).ok()?.into_owned()))
+    }
+
+    /// Each way to split a topic outside the tenants into a mount point and the rest.
+    fn below_mount_points(self, topic: &str) -> Vec<(&str, &str)> {
+        let is_outside = self.scope.is_whole() && self.unmounted(topic).0.is_root();
+        if is_outside { self.api.security.names_for_rules(topic) } else { Vec::new() }
     }
 
     /// The delayed message that fits, and is due first.
@@ -109,7 +131,7 @@ impl Lookups<'_> {
     }
 
     /// The mount in which the message rules see a topic or filter, and its name there.
-    pub(super) fn unmounted(self, topic: &str) -> (Mount, &str) {
+    fn unmounted(self, topic: &str) -> (Mount, &str) {
         let tenant = self.api.security.tenants().of_topic(topic).filter(|_| self.scope.is_whole());
         let mount = tenant.map(|tenant| tenant.mount().clone()).unwrap_or_default();
         let own = mount.own_topic(topic).unwrap_or(topic);

@@ -145,12 +145,18 @@ pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> 
         }
         (_, Some(later)) => ("SUBSCRIBED_LATER", was_offline.unwrap_or(later)),
         (Cause::NearMiss(filter, miss), None) => {
-            let mount = Mount::of_client(client);
+            let mount = absence.mount_point.clone().unwrap_or_else(|| Mount::of_client(client));
             let own = |name| mount.own_topic(name).unwrap_or(name);
             let but = near_miss(*miss, own(filter.plain()), own(message.view().topic));
             ("NEAR_MISS", format!("its filter {} nearly matches, but {but}", filter.as_str()))
         }
-        (Cause::NoMatch, None) => ("NOT_SUBSCRIBED", "it had no matching subscription".to_owned()),
+        (Cause::NoMatch, None) => match &absence.mount_point {
+            Some(mount) if mount.own_topic(message.view().topic).is_none() => {
+                let prefix = mount.topic_prefix();
+                ("NOT_SUBSCRIBED", format!("the topic is outside its mount point {prefix}"))
+            }
+            Some(_) | None => ("NOT_SUBSCRIBED", "it had no matching subscription".to_owned()),
+        },
         (Cause::NoSession, None) => {
             let unknown = "no session with this client ID is on record for that moment";
             ("NO_SESSION", was_offline.unwrap_or_else(|| unknown.to_owned()))
