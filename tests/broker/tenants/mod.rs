@@ -3,7 +3,9 @@
 mod administrators;
 mod life;
 mod membership;
+mod mount_point;
 mod names;
+mod neighbours;
 mod operations;
 mod quotas;
 mod tools;
