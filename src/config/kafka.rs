@@ -91,20 +91,7 @@ fn table_topic(r: &mut Reader<'_>, section: &str, prefix: &str) -> TopicConfig {
 
 /// The names of a cluster's topics. Its other topics add a suffix to one of these.
 pub(super) fn topic_names(KafkaConfig { prefix, topics, .. }: &KafkaConfig) -> Vec<String> {
-    let all = [
-        &topics.log,
-        &topics.retained,
-        &topics.sessions,
-        &topics.subscriptions,
-        &topics.credentials,
-        &topics.blocked,
-        &topics.settings,
-        &topics.integrations,
-        &topics.state,
-        &topics.application,
-        &topics.application_shared,
-    ];
-    all.map(|topic| format!("{prefix}{}", topic.name)).into()
+    topics.all().map(|topic| format!("{prefix}{}", topic.name)).into()
 }
 
 /// Reads a topic name, which must leave room for the prefix and for a suffix of `suffix_bytes`.

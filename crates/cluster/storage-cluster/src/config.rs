@@ -50,20 +50,7 @@ impl KafkaConfig {
     }
 
     fn client_settings(&self) -> impl Iterator<Item = &(String, String)> {
-        let topics = &self.topics;
-        let topics = [
-            &topics.log,
-            &topics.retained,
-            &topics.sessions,
-            &topics.subscriptions,
-            &topics.credentials,
-            &topics.blocked,
-            &topics.settings,
-            &topics.integrations,
-            &topics.state,
-            &topics.application,
-            &topics.application_shared,
-        ];
+        let topics = self.topics.all();
         [&self.common, &self.consumer, &self.producer, &self.admin]
             .into_iter()
             .chain(topics.into_iter().flat_map(|topic| [&topic.consumer, &topic.producer]))
@@ -113,6 +100,24 @@ pub struct Topics {
     pub application: TopicConfig,
     /// The logs of shared subscription groups of APPLICATION clients, named in the same way.
     pub application_shared: TopicConfig,
+}
+
+impl Topics {
+    pub fn all(&self) -> [&TopicConfig; 11] {
+        [
+            &self.log,
+            &self.retained,
+            &self.sessions,
+            &self.subscriptions,
+            &self.credentials,
+            &self.blocked,
+            &self.settings,
+            &self.integrations,
+            &self.state,
+            &self.application,
+            &self.application_shared,
+        ]
+    }
 }
 
 /// The default retention of logs of APPLICATION clients and groups: a week, 1000 MiB (APP-3,
