@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
@@ -21,9 +22,17 @@ use sluice_loadgen::{BenchArgs, VerifyArgs};
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;
 
+/// See `build.rs`.
+const COMMIT: &str = match option_env!("SLUICE_COMMIT") {
+    Some(commit) if !commit.is_empty() => commit,
+    _ => "unknown",
+};
+static VERSION: LazyLock<String> =
+    LazyLock::new(|| format!("{} ({COMMIT})", env!("CARGO_PKG_VERSION")));
+
 /// A clustered MQTT broker that stores messages durably before it acknowledges them.
 #[derive(Parser)]
-#[command(name = "sluice", version)]
+#[command(name = "sluice", version = VERSION.as_str())]
 struct Cli {
     #[command(flatten)]
     config: ConfigArgs,
@@ -101,6 +110,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    sluice_telemetry::set_commit(COMMIT);
     let Cli { config, command } = Cli::parse();
     // A `--config` after the command takes precedence over one before it.
     let file = |args: ConfigArgs| args.file.or(config.file);

@@ -114,7 +114,8 @@ fn unknown_arguments_end_with_exit_code_2() {
 #[test]
 fn help_and_version_are_printed() {
     let (code, out, _) = run(sluice(Path::new("/")).arg("--version"));
-    assert_eq!((code, out), (0, format!("sluice {}\n", env!("CARGO_PKG_VERSION"))));
+    let commit = option_env!("SLUICE_COMMIT").unwrap_or("unknown");
+    assert_eq!((code, out), (0, format!("sluice {} ({commit})\n", env!("CARGO_PKG_VERSION"))));
     let (code, out, _) = run(sluice(Path::new("/")).arg("--help"));
     assert_eq!(code, 0);
     assert!(out.contains("check-config") && out.contains("--config <FILE>"), "{out}");

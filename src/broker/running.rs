@@ -39,9 +39,9 @@ fn log_startup(config: &Config) {
         EngineKind::Embedded => std::path::absolute(folder).unwrap_or_else(|_| folder.clone()),
         EngineKind::Cluster => "Kafka and Redis".into(),
     };
-    let version = env!("CARGO_PKG_VERSION");
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), sluice_telemetry::commit());
     let node = &config.service.id;
-    tracing::info!(version, %node, data = %data.display(), "starting sluice");
+    tracing::info!(version, commit, %node, data = %data.display(), "starting sluice");
     tracing::info!(
         memory_bytes = config.service.memory_bytes,
         sessions_max_bytes = config.session.sessions_max_bytes.get().map(|max| max.total),

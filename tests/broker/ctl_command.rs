@@ -589,3 +589,20 @@ fn an_integration_takes_its_topic_filters_from_the_file() {
     assert_eq!(create("replaced", json!(["a/#"]), &["--topic", "b/#"]), json!(["b/#"]));
     ctl.fails(&["integrations", "create", "shop", "--target-url", &ctl.url], 2, "--topic");
 }
+
+#[test]
+fn a_node_reports_its_version_and_commit() {
+    let version = env!("CARGO_PKG_VERSION");
+    let commit = option_env!("SLUICE_COMMIT").unwrap_or("unknown");
+    let broker = operator::setup().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    assert!(ctl.run(&["nodes", "list"]).trim_end().ends_with(commit));
+    let info = Operator::anonymous(&broker).get("/actuator/info").ok();
+    for build in [&ctl.json(&["nodes", "list"])[0], &info["build"]] {
+        assert_eq!([&build["version"], &build["commit"]], [version, commit]);
+    }
+    let metric = format!("sluice_build_info{{version={version:?},commit={commit:?}}} 1");
+    assert!(broker.scrape().contains(&metric), "{metric}");
+    assert!(broker.log().contains(&format!("commit={commit:?}")));
+}

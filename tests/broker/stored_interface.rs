@@ -94,7 +94,14 @@ impl Interface {
                 && !name.starts_with('#')
                 && !name.ends_with("_bucket")
             {
-                self.0.extend(labels.split(',').map(|label| format!("metric {name} {label}")));
+                for label in labels.split(',') {
+                    let label = match label.split_once('=') {
+                        // Each build has other values.
+                        Some((key, _)) if name == "sluice_build_info" => key,
+                        _ => label,
+                    };
+                    self.0.insert(format!("metric {name} {label}"));
+                }
             }
         }
     }

@@ -91,8 +91,9 @@ fn describe(component: Component) -> Value {
 }
 
 async fn info_reply(State(info): State<Info>) -> Json<Value> {
+    let commit = sluice_telemetry::commit();
     Json(json!({
-        "build": { "name": "sluice", "version": env!("CARGO_PKG_VERSION") },
+        "build": { "name": "sluice", "version": env!("CARGO_PKG_VERSION"), "commit": commit },
         "node": { "id": &*info.node_id },
         "storage": { "type": info.storage },
     }))

@@ -12,6 +12,7 @@
 //! | statistics | 1 if enabled | periodically logs the numbers of sessions, subscriptions and messages |
 
 pub mod clock;
+mod commit;
 mod config;
 mod connection_drops;
 mod count_guard;
@@ -30,6 +31,7 @@ mod stats;
 pub mod task;
 mod throttle;
 
+pub use commit::{commit, set_commit};
 pub use config::Config;
 pub use connection_drops::ConnectionDrops;
 pub use count_guard::CountGuard;

@@ -131,7 +131,7 @@ fn show_nodes(nodes: &Value, output: &Output) -> Result<()> {
         |node: &Value| format!("{} MB", node["memoryBytes"].as_u64().unwrap_or(0) / 1_000_000);
     let cpu = |node: &Value| format!("{:.0} %", node["cpuPercent"].as_f64().unwrap_or(0.0));
     let started = |node: &Value| output.time(&node["startedAt"]);
-    let columns: [TableColumn<'_>; 7] = [
+    let columns: [TableColumn<'_>; 8] = [
         ("NODE", &field("nodeId")),
         ("STATUS", &status),
         ("CLIENTS", &field("connections")),
@@ -139,6 +139,7 @@ fn show_nodes(nodes: &Value, output: &Output) -> Result<()> {
         ("MEMORY", &memory),
         ("VERSION", &field("version")),
         ("STARTED", &started),
+        ("COMMIT", &field("commit")),
     ];
     output.rows(nodes, &columns)
 }

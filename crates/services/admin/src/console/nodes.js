@@ -35,6 +35,6 @@ export const nodeTable = ({ nodes, tableWriter }, actions) => grid([
   value('Memory', (node) => bytes(node.memoryBytes)),
   value('Routing lag', (node) => milliseconds(node.logLagMs)),
   value('Uptime', (node) => duration(Date.now() - node.startedAt)),
-  { title: 'Version', class: 'wide', cell: (node) => node.version },
+  { title: 'Version', class: 'wide', cell: ({ version, commit }) => [version, commit && h('small', commit)] },
   actions && { title: 'Actions', class: 'buttons', cell: (node) => !isSilent(node) && actions(node) },
 ], nodes, (node) => node.nodeId);

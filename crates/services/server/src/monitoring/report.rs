@@ -41,6 +41,8 @@ pub struct SlowSubscriber {
 pub struct NodeReport {
     pub node_id: String,
     pub version: String,
+    /// `None`: the report comes from an older version.
+    pub commit: Option<String>,
     /// `UP`, `DEGRADED` or `DOWN`.
     pub status: String,
     pub problems: Vec<Problem>,
@@ -257,6 +259,7 @@ impl Reporter {
         NodeReport {
             node_id: self.node.to_string(),
             version: env!("CARGO_PKG_VERSION").into(),
+            commit: Some(sluice_telemetry::commit().into()),
             status: status.into(),
             problems,
             draining,

@@ -7,6 +7,7 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::{self, MetricFamily, MetricType};
 use prometheus::{Registry, TextEncoder};
 
+use super::super::commit::commit;
 use super::super::drop_reason::{Direction, DropReason, drop_kinds, dropped_so_far};
 use super::super::listeners::{ListenerKind, RejectReason};
 use super::super::problems::{ProblemKind, Severity};
@@ -21,6 +22,10 @@ pub(super) struct Description {
     pub(super) help: &'static str,
 }
 
+const BUILD_INFO: Description = Description {
+    name: "sluice_build_info",
+    help: "Always 1. The labels show the version and the commit of the program.",
+};
 const DROPPED: Description = Description {
     name: "droppedMsgs_total",
     help: "Messages that were not delivered. A message for several subscribers counts once for \
@@ -131,6 +136,7 @@ pub(super) fn families() -> Vec<Family> {
     let counter = MetricType::COUNTER;
     let gauge = MetricType::GAUGE;
     for (Description { name, help }, kind, labels) in [
+        (BUILD_INFO, gauge, vec!["version", "commit"]),
         (DROPPED, counter, vec![]),
         (DROPPED_BY_REASON, counter, vec!["reason", "direction"]),
         (ACCEPTED, counter, vec!["listener"]),
@@ -206,6 +212,9 @@ impl Collector for FamilyCollector {
 }
 
 fn metrics_of(family: &Family, integrations: &[IntegrationMetrics]) -> Vec<proto::Metric> {
+    if family.name == BUILD_INFO.name {
+        return vec![gauge(&[("version", env!("CARGO_PKG_VERSION")), ("commit", commit())], 1.0)];
+    }
     if family.name == DROPPED.name {
         let sum = drop_kinds().map(|(reason, direction)| dropped_so_far(reason, direction)).sum();
         return vec![counter(&[], sum)];

@@ -248,6 +248,7 @@ const SECTIONS: [(&str, &[&str]); 13] = [
     (
         "Process",
         &[
+            "sluice_build_info",
             "process_cpu_seconds_total",
             "process_resident_memory_bytes",
             "process_threads",
