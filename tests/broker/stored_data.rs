@@ -10,11 +10,13 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::slice;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator, PASSWORD};
-use sluice_harness::support::releases::{Recording, folder, release_files};
+use sluice_harness::scenarios::stored_features;
+use sluice_harness::support::releases::{Recording, folder, is_preview, release_files};
 use sluice_harness::support::wire::{DUP, QOS_2};
 use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
@@ -29,11 +31,13 @@ const MESSAGES: usize = 3;
 /// 2026-12-26, as a Unix time. The fixtures contain MQTT 3 sessions that expire after a week, so
 /// the broker always writes and reads them on this date.
 const FIXTURE_DATE_S: i64 = 1_798_243_200;
+/// A fixture is read this long after its recording began, when its delayed messages are due.
+const AGE_S: i64 = 2 * stored_features::DELAY_S;
 
-fn fixture_clock() -> WallClock {
+fn fixture_clock(age_s: i64) -> WallClock {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
     let clock = WallClock::new();
-    clock.set(FIXTURE_DATE_S - now_s);
+    clock.set(FIXTURE_DATE_S + age_s - now_s);
     clock
 }
 
@@ -166,6 +170,15 @@ fn check(broker: &Broker) {
     assert_eq!(client.recv_and_ack().payload(), "kept");
 }
 
+fn check_release(broker: &Broker, archive: &Path) {
+    check(broker);
+    stored_backlogs::check(broker);
+    if !is_preview(archive) {
+        stored_features::check_recent(broker);
+        stored_features::check(slice::from_ref(broker));
+    }
+}
+
 fn unpack(archive: &Path) -> TempDir {
     eprintln!("reading {}", archive.display());
     let data = TempDir::new().unwrap();
@@ -174,7 +187,7 @@ fn unpack(archive: &Path) -> TempDir {
 }
 
 fn record(Recording { program, folder }: &Recording) {
-    let clock = fixture_clock();
+    let clock = fixture_clock(0);
     let data = TempDir::new().unwrap();
     let mut broker = settings(&clock, &data).program(program).start();
     stored_backlogs::fill(&mut broker, data.path());
@@ -185,6 +198,9 @@ fn record(Recording { program, folder }: &Recording) {
         let start = settings(&clock, &data).program(program);
         let broker = start.env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", checkpoint_ms).start();
         stored_backlogs::extend(&broker);
+        if !is_preview(folder) {
+            stored_features::fill(slice::from_ref(&broker));
+        }
         fill(&broker);
         (broker, data)
     };
@@ -205,43 +221,40 @@ fn record(Recording { program, folder }: &Recording) {
 /// STO-14: the fixtures contain sessions, messages at every stage of delivery, retained messages,
 /// credentials and blocked clients.
 #[test]
-#[ignore = "needs xz: use `tests/run`"]
+#[ignore = "needs xz, and the features cluster and databases: use `tests/run`"]
 fn the_data_of_every_release_can_be_read() {
     if let Some(recording) = Recording::requested() {
         record(&recording);
     }
-    let clock = fixture_clock();
+    let clock = fixture_clock(AGE_S);
     for name in ["stopped.tar.xz", "killed.tar.xz"] {
         let data = unpack(&folder().join(format!("0.1.0-{name}")));
         check(&settings(&clock, &data).start());
         for archive in release_files(name) {
             let data = unpack(&archive);
-            let broker = settings(&clock, &data).start();
-            check(&broker);
-            stored_backlogs::check(&broker);
+            check_release(&settings(&clock, &data).start(), &archive);
         }
     }
 }
 
 /// STO-14: the data is still whole at the second start, even if it exceeds a newer limit.
 #[test]
-#[ignore = "needs xz: use `tests/run`"]
+#[ignore = "needs xz, and the features cluster and databases: use `tests/run`"]
 fn a_crash_after_an_upgrade_loses_nothing() {
-    let clock = fixture_clock();
+    let clock = fixture_clock(AGE_S);
     for archive in release_files("killed.tar.xz") {
         let data = unpack(&archive);
         let mut broker = settings(&clock, &data).env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
         broker.kill_and_restart();
-        check(&broker);
-        stored_backlogs::check(&broker);
+        check_release(&broker, &archive);
     }
 }
 
 /// STO-14: the backups contain the same data as the data folders.
 #[test]
-#[ignore = "needs xz: use `tests/run`"]
+#[ignore = "needs xz, and the features cluster and databases: use `tests/run`"]
 fn the_backup_of_every_release_can_be_restored() {
-    let clock = fixture_clock();
+    let clock = fixture_clock(AGE_S);
     let restored = |backup: &Path| {
         let data = TempDir::new().unwrap();
         succeeds(&restore(backup, data.path(), &[]));
@@ -251,9 +264,7 @@ fn the_backup_of_every_release_can_be_restored() {
     check(&settings(&clock, &data).start());
     for archive in release_files("backup.tar.xz") {
         let data = restored(&unpack(&archive).path().join("backup"));
-        let broker = settings(&clock, &data).start();
-        check(&broker);
-        stored_backlogs::check(&broker);
+        check_release(&settings(&clock, &data).start(), &archive);
     }
 }
 

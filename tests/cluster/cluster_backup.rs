@@ -13,8 +13,9 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use serde_json::json;
 use sluice_harness::operator::{Operator, PASSWORD};
+use sluice_harness::scenarios::stored_features;
 use sluice_harness::services::services;
-use sluice_harness::support::releases::{Recording, release_files};
+use sluice_harness::support::releases::{Recording, is_preview, release_files};
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 use tempfile::TempDir;
@@ -422,6 +423,11 @@ fn a_restore_fails_if_the_log_is_damaged() {
 const STORED_SESSIONS: [(&str, &str); 4] =
     [("dev", "t"), ("app", "t"), ("dev-member", "$share/dev/t"), ("app-member", "$share/app/t")];
 
+/// An integration counts as a session.
+fn stored_totals(path: &Path) -> &'static str {
+    if is_preview(path) { "4 sessions with 40 waiting" } else { "8 sessions with 45 waiting" }
+}
+
 /// A cluster in which nothing expires.
 fn lasting_cluster() -> Cluster {
     let mut cluster = Cluster::new();
@@ -442,6 +448,9 @@ fn record_backup(Recording { program, folder }: &Recording) {
     let clock = past_clock();
     let start = clock.add_to(lasting_cluster().node_settings("a")).program(program);
     let node = Cluster::with_users(start.start());
+    if !is_preview(folder) {
+        stored_features::fill(std::slice::from_ref(&node));
+    }
     let clients = STORED_SESSIONS.map(|(id, filter)| {
         let connect = Connect::v5(id).user(&id[..3]).resume().expiry(u32::MAX);
         let mut client = Client::connect(&node, &connect.with(prop::receive_maximum(2)));
@@ -457,7 +466,7 @@ fn record_backup(Recording { program, folder }: &Recording) {
     (5..10).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
     let current = backup_command(&node, folder.join("cluster.backup").to_str().unwrap());
     let output = Command::new(program).env_clear().args(current.get_args()).output();
-    check(&output.unwrap(), true, "4 sessions with 40 waiting");
+    check(&output.unwrap(), true, stored_totals(folder));
 }
 
 /// STO-14.
@@ -468,13 +477,13 @@ fn the_stored_backup_of_every_release_is_restored() {
     }
     for file in release_files("cluster.backup") {
         eprintln!("reading {}", file.display());
-        check_stored_backup(&std::fs::read(file).unwrap());
+        check_stored_backup(&file);
     }
 }
 
-fn check_stored_backup(backup: &[u8]) {
+fn check_stored_backup(file: &Path) {
     let cluster = lasting_cluster();
-    check(&cluster.restore(backup, &[]), true, "4 sessions with 40 waiting");
+    check(&cluster.restore(&std::fs::read(file).unwrap(), &[]), true, stored_totals(file));
     let node = cluster.node("a");
     publisher(&node).publish("t", "end", 1);
     for (id, _) in STORED_SESSIONS {
@@ -488,5 +497,8 @@ fn check_stored_backup(backup: &[u8]) {
             );
         }
         assert_eq!(take_numbers(&mut client, 2), 10, "{id}");
+    }
+    if !is_preview(file) {
+        stored_features::check(&[node]);
     }
 }

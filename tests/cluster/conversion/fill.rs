@@ -5,12 +5,13 @@
 //! the second round either, which follows the oldest commit but is partly in Redis.
 
 use std::ops::Range;
-use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::scenarios::stored_features;
+use sluice_harness::support::releases::{self, is_preview};
 use sluice_harness::support::wire::{DUP, QOS_2};
 use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Start, WallClock, Will, prop, wire,
@@ -95,13 +96,16 @@ fn subscribed(node: &Broker, id: &str, filter: &str) -> Client {
     client
 }
 
-pub(super) fn record(site: &Site, program: &Path, end: End) -> Recording {
+pub(super) fn record(site: &Site, release: &releases::Recording, end: End) -> Recording {
     let clock = past_clock();
     // The node with the lowest name writes the table topics. It is the one that will be paused.
     let mut nodes = ["old2", "old1"].map(|name| {
-        let start = clock.add_to(node(site, name)).program(program);
+        let start = clock.add_to(node(site, name)).program(&release.program);
         start.allow_log("WARN").start()
     });
+    if !is_preview(&release.folder) {
+        stored_features::fill(&nodes);
+    }
     let [a, b] = &nodes;
     let mut source = Client::connect(a, &Connect::v5("source"));
     fill_tables(a, &mut source);

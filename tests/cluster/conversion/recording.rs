@@ -37,6 +37,9 @@ struct Topic {
     settings: BTreeMap<String, String>,
     partitions: i32,
     records: Vec<Record>,
+    /// The first offset of each partition. The nodes had deleted the records before it.
+    #[serde(default)]
+    starts: Vec<i64>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -94,7 +97,7 @@ impl Record {
         }
     }
 
-    /// Takes the offset of a transaction marker or an aborted record, which consumers do not see.
+    /// Takes the offset of a transaction marker, or of an aborted or deleted record.
     fn filler(partition: i32) -> Self {
         Self { partition, headers: Vec::new(), key: Some(b"filler".into()), value: None }
     }
@@ -158,7 +161,9 @@ impl Site {
             let settings = settings.map(|setting| (setting.name, setting.value.unwrap())).collect();
             let partitions = topic.partitions().len() as i32;
             let records = self.records(name, partitions);
-            topics.insert(name.to_owned(), Topic { settings, partitions, records });
+            let start = |at| admin.inner().fetch_watermarks(topic.name(), at, TIMEOUT).unwrap().0;
+            let starts = (0..partitions).map(start).collect();
+            topics.insert(name.to_owned(), Topic { settings, partitions, records, starts });
         }
         Recording { prefix: self.prefix.clone(), topics, keys }
     }
@@ -168,11 +173,10 @@ impl Site {
         let mut config = self.kafka();
         config.set("group.id", "unused").set("enable.auto.commit", "false");
         config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
-        // Stored data refers to offsets, so a topic must still have its first record.
         let consumer: BaseConsumer = config.set("auto.offset.reset", "error").create().unwrap();
         let mut assignment = TopicPartitionList::new();
         for partition in 0..partitions {
-            assignment.add_partition_offset(&topic, partition, Offset::Offset(0)).unwrap();
+            assignment.add_partition_offset(&topic, partition, Offset::Beginning).unwrap();
         }
         consumer.assign(&assignment).unwrap();
         let (mut records, mut ended) = (Vec::new(), 0);
@@ -197,18 +201,27 @@ impl Site {
     /// Creates the topics and keys of a recording.
     pub(super) fn load(&self, recording: &Recording) {
         let admin: AdminClient<DefaultClientContext> = self.kafka().create().unwrap();
-        let mut records = Vec::new();
+        let (mut records, mut starts) = (Vec::new(), TopicPartitionList::new());
         for (name, topic) in &recording.topics {
             let whole_name = format!("{}{name}", self.prefix);
             let new = NewTopic::new(&whole_name, topic.partitions, TopicReplication::Fixed(1));
             let new = topic.settings.iter().fold(new, |new, (key, value)| new.set(key, value));
             block_on(admin.create_topics([&new], &AdminOptions::new())).unwrap().remove(0).unwrap();
+            for (partition, start) in (0..).zip(&topic.starts).filter(|(_, start)| **start > 0) {
+                starts
+                    .add_partition_offset(&whole_name, partition, Offset::Offset(*start))
+                    .unwrap();
+            }
             records.extend(topic.records.iter().map(|record| match name.as_str() {
                 STATE_TOPIC => (STATE_TOPIC, record.replacing(&recording.prefix, &self.prefix)),
                 name => (name, record.clone()),
             }));
         }
         self.append(&records);
+        if starts.count() > 0 {
+            let deleted = block_on(admin.delete_records(&starts, &AdminOptions::new())).unwrap();
+            deleted.elements().iter().for_each(|partition| partition.error().unwrap());
+        }
         self.restore(&recording.keys);
     }
 

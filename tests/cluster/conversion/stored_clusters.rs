@@ -1,9 +1,11 @@
 //! The recordings in the current data format, which nodes open without a conversion.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use sluice_harness::scenarios::stored_features;
 use sluice_harness::services::services;
-use sluice_harness::support::releases::{self, release_files};
+use sluice_harness::support::Broker;
+use sluice_harness::support::releases::{self, is_preview, release_files};
 
 use super::check::check;
 use super::fill::{self, End, node};
@@ -19,16 +21,24 @@ fn recordings(end: End) -> Vec<PathBuf> {
     files
 }
 
+fn check_release(nodes: &[Broker], path: &Path) {
+    check(nodes);
+    if !is_preview(path) {
+        stored_features::check(nodes);
+    }
+}
+
 fn three_nodes_open(end: End) {
     let services = services();
-    if let Some(releases::Recording { program, folder }) = releases::Recording::requested() {
-        fill::record(&Site::new(services), &program, end).write(&folder.join(end.file_name()));
+    if let Some(release) = releases::Recording::requested() {
+        fill::record(&Site::new(services), &release, end)
+            .write(&release.folder.join(end.file_name()));
     }
     for path in recordings(end) {
         let site = Site::new(services);
         site.load(&Recording::read(&path));
         let nodes = start_together(&site);
-        check(&nodes);
+        check_release(&nodes, &path);
         assert!(!nodes.iter().any(|node| node.log().contains(CONVERTED)));
     }
 }
@@ -56,7 +66,7 @@ mod long {
             let site = Site::new(services);
             site.load(&Recording::read(&path));
             site.key_names("*").iter().for_each(|key| site.redis().del(key).unwrap());
-            check(&[node(&site, "old1").start()]);
+            check_release(&[node(&site, "old1").start()], &path);
         }
     }
 }

@@ -17,6 +17,7 @@ pub mod remedies;
 pub mod replay;
 pub mod revocation;
 pub mod rewrite_moves;
+pub mod stored_features;
 pub mod tenant_life;
 pub mod tenant_quotas;
 pub mod twin_tenants;

@@ -4,7 +4,7 @@
 //! `SLUICE_TESTS_RELEASE` to its name, and `SLUICE_TESTS_PROGRAM` to its binary.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::programs::{repository, sluice};
 
@@ -18,6 +18,11 @@ pub fn release_files(name: &str) -> Vec<PathBuf> {
     let files: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
     assert!(!files.is_empty(), "no release has {name}");
     files
+}
+
+/// Whether a file or folder belongs to a release before 0.2.0.
+pub fn is_preview(path: &Path) -> bool {
+    ["e96d0f33", "79f6490a", "bfd615f7"].iter().any(|name| path.starts_with(folder().join(name)))
 }
 
 /// A build to record, and the folder for its files.

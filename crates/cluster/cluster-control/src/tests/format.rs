@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use sluice_cluster_services::{LogId, RecordNumber};
+use sluice_cluster_services::{Layout, LogId, RecordNumber};
 use sluice_storage::{LogIncarnation, LogOffset, Row, RunId, Table};
 use sluice_storage_testing::compatibility;
 
@@ -58,7 +58,7 @@ fn records() -> Vec<(&'static str, u64, Body)> {
 }
 
 #[test]
-fn records_of_earlier_releases_are_read() {
+fn stored_records_of_earlier_releases_are_read() {
     let mut state = ClusterState::new(LogIncarnation::new(7), LAYOUT, LogOffset::ZERO);
     let mut samples = Vec::new();
     for (sequence, (name, run, body)) in (1..).zip(records()) {
@@ -66,11 +66,13 @@ fn records_of_earlier_releases_are_read() {
         state.apply(LogOffset::new(sequence), &record);
         samples.push((name, encode(&record)));
     }
+    let grown = state.grown(Layout { queue: 2 * LAYOUT.queue, ..LAYOUT }, [].into());
+    samples.push(("grown-state", SavedState::new(grown).encode().into()));
     samples.push(("state", SavedState::new(state).encode().into()));
     compatibility::check(Path::new("src/tests/stored_records"), &samples, |name, bytes| {
         let bytes = Bytes::copy_from_slice(bytes);
         match name {
-            "state" => format!("{:?}", SavedState::decode(&bytes).unwrap()),
+            "state" | "grown-state" => format!("{:?}", SavedState::decode(&bytes).unwrap()),
             _ => format!("{:?}", decode::<ControlRecord>(&bytes, name).unwrap()),
         }
     });
