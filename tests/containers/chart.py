@@ -11,7 +11,8 @@ import yaml
 from helm_python import HelmError, chart
 
 REPOSITORY = Path(__file__).resolve().parent.parent.parent
-CHART = REPOSITORY / "config/helm/sluice"
+# The argument names a packaged chart.
+CHART = Path(sys.argv[1]) if sys.argv[1:] else REPOSITORY / "config/helm/sluice"
 KUBERNETES = ["1.30", "1.37"]
 
 CLUSTER = {"replicas": 3, "cluster": {"enabled": True}}
