@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::{ClientId, RequestedFilter, SubscriptionOptions, TopicFilter};
+use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     Epoch, Incarnation, LogOffset, Row, StorageError, Table, decode_row, encode_row,
 };
@@ -86,11 +86,6 @@ impl SubscriptionRow {
     /// Returns the epoch that [`Self::with_epoch`] has appended.
     pub fn epoch(value: &[u8]) -> Option<Epoch> {
         Some(Epoch::new(u64::from_le_bytes(*Self::trailer(value)?.first_chunk()?)))
-    }
-
-    /// If a rule has rewritten the subscription, returns the filter that the client has requested.
-    pub fn requested(value: &[u8]) -> Option<RequestedFilter> {
-        Self::note(value)?.requested
     }
 
     pub fn note(value: &[u8]) -> Option<Note> {
