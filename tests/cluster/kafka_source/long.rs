@@ -175,6 +175,23 @@ fn a_waiting_source_stops_fetching_large_keys_and_headers() {
     broker.eventually("it fetches all", |_| proxy.bytes_from_server() > 30_000_000);
 }
 
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn partitions_with_a_backlog_take_turns() {
+    let start = single_node().allow_log("quota").env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true);
+    let broker = start.env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "400:1").start();
+    let (backend, mut device) = (Backend::new(), device(&broker));
+    backend.send_numbers(0..RECORDS);
+    Saved::new(&broker, &with(slow_source(&backend), "autoOffsetReset", "earliest"));
+    let mut counts = [0; PARTITIONS];
+    for _ in 0..RECORDS {
+        let number: usize = device.recv_and_ack().payload().parse().unwrap();
+        assert_eq!(number / PARTITIONS, counts[number % PARTITIONS], "a gap or a repetition");
+        counts[number % PARTITIONS] += 1;
+        assert!(!(counts.contains(&0) && counts.contains(&(RECORDS / PARTITIONS))), "{counts:?}");
+    }
+}
+
 /// By default, librdkafka leaves the group after five minutes without a poll.
 #[test]
 #[ignore = "slow: use `tests/run cluster-long`"]

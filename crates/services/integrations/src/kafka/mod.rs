@@ -5,7 +5,7 @@
 //! | `client` | the settings of a connection |
 //! | `target` | sending |
 //! | `source`, `mapping` | the settings of a source, and their effect on one record |
-//! | `group`, `reader`, `commits` | the offsets of a consumer group, and reading as one of its members |
+//! | `group`, `reader`, `commits`, `turns` | the offsets of a consumer group, and reading as one of its members |
 //! | `loops` | finds a source and a target that would feed each other |
 
 mod client;
@@ -16,6 +16,7 @@ mod mapping;
 mod reader;
 mod source;
 mod target;
+mod turns;
 
 pub(crate) use self::loops::forms_loop;
 pub(crate) use self::source::KafkaSource;

@@ -22,6 +22,7 @@ use sluice_telemetry::clock;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use super::group::Group;
+use super::turns::Round;
 use crate::message::is_disallowed;
 use crate::{FeedBatch, Message, MessageId};
 
@@ -47,16 +48,18 @@ impl Reader {
     pub(super) fn run(&self, group: &Group, completed: Receiver<usize>) -> Result<(), KafkaError> {
         let (consumer, context) = (&group.consumer, group.consumer.context());
         context.commits.lock().completed = Some(completed);
-        let (mut next, mut is_member) = (Batch::default(), false);
+        let (mut next, mut round, mut is_member) = (Batch::default(), Round::default(), false);
         while !context.commits.lock().is_closed() {
             if context.has_rebalanced.swap(false, Ordering::Relaxed) {
                 // All partitions were revoked. Their next owners read these records again.
                 (next, is_member) = (Batch::default(), true);
+                round.end(consumer)?;
             }
             self.fill(group, &mut next, POLL_TIMEOUT)?;
             if !is_member || context.has_rebalanced.load(Ordering::Relaxed) {
                 continue;
             }
+            round.add_batch(consumer, &next.records, self.is_full(&next))?;
             let records = Arc::new(mem::take(&mut next).records);
             context.commits.lock().begin(consumer, Arc::clone(&records))?;
             if self.batches.blocking_send(Ok(records)).is_err() {
@@ -68,9 +71,13 @@ impl Reader {
         Ok(())
     }
 
+    fn is_full(&self, batch: &Batch) -> bool {
+        batch.records.len() >= self.max_records || batch.bytes >= self.max_bytes
+    }
+
     /// Waits only for the first record. Returns at a rebalance, at the latest.
     fn fill(&self, group: &Group, batch: &mut Batch, wait: Duration) -> Result<(), KafkaError> {
-        while batch.records.len() < self.max_records && batch.bytes < self.max_bytes {
+        while !self.is_full(batch) {
             let timeout = if batch.records.is_empty() { wait } else { Duration::ZERO };
             let record = match group.consumer.poll(timeout) {
                 Some(Ok(record)) => record,
