@@ -45,6 +45,16 @@ fn a_copy_that_was_in_flight_at_a_crash_is_not_called_acknowledged() {
 }
 
 #[test]
+fn a_will_that_waits_after_a_crash_is_delayed() {
+    let mut broker = operator::setup().start();
+    let will = Will::new("state", "gone").delay(900);
+    let _client = Client::connect(&broker, &Connect::v5("device").persistent().will(will));
+    broker.kill_and_restart();
+    let operator = Operator::login(&broker);
+    broker.eventually("a delay", |_| explain(&operator, "topic=state")["outcome"] == "DELAYED");
+}
+
+#[test]
 fn the_last_member_of_a_group_was_sent_its_copy() {
     let broker = operator::setup().start();
     let mut member = Client::connect(&broker, &Connect::v5("member"));

@@ -122,6 +122,9 @@ impl Lifecycle {
         }
         let mut session = self.registry.existing_session(row);
         session.update_memory_use(client_id);
+        if was_connected {
+            self.note_waiting_will(client_id, &session);
+        }
         let due_ms = session.due_ms();
         self.timers.set(&mut session.timer_ms, due_ms, client_id);
         // Store the disconnect time, so that another restart does not extend the session.
@@ -248,10 +251,8 @@ impl Lifecycle {
         if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
             make_will_pending(client_id, session, &self.journal);
             row_changed = true;
-        } else if let Some((will, due_ms)) = session.will.as_ref().zip(session.will_due_ms()) {
-            let fate = WillFate::Delayed { by_ms: due_ms.saturating_sub(clock::steady_ms()) };
-            self.journal.note_will(client_id.as_str(), will.topic(), fate);
         }
+        self.note_waiting_will(client_id, session);
         if let (Some(grant), None) = (&session.grant, &session.will) {
             grant.retire();
         }
@@ -285,6 +286,13 @@ impl Lifecycle {
         if let Some(mut session) = locked.session().take() {
             self.timers.set(&mut session.timer_ms, None, client_id);
             self.engine.end(client_id, &session);
+        }
+    }
+
+    fn note_waiting_will(&self, client_id: &ClientId, session: &Session) {
+        if let Some((will, due_ms)) = session.will.as_ref().zip(session.will_due_ms()) {
+            let fate = WillFate::Delayed { by_ms: due_ms.saturating_sub(clock::steady_ms()) };
+            self.journal.note_will(client_id.as_str(), will.topic(), fate);
         }
     }
 
