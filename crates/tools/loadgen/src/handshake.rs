@@ -157,11 +157,15 @@ pub(super) fn connack(version: Version, packet_bytes: &[u8]) -> Result<ConnackLi
 /// Returns the granted QoS of a successful SUBACK.
 pub(super) fn suback(version: Version, packet_bytes: &[u8]) -> Result<u8, String> {
     let mut bytes = BytesMut::from(packet_bytes);
+    let refusal = || {
+        let code = packet_bytes.last().unwrap_or(&0);
+        format!("subscription refused with code {code:#04x}; check the user's topic rules")
+    };
     match version {
         Version::V4 => match v4::read(&mut bytes, MAX_RESPONSE_BYTES) {
             Ok(v4::Packet::SubAck(ack)) => match ack.return_codes.first() {
                 Some(v4::SubscribeReasonCode::Success(granted)) => Ok(*granted as u8),
-                refusal => Err(format!("subscription refused: {refusal:?}")),
+                _ => Err(refusal()),
             },
             packet => Err(format!("not a SUBACK: {packet:?}")),
         },
@@ -170,7 +174,7 @@ pub(super) fn suback(version: Version, packet_bytes: &[u8]) -> Result<u8, String
                 Some(v5::SubscribeReasonCode::QoS0) => Ok(0),
                 Some(v5::SubscribeReasonCode::QoS1) => Ok(1),
                 Some(v5::SubscribeReasonCode::QoS2) => Ok(2),
-                refusal => Err(format!("subscription refused: {refusal:?}")),
+                _ => Err(refusal()),
             },
             packet => Err(format!("not a SUBACK: {packet:?}")),
         },
@@ -223,7 +227,7 @@ mod tests {
         assert_eq!(suback(Version::V4, &[0x90, 3, 0, 1, 1]), Ok(1));
         assert!(suback(Version::V4, &[0x90, 3, 0, 1, 0x80]).is_err());
         assert_eq!(suback(Version::V5, &[0x90, 4, 0, 1, 0, 2]), Ok(2));
-        assert!(suback(Version::V5, &[0x90, 4, 0, 1, 0, 0x87]).is_err());
+        assert!(suback(Version::V5, &[0x90, 4, 0, 1, 0, 0x87]).unwrap_err().contains("0x87"));
     }
 
     #[test]
