@@ -52,6 +52,15 @@ pub(crate) fn restore(file: &Path, folder: &Path, options: &[&str]) -> Output {
     command.args(options).env("STORAGE_EMBEDDED_PATH", folder).output().unwrap()
 }
 
+/// Replaces the data of a running broker of either engine.
+pub(crate) fn restart_from(file: &Path, broker: &mut Broker) {
+    broker.stop();
+    let mut command = sluice(&["restore", file.to_str().unwrap(), "--overwrite"]);
+    command.envs(broker.storage_settings()).current_dir(broker.folder());
+    succeeds(&command.output().unwrap());
+    broker.start_again();
+}
+
 #[track_caller]
 pub(crate) fn succeeds(output: &Output) {
     assert!(output.status.success(), "{}", text(output));

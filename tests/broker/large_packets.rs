@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sluice_harness::services::on_cluster;
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{Broker, Client, Connect, Level, Start, wire};
 
@@ -79,7 +80,11 @@ fn a_large_message_for_many_clients_is_in_memory_once() {
         })
         .collect();
     broker.await_metric("flowControl_inflightCount", CLIENTS as f64);
-    let growth = broker.rss_kib().saturating_sub(before) as usize / 1024;
-    assert!(growth < 100, "memory grew by {growth} MiB for {CLIENTS} subscribers");
+    let growth = || broker.rss_kib().saturating_sub(before) / 1024;
+    if on_cluster() {
+        broker.eventually("the buffers of the way through Kafka are freed", |_| growth() < 64);
+    }
+    assert!(growth() < 100, "memory grew by {} MiB for {CLIENTS} subscribers", growth());
+    assert_eq!(broker.metric("flowControl_inflightCount"), Some(CLIENTS as f64));
     assert!(clients[0].recv_and_ack().payload == payload, "the message differs");
 }

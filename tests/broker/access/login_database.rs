@@ -15,7 +15,7 @@ use sluice_harness::support::{Broker, Client, Start, Will};
 use sluice_harness::tokens::{PROVIDER, answer};
 
 use super::{failure, logged_in_ctl, with_token};
-use crate::backup::{back_up, restore, succeeds};
+use crate::backup::{back_up, restart_from, succeeds};
 
 const TEST: &str = "/api/mqtt/auth/provider/database/test";
 
@@ -110,7 +110,7 @@ fn a_test_shows_the_rows_that_decide_and_no_secret() {
 
 #[test]
 fn the_access_check_asks_the_database_in_its_turn_and_a_backup_keeps_it() {
-    let (broker, database) = (start(), DatabaseServer::start(Kind::Redis));
+    let (mut broker, database) = (start(), DatabaseServer::start(Kind::Redis));
     let (admin, pilot) = (Operator::login(&broker), add_user(&database, "pilot"));
     database.run("HSET user:master password_hash x is_superuser 1");
     let mut fixed = configuration(&database);
@@ -137,12 +137,12 @@ fn the_access_check_asks_the_database_in_its_turn_and_a_backup_keeps_it() {
     expect("cook", "bank", "allowed", "The credential");
     expect("stowaway", "bank", "denied", "does not know");
 
-    let files = tempfile::tempdir().unwrap();
-    let [backup, folder] = ["backup", "restored"].map(|name| files.path().join(name));
+    let backup = broker.folder().join("backup");
     succeeds(&back_up(&broker, &backup));
-    succeeds(&restore(&backup, &folder, &[]));
-    let restored = operator::setup().env("STORAGE_EMBEDDED_PATH", folder.display()).start();
-    assert_eq!(answer(&restored, &pilot), 0);
+    ctl(&admin, "providers select MQTT_BASIC");
+    assert_ne!(answer(&broker, &pilot), 0);
+    restart_from(&backup, &mut broker);
+    assert_eq!(answer(&broker, &pilot), 0);
 }
 
 mod long {

@@ -6,7 +6,7 @@ use sluice_harness::scenarios::delayed as cases;
 use sluice_harness::support::{Client, Connect, Start};
 use tempfile::NamedTempFile;
 
-use crate::backup::{back_up, restore, succeeds};
+use crate::backup::{back_up, restart_from, succeeds};
 use crate::ctl_command::Ctl;
 
 #[test]
@@ -50,8 +50,6 @@ fn an_allowed_message_is_in_backups_and_in_ctl() {
     ctl.run(&["delayed", "cancel", id]);
     broker.kill_and_restart();
     cases::waiting(&broker, 0);
-    broker.stop();
-    succeeds(&restore(&file, &broker.data(), &["--overwrite"]));
-    broker.start_again();
+    restart_from(&file, &mut broker);
     assert_eq!(cases::waiting(&broker, 1), [message]);
 }

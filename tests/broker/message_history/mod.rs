@@ -8,7 +8,7 @@ use sluice_harness::support::{
 };
 use tempfile::TempDir;
 
-use crate::backup::{back_up, restore, succeeds};
+use crate::backup::{back_up, restart_from, succeeds};
 use crate::migration::run_import;
 
 fn setup() -> Start {
@@ -43,9 +43,7 @@ fn each_message_is_kept_once_across_crashes_and_a_restore() {
     assert_eq!(topics(&Operator::login(&broker)), ["will", "once"]);
     let file = broker.folder().join("backup");
     succeeds(&back_up(&broker, &file));
-    broker.stop();
-    succeeds(&restore(&file, &broker.data(), &["--overwrite"]));
-    broker.start_again();
+    restart_from(&file, &mut broker);
     assert_eq!(topics(&Operator::login(&broker)), ["will", "once"]);
 }
 

@@ -11,7 +11,7 @@ use sluice_harness::scenarios::browse::ctl;
 use sluice_harness::scenarios::payloads::{protobuf, sparkplug};
 use sluice_harness::support::{Client, Connect};
 
-use crate::backup::{back_up, restore, succeeds};
+use crate::backup::{back_up, restart_from, succeeds};
 
 #[test]
 #[ignore = "needs protoc: use `tests/run`"]
@@ -27,9 +27,7 @@ fn a_schema_decodes_payloads_also_after_a_crash_and_a_restore() {
         ctl(&admin, &format!("schemas {command}"));
     }
     assert_eq!(ctl(&admin, "schemas list"), "none found\n");
-    broker.stop();
-    succeeds(&restore(&backup, &broker.data(), &["--overwrite"]));
-    broker.start_again();
+    restart_from(&backup, &mut broker);
     protobuf::the_binding_is_in_force(&broker);
 }
 

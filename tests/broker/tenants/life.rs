@@ -9,7 +9,7 @@ use sluice_harness::scenarios::tenant_life as cases;
 use sluice_harness::support::{Broker, Client, Connect, Start};
 use tempfile::NamedTempFile;
 
-use crate::backup::{back_up, fails, restore, succeeds};
+use crate::backup::{back_up, fails, restart_from};
 use crate::ctl_command::Ctl;
 
 #[test]
@@ -30,9 +30,7 @@ fn a_deletion_survives_a_crash_and_a_backup_undoes_it() {
     drop(trigger);
     broker.start_again();
     cases::a_later_tenant_inherits_nothing(&broker);
-    broker.stop();
-    succeeds(&restore(&backup, &broker.data(), &["--overwrite"]));
-    broker.start_again();
+    restart_from(&backup, &mut broker);
     cases::the_first_tenant_is_back(&broker);
 }
 
