@@ -1,4 +1,4 @@
-# Settings that differ from the defaults. `man sluice` shows where all settings are described.
+# Settings that differ from the defaults. /usr/share/doc/sluice/docs/configuration.md lists all settings.
 #
 # Check changes with `sluice check-config --config /etc/sluice/sluice.yml`, and apply them with
 # `systemctl restart sluice`. You can put passwords in /etc/default/sluice, as environment
