@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use serde_json::json;
 use sluice_harness::databases::{self, DatabaseServer, Kind};
-use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::operator::{Operator, PASSWORD};
 use sluice_harness::programs::text;
 use sluice_harness::scenarios::browse::ctl;
 use sluice_harness::scenarios::database_changes::{
