@@ -297,5 +297,5 @@ impl<'a> Effects<'a> {
     }
 }
 
-/// The limit for the messages of one notice.
+/// The limit for the messages of one notice. Only the pages of a long backlog grow beyond it.
 pub(crate) const NOTICE_BYTES: usize = 512 * 1024;

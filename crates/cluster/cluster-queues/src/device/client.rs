@@ -270,17 +270,17 @@ impl QueueReader for DeviceQueues {
             }
             let known = self.window(&target, |window, room| {
                 let page = window.read(after, max_messages, max_bytes);
-                page.ok_or_else(|| (window.next_read_ahead(), room))
+                page.ok_or_else(|| window.next_read_ahead(room))
             });
-            let (read_ahead, room) = match known {
+            let (messages_ahead, bytes_ahead) = match known {
                 Some(Ok(page)) => return Ok(page),
                 Some(Err(read_ahead)) => read_ahead,
                 None => (0, 0),
             };
             let change = Change::Read {
                 after,
-                max_messages: max_messages.max(read_ahead).min(SEQS_PER_REQUEST) as u32,
-                max_bytes: max_bytes.max(room / 2).min(NOTICE_BYTES) as u32,
+                max_messages: max_messages.max(messages_ahead).min(SEQS_PER_REQUEST) as u32,
+                max_bytes: max_bytes.min(NOTICE_BYTES).max(bytes_ahead) as u32,
             };
             let (Listing { status, seqs, entries }, payloads) = self.ask(&target, change).await?;
             let messages = join(entries, payloads);

@@ -9,9 +9,13 @@ use std::ops::Range;
 use sluice_storage::{Page, QueuedMessage};
 
 use super::protocol::{Opened, Status};
+use crate::effects::NOTICE_BYTES;
 
 /// The read-ahead doubles with each read, within these numbers of messages.
-const READ_AHEAD: Range<usize> = 32..4096;
+const READ_AHEAD: Range<usize> = 32..8192;
+/// Lets the pages of a long backlog outgrow [`NOTICE_BYTES`]. A client gets one page per round trip,
+/// and never catches up if more than that arrives meanwhile.
+const READ_AHEAD_BYTES_PER_MESSAGE: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Window {
@@ -114,10 +118,11 @@ impl Window {
         is_known.then(|| page(&self.messages, max_messages, max_bytes, next_seq))
     }
 
-    /// How many messages to ask the owner for.
-    pub(super) fn next_read_ahead(&mut self) -> usize {
+    /// How many messages and bytes to ask the owner for.
+    pub(super) fn next_read_ahead(&mut self, room: usize) -> (usize, usize) {
         self.read_ahead = (self.read_ahead * 2).clamp(READ_AHEAD.start, READ_AHEAD.end);
-        self.read_ahead
+        let bytes = NOTICE_BYTES.max(self.read_ahead * READ_AHEAD_BYTES_PER_MESSAGE);
+        (self.read_ahead, bytes.min(room / 2))
     }
 
     pub(super) fn count_acks(&mut self, count: usize) {

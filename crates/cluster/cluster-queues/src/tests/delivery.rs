@@ -78,6 +78,19 @@ async fn a_client_that_is_far_behind_gets_no_payloads_pushed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_pages_of_a_long_backlog_grow() {
+    let mut cluster = Cluster::new(1);
+    let node = cluster.owner(&["c"]).await;
+    let texts: Vec<_> = (100..225).map(|number| number.to_string().repeat(33_000)).collect();
+    for text in &texts {
+        cluster.publish(&node, &["c"], text).await;
+    }
+    node.open("c").await;
+    assert!(node.drain("c").await == texts);
+    assert!(cluster.logged("Read") < 16, "pages of 512 KiB need 25 reads");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_broadcast_that_fills_the_downlink_is_still_pushed_to_all() {
     let (mut cluster, names) = (Cluster::new(1), Vec::from_iter((0..99).map(|n| n.to_string())));
     let clients = Vec::from_iter(names.iter().map(String::as_str));
