@@ -46,18 +46,6 @@ pub(crate) struct Case {
     pub(crate) settings: &'static [(&'static str, &'static str)],
 }
 
-impl Case {
-    /// `rate` suits one ordinary subscriber for each message.
-    pub(crate) fn part_of(&self, rate: u32) -> u32 {
-        match self.steps {
-            // Each message is delivered twice.
-            [WildcardOffline(_)] => rate / 2,
-            _ if self.name == SHARED_GROUPS.name => rate / 3,
-            _ => rate,
-        }
-    }
-}
-
 const fn case(name: &'static str, description: &'static str, steps: &'static [Step]) -> Case {
     Case { name, description, short: false, steps, settings: &[] }
 }

@@ -9,7 +9,7 @@
 //! * `SLUICE_BIN`: an optimized binary. The debug binary is too slow.
 //! * `SLUICE_OTHER_BIN`: the binary of another release, for the upgrades.
 //! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate. The case
-//!   `shared_groups` runs at a third of either rate, and `wildcard` at half.
+//!   `shared_groups` runs at a third of either rate.
 //! * `SLUICE_LOAD_TRACE`: prints latency and connections every second.
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]
@@ -73,7 +73,7 @@ fn the_cluster_survives_failures_at_full_load() {
         let test_bed =
             running.get_or_insert_with(|| TestBed::start(&program, case.settings, shared_groups));
         let rate = *rate.get_or_insert_with(|| test_bed.find_rate());
-        let report = test_bed.run_case(case, case.part_of(rate));
+        let report = test_bed.run_case(case, if shared_groups { rate / 3 } else { rate });
         eprintln!("{}\n{report}", report::HEADER);
         report.all_remarks().iter().for_each(|remark| eprintln!("   {remark}"));
         table.push(report.to_string());
