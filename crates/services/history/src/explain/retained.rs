@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sluice_mqtt::{ClientId, RetainHandling};
+use sluice_mqtt::{ClientId, QoS, RetainHandling};
 use sluice_storage::facts::RowHistory;
 use sluice_storage::{History, HistoryError, MessageKind, PastMessage, Position, Seek, Selector};
 use sluice_telemetry::DropReason;
@@ -66,6 +66,9 @@ pub(super) async fn successors(
     history: &dyn History,
     messages: &[(usize, &PastMessage)],
 ) -> Result<Vec<(usize, PastMessage)>, HistoryError> {
+    // A QoS 2 duplicate is retained again, but is not in the history. It can follow any successor.
+    let messages = messages.iter().filter(|(_, it)| it.message.view().qos != QoS::ExactlyOnce);
+    let messages: Vec<_> = messages.copied().collect();
     let since_ms = messages.iter().map(|(_, it)| it.message.batch().received_at_ms()).min();
     let Some(since_ms) = since_ms else { return Ok(Vec::new()) };
     // Only the messages of one client have an order, and a Will may not have been retained.
@@ -75,7 +78,7 @@ pub(super) async fn successors(
     };
     let epoch = |it: &PastMessage| it.message.batch().publisher().epoch;
     let mut open = BTreeMap::<_, BTreeMap<_, _>>::new();
-    for &(index, past) in messages {
+    for &(index, past) in &messages {
         open.entry(series(past)).or_default().insert(past.id, (index, epoch(past)));
     }
     let topics = BTreeSet::from_iter(open.keys().map(|(topic, ..)| topic.clone()));

@@ -6,7 +6,7 @@ use super::stage::{Stage, clean, explain};
 use crate::http_service::HttpService;
 use crate::operator::Operator;
 use crate::scenarios::rewrite_moves::{assert_stays, change, rename};
-use crate::support::{Broker, Client, Connect, Level, Will, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Will, wire};
 
 /// The warnings that these scenarios cause.
 pub const WARNINGS: [&str; 3] = ["exceeds the size limit", "503", "authentication failed"];
@@ -23,6 +23,7 @@ pub fn run(home: &Broker, other: &Broker) {
         replay_alias,
         hidden_retained,
         retained,
+        retained_again,
         rejected,
         abandoned,
         away,
@@ -187,6 +188,27 @@ fn retained(stage: &mut Stage<'_>) {
         "SUBSCRIBED_LATER",
         "did not",
     );
+}
+
+/// The duplicate is not in the history, but restores the first value.
+fn retained_again(stage: &mut Stage<'_>) {
+    let id = stage.publisher.fresh_id();
+    let send = |publisher: &mut Client, dup| {
+        let flags = wire::QOS_2 | wire::RETAIN | dup;
+        publisher.send(&wire::publish(publisher.level, flags, "mode/pump", id, &[], "first"));
+        publisher.wait_for_ack(AckKind::Pubrec, id);
+    };
+    send(&mut stage.publisher, 0);
+    stage.publish("routed", 1);
+    let first = explain(&stage.operator, "topic=mode/pump");
+    stage.publisher.retain("mode/pump", "second");
+    send(&mut stage.publisher, wire::DUP);
+    stage.publish("routed", 1);
+    let mut pump = stage.subscriber(&clean("pump"), "mode/pump", 1);
+    assert_eq!(pump.recv_and_ack().payload(), "first");
+    stage.keep(pump);
+    let topic = format!("mode/pump&message={}", first["message"]["id"].as_str().unwrap());
+    stage.expect(&topic, "pump", "UNKNOWN", "normally delivers a retained message");
 }
 
 fn rejected(stage: &mut Stage<'_>) {
