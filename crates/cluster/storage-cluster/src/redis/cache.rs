@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use redis::{Cmd, FromRedisValue, Pipeline};
 use sluice_cluster_services::{Cache, CacheMemory};
 use sluice_storage::{BoxFuture, StorageError};
@@ -88,12 +89,11 @@ impl Cache for RedisCache {
         keys: Vec<Bytes>,
     ) -> BoxFuture<'a, Result<Vec<Option<Bytes>>, StorageError>> {
         Box::pin(async move {
-            let mut values = Vec::with_capacity(keys.len());
-            for command in self.commands_with_keys("HMGET", shelf, &keys) {
-                let found: Vec<Option<Vec<u8>>> = self.run(shelf, command).await?;
-                values.extend(found.into_iter().map(|value| value.map(Bytes::from)));
-            }
-            Ok(values)
+            // A client waits for these, so they share one round trip.
+            let commands = self.commands_with_keys("HMGET", shelf, &keys).into_iter();
+            let found: Vec<Vec<Option<Vec<u8>>>> =
+                try_join_all(commands.map(|command| self.run(shelf, command))).await?;
+            Ok(found.into_iter().flatten().map(|value| value.map(Bytes::from)).collect())
         })
     }
 

@@ -1,8 +1,9 @@
 //! Implements [`Logs`] on Kafka.
 //!
 //! The control log has a producer and a consumer of its own, so that heartbeats and claims never
-//! wait behind messages. All other logs share a second pair. Scans of the history have further
-//! consumers, which start when they are first needed.
+//! wait behind messages. All other logs share a second pair, except that a third producer writes
+//! payloads and checkpoints. Scans of the history have further consumers, which start when they are
+//! first needed.
 //!
 //! A reader of the control log returns a record of data format 1 with its header as the key.
 //!
@@ -55,12 +56,15 @@ const DATA_TOPICS: &[Topic] = &[
     Topic::Payload,
     Topic::History,
 ];
+/// A backlog writes much to these. In shared requests, it and live messages would slow each other.
+const BULK_TOPICS: &[Topic] = &[Topic::Checkpoint, Topic::Payload];
 
 pub(super) struct KafkaLogs {
     settings: Arc<KafkaSettings>,
     health: Arc<KafkaHealth>,
     control: Clients,
     data: Clients,
+    bulk: Arc<Producer>,
     scanners: Consumers,
     extents: Arc<Extents>,
     /// `None` after [`Self::stop`].
@@ -87,18 +91,19 @@ impl KafkaLogs {
         duties: Arc<Duties>,
     ) -> Result<Self, StorageError> {
         let health = Arc::<KafkaHealth>::default();
+        let producer = |topics| Producer::new(Arc::clone(&settings), topics, Arc::clone(&health));
         let clients = |topics| -> Result<_, StorageError> {
-            let producer = Producer::new(Arc::clone(&settings), topics, Arc::clone(&health))?;
             let consumers = Consumers {
                 topics,
                 config: KafkaSettings::log_consumer,
                 running: Mutex::default(),
             };
-            Ok(Clients { producer: Arc::new(producer), consumers })
+            Ok(Clients { producer: Arc::new(producer(topics)?), consumers })
         };
         let logs = Self {
             control: clients(&[Topic::Control])?,
             data: clients(DATA_TOPICS)?,
+            bulk: Arc::new(producer(BULK_TOPICS)?),
             scanners: Consumers {
                 topics: DATA_TOPICS,
                 config: KafkaSettings::log_scanner,
@@ -109,9 +114,10 @@ impl KafkaLogs {
             settings,
             health,
         };
-        for clients in [&logs.control, &logs.data] {
-            let producer = Arc::clone(&clients.producer);
+        for producer in logs.producers().map(Arc::clone) {
             logs.spawn("kafka sender", move || producer.run())?;
+        }
+        for clients in [&logs.control, &logs.data] {
             logs.add_consumer(&clients.consumers)?;
         }
         Ok(logs)
@@ -120,8 +126,8 @@ impl KafkaLogs {
     /// Ends all threads, and discards the pending appends. Blocks, but does not wait for Kafka.
     pub(super) fn stop(&self) {
         let threads = self.threads.lock().take();
-        for clients in [&self.control, &self.data] {
-            clients.producer.stop();
+        for producer in self.producers() {
+            producer.stop();
         }
         for consumers in [&self.control.consumers, &self.data.consumers, &self.scanners] {
             consumers.running.lock().iter().for_each(|consumer| consumer.stop());
@@ -135,6 +141,10 @@ impl KafkaLogs {
             threads.push(spawn_thread(name, run)?);
         }
         Ok(())
+    }
+
+    fn producers(&self) -> [&Arc<Producer>; 3] {
+        [&self.control.producer, &self.data.producer, &self.bulk]
     }
 
     fn clients(&self, log: LogId) -> &Clients {
@@ -182,7 +192,10 @@ impl Drop for KafkaLogs {
 
 impl Logs for KafkaLogs {
     fn writer(&self, log: LogId) -> Arc<dyn LogWriter> {
-        self.clients(log).producer.writer(log)
+        match BULK_TOPICS.contains(&log.topic) {
+            true => self.bulk.writer(log),
+            false => self.clients(log).producer.writer(log),
+        }
     }
 
     fn reader(&self, log: LogId, from: ReadFrom) -> Box<dyn LogReader> {

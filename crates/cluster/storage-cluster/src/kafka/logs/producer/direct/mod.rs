@@ -53,7 +53,7 @@ pub(super) fn run(
     health: &KafkaHealth,
 ) -> Result<(), Unsupported> {
     let config = &Config::new(settings, topics)?;
-    // A node has two producers with the same properties.
+    // All producers of a node have the same properties.
     if topics.contains(&Topic::Control) {
         for setting in &config.ignored {
             tracing::info!(setting, "a Kafka setting has no effect on the producers of the logs");
