@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use sluice_cluster_control::{Checkpoint, Control, Growth};
-use sluice_cluster_services::{LogId, Logs, NewRecord, Read, ReadFrom, Topic, write};
+use sluice_cluster_services::{LogId, Logs, NewRecord, Read, ReadFrom, Topic, write_all};
 use sluice_storage::{LogOffset, StorageError};
 use sluice_telemetry::fail_point;
 use tokio::time::timeout;
@@ -118,6 +117,6 @@ async fn save(
 ) -> Result<(), StorageError> {
     let writer = logs.writer(Topic::Payload.partition(queue_log.partition));
     let records = payloads.into_iter().map(|(id, value)| NewRecord { key: id.key(), value });
-    try_join_all(records.map(|record| write(&*writer, record))).await?;
+    write_all(&*writer, records).await?;
     Ok(())
 }

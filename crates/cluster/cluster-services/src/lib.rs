@@ -28,7 +28,7 @@ pub use damage::{REPAIR_ADVICE, damaged};
 pub use layout::{Layout, LogId, Topic};
 pub use logs::{
     Bounds, LogReader, LogWriter, Logs, NewRecord, OnWritten, Read, ReadFrom, Record, WriteError,
-    Written, write,
+    Written, write, write_all,
 };
 pub use position::RecordNumber;
 pub use services::Services;

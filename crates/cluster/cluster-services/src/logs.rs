@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_storage::{BoxFuture, LogOffset, StorageError};
 use tokio::sync::oneshot;
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 use crate::layout::LogId;
@@ -87,6 +88,22 @@ pub fn write(writer: &dyn LogWriter, record: NewRecord) -> impl Future<Output = 
     async { receiver.await.unwrap_or(Err(WriteError::InDoubt)) }
 }
 
+/// Appends the records, and returns the number of the first one once all are stored. After an error,
+/// some of them may be stored.
+pub async fn write_all(
+    writer: &dyn LogWriter,
+    records: impl IntoIterator<Item = NewRecord>,
+) -> Result<Option<RecordNumber>, WriteError> {
+    let outcomes: Vec<_> = records.into_iter().map(|record| write(writer, record)).collect();
+    let mut first = None;
+    for outcome in outcomes {
+        // Thousands of outcomes would use up Tokio's budget again and again, and stall all other
+        // work of the task.
+        first.get_or_insert(unconstrained(outcome).await?);
+    }
+    Ok(first)
+}
+
 /// Only a compacted log has keys. There, an empty value deletes the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewRecord {
@@ -140,4 +157,43 @@ pub enum Read {
     TailLost,
     /// The next record was [deleted](Logs::trim). The reader is of no more use.
     Trimmed,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::mpsc;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    struct Held(mpsc::SyncSender<OnWritten>);
+
+    impl LogWriter for Held {
+        fn append(&self, _: NewRecord, on_written: OnWritten) {
+            self.0.try_send(on_written).unwrap();
+        }
+
+        fn has_failed(&self) -> bool {
+            false
+        }
+    }
+
+    #[tokio::test]
+    async fn many_writes_complete_with_the_last_one_in_a_single_poll() {
+        const RECORDS: usize = 4096;
+        let context = &mut Context::from_waker(Waker::noop());
+        for last in [Ok(RecordNumber::new(9000)), Err(WriteError::InDoubt)] {
+            let (sender, appends) = mpsc::sync_channel(RECORDS);
+            let writer = Held(sender);
+            let mut all = pin!(write_all(&writer, vec![NewRecord::default(); RECORDS]));
+            assert!(all.as_mut().poll(context).is_pending());
+            for (on_written, number) in appends.try_iter().take(RECORDS - 1).zip(7..) {
+                on_written(Ok(RecordNumber::new(number)));
+            }
+            assert!(all.as_mut().poll(context).is_pending());
+            appends.try_recv().unwrap()(last);
+            assert_eq!(all.poll(context), Poll::Ready(last.map(|_| Some(RecordNumber::new(7)))));
+        }
+    }
 }

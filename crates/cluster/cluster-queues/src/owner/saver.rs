@@ -7,8 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
-use sluice_cluster_services::{NewRecord, RecordNumber, write};
+use sluice_cluster_services::{NewRecord, RecordNumber, write_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::shared::{Owner, TICK};
@@ -28,7 +27,7 @@ pub(super) async fn save_payloads(owner: &Owner) -> Infallible {
             let records = due.iter();
             let records =
                 records.map(|(id, new)| NewRecord { key: id.key(), value: encode_message(new) });
-            let number = write_all(owner, records.collect()).await;
+            let number = store(owner, records.collect()).await;
             owner.core.borrow().store.add_landmark(first, number);
             owner.core.change(|core| due.iter().for_each(|(id, _)| core.store.saved(*id)));
         }
@@ -43,7 +42,7 @@ pub(super) async fn delete_payloads(owner: &Owner) -> Infallible {
         sleep(TICK).await;
         for ids in stale.chunks(BATCH_KEYS) {
             let records = ids.iter().map(|id| NewRecord { key: id.key(), value: Bytes::new() });
-            write_all(owner, records.collect()).await;
+            store(owner, records.collect()).await;
             owner.core.change(|core| core.store.deleted(ids));
         }
     }
@@ -53,12 +52,11 @@ pub(super) async fn delete_payloads(owner: &Owner) -> Infallible {
 /// garbage, which the scanner removes.
 ///
 /// Returns the number of the first record. There is at least one.
-async fn write_all(owner: &Owner, records: Vec<NewRecord>) -> RecordNumber {
+async fn store(owner: &Owner, records: Vec<NewRecord>) -> RecordNumber {
     loop {
         let writer = owner.logs().writer(owner.payload_log());
-        let writes: Vec<_> = records.iter().map(|record| write(&*writer, record.clone())).collect();
-        match try_join_all(writes).await {
-            Ok(numbers) => return numbers[0],
+        match write_all(&*writer, records.iter().cloned()).await {
+            Ok(first) => return first.unwrap_or_default(),
             Err(_) => sleep(RETRY_PAUSE).await,
         }
     }
