@@ -25,8 +25,8 @@ use crate::state::registry::Locked;
 use crate::state::session::Session;
 use crate::state::tables::TableWriter;
 
-/// How often to check whether the client has disconnected from another node. The interval grows,
-/// because all clients of a failed node wait at the same time.
+/// How often to check whether a session's row has changed. The interval grows, because all clients
+/// of a failed node wait at the same time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -157,6 +157,22 @@ impl ClaimStore for ClusterClaims {
         } else {
             error
         }
+    }
+
+    fn wait_until_withdrawn<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        epoch: Epoch,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut pause = MIN_POLL_INTERVAL;
+            while self.directory.get(client_id).is_some_and(|row| {
+                row.epoch == epoch && (row.offline_since_ms.is_none() || row.expiry_s > 0)
+            }) {
+                sleep(pause).await;
+                pause = (pause * 3 / 2).min(MAX_POLL_INTERVAL);
+            }
+        })
     }
 
     fn prepare_resume<'a>(&'a self, client_id: &'a ClientId) -> BoxFuture<'a, ()> {

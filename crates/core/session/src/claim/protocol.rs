@@ -108,7 +108,10 @@ impl Claims {
 
         // The claim has taken effect and cannot be undone. A failure now leaves the client offline.
         if let Some(limit) = result.exceeded_limit {
+            let epoch = result.after.epoch;
             self.complete_offline(client_id, locked, result);
+            // Otherwise, a crash after the refusal would leave the session and its Will behind.
+            timeout_at(deadlines.claim, self.store.wait_until_withdrawn(client_id, epoch)).await?;
             return Err(ClaimError::Limit(limit));
         }
 

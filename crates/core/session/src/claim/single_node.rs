@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sluice_delivery::{SessionHandles, SessionSnapshot};
 use sluice_mqtt::ClientId;
 use sluice_routing::Subscriptions;
-use sluice_storage::{AppendOutcome, Durability, NodeId, PendingAppend, Row};
+use sluice_storage::{AppendOutcome, Durability, Epoch, NodeId, PendingAppend, Row};
 use sluice_telemetry::task;
 use tokio::time::Instant;
 
@@ -159,6 +159,11 @@ impl ClaimStore for SingleNodeClaims {
         // The connection may have been closed to return messages to shared groups.
         self.lifecycle.mark_offline_after_failed_claim(client_id, locked);
         error
+    }
+
+    fn wait_until_withdrawn<'a>(&'a self, _: &'a ClientId, _: Epoch) -> BoxFuture<'a, ()> {
+        // A single node checks the limits before it stores a claim.
+        Box::pin(async {})
     }
 
     fn prepare_resume<'a>(&'a self, _: &'a ClientId) -> BoxFuture<'a, ()> {

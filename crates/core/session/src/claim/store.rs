@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::{ClientId, ReasonCode};
-use sluice_storage::{AppendOutcome, PendingAppend};
+use sluice_storage::{AppendOutcome, Epoch, PendingAppend};
 use sluice_telemetry::fail_point;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
@@ -101,6 +101,13 @@ pub(crate) trait ClaimStore: Send + Sync {
         identity: Option<&Arc<str>>,
         error: ClaimError,
     ) -> ClaimError;
+
+    /// Waits until the log shows that the session of a claim beyond a limit ends.
+    fn wait_until_withdrawn<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        epoch: Epoch,
+    ) -> BoxFuture<'a, ()>;
 
     /// Waits until new messages for a resumed session are routed to this node.
     fn prepare_resume<'a>(&'a self, client_id: &'a ClientId) -> BoxFuture<'a, ()>;

@@ -39,6 +39,42 @@ async fn a_node_takes_over_from_a_node_that_left_while_it_was_starting() {
     assert!(has_session(&b, "c").await);
 }
 
+/// Node `b` learns too late that the limit is reached, and is slow to withdraw its claim.
+#[tokio::test(start_paused = true)]
+async fn a_client_refused_by_the_session_limit_has_no_session_after_its_node_crashes() {
+    let cluster = Cluster::new();
+    let start = async |name| {
+        let mut settings = config(1 << 20);
+        settings.sessions_limit = Some(1).into();
+        let (node, storage) = cluster.join(name, settings, |_| {}).await;
+        storage.work().await;
+        (node, storage)
+    };
+    let (a, _a_storage) = start("a").await;
+    let (b, b_storage) = start("b").await;
+    let _tasks = a.sessions.start();
+    b_storage.block(&[Traffic::ControlReads]);
+    let _accepted = a.connect(5, b'c').await;
+    let recover = async {
+        for blocked in [&[Traffic::ControlWrites][..], &[]] {
+            sleep(Duration::from_millis(200)).await;
+            b_storage.block(blocked);
+        }
+        sleep(QUIET_PERIOD).await;
+    };
+    let persistent = [0, 4, b'M', b'Q', b'T', b'T', 5, 0, 0, 0, 5, 0x11, 0, 0, 1, 0, 0, 1, b'r'];
+    let (_, code) = tokio::select! {
+        biased;
+        answer = b.try_connect(5, &persistent) => answer,
+        () = recover => panic!("CONNECT was not answered"),
+    };
+    assert_eq!(code, ReasonCode::QuotaExceeded as u8);
+    b_storage.block(Traffic::ALL);
+    drop((b, b_storage));
+    sleep(Duration::from_secs(60)).await;
+    assert!(!has_session(&a, "r").await);
+}
+
 /// A claim can time out on an overloaded node, so changing an integration must not need one.
 #[tokio::test(start_paused = true)]
 async fn reopening_an_integration_reuses_a_claim_that_this_process_still_holds() {
