@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use sluice_storage::MessageRef;
+use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 
 use super::shared::{Core, Owner};
@@ -95,6 +96,9 @@ pub(super) async fn load(
     if absent.is_empty() {
         return found;
     }
+    // A refill can add these during the request, which is no reason to compare the whole shelf.
+    let mut known_missing = BTreeSet::from_iter(absent.iter().copied());
+    known_missing.retain(|id| owner.core.borrow().store.missing().contains(id));
     let cached = from_cache(owner, &absent).await;
     let has_answered = cached.is_some();
     found.extend(cached.unwrap_or_default());
@@ -103,14 +107,15 @@ pub(super) async fn load(
         absent.retain(|id| !found.contains_key(id) && core.state.payloads().contains(*id));
         for id in absent {
             if has_answered {
-                core.cache.is_suspect |= !core.store.missing().contains(&id);
+                core.cache.is_suspect |= core.store.is_cached(id) && !known_missing.contains(&id);
                 core.store.mark_missing(id);
             }
             searches.push((id, core.store.want(id)));
         }
     });
     for (id, search) in searches {
-        found.extend(search.await.map(|message| (id, message)));
+        // Thousands of results would use up the budget of the owner's task again and again.
+        found.extend(unconstrained(search).await.map(|message| (id, message)));
     }
     found
 }

@@ -9,7 +9,7 @@ use sluice_cluster_services::RecordNumber;
 use sluice_storage::StorageError;
 use sluice_storage::record::BATCH_VERSION;
 use sluice_telemetry::Throttle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::shared::{Core, Owner, TICK};
 use super::store::BATCH_KEYS;
@@ -29,13 +29,29 @@ fn is_needed(core: &Core) -> bool {
     core.store.has_wanted() || core.cache.accepts_payloads() && !core.store.missing().is_empty()
 }
 
+/// Whether the cache takes payloads as fast as they arrive.
+fn keeps_up(core: &Core) -> bool {
+    core.cache.accepts_payloads() && core.store.has_room_for_refill()
+}
+
+/// Returns if loads still wait after a tick, while the cache is behind.
+async fn until_loads_are_late(owner: &Owner) {
+    loop {
+        owner.until(|core| core.store.has_wanted()).await;
+        let served = timeout(TICK, owner.until(|core| !core.store.has_wanted())).await;
+        if served.is_err() && !keeps_up(&owner.core.borrow()) {
+            return;
+        }
+    }
+}
+
 pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
     let (mut cleaning_at, mut last_searched) = (Instant::now() + FIRST_CLEANING, None);
     loop {
         timeout_at(cleaning_at, owner.until(is_needed)).await.ok();
         // A refill serves all loads on its way.
         let next = Some(owner.core.borrow())
-            .filter(|core| !core.cache.accepts_payloads())
+            .filter(|core| !keeps_up(core))
             .and_then(|core| core.store.next_search(last_searched));
         if let Some((id, from)) = next {
             last_searched = Some(id);
@@ -47,10 +63,12 @@ pub(super) async fn scan_when_needed(owner: &Owner) -> Infallible {
         let started = Instant::now();
         let is_cleaning = cleaning_at <= started;
         let is_refill = !is_cleaning && owner.core.borrow().cache.accepts_payloads();
+        let can_search = is_refill && owner.core.borrow().store.refill_start().is_some();
         let scanned = tokio::select! {
             biased;
             // A search finds the wanted payloads sooner.
             () = owner.until(|core| core.cache.is_full), if is_refill => continue,
+            () = until_loads_are_late(owner), if can_search => continue,
             scanned = scan(owner, is_cleaning) => scanned,
         };
         match scanned {
@@ -114,10 +132,11 @@ async fn scan(owner: &Owner, is_cleaning: bool) -> Result<(), StorageError> {
                 garbage.insert(id);
             } else if offer(owner, id, &value)? {
                 unseen.remove(&id);
-                let has_room = |core: &Core| {
-                    core.store.has_room_for_refill() || !core.cache.accepts_payloads()
+                // A load never waits for the cache. What does not fit is left to a later refill.
+                let may_continue = |Core { store, cache, .. }: &Core| {
+                    store.has_room_for_refill() || store.has_wanted() || !cache.accepts_payloads()
                 };
-                owner.until(has_room).await;
+                owner.until(may_continue).await;
             }
         }
         if !is_cleaning && !is_needed(&owner.core.borrow()) {

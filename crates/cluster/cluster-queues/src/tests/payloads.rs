@@ -1,7 +1,9 @@
 //! Payloads that stay queued: in the cache, in the payload log, and when memory is short.
 
+use std::time::Duration;
+
 use sluice_cluster_services::RecordNumber;
-use sluice_cluster_services::memory::Traffic;
+use sluice_cluster_services::memory::{LinkFaults, Traffic};
 use sluice_mqtt::QoS;
 use sluice_storage_testing::contract::{FIRST, device_queue};
 
@@ -51,6 +53,38 @@ async fn the_cache_is_refilled_and_cleaned_without_a_reader() {
     cluster.servers.roll_back_cache();
     pass(35).await;
     assert_eq!(cached().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_does_not_wait_for_a_slow_refill() {
+    for has_new_owner in [false, true] {
+        let mut cluster = Cluster::new(1);
+        cluster.settings.payload_bytes = 30_000;
+        let mut node = cluster.owner(&["large", "early", "late"]).await;
+        for client in ["early", "late"] {
+            for number in 0..1000 {
+                cluster.publish(&node, &["large"], &format!("{number:1000}")).await;
+            }
+            cluster.publish(&node, &[client], client).await;
+        }
+        pass(300).await;
+        if has_new_owner {
+            drop(node);
+            node = cluster.owner(&[]).await;
+            pass(30).await;
+        }
+        let delay = Duration::from_millis(200);
+        node.connection.set_faults(LinkFaults { delay, ..LinkFaults::default() });
+        cluster.servers.empty_cache();
+        pass(3).await;
+        for client in ["late", "early"] {
+            assert_eq!(node.drain(client).await, [client]);
+        }
+        assert!(cluster.servers.cache_bytes() < 1_000_000, "the readers waited for the refill");
+        pass(600).await;
+        assert!(cluster.servers.cache_bytes() > 2_000_000, "the refill did not finish");
+        assert_eq!((node.depth("large").await, node.control.damage()), (Some(2000), None));
+    }
 }
 
 #[tokio::test(start_paused = true)]
