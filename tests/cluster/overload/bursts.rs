@@ -1,4 +1,4 @@
-//! With a minute of allowed lag, Kafka absorbs a burst, and routing catches up (IN-8).
+//! Within the allowed lag, Kafka absorbs a burst, and routing catches up (IN-8).
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,12 +14,12 @@ const CHUNK: usize = 500;
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 const MAX_NODE_MIB: u64 = 1024;
 
-fn start_nodes(start: Start, count: usize) -> Vec<Broker> {
+fn start_nodes(start: Start, count: usize, allowed_seconds: u32) -> Vec<Broker> {
     let prefix = services().prefix();
     let start = start
         .env("TB_KAFKA_PREFIX", &prefix)
         .env("CACHE_PREFIX", &prefix)
-        .env("QUEUE_DISPATCH_LAG_ALLOWED_SECONDS", 60)
+        .env("QUEUE_DISPATCH_LAG_ALLOWED_SECONDS", allowed_seconds)
         .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 1_000_000);
     let node = |number| start.clone().env("TB_SERVICE_ID", format!("node{number}")).start();
     (0..count).map(node).collect()
@@ -48,9 +48,15 @@ struct Burst {
 }
 
 impl Burst {
-    /// Calls `with_backlog` as soon as the burst is acknowledged.
-    #[expect(clippy::print_stdout, reason = "the figures are shown with --nocapture")]
     fn assert_is_absorbed(self, nodes: &[Broker], with_backlog: impl FnOnce()) {
+        // By default, a publisher is never ahead by as much as has been routed.
+        assert!(self.deliver(nodes, with_backlog) < 0.5, "the publishers have waited for routing");
+    }
+
+    /// Calls `with_backlog` as soon as the burst is acknowledged. Returns the fraction that had been
+    /// routed by then.
+    #[expect(clippy::print_stdout, reason = "the figures are shown with --nocapture")]
+    fn deliver(self, nodes: &[Broker], with_backlog: impl FnOnce()) -> f64 {
         let subscribers = in_parallel(self.subscribers, |number| {
             let connect = Connect::v5(format!("s{number}")).persistent();
             let mut client = Client::connect(&nodes[number % nodes.len()], &connect);
@@ -79,9 +85,8 @@ impl Burst {
             (routed, probes.join().unwrap())
         });
         println!("{worst:.2?}");
-        // By default, a publisher is never ahead by as much as has been routed.
-        assert!(routed < total / 2, "the publishers have waited for routing");
         assert!(worst.node_mib < MAX_NODE_MIB);
+        routed as f64 / total as f64
     }
 
     fn publish(self, nodes: &[Broker], topic: &str) -> Vec<Client> {
@@ -173,7 +178,7 @@ fn probe_until(nodes: &[Broker], stop: &AtomicBool) -> Worst {
 /// The burst fits into one read-ahead, but its copies need many round trips to the queues.
 #[test]
 fn a_burst_is_acknowledged_before_it_is_routed() {
-    let nodes = start_nodes(Start::new(), 2);
+    let nodes = start_nodes(Start::new(), 2, 60);
     Burst { publishers: 1, messages_each: 900, subscribers: 100 }.assert_is_absorbed(&nodes, || ());
 }
 
@@ -181,8 +186,11 @@ fn a_burst_is_acknowledged_before_it_is_routed() {
 mod long {
     use super::*;
 
+    /// Routing a large burst can take two minutes. With less allowed lag, its publishers must wait.
+    const ENOUGH_SECONDS: u32 = 300;
+
     /// The full size needs a release build in `SLUICE_BIN`. A debug build gets a tenth.
-    fn large_burst(publishers: usize) -> (Vec<Broker>, Burst) {
+    fn large_burst(publishers: usize, allowed_seconds: u32) -> (Vec<Broker>, Burst) {
         let (start, messages) = match std::env::var_os("SLUICE_BIN") {
             Some(program) => (Start::new().program(program), 500_000),
             None => (Start::new(), 50_000),
@@ -192,11 +200,11 @@ mod long {
             .env("TB_KAFKA_PUBLISH_PARTITIONS", 12)
             .env("TB_KAFKA_QUEUE_PARTITIONS", 12);
         let burst = Burst { publishers, messages_each: messages / publishers, subscribers: 10 };
-        (start_nodes(start, 3), burst)
+        (start_nodes(start, 3, allowed_seconds), burst)
     }
 
     fn compare_with_no_subscribers(publishers: usize) {
-        let (nodes, burst) = large_burst(publishers);
+        let (nodes, burst) = large_burst(publishers, ENOUGH_SECONDS);
         let (started, messages) = (Instant::now(), publishers * burst.messages_each);
         burst.publish(&nodes, "nobody");
         println!("without subscribers: acknowledged after {:.1?}", started.elapsed());
@@ -216,11 +224,18 @@ mod long {
         compare_with_no_subscribers(10);
     }
 
+    #[test]
+    #[ignore = "slow: use `tests/run cluster-long`"]
+    fn a_burst_beyond_the_allowed_lag_waits_and_arrives_whole() {
+        let (nodes, burst) = large_burst(10, 2);
+        assert!(burst.deliver(&nodes, || ()) > 0.5, "the publishers have not waited for routing");
+    }
+
     /// Its dispatchers stop in the middle of a read.
     #[test]
     #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_node_that_stops_leaves_its_backlog_to_the_others() {
-        let (mut nodes, burst) = large_burst(10);
+        let (mut nodes, burst) = large_burst(10, ENOUGH_SECONDS);
         let mut leaving = nodes.pop().unwrap();
         burst.assert_is_absorbed(&nodes, || {
             let started = Instant::now();
