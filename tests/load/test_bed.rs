@@ -173,6 +173,11 @@ impl TestBed {
         report.all_up = wait_until(Duration::from_secs(10), || self.health.all_up());
         self.shared.set_rate(0);
         self.drain();
+        if let Some(wildcard) = &self.wildcard {
+            let is_complete = wait_until(RECOVERY_TIMEOUT, || wildcard.lag() == 0);
+            assert!(is_complete, "the wildcard subscriber lacks the last messages");
+            report.missing = wildcard.missing.load(Ordering::Relaxed);
+        }
         self.extra.stop();
         report.redelivered = self.shared.redelivered();
         report.counts = self.shared.counts();
@@ -185,7 +190,7 @@ impl TestBed {
     }
 
     /// Connects additional clients before the load begins.
-    fn prepare(&mut self, case: &Case) {
+    pub(crate) fn prepare(&mut self, case: &Case) {
         let runtime = &self.runtimes.as_ref().unwrap()[1];
         (self.extra, self.wildcard, self.idle_clients) = (Arc::default(), None, 0);
         for step in case.steps {
@@ -299,7 +304,6 @@ impl TestBed {
             ));
         }
         if let Some(wildcard) = &self.wildcard {
-            report.missing = wildcard.missing.load(Ordering::Relaxed);
             report.remarks.push(format!(
                 "the wildcard subscriber received {} messages and is {} ms behind, {:.1} s after \
                  its return",
