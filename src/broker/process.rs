@@ -8,8 +8,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::deadline::ShutdownDeadline;
 use super::reload::ConfigSource;
 use super::running::{Broker, MakeBackupSource};
-use crate::config::Config;
+use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
+
+/// A busy thread checks sockets and timers after this many turns of tasks. The owners of a cluster's
+/// queues take long turns, so Tokio's default of 61 would delay all clients of their node.
+const CLUSTER_EVENT_INTERVAL: u32 = 7;
 
 /// Runs the broker until the process receives SIGINT or SIGTERM. Ends the process if the shutdown
 /// misses its deadline. `config` was read from `file`, which SIGHUP reads again.
@@ -21,6 +25,9 @@ pub fn run(
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if let Some(threads) = config.service.worker_threads {
         builder.worker_threads(threads);
+    }
+    if config.storage.engine == EngineKind::Cluster {
+        builder.event_interval(CLUSTER_EVENT_INTERVAL);
     }
     let runtime = builder.enable_all().build()?;
     task::set_exit_on_essential_panic(true);
