@@ -9,7 +9,7 @@
 //! * `SLUICE_BIN`: an optimized binary. The debug binary is too slow.
 //! * `SLUICE_OTHER_BIN`: the binary of another release, for the upgrades.
 //! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate. The case
-//!   `shared_groups` runs at a third of either rate. `wildcard` finds a rate of its own.
+//!   `shared_groups` runs at a third of either rate.
 //! * `SLUICE_LOAD_TRACE`: prints latency and connections every second.
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]
@@ -56,8 +56,7 @@ fn program() -> PathBuf {
 fn the_cluster_survives_failures_at_full_load() {
     let names = std::env::var("SLUICE_LOAD").expect("SLUICE_LOAD names the cases");
     let (cases, program) = (selected(&names), program());
-    let fixed_rate = std::env::var("SLUICE_LOAD_RATE").ok().map(|text| text.parse().unwrap());
-    let mut rate = fixed_rate;
+    let mut rate = std::env::var("SLUICE_LOAD_RATE").ok().map(|text| text.parse().unwrap());
     let (mut running, mut table, mut failures) = (None, Vec::new(), Vec::new());
     for case in cases {
         eprintln!("== {}: {}", case.name, case.description);
@@ -71,17 +70,9 @@ fn the_cluster_survives_failures_at_full_load() {
             // rate on a cluster with ordinary ones.
             rate = Some(TestBed::start(&program, &[], false).find_rate());
         }
-        // This subscriber doubles the deliveries, and nobody can catch up in an overloaded cluster.
-        // The other clients' latency decides the rate, not the subscriber's own lag.
-        let has_wildcard = matches!(case.steps, [cases::Step::WildcardOffline(_)]);
-        let own_rate = (has_wildcard && fixed_rate.is_none()).then(|| {
-            let mut trial = TestBed::start(&program, case.settings, false);
-            trial.prepare(case);
-            trial.find_rate()
-        });
         let test_bed =
             running.get_or_insert_with(|| TestBed::start(&program, case.settings, shared_groups));
-        let rate = own_rate.unwrap_or_else(|| *rate.get_or_insert_with(|| test_bed.find_rate()));
+        let rate = *rate.get_or_insert_with(|| test_bed.find_rate());
         let report = test_bed.run_case(case, if shared_groups { rate / 3 } else { rate });
         eprintln!("{}\n{report}", report::HEADER);
         report.all_remarks().iter().for_each(|remark| eprintln!("   {remark}"));

@@ -190,7 +190,7 @@ impl TestBed {
     }
 
     /// Connects additional clients before the load begins.
-    pub(crate) fn prepare(&mut self, case: &Case) {
+    fn prepare(&mut self, case: &Case) {
         let runtime = &self.runtimes.as_ref().unwrap()[1];
         (self.extra, self.wildcard, self.idle_clients) = (Arc::default(), None, 0);
         for step in case.steps {
