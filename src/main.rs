@@ -110,6 +110,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    // If librdkafka started OpenSSL, it would free its state at exit, while threads still use it.
+    #[cfg(feature = "kafka-tls")]
+    openssl_sys::init();
     sluice_telemetry::set_commit(COMMIT);
     let Cli { config, command } = Cli::parse();
     // A `--config` after the command takes precedence over one before it.

@@ -4,6 +4,7 @@ import json
 import math
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -160,6 +161,8 @@ class Node:
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
+        if self.process.returncode in (-signal.SIGABRT, -signal.SIGSEGV):
+            print(f"error: a node has crashed with signal {-self.process.returncode}", flush=True)
         shutil.rmtree(self.folder, ignore_errors=True)
 
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use sluice_harness::certificate_authority::Authority;
-use sluice_harness::services::Services;
+use sluice_harness::services::{Services, services};
 use sluice_harness::support::{Client, Connect};
 
 use super::{PLAIN_LOGIN, admin, cluster, program};
@@ -48,6 +48,30 @@ fn a_node_works_with_each_kind_of_security() {
     });
     assert!(cases.is_empty(), "these cases failed: {cases:#?}");
     check_sources(&services, &authority);
+}
+
+/// Kafka's threads outlive `main`, so a handler that frees a library's state can crash the exit.
+#[test]
+#[ignore = "needs a build with kafka-tls in SLUICE_BIN: use `tests/run kafka-tls`"]
+fn no_library_registers_an_exit_handler() {
+    const TRAP: &str = r#"
+        #include <stdio.h>
+        #include <stdlib.h>
+        int __cxa_atexit(void (*handler)(void *), void *argument, void *library) {
+            fputs("a library has called atexit\n", stderr);
+            abort();
+        }"#;
+    let folder = tempfile::tempdir().unwrap();
+    let [source, library] = ["trap.c", "trap.so"].map(|name| folder.path().join(name));
+    std::fs::write(&source, TRAP).unwrap();
+    let built =
+        Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    assert!(built.unwrap().success());
+
+    let start = cluster(services(), services().kafka(), "");
+    let mut node = start.env("LD_PRELOAD", library.display()).start();
+    assert_eq!(Client::connect(&node, &Connect::v5("client")).publish("t", "m", 1), 0);
+    node.stop();
 }
 
 fn check_sources(services: &Services, authority: &Authority) {
