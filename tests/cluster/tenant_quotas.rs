@@ -19,6 +19,7 @@ mod long {
     use std::time::{Duration, Instant};
 
     use serde_json::json;
+    use sluice_harness::problem_watcher::await_checks;
 
     use super::*;
 
@@ -32,6 +33,8 @@ mod long {
             node.change_setting(NO_BURSTS.0, "auto");
             node.start_again();
         }
+        // A queue that overflows while its partition moves to the second node would get 60 s.
+        await_checks(&nodes[1], 5.0);
         cases::counts_and_usage_remain(&nodes);
     }
 

@@ -1,7 +1,5 @@
 //! The quotas and the usage of tenants. Each scenario has a tenant of its own.
 
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, PASSWORD};
@@ -16,8 +14,6 @@ pub const NO_BURSTS: (&str, &str) =
 /// The problems that the scenarios cause.
 pub const ALLOWED_LOG: [&str; 2] = ["tenant-quota", "messages-lost"];
 const QUOTA_EXCEEDED: u8 = 0x97;
-/// How long a queue may exceed its limit after its partition has moved (docs/queue-limits.md).
-const GRACE_AFTER_MOVE: Duration = Duration::from_secs(60);
 
 /// A tenant on one or two nodes. Its only user has the tenant's name.
 pub struct Site<'a> {
@@ -100,12 +96,8 @@ impl<'a> Site<'a> {
         messages.map(|message| administrator.post("/api/mqtt/publish", &message).status)
     }
 
-    fn await_queue_drops(&self, count: usize, grace: Duration) {
+    fn await_queue_drops(&self, count: usize) {
         let dropped = || self.nodes.iter().map(|node| node.dropped("Queue limit exceeded"));
-        let began = Instant::now();
-        while began.elapsed() < grace && dropped().sum::<usize>() < count {
-            std::thread::sleep(Duration::from_millis(100));
-        }
         self.nodes[0].eventually("the queue is shortened", |_| dropped().sum::<usize>() == count);
     }
 }
@@ -214,14 +206,14 @@ fn queues(nodes: &[Broker]) -> Site<'_> {
     }
     site.set_quotas(&json!({ "queueLength": 1 }));
     site.expect("current", &json!({ "connections": 1 }));
-    overflow(&site, &mut publisher, "now", Duration::ZERO);
+    overflow(&site, &mut publisher, "now");
     burst(&mut publisher, QOS_1, "r", 5);
     site
 }
 
-fn overflow(site: &Site<'_>, publisher: &mut Client, id: &str, grace: Duration) {
+fn overflow(site: &Site<'_>, publisher: &mut Client, id: &str) {
     burst(publisher, QOS_1, id, 9);
-    site.await_queue_drops(5, grace);
+    site.await_queue_drops(5);
     let mut client = site.connect(1, id);
     for number in 6..=9 {
         assert_eq!(client.recv_and_ack().topic(), format!("{id}/{number}"));
@@ -241,7 +233,5 @@ pub fn counts_and_usage_remain(nodes: &[Broker]) {
     let slow = Site { name: "slow", ..store };
     slow.expect("days", &json!({ "messagesIn": 4, "bytesIn": 10_032, "messagesOut": 4 }));
     let queue = Site { name: "queue", ..slow };
-    // Partitions may still be moving to the node that started last.
-    let grace = if nodes.len() > 1 { GRACE_AFTER_MOVE } else { Duration::ZERO };
-    overflow(&queue, &mut queue.connect(0, "publisher"), "later", grace);
+    overflow(&queue, &mut queue.connect(0, "publisher"), "later");
 }
