@@ -188,6 +188,8 @@ impl Broker {
         let checks =
             problems::checks(&config, &node, &health, &listeners, certificates, queues, run_log);
         let (addresses, reports) = (listeners.addresses(), listener_reports::probe(&listeners));
+        // Before the listeners, so that even the first subscriber finds a retained state.
+        background.extend(start_system_topics(&config, &node, &monitoring));
         let listeners = listeners.start(&node.sessions());
         health.set_listening(true);
         let access_check = sluice_session::delayed_access_check(Arc::clone(node.security()));
@@ -197,7 +199,7 @@ impl Broker {
         background.push(task::spawn_essential("tenant deletion", deletion));
         // Start monitoring only after the listeners. Otherwise, the first report would say that the
         // node is down.
-        background.extend(start_monitoring(&config, &node, monitoring, health.clone(), reports));
+        background.push(start_monitoring(&node, monitoring, health.clone(), reports));
         background.push(Arc::clone(&problems).start(checks));
         let admin = task::spawn("admin", admin.run(stop_admin.clone()));
         let stop_integrations = CancellationToken::new();
@@ -329,28 +331,30 @@ fn start_housekeeping(
 }
 
 fn start_monitoring(
-    config: &Config,
     node: &Node,
     monitoring: Arc<Monitoring>,
     health: health::Health,
     listeners: ListenerProbe,
-) -> Vec<JoinHandle<()>> {
+) -> JoinHandle<()> {
     let supervisor = Arc::clone(node.integrations().supervisor());
     let statuses = move || supervisor.statuses();
     let tenants = Arc::clone(node.security().tenants());
-    let run = Arc::clone(&monitoring).run(move || health.problems(), statuses, listeners, tenants);
-    let mut background = vec![task::spawn("monitoring", run)];
-    if let Some(interval) = config.system_topics_interval {
-        let sessions = node.sessions();
-        let system_topics = Arc::clone(sessions.system_topics());
-        let run = monitoring::publish_state(
-            monitoring,
-            system_topics,
-            Arc::clone(node.subscriptions()),
-            move || sessions.total(),
-            interval,
-        );
-        background.push(task::spawn("system topics", run));
-    }
-    background
+    let run = monitoring.run(move || health.problems(), statuses, listeners, tenants);
+    task::spawn("monitoring", run)
+}
+
+fn start_system_topics(
+    config: &Config,
+    node: &Node,
+    monitoring: &Arc<Monitoring>,
+) -> Option<JoinHandle<()>> {
+    let sessions = node.sessions();
+    let run = monitoring::publish_state(
+        Arc::clone(monitoring),
+        Arc::clone(sessions.system_topics()),
+        Arc::clone(node.subscriptions()),
+        move || sessions.total(),
+        config.system_topics_interval?,
+    );
+    Some(task::spawn("system topics", run))
 }

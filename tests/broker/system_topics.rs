@@ -27,8 +27,24 @@ fn state_until(client: &mut Client, last: &str) -> BTreeMap<String, String> {
     }
 }
 
-/// SYS-1: a new subscriber receives the state of the broker at once, and then updates. The topics
-/// and formats are those of Mosquitto.
+/// SYS-1: a new subscriber receives the state of the broker at once, even right after a start.
+#[test]
+fn the_state_is_retained_from_the_start() {
+    // An update during a SUBSCRIBE would replace the retained message, as on any other topic.
+    let broker = Start::new().env("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "3600").start();
+    for level in Level::ALL {
+        let mut client = Client::connect(&broker, &Connect::new(level, "client"));
+        client.subscribe("$SYS/broker/#", 2);
+        let first = client.recv_and_ack();
+        assert_eq!(first.topic(), "$SYS/broker/version");
+        assert_eq!(first.payload(), format!("sluice version {}", env!("CARGO_PKG_VERSION")));
+        assert!(first.retain, "the initial state must have RETAIN set");
+        state_until(&mut client, "/load/bytes/sent/15min");
+    }
+}
+
+/// SYS-1: a subscriber receives updates of the state. The topics and formats are those of
+/// Mosquitto.
 #[test]
 fn subscribers_receive_the_state_of_the_broker() {
     let broker = start();
@@ -42,10 +58,8 @@ fn subscribers_receive_the_state_of_the_broker() {
     for level in Level::ALL {
         let mut client = Client::connect(&broker, &Connect::new(level, "client"));
         client.subscribe("$SYS/broker/#", 2);
-        let first = client.recv_and_ack();
-        assert_eq!(first.topic(), "$SYS/broker/version");
-        assert_eq!(first.payload(), format!("sluice version {}", env!("CARGO_PKG_VERSION")));
-        assert!(first.retain, "the initial state must have RETAIN set");
+        // Skip the initial state, so that all further messages are updates.
+        state_until(&mut client, "/load/bytes/sent/15min");
         let mut state = BTreeMap::new();
         broker.eventually("the state is current", |_| {
             state = state_until(&mut client, "/load/bytes/sent/15min");

@@ -13,18 +13,22 @@ use super::packet_load::PacketLoad;
 use super::report::NodeTotals;
 use super::series::Measure;
 
-/// Publishes the state of the broker every `interval`, until the task is aborted.
-pub async fn publish_state(
+/// Publishes the state of the broker at once. The returned task repeats that every `interval`.
+pub fn publish_state(
     monitoring: Arc<Monitoring>,
     topics: Arc<SystemTopics>,
     subscriptions: Arc<Subscriptions>,
     total_sessions: impl Fn() -> u64,
     interval: Duration,
-) {
+) -> impl Future<Output = ()> {
     let mut state = BrokerState::new(monitoring, subscriptions);
-    loop {
-        topics.publish_state(&state.messages(total_sessions()));
-        tokio::time::sleep(interval).await;
+    let mut publish = move || topics.publish_state(&state.messages(total_sessions()));
+    publish();
+    async move {
+        loop {
+            tokio::time::sleep(interval).await;
+            publish();
+        }
     }
 }
 
