@@ -70,12 +70,6 @@ fn a_redis_that_is_nearly_full_and_then_unavailable() {
     let nodes = cluster(2, &watcher, &redis);
     redis.command(&["SETRANGE", "other data", "80000000", "x"]);
     watcher.finds(&nodes[1], "memory:redis", "warning");
-    // Reports take longer than this test's window, so a late one would raise the problem again.
-    for operator in nodes.iter().map(Operator::login) {
-        nodes[0].eventually("both reports have arrived", |_| {
-            listed(&operator, "memory:redis").is_some_and(|p| p["nodes"] == json!(["a", "b"]))
-        });
-    }
     redis.command(&["DEL", "other data"]);
     watcher.sees_clear(&nodes[1], "memory:redis");
     assert_eq!(watcher.told("memory:redis"), ["warning", "cleared"]);

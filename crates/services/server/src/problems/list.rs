@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sluice_telemetry::clock;
 use sluice_telemetry::problems::Severity;
 use tokio::time::Instant;
 
@@ -15,8 +16,14 @@ const REPORT_LAG: Duration = Duration::from_secs(15);
 pub(super) struct List {
     /// By ID, with the time at which each was last found.
     problems: BTreeMap<String, (Problem, Instant)>,
-    /// The IDs that have cleared within [`REPORT_LAG`], and when.
-    cleared: BTreeMap<String, Instant>,
+    /// The problems that have cleared within [`REPORT_LAG`], by ID.
+    cleared: BTreeMap<String, Cleared>,
+}
+
+struct Cleared {
+    at: Instant,
+    wall_ms: u64,
+    severity: Severity,
 }
 
 impl List {
@@ -32,16 +39,22 @@ impl List {
             problem.since = known.map_or(problem.since, |known| known.since);
             self.problems.insert(problem.id.clone(), (problem, now));
         }
-        for (id, _) in self.problems.extract_if(.., |_, (_, found_at)| now - *found_at >= linger) {
+        let gone = self.problems.extract_if(.., |_, (_, found_at)| now - *found_at >= linger);
+        for (id, (Problem { severity, .. }, _)) in gone {
             tracing::info!(id, "problem cleared");
-            self.cleared.insert(id, now);
+            self.cleared.insert(id, Cleared { at: now, wall_ms: clock::wall_ms(), severity });
         }
-        self.cleared.retain(|_, cleared_at| now - *cleared_at < REPORT_LAG);
+        self.cleared.retain(|_, cleared| now - cleared.at < REPORT_LAG);
     }
 
-    /// Whether another node still reports a problem of the whole cluster that has just cleared.
+    /// Whether another node still reports a problem that has just cleared. This node sees the
+    /// problems of the whole cluster itself. A problem of the other node is news only if it is
+    /// worse, or was found later: in a report, `since` is the time of the last check.
     pub(super) fn is_outdated(&self, reported: &Problem) -> bool {
-        reported.nodes.is_empty() && self.cleared.contains_key(&reported.id)
+        self.cleared.get(&reported.id).is_some_and(|cleared| {
+            reported.nodes.is_empty()
+                || (reported.since < cleared.wall_ms && reported.severity <= cleared.severity)
+        })
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
@@ -60,5 +73,34 @@ pub(super) fn log_found(problem: &Problem) {
         Severity::Critical => {
             tracing::error!(id, summary, affected, clients, nodes, advice, "problem found");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_telemetry::problems::{Finding, ProblemKind};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_report_does_not_raise_a_cleared_problem_again() {
+        let found = |node, is_critical, at_ms| {
+            let finding = Finding::new(ProblemKind::Memory, "", "", "");
+            Problem::new(finding.critical_if(is_critical), node, at_ms)
+        };
+        let (before, after) = (clock::wall_ms() - 60_000, clock::wall_ms() + 60_000);
+        let late = found(Some("b"), false, before);
+        let mut list = List::default();
+        assert!(!list.is_outdated(&late));
+        list.update(vec![found(Some("a"), false, before)], Duration::ZERO);
+
+        assert!(list.is_outdated(&late));
+        assert!(list.is_outdated(&found(None, false, after)));
+        assert!(!list.is_outdated(&found(Some("b"), true, before)), "it was worse there");
+        assert!(!list.is_outdated(&found(Some("b"), false, after)), "it is back");
+
+        tokio::time::advance(REPORT_LAG).await;
+        list.update(Vec::new(), Duration::ZERO);
+        assert!(!list.is_outdated(&late), "a slow clock must not hide a problem");
     }
 }
