@@ -121,18 +121,18 @@ queue:
   # The same limit applies to storing changes to sessions and subscriptions.
   append-timeout-ms: "${QUEUE_APPEND_TIMEOUT_MS:30000}"
   dispatch-lag:
-    # [bytes, 1 to 1125899906842624, or auto, default auto] Publishers are paused while the stored
-    # messages awaiting routing exceed this size. The metrics, health status and log output report
-    # the pause. No message is dropped. A cluster slows heavy publishers down much earlier. `auto`
-    # means 1 GiB, or a quarter of a single node's volume if that is less.
+    # [bytes, 1 to 1125899906842624, or auto, default auto] Heavy publishers are paused while the
+    # stored messages awaiting routing exceed this size, and all publishers at a quarter more. The
+    # metrics, health status and log output report the pause. No message is dropped. `auto` means
+    # 1 GiB, or a quarter of a single node's volume if that is less.
     max-bytes: "${QUEUE_DISPATCH_LAG_MAX_BYTES:auto}"
-    # [s, 1 to 86400, default 5] Publishers are paused while a message has waited longer than this
-    # to be routed and stored in its queues. In a cluster, publishers then take turns instead, the
-    # least active first.
+    # [s, 1 to 86400, default 5] While a message has waited longer than this to be routed, light
+    # publishers take turns too. They do so after 0.1 s on a single node, and after 2 s in a cluster,
+    # even if this is higher.
     max-seconds: "${QUEUE_DISPATCH_LAG_MAX_SECONDS:5}"
-    # [s, 1 to 3600, default 1] In a cluster, heavy publishers are slowed down once routing needs
-    # about this long to catch up. With a higher value, Kafka absorbs bursts, but the messages of
-    # other clients wait behind them. `max-bytes` still applies; `max-seconds` need not be raised.
+    # [s, 1 to 3600, default 1] Heavy publishers are slowed down once routing needs about this long
+    # to catch up; 1 means as little lag as possible. With a higher value, the log absorbs bursts, but
+    # the messages of other clients wait behind them. `max-bytes` still applies.
     allowed-seconds: "${QUEUE_DISPATCH_LAG_ALLOWED_SECONDS:1}"
   # Kafka, for `storage.type: cluster`.
   kafka:

@@ -193,7 +193,8 @@ impl Broker {
         let listeners = listeners.start(&node.sessions());
         health.set_listening(true);
         let access_check = sluice_session::delayed_access_check(Arc::clone(node.security()));
-        let delayed = Arc::clone(node.delayed()).run(access_check);
+        let publisher = Arc::clone(node.sessions().publisher());
+        let delayed = Arc::clone(node.delayed()).run(access_check, publisher);
         background.push(task::spawn_essential("delayed messages", delayed));
         let deletion = TenantDeletion::new(&node).run(peers.clone());
         background.push(task::spawn_essential("tenant deletion", deletion));

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use sluice_accounts::Accounts;
 use sluice_mqtt::mount::tenant_of_group;
-use sluice_routing::DelayedScheduler;
 use sluice_security::Security;
-use sluice_session::Sessions;
+use sluice_session::{DelayedScheduler, Sessions};
 use sluice_storage::Peers;
 use sluice_telemetry::{Throttle, drop_stats, fail_point};
 use sluice_tenants::Tenant;

@@ -10,14 +10,14 @@ use sluice_events::system_topics::SystemTopics;
 use sluice_limits::WILL_GRACE_MS;
 use sluice_payloads::{Births, Payloads, Schemas};
 use sluice_routing::{
-    ClusterRouting, DelayedScheduler, Dispatcher, GroupBacklogs, LocalRouting, RateLimits,
-    RetainedTable, Router, Routing, Subscriptions,
+    ClusterRouting, Dispatcher, GroupBacklogs, LocalRouting, RateLimits, RetainedTable, Router,
+    Routing, Subscriptions,
 };
 use sluice_rules::RuleStore;
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_server::problems::{Silences, WebhookChoice};
-use sluice_session::{Dependencies, Sessions};
+use sluice_session::{DelayedScheduler, Dependencies, Sessions};
 use sluice_storage::{
     BoxFuture, Committed, HistorySetting, LogConsumer, LogOffset, NodeId, QueueHandles,
     StorageError, Stores, TableObserver, TokenBucket,

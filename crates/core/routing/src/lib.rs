@@ -122,7 +122,6 @@ pub use assembly::{LocalRouting, Router, Routing};
 pub use cluster::{ClusterRouting, DecodeSession, RetainedReplay, SessionRoute};
 pub use config::Config;
 pub use dedup::deduplicator::Deduplicator;
-pub use delayed::scheduler::{AccessCheck, DelayedScheduler};
 pub use delayed::table::{DelayedMessage, DelayedMessages, DelayedReservation};
 pub use delayed::topic::split_delayed;
 pub use dispatcher::task::Dispatcher;

@@ -1,6 +1,7 @@
 //! The dispatcher's position in the log, for tasks that wait for it.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
@@ -10,13 +11,18 @@ use tokio::sync::oneshot;
 /// The number of new waits between two cleanups, which remove the cancelled waits.
 const WAITS_PER_CLEANUP: u64 = 1024;
 
+/// Gets the offset and the number of copies of each newly routed record, and the offset below which
+/// everything is routed. It runs in the dispatcher's task, and must not block.
+type Listener = Box<dyn Fn(&[(LogOffset, u64)], LogOffset) + Send + Sync>;
+
 /// How far the dispatcher has processed the log.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Progress {
     /// Everything below this offset is routed.
     routed: WaitableOffset,
     /// Everything below this offset is also stored in its queues. Never above `routed`.
     stored: WaitableOffset,
+    listener: OnceLock<Listener>,
 }
 
 impl Progress {
@@ -25,6 +31,20 @@ impl Progress {
         Self {
             routed: WaitableOffset::at(committed.offset),
             stored: WaitableOffset::at(committed.offset),
+            listener: OnceLock::new(),
+        }
+    }
+
+    /// # Panics
+    ///
+    /// Panics if there already is a listener.
+    pub fn report_to(&self, listener: Listener) {
+        assert!(self.listener.set(listener).is_ok(), "a dispatcher has only one listener");
+    }
+
+    pub(crate) fn report(&self, copies: &[(LogOffset, u64)], end: LogOffset) {
+        if let Some(listener) = self.listener.get() {
+            listener(copies, end);
         }
     }
 

@@ -154,6 +154,8 @@ pub use integrations::{
 };
 pub use orphan_topics::OrphanTopics;
 pub use publish::delayed_access::delayed_access_check;
+pub use publish::delayed_scheduler::DelayedScheduler;
+pub use publish::gate::SlowedPublisher;
 #[doc(hidden)]
 pub use publish::limiter::{LimitDecision, PublishLimiter};
 pub use publish::rules::Destination;

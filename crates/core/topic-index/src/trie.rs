@@ -148,14 +148,25 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
     /// Calls `visit` for each subscription that matches `topic`. A subscriber with several matching
     /// filters is visited several times.
     pub fn matches(&self, topic: &str, visit: &mut impl FnMut(&Subscriber<K, E>)) {
-        let mut visit_all = |list: &[Subscriber<K, E>]| list.iter().for_each(&mut *visit);
+        self.matching_lists(topic, &mut |list| list.iter().for_each(&mut *visit));
+    }
+
+    /// The number of matching subscribers. It takes no longer if a filter has many.
+    pub fn count_matches(&self, topic: &str) -> usize {
+        let mut count = 0;
+        self.matching_lists(topic, &mut |list| count += list.len());
+        count
+    }
+
+    #[inline]
+    fn matching_lists(&self, topic: &str, visit_all: &mut impl FnMut(&[Subscriber<K, E>])) {
         if self.exact.len() > 0
             && let Some(id) = self.find_exact(topic, self.hash_text(topic))
         {
             visit_all(self.exact[id].subscribers.as_slice());
         }
         if self.nodes.len() > 1 {
-            self.walk(topic.as_bytes(), &mut visit_all);
+            self.walk(topic.as_bytes(), visit_all);
         }
     }
 

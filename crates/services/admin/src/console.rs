@@ -80,6 +80,7 @@ static FILES: &[(&str, &[u8])] = files! {
     "pages/schemas.js"
     "pages/settings.js"
     "pages/slow-subscribers.js"
+    "pages/slowed-publishers.js"
     "pages/tenants.js"
     "pages/topic-browser.js"
     "pages/topic-history.js"

@@ -36,7 +36,8 @@ pub(super) struct ConsumerBuffer {
 
 #[derive(Debug)]
 struct BufferState {
-    ring: VecDeque<PendingItem>,
+    /// Each item has the time at which it was stored, in wall-clock milliseconds.
+    ring: VecDeque<(PendingItem, u64)>,
     bytes: usize,
     /// The ring contains all items from this offset to `end`.
     front: LogOffset,
@@ -109,19 +110,19 @@ impl ConsumerBuffer {
     /// for each group of frames that it has written together.
     pub(super) fn push(&self, new_items: &mut Vec<PendingItem>, end: LogOffset) {
         {
-            let mut state = self.state.lock();
+            let (now_ms, mut state) = (wall_ms(), self.state.lock());
             if state.next == state.processed && state.is_drained() {
-                state.oldest_ms = wall_ms();
+                state.oldest_ms = now_ms;
             }
             state.bytes += new_items.iter().map(|item| item.bytes).sum::<usize>();
-            state.ring.extend(new_items.drain(..));
+            state.ring.extend(new_items.drain(..).map(|item| (item, now_ms)));
             state.end = end;
             while state.bytes > self.settings.consumer_buffer_bytes
                 || state.ring.len() > self.settings.consumer_buffer_items
             {
-                let Some(dropped) = state.ring.pop_front() else { break };
+                let Some((dropped, _)) = state.ring.pop_front() else { break };
                 state.bytes -= dropped.bytes;
-                state.front = state.ring.front().map_or(end, |next| next.offset);
+                state.front = state.ring.front().map_or(end, |(next, _)| next.offset);
             }
         }
         self.arrived.notify_one();
@@ -135,24 +136,27 @@ impl ConsumerBuffer {
         if state.next < state.front {
             return BufferRead::Lagging { from: state.next, to: state.front };
         }
+        let oldest_ms = state.ring.front().map_or_else(wall_ms, |(_, stored_ms)| *stored_ms);
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut messages = 0;
         while bytes < self.settings.batch_bytes && messages < self.settings.batch_messages {
             let is_retained = matches!(
                 state.ring.front(),
-                Some(PendingItem { item: BufferedItem::Retained(_), .. })
+                Some((PendingItem { item: BufferedItem::Retained(_), .. }, _))
             );
             if is_retained && !items.is_empty() {
                 break;
             }
-            let Some(PendingItem { offset, item, bytes: size }) = state.ring.pop_front() else {
+            let Some((PendingItem { offset, item, bytes: size }, _)) = state.ring.pop_front()
+            else {
                 break;
             };
             state.bytes -= size;
             match item {
                 BufferedItem::Retained(rows) => {
                     state.advance();
+                    state.oldest_ms = oldest_ms;
                     return BufferRead::Retained(offset, rows);
                 }
                 BufferedItem::Log(item) => {
@@ -166,7 +170,7 @@ impl ConsumerBuffer {
         if items.is_empty() && state.next <= state.batch_end {
             return BufferRead::Empty;
         }
-        state.oldest_ms = items.first().map_or_else(wall_ms, |(_, first)| arrival_ms(first));
+        state.oldest_ms = oldest_ms;
         state.batch_end = state.next;
         BufferRead::Batch(self.batch(items, state.next))
     }
@@ -185,8 +189,10 @@ impl ConsumerBuffer {
         let mut state = self.state.lock();
         state.next = offset;
         state.batch_end = offset;
-        if let Some(first) = first {
-            state.oldest_ms = arrival_ms(first);
+        // An addressed copy has the time of its original, which may be old. It was stored after the
+        // previous item, so that item's time stays.
+        if let Some(LogItem::Publishes(first)) = first {
+            state.oldest_ms = first.received_at_ms();
         }
     }
 
@@ -253,17 +259,8 @@ impl BufferState {
 
     /// Moves to the first item of the ring, or to the end of the log.
     fn advance(&mut self) {
-        self.next = self.ring.front().map_or(self.end, |next| next.offset);
+        self.next = self.ring.front().map_or(self.end, |(next, _)| next.offset);
         self.front = self.next;
-    }
-}
-
-fn arrival_ms(item: &LogItem) -> u64 {
-    match item {
-        LogItem::Publishes(batch) => batch.received_at_ms(),
-        // Copies of retained messages and shared subscription messages may be old, so their age is
-        // measured from now.
-        LogItem::Addressed(_) => wall_ms(),
     }
 }
 
@@ -287,6 +284,9 @@ pub(super) fn item_bytes(item: &BufferedItem) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use sluice_mqtt::{ClientId, Delivery, QoS};
+    use sluice_storage::{AddressedCopy, AddressedRecord, CopyOrigin, Incarnation, QueueKey};
+
     use super::*;
 
     /// A buffer whose last item arrived long ago.
@@ -300,6 +300,27 @@ mod tests {
         );
         buffer.state.lock().oldest_ms = 0;
         buffer
+    }
+
+    /// Neither the age of a message nor its kind counts, only its wait since it was stored.
+    #[test]
+    fn the_lag_is_the_time_since_the_oldest_item_was_stored() {
+        let batch = sluice_storage_testing::contract::batch_of("p", &["old"], None);
+        let (queue, incarnation) = (QueueKey::Device(ClientId::new("c")), Incarnation::NONE);
+        let copy = AddressedCopy {
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::default(),
+            origin: CopyOrigin::RetainedOrImported,
+        };
+        let addressed = AddressedRecord::new(queue, incarnation, Arc::clone(&batch), [copy].into());
+        for item in [LogItem::Publishes(batch), LogItem::Addressed(addressed)] {
+            let (buffer, end) = (idle_buffer(), LogOffset::new(100));
+            let item = BufferedItem::Log(item);
+            buffer.push(&mut vec![PendingItem { offset: LogOffset::ZERO, item, bytes: 1 }], end);
+            buffer.state.lock().ring[0].1 -= 3_600_000;
+            assert!(matches!(buffer.take(), BufferRead::Batch(_)));
+            assert_eq!(buffer.lag(end).1 / 3_600_000, 1);
+        }
     }
 
     /// The end of the log advances shortly before the new items are pushed to the buffer.

@@ -12,6 +12,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice::broker::drop_stats", "sluice_server::monitoring::drop_stats"),
     ("sluice_routing::addressed_append", "sluice_routing::addressed::append"),
     ("sluice_routing::cluster", "sluice_cluster_routing"),
+    ("sluice_routing::delayed::scheduler", "sluice_session::publish::delayed_scheduler"),
     ("sluice_routing::deliver", "sluice_routing::output::local"),
     ("sluice_routing::deliver", "sluice_routing::output::store"),
     ("sluice_routing::group_redelivery", "sluice_routing::moves::redelivery"),

@@ -211,6 +211,8 @@ pub(crate) enum NodesCommand {
 pub(crate) enum ClientsCommand {
     /// List clients.
     List(ClientListArgs),
+    /// List the publishers that are slowed down because routing is busy, the heaviest first.
+    Slowed,
     /// Show a client with its subscriptions and its latest events.
     Show { client_id: String },
     /// Show when clients connected, subscribed, disconnected or were refused, and why.

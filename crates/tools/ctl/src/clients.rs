@@ -21,6 +21,7 @@ const QUEUE_PATH: &str = "/api/client-session/queue";
 pub(crate) fn clients(client: &mut Client, command: ClientsCommand, output: &Output) -> Result<()> {
     match command {
         ClientsCommand::List(args) => list_clients(client, &args, output),
+        ClientsCommand::Slowed => list_slowed(client, output),
         ClientsCommand::Show { client_id } => show_client(client, &client_id, output),
         ClientsCommand::Events { client_id, limit } => {
             let events = fetch_events(client, client_id.as_deref(), limit.limit)?;
@@ -83,6 +84,22 @@ fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> 
             true => output.line(&format!("{row_count} of {total} clients; use --all to see all")),
             false => Ok(()),
         }
+    })
+}
+
+fn list_slowed(client: &mut Client, output: &Output) -> Result<()> {
+    let list = client.get("/api/slowed-publishers", &[])?;
+    let waiting = |publisher: &Value| format!("{} %", text(&publisher["waitingPercent"]));
+    let columns: [TableColumn<'_>; 4] = [
+        ("CLIENT", &field("clientId")),
+        ("NODE", &field("nodeId")),
+        ("COPIES/S", &field("copiesPerSecond")),
+        ("WAITING", &waiting),
+    ];
+    output.value(&list, |output| {
+        output.rows(&list["data"], &columns)?;
+        let mut silent_nodes = list["silentNodes"].as_array().into_iter().flatten();
+        silent_nodes.try_for_each(|node| output.note(&format!("no answer from {}", text(node))))
     })
 }
 

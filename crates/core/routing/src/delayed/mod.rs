@@ -1,5 +1,4 @@
 //! Delayed messages: those published to `$delayed/<seconds>/<topic>` (docs/decisions/040).
 
-pub(crate) mod scheduler;
 pub(crate) mod table;
 pub(crate) mod topic;

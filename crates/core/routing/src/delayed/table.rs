@@ -16,6 +16,7 @@ use ahash::{AHashMap, AHashSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_limits::{DataLimit, Tally};
+use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, PacketId, QoS};
 use sluice_storage::delayed::{RECEIPT_PREFIX, SENDER_PREFIX};
 use sluice_storage::{
@@ -151,7 +152,7 @@ impl DelayedMessages {
         is_own.then(|| receipt_deletion(&name))
     }
 
-    pub(super) fn expired_receipts(&self, now_ms: u64, max: usize) -> Vec<Row> {
+    pub fn expired_receipts(&self, now_ms: u64, max: usize) -> Vec<Row> {
         let state = self.state.lock();
         let oldest_ms = now_ms.saturating_sub(RECEIPT_TTL_MS);
         let expired =
@@ -161,19 +162,19 @@ impl DelayedMessages {
 
     /// Returns the rows that delete senders without a message. If those are not stored, the next
     /// start finds the senders again.
-    pub(super) fn take_lone_senders(&self, max: usize) -> Vec<Row> {
+    pub fn take_lone_senders(&self, max: usize) -> Vec<Row> {
         let mut state = self.state.lock();
         let lone = std::iter::from_fn(|| state.lone_senders.pop_first());
         lone.take(max).map(|(id, _)| delayed::sender_row(&id, None)).collect()
     }
 
     /// Selects the messages for [`Self::removed_at`], in place of the previous ones.
-    pub(super) fn watch_removals(&self, ids: impl Iterator<Item = String>) {
+    pub fn watch_removals(&self, ids: impl Iterator<Item = String>) {
         self.state.lock().removals = ids.map(|id| (id, None)).collect();
     }
 
     /// The record that has removed a message since [`Self::watch_removals`].
-    pub(super) fn removed_at(&self, id: &str) -> Option<Position> {
+    pub fn removed_at(&self, id: &str) -> Option<Position> {
         *self.state.lock().removals.get(id)?
     }
 
@@ -193,6 +194,37 @@ impl DelayedMessages {
         let following = state.messages.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let wanted = following.filter(|(_, entry)| is_wanted(entry.client().as_str()));
         wanted.take(max).map(|(id, entry)| delayed_message(id, entry)).collect()
+    }
+
+    /// The tenants that have messages due by then, each with an ID just before its first one. The
+    /// root stands for the clients outside tenants.
+    pub fn due_tenants(&self, due_by_ms: u64) -> Vec<(Mount, String)> {
+        let (state, mut seen, mut tenants) = (self.state.lock(), AHashSet::new(), Vec::new());
+        let mut previous = "";
+        for (id, entry) in state.messages.range(..first_id_after(due_by_ms)) {
+            let client = entry.client().as_str();
+            if seen.insert(tenant_of_client(client)) {
+                tenants.push((Mount::of_client(client), previous.to_owned()));
+            }
+            previous = id;
+        }
+        tenants
+    }
+
+    /// Like [`Self::page`], for the messages of one tenant that are due by then.
+    pub fn due_of(
+        &self,
+        tenant: &Mount,
+        after: &str,
+        due_by_ms: u64,
+        max: usize,
+    ) -> Vec<DelayedMessage> {
+        let (state, end) = (self.state.lock(), first_id_after(due_by_ms));
+        let following = state.messages.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let due = following.take_while(|(id, _)| **id < end);
+        let own =
+            due.filter(|(_, it)| tenant_of_client(it.client().as_str()) == tenant.tenant_name());
+        own.take(max).map(|(id, entry)| delayed_message(id, entry)).collect()
     }
 
     pub fn get(&self, id: &str) -> Option<DelayedMessage> {
@@ -218,7 +250,7 @@ impl DelayedMessages {
     }
 
     /// Waits for a message that is due before all others.
-    pub(super) async fn new_first(&self) {
+    pub async fn new_first(&self) {
         self.has_new_first.notified().await;
     }
 }
@@ -321,6 +353,10 @@ impl Entry {
     fn bytes(&self) -> u64 {
         ROW_BYTES + (self.batch.body().len() + self.sender.as_ref().map_or(0, Bytes::len)) as u64
     }
+}
+
+fn first_id_after(due_ms: u64) -> String {
+    format!("{:0TIME_DIGITS$x}", due_ms + 1)
 }
 
 fn delayed_message(id: &str, Entry { batch, sender }: &Entry) -> DelayedMessage {

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_storage::facts::Journal;
-use sluice_storage::{Batch, DecisionKey, LocalLog, LogBatch, LogConsumer, LogItem, Position};
+use sluice_storage::{
+    Batch, DecisionKey, LocalLog, LogBatch, LogConsumer, LogItem, LogOffset, Position,
+};
 use sluice_telemetry::{fail_point, metrics, task};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -54,6 +56,8 @@ pub struct Dispatcher {
     matches: Arc<MatchedCopies>,
     /// Picks that are not in the log yet.
     picks: Picks,
+    /// The number of copies of each record that is not marked as routed yet.
+    copies: Vec<(LogOffset, u64)>,
 }
 
 impl Dispatcher {
@@ -76,6 +80,7 @@ impl Dispatcher {
             matching: ParallelMatching::default(),
             matches: Arc::default(),
             picks: Picks::default(),
+            copies: Vec::new(),
         }
     }
 
@@ -116,9 +121,14 @@ impl Dispatcher {
             }
             self.decisions.routed_below(end);
             self.subscriptions.apply_changes_before(end.offset);
-            self.output.mark_routed(end.offset);
+            self.output.mark_routed(end.offset, &self.copies);
+            self.copies.clear();
             self.commit(&mut *consumer, end);
             self.state.moves.held.lock().begin_next_hold();
+            if end < self.log.end(end.partition) {
+                // Tokio runs the last task that this one has woken only on this thread.
+                tokio::task::yield_now().await;
+            }
         }
     }
 
@@ -167,13 +177,15 @@ impl Dispatcher {
 
     /// Matches the messages of a batch, and delivers their copies.
     async fn route_batch(&mut self, batch: &Arc<LogBatch>) {
-        let mut messages = 0;
+        let (mut messages, first_item) = (0, self.copies.len());
+        self.copies.extend(batch.items.iter().map(|(position, _)| (position.offset, 0)));
         for range in ranges_by_kind(batch) {
-            let Self { matcher, matching, output, matches, decisions, picks, .. } = self;
+            let Self { matcher, matching, output, matches, decisions, picks, copies, .. } = self;
             let match_started = Instant::now();
             let found = Arc::make_mut(matches);
             messages += matching.match_batch(matcher, batch, range.clone(), found, decisions).await;
             metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
+            matches.count_by_item(&mut copies[first_item..]);
             output.deliver(batch, range, matches, decisions, picks).await;
         }
         let released = self.matcher.release_held();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use sluice_delivery::{HandleId, last_session_number};
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions};
-use sluice_storage::{Batch, GroupId, LogBatch, MessageView, Position, QueueKey};
+use sluice_storage::{Batch, GroupId, LogBatch, LogOffset, MessageView, Position, QueueKey};
 
 use crate::subscriptions::table::SubscriptionEntry;
 
@@ -186,6 +186,13 @@ impl MatchedCopies {
     /// The number of copies for all recipients, counted before duplicates are merged.
     pub(crate) fn copies(&self) -> usize {
         self.copy_count
+    }
+
+    /// Adds the copies, including those for backlogs, to the counts of the batch's items.
+    pub(crate) fn count_by_item(&self, items: &mut [(LogOffset, u64)]) {
+        let copies = self.iter().flat_map(|recipient| &recipient.copies);
+        copies.for_each(|copy| items[copy.item as usize].1 += 1);
+        self.backlogged.iter().for_each(|message| items[message.item].1 += 1);
     }
 
     /// The number of copies for one recipient.

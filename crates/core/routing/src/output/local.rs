@@ -136,7 +136,9 @@ impl Output {
         self.stages.pick_log.append(picks, decisions).await;
     }
 
-    pub(crate) fn mark_routed(&self, offset: LogOffset) {
+    /// `copies` has the number for each record since the last call.
+    pub(crate) fn mark_routed(&self, offset: LogOffset, copies: &[(LogOffset, u64)]) {
+        self.progress.report(copies, offset);
         self.progress.set_routed(offset);
         self.progress.set_stored(offset);
     }

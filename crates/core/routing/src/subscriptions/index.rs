@@ -105,6 +105,11 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         self.plain.get(filter.as_str(), key)
     }
 
+    /// The number of matching plain subscriptions and groups.
+    pub(crate) fn count_matches(&self, topic: &str) -> usize {
+        self.plain.count_matches(topic) + self.shared.count_matches(topic)
+    }
+
     /// Visits each matching group once.
     pub fn matches_groups(&self, topic: &str, shared: &mut impl FnMut(&Group<K, E>)) {
         if self.member_count > 0 {

@@ -329,9 +329,7 @@ impl Subscriptions {
 
     /// The number of subscriptions that match a topic. A shared group counts as one.
     pub fn count_matching(&self, topic: &str) -> u64 {
-        let (mut plain, mut groups) = (0, 0);
-        self.read().index.matches(topic, &mut |_| plain += 1, &mut |_| groups += 1);
-        plain + groups
+        self.read().index.count_matches(topic) as u64
     }
 
     /// The tokens that a publisher pays: one for the message, one for each queue in which it will

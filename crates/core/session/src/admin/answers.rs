@@ -13,6 +13,7 @@ use sluice_tenants::{TenantState, Tenants};
 use super::empty_queue::QueueEmptier;
 use super::rewrite_node::{Order, RewriteNode};
 use crate::client::conn::{Conn, mount_of};
+use crate::publish::flow::FlowControl;
 use crate::row::will::WillView;
 use crate::state::registry::Registry;
 use crate::subscribe::change::Subscribing;
@@ -35,6 +36,8 @@ pub(super) enum Question {
     Count(Box<ClientSelector>),
     /// Answered with the IDs and the backlogs of clients that have no queue.
     BacklogsInMemory,
+    /// Answered with a `Vec<SlowedPublisher>`.
+    SlowedPublishers,
     /// Answered with a `Result<Done, Refusal>`.
     Rewrite(Order),
     /// Answered with whether the node knows that the tenant is being deleted.
@@ -85,6 +88,7 @@ pub(crate) struct Answers {
     emptier: QueueEmptier,
     rewrites: RewriteNode,
     tenants: Arc<Tenants>,
+    flow: Arc<FlowControl>,
 }
 
 impl Answers {
@@ -94,6 +98,7 @@ impl Answers {
         emptier: QueueEmptier,
         rewrites: RewriteNode,
         tenants: &Arc<Tenants>,
+        flow: &Arc<FlowControl>,
     ) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
@@ -101,6 +106,7 @@ impl Answers {
             emptier,
             rewrites,
             tenants: Arc::clone(tenants),
+            flow: Arc::clone(flow),
         })
     }
 
@@ -125,6 +131,7 @@ impl Answers {
             }
             Question::Count(selector) => blocking(move || self.count(*selector)).await,
             Question::BacklogsInMemory => blocking(move || self.backlogs_in_memory()).await,
+            Question::SlowedPublishers => blocking(move || self.flow.slowed_publishers()).await,
         }
     }
 

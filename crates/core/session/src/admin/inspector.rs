@@ -19,6 +19,7 @@ use super::empty_queue::{Emptied, within};
 use super::nodes::Nodes;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
+use crate::publish::gate::SlowedPublisher;
 use crate::state::registry::Registry;
 use crate::subscribe::edit::{EditError, SubscriptionEdit};
 
@@ -161,6 +162,11 @@ impl ClientInspector {
             }
         }
         allowed
+    }
+
+    /// The publishers that wait at the gate of each node, or `None` if the node does not answer.
+    pub async fn slowed_publishers(&self) -> Vec<(String, Option<Vec<SlowedPublisher>>)> {
+        self.nodes.ask_all(Question::SlowedPublishers).await
     }
 
     /// Counts the selected clients that are connected to any node.

@@ -159,6 +159,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     use super::*;
+    use crate::publish::flow::Pause;
     use crate::testing::Node;
 
     const PUBACK: u8 = 0x40;
@@ -222,7 +223,7 @@ mod tests {
         let node = Node::new(1 << 20);
         let (mut paused, mut next) = (node.connect(4, b'p').await, node.connect(4, b'n').await);
         // Each client is paused after its first message.
-        node.components().flow.set_lagging(true);
+        node.components().flow.set_pause(Pause::All);
         let packet = large_publish();
         for client in [&mut paused, &mut next] {
             let send = client.stream.write_all(&packet);

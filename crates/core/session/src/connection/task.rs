@@ -637,12 +637,13 @@ impl SessionTask {
                 return Ok(());
             }
             let window = Arc::clone(self.inbound().window());
+            let admission = Arc::clone(self.inbound().admission());
             let flow = &self.shared.flow;
             tokio::select! {
                 biased;
                 end = self.conn.ended() => return Err(end),
                 () = window.progress(), if read_ahead_is_full => {}
-                () = flow.wait_for_routing(), if waits_for_routing => {}
+                () = flow.wait_for_routing(&admission), if waits_for_routing => {}
                 () = self.conn.outbox.drained_to(self.shared.outbox_limit), if outbox_is_full => {}
                 () = tokio::time::sleep(append_timeout), if read_ahead_is_full => {
                     // IN-7: it is unknown whether the pending messages will be stored.

@@ -8,7 +8,6 @@
 //! Only a single node appends Wills. In a cluster, storing the row makes its pending Wills due, and
 //! the dispatcher of the client's partition routes them (docs/decisions/018).
 
-use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -141,11 +140,8 @@ impl Wills {
         for will in &session.wills_in_progress {
             let mut retry = will.retry.lock();
             if matches!(*retry, WillRetry::Needed) {
-                *retry = WillRetry::Appended(self.publisher.append_batch(
-                    &will.batch,
-                    will.is_retained,
-                    identity,
-                ));
+                *retry =
+                    WillRetry::Appended(self.publisher.append_will(&will.batch, will.is_retained));
                 will.retried_early.notify_one();
             }
         }
@@ -161,7 +157,7 @@ impl Wills {
         match std::mem::replace(&mut *retry, WillRetry::NotNeeded) {
             WillRetry::Appended(appends) => appends,
             WillRetry::NotNeeded | WillRetry::Needed => {
-                self.publisher.append_batch(&will.batch, will.is_retained, identity)
+                self.publisher.append_will(&will.batch, will.is_retained)
             }
         }
     }
@@ -186,7 +182,7 @@ impl Wills {
             let will = batch.view(0);
             is_retained = will.retain && self.retained.reserve_or_count_drop(client_id, &will);
             metrics::WILLS_PUBLISHED.inc();
-            appends = self.publisher.append_batch(&batch, is_retained, identity);
+            appends = self.publisher.append_will(&batch, is_retained);
         }
         let retry = Mutex::new(WillRetry::NotNeeded);
         let in_progress = Arc::new(WillInProgress {

@@ -7,9 +7,21 @@ use sluice_mqtt::PacketId;
 use sluice_storage::{Batch, BatchBuilder, MessageRef};
 
 use super::ack_window::Acks;
-use super::admission::{BatchSize, Ticket};
 use super::delayed::DelayedRows;
+use super::gate::{Load, Ticket};
 use crate::client::inbound_state::ExchangeState;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BatchSize {
+    pub(super) messages: usize,
+    pub(super) bytes: usize,
+}
+
+impl BatchSize {
+    fn of(batch: &BatchBuilder) -> Self {
+        Self { messages: batch.len(), bytes: batch.bytes() }
+    }
+}
 
 /// The messages from the current socket read and their acknowledgements, until the messages are
 /// appended to the log.
@@ -41,6 +53,8 @@ pub(super) struct CurrentRead {
     pub(super) charge: Charge,
     /// The cost of the messages for queues that wait for memory, until they are admitted.
     pub(super) shortage_cost: u64,
+    /// The work that `batch` causes, and the ticket that admits it.
+    pub(super) load: Load,
     pub(super) ticket: Option<Ticket>,
 }
 

@@ -3,11 +3,16 @@
 use std::sync::Arc;
 
 use sluice_mqtt::mount::Mount;
-use sluice_routing::{AccessCheck, DelayedMessage};
+use sluice_routing::DelayedMessage;
 use sluice_security::{Security, SenderCheck};
+use sluice_storage::facts::Cancellation;
 use sluice_storage::is_integration;
 
 use super::server::ADMINISTRATION_CLIENT_ID;
+
+/// Returns for each due message why it must not be published, if there is a reason. It may block.
+pub(super) type AccessCheck =
+    Arc<dyn Fn(&[DelayedMessage]) -> Vec<Option<Cancellation>> + Send + Sync>;
 
 pub fn delayed_access_check(security: Arc<Security>) -> AccessCheck {
     Arc::new(move |due: &[DelayedMessage]| {

@@ -1,59 +1,79 @@
-//! Pauses publishers while routing is too far behind the log (IN-8).
+//! Connects the gate to the engine, and pauses publishers while the log holds too much that is not
+//! routed (IN-8).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_routing::Router;
-use sluice_storage::{MessageView, PublishLog};
+use sluice_storage::{AppendCallback, Durability, MessageView, PublishLog};
 use sluice_telemetry::problems::{self, ProblemKind};
-use sluice_telemetry::{Throttle, metrics};
+use sluice_telemetry::{Throttle, metrics, task};
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
-use super::brake::Brake;
 use super::budget::Budget;
-use super::gate::{Gate, Gates};
+use super::gate::{Admission, Brake, Gate, GatedAppend, Pace, SlowedPublisher, Ticket, Unrouted};
 use crate::dependencies::Dependencies;
 
-const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// In a cluster, the gate reacts first.
-const CLUSTER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The age at which a cluster's routing is late, unless the configured limit is lower.
-const CLUSTER_MAX_AGE: Duration = Duration::from_secs(2);
+/// How long [`FlowControl::hold_until_routed`] keeps a ticket if a dispatcher of a cluster is away.
+const MAX_HOLD: Duration = Duration::from_secs(5);
 
 static PAUSED_THROTTLE: Throttle = Throttle::per_minute();
 static RESUMED_THROTTLE: Throttle = Throttle::per_minute();
 
+/// Who must not publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pause {
+    Nobody,
+    /// `queue.dispatch-lag.max-bytes` is exceeded.
+    Heavy,
+    /// It is exceeded by a quarter.
+    All,
+}
+
+impl Pause {
+    fn at(unrouted_bytes: u64, max_bytes: u64) -> Self {
+        match unrouted_bytes.saturating_sub(max_bytes) {
+            0 => Self::Nobody,
+            excess if excess <= max_bytes / 4 => Self::Heavy,
+            _ => Self::All,
+        }
+    }
+}
+
 /// The state that decides whether a publisher may continue.
 pub(crate) struct FlowControl {
     budget: Arc<Budget>,
-    /// Routing is too far behind the log, so publishers are paused (IN-8).
-    lagging: AtomicBool,
-    /// In a cluster: a message has waited too long to be routed, so all clients use the gate.
-    late: AtomicBool,
     router: Router,
-    /// Only a cluster uses them.
-    gates: Gates,
-    brake: Arc<Brake>,
-    may_resume: Notify,
+    gate: Arc<Gate>,
+    /// `None` in a cluster.
+    unrouted: Option<Arc<Unrouted>>,
+    pause: AtomicU8,
+    pause_changed: Notify,
 }
 
 impl FlowControl {
     pub(crate) fn new(dependencies: &Dependencies) -> Arc<Self> {
-        let router = dependencies.router.clone();
-        let brake = Brake::new(move || {
-            let Router::Cluster(cluster) = &router else { return None };
-            cluster.throttled_until()
-        });
+        let (pace, brake, unrouted) = match dependencies.router.clone() {
+            Router::Local(local) => {
+                let unrouted = Arc::new(Unrouted::default());
+                let tickets = Arc::clone(&unrouted);
+                local.progress.report_to(Box::new(move |copies, end| tickets.routed(copies, end)));
+                (Pace::SINGLE_NODE, Brake::new(None), Some(unrouted))
+            }
+            Router::Cluster(cluster) => {
+                (Pace::CLUSTER, Brake::new(Some(Box::new(move || cluster.throttled_until()))), None)
+            }
+        };
         Arc::new(Self {
-            brake,
             budget: Arc::new(Budget::new(dependencies.config.inbound_budget_bytes)),
-            lagging: AtomicBool::new(false),
-            late: AtomicBool::new(false),
             router: dependencies.router.clone(),
-            gates: Gates::new(&dependencies.config),
-            may_resume: Notify::new(),
+            gate: Gate::new(&dependencies.config, pace, brake),
+            unrouted,
+            pause: AtomicU8::new(Pause::Nobody as u8),
+            pause_changed: Notify::new(),
         })
     }
 
@@ -63,19 +83,42 @@ impl FlowControl {
         &self.budget
     }
 
-    pub(super) fn brake(&self) -> &Arc<Brake> {
-        &self.brake
+    pub(super) fn is_cluster(&self) -> bool {
+        self.router.local().is_none()
     }
 
-    /// Returns `None` on a single node.
-    pub(super) fn gate_for(&self, client_id: &ClientId) -> Option<Arc<Gate>> {
-        let Router::Cluster(cluster) = &self.router else { return None };
-        Some(self.gates.of(cluster.publish_partition(client_id)))
+    /// A new publisher's access to the gate.
+    pub(crate) fn admission(&self, client_id: &ClientId) -> Arc<Admission> {
+        let partition = match &self.router {
+            Router::Local(_) => 0,
+            Router::Cluster(cluster) => cluster.publish_partition(client_id),
+        };
+        Admission::new(&self.gate, partition, client_id)
     }
 
-    /// A new gate for the publishers inside this node. Returns `None` on a single node.
-    pub(super) fn separate_gate(&self) -> Option<Arc<Gate>> {
-        self.router.local().is_none().then(|| self.gates.separate())
+    /// Wraps the callback of one append of messages, so that it keeps their ticket.
+    pub(super) fn gated(
+        &self,
+        callback: Arc<dyn AppendCallback>,
+        ticket: Ticket,
+        durability: Durability,
+    ) -> Arc<dyn AppendCallback> {
+        Arc::new(GatedAppend::new(callback, ticket, durability, self.unrouted.clone()))
+    }
+
+    /// Keeps the ticket of work that is stored, and for which no [gated](Self::gated) append reports.
+    pub(crate) fn hold_until_routed(&self, ticket: Ticket) {
+        if !ticket.has_permit() {
+            return;
+        }
+        let router = self.router.clone();
+        task::spawn("ticket", async move {
+            match router {
+                Router::Local(local) => local.progress.wait_routed(local.log.end(0).offset).await,
+                Router::Cluster(cluster) => drop(timeout(MAX_HOLD, cluster.route_all()).await),
+            }
+            ticket.routed(None, Instant::now());
+        });
     }
 
     /// Returns 0, unless a message is for a queue of a cluster that waits for memory.
@@ -92,42 +135,44 @@ impl FlowControl {
         }
     }
 
-    /// How much lag the operator allows beyond the default. A single node allows none.
+    /// How much lag the operator allows beyond the default.
     pub(crate) fn burst_lag(&self) -> Duration {
-        if self.router.local().is_none() { self.gates.burst_lag() } else { Duration::ZERO }
+        self.gate.burst_lag()
     }
 
     /// In a cluster: how long ago a dispatcher last reported a batch of this node as routed.
     pub(crate) fn since_last_report(&self) -> Option<Duration> {
-        self.gates.since_last_report()
+        self.gate.since_last_report().filter(|_| self.is_cluster())
     }
 
-    pub(super) fn is_late(&self) -> bool {
-        self.late.load(Ordering::Relaxed)
+    /// The heaviest first.
+    pub(crate) fn slowed_publishers(&self) -> Vec<SlowedPublisher> {
+        self.gate.slowed.list()
     }
 
-    pub(crate) fn set_lagging(&self, lagging: bool) {
-        self.lagging.store(lagging, Ordering::Relaxed);
-        if !lagging {
-            self.may_resume.notify_waiters();
+    /// Returns whether anybody was paused before.
+    pub(crate) fn set_pause(&self, pause: Pause) -> bool {
+        let before = self.pause.swap(pause as u8, Ordering::Relaxed);
+        if before != pause as u8 {
+            self.pause_changed.notify_waiters();
         }
+        before != Pause::Nobody as u8
     }
 
     #[inline]
-    pub(crate) fn is_lagging(&self) -> bool {
-        self.lagging.load(Ordering::Relaxed)
+    pub(crate) fn is_paused(&self, publisher: &Admission) -> bool {
+        let pause = self.pause.load(Ordering::Relaxed);
+        pause == Pause::All as u8 || (pause == Pause::Heavy as u8 && !publisher.is_light())
     }
 
-    /// Waits until routing has caught up with the log. Cancel safe: yes.
-    pub(crate) async fn wait_for_routing(&self) {
+    /// Waits while the publisher is paused. Cancel safe: yes.
+    pub(crate) async fn wait_for_routing(&self, publisher: &Admission) {
         loop {
-            let notified = self.may_resume.notified();
-            tokio::pin!(notified);
-            notified.as_mut().enable();
-            if !self.is_lagging() {
+            let changed = self.pause_changed.notified();
+            if !self.is_paused(publisher) {
                 return;
             }
-            notified.await;
+            changed.await;
         }
     }
 }
@@ -146,45 +191,21 @@ impl LogMonitor {
             flow: Arc::clone(flow),
             log: Arc::clone(&dependencies.log),
             max_bytes: dependencies.config.dispatch_lag_max_bytes,
-            max_age: dependencies.config.dispatch_lag_max_age,
+            max_age: dependencies.config.dispatch_lag_max_age.min(flow.gate.pace.late_after),
         })
     }
 
     /// Runs until the task is aborted. Also logs changes of the log's health.
     pub(crate) async fn run(self: Arc<Self>) {
-        let has_gate = self.flow.router.local().is_none();
-        let interval = if has_gate { CLUSTER_CHECK_INTERVAL } else { LOG_CHECK_INTERVAL };
-        let max_age = if has_gate { self.max_age.min(CLUSTER_MAX_AGE) } else { self.max_age };
-        let mut last_problem = None;
+        let (gate, mut last_problem) = (&self.flow.gate, None);
         loop {
-            tokio::time::sleep(interval).await;
+            tokio::time::sleep(gate.pace.check_interval).await;
             let (bytes, age_ms) = self.log.lag();
             metrics::LOG_LAG_BYTES.set(bytes as i64);
             metrics::LOG_LAG_MS.set(age_ms as i64);
-            let is_late = u128::from(age_ms) > max_age.as_millis();
-            self.flow.late.store(is_late, Ordering::Relaxed);
-            // In a cluster, one late partition must not stop the publishers of all others.
-            let is_lagging = bytes > self.max_bytes || (is_late && !has_gate);
-            if is_lagging != self.flow.is_lagging() {
-                // Near the limit, the state can change often, so the log lines are throttled.
-                if is_lagging {
-                    if let Some(suppressed) = PAUSED_THROTTLE.ready() {
-                        tracing::warn!(
-                            bytes,
-                            age_ms,
-                            suppressed,
-                            "pausing publishers: message routing is behind the log"
-                        );
-                    }
-                } else if let Some(suppressed) = RESUMED_THROTTLE.ready() {
-                    tracing::info!(
-                        suppressed,
-                        "resuming publishers: message routing has caught up"
-                    );
-                }
-                self.flow.set_lagging(is_lagging);
-            }
-            problems::replace(ProblemKind::KafkaThrottling, self.flow.brake.finding());
+            gate.check(u128::from(age_ms) > self.max_age.as_millis());
+            self.update_pause(bytes, age_ms);
+            problems::replace(ProblemKind::KafkaThrottling, gate.brake.finding());
             let problem = self.log.problem();
             if last_problem != problem {
                 match &problem {
@@ -193,6 +214,23 @@ impl LogMonitor {
                 }
                 last_problem = problem;
             }
+        }
+    }
+
+    /// Near the limit, the state can change often, so the log lines are throttled.
+    fn update_pause(&self, bytes: u64, age_ms: u64) {
+        let pause = Pause::at(bytes, self.max_bytes);
+        let (was_paused, is_paused) = (self.flow.set_pause(pause), pause != Pause::Nobody);
+        if is_paused && !was_paused {
+            if let Some(suppressed) = PAUSED_THROTTLE.ready() {
+                let text = "pausing publishers: message routing is behind the log";
+                tracing::warn!(bytes, age_ms, suppressed, "{text}");
+            }
+        } else if was_paused
+            && !is_paused
+            && let Some(suppressed) = RESUMED_THROTTLE.ready()
+        {
+            tracing::info!(suppressed, "resuming publishers: message routing has caught up");
         }
     }
 }

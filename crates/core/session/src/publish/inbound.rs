@@ -23,11 +23,11 @@ use sluice_storage::{
 use sluice_telemetry::{CountGuard, Direction, DropReason, clock, metrics};
 
 use super::ack_window::{AckWindow, Append, PendingTotals};
-use super::admission::{Admission, BatchSize};
-use super::cluster_append::ClusterAppend;
-use super::current_read::{CurrentRead, FinishedBatch};
+use super::current_read::{BatchSize, CurrentRead, FinishedBatch};
 use super::delayed::Delay;
+use super::fan_out::FanOut;
 use super::flow::FlowControl;
+use super::gate::{Admission, Load, Ticket};
 use super::limiter::{LimitDecision, PublishLimiter};
 use super::polling::UnlessQuota;
 use super::refusal::Refusal;
@@ -137,8 +137,8 @@ pub(crate) struct Inbound {
     rules: Option<Box<ConnectionRules>>,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
-    /// `None` on a single node.
-    admission: Option<Box<Admission>>,
+    admission: Arc<Admission>,
+    fan_out: FanOut,
     /// The session was resumed in a cluster, so the dispatcher may know of open QoS 2 exchanges
     /// that this node does not.
     may_have_moved: bool,
@@ -185,15 +185,15 @@ impl Inbound {
         // The incarnation of a session is the epoch of its first connection.
         let resumed = incarnation.first_epoch() != epoch;
         let resends = if resumed { shared.config.receive_maximum } else { 0 };
-        let gate = shared.flow.gate_for(&conn.client_id);
+        let is_cluster = shared.flow.is_cluster();
         let window = AckWindow::new(
             conn,
             shared.flow.budget(),
             &shared.retained,
             Arc::clone(&shared.limits.throughput),
-            gate.is_some(),
+            is_cluster,
         );
-        let may_have_moved = resumed && gate.is_some();
+        let may_have_moved = resumed && is_cluster;
         Self {
             limiter: PublishLimiter::new(&shared.limits, &conn.client_id, resends),
             may_have_moved,
@@ -212,7 +212,8 @@ impl Inbound {
             window,
             rules: None,
             has_published: false,
-            admission: gate.map(|gate| Box::new(Admission::new(&gate, shared.flow.brake()))),
+            admission: shared.flow.admission(&conn.client_id),
+            fan_out: FanOut::default(),
             repeated_ids: None,
         }
     }
@@ -561,10 +562,10 @@ impl Inbound {
         if !self.shared.retained.reserve(&self.publisher.client_id, &message) {
             return Err(Refusal::RetainedLimit);
         }
-        if let Some(admission) = &mut self.admission {
-            admission.estimate_fan_out(|| self.shared.subscriptions.count_matching(topic));
-        }
+        let is_stale = self.admission.take_misjudged();
+        let recipients = self.fan_out.of(topic, &self.shared.subscriptions, is_stale);
         let current = self.current.get_or_insert_default();
+        current.load.add(recipients, message.bytes());
         let batch = current.batch.get_or_insert_with(|| {
             let bytes = topic.len() + publish.properties.len() + publish.payload.len();
             BatchBuilder::with_capacity(Arc::clone(&self.publisher), clock::wall_ms(), bytes)
@@ -666,6 +667,7 @@ impl Inbound {
             BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
         });
         batch.push_release(id);
+        current.load.add(0, 0);
         current.needs_sync = true;
         if let Some(deletion) = self.shared.delayed.find_receipt(&self.publisher, id) {
             current.delayed.get_or_insert_default().push(deletion);
@@ -679,11 +681,8 @@ impl Inbound {
         if self.current.as_ref().is_some_and(|current| current.shortage_cost > 0) {
             return Ok(false);
         }
-        if let Some(size) = self.size_to_admit()
-            && let Some(admission) = &mut self.admission
-        {
-            let ticket = admission.try_admit(size, self.shared.flow.is_late());
-            let Some(ticket) = ticket else { return Ok(false) };
+        if let Some(load) = self.load_to_admit() {
+            let Some(ticket) = self.admission.try_admit(load) else { return Ok(false) };
             self.current().ticket = Some(ticket);
         }
         let bytes = self.size().bytes;
@@ -707,10 +706,8 @@ impl Inbound {
             self.shared.flow.admit_in_shortage(current.shortage_cost).await;
             current.shortage_cost = 0;
         }
-        if let Some(size) = self.size_to_admit()
-            && let Some(admission) = &mut self.admission
-        {
-            let ticket = admission.admit(size, conn.leaving()).await;
+        if let Some(load) = self.load_to_admit() {
+            let ticket = self.admission.admit(load, conn.leaving()).await;
             self.current().ticket = Some(ticket);
         }
         let bytes = self.size().bytes;
@@ -718,10 +715,10 @@ impl Inbound {
         self.append(bytes)
     }
 
-    /// Returns the size of the batch, unless it already has a ticket.
-    fn size_to_admit(&self) -> Option<BatchSize> {
+    /// Returns the load of the batch, unless it already has a ticket.
+    fn load_to_admit(&self) -> Option<Load> {
         let current = self.current.as_ref().filter(|current| current.ticket.is_none())?;
-        current.batch.as_ref().map(BatchSize::of)
+        current.batch.is_some().then_some(current.load)
     }
 
     /// Appends the batch, for which `bytes` were taken from the budget. Fails if a newer connection
@@ -754,20 +751,15 @@ impl Inbound {
         let batches = current.take_batches();
         // The `AckWindow` holds back the acknowledgements until all these appends complete.
         let append_id = self.hold_acks(&mut current, &batches, size);
-        let window = || Arc::clone(&self.window) as Arc<dyn AppendCallback>;
         let [certificates, batch] = batches;
         if let Some(certificates) = certificates {
-            self.submit(certificates, durability, window(), append_id);
+            self.submit(certificates, durability, None, append_id);
         }
         if let Some(batch) = batch {
-            let callback: Arc<dyn AppendCallback> = match current.ticket {
-                Some(ticket) => Arc::new(ClusterAppend::new(window(), ticket)),
-                None => window(),
-            };
-            self.submit(batch, durability, callback, append_id);
+            self.submit(batch, durability, current.ticket, append_id);
         }
         if let Some(rows) = current.delayed {
-            rows.store(&*self.shared.tables, window(), append_id);
+            rows.store(&*self.shared.tables, Arc::clone(&self.window) as _, append_id);
         }
     }
 
@@ -820,10 +812,15 @@ impl Inbound {
         &self,
         finished: FinishedBatch,
         durability: Durability,
-        callback: Arc<dyn AppendCallback>,
+        ticket: Option<Ticket>,
         append_id: u64,
     ) {
         let shared = &self.shared;
+        let window = || Arc::clone(&self.window) as Arc<dyn AppendCallback>;
+        let callback = match ticket {
+            Some(ticket) => shared.flow.gated(window(), ticket, durability),
+            None => window(),
+        };
         if finished.retained.is_empty() {
             return shared.log.append(finished.batch, durability, callback, append_id);
         }
@@ -835,10 +832,10 @@ impl Inbound {
             finished.retained_messages().map(|message| retained_row(&message)).collect();
         // The lock keeps subscriptions from entering the log between the batch and its rows.
         shared.retained.with_shared_order_lock(|| {
-            shared.log.append(finished.batch, durability, Arc::clone(&callback), append_id);
+            shared.log.append(finished.batch, durability, callback, append_id);
             match durability {
-                Durability::Durable => shared.tables.put(rows, durability, callback, append_id),
-                Durability::Unsynced => shared.tables.put_and_sync_later(rows, callback, append_id),
+                Durability::Durable => shared.tables.put(rows, durability, window(), append_id),
+                Durability::Unsynced => shared.tables.put_and_sync_later(rows, window(), append_id),
             }
         });
     }
@@ -863,7 +860,11 @@ impl Inbound {
     /// Whether to stop reading because routing is lagging (IN-8). Clients that only subscribe are
     /// never paused: their acknowledgements reduce the backlog.
     pub(crate) fn must_wait_for_routing(&self) -> bool {
-        self.has_published && self.shared.flow.is_lagging()
+        self.has_published && self.shared.flow.is_paused(&self.admission)
+    }
+
+    pub(crate) fn admission(&self) -> &Arc<Admission> {
+        &self.admission
     }
 
     /// Whether reading has to pause, because the messages of this connection that await storage
@@ -878,7 +879,7 @@ impl Inbound {
         let size = self.size();
         size.bytes >= BATCH_BYTES
             || size.messages >= BATCH_MESSAGES
-            || self.admission.as_ref().is_some_and(|gate| size.messages > 0 && gate.is_full(size))
+            || self.current.as_ref().is_some_and(|current| self.admission.is_full(current.load))
     }
 
     /// Like [`Self::read_ahead_is_full`], but uses the cached totals, which needs no lock. Called

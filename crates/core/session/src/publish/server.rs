@@ -6,6 +6,8 @@
 //! begins only when that record is stored.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
+use std::convert::identity;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -25,10 +27,10 @@ use sluice_storage::{
 use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
 use sluice_tenants::Tenants;
 
-use super::admission::{Admission, BatchSize};
-use super::cluster_append::ClusterAppend;
+use super::current_read::BatchSize;
 use super::delayed::DelayedRows;
 use super::flow::FlowControl;
+use super::gate::{Admission, Load, Turn};
 use super::rules::Destination;
 use super::sparkplug::admit_certificate;
 use crate::config::Config;
@@ -95,6 +97,8 @@ pub struct Progress {
 /// The admitted messages of one round.
 struct Round {
     publisher: Arc<Publisher>,
+    admission: Arc<Admission>,
+    load: Load,
     batch: BatchBuilder,
     certificates: BatchBuilder,
     delayed: DelayedRows,
@@ -105,10 +109,12 @@ struct Round {
 }
 
 impl Round {
-    fn new(publisher: &Arc<Publisher>) -> Self {
+    fn new(publisher: &Arc<Publisher>, admission: Arc<Admission>) -> Self {
         let now_ms = clock::wall_ms();
         Self {
             publisher: Arc::clone(publisher),
+            admission,
+            load: Load::default(),
             batch: BatchBuilder::new(Arc::clone(publisher), now_ms),
             certificates: BatchBuilder::new(Arc::clone(publisher), now_ms),
             delayed: DelayedRows::default(),
@@ -150,8 +156,8 @@ impl AppendCallback for ReleaseOnFailure {
 pub struct ServerPublisher {
     config: Config,
     flow: Arc<FlowControl>,
-    /// In a cluster, all these messages share a gate of their own.
-    admission: Option<Mutex<Admission>>,
+    /// The recent publishers, so that the gate knows how active they are.
+    admissions: Mutex<HashMap<ClientId, Arc<Admission>, ahash::RandomState>>,
     log: Arc<dyn PublishLog>,
     tables: Arc<dyn TableStore>,
     retained: Arc<RetainedTable>,
@@ -169,9 +175,7 @@ impl ServerPublisher {
         Arc::new(Self {
             config: dependencies.config.clone(),
             flow: Arc::clone(flow),
-            admission: flow
-                .separate_gate()
-                .map(|gate| Mutex::new(Admission::new(&gate, flow.brake()))),
+            admissions: Mutex::default(),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
             retained: Arc::clone(&dependencies.retained),
@@ -199,10 +203,12 @@ impl ServerPublisher {
     ) -> Result<bool, PublishError> {
         let client_id = tenant.client_id(ADMINISTRATION_CLIENT_ID);
         let publisher = Publisher { client_id, incarnation: Incarnation::NONE, epoch: Epoch::NONE };
+        let admission = self.admission(&publisher.client_id);
         let (destination, stored) = {
+            let _turn = self.wait_for_turn(&admission).await;
             let _publishing = self.rules.publishing();
             let (destination, properties) = self.apply_rules(&publisher.client_id, &message)?;
-            let mut round = Round::new(&Arc::new(publisher));
+            let mut round = Round::new(&Arc::new(publisher), admission);
             self.admit(&mut round, &destination, &view_of(&message, &destination, &properties))?;
             (destination, self.submit(round))
         };
@@ -248,7 +254,7 @@ impl ServerPublisher {
     }
 
     /// Publishes the messages until one must be retried. No later message overtakes that one. The
-    /// first round is appended at once. The future also waits while publishers are paused.
+    /// first round is appended at once, so the future also waits for the publisher's next turn.
     pub fn publish_in_order(
         self: &Arc<Self>,
         publisher: &Arc<Publisher>,
@@ -259,9 +265,15 @@ impl ServerPublisher {
         let (this, publisher) = (Arc::clone(self), Arc::clone(publisher));
         async move {
             let mut progress = first.await;
-            while progress.error.is_none() && progress.outcomes.len() < messages.len() {
+            while progress.error.is_none() && !messages.is_empty() {
+                let turn = this.wait_for_turn(&this.admission(&publisher.client_id)).await;
                 let rest = &messages[progress.outcomes.len()..];
-                let next = this.start_round(&publisher, rest, at_limit).await;
+                if rest.is_empty() {
+                    break;
+                }
+                let next = this.start_round(&publisher, rest, at_limit);
+                drop(turn);
+                let next = next.await;
                 progress.outcomes.extend(next.outcomes);
                 progress.error = next.error;
             }
@@ -277,10 +289,11 @@ impl ServerPublisher {
         at_limit: AtLimit,
     ) -> impl Future<Output = Progress> + Send + use<> {
         let _publishing = self.rules.publishing();
-        let (mut round, mut progress) = (Round::new(publisher), Progress::default());
+        let mut round = Round::new(publisher, self.admission(&publisher.client_id));
+        let mut progress = Progress::default();
         round.is_retried = at_limit == AtLimit::Reject;
         for message in messages.iter().take(BATCH_MESSAGES) {
-            if progress.error.is_some() || !self.has_room(round.size(), message) {
+            if progress.error.is_some() || !self.has_room(&round, message) {
                 break;
             }
             match self.admit_or_reject(&mut round, message, at_limit) {
@@ -296,16 +309,16 @@ impl ServerPublisher {
             }
             if !progress.outcomes.is_empty() {
                 this.flow.admit_in_shortage(shortage_cost).await;
-                this.wait_for_routing().await;
             }
             progress
         }
     }
 
-    fn has_room(&self, size: BatchSize, next: &ServerMessage) -> bool {
+    fn has_room(&self, round: &Round, next: &ServerMessage) -> bool {
+        let size = round.size();
         let bytes = size.bytes + next.topic.len() + next.properties.len() + next.payload.len();
-        let fills_gate = || self.admission.as_ref().is_some_and(|gate| gate.lock().is_full(size));
-        size.messages == 0 || (bytes <= BATCH_BYTES.min(self.max_message_bytes()) && !fills_gate())
+        let fits = bytes <= BATCH_BYTES.min(self.max_message_bytes());
+        size.messages == 0 || (fits && !round.admission.is_full(round.load))
     }
 
     /// Fails if the message must be retried.
@@ -376,6 +389,7 @@ impl ServerPublisher {
                 round.certificates.push(&certificate);
             }
             round.batch.push(message);
+            self.add_to_load(&mut round.load, message);
         }
         round.charge = round.charge.and(charge);
         round.shortage_cost += self.flow.shortage_cost(client_id, message);
@@ -390,10 +404,10 @@ impl ServerPublisher {
         &self,
         round: Round,
     ) -> impl Future<Output = Result<(), PublishError>> + Send + use<> {
-        let Round { batch, certificates, delayed, charge, .. } = round;
+        let Round { admission, batch, certificates, delayed, charge, .. } = round;
         let batches = [certificates, batch].into_iter().filter(|batch| batch.len() > 0);
         let mut appends =
-            Vec::from_iter(batches.flat_map(|one| self.append_reserved(&one.finish())));
+            Vec::from_iter(batches.flat_map(|one| self.append_reserved(&one.finish(), &admission)));
         if delayed.len() > 0 {
             let (callback, pending) = pending_append();
             delayed.store(&*self.tables, callback, 0);
@@ -418,33 +432,45 @@ impl ServerPublisher {
     }
 
     /// Appends messages for which the table of retained messages has reserved any needed space.
-    fn append_reserved(&self, batch: &Arc<Batch>) -> Vec<PendingAppend> {
-        self.append_batch(batch, true, |callback| {
+    fn append_reserved(
+        &self,
+        batch: &Arc<Batch>,
+        admission: &Arc<Admission>,
+    ) -> Vec<PendingAppend> {
+        self.append_batch(batch, true, admission, |callback| {
             let table = Arc::clone(&self.retained);
             Arc::new(ReleaseOnFailure { table, batch: Arc::clone(batch), callback })
         })
     }
 
-    /// Waits while routing lags behind the log. In a cluster, this does not wait for the turns of
-    /// clients, because a remote broker may drop messages while its bridge is paused. Cancel safe:
-    /// yes.
-    pub(crate) async fn wait_for_routing(&self) {
-        self.flow.wait_for_routing().await;
-        if let Some(admission) = &self.admission {
-            let has_room = admission.lock().wait_for_room();
-            has_room.await;
+    pub(crate) fn admission(&self, publisher: &ClientId) -> Arc<Admission> {
+        let mut admissions = self.admissions.lock();
+        if admissions.len() == admissions.capacity() {
+            admissions.retain(|_, it| Arc::strong_count(it) > 1 || !it.is_light());
         }
+        let new = || self.flow.admission(publisher);
+        Arc::clone(admissions.entry(publisher.clone()).or_insert_with(new))
     }
 
-    /// In a cluster, makes the gate count the batch until it is routed.
-    fn admitted(
-        &self,
-        batch: &Batch,
-        callback: Arc<dyn AppendCallback>,
-    ) -> Arc<dyn AppendCallback> {
-        let Some(admission) = &self.admission else { return callback };
-        let size = BatchSize { messages: batch.len(), bytes: batch.body().len() };
-        Arc::new(ClusterAppend::new(callback, admission.lock().admit_now(size)))
+    /// Cancel safe: yes.
+    pub(crate) async fn wait_for_turn(&self, admission: &Admission) -> Turn {
+        self.flow.wait_for_routing(admission).await;
+        admission.wait_for_turn().await
+    }
+
+    pub(super) fn flow(&self) -> &FlowControl {
+        &self.flow
+    }
+
+    pub(super) fn add_to_load(&self, load: &mut Load, message: &MessageView<'_>) {
+        load.add(self.subscriptions.count_matching(message.topic), message.bytes());
+    }
+
+    /// Appends a Will at once. It cannot wait, because it must precede the messages of its client's
+    /// next connection. But it counts against its tenant, and heavy publishers wait for it.
+    pub(crate) fn append_will(&self, batch: &Arc<Batch>, is_retained: bool) -> Vec<PendingAppend> {
+        let admission = self.flow.admission(&batch.publisher().client_id);
+        self.append_batch(batch, is_retained, &admission, identity)
     }
 
     /// Charges a Will. A failed append brings no refund, because the Will is retried until it is
@@ -475,32 +501,35 @@ impl ServerPublisher {
 
     /// Appends a batch and, if `may_retain` is set, the rows of its retained messages. To learn
     /// whether these rows were stored, the caller can wrap their callback with `wrap_row_callback`.
-    pub(crate) fn append_batch(
+    fn append_batch(
         &self,
         batch: &Arc<Batch>,
         may_retain: bool,
+        admission: &Arc<Admission>,
         wrap_row_callback: impl FnOnce(Arc<dyn AppendCallback>) -> Arc<dyn AppendCallback>,
     ) -> Vec<PendingAppend> {
         let (callback, pending) = pending_append();
         let mut appends = vec![pending];
+        let mut load = Load::default();
+        batch.views().for_each(|message| self.add_to_load(&mut load, &message));
+        let ticket = admission.admit_now(load);
+        let gated = |callback| self.flow.gated(callback, ticket, Durability::Durable);
         let batch = Arc::clone(batch);
         let is_retained = |index: &u32| may_retain && batch.view(*index as usize).retain;
         let retained_indices: Vec<u32> = (0..batch.len() as u32).filter(is_retained).collect();
         if retained_indices.is_empty() {
-            let callback = self.admitted(&batch, callback);
-            self.log.append(batch, Durability::Durable, callback, 0);
+            self.log.append(batch, Durability::Durable, gated(callback), 0);
             return appends;
         }
         if let Some(log) = self.log.retaining() {
-            let callback = self.admitted(&batch, wrap_row_callback(callback));
-            log.append_and_retain(batch, &retained_indices, callback, 0);
+            log.append_and_retain(batch, &retained_indices, gated(wrap_row_callback(callback)), 0);
             return appends;
         }
         let rows_of = |index| retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), index));
         let rows = retained_indices.iter().flat_map(|index| rows_of(*index as usize)).collect();
         let (row_callback, pending) = pending_append();
         self.retained.with_shared_order_lock(|| {
-            self.log.append(batch, Durability::Durable, callback, 0);
+            self.log.append(batch, Durability::Durable, gated(callback), 0);
             self.tables.put(rows, Durability::Durable, wrap_row_callback(row_callback), 0);
         });
         appends.push(pending);

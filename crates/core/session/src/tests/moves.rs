@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use sluice_cluster_services::memory::Traffic;
-use sluice_mqtt::{QoS, ReasonCode};
+use sluice_mqtt::{ClientId, QoS, ReasonCode};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster_support::{Cluster, ClusterNode, QUIET_PERIOD};
 use super::support::*;
 use crate::ServerMessage;
+use crate::publish::server::ADMINISTRATION_CLIENT_ID;
 use crate::testing::{Node, config};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -156,9 +157,10 @@ async fn a_bridge_waits_while_its_messages_are_not_routed() {
         properties: Vec::new(),
     };
     publisher.publish(message).await.expect("the message is stored");
-    assert!(timeout(SECOND, publisher.wait_for_routing()).await.is_err());
+    let admission = publisher.admission(&ClientId::new(ADMINISTRATION_CLIENT_ID));
+    assert!(timeout(SECOND, publisher.wait_for_turn(&admission)).await.is_err());
     nodes.worker.1.block(&[]);
-    assert!(timeout(SECOND, publisher.wait_for_routing()).await.is_ok());
+    assert!(timeout(SECOND, publisher.wait_for_turn(&admission)).await.is_ok());
 }
 
 /// ORD-1: the message could still be stored, behind the connection's next one.

@@ -12,6 +12,7 @@ use sluice_storage::{
 use tokio::task::JoinHandle;
 
 use super::support::*;
+use crate::publish::flow::Pause;
 use crate::row::format::SessionRow;
 use crate::testing::{MAX_RETAINED, Node, config};
 use crate::{Config, PublishError, ServerMessage, SessionError};
@@ -282,7 +283,7 @@ async fn publishers_are_paused_while_routing_is_behind() {
     client.expect_silence().await;
     // Stop the task that measures the lag, because it would pause the publisher again.
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    node.components().flow.set_lagging(false);
+    node.components().flow.set_pause(Pause::Nobody);
     assert_eq!(client.expect(PUBREC).await[..2], [0, 7]);
 }
 
@@ -311,7 +312,7 @@ async fn a_paused_connection_still_receives_messages() {
     let mut client = node.connect(5, b'c').await;
     client.subscribe().await;
     let mut other = node.connect(5, b'p').await;
-    node.components().flow.set_lagging(true);
+    node.components().flow.set_pause(Pause::All);
     client.publish(false, 1, b"1").await;
     let mut kinds =
         [client.recv().await, client.recv().await].map(|packet| packet.expect("open").0);
@@ -321,7 +322,7 @@ async fn a_paused_connection_still_receives_messages() {
     other.publish(false, 1, b"2").await;
     assert_eq!(client.expect(PUBLISH_QOS1).await.last(), Some(&b'2'));
     client.expect_silence().await;
-    node.components().flow.set_lagging(false);
+    node.components().flow.set_pause(Pause::Nobody);
     client.expect(PINGRESP).await;
 }
 

@@ -60,6 +60,7 @@ mod scope;
 mod settings;
 mod shares;
 mod slow_subscribers;
+mod slowed_publishers;
 mod state;
 mod storage;
 mod subscriptions;

@@ -19,7 +19,8 @@ use super::{
     filters, history, history_setting, integrations, license, log_level, message_rules,
     message_search, message_series, messages, nodes, oidc, openapi, overview, partitions,
     payload_schemas, problems, provider_configuration, retained, settings, shares,
-    slow_subscribers, storage, subscriptions, tbmq, tenant_usage, tenants, topic_tree, topics,
+    slow_subscribers, slowed_publishers, storage, subscriptions, tbmq, tenant_usage, tenants,
+    topic_tree, topics,
 };
 use crate::config::Dialect;
 use crate::http::error::ApiError;
@@ -111,6 +112,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(overview::routes())
         .merge(problems::routes())
         .merge(slow_subscribers::routes())
+        .merge(slowed_publishers::routes())
         .merge(storage::routes())
         .merge(nodes::routes())
         .merge(partitions::routes())

@@ -10,12 +10,11 @@ use sluice_history::explain::Explainer;
 use sluice_limits::quota::Quota;
 use sluice_listener::Certificates;
 use sluice_payloads::Payloads;
-use sluice_routing::DelayedScheduler;
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_server::monitoring::Monitoring;
 use sluice_server::problems::Problems;
-use sluice_session::Sessions;
+use sluice_session::{DelayedScheduler, Sessions};
 use sluice_settings::EffectiveSetting;
 use sluice_storage::{
     ApplicationTopics, DropStats, History, HistorySetting, NodeReports, Peers, StorageError,

@@ -16,6 +16,7 @@ import { subscriptionSection } from './client-subscriptions.js';
 import { connectDevice } from './connect-device.js';
 import { clientDeliveries } from './deliveries.js';
 import { slowSubscribers } from './slow-subscribers.js';
+import { slowedPublishers } from './slowed-publishers.js';
 
 const NEVER_EXPIRES = 4_294_967_295;
 const PROTOCOLS = { 3: 'MQTT 3.1', 4: 'MQTT 3.1.1', 5: 'MQTT 5' };
@@ -31,9 +32,11 @@ const stateOf = (session) => (isConnected(session) ? badge('ok', 'Connected') : 
 
 function list({ view, tenant }) {
   const top = [heading('Clients', connectDevice()), !ownTenant() && h('nav.tabs', { 'aria-label': 'Clients' },
-    h('a', { href: address(['clients']), 'aria-current': view !== 'slow' && 'page' }, 'All sessions'),
-    h('a', { href: address(['clients'], { view: 'slow' }), 'aria-current': view === 'slow' && 'page' }, 'Slow subscribers'))];
+    h('a', { href: address(['clients']), 'aria-current': view !== 'slow' && view !== 'slowed' && 'page' }, 'All sessions'),
+    h('a', { href: address(['clients'], { view: 'slow' }), 'aria-current': view === 'slow' && 'page' }, 'Slow subscribers'),
+    h('a', { href: address(['clients'], { view: 'slowed' }), 'aria-current': view === 'slowed' && 'page' }, 'Slowed publishers'))];
   if (view === 'slow' && !ownTenant()) return [...top, slowSubscribers()];
+  if (view === 'slowed' && !ownTenant()) return [...top, slowedPublishers()];
   return [
     ...top,
     tenant && h('p.muted', 'These are the clients of the tenant ', h('span.id', tenant), '. ', link(['clients'], {}, 'Show all')),

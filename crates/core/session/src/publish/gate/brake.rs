@@ -10,8 +10,10 @@ use parking_lot::Mutex;
 use sluice_telemetry::problems::{Finding, ProblemKind};
 use tokio::time::{Instant, sleep};
 
-use super::gate::Lane;
+use super::lane::{Lane, Request};
+use super::pace::{MAX_LIMIT, Pace};
 use super::speed::RecentCost;
+use super::turns::{Place, Rank};
 
 /// By default, Kafka averages a client's rate over this time.
 const QUOTA_WINDOW: Duration = Duration::from_secs(10);
@@ -28,8 +30,12 @@ const RELEASE_TIME: Duration = Duration::from_secs(60);
 /// Publishers can be this far ahead of the rate. A waiting one also checks this often.
 const STEP: Duration = Duration::from_millis(20);
 
-pub(super) struct Brake {
-    throttled_until: Box<dyn Fn() -> Option<Instant> + Send + Sync>,
+/// Returns the end of the latest delay.
+type ThrottledUntil = Box<dyn Fn() -> Option<Instant> + Send + Sync>;
+
+pub(crate) struct Brake {
+    /// `None` on a single node.
+    throttled_until: Option<ThrottledUntil>,
     turns: Arc<Lane>,
     state: Mutex<State>,
 }
@@ -48,19 +54,17 @@ struct Limit {
 }
 
 impl Brake {
-    pub(super) fn new(
-        throttled_until: impl Fn() -> Option<Instant> + Send + Sync + 'static,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            throttled_until: Box::new(throttled_until),
-            turns: Lane::steady(),
+    pub(crate) fn new(throttled_until: Option<ThrottledUntil>) -> Self {
+        Self {
+            throttled_until,
+            turns: Lane::steady(Pace::CLUSTER),
             state: Mutex::new(State { recent_bytes: RecentCost::new(QUOTA_WINDOW), limit: None }),
-        })
+        }
     }
 
     /// The end of Kafka's latest delay, unless that is long ago.
     fn last_delay(&self) -> Option<Instant> {
-        let until = (self.throttled_until)()? + ANSWER_TIME;
+        let until = self.throttled_until.as_ref()?()? + ANSWER_TIME;
         (until.elapsed() < RELEASE_TIME).then_some(until)
     }
 
@@ -70,19 +74,22 @@ impl Brake {
     }
 
     /// Counts a batch, whether or not the brake is on.
-    pub(super) fn charge(&self, bytes: usize) {
+    pub(super) fn charge(&self, bytes: u64) {
+        if self.throttled_until.is_none() {
+            return;
+        }
         let mut state = self.state.lock();
-        state.recent_bytes = state.recent_bytes.plus(bytes as u64);
+        state.recent_bytes = state.recent_bytes.plus(bytes, Instant::now());
         state.limit.take_if(|_| !self.is_on());
         if let Some(limit) = &mut state.limit {
             limit.ahead += bytes as f64;
         }
     }
 
-    /// Waits until the rate allows another batch. The least active publisher is first.
-    /// Cancel safe: yes.
-    pub(super) async fn wait(&self, activity: RecentCost) {
-        let _turn = self.turns.acquire_all(activity).await;
+    /// Waits until the rate allows another batch. Publishers take turns as in a lane. Cancel safe:
+    /// yes.
+    pub(super) async fn wait(&self, rank: &Arc<Rank>, place: Place) {
+        let _turn = self.turns.acquire(Request::Turn(MAX_LIMIT), rank, place).await;
         while self.is_ahead() {
             sleep(STEP).await;
         }
@@ -91,7 +98,7 @@ impl Brake {
     fn is_ahead(&self) -> bool {
         let Some(until) = self.last_delay() else { return false };
         let (now, State { recent_bytes, limit }) = (Instant::now(), &mut *self.state.lock());
-        let estimate = (recent_bytes.get() / QUOTA_WINDOW.as_secs_f64()).max(MIN_RATE);
+        let estimate = recent_bytes.per_second(now).max(MIN_RATE);
         let limit =
             limit.get_or_insert(Limit { estimate, estimated_at: now, ahead: 0.0, updated: now });
         // One excess causes delays until it has left Kafka's window.
@@ -106,7 +113,7 @@ impl Brake {
         limit.ahead > rate * STEP.as_secs_f64()
     }
 
-    pub(super) fn finding(&self) -> Option<Finding> {
+    pub(crate) fn finding(&self) -> Option<Finding> {
         self.is_on().then(|| {
             Finding::new(
                 ProblemKind::KafkaThrottling,
@@ -124,6 +131,7 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
+    use crate::publish::gate::turns::Ranks;
 
     /// A publisher offers three times the quota. The model computes delays as Kafka does.
     #[tokio::test(start_paused = true)]
@@ -131,14 +139,15 @@ mod tests {
         const QUOTA: f64 = 1_000_000.0;
         const BATCH: usize = 30_000;
         let until = Arc::new(Mutex::new(None));
-        let brake = Brake::new({
+        let brake = Brake::new(Some({
             let until = Arc::clone(&until);
-            move || *until.lock()
-        });
+            Box::new(move || *until.lock())
+        }));
+        let rank = Ranks::default().of(None);
         let (started, mut window, mut total) = (Instant::now(), VecDeque::<Instant>::new(), 0);
         while started.elapsed().as_secs() < 600 {
-            brake.wait(RecentCost::new(QUOTA_WINDOW)).await;
-            brake.charge(BATCH);
+            brake.wait(&rank, Place { is_heavy: true, fades_at: started }).await;
+            brake.charge(BATCH as u64);
             total += BATCH;
             window.retain(|sent| sent.elapsed() < QUOTA_WINDOW);
             window.push_back(Instant::now());

@@ -1,25 +1,33 @@
 //! Publishes delayed messages when they are due, unless an administrator cancels them or their
-//! senders have lost access.
+//! senders have lost access. The messages of each tenant pass the gate on their own.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use sluice_limits::BATCH_BYTES;
+use sluice_mqtt::mount::Mount;
+use sluice_routing::{DelayedMessage, DelayedMessages, RetainedTable};
 use sluice_storage::facts::{Cancellation, Journal};
 use sluice_storage::{
     AppendOutcome, Durability, MessageRef, Peers, PendingAppend, PublishLog, Row, StorageError,
     Stores, TableStore, WarnOnFailure, delayed, pending_append, retained_row,
 };
 use sluice_telemetry::{Direction, DropReason, Throttle, clock, fail_point, record_dropped};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::table::{DelayedMessage, DelayedMessages};
-use crate::retained::RetainedTable;
+use super::delayed_access::AccessCheck;
+use super::gate::{Admission, Load};
+use super::server::ServerPublisher;
 
 const ROUND_MESSAGES: usize = 256;
-/// Due messages wait while the dispatcher is this far behind.
-const MAX_LAG_MS: u64 = 1000;
+/// The name under which the gate knows the delayed messages of a tenant.
+const CLIENT_ID: &str = "sluice-delayed-messages";
+/// While messages are being published, those of other tenants are looked for this often.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// In a cluster, one node publishes the messages. The others do so after this time.
 const TAKEOVER_MS: u64 = 2000;
 /// The longest sleep, because the clock may be set. Also the delay after a failure.
@@ -29,9 +37,6 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 static CANCELLATION_LOG: Throttle = Throttle::per_minute();
 
-/// Returns for each due message why it must not be published, if there is a reason. It may block.
-pub type AccessCheck = Arc<dyn Fn(&[DelayedMessage]) -> Vec<Option<Cancellation>> + Send + Sync>;
-
 pub struct DelayedScheduler {
     messages: Arc<DelayedMessages>,
     retained: Arc<RetainedTable>,
@@ -39,8 +44,10 @@ pub struct DelayedScheduler {
     tables: Arc<dyn TableStore>,
     peers: Option<Arc<Peers>>,
     journal: Journal,
-    /// Held from reading a message until its row is deleted.
-    removing: Mutex<()>,
+    /// Held from finding that a message exists until its row is deleted. Tenants share it to publish.
+    removing: RwLock<()>,
+    /// One check of access runs at a time, because it may block a thread.
+    checking: Mutex<()>,
 }
 
 impl DelayedScheduler {
@@ -56,7 +63,8 @@ impl DelayedScheduler {
             tables: Arc::clone(&stores.tables),
             peers: stores.peers.clone(),
             journal: stores.facts.journal().clone(),
-            removing: Mutex::new(()),
+            removing: RwLock::new(()),
+            checking: Mutex::new(()),
         })
     }
 
@@ -71,18 +79,16 @@ impl DelayedScheduler {
         for round in messages.chunks(ROUND_MESSAGES) {
             let round: Vec<_> =
                 round.iter().map(|it| (it, Cancellation::ByAdministrator)).collect();
-            let cancel = async {
-                let _removing = self.removing.lock().await;
-                self.delete(&round).await
-            };
-            count += timeout(CANCEL_TIMEOUT, cancel).await.ok().flatten().ok_or_else(failed)?;
+            let deleted = timeout(CANCEL_TIMEOUT, self.delete(&round)).await;
+            count += deleted.ok().flatten().ok_or_else(failed)?;
         }
         Ok(count)
     }
 
     /// Returns how many of the messages no other node has published or cancelled first, or `None`
-    /// if storage fails. The caller holds `removing`.
+    /// if storage fails.
     async fn delete(&self, messages: &[(&DelayedMessage, Cancellation)]) -> Option<usize> {
+        let _removing = self.removing.write().await;
         self.messages.watch_removals(messages.iter().map(|(it, _)| it.id.clone()));
         let rows = messages.iter().map(|(it, _)| delayed::deletion(&it.id)).collect();
         let (callback, mut pending) = pending_append();
@@ -112,8 +118,9 @@ impl DelayedScheduler {
     }
 
     /// Runs until it is aborted.
-    pub async fn run(self: Arc<Self>, check: AccessCheck) {
+    pub async fn run(self: Arc<Self>, check: AccessCheck, publisher: Arc<ServerPublisher>) {
         let mut swept = Instant::now();
+        let (mut running, mut busy_tenants) = (FuturesUnordered::new(), HashSet::new());
         loop {
             let is_first = self.peers.as_ref().is_none_or(|peers| peers.is_table_writer());
             let due_by_ms = clock::wall_ms().saturating_sub(if is_first { 0 } else { TAKEOVER_MS });
@@ -122,31 +129,73 @@ impl DelayedScheduler {
                 self.sweep(self.messages.expired_receipts(clock::wall_ms(), ROUND_MESSAGES));
             }
             while is_first && self.sweep(self.messages.take_lone_senders(ROUND_MESSAGES)) {}
-            let wait = self.messages.page("", 1).pop().map_or(SWEEP_INTERVAL, |next| {
-                Duration::from_millis(next.due_ms.saturating_sub(due_by_ms)).min(CHECK_INTERVAL)
-            });
-            if !wait.is_zero() {
+            for (tenant, after) in self.messages.due_tenants(due_by_ms) {
+                if busy_tenants.insert(tenant.client_prefix().to_owned()) {
+                    running.push(self.run_tenant(tenant, after, due_by_ms, &check, &publisher));
+                }
+            }
+            if running.is_empty() {
+                let wait = self.messages.page("", 1).pop().map_or(SWEEP_INTERVAL, |next| {
+                    Duration::from_millis(next.due_ms.saturating_sub(due_by_ms)).min(CHECK_INTERVAL)
+                });
                 timeout(wait, self.messages.new_first()).await.ok();
-            } else if !self.run_round(due_by_ms, &check).await || self.log.lag().1 > MAX_LAG_MS {
-                sleep(CHECK_INTERVAL).await;
+            } else {
+                let finish = async {
+                    while let Some(tenant) = running.next().await {
+                        busy_tenants.remove(tenant.client_prefix());
+                    }
+                };
+                timeout(SEARCH_INTERVAL, finish).await.ok();
             }
         }
     }
 
-    /// Publishes or cancels the first due messages. Returns whether all of that was stored.
-    async fn run_round(&self, due_by_ms: u64, check: &AccessCheck) -> bool {
-        let _removing = self.removing.lock().await;
-        let (mut due, mut bytes) = (Vec::new(), 0);
-        for next in self.messages.page("", ROUND_MESSAGES) {
-            if next.due_ms > due_by_ms || bytes >= BATCH_BYTES {
-                break;
+    /// Publishes or cancels the tenant's messages that follow the ID `after`, and are due by then.
+    async fn run_tenant(
+        &self,
+        tenant: Mount,
+        mut after: String,
+        due_by_ms: u64,
+        check: &AccessCheck,
+        publisher: &ServerPublisher,
+    ) -> Mount {
+        let admission = publisher.admission(&tenant.client_id(CLIENT_ID));
+        loop {
+            let (mut load, mut bytes) = (Load::default(), 0);
+            let mut due = self.messages.due_of(&tenant, &after, due_by_ms, ROUND_MESSAGES);
+            let fits = |next: &&DelayedMessage| {
+                let has_room = bytes < BATCH_BYTES && !admission.is_full(load);
+                if has_room {
+                    publisher.add_to_load(&mut load, &next.message.view());
+                    bytes += next.message.view().bytes();
+                }
+                has_room
+            };
+            due.truncate(due.iter().take_while(fits).count());
+            let Some(last) = due.last() else { return tenant };
+            after.clone_from(&last.id);
+            if !self.run_round(due, load, &admission, check, publisher).await {
+                sleep(CHECK_INTERVAL).await;
+                return tenant;
             }
-            bytes += next.message.view().bytes();
-            due.push(next);
         }
-        let check = Arc::clone(check);
+    }
+
+    /// Returns whether everything was stored.
+    async fn run_round(
+        &self,
+        due: Vec<DelayedMessage>,
+        load: Load,
+        admission: &Arc<Admission>,
+        check: &AccessCheck,
+        publisher: &ServerPublisher,
+    ) -> bool {
+        publisher.flow().wait_for_routing(admission).await;
+        // The check comes first, because a ticket that is held meanwhile would delay other clients.
+        let (check, checking) = (Arc::clone(check), self.checking.lock().await);
         let checked = tokio::task::spawn_blocking(move || (check(&due), due));
         let Ok((objections, due)) = checked.await else { return false };
+        drop(checking);
         let (mut allowed, mut revoked) = (Vec::new(), Vec::new());
         for (next, objection) in due.iter().zip(objections) {
             match objection {
@@ -154,8 +203,13 @@ impl DelayedScheduler {
                 None => allowed.push(next),
             }
         }
-        self.publish(&allowed).await
-            && (revoked.is_empty() || self.delete(&revoked).await.is_some())
+        let ticket = admission.admit(load, std::future::pending()).await;
+        let removing = self.removing.read().await;
+        allowed.retain(|next| self.messages.get(&next.id).is_some());
+        let is_published = self.publish(&allowed).await;
+        drop(removing);
+        publisher.flow().hold_until_routed(ticket);
+        is_published && (revoked.is_empty() || self.delete(&revoked).await.is_some())
     }
 
     /// Returns whether all messages were stored.
