@@ -1,9 +1,10 @@
-//! The programs of docs/getting-started.md, as that page shows them.
+//! The programs and commands of docs/getting-started.md and docs/secure-a-device.md, as these pages
+//! show them.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
-use sluice_harness::programs::{chromium, packages_folder, script};
+use sluice_harness::programs::{chromium, packages_folder, script, sluice, text};
 use sluice_harness::support::{Start, Transport, free_port};
 
 #[test]
@@ -36,4 +37,17 @@ fn the_programs_store_each_reading_once_across_crashes() {
         writeln!(programs.stdin.as_mut().unwrap()).unwrap();
     }
     assert!(programs.wait().unwrap().success());
+}
+
+#[test]
+#[ignore = "needs MQTT clients and openssl: use `tests/run`"]
+fn a_backend_reads_a_device_with_a_password_and_tls() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = Command::new(packages_folder().join("venv/bin/python"))
+        .args([script("secure_a_device.py"), sluice()])
+        .args([free_port().to_string(), free_port().to_string()])
+        .current_dir(folder.path())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", text(&output));
 }
