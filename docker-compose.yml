@@ -51,7 +51,8 @@ x-kafka-environment: &kafka-environment
   KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 2
   KAFKA_UNCLEAN_LEADER_ELECTION_ENABLE: "false"
   # When a Kafka broker dies, no message is acknowledged until another one takes over. These
-  # settings shorten the failover (docs/cluster.md).
+  # settings shorten the failover. They need a local network and enough CPU, because an overloaded
+  # Kafka mistakes slow brokers for failed ones. Set the partition counts before the first start.
   KAFKA_BROKER_SESSION_TIMEOUT_MS: 1500
   KAFKA_BROKER_HEARTBEAT_INTERVAL_MS: 300
   KAFKA_CONTROLLER_QUORUM_FETCH_TIMEOUT_MS: 1000

@@ -37,7 +37,7 @@ server:
   # in the log.
   port: "${HTTP_BIND_PORT:8083}"
   # [sluice or tbmq, default sluice] Whose behaviour the REST API has where Sluice and TBMQ differ,
-  # for example in the default payload encoding. docs/migration.md lists the differences.
+  # for example in the default payload encoding. docs/reference.md lists the differences.
   api-dialect: "${REST_API_DIALECT:sluice}"
   ssl:
     # [true or false, default false] Accept HTTPS, and refuse plain HTTP.
@@ -100,11 +100,11 @@ storage:
     group-commit-ms: "${STORAGE_EMBEDDED_GROUP_COMMIT_MS:1}"
     # [bytes, 1048576 to 4294967296, default 67108864] Maximum size of a segment file of the message
     # log. Disk space is allocated and freed one segment at a time. Segments start at 4 MiB and grow
-    # under heavy traffic, but stay smaller on a small disk (docs/limits.md). A message larger than
-    # a segment gets a larger file.
+    # under heavy traffic, but stay smaller on a small disk. A message larger than a segment gets a
+    # larger file.
     segment-bytes: "${STORAGE_EMBEDDED_SEGMENT_BYTES:67108864}"
     # [true or false, default true] Before queued messages fill the volume, the largest queues drop
-    # their oldest messages (docs/queue-limits.md). If false, all publishers are refused instead.
+    # their oldest messages (docs/limits.md). If false, all publishers are refused instead.
     drop-when-full: "${STORAGE_EMBEDDED_DROP_WHEN_FULL:true}"
     # [ms, 10 to 600000, default 1000] Time between checkpoints, which save tables and queues. A
     # longer time means fewer writes, but slower crash recovery.
@@ -195,7 +195,9 @@ queue:
       # storage. -1 means no limit.
       topic-properties: "${TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES:retention.ms:604800000;retention.bytes:1048576000}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of these
-      # topics and of the `app-persisted-msg-shared` topics.
+      # topics and of the `app-persisted-msg-shared` topics. A node's queues share these consumers,
+      # so beside idle queues, a busy one may get only 1 MB every 100 ms. `fetch.wait.max.ms:25`
+      # gives it four times that, with four times the idle polling.
       additional-consumer-config: "${TB_KAFKA_APP_PERSISTED_MSG_ADDITIONAL_CONSUMER_CONFIG:}"
       # [name:value;name:value;…, default empty] Additional settings for the producer of these
       # topics and of the `app-persisted-msg-shared` topics. `linger.ms` has no effect, because
@@ -400,7 +402,8 @@ listener:
   # [connections, 1 to 1000000, default 2048] Maximum number of connections that have not yet sent a
   # complete CONNECT, capped at half of `max_connections`. At this limit, a new connection replaces
   # one that is more than a second old (four seconds during a TLS handshake), or waits. The oldest
-  # quarter is never replaced.
+  # quarter is never replaced. The metric `listenerHandshakeFailures_total` counts the replaced ones
+  # as `crowded`.
   max_handshakes: "${LISTENER_MAX_HANDSHAKES:2048}"
   # [true or false, default false] Expect a PROXY protocol header (version 1 or 2) at the start of
   # each connection. Connections without a header, or from outside `proxy_trusted_networks`, are
@@ -538,10 +541,12 @@ listener:
           more_certs: "${LISTENER_SSL_PEM_MORE_CERTS:}"
           # [text, default empty] PEM file or folder with the CA certificates used to verify client
           # certificates. Required unless `client_auth` is `off`. If `cert_file` has no chain,
-          # Sluice takes the intermediate certificates from here.
+          # Sluice takes the intermediate certificates from here. In a folder, it reads the links of
+          # `openssl rehash`, or else all `.pem` and `.crt` files.
           ca_file: "${LISTENER_SSL_PEM_CA:}"
           # [text, default empty] Revocation list file for the CAs in `ca_file`: PEM with one list
-          # per CA, or DER with one list. If empty, no certificate is revoked.
+          # per CA, or DER with one list. If empty, no certificate is revoked. Neither are those of
+          # a CA without a list.
           crl_file: "${LISTENER_SSL_PEM_CRL:}"
     netty:
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
@@ -704,10 +709,12 @@ listener:
           more_certs: "${LISTENER_WSS_PEM_MORE_CERTS:}"
           # [text, default empty] PEM file or folder with the CA certificates used to verify client
           # certificates. Required unless `client_auth` is `off`. If `cert_file` has no chain,
-          # Sluice takes the intermediate certificates from here.
+          # Sluice takes the intermediate certificates from here. In a folder, it reads the links of
+          # `openssl rehash`, or else all `.pem` and `.crt` files.
           ca_file: "${LISTENER_WSS_PEM_CA:}"
           # [text, default empty] Revocation list file for the CAs in `ca_file`: PEM with one list
-          # per CA, or DER with one list. If empty, no certificate is revoked.
+          # per CA, or DER with one list. If empty, no certificate is revoked. Neither are those of
+          # a CA without a list.
           crl_file: "${LISTENER_WSS_PEM_CRL:}"
     netty:
       # [any of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
@@ -812,7 +819,8 @@ mqtt:
   # sessions and subscriptions on this node. At this limit, new sessions are refused with 0x97 (MQTT
   # 3.x: return code 3), and new subscriptions with 0x97 (MQTT 3.x: 0x80). `auto` means a quarter of
   # the memory (docs/limits.md), and one client can then use at most half of the limit. 0 means no
-  # limit.
+  # limit. A session counts as 1 KiB and a subscription as 256 bytes, plus their IDs, filters and
+  # Wills.
   sessions-max-bytes: "${MQTT_SESSIONS_MAX_BYTES:auto}"
   # [clients, 0 to 4294967295, default 0] Maximum number of persistent APPLICATION clients in the
   # cluster, connected or not. Further ones are refused with 0x97 (MQTT 3.x: return code 3). 0 means
@@ -850,7 +858,7 @@ mqtt:
     # [bytes, 0 to 1099511627776, or auto, default auto] Like `delayed-queue-max-bytes`, but for all
     # sessions together. For each session, only the bytes above
     # `listener.write_buffer_high_water_mark` count. `auto` means an eighth of the memory, up to 256
-    # MiB, and stalled clients then cannot use all of it (docs/limits.md).
+    # MiB, and stalled clients then cannot use all of it.
     delayed-queue-total-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES:auto}"
     # [messages, 1 to 65535, default 65535] Maximum number of unacknowledged messages that Sluice
     # sends to an MQTT 3.x client. MQTT 5 clients choose this limit themselves (Receive Maximum).
@@ -957,7 +965,7 @@ mqtt:
       ttl: "${BLOCKED_CLIENT_CLEANUP_TTL_MINUTES:10080}"
   # [bytes, 37 to 65535, default 1024] Longest client ID. Longer ones are refused with 0x85 (MQTT
   # 3.x: return code 2). Raise this only for trusted clients, because the memory limits do not count
-  # all copies of a client ID (docs/limits.md).
+  # all copies of a client ID: 100,000 retained messages need 100 MB for IDs of 1024 bytes.
   max-client-id-bytes: "${MQTT_MAX_CLIENT_ID_BYTES:1024}"
   version-3-1:
     # [characters, 23 to 65535, default 1024] Longest client ID of an MQTT 3.1 client. Longer ones
@@ -1003,7 +1011,8 @@ mqtt:
       client-config: "${MQTT_OUTGOING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     device-persisted-messages:
       # [true or false, default false] Limit the total rate at which messages are added to the
-      # queues of persistent DEVICE clients. Above the limit, they are dropped and counted.
+      # queues of persistent DEVICE clients. Above the limit, they are dropped and counted. The
+      # limit is not exact after a crash or the move of a partition.
       enabled: "${MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,messages:seconds,…, default 100:1,1000:60] Limits for the messages that
       # are added to these queues. All listed limits apply.
@@ -1092,7 +1101,7 @@ security:
       # [name:value;name:value;…, default empty] Additional headers for each request.
       jwks-headers: "${SECURITY_MQTT_JWT_JWKS_HEADERS:}"
       # [ms, 1000 to 86400000, default 300000] How often Sluice loads the key set. If the server is
-      # unavailable, Sluice keeps the previous keys.
+      # unavailable, Sluice keeps the previous keys. An empty set revokes them for new connections.
       jwks-refresh-ms: "${SECURITY_MQTT_JWT_JWKS_REFRESH_MS:300000}"
       # [text, default empty] Required value of the `iss` claim. If empty, any value is accepted.
       issuer: "${SECURITY_MQTT_JWT_ISSUER:}"
@@ -1197,7 +1206,8 @@ security:
       # [secret, default empty] Password for the database.
       password: "${SECURITY_MQTT_DATABASE_PASSWORD:}"
       # [off, verify, verify-ca or unverified, default off] `verify` checks the server's certificate
-      # and its name, `verify-ca` only the certificate, and `unverified` only encrypts.
+      # and its name, `verify-ca` only the certificate, and `unverified` only encrypts. Other
+      # clients call `verify` `verify-full`, and `unverified` `require` or `skip-verify`.
       tls: "${SECURITY_MQTT_DATABASE_TLS:off}"
       # [text, default empty] Name in the server's certificate. If empty, it is the host in `url`.
       tls-server-name: "${SECURITY_MQTT_DATABASE_TLS_SERVER_NAME:}"
@@ -1233,7 +1243,7 @@ security:
       # column `salt` to the password.
       salt-position: "${SECURITY_MQTT_DATABASE_SALT_POSITION:prefix}"
       # [base64 or utf-8, default base64] Encoding of the salt within the PBKDF2 hashes of
-      # mosquitto-go-auth.
+      # mosquitto-go-auth, as in its `hasher_salt_encoding`.
       salt-encoding: "${SECURITY_MQTT_DATABASE_SALT_ENCODING:base64}"
       # [md5, sha, sha224, sha256, sha384 or sha512, default sha256] Hash function if `hash` is
       # `pbkdf2`.
@@ -1265,6 +1275,7 @@ security:
       # again. 0 means never.
       recheck-interval-ms: "${SECURITY_MQTT_DATABASE_RECHECK_INTERVAL_MS:300000}"
       # [clients per second, 1 to 100000, default 100] Maximum rate of these checks on each node.
+      # With the default interval, raise it for more than 30,000 clients on a node.
       recheck-rate: "${SECURITY_MQTT_DATABASE_RECHECK_RATE:100}"
   # Password checks use Argon2id and separate threads, so that they do not delay connected clients.
   # Up to 4096 checks can wait, for up to 10 seconds, and client addresses are served round-robin.
@@ -1307,7 +1318,8 @@ security:
     # [secret, default empty] The secret of that client. Leave it empty for a public client.
     client-secret: "${SECURITY_OIDC_CLIENT_SECRET:}"
     # [auto, basic or post, default auto] How to send the secret: as `client_secret_basic` or
-    # `client_secret_post`. `auto` prefers the first, if the provider offers it.
+    # `client_secret_post`. `auto` prefers the first, if the provider offers it. Set it if the
+    # provider answers `invalid_client` although the secret is right.
     client-authentication: "${SECURITY_OIDC_CLIENT_AUTHENTICATION:auto}"
     # [URL, default empty] The address at which browsers reach the console, exactly as registered at
     # the provider.

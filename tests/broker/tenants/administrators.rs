@@ -1,4 +1,4 @@
-//! The accounts and API keys of tenants (docs/tenant-administrators.md).
+//! The accounts and API keys of tenants (docs/tenants.md).
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::TcpStream;

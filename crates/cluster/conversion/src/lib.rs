@@ -1,4 +1,4 @@
-//! Converts a cluster from data format 1, at the first start of a later release (docs/upgrades.md).
+//! Converts a cluster from data format 1, at the first start of a later release (docs/previews.md).
 //!
 //! In format 1, one Kafka partition held all messages and table rows, and Redis held the queues.
 //! Each node stored *commits*, which said how far it had routed that log. The *tail* is the part

@@ -90,7 +90,7 @@ const INTRODUCTION: &str = r#"# Metrics
 Prometheus can read the metrics at `GET /actuator/prometheus` on the HTTP port (`HTTP_BIND_PORT`, by
 default 8083). Each node reports its own values. Sluice comes with
 [alert rules](problems.md#alert-with-prometheus).
-[Flow control](flow-control.md#monitor-and-troubleshoot) explains the most important metrics.
+[Limits](limits.md#dropped-messages) explains the most important metrics.
 
 Many metric names, labels and drop reasons come from TBMQ, another MQTT broker, for compatibility
 with its dashboards. The label `consumerId` is always `0`. In metrics that count by result,

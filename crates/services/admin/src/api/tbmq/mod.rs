@@ -1,7 +1,7 @@
 //! What scripts for TBMQ's REST API need in addition to Sluice's own.
 //!
 //! TBMQ's fields exist beside Sluice's. Where one request or field has two meanings, the request's
-//! [`Dialect`](crate::config::Dialect) decides. `docs/migration.md` lists these cases.
+//! [`Dialect`](crate::config::Dialect) decides. `docs/reference.md` lists these cases.
 
 mod credentials;
 mod dialect;
