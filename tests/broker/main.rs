@@ -65,6 +65,7 @@ mod large_packets;
 mod listener_access;
 mod listeners;
 mod malformed;
+mod many_groups;
 mod memory;
 mod message_history;
 mod message_rules;

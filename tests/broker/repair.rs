@@ -16,7 +16,7 @@ fn setup() -> Start {
     operator::setup().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).allow_log("stopped")
 }
 
-fn repair(folder: &Path, options: &[&str]) -> Output {
+pub(crate) fn repair(folder: &Path, options: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
     command.env_clear().arg("repair").args(options).env("STORAGE_EMBEDDED_PATH", folder);
     command.output().unwrap()

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use sluice_storage::{
-    AddressedRecord, AtomicLogOffset, Batch, LogItem, LogOffset, Row, StorageError, Table,
+    AddressedRecord, AtomicLogOffset, Batch, LogItem, LogOffset, Row, StorageError, StoredAt, Table,
 };
 use sluice_telemetry::clock::wall_ms;
 
@@ -14,6 +14,7 @@ use super::checkpoint::CheckpointTrigger;
 use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
 use super::format::{read_addressed_frame, read_durable_rows, read_rows, read_unsynced_flag};
 use super::history::recorder::Recorder;
+use super::links::Link;
 use super::queues::Queues;
 use super::records::Checkpoint;
 use super::tables::{ROUTING_TABLES, Tables};
@@ -32,9 +33,27 @@ pub(super) struct FrameApplier {
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
 }
 
-/// Builds the consumer's item for a frame that contains messages. If `decoded` is given, the frame
-/// is not parsed again.
+/// Builds the consumer's item for the frame at `offset`, which contains messages. If `decoded` is
+/// given, the frame is not parsed again, and may be a link.
 pub(super) fn log_item(
+    offset: LogOffset,
+    kind: FrameKind,
+    metadata: &Bytes,
+    body: &Bytes,
+    decoded: Option<&Decoded>,
+) -> Result<LogItem, StorageError> {
+    let here = StoredAt { offset, indices: None };
+    Ok(match decode_item(kind, metadata, body, decoded)? {
+        link if Link::is_link(body) => link,
+        LogItem::Publishes(batch) => LogItem::Publishes(batch.with_stored_at(here)),
+        LogItem::Addressed(record) => {
+            let batch = Arc::clone(record.batch()).with_stored_at(here);
+            LogItem::Addressed(record.with_batch(batch))
+        }
+    })
+}
+
+fn decode_item(
     kind: FrameKind,
     metadata: &Bytes,
     body: &Bytes,
@@ -69,8 +88,13 @@ impl FrameApplier {
     fn try_apply(&mut self, offset: LogOffset, frame: &Frame) -> Result<(), StorageError> {
         match frame.kind {
             FrameKind::Publishes | FrameKind::Addressed => {
-                let item =
-                    log_item(frame.kind, &frame.metadata, &frame.body, frame.decoded.as_ref())?;
+                let item = log_item(
+                    offset,
+                    frame.kind,
+                    &frame.metadata,
+                    &frame.body,
+                    frame.decoded.as_ref(),
+                )?;
                 self.recorder.add_frame(frame.offsets(offset), Some(&item));
                 self.push_item(offset, BufferedItem::Log(item));
                 if frame.kind == FrameKind::Publishes && !frame.metadata.is_empty() {
@@ -162,9 +186,11 @@ pub(super) fn replay_history(
     let (Frame { kind, metadata, body, .. }, offsets) = (frame, frame.offsets(offset));
     if *kind == FrameKind::Rows {
         recorder.add_rows(offsets, &read_rows(body)?, read_unsynced_flag(metadata)?, None);
+    } else if let Some(link) = Link::decode(body)? {
+        recorder.add_link(offsets, link.received_at_ms);
     } else {
         let has_item = matches!(kind, FrameKind::Publishes | FrameKind::Addressed);
-        let item = has_item.then(|| log_item(*kind, metadata, body, None)).transpose()?;
+        let item = has_item.then(|| log_item(offset, *kind, metadata, body, None)).transpose()?;
         recorder.add_frame(offsets, item.as_ref());
     }
     Ok(())

@@ -29,6 +29,7 @@ use super::durable_queues::{log_range, submit_removal};
 use super::format::key_bytes;
 use super::history::recorder::Recorder;
 use super::history::saver::Saver;
+use super::links::Links;
 use super::queue::Queue;
 use super::queue_meta::{ChunkChanges, Evict, Expiry, QueueMeta};
 use super::queues::Queues;
@@ -144,6 +145,7 @@ pub(super) struct Checkpointer {
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) recorder: Arc<Recorder>,
     pub(super) saver: Saver,
+    pub(super) links: Arc<Links>,
     pub(super) wal: Wal,
     /// The log below this offset has been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicLogOffset>,
@@ -304,6 +306,7 @@ impl Checkpointer {
             progress.synced_to = applied;
             progress.unsynced = false;
             progress.retention.checkpointed_below = applied.min(committed);
+            self.links.release_below(applied.min(committed));
         }
         self.remove_segments(&mut progress.retention, must_sync)?;
         self.saver.maintain(&self.tables, applied)?;

@@ -39,6 +39,8 @@ const IDS: u8 = 1 << 4;
 const GROUP: u8 = 1 << 5;
 /// The message follows. Without this flag, a pointer into the log follows.
 const INLINE: u8 = 1 << 6;
+/// The pointer is followed by the place of the original message.
+const ORIGINAL: u8 = 1 << 7;
 /// This value in the QoS bits marks a gap: the number of skipped sequence numbers follows.
 const GAP: u8 = 3;
 
@@ -54,18 +56,43 @@ pub(super) enum MessageLocation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ChunkEntry {
     pub(super) location: MessageLocation,
+    /// Where the message is, if `location` points to a link (see `links`).
+    pub(super) original: Option<(LogOffset, u32)>,
     pub(super) delivery: Delivery,
     pub(super) subscription_ids: Arc<[u32]>,
     pub(super) expires_at_ms: Option<u64>,
     pub(super) group: Option<GroupId>,
 }
 
+impl ChunkEntry {
+    /// The frame that contains the message, and the index in it. `None` if the entry contains it.
+    pub(super) fn stored_at(&self) -> Option<(LogOffset, u32)> {
+        match self.location {
+            MessageLocation::Pointer { offset, index } => self.original.or(Some((offset, index))),
+            MessageLocation::Inline(_) => None,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
     /// The sequence number of the first entry. It is also the chunk's key.
     pub(super) first: u64,
-    /// No entry of the chunk points below this log offset.
+    /// No entry of the chunk has its `location` below this log offset.
     pub(super) min_offset: LogOffset,
+    /// The lowest and the highest offset of an entry's `original`. These come in any order.
+    pub(super) originals: Option<(LogOffset, LogOffset)>,
+}
+
+impl Chunk {
+    pub(super) fn new(first: u64, min_offset: LogOffset) -> Self {
+        Self { first, min_offset, originals: None }
+    }
+
+    pub(super) fn add_original(&mut self, offset: LogOffset) {
+        let (lowest, highest) = self.originals.unwrap_or((offset, offset));
+        self.originals = Some((lowest.min(offset), highest.max(offset)));
+    }
 }
 
 /// A closed chunk that is not in the database yet.
@@ -135,11 +162,15 @@ impl Chunks {
                     self.list.back().map_or(LogOffset::ZERO, |last| last.min_offset)
                 }
             };
-            self.list.push_back(Chunk { first: seq, min_offset });
+            self.list.push_back(Chunk::new(seq, min_offset));
             self.list_changed = true;
             Box::new(OpenChunk::new(seq))
         });
         open.push(seq, entry);
+        if let (Some((offset, _)), Some(chunk)) = (entry.original, self.list.back_mut()) {
+            chunk.add_original(offset);
+            self.list_changed = true;
+        }
         self.end = seq + 1;
         if open.count >= FULL_ENTRIES.max(self.list.len()) || open.body.len() >= FULL_BYTES {
             self.close();
@@ -258,7 +289,10 @@ impl Chunks {
             self.list.get(last_below).map_or(LogOffset::ZERO, |chunk| chunk.min_offset);
         let start = self.list.partition_point(|chunk| chunk.min_offset < min_offset);
         let end = self.list.partition_point(|chunk| chunk.min_offset < to);
-        let chunks = deleted.chain(self.list.range(start.min(end)..end));
+        let linked = self.deleted.iter().chain(&self.list).filter(|chunk| {
+            chunk.originals.is_some_and(|(lowest, highest)| lowest < to && highest >= from)
+        });
+        let chunks = deleted.chain(self.list.range(start.min(end)..end)).chain(linked);
         chunks.map(|chunk| chunk.first).fold(None, |keys, key| match keys {
             None => Some((key, key)),
             Some((first, last)) => Some((key.min(first), key.max(last))),
@@ -268,7 +302,10 @@ impl Chunks {
     /// A lower bound for the offsets that entries point to, including the entries of removed chunks
     /// that are still in the database.
     pub(super) fn lowest_offset(&self) -> Option<LogOffset> {
-        self.deleted.iter().chain(self.list.front()).map(|chunk| chunk.min_offset).min()
+        let lowest = |chunk: &Chunk| {
+            chunk.originals.map_or(chunk.min_offset, |(lowest, _)| lowest.min(chunk.min_offset))
+        };
+        self.deleted.iter().chain(&self.list).map(lowest).min()
     }
 
     // === checkpoints ===
@@ -390,6 +427,7 @@ impl OpenChunk {
         flags |= if same_ids { 0 } else { IDS };
         flags |= if entry.group.is_some() { GROUP } else { 0 };
         flags |= if matches!(entry.location, MessageLocation::Inline(_)) { INLINE } else { 0 };
+        flags |= if entry.original.is_some() { ORIGINAL } else { 0 };
         out.push(flags);
         if let Some(expires_at_ms) = entry.expires_at_ms {
             put_difference(out, expires_at_ms, previous.expires_at_ms);
@@ -413,6 +451,10 @@ impl OpenChunk {
                 put_varint(out, message.len() as u64);
                 out.extend_from_slice(message);
             }
+        }
+        if let Some((offset, index)) = entry.original {
+            put_difference(out, offset.get(), previous.offset.get());
+            put_varint(out, u64::from(index));
         }
     }
 }
@@ -454,9 +496,15 @@ pub(super) fn visit_chunk(
             let len = reader.varint()? as usize;
             MessageLocation::Inline(Bytes::copy_from_slice(reader.take(len)?))
         };
+        let mut original = None;
+        if flags & ORIGINAL != 0 {
+            let offset = LogOffset::new(read_difference(&mut reader, previous.offset.get())?);
+            original = Some((offset, reader.varint()? as u32));
+        }
         let delivery = Delivery { qos, retain: flags & RETAIN != 0 };
         let subscription_ids = Arc::clone(&previous.ids);
-        let entry = ChunkEntry { location, delivery, subscription_ids, expires_at_ms, group };
+        let entry =
+            ChunkEntry { location, original, delivery, subscription_ids, expires_at_ms, group };
         if !visit(seq, entry)? {
             return Ok(false);
         }

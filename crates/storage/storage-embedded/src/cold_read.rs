@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{Batch, LogOffset, MessageRef, QueuedMessage, StorageError};
+use sluice_storage::{Batch, LogOffset, MessageRef, QueuedMessage, StorageError, StoredAt};
 use sluice_storage_io::{Database, Space};
 
 use super::chunks::{ChunkEntry, MessageLocation, PageSources, visit_chunk};
@@ -87,12 +87,14 @@ pub(super) struct MessageReader<'a> {
     wal: &'a Wal,
     database: &'a dyn Database,
     /// Neighbouring entries usually point into the same frame, so the last one is cached.
-    last: Option<(LogOffset, Result<StoredFrame, StorageError>)>,
+    pub(super) last: LastFrame,
     shared_frames: Option<&'a SharedFrames>,
 }
 
+pub(super) type LastFrame = Option<(LogOffset, Result<StoredFrame, StorageError>)>;
+
 #[derive(Clone, Debug)]
-struct StoredFrame {
+pub(super) struct StoredFrame {
     batch: Arc<Batch>,
     /// The indices in the original frame of the batch's messages, if only some of them were copied
     /// into the database. `None`: the batch is complete.
@@ -100,6 +102,12 @@ struct StoredFrame {
 }
 
 impl StoredFrame {
+    /// Tells the batch where it is stored.
+    fn at(self, offset: LogOffset) -> Self {
+        let at = StoredAt { offset, indices: self.indices.clone() };
+        Self { batch: self.batch.with_stored_at(at), ..self }
+    }
+
     fn from_shared(body: Arc<Bytes>, indices: Option<Arc<[u32]>>) -> Option<Self> {
         let batch = Batch::parse(Bytes::from_owner(TrackedBytes(body))).ok()?;
         Some(Self { batch: Arc::new(batch), indices })
@@ -121,7 +129,7 @@ impl<'a> MessageReader<'a> {
         let frame = match &self.last {
             Some((cached_offset, frame)) if *cached_offset == offset => frame.clone(),
             Some(_) | None => {
-                let frame = self.shared_frame(offset);
+                let frame = self.shared_frame(offset).map(|frame| frame.at(offset));
                 self.last = Some((offset, frame.clone()));
                 frame
             }
@@ -187,8 +195,9 @@ pub(super) fn read_cold(
     let mut end = page.seqs.last().map_or(0, |last| last + 1);
     let mut damage = Vec::new();
     for (seq, entry) in entries(database, page, &mut damage)? {
-        let ChunkEntry { location, delivery, subscription_ids, expires_at_ms, group } = entry;
-        let message = match read_message(&mut messages, location) {
+        let message = read_message(&mut messages, &entry);
+        let ChunkEntry { delivery, subscription_ids, expires_at_ms, group, .. } = entry;
+        let message = match message {
             Ok(Some(message)) => message,
             Ok(None) => continue,
             Err(StorageError::Damaged(description)) => {
@@ -249,12 +258,15 @@ fn detach_if_small(messages: &mut [QueuedMessage]) {
 /// Returns `None` if the message no longer exists.
 fn read_message(
     messages: &mut MessageReader<'_>,
-    location: MessageLocation,
+    entry: &ChunkEntry,
 ) -> Result<Option<MessageRef>, StorageError> {
-    match location {
-        MessageLocation::Pointer { offset, index } => messages.at(offset, index),
+    match &entry.location {
+        MessageLocation::Pointer { offset, index } => {
+            let (offset, index) = entry.original.unwrap_or((*offset, *index));
+            messages.at(offset, index)
+        }
         MessageLocation::Inline(body) => {
-            Ok(Some(MessageRef::new(Arc::new(Batch::parse(body)?), 0)))
+            Ok(Some(MessageRef::new(Arc::new(Batch::parse(body.clone())?), 0)))
         }
     }
 }

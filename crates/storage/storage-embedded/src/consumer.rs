@@ -7,16 +7,20 @@ use bytes::Bytes;
 use sluice_storage::{
     BoxFuture, LogBatch, LogConsumer, LogItem, LogOffset, Position, Row, StorageError, Table,
 };
+use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::Instant;
 
 use super::applier::log_item;
+use super::checkpoint::Checkpointer;
+use super::cold_read::{LastFrame, MessageReader};
 use super::consumer_buffer::{BufferRead, BufferedItem, ConsumerBuffer, item_bytes};
 use super::driver::Driver;
-use super::format::{read_rows, read_unsynced_flag};
+use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
 use super::history::recorder::Recorder;
+use super::links::{Link, is_still_queued};
 use super::settings::EmbeddedSettings;
 use super::tables::Tables;
-use super::wal::{FrameKind, Wal};
+use super::wal::FrameKind;
 
 /// While the dispatcher is caught up with the log, its state is encoded on every commit if it has
 /// at most this size. A larger state is encoded less often, to limit the time spent on it.
@@ -29,7 +33,9 @@ const STATE_PART_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub(super) struct Consumer {
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
-    pub(super) wal: Wal,
+    pub(super) engine: Arc<Checkpointer>,
+    /// While the consumer is behind: the frame to which the last link has led.
+    pub(super) last_original: LastFrame,
     pub(super) tables: Arc<Tables>,
     pub(super) recorder: Arc<Recorder>,
     pub(super) driver: Driver,
@@ -45,6 +51,8 @@ struct ReadBack {
     /// Rows of retained messages, and their offset. They must be applied after earlier items are
     /// routed and before later ones are, so `items` is empty if this is set.
     retained: Option<(LogOffset, Vec<Row>)>,
+    /// The metadata of the links that were skipped.
+    unreadable_links: Vec<Bytes>,
     bytes: usize,
     messages: usize,
     next_offset: LogOffset,
@@ -57,23 +65,57 @@ impl Consumer {
         self.tables.notify_retained(offset, rows);
     }
 
-    async fn read_back(&self, from: LogOffset, to: LogOffset) -> Result<LogBatch, StorageError> {
-        let wal = self.wal.clone();
+    /// Counts the copies of a link whose original is unreadable. A copy that is still in its old
+    /// queue is counted when that queue is read.
+    fn count_lost(&self, metadata: &[u8]) -> Result<(), StorageError> {
+        let (to, _, copies) = read_addressed_frame(metadata)?;
+        let lost = copies.iter().filter(|copy| !is_still_queued(copy, &self.engine.queues)).count();
+        if lost > 0 {
+            let reason = DropReason::StorageDamaged;
+            record_dropped(reason, Direction::Outbound, to.name(), "", lost as u64);
+        }
+        Ok(())
+    }
+
+    async fn read_back(
+        &mut self,
+        from: LogOffset,
+        to: LogOffset,
+    ) -> Result<LogBatch, StorageError> {
+        let (engine, last_original) = (Arc::clone(&self.engine), self.last_original.take());
         let EmbeddedSettings { batch_bytes, batch_messages, .. } = self.consumer_buffer.settings;
-        let read = self
+        let (read, last_original) = self
             .driver
             .run_blocking(move || {
                 let mut read = ReadBack { next_offset: from, ..ReadBack::default() };
-                let next = wal.scan(from, to, &mut |offset, kind, metadata, body| {
+                let mut originals = MessageReader::new(&engine.wal, &*engine.database);
+                originals.last = last_original;
+                let next = engine.wal.scan(from, to, &mut |offset, kind, metadata, body| {
                     let is_full = read.bytes >= batch_bytes
                         || read.messages >= batch_messages
                         || read.retained.is_some();
+                    if !is_full
+                        && kind == FrameKind::Addressed
+                        && let Some(link) = Link::decode(&body)?
+                    {
+                        match link.follow(metadata, &mut originals) {
+                            Ok(record) => read.add_item(offset, LogItem::Addressed(record)),
+                            Err(StorageError::Damaged(problem)) => {
+                                engine.damage.report(&problem);
+                                read.unreadable_links.push(metadata.clone());
+                            }
+                            Err(error) => return Err(error),
+                        }
+                        return Ok(true);
+                    }
                     Ok(!is_full && read.add_frame(offset, kind, metadata, body)?)
                 })?;
                 read.next_offset = next;
-                Ok(read)
+                Ok((read, originals.last))
             })
             .await?;
+        self.last_original = last_original.filter(|_| read.next_offset < to);
+        read.unreadable_links.iter().try_for_each(|metadata| self.count_lost(metadata))?;
         if let Some((offset, rows)) = &read.retained {
             self.apply_rows(*offset, rows);
         }
@@ -83,6 +125,12 @@ impl Consumer {
 }
 
 impl ReadBack {
+    fn add_item(&mut self, offset: LogOffset, item: LogItem) {
+        self.messages += item.batch().len();
+        self.bytes += item_bytes(&BufferedItem::Log(item.clone()));
+        self.items.push((Position { partition: 0, offset }, item));
+    }
+
     /// Adds a frame. Returns `false` if it must wait for the next batch.
     fn add_frame(
         &mut self,
@@ -93,10 +141,7 @@ impl ReadBack {
     ) -> Result<bool, StorageError> {
         match kind {
             FrameKind::Publishes | FrameKind::Addressed => {
-                let item = log_item(kind, metadata, &body, None)?;
-                self.messages += item.batch().len();
-                self.bytes += item_bytes(&BufferedItem::Log(item.clone()));
-                self.items.push((Position { partition: 0, offset }, item));
+                self.add_item(offset, log_item(offset, kind, metadata, &body, None)?);
             }
             FrameKind::Rows => {
                 // This call only validates the metadata. Rows are applied whether or not they were

@@ -42,6 +42,7 @@ mod fjall_journal;
 mod format;
 mod format_file;
 mod history;
+mod links;
 mod long_keys;
 mod losses;
 mod publish_log;
@@ -60,6 +61,7 @@ mod state_files;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod unused_segments;
 mod version_1;
 pub mod wal;
 

@@ -2,16 +2,19 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::facts::Journal;
 use sluice_storage::{
-    AddressedRecord, AppendCallback, AppendSource, AtomicLogOffset, Batch, Committed, DecisionKey,
-    Durability, LocalLog, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
+    AddressedRecord, AppendCallback, AppendSource, AtomicLogOffset, Batch, BoxFuture, Committed,
+    DecisionKey, Durability, LocalLog, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
 };
+use sluice_telemetry::Throttle;
 use tokio::time::Instant;
 
+use super::checkpoint::Checkpointer;
 use super::consumer::Consumer;
 use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
@@ -25,8 +28,11 @@ use super::wal::{Decoded, Frame, FrameKind, Wal};
 /// position of that member's copy.
 pub(super) type GroupDecisions = Vec<(Position, DecisionKey)>;
 
+static FORMAT_LOG: Throttle = Throttle::per_minute();
+
 #[derive(Debug)]
 pub(super) struct EmbeddedLog {
+    pub(super) engine: Arc<Checkpointer>,
     pub(super) wal: Wal,
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) tables: Arc<Tables>,
@@ -89,10 +95,30 @@ impl LocalLog for EmbeddedLog {
         append_id: u64,
     ) {
         let metadata = addressed_frame(record.to(), record.incarnation(), record.copies());
-        let body = record.batch().body().clone();
+        let Checkpointer { links, queues, .. } = &*self.engine;
+        let (record, body, callback) = links.prepare(record, callback, queues, &self.applied);
         let decoded = Some(Decoded::Addressed(LogItem::Addressed(record)));
         let frame = Frame { kind: FrameKind::Addressed, metadata, body, decoded };
         self.wal.submit(frame, Durability::Durable, callback, append_id);
+    }
+
+    fn repeats_messages(&self) -> bool {
+        !self.engine.links.is_on()
+    }
+
+    fn start_linking(&self) -> BoxFuture<'_, ()> {
+        let links = Arc::clone(&self.engine.links);
+        Box::pin(async move {
+            if let Ok(Err(error)) = self.driver.run_blocking(move || Ok(links.turn_on())).await
+                && let Some(suppressed) = FORMAT_LOG.ready()
+            {
+                tracing::warn!(%error, suppressed, "cannot write the FORMAT file; will retry");
+            }
+        })
+    }
+
+    fn lacks_room(&self, bytes: u64) -> Option<Duration> {
+        self.wal.reserve().lacks_room_for_copies(bytes)
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
@@ -108,7 +134,8 @@ impl LocalLog for EmbeddedLog {
         let committed = Committed { position: Position { partition, offset }, state, decided };
         let consumer = Consumer {
             consumer_buffer: Arc::clone(&self.consumer_buffer),
-            wal: self.wal.clone(),
+            engine: Arc::clone(&self.engine),
+            last_original: None,
             tables: Arc::clone(&self.tables),
             recorder: Arc::clone(&self.recorder),
             driver: self.driver,

@@ -333,6 +333,7 @@ impl Queue {
             let Some(entry) = self.hot.get((seq - self.hot_first) as usize) else { break };
             let packed = ChunkEntry {
                 location: location_of(entry, log_range),
+                original: original_of(entry, log_range),
                 delivery: entry.delivery,
                 subscription_ids: Arc::clone(&entry.subscription_ids),
                 expires_at_ms: entry.expires_at_ms,
@@ -577,6 +578,7 @@ impl Queue {
         // One entry is reused, to avoid changing a reference count for each message.
         let mut entry = ChunkEntry {
             location: MessageLocation::Pointer { offset: LogOffset::ZERO, index: 0 },
+            original: None,
             delivery: pointers[0].delivery,
             subscription_ids: Arc::default(),
             expires_at_ms: None,
@@ -1098,6 +1100,12 @@ fn location_of(entry: &QueueEntry, log_range: &LogRange) -> MessageLocation {
         true => MessageLocation::Pointer { offset: position.offset, index },
         false => MessageLocation::Inline(entry.message.detached().batch().body().clone()),
     }
+}
+
+/// Where the message is, if the entry comes from a link (see `links`).
+fn original_of(entry: &QueueEntry, log_range: &LogRange) -> Option<(LogOffset, u32)> {
+    let is_earlier = |(offset, _): &(LogOffset, u32)| *offset < entry.source.position.offset;
+    entry.message.stored_at().filter(is_earlier).filter(|_| is_in_log(&entry.source, log_range))
 }
 
 #[cfg(test)]

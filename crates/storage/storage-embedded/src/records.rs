@@ -78,6 +78,10 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<(LogOffset, &[u8]), StorageError>
 // === queues ===
 
 const QUEUE_VERSION: u8 = 2;
+/// The versions of a queue record and of a separate list whose chunks include their `originals`.
+/// They are written only if a chunk has any.
+const LINKED_QUEUE_VERSION: u8 = 3;
+const LINKED_LIST_VERSION: u8 = 2;
 // The values for `QueueMeta::has_reader`. Earlier releases write the first, and ignore the field.
 const NO_READER: u64 = u64::MAX;
 const HAS_READER: u64 = u64::MAX - 1;
@@ -90,7 +94,7 @@ const SEPARATE_LIST: u8 = u8::MAX;
 
 pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
-    out.push(QUEUE_VERSION);
+    out.push(if has_originals(chunks) { LINKED_QUEUE_VERSION } else { QUEUE_VERSION });
     out.put_u64_le(meta.number);
     out.put_u64_le(meta.incarnation.get());
     out.put_u64_le(meta.next_seq);
@@ -133,6 +137,10 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     out
 }
 
+pub(super) fn has_originals(chunks: &VecDeque<Chunk>) -> bool {
+    chunks.iter().any(|chunk| chunk.originals.is_some())
+}
+
 /// Whether the queue record contains the list of chunks.
 pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
     chunks.len() <= MAX_SHORT_LIST_CHUNKS
@@ -143,7 +151,8 @@ pub(super) fn read_queue(
     bytes: &[u8],
 ) -> Result<(QueueMeta, Option<VecDeque<Chunk>>), StorageError> {
     let is_version_1 = bytes.first() == Some(&version_1::VERSION);
-    let version = if is_version_1 { version_1::VERSION } else { QUEUE_VERSION };
+    let is_linked = bytes.first() == Some(&LINKED_QUEUE_VERSION);
+    let version = if is_version_1 || is_linked { bytes[0] } else { QUEUE_VERSION };
     let mut reader = FieldReader::open("queue record", bytes, version)?;
     let mut meta = QueueMeta {
         number: reader.u64()?,
@@ -181,7 +190,7 @@ pub(super) fn read_queue(
     let chunks = match is_version_1 {
         // The conversion creates the list before anything reads the queue.
         true => Some(VecDeque::new()),
-        false => read_short_list(&mut reader, &meta)?,
+        false => read_short_list(&mut reader, &meta, is_linked)?,
     };
     while !reader.is_empty() {
         meta.extents.push(reader.u64()?, reader.u64()?);
@@ -193,6 +202,7 @@ pub(super) fn read_queue(
 fn read_short_list(
     reader: &mut FieldReader<'_>,
     meta: &QueueMeta,
+    is_linked: bool,
 ) -> Result<Option<VecDeque<Chunk>>, StorageError> {
     // The list omits the entries below this sequence number. Every release writes 0.
     let supported_from = reader.u64()?;
@@ -201,17 +211,24 @@ fn read_short_list(
     }
     match reader.u8()? {
         SEPARATE_LIST => Ok(None),
-        count => read_chunks(reader, usize::from(count)).map(Some),
+        count => read_chunks(reader, usize::from(count), is_linked).map(Some),
     }
 }
 
 /// Encodes a list of chunks. Each field is stored as its difference from the same field of the
 /// previous chunk.
 fn put_chunks(out: &mut Vec<u8>, chunks: &VecDeque<Chunk>) {
-    let mut last = Chunk { first: 0, min_offset: LogOffset::ZERO };
+    let mut last = Chunk::new(0, LogOffset::ZERO);
+    let is_linked = has_originals(chunks);
     for chunk in chunks {
         put_varint(out, chunk.first - last.first);
         put_difference(out, chunk.min_offset.get(), last.min_offset.get());
+        if is_linked {
+            // No frame has offset 0.
+            let (lowest, highest) = chunk.originals.unwrap_or_default();
+            put_varint(out, lowest.get());
+            put_varint(out, highest - lowest);
+        }
         last = *chunk;
     }
 }
@@ -220,12 +237,19 @@ fn put_chunks(out: &mut Vec<u8>, chunks: &VecDeque<Chunk>) {
 fn read_chunks(
     reader: &mut FieldReader<'_>,
     max_count: usize,
+    is_linked: bool,
 ) -> Result<VecDeque<Chunk>, StorageError> {
     let mut chunks = VecDeque::new();
-    let mut last = Chunk { first: 0, min_offset: LogOffset::ZERO };
+    let mut last = Chunk::new(0, LogOffset::ZERO);
     while chunks.len() < max_count && !reader.is_empty() {
         last.first = last.first.saturating_add(reader.varint()?);
         last.min_offset = LogOffset::new(read_difference(reader, last.min_offset.get())?);
+        if is_linked {
+            let lowest = reader.varint()?;
+            let highest = lowest.saturating_add(reader.varint()?);
+            last.originals =
+                (lowest > 0).then(|| (LogOffset::new(lowest), LogOffset::new(highest)));
+        }
         chunks.push_back(last);
     }
     Ok(chunks)
@@ -238,12 +262,21 @@ pub(super) fn chunk_list_key(number: u64) -> Vec<u8> {
 
 pub(super) fn chunk_list_record(chunks: &VecDeque<Chunk>) -> Vec<u8> {
     let mut out = new_record(8 * chunks.len());
+    if has_originals(chunks) {
+        out[0] = LINKED_LIST_VERSION;
+    }
     put_chunks(&mut out, chunks);
     out
 }
 
 pub(super) fn read_chunk_list(bytes: &[u8]) -> Result<VecDeque<Chunk>, StorageError> {
-    read_chunks(&mut open_record("list of queue chunks", bytes)?, usize::MAX)
+    const RECORD: &str = "list of queue chunks";
+    let is_linked = bytes.first() == Some(&LINKED_LIST_VERSION);
+    let mut reader = match is_linked {
+        true => FieldReader::open(RECORD, bytes, LINKED_LIST_VERSION)?,
+        false => open_record(RECORD, bytes)?,
+    };
+    read_chunks(&mut reader, usize::MAX, is_linked)
 }
 
 // === chunk keys ===

@@ -15,10 +15,10 @@ use std::sync::{Arc, Weak};
 use ahash::{AHashMap, AHashSet};
 use sluice_storage::{LogOffset, MessageRef, QueueKey, StorageError};
 use sluice_storage_io::{Space, WriteBatch};
+use tokio::time::Instant;
 
 use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
-use super::chunks::MessageLocation;
 use super::cold_read::{MessageReader, visit_stored_chunks};
 use super::database_size::CompactedSizes;
 use super::disk_pressure::QueueSizes;
@@ -48,6 +48,8 @@ pub(super) struct RetentionProgress {
     pub(super) checkpointed_below: LogOffset,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
+    /// When `unused_segments` may search again.
+    next_search: Option<Instant>,
     pub(super) compacted: CompactedSizes,
     /// While a backup is running, this protects the segments that it needs.
     pub(super) hold: Weak<LogHold>,
@@ -86,6 +88,7 @@ impl RetentionProgress {
             checkpointed_below,
             copying: None,
             sweep,
+            next_search: None,
             compacted: CompactedSizes::new(),
             hold: Weak::new(),
         }
@@ -165,6 +168,10 @@ impl Checkpointer {
                 break;
             }
         }
+        let has_relocated = retention.sweep.added_bytes > added_before;
+        if checkpoint_synced && self.wal.reserve().is_reached() && !has_relocated {
+            self.empty_unused_segments(removable_below, &mut retention.next_search)?;
+        }
         if checkpoint_synced {
             self.delete_oldest_relocated(&mut retention.sweep)?;
         }
@@ -183,6 +190,7 @@ impl Checkpointer {
         database_synced: &mut bool,
     ) -> Result<bool, StorageError> {
         if retention.copying.as_ref().is_none_or(|copying| copying.end != range.end) {
+            self.links.close_below(range.end);
             if !self.may_point_into(&range) {
                 return Ok(true);
             }
@@ -225,21 +233,32 @@ impl Checkpointer {
         self.queues.shards().any(|shard| {
             let points = |queue: &Queue| queue.chunks().pointing_into(range.start, range.end);
             shard.lock().queues.values().any(|queue| points(queue).is_some())
-        })
+        }) || !self.links.pinned(range).is_empty()
     }
 
     /// The messages in this part of the log that queues point to, as log offset and index in the
     /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
-    /// because a crash would restore them.
+    /// because a crash would restore them, and the messages that links have pinned.
     fn needed_messages(
         &self,
         range: &Range<LogOffset>,
     ) -> Result<Vec<(LogOffset, u32)>, StorageError> {
         let mut pointers = AHashSet::new();
-        self.visit_pointers(range, |_, _, _, pointer| _ = pointers.insert(pointer))?;
+        self.visit_needed(range, |pointer| _ = pointers.insert(pointer))?;
         let mut pointers: Vec<_> = pointers.into_iter().collect();
         pointers.sort_unstable();
         Ok(pointers)
+    }
+
+    /// Visits the same messages as [`Self::needed_messages`], in any order, and some repeatedly.
+    pub(super) fn visit_needed(
+        &self,
+        range: &Range<LogOffset>,
+        mut visit: impl FnMut((LogOffset, u32)),
+    ) -> Result<(), StorageError> {
+        self.visit_pointers(range, |_, _, _, pointer| visit(pointer))?;
+        self.links.pinned(range).into_iter().for_each(visit);
+        Ok(())
     }
 
     /// Visits the stored entries that point into this part of the log. Each comes with the key and
@@ -268,7 +287,7 @@ impl Checkpointer {
                 chunks,
                 &mut damage,
                 &mut |seq, entry| {
-                    if let MessageLocation::Pointer { offset, index } = entry.location
+                    if let Some((offset, index)) = entry.stored_at()
                         && range.contains(&offset)
                         && stored
                             .as_ref()
@@ -346,6 +365,7 @@ impl Checkpointer {
             let pointers = shard.queues.values().filter_map(|queue| queue.chunks().lowest_offset());
             lowest = pointers.min().map_or(lowest, |pointer| pointer.min(lowest));
         }
+        lowest = self.links.lowest_pinned().map_or(lowest, |pinned| pinned.min(lowest));
         if lowest > sweep.deleted_below {
             self.database.delete_below(Space::Relocated, &relocated_key(lowest))?;
             sweep.deleted_below = lowest;

@@ -30,9 +30,12 @@ use super::format::{read_addressed_frame, read_key};
 use super::history::reader::EmbeddedHistory;
 use super::history::recorder::Recorder;
 use super::history::saver::Saver;
+use super::links::{Link, Links};
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
-use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list, read_queue};
+use super::records::{
+    CHECKPOINT_KEY, Checkpoint, chunk_list_key, has_originals, read_chunk_list, read_queue,
+};
 use super::repair::replace::refuse_unfinished_repair;
 use super::retention::RetentionProgress;
 use super::startup_progress::StartupProgress;
@@ -57,6 +60,7 @@ struct RecoveredEngine {
     tables: Arc<Tables>,
     queues: Arc<Queues>,
     recorder: Arc<Recorder>,
+    links: Arc<Links>,
     checkpoint: Checkpoint,
     /// Which member of a shared group the dispatcher chose for each message, since its last stored
     /// commit.
@@ -69,7 +73,7 @@ impl Embedded {
     pub fn open(path: &Path, settings: EmbeddedSettings) -> Result<(Self, Stores), StorageError> {
         let lock = FolderLock::take(path)?;
         refuse_unfinished_repair(path)?;
-        let is_format_outdated = format_file::check(path).map_err(with_advice)?;
+        let format = format_file::check(path).map_err(with_advice)?;
         lock.check_not_copied(path)?;
         finish_restore(path).map_err(|error| {
             StorageError::Unavailable(format!("cannot finish the restore of a backup: {error}"))
@@ -80,7 +84,7 @@ impl Embedded {
             tracing::warn!(description, "ignoring damaged or incomplete data");
         }
         // Everything above only reads, apart from completing a restore.
-        if is_format_outdated {
+        if format.is_none() {
             format_file::write(path, &DataFormat::current()).map_err(io_error(path))?;
         }
         lock.mark_in_use().map_err(io_error(path))?;
@@ -92,7 +96,8 @@ impl Embedded {
             }
             None => FjallDatabase::open(&path.join("state"), settings.cache_bytes),
         }?;
-        let recovered = recover(&disk, Some(log), &database, &settings, &startup)?;
+        let links = Links::new(path.to_owned(), &format.unwrap_or_else(DataFormat::current));
+        let recovered = recover(&disk, Some(log), &database, links, &settings, &startup)?;
         let (embedded, stores) = start(recovered, Arc::new(database), settings, Driver::Thread)?;
         *embedded.lock.lock() = Some(lock);
         Ok((embedded, stores))
@@ -119,7 +124,7 @@ pub(super) fn build(
     driver: Driver,
     startup: &StartupProgress,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let recovered = recover(&disk, None, &*database, &settings, startup)?;
+    let recovered = recover(&disk, None, &*database, Links::default(), &settings, startup)?;
     start(recovered, database, settings, driver)
 }
 
@@ -130,7 +135,7 @@ fn start(
     settings: EmbeddedSettings,
     driver: Driver,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let RecoveredEngine { wal, tables, queues, recorder, checkpoint, decided } = recovered;
+    let RecoveredEngine { wal, tables, queues, recorder, links, checkpoint, decided } = recovered;
     let end = wal.end();
     // If the dispatcher has never committed, it starts at the first segment.
     let committed = checkpoint.committed.max(wal.first());
@@ -155,6 +160,7 @@ fn start(
     let checkpointer = Arc::new(Checkpointer {
         saver: Saver::new(&recorder, &database),
         recorder,
+        links,
         database,
         tables,
         queues,
@@ -245,6 +251,7 @@ fn create_stores(
         driver,
         applied: Arc::clone(&checkpointer.applied),
         decided: Mutex::new(decided),
+        engine: Arc::clone(checkpointer),
         problem: Arc::clone(&checkpointer.problem),
         damage: Arc::clone(&checkpointer.damage),
     };
@@ -314,6 +321,7 @@ fn recover(
     disk: &Arc<dyn Disk>,
     checked: Option<CheckedLog>,
     database: &dyn Database,
+    links: Links,
     settings: &EmbeddedSettings,
     startup: &StartupProgress,
 ) -> Result<RecoveredEngine, StorageError> {
@@ -340,6 +348,11 @@ fn recover(
             let position = Position { partition: 0, offset };
             decided.extend(copies.iter().filter_map(|copy| Some((position, copy.decision()?))));
         }
+        if kind == FrameKind::Addressed
+            && let Some(link) = Link::decode(&body)?
+        {
+            links.recover(offset, &link);
+        }
         // The checkpoint covers the frames below `applied`. Subscriptions and retained messages are
         // saved only up to `committed`, so `replay` checks each row itself.
         if offset < applied && kind != FrameKind::Rows {
@@ -355,6 +368,7 @@ fn recover(
         queues.recover_after_crash();
     }
     convert_queues(database, &queues)?;
+    resume_links(&links, &wal, &queues)?;
     // Clear the `clean` flag, so that the next startup detects a crash. Also store the log's
     // incarnation before the first frame is written, for `check_log`.
     let log = wal.incarnation();
@@ -363,7 +377,18 @@ fn recover(
     changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), checkpoint.encode());
     database.commit(changes)?;
     database.sync()?;
-    Ok(RecoveredEngine { wal, tables, queues, recorder, checkpoint, decided })
+    Ok(RecoveredEngine { wal, tables, queues, recorder, links: links.into(), checkpoint, decided })
+}
+
+/// Also corrects the format of a folder that has links, because a repair may have replaced it.
+fn resume_links(links: &Links, wal: &Wal, queues: &Queues) -> Result<(), StorageError> {
+    links.close_below(wal.first());
+    let has_links = links.lowest_pinned().is_some()
+        || queues.shards().any(|shard| {
+            shard.lock().queues.values().any(|queue| has_originals(queue.chunks().list()))
+        });
+    let failed = |error| StorageError::Unavailable(format!("cannot write FORMAT: {error}"));
+    if has_links { links.turn_on().map_err(failed) } else { Ok(()) }
 }
 
 fn load_queues(

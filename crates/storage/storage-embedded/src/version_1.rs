@@ -32,5 +32,5 @@ pub(super) fn read_entry(record: &[u8]) -> Result<ChunkEntry, StorageError> {
         INLINE => MessageLocation::Inline(Bytes::copy_from_slice(reader.rest())),
         other => return Err(reader.damaged(&format!("unknown message location {other}"))),
     };
-    Ok(ChunkEntry { location, delivery, subscription_ids, expires_at_ms, group })
+    Ok(ChunkEntry { location, original: None, delivery, subscription_ids, expires_at_ms, group })
 }

@@ -77,7 +77,7 @@ pub use queue::{
     QueuePointer, QueueReader, QueueSetting, QueueState, QueueSummary, QueuedMessage,
     RetentionLimits, SeqSet, SessionQueues, burst,
 };
-pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
+pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher, StoredAt};
 pub use stores::Stores;
 pub use tables::{
     Row, Table, TableObserver, TableStore, delayed, retained_message, retained_row,

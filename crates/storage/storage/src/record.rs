@@ -16,13 +16,13 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use sluice_mqtt::{ClientId, PacketId, QoS};
 
 use crate::codec::FieldReader;
-use crate::ids::{Epoch, Incarnation};
+use crate::ids::{Epoch, Incarnation, LogOffset};
 use crate::operation::StorageError;
 
 /// The only supported version of the batch format.
@@ -89,6 +89,23 @@ pub struct Batch {
     received_at_ms: u64,
     body: Bytes,
     entries: Box<[BatchEntry]>,
+    stored_at: OnceLock<StoredAt>,
+}
+
+/// The record of a single node's log that contains the bytes of a batch's messages. Copies of the
+/// messages can refer to this record instead of repeating them. It may have been deleted since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredAt {
+    pub offset: LogOffset,
+    /// The index of each message in that record. `None`: the same as in the batch.
+    pub indices: Option<Arc<[u32]>>,
+}
+
+impl StoredAt {
+    /// The offset of the record, and the index in it, of the batch's message `index`.
+    pub fn place(&self, index: usize) -> (LogOffset, u32) {
+        (self.offset, self.indices.as_ref().map_or(index as u32, |indices| indices[index]))
+    }
 }
 
 /// A message that borrows from its batch.
@@ -139,6 +156,50 @@ impl Batch {
     /// The encoded batch.
     pub fn body(&self) -> &Bytes {
         &self.body
+    }
+
+    pub fn stored_at(&self) -> Option<&StoredAt> {
+        self.stored_at.get()
+    }
+
+    /// Returns this batch with its location set, or an equal batch if it already has another one.
+    #[must_use]
+    pub fn with_stored_at(self: Arc<Self>, at: StoredAt) -> Arc<Self> {
+        match self.stored_at.set(at) {
+            Err(at) if self.stored_at() != Some(&at) => {
+                Arc::new(Self { stored_at: at.into(), ..Self::clone(&self) })
+            }
+            Ok(()) | Err(_) => self,
+        }
+    }
+
+    /// Combines messages that have the same publisher and time of receipt. If they are a whole
+    /// batch, nothing is copied. Returns `None` if there are none.
+    pub fn of_messages(messages: &[MessageRef]) -> Option<Arc<Self>> {
+        let first = messages.first()?.batch();
+        let is_in_place = |(index, message): (usize, &MessageRef)| {
+            Arc::ptr_eq(&message.batch, first) && message.index() == index
+        };
+        let is_whole =
+            messages.len() == first.len() && messages.iter().enumerate().all(is_in_place);
+        Some(if is_whole { Arc::clone(first) } else { first.copy_of(messages) })
+    }
+
+    /// Copies messages into a new batch that has the header of this one.
+    fn copy_of(&self, messages: &[MessageRef]) -> Arc<Self> {
+        let bytes = messages.iter().map(|message| message.batch.message_bytes(message.index()));
+        let publisher = Arc::clone(&self.publisher);
+        let mut builder = BatchBuilder::with_capacity(publisher, self.received_at_ms, bytes.sum());
+        messages.iter().for_each(|message| builder.push(&message.view()));
+        let batch = builder.finish();
+        let Some(&StoredAt { offset, .. }) = self.stored_at() else { return batch };
+        let index = |message: &MessageRef| {
+            message.stored_at().filter(|place| place.0 == offset).map(|place| place.1)
+        };
+        match messages.iter().map(index).collect() {
+            Some(indices) => batch.with_stored_at(StoredAt { offset, indices: Some(indices) }),
+            None => batch,
+        }
     }
 
     /// The header, and the encoded messages in this range. Together, they form a valid batch.
@@ -239,7 +300,7 @@ impl Batch {
         }
         let publisher = Arc::new(Publisher { client_id, incarnation, epoch });
         let entries = entries.into_boxed_slice();
-        Ok(Self { publisher, received_at_ms, body, entries })
+        Ok(Self { publisher, received_at_ms, body, entries, stored_at: OnceLock::new() })
     }
 }
 
@@ -296,15 +357,15 @@ impl MessageRef {
         self.batch.expires_at_ms(self.index())
     }
 
+    /// See [`StoredAt::place`].
+    pub fn stored_at(&self) -> Option<(LogOffset, u32)> {
+        self.batch.stored_at().map(|at| at.place(self.index()))
+    }
+
     /// Copies the message into a batch of its own, so that it does not keep a larger one in memory.
     #[must_use]
     pub fn detached(&self) -> Self {
-        let view = self.view();
-        let publisher = Arc::clone(&self.batch.publisher);
-        let mut builder =
-            BatchBuilder::with_capacity(publisher, self.batch.received_at_ms, view.bytes());
-        builder.push(&view);
-        Self { batch: builder.finish(), index: 0 }
+        Self { batch: self.batch.copy_of(std::slice::from_ref(self)), index: 0 }
     }
 }
 
@@ -426,6 +487,7 @@ impl BatchBuilder {
             received_at_ms: self.received_at_ms,
             body: Bytes::from(self.body),
             entries: self.entries.into_boxed_slice(),
+            stored_at: OnceLock::new(),
         })
     }
 }

@@ -11,17 +11,26 @@ use std::time::Duration;
 
 use sluice_mqtt::{ClientId, Delivery};
 use sluice_storage::{
-    AddressedCopy, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Incarnation,
-    LocalLog, MessageRef, MessageView, PendingAppend, Position, QueueKey, pending_append,
+    AddressedCopy, AddressedKind, AddressedRecord, AppendOutcome, Batch, BatchBuilder, CopyOrigin,
+    Incarnation, LocalLog, MessageRef, MessageView, PendingAppend, Position, QueueKey,
+    pending_append,
 };
+use sluice_telemetry::{Direction, DropReason, Throttle, record_dropped};
+use tokio::time::Instant;
 
 use super::decisions::Decisions;
+use crate::groups::members::GroupMembers;
 
 /// Delay before a failed append is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many bytes of records [`append_all`] builds before it waits for the log. The last record may
 /// exceed this limit.
 const MAX_BUILT_BYTES: usize = 16 << 20;
+/// How long an append waits for disk space. The log keeps everything that is not routed yet, so
+/// waiting for longer could be the very reason why no space becomes free.
+const SPACE_WAIT: Duration = Duration::from_secs(5);
+
+static DROP_LOG: Throttle = Throttle::per_minute();
 
 /// The queue that the copies are addressed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,11 +105,8 @@ impl AddressedAppend {
         copies: impl Iterator<Item = (MessageRef, AddressedCopy)>,
     ) -> Option<Self> {
         let (messages, copies): (Vec<MessageRef>, Vec<AddressedCopy>) = copies.unzip();
-        let first = messages.first()?.batch();
-        let mut builder = BatchBuilder::new(Arc::clone(first.publisher()), first.received_at_ms());
-        messages.iter().for_each(|message| builder.push(&message.view()));
-        let record =
-            AddressedRecord::new(to.queue, to.incarnation, builder.finish(), copies.into());
+        let batch = Batch::of_messages(&messages)?;
+        let record = AddressedRecord::new(to.queue, to.incarnation, batch, copies.into());
         Some(Self(Record::Built(record)))
     }
 
@@ -116,6 +122,36 @@ impl AddressedAppend {
         }
     }
 
+    /// The approximate size of the record, unless the log stores it as a link.
+    pub(crate) fn bytes(&self) -> usize {
+        match &self.0 {
+            Record::Built(record) => record.to().name().len() + record.batch().body().len(),
+            Record::Selected { .. } => self.bytes_to_build(),
+        }
+    }
+
+    /// Counts the copies of a record that [`append_all`] has given up, unless they are still in
+    /// their old queues.
+    pub(crate) fn count_dropped(&self, log: &dyn LocalLog, members: &GroupMembers) {
+        let (record, journal) = (self.to_record(), log.journal());
+        let (batch, reason) = (record.batch(), DropReason::QueueLimitExceeded);
+        debug_assert_eq!(record.kind(), AddressedKind::Copies);
+        let copies = record.copies().iter().enumerate();
+        for (index, copy) in copies.filter(|(_, copy)| copy.source_entry().is_none()) {
+            let backlog = copy.group().and_then(|group| members.backlog_of(group));
+            let group = backlog.as_ref().unwrap_or(record.to()).name();
+            record_dropped(reason, Direction::Outbound, group, batch.view(index).topic, 1);
+            journal.note_dropped(group, reason, batch, index);
+            if let Some(suppressed) = DROP_LOG.ready() {
+                tracing::error!(
+                    group,
+                    suppressed,
+                    "the disk is full; dropping messages that are on their way to shared groups"
+                );
+            }
+        }
+    }
+
     fn copies(&self) -> &[AddressedCopy] {
         match &self.0 {
             Record::Built(record) => record.copies(),
@@ -127,11 +163,11 @@ impl AddressedAppend {
         match &self.0 {
             Record::Built(record) => record.clone(),
             Record::Selected { to, source, indices, copies } => {
-                let publisher = Arc::clone(source.publisher());
-                let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
-                indices.iter().for_each(|index| builder.push(&source.view(*index)));
+                let message = |index: &usize| MessageRef::new(Arc::clone(source), *index);
+                let batch = Batch::of_messages(&indices.iter().map(message).collect::<Vec<_>>());
+                let batch = batch.expect("a record has at least one message");
                 let Destination { queue, incarnation } = to.clone();
-                AddressedRecord::new(queue, incarnation, builder.finish(), Arc::clone(copies))
+                AddressedRecord::new(queue, incarnation, batch, Arc::clone(copies))
             }
         }
     }
@@ -163,24 +199,43 @@ struct AppendAttempt<'a> {
     in_doubt: bool,
 }
 
-/// Appends all records to the log, and returns the position of the last one. Retries until the log
-/// accepts them; meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this
+/// The result of [`append_all`].
+#[derive(Default)]
+pub(crate) struct AppendedRecords<'a> {
+    /// The position of the last record. If any was given up, no earlier record is above it either.
+    pub(crate) last: Position,
+    /// The records for which the disk has no room.
+    pub(crate) given_up: Vec<&'a AddressedAppend>,
+}
+
+/// Appends all records to the log. Retries while the disk fails, but for only [`SPACE_WAIT`] while
+/// it is full. Meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this
 /// returns, the dispatcher must not commit a position past the original messages.
 ///
 /// A record can contain decisions, such as which member of a shared group gets a message. If a
 /// retry may have stored a decision twice, `decisions` is told so that it can detect the duplicate.
-pub(crate) async fn append_all(
+pub(crate) async fn append_all<'a>(
     log: &dyn LocalLog,
-    mut appends: &[AddressedAppend],
+    mut appends: &'a [AddressedAppend],
     mut decisions: Option<&mut Decisions>,
-) -> Position {
-    let mut last = Position::default();
+) -> AppendedRecords<'a> {
+    let mut appended = AppendedRecords::default();
     while !appends.is_empty() {
         let (first, rest) = appends.split_at(count_within_limit(appends));
-        last = last.max(append_together(log, first, decisions.as_deref_mut()).await);
+        if log.repeats_messages() && lacks_room(log, first.iter()).is_some() {
+            log.start_linking().await;
+        }
+        append_together(log, first, decisions.as_deref_mut(), &mut appended).await;
         appends = rest;
     }
-    last
+    appended
+}
+
+fn lacks_room<'a>(
+    log: &dyn LocalLog,
+    appends: impl Iterator<Item = &'a AddressedAppend>,
+) -> Option<Duration> {
+    log.lacks_room(appends.map(|append| append.bytes() as u64).sum())
 }
 
 /// How many of the first records may be appended together. See [`MAX_BUILT_BYTES`].
@@ -194,25 +249,26 @@ fn count_within_limit(appends: &[AddressedAppend]) -> usize {
 }
 
 /// Like [`append_all`], but starts all appends at once, so that they share a disk sync.
-async fn append_together(
+async fn append_together<'a>(
     log: &dyn LocalLog,
-    appends: &[AddressedAppend],
+    appends: &'a [AddressedAppend],
     mut decisions: Option<&mut Decisions>,
-) -> Position {
+    AppendedRecords { last, given_up }: &mut AppendedRecords<'a>,
+) {
     let start = |append, in_doubt| AppendAttempt {
         append,
         pending: AddressedAppend::start(append, log),
         in_doubt,
     };
-    let mut last = Position::default();
-    let mut attempts: Vec<AppendAttempt<'_>> =
+    let started = Instant::now();
+    let mut attempts: Vec<AppendAttempt<'a>> =
         appends.iter().map(|append| start(append, false)).collect();
     while !attempts.is_empty() {
         let mut failed = Vec::new();
         for AppendAttempt { append, mut pending, in_doubt } in attempts {
             match pending.outcome().await {
                 AppendOutcome::Stored(position) => {
-                    last = last.max(position);
+                    *last = position.max(*last);
                     if in_doubt && let Some(decisions) = &mut decisions {
                         let stored = append.copies().iter().filter_map(AddressedCopy::decision);
                         stored.for_each(|decision| decisions.record_reappend(decision, position));
@@ -223,10 +279,16 @@ async fn append_together(
             }
         }
         if !failed.is_empty() {
+            let full_for = lacks_room(log, failed.iter().map(|(append, _)| *append));
+            if full_for.is_some_and(|full_for| full_for.max(started.elapsed()) >= SPACE_WAIT) {
+                given_up.extend(failed.iter().map(|(append, _)| *append));
+                let end = log.end(last.partition);
+                *last = Position { offset: end.offset.saturating_sub(1), ..end };
+                return;
+            }
             tracing::warn!(appends = failed.len(), "cannot append to the publish log; will retry");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         attempts = failed.into_iter().map(|(append, in_doubt)| start(append, in_doubt)).collect();
     }
-    last
 }

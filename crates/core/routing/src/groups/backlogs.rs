@@ -175,6 +175,17 @@ impl GroupBacklogs {
         Some(queue)
     }
 
+    /// Forgets a backlog that never got a queue, because its messages did not fit on the disk.
+    pub(crate) fn forget(&self, seen: &BacklogSnapshot) {
+        let mut backlogs = self.backlogs.lock();
+        if let Some(backlog) = backlogs.get_mut(&seen.filter)
+            && (backlog.incarnation, backlog.end) == (None, seen.end)
+        {
+            self.set_may_have_messages(backlog, false);
+            backlogs.remove(&seen.filter);
+        }
+    }
+
     /// Whether the group's backlog has this incarnation. Once removed, it never has it again.
     pub fn exists(&self, filter: &str, incarnation: Incarnation) -> bool {
         self.backlogs.lock().get(filter).is_some_and(|known| known.incarnation == Some(incarnation))

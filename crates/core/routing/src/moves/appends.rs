@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sluice_storage::{AtomicLogOffset, LocalLog, LogOffset, Position};
+use sluice_storage::{AtomicLogOffset, LocalLog, LogOffset};
 
-use crate::addressed::append::{AddressedAppend, append_all};
+use crate::addressed::append::{AddressedAppend, AppendedRecords, append_all};
 
 /// Tracks the appends with which this node moves messages. On a single node, a commit includes
 /// the recent moves only if a duplicate move may still follow in the log.
@@ -20,16 +20,20 @@ impl MoveAppends {
         Self { end: AtomicLogOffset::new(log_end), ..Self::default() }
     }
 
-    /// Appends the moves to the log, and returns the position of the last one.
+    /// Appends the moves to the log.
     ///
     /// Cancel safe: no. The moves may still reach the log at any offset, so a cancelled append
     /// counts as in progress forever. A single node cancels it only at shutdown.
-    pub(crate) async fn append(&self, log: &dyn LocalLog, moves: &[AddressedAppend]) -> Position {
+    pub(crate) async fn append<'a>(
+        &self,
+        log: &dyn LocalLog,
+        moves: &'a [AddressedAppend],
+    ) -> AppendedRecords<'a> {
         self.in_progress.fetch_add(1, Ordering::AcqRel);
-        let last = append_all(log, moves, None).await;
-        self.end.fetch_max(last.offset + 1, Ordering::AcqRel);
+        let appended = append_all(log, moves, None).await;
+        self.end.fetch_max(appended.last.offset + 1, Ordering::AcqRel);
         self.in_progress.fetch_sub(1, Ordering::AcqRel);
-        last
+        appended
     }
 
     /// Whether a record at or above this offset may repeat an earlier move.

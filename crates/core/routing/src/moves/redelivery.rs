@@ -45,6 +45,8 @@ const PAGE_BYTES: usize = 1 << 20;
 const MAX_MOVES_PER_PASS: usize = 2048;
 /// How many backlogs are delivered concurrently, so that they wait for the log at the same time.
 const CONCURRENT_BACKLOGS: usize = 64;
+/// See [`MoveState::large_returns`].
+const LARGE_RETURN_BYTES: usize = 64 << 10;
 /// How often, and for how long, [`GroupRedelivery::wait_for_commit`] checks for the commit.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_COMMIT_WAIT: Duration = Duration::from_secs(3);
@@ -187,6 +189,8 @@ impl GroupRedelivery {
 
     /// Appends the copies to the log, and waits until they are stored.
     pub async fn store_returned(&self, ReturnedCopies(copies): ReturnedCopies) {
+        let is_large = copies.iter().any(|append| append.bytes() >= LARGE_RETURN_BYTES);
+        let _turn = if is_large { Some(self.mover.moves.large_returns.lock().await) } else { None };
         self.mover.returns.append(&copies).await;
     }
 
@@ -267,9 +271,11 @@ impl GroupRedelivery {
     /// Removes the backlogs of groups that have no members any more.
     pub async fn remove_unused_backlogs(&self) {
         let remove_if_unused = |backlog: BacklogSnapshot| async move {
-            let Some(incarnation) = backlog.incarnation else { return };
             if self.mover.is_unused(&backlog) {
-                self.mover.delete_backlog(&backlog, incarnation).await;
+                match backlog.incarnation {
+                    Some(incarnation) => self.mover.delete_backlog(&backlog, incarnation).await,
+                    None => self.mover.backlogs.forget(&backlog),
+                }
             }
         };
         join_all(self.mover.backlogs.all().into_iter().map(remove_if_unused)).await;
@@ -347,7 +353,12 @@ impl GroupRedelivery {
             let capacities = Capacities::default();
             let plan = self.mover.plan(&from, &page.messages, Some(returning), &capacities);
             all_returned &= !plan.has_waiting;
-            self.mover.execute(&from, plan).await?;
+            match self.mover.execute(&from, plan).await {
+                // The session must end, because that frees space. Removing its queue counts the
+                // remaining messages as dropped.
+                Err(StorageError::Rejected(_)) if member.session_ended => return Ok(false),
+                result => result?,
+            };
             if after + 1 >= *initial_end.get_or_insert(page.next_seq) {
                 return Ok(all_returned);
             }
@@ -626,15 +637,19 @@ impl Mover {
     }
 
     /// Executes a plan, and waits until the dispatcher has processed the moves. Returns `true` if
-    /// any message has left the old queue.
+    /// any message has left the old queue, and `Rejected` if some stay because the disk is full.
     async fn execute(&self, from: &SourceQueue, plan: MovePlan) -> Result<bool, StorageError> {
         let has_effect = !plan.dropped.is_empty() || !plan.moves.is_empty();
         if !plan.dropped.is_empty() {
             self.appender.remove_entries(&from.queue, from.incarnation, &plan.dropped).await?;
         }
         if !plan.moves.is_empty() {
-            let last = self.moves.move_appends.append(&*self.log, &plan.into_appends()).await;
-            self.progress.wait_stored(last.offset + 1).await;
+            let moves = plan.into_appends();
+            let appended = self.moves.move_appends.append(&*self.log, &moves).await;
+            self.progress.wait_stored(appended.last.offset + 1).await;
+            if !appended.given_up.is_empty() {
+                return Err(StorageError::Rejected("no room to move queued messages".into()));
+            }
         }
         Ok(has_effect)
     }
@@ -697,12 +712,13 @@ impl MovePlan {
         for (to, copies) in self.moves {
             let mut bytes = 0;
             // A batch has one publisher and one time of receipt, from which expiry is calculated.
-            // A record may exceed `BATCH_BYTES` by at most one message.
+            // A link leads to one original record. A record may exceed `BATCH_BYTES` by at most one message.
             let can_share_batch =
                 |(a, _): &(MessageRef, AddressedCopy), (b, _): &(MessageRef, AddressedCopy)| {
                     bytes += a.batch().message_bytes(a.index());
                     let (a, b) = (a.batch(), b.batch());
                     let can_share = bytes < BATCH_BYTES
+                        && a.stored_at().map(|at| at.offset) == b.stored_at().map(|at| at.offset)
                         && a.publisher() == b.publisher()
                         && a.received_at_ms() == b.received_at_ms();
                     if !can_share {

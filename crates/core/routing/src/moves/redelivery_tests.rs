@@ -257,7 +257,7 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
             break Arc::new(read);
         }
     };
-    let repeated = routing.state.moves.move_appends.append(&**stores.local(), &moves).await;
+    let repeated = routing.state.moves.move_appends.append(&**stores.local(), &moves).await.last;
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
     routing.matcher().match_messages(&first, 0..1, Arc::make_mut(&mut matches), &decisions);
     routing.output().deliver(&first, 0..1, &matches, &mut decisions, &mut Picks::default()).await;

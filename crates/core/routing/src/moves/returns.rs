@@ -84,7 +84,9 @@ impl Returns {
     /// Returns copies to the backlogs of their shared groups, by appending them to the log.
     pub(crate) async fn append(&self, copies: &[AddressedAppend]) {
         if !copies.is_empty() {
-            self.moves.move_appends.append(&*self.log, copies).await;
+            for append in self.moves.move_appends.append(&*self.log, copies).await.given_up {
+                append.count_dropped(&*self.log, &self.members);
+            }
         }
     }
 }

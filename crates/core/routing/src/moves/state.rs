@@ -19,6 +19,9 @@ pub(crate) struct MoveState {
     /// Read-locked from planning a move until the moved messages are in their new queues. Taking
     /// the write lock waits for all such moves.
     pub(super) planned_moves: RwLock<()>,
+    /// Held while a member without a queue returns large messages. If the log has to store them
+    /// again, the returns of the next member can then link to them.
+    pub(super) large_returns: tokio::sync::Mutex<()>,
     pub(crate) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
 }
 

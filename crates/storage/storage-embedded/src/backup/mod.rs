@@ -19,7 +19,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sluice_storage::{DataFormat, LogOffset, StorageError};
+use sluice_storage::{LogOffset, StorageError};
 use sluice_storage_io::{Rows, Space};
 use sluice_telemetry::clock::wall_ms;
 
@@ -83,7 +83,7 @@ impl Backups {
             spaces.iter().map(|(space, _)| checkpointer.database.bytes(*space)).sum();
         let info = BackupInfo {
             created_at_ms: wall_ms(),
-            format: DataFormat::current(),
+            format: checkpointer.links.format(),
             expected_bytes: log_bytes + database_bytes,
         };
         Ok(Some(Backup { info, segments, replay_from, spaces, hold, source: self.clone() }))

@@ -13,6 +13,8 @@ use super::notes::{self, Kind, LossNote};
 use super::reader::EmbeddedHistory;
 use crate::applier::log_item;
 use crate::checkpoint::Checkpointer;
+use crate::cold_read::MessageReader;
+use crate::links::Link;
 use crate::losses::{Cause, Place};
 use crate::wal::FrameKind;
 
@@ -105,11 +107,20 @@ pub(super) fn decisions(
         blocks.map(|(_, offsets, _)| offsets).collect()
     })?;
     let mut decisions: Vec<_> = messages.iter().map(|_| Decisions::default()).collect();
+    let mut reader = MessageReader::new(&history.engine.wal, &*history.engine.database);
     for part in parts {
         history.scan(part, &mut |offset, kind, metadata, body| {
-            if kind == FrameKind::Addressed
-                && let LogItem::Addressed(record) = log_item(kind, metadata, &body, None)?
-            {
+            if kind != FrameKind::Addressed {
+                return Ok(true);
+            }
+            let item = match Link::decode(&body)? {
+                None => log_item(offset, kind, metadata, &body, None)?,
+                // An original that precedes all these messages is none of them, and may be gone.
+                Some(link) if link.offset < first => return Ok(true),
+                Some(link) if !by_time.contains_key(&link.received_at_ms) => return Ok(true),
+                Some(link) => LogItem::Addressed(link.follow(metadata, &mut reader)?),
+            };
+            if let LogItem::Addressed(record) = item {
                 for &at in by_time.get(&record.batch().received_at_ms()).into_iter().flatten() {
                     if record.batch().publisher() == messages[at].message.batch().publisher() {
                         decisions[at].add(offset, &record, &messages[at]);

@@ -174,6 +174,15 @@ impl Recorder {
         });
     }
 
+    /// Like [`Self::add_frame`], for a link to messages that were received at `time_ms`.
+    pub(crate) fn add_link(&self, offsets: Range<LogOffset>, time_ms: u64) {
+        self.update(|index| {
+            if offsets.start >= index.header().end {
+                index.add_frame(offsets, time_ms, true);
+            }
+        });
+    }
+
     pub(crate) fn add_rows(
         &self,
         offsets: Range<LogOffset>,

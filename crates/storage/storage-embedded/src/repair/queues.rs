@@ -112,12 +112,17 @@ impl StoredQueue {
         is_readable: &dyn Fn(LogOffset) -> bool,
     ) -> Result<(), StorageError> {
         let mut min_offset = None;
+        let mut chunk = Chunk::new(first, LogOffset::ZERO);
         visit_chunk(first, record, &mut |seq, entry| {
             let offset = match entry.location {
                 MessageLocation::Pointer { offset, .. } => Some(offset),
                 MessageLocation::Inline(_) => None,
             };
             min_offset = min_offset.or(offset);
+            if let Some((original, _)) = entry.original {
+                chunk.add_original(original);
+            }
+            let offset = entry.stored_at().map(|(offset, _)| offset);
             // If the newest record of the queue is lost, the older one lacks the last entries.
             if seq >= self.meta.next_seq {
                 self.meta.unacked.extend(seq, 1);
@@ -129,7 +134,7 @@ impl StoredQueue {
             Ok(true)
         })?;
         let previous = self.chunks.back().map_or(LogOffset::ZERO, |last| last.min_offset);
-        self.chunks.push_back(Chunk { first, min_offset: min_offset.unwrap_or(previous) });
+        self.chunks.push_back(Chunk { min_offset: min_offset.unwrap_or(previous), ..chunk });
         Ok(())
     }
 }

@@ -18,6 +18,7 @@ fn entry(seq: u64) -> ChunkEntry {
     };
     let qos = if seq.is_multiple_of(3) { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
     ChunkEntry {
+        original: None,
         location,
         delivery: Delivery { qos, retain: seq.is_multiple_of(11) },
         subscription_ids: subscription_ids(seq),

@@ -15,6 +15,7 @@ mod harness;
 mod history;
 mod late_wills;
 mod limits;
+mod links;
 mod long_keys;
 mod random_checkpoints;
 mod relocated;

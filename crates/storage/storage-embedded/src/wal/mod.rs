@@ -9,6 +9,7 @@
 //! log. Offsets have gaps: each segment reserves a range of them, and may not use all of it. A
 //! complete segment ends with a *seal*, a frame that says that the log continues in the next one.
 
+mod emptying;
 mod format;
 mod frame_reader;
 mod group_commit;
@@ -51,6 +52,7 @@ use self::writer::{AppendReply, Submission, Writer};
 use self::writer_loop::{SharedWriterLoop, SubmissionQueue, WriterLoop};
 use super::driver::{Driver, LoopHandle};
 
+pub(crate) use emptying::EMPTIED_BYTES;
 pub use lock::FolderLock;
 pub use real_disk::RealDisk;
 pub(crate) use recover::CheckedLog;
@@ -288,6 +290,16 @@ impl Wal {
     /// replay from a lower offset. Blocks.
     pub fn remove_before(&self, offset: LogOffset) -> Result<(), StorageError> {
         self.inner.segments.remove_before(offset)
+    }
+
+    /// Discards the frames of a segment, unless it has ended in a restart or an error. `next` is
+    /// its successor, and the next `open` must not replay from below that. Blocks.
+    pub(crate) fn empty(
+        &self,
+        segment: &SegmentInfo,
+        next: &SegmentInfo,
+    ) -> Result<(), StorageError> {
+        self.inner.segments.empty(segment.base, next.base)
     }
 
     pub(crate) fn reserve(&self) -> &Reserve {

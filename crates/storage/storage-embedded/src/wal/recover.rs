@@ -18,6 +18,7 @@ use sluice_storage_io::Disk;
 use super::ReplayCallback;
 use super::format::{self, SegmentHeader};
 use super::next_segment::{self, PreparedSegment};
+use super::reserve;
 use super::segment_reader::{DO_NOT_DELETE, SegmentReader, Stop, StopReason};
 use super::segments::Segments;
 use super::types::{SegmentDamage, SegmentInfo, SyncMode, WalConfig};
@@ -200,7 +201,7 @@ pub(super) fn recover(
     let frames_end = runs.last().map(|run| run.stop.at);
     let mut header = SegmentHeader {
         base,
-        capacity: config.segment_bytes,
+        capacity: reserve::segment_bytes(&**disk, config.reserved_bytes, config.segment_bytes),
         incarnation,
         previous: LogOffset::ZERO,
         previous_end: LogOffset::ZERO,

@@ -2,11 +2,31 @@
 //!
 //! A completely full disk would stay full. Before a segment can be removed, subscribers must
 //! connect and receive its messages, and a checkpoint must record that. Both need to write.
+//!
+//! New copies of messages that were already accepted may use half of the reserve, and moves between
+//! queues all but a sixteenth.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sluice_storage_io::Disk;
+use tokio::time::Instant;
 
 use super::segments::Segments;
+use super::types::Copies;
+
+/// No segment is smaller, however little space is left.
+const MIN_SEGMENT_BYTES: u64 = 64 << 10;
+
+/// The capacity for a new segment. Inside the reserve, it takes only a quarter of the free space,
+/// because removing a segment needs a checkpoint, which needs space too.
+pub(super) fn segment_bytes(disk: &dyn Disk, reserved_bytes: u64, wanted: u64) -> u64 {
+    let free = (reserved_bytes > 0).then(|| disk.free_bytes()).flatten();
+    let Some(free) = free.filter(|free| *free < reserved_bytes) else { return wanted };
+    wanted.min((free / 4 / MIN_SEGMENT_BYTES).max(1) * MIN_SEGMENT_BYTES)
+}
 
 /// The free space that is kept for sessions, deliveries and checkpoints.
 #[derive(Debug)]
@@ -17,12 +37,14 @@ pub(crate) struct Reserve {
     /// The room that the state database needs to rewrite its files, in addition to `base_bytes`.
     compaction_bytes: AtomicU64,
     is_reached: AtomicBool,
+    /// Since when every check has found less than half of `base_bytes` free.
+    half_used_since: Mutex<Option<Instant>>,
 }
 
 impl Reserve {
     pub(super) fn new(segments: Arc<Segments>, base_bytes: u64) -> Self {
-        let (compaction_bytes, is_reached) = Default::default();
-        Self { segments, base_bytes, compaction_bytes, is_reached }
+        let (compaction_bytes, is_reached, half_used_since) = Default::default();
+        Self { segments, base_bytes, compaction_bytes, is_reached, half_used_since }
     }
 
     pub(crate) fn set_compaction_bytes(&self, bytes: u64) {
@@ -45,6 +67,29 @@ impl Reserve {
         let has_room = self.has_free(bytes + self.base_bytes + compaction_bytes);
         self.is_reached.store(!has_room, Ordering::Relaxed);
         has_room
+    }
+
+    /// See `LocalLog::lacks_room`.
+    pub(crate) fn lacks_room_for_copies(&self, bytes: u64) -> Option<Duration> {
+        if self.base_bytes == 0 {
+            return None;
+        }
+        let room = self.free_bytes().checked_sub(self.base_bytes / 2);
+        let mut since = self.half_used_since.lock();
+        let Some(room) = room else {
+            return Some(since.get_or_insert_with(Instant::now).elapsed());
+        };
+        *since = None;
+        (room < bytes).then_some(Duration::ZERO)
+    }
+
+    /// Whether copies of this size fit, if necessary after deleting the log's spare files.
+    pub(super) fn has_room_for(&self, copies: Copies, bytes: u64) -> bool {
+        let kept_bytes = match copies {
+            Copies::New => self.base_bytes / 2,
+            Copies::Moved => self.base_bytes / 16,
+        };
+        self.lacks_room_for_copies(bytes).is_none() || self.has_free(bytes + kept_bytes)
     }
 
     /// Whether messages may be copied out of an old segment. The copies may use half of the

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use sluice_storage::{AtomicLogOffset, LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::{Disk, DiskFile};
 
+use super::emptying;
 use super::format::{self, HEADER_BLOCK};
 use super::frame_reader::{FrameRead, FrameReader};
 use super::read_errors::{ReadErrors, Retry, is_eio, is_working};
@@ -144,6 +145,18 @@ impl Segments {
             return Err(error);
         }
         self.spares.lock().extend(spares);
+        Ok(())
+    }
+
+    /// See [`emptying::empty`].
+    pub(super) fn empty(&self, base: LogOffset, next: LogOffset) -> Result<(), StorageError> {
+        let _removing = self.removing.lock();
+        let emptied = emptying::empty(&*self.disk, base, next);
+        if emptied.map_err(|error| self.failed("cannot empty", base, &error))?
+            && let Some(segment) = self.list.lock().segments.iter_mut().find(|it| it.base == base)
+        {
+            (segment.end, segment.file) = (base, None);
+        }
         Ok(())
     }
 

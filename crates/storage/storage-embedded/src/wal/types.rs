@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sluice_storage::{Batch, LogIncarnation, LogItem, LogOffset, Row, Table, delayed};
+use sluice_storage::{
+    AddressedKind, Batch, LogIncarnation, LogItem, LogOffset, Row, Table, delayed,
+};
 
 use super::format::{FRAME_HEADER, padded};
 
@@ -70,6 +72,23 @@ impl Frame {
         self.kind == FrameKind::Publishes
             || matches!(&self.decoded, Some(Decoded::Rows(rows)) if rows.iter().any(is_message))
     }
+
+    pub(super) fn copies(&self) -> Option<Copies> {
+        let Some(Decoded::Addressed(LogItem::Addressed(record))) = &self.decoded else {
+            return None;
+        };
+        let is_move = record.copies().iter().all(|copy| copy.source_entry().is_some());
+        let copies = if is_move { Copies::Moved } else { Copies::New };
+        (record.kind() == AddressedKind::Copies).then_some(copies)
+    }
+}
+
+/// The copies of messages in a frame, by how much of the reserve they may use.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Copies {
+    New,
+    /// From another queue. The members of a group need such copies to empty the group's backlog.
+    Moved,
 }
 
 /// The contents of a frame that is being appended. They are kept to avoid parsing the frame.

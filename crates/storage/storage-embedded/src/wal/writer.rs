@@ -11,7 +11,8 @@
 //! ```
 //!
 //! If only the [`Reserve`] is left on the disk, the writer first waits for a checkpoint to remove
-//! segments. If that does not help, it rejects new messages, but still writes other frames.
+//! segments. If that does not help, it rejects new messages, but still writes other frames. Once
+//! half of the reserve is used, it also rejects the copies that routing makes of messages.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,11 +27,11 @@ use tokio::time::Instant;
 
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::next_segment::{self, NextSegment, PreparedSegment};
-use super::reserve::Reserve;
+use super::reserve::{self, Reserve};
 use super::segment_size;
 use super::segments::Segments;
 use super::staging::{Staging, WriteFailed};
-use super::types::{Applier, Frame, SyncMode, WalConfig};
+use super::types::{Applier, Copies, Frame, SyncMode, WalConfig};
 
 /// The maximum size of one write, unless a single frame is larger. A larger group is split into
 /// several writes, each with its own sync.
@@ -46,6 +47,10 @@ const SPACE_WAIT: Duration = Duration::from_secs(2);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Waiting delays all clients, so large messages that do not fit may cause it only this often.
 const LARGE_WAIT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// After copies have not fitted, smaller ones are rejected for this long too, because they would
+/// overtake the first ones, which are retried later.
+const REJECTION_TIME: Duration = Duration::from_millis(100);
 
 /// A frame that was submitted, and the callback that receives its outcome.
 #[derive(Debug)]
@@ -137,6 +142,10 @@ pub(super) struct Writer {
     space_wait: Duration,
     /// While new messages are rejected to protect the reserve: the time of the next check.
     full_until: Option<Instant>,
+    /// The current segment began while the disk had no room for copies.
+    is_last_resort: bool,
+    /// For each kind of [`Copies`], see [`REJECTION_TIME`].
+    rejecting_until: [Option<Instant>; 2],
     /// When a wait last ended without room for a large message.
     waited_in_vain: Option<Instant>,
     /// Everything below this offset is durable. Stays 0 if syncing is disabled.
@@ -162,9 +171,12 @@ impl Writer {
         let next = NextSegment::new(Arc::clone(&segments));
         let staging = Staging::default();
         let retry_at = None;
+        let reserve = Arc::new(Reserve::new(Arc::clone(&segments), config.reserved_bytes));
         Self {
             next_bytes: segment_size::first(config.segment_bytes),
-            reserve: Arc::new(Reserve::new(Arc::clone(&segments), config.reserved_bytes)),
+            is_last_resort: !reserve.has_room_for(Copies::New, 0),
+            rejecting_until: [None; 2],
+            reserve,
             space_wait: Duration::ZERO,
             full_until: None,
             waited_in_vain: None,
@@ -198,7 +210,7 @@ impl Writer {
         let mut from = 0;
         while from < group.len() {
             if self.check_space(&group[from], applier)
-                && self.accepts(&group[from].frame)
+                && self.accepts(&group[from], self.active.at)
                 && self.ensure_capacity(&group[from])
             {
                 let to = from + self.stage_frames(&group[from..]);
@@ -224,7 +236,7 @@ impl Writer {
             let len = header.frame_len();
             let fits_segment = at + len + SEAL_BYTES <= self.active.header.capacity_end();
             let fits_write = self.staging.bytes() + len <= WRITE_BYTES_MAX;
-            if index > 0 && !(fits_segment && fits_write && self.accepts(&submission.frame)) {
+            if index > 0 && !(fits_segment && fits_write && self.accepts(submission, at)) {
                 return index;
             }
             self.staging.push(&header, &submission.frame, at, incarnation);
@@ -324,8 +336,30 @@ impl Writer {
 
     // === disk space ===
 
-    fn accepts(&self, frame: &Frame) -> bool {
-        fits_format(frame) && !(self.full_until.is_some() && frame.has_new_messages())
+    /// `at` is the end of the frames before this one.
+    fn accepts(&mut self, submission: &Submission, at: LogOffset) -> bool {
+        let frame = &submission.frame;
+        fits_format(frame)
+            && !(self.full_until.is_some() && frame.has_new_messages())
+            && frame.copies().is_none_or(|it| self.accepts_copies(it, submission.frame_len(), at))
+    }
+
+    /// Segments are allocated in advance, so copies may use them even if other files have filled
+    /// the disk. But they leave a part of the last ones to sessions, deliveries and deletions.
+    fn accepts_copies(&mut self, copies: Copies, bytes: u64, at: LogOffset) -> bool {
+        if self.rejecting_until[copies as usize].is_some_and(|until| Instant::now() < until) {
+            return false;
+        }
+        let SegmentHeader { base, capacity, .. } = self.active.header;
+        let end = at + bytes + SEAL_BYTES;
+        let is_allocated = match (self.is_last_resort, copies) {
+            (false, _) => end <= base + capacity || bytes <= self.next_bytes / 2,
+            (true, Copies::New) => end <= base + capacity / 2,
+            (true, Copies::Moved) => end <= base + capacity / 4 * 3,
+        };
+        let fits = is_allocated || self.reserve.has_room_for(copies, bytes);
+        self.rejecting_until[copies as usize] = (!fits).then(|| Instant::now() + REJECTION_TIME);
+        fits
     }
 
     /// Starts to reject messages if they would begin a segment while only the reserve is free.
@@ -416,7 +450,11 @@ impl Writer {
     fn next_header(&self) -> SegmentHeader {
         SegmentHeader {
             base: self.active.header.capacity_end(),
-            capacity: self.next_bytes,
+            capacity: reserve::segment_bytes(
+                &*self.disk,
+                self.config.reserved_bytes,
+                self.next_bytes,
+            ),
             incarnation: self.active.header.incarnation,
             previous: self.active.header.base,
             previous_end: LogOffset::ZERO,
@@ -450,6 +488,7 @@ impl Writer {
             segment_size::next(self.next_bytes, lasted, self.config.segment_bytes)
         };
         self.active = ActiveSegment::new(prepared);
+        self.is_last_resort = !self.reserve.has_room_for(Copies::New, 0);
         if self.config.sync == SyncMode::Always {
             self.synced = self.active.at;
         }

@@ -12,13 +12,15 @@
 use crate::operation::StorageError;
 
 /// The newest format of a data folder or a backup that this release can read.
-const READABLE_FORMAT: u32 = 1;
-/// The format in which this release writes them.
+const READABLE_FORMAT: u32 = 3;
+/// The format in which this release writes them, until a node needs [`LINKS_FORMAT`].
 const WRITTEN_FORMAT: u32 = 1;
+/// The format of a data folder in which copies may be links to their original messages.
+const LINKS_FORMAT: u32 = 3;
 /// The format of the data in Kafka and Redis.
 const CLUSTER_FORMAT: u32 = 2;
 
-const _: () = assert!(WRITTEN_FORMAT <= READABLE_FORMAT);
+const _: () = assert!(WRITTEN_FORMAT <= READABLE_FORMAT && LINKS_FORMAT <= READABLE_FORMAT);
 
 /// The format of the stored data, and the release that first wrote this format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +33,17 @@ pub struct DataFormat {
 impl DataFormat {
     pub fn current() -> Self {
         Self { number: WRITTEN_FORMAT, release: env!("CARGO_PKG_VERSION").to_owned() }
+    }
+
+    /// The suffix matters to builds that have the same version, but read only format 1. Without
+    /// it, they would take the new number for damage, and offer to repair the folder.
+    pub fn with_links() -> Self {
+        Self { number: LINKS_FORMAT, release: format!("{}+links", env!("CARGO_PKG_VERSION")) }
+    }
+
+    /// Whether a data folder or a backup in this format may contain links.
+    pub fn has_links(&self) -> bool {
+        self.number >= LINKS_FORMAT
     }
 
     pub fn cluster() -> Self {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, Delivery};
 
-use super::copy_origin::{CopyOrigin, DecisionKey};
+use super::copy_origin::{CopyOrigin, DecisionKey, MovedFrom};
 use crate::ids::{Epoch, GroupId, Incarnation, QueueKey};
 use crate::record::{Batch, BatchBuilder, Publisher};
 
@@ -25,6 +25,14 @@ impl AddressedCopy {
             CopyOrigin::RetainedOrImported => None,
             CopyOrigin::Decided(decision) => Some(*decision),
             CopyOrigin::Moved(moved_from) => moved_from.returned_source(),
+        }
+    }
+
+    /// The queue entry that keeps the message until this copy is stored, if there is one.
+    pub fn source_entry(&self) -> Option<&MovedFrom> {
+        match &self.origin {
+            CopyOrigin::Moved(moved_from) => Some(moved_from).filter(|it| it.seq >> 63 == 0),
+            CopyOrigin::RetainedOrImported | CopyOrigin::Decided(_) => None,
         }
     }
 
@@ -78,6 +86,9 @@ pub struct AddressedRecord {
 impl AddressedRecord {
     /// A flag in the incarnation of moved copies: the receiving member has no durable queue.
     pub const NO_QUEUE: u64 = 1 << 63;
+    /// A smaller batch is never stored as a [link](crate::LocalLog::start_linking), which would
+    /// save little space, and cost a second read.
+    pub const MIN_LINKED_BYTES: usize = 512;
 
     /// A record with one copy for each message of the batch. Engines also use this to rebuild a
     /// record of any kind from its stored fields.
@@ -89,6 +100,12 @@ impl AddressedRecord {
         copies: Arc<[AddressedCopy]>,
     ) -> Self {
         Self { to, incarnation, batch, copies }
+    }
+
+    /// Replaces the batch with one that contains the same messages.
+    #[must_use]
+    pub fn with_batch(self, batch: Arc<Batch>) -> Self {
+        Self { batch, ..self }
     }
 
     pub fn refusals(batch: Arc<Batch>, copies: Arc<[AddressedCopy]>) -> Self {

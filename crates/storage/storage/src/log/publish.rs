@@ -1,12 +1,14 @@
 //! Writing to the log.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::addressed::AddressedRecord;
 use super::consumer::{Committed, LogConsumer};
 use crate::append::{AppendCallback, Durability};
 use crate::facts::Journal;
 use crate::ids::Position;
+use crate::operation::BoxFuture;
 use crate::record::Batch;
 
 /// The log of all received PUBLISH packets. Each packet is written to the log before it is routed
@@ -68,6 +70,25 @@ pub trait LocalLog: PublishLog {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     );
+
+    /// Whether the log repeats the messages of every addressed record. See [`Self::start_linking`].
+    fn repeats_messages(&self) -> bool {
+        false
+    }
+
+    /// From now on, the log stores an addressed record as a link to its
+    /// [original messages](crate::StoredAt), unless the record is smaller than
+    /// [`AddressedRecord::MIN_LINKED_BYTES`]. Earlier releases cannot read such a log, so call this
+    /// only when it is needed. If it fails, [`Self::repeats_messages`] remains `true`.
+    fn start_linking(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    /// `None` if the disk has room for addressed records of this size. Otherwise, returns how long
+    /// it has had no room for any, which is zero if smaller ones fit.
+    fn lacks_room(&self, _bytes: u64) -> Option<Duration> {
+        None
+    }
 
     /// Opens the consumer of a partition, which continues after its last commit.
     ///
