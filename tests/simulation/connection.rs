@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_harness::support::{Connect, Level, Packet, parse};
+use sluice_telemetry::ListenerKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::time::timeout;
 
@@ -38,6 +39,18 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    pub(crate) async fn new(
+        host: &Host,
+        listener: ListenerKind,
+        level: Level,
+        buffer_bytes: usize,
+    ) -> Self {
+        let (stream, power) = host.connect(listener, buffer_bytes).await;
+        let (read, write) = tokio::io::split(stream);
+        let (unread, unsent, node) = (Vec::new(), Vec::new(), Arc::clone(&host.name));
+        Self { read, write, power, node, level, unread, unsent, disconnect_code: None }
+    }
+
     /// Queues bytes, which are sent during `recv`.
     pub(crate) fn send(&mut self, bytes: &[u8]) {
         self.unsent.extend_from_slice(bytes);
@@ -150,12 +163,8 @@ pub(crate) async fn try_open_at(
     connect: &Connect,
     buffer_bytes: usize,
 ) -> Option<Accepted> {
-    let (stream, power) = host.connect(buffer_bytes).await;
-    let (read, write) = tokio::io::split(stream);
-    let (unread, unsent, level) = (Vec::new(), Vec::new(), connect.level);
-    let node = Arc::clone(&host.name);
     let mut connection =
-        Connection { read, write, power, node, level, unread, unsent, disconnect_code: None };
+        Connection::new(host, ListenerKind::Tcp, connect.level, buffer_bytes).await;
     connection.send(&connect.bytes());
     let response = timeout(TIMEOUT, connection.recv(sim, name)).await;
     match response {

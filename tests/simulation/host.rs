@@ -101,7 +101,11 @@ impl Host {
     }
 
     /// Waits until the node accepts connections, and opens one.
-    pub(crate) async fn connect(&self, buffer_bytes: usize) -> (DuplexStream, Arc<Power>) {
+    pub(crate) async fn connect(
+        &self,
+        listener: ListenerKind,
+        buffer_bytes: usize,
+    ) -> (DuplexStream, Arc<Power>) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -113,7 +117,7 @@ impl Host {
                 let write = SharedWriter::new(write);
                 let sessions = endpoint.sessions.clone();
                 let peer = PeerInfo {
-                    listener: ListenerKind::Tcp.into(),
+                    listener: listener.into(),
                     address: None,
                     local_port: None,
                     may_be_remote: false,

@@ -8,7 +8,8 @@
 //!   beginning at `SLUICE_SIMULATION_FIRST_SEED`.
 //!
 //! With the test filter `cluster` instead of `seeds`, these commands simulate several nodes. Some of
-//! those seeds have a second, short run, in which the cluster runs out of room.
+//! those seeds have a second, short run, in which the cluster runs out of room. The filter
+//! `hostile` selects runs with two tenants, on one node and in a cluster.
 //!
 //! The first letter of a client ID shows the client's role: `p` is a publisher, `k` a subscriber
 //! with a persistent session, and `q` a subscriber without one. `g` and `h` are members of the
@@ -30,6 +31,7 @@ mod fault_injection;
 mod final_checks;
 mod history;
 mod host;
+mod hostile_tenant;
 mod one_shot_clients;
 mod power;
 mod publisher;
@@ -53,6 +55,7 @@ use crate::shortages::Shortage;
 /// The default number of seeds.
 const SEEDS: u64 = 200;
 const CLUSTER_SEEDS: u64 = 60;
+const HOSTILE_TENANT_SEEDS: u64 = 3;
 /// A test lists this many failing seeds before it gives up.
 const MAX_FAILURES: usize = 20;
 
@@ -75,6 +78,15 @@ fn invariants_hold_for_all_seeds() {
 fn invariants_hold_in_a_cluster() {
     let _guard = ONE_AT_A_TIME.lock();
     run_seeds(Kind::Cluster, CLUSTER_SEEDS);
+}
+
+/// QTA-8.
+#[test]
+fn a_hostile_tenant_takes_nothing_from_a_quiet_one() {
+    let _guard = ONE_AT_A_TIME.lock();
+    for is_cluster in [false, true] {
+        run_seeds(Kind::HostileTenant { is_cluster }, HOSTILE_TENANT_SEEDS);
+    }
 }
 
 /// With this seed, a node that is behind bookmarks a deleted checkpoint.
@@ -108,7 +120,8 @@ fn run_seeds(kind: Kind, default: u64) {
     }
     let first = env_number("SLUICE_SIMULATION_FIRST_SEED").unwrap_or(0);
     let seeds = first..first + env_number("SLUICE_SIMULATION_SEEDS").unwrap_or(default);
-    let is_representative = seeds.end - first >= default;
+    let is_explained = matches!(kind, Kind::SingleNode | Kind::Cluster);
+    let is_representative = is_explained && seeds.end - first >= default;
     explanations::forget_outcomes();
     let failures: Vec<_> =
         seeds.filter_map(|seed| run_seed(kind, seed, false).err()).take(MAX_FAILURES).collect();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
 use sluice_harness::support::wire::{DUP, QOS_1, QOS_2, RETAIN};
 use sluice_harness::support::{AckKind, Connect, Level, Packet, parse, wire};
+use sluice_telemetry::ListenerKind;
 use sluice_telemetry::clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
@@ -23,7 +24,7 @@ struct Client {
 
 impl Client {
     async fn connect(host: &Host, connect: &Connect) -> Self {
-        let (stream, _) = host.connect(1 << 16).await;
+        let (stream, _) = host.connect(ListenerKind::Tcp, 1 << 16).await;
         let mut client = Self { stream, unread: Vec::new() };
         client.send(&connect.bytes()).await;
         let packet = client.recv().await;

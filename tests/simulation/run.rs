@@ -25,8 +25,8 @@ use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
 use crate::{
-    cluster, cluster_faults, explanations, fault_injection, final_checks, one_shot_clients,
-    rewrites,
+    cluster, cluster_faults, explanations, fault_injection, final_checks, hostile_tenant,
+    one_shot_clients, rewrites,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,6 +175,7 @@ pub(crate) enum Kind {
     SingleNode,
     Cluster,
     Shortage(Shortage),
+    HostileTenant { is_cluster: bool },
 }
 
 /// Runs a seed and returns [`Trace::fingerprint`]. An error shows how to repeat the run.
@@ -195,6 +196,7 @@ pub(crate) fn run(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     let test = match kind {
         Kind::SingleNode => "invariants_hold_for_all_seeds",
         Kind::Cluster | Kind::Shortage(_) => "invariants_hold_in_a_cluster",
+        Kind::HostileTenant { .. } => "a_hostile_tenant",
     };
     Err(format!(
         "seed {seed}: {failure}\n\
@@ -218,6 +220,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         Kind::SingleNode => Scenario::new(&mut rng),
         Kind::Cluster => Scenario::cluster(&mut rng),
         Kind::Shortage(shortage) => shortage.scenario(&mut rng),
+        Kind::HostileTenant { is_cluster } => hostile_tenant::scenario(is_cluster, &mut rng),
     };
     let scenario = scenario.with_history(seed);
     let panics = metrics::TASK_PANICS.get();
@@ -245,6 +248,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
     match kind {
         Kind::SingleNode | Kind::Cluster => run_random_clients(&sim, rng).await,
         Kind::Shortage(shortage) => shortage.run(&sim, rng).await,
+        Kind::HostileTenant { .. } => hostile_tenant::run(&sim, rng).await,
     }
     if metrics::TASK_PANICS.get() > panics {
         sim.trace.report_violation("sim", "a task panicked");

@@ -8,5 +8,6 @@ mod names;
 mod neighbours;
 mod operations;
 mod quotas;
+mod shares;
 mod tools;
 mod twins;

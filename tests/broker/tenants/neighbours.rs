@@ -146,9 +146,8 @@ fn a_tenant_gets_half_of_an_explicit_limit_on_retained_messages() {
     for (setting, limit) in [("MQTT_RETAIN_MSG_MAX_COUNT", 4), ("MQTT_RETAIN_MSG_MAX_BYTES", 4400)]
     {
         let nodes = [operator::setup_basic().env(setting, limit).allow_log("retain").start()];
-        for mut client in clients(&nodes) {
-            let codes = ["a", "b", "c", "a"].map(|topic| client.retain(topic, [1; 1000]));
-            assert_eq!(codes, [0, 0, 0x97, 0], "{setting}");
-        }
+        let [mut client, _] = clients(&nodes);
+        let codes = ["a", "b", "c", "a"].map(|topic| client.retain(topic, [1; 1000]));
+        assert_eq!(codes, [0, 0, 0x97, 0], "{setting}");
     }
 }

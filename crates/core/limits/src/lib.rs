@@ -32,6 +32,10 @@
 //! queue. They may exceed the high-water mark, by up to [`DEFAULT_DELAYED_BYTES`] per client and
 //! [`DEFAULT_DELAYED_TOTAL_BYTES`] in total. The worst case above does not include this excess.
 //!
+//! # Tenants
+//!
+//! [`SharedResource`] lists the limits that tenants share, and [`Shares`] keeps a reserve in them.
+//!
 //! # Rates
 //!
 //! [`RateWindows`] holds the parsed rate limits from the configuration; [`RateTable`] applies them
@@ -41,11 +45,13 @@
 mod adjustable;
 pub mod quota;
 mod rate_table;
+mod shares;
 mod tally;
 mod windows;
 
 pub use adjustable::Adjustable;
 pub use rate_table::{RateKey, RateTable, source_of};
+pub use shares::{Growth, PendingShare, SharedResource, Shares, Sharing, guaranteed_share};
 pub use tally::{Reservation, Tally};
 pub use windows::{RateWindow, RateWindows, Unit, WINDOWS_MAX};
 

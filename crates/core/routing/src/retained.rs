@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use sluice_limits::{Adjustable, DataLimit, Tally};
+use sluice_limits::{Adjustable, DataLimit, Growth, SharedResource, Shares, Tally};
 use sluice_mqtt::ClientId;
 use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_storage::{
@@ -29,7 +29,7 @@ pub struct RetainedTable {
     messages: RwLock<Retained<EncodedMessage>>,
     pending: Mutex<PendingRetained>,
     publishers: Mutex<Publishers>,
-    tally: Arc<Tally>,
+    tenants: TenantUsage,
     /// Orders appends to the log. See [`Self::with_shared_order_lock`] and
     /// [`Self::with_exclusive_order_lock`].
     log_order: RwLock<()>,
@@ -59,8 +59,16 @@ pub(crate) fn limit_holder(client: &ClientId) -> ClientId {
 
 /// The number and size of each publisher's retained messages, keyed by a hash of its
 /// [`limit_holder`].
-#[derive(Debug, Default)]
-struct Publishers(HashMap<u64, RetainedUsage, ahash::RandomState>, Arc<Tally>);
+#[derive(Debug)]
+struct Publishers(HashMap<u64, RetainedUsage, ahash::RandomState>, TenantUsage);
+
+/// The stored and pending messages of each tenant.
+#[derive(Clone, Debug)]
+struct TenantUsage {
+    tally: Arc<Tally>,
+    count: Arc<Shares>,
+    bytes: Arc<Shares>,
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct RetainedUsage {
@@ -106,8 +114,10 @@ impl Publishers {
 
     /// Subtracts `old` from a publisher's usage, and adds `new`.
     fn replace(&mut self, client_id: &ClientId, old: RetainedUsage, new: RetainedUsage) {
-        self.1.add(client_id, new.count);
-        self.1.remove(client_id, old.count);
+        self.1.tally.add(client_id, new.count);
+        self.1.tally.remove(client_id, old.count);
+        self.1.count.replace(client_id, old.count, new.count);
+        self.1.bytes.replace(client_id, old.bytes, new.bytes);
         let publisher = self.hash(client_id);
         let usage = self.0.entry(publisher).or_default();
         *usage = usage.plus(new).minus(old);
@@ -119,7 +129,7 @@ impl Publishers {
 
 /// The messages that were admitted, but are not in the table yet. They already count towards the
 /// limits. Their number cannot exceed the number of messages that publishers may have in flight.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct PendingRetained {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
     /// How much the table will grow when these messages are stored, in total and by publisher.
@@ -184,13 +194,18 @@ impl PendingRetained {
 
 impl RetainedTable {
     pub fn new(max_count: Option<DataLimit>, max_bytes: Option<DataLimit>) -> Self {
-        let tally = Arc::<Tally>::default();
-        let publishers = || Publishers(HashMap::default(), Arc::clone(&tally));
+        let tenants = TenantUsage {
+            tally: Arc::default(),
+            count: Shares::new(SharedResource::RetainedMessages),
+            bytes: Shares::new(SharedResource::RetainedBytes),
+        };
+        let publishers = || Publishers(HashMap::default(), tenants.clone());
+        let (topics, growth) = Default::default();
         Self {
             messages: RwLock::new(Retained::new()),
-            pending: Mutex::new(PendingRetained { publishers: publishers(), ..Default::default() }),
+            pending: Mutex::new(PendingRetained { topics, growth, publishers: publishers() }),
             publishers: Mutex::new(publishers()),
-            tally,
+            tenants,
             log_order: RwLock::default(),
             max_count: max_count.into(),
             max_bytes: max_bytes.into(),
@@ -199,7 +214,15 @@ impl RetainedTable {
 
     /// Counts the messages by publisher, including those that are being stored.
     pub fn tally(&self) -> &Arc<Tally> {
-        &self.tally
+        &self.tenants.tally
+    }
+
+    pub fn count_shares(&self) -> &Arc<Shares> {
+        &self.tenants.count
+    }
+
+    pub fn byte_shares(&self) -> &Arc<Shares> {
+        &self.tenants.bytes
     }
 
     /// Stored messages remain, even if they exceed the new limits.
@@ -248,19 +271,27 @@ impl RetainedTable {
             Some(_) => max.per_client.min(max.total.div_ceil(2)),
             None => max.per_client,
         };
-        let is_full = |max: DataLimit| count >= max.total || publisher_usage.count >= part(max);
+        let is_full = |max: DataLimit| {
+            count >= max.total
+                || publisher_usage.count >= part(max)
+                || !self.tenants.count.admits(publisher, 1, max.total, Growth::New)
+        };
         if counted.is_none() && self.max_count.get().is_some_and(is_full) {
             return false;
         }
         let bytes = (topic.len() + bytes) as u64;
         let added = bytes.saturating_sub(counted.unwrap_or(0));
         let total = messages.bytes() + pending.growth.bytes + added;
-        let exceeds_limit =
-            |max: DataLimit| total > max.total || publisher_usage.bytes + added > part(max);
+        let growth = if counted.is_some() { Growth::OfExisting } else { Growth::New };
+        let exceeds_limit = |max: DataLimit| {
+            total > max.total
+                || publisher_usage.bytes + added > part(max)
+                || !self.tenants.bytes.admits(publisher, added, max.total, growth)
+        };
         if added > 0 && self.max_bytes.get().is_some_and(exceeds_limit) {
             return false;
         }
-        if counted.is_none() && !self.tally.admits(publisher) {
+        if counted.is_none() && !self.tenants.tally.admits(publisher) {
             return false;
         }
         pending.add(publisher, topic, bytes, stored_bytes);

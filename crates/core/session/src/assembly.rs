@@ -117,7 +117,8 @@ fn choose_engine(
         }
         Router::Cluster(_) => {
             let peers = deps.peers.as_ref().expect("a cluster node has peers");
-            let directory = Arc::new(Directory::new(Arc::clone(peers), &deps.config));
+            let shares = Arc::clone(&registry.quotas().shares);
+            let directory = Arc::new(Directory::new(Arc::clone(peers), &deps.config, shares));
             let engine: Arc<dyn Engine> = Cluster::new(deps, registry, &directory);
             let lifecycle = new_lifecycle(&engine, None);
             let store = ClusterClaims::new(deps, &directory);
@@ -129,7 +130,7 @@ fn choose_engine(
 pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let rejections = Arc::new(Rejections::default());
     let events = Events::new(deps);
-    let registry = Arc::new(Registry::new(TenantQuotas::new(deps, &events)));
+    let registry = Arc::new(Registry::new(TenantQuotas::new(deps, &events), deps.peers.is_none()));
     let drain = Drain::new(&registry, deps.peers.clone());
     let flow = FlowControl::new(deps);
     let publisher = ServerPublisher::new(deps, &flow);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use sluice_limits::{Growth, PendingShare};
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_routing::Subscriptions;
 use sluice_telemetry::{Throttle, clock};
@@ -12,6 +13,7 @@ use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::row::will::MAX_PENDING_WILLS;
 use crate::state::counter::{SessionLimit, SessionPermit};
+use crate::state::quotas::shares::AllShares;
 use crate::state::session::{Session, memory_of};
 
 // These throttle the log lines about rejected clients.
@@ -22,6 +24,14 @@ static PLAN_LOG: Throttle = Throttle::per_minute();
 pub(crate) struct Permits {
     pub(crate) session: Arc<SessionPermit>,
     pub(crate) application: Option<Arc<SessionPermit>>,
+    _room: Room,
+}
+
+/// Keeps room in the shares of the client's tenant until its claim is stored.
+struct Room {
+    sessions: PendingShare,
+    applications: PendingShare,
+    memory: PendingShare,
 }
 
 /// Decides whether there is space for a new session or subscription.
@@ -29,14 +39,20 @@ pub(crate) struct SessionLimits {
     config: Config,
     engine: Arc<dyn Engine>,
     subscriptions: Arc<Subscriptions>,
+    shares: Arc<AllShares>,
 }
 
 impl SessionLimits {
-    pub(crate) fn new(dependencies: &Dependencies, engine: &Arc<dyn Engine>) -> Self {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        engine: &Arc<dyn Engine>,
+        shares: &Arc<AllShares>,
+    ) -> Self {
         Self {
             config: dependencies.config.clone(),
             engine: Arc::clone(engine),
             subscriptions: Arc::clone(&dependencies.subscriptions),
+            shares: Arc::clone(shares),
         }
     }
 
@@ -53,9 +69,15 @@ impl SessionLimits {
         request: &ConnectRequest,
         existing: Option<&Session>,
     ) -> Result<Permits, ReasonCode> {
+        let mut room = Room {
+            sessions: self.shares.sessions.begin(&request.client_id),
+            applications: self.shares.applications.begin(&request.client_id),
+            memory: self.shares.memory.begin(&request.client_id),
+        };
         Ok(Permits {
-            session: self.session_permit(request, existing)?,
-            application: self.application_permit(request, existing)?,
+            session: self.session_permit(request, existing, &mut room)?,
+            application: self.application_permit(request, existing, &mut room)?,
+            _room: room,
         })
     }
 
@@ -64,15 +86,22 @@ impl SessionLimits {
         &self,
         request: &ConnectRequest,
         existing: Option<&Session>,
+        room: &mut Room,
     ) -> Result<Arc<SessionPermit>, ReasonCode> {
         let client_id = &request.client_id;
         let bytes = memory_of(client_id, request.will.as_deref());
         let existing_bytes = self.engine.bytes_of(client_id, existing);
-        if bytes.saturating_sub(existing_bytes) > self.free_bytes() {
+        let added = bytes.saturating_sub(existing_bytes);
+        if added > self.free_bytes() {
             if let Some(suppressed) = MEMORY_LOG.ready() {
                 let text = "rejecting new sessions: mqtt.sessions-max-bytes is reached";
                 tracing::warn!(suppressed, "{text}");
             }
+            return Err(SessionLimit::Sessions.reject());
+        }
+        let max_bytes = self.config.sessions_max_bytes.get().map(|max| max.total);
+        let growth = if existing_bytes > 0 { Growth::OfExisting } else { Growth::New };
+        if !room.memory.try_add(added, max_bytes, growth) {
             return Err(SessionLimit::Sessions.reject());
         }
         if let Some(existing) = existing {
@@ -93,7 +122,7 @@ impl SessionLimits {
             }
             return Err(SessionLimit::Sessions.reject());
         }
-        let permit = self.acquire_permit(client_id, SessionLimit::Sessions)?;
+        let permit = self.acquire_permit(client_id, SessionLimit::Sessions, &mut room.sessions)?;
         permit.set_bytes(bytes);
         Ok(permit)
     }
@@ -105,6 +134,7 @@ impl SessionLimits {
         &self,
         request: &ConnectRequest,
         existing: Option<&Session>,
+        room: &mut Room,
     ) -> Result<Option<Arc<SessionPermit>>, ReasonCode> {
         if let Some(permit) = existing.and_then(|existing| existing.application.clone()) {
             return Ok(Some(permit));
@@ -113,7 +143,8 @@ impl SessionLimits {
         if !request.application || resumes {
             return Ok(None);
         }
-        self.acquire_permit(&request.client_id, SessionLimit::Applications).map(Some)
+        self.acquire_permit(&request.client_id, SessionLimit::Applications, &mut room.applications)
+            .map(Some)
     }
 
     /// Returns a permit that counts the session towards `limit`, unless the limit is reached.
@@ -121,11 +152,17 @@ impl SessionLimits {
         &self,
         client_id: &ClientId,
         limit: SessionLimit,
+        share: &mut PendingShare,
     ) -> Result<Arc<SessionPermit>, ReasonCode> {
         let max = match limit {
             SessionLimit::Sessions => self.config.sessions_limit.get(),
             SessionLimit::Applications => self.config.application_clients_limit.get(),
         };
+        if !self.engine.is_counted_elsewhere(client_id, limit)
+            && !share.try_add(1, max, Growth::New)
+        {
+            return Err(limit.reject());
+        }
         let permit = self.engine.try_acquire_permit(client_id, limit, max);
         permit.map(Arc::new).ok_or_else(|| limit.reject())
     }

@@ -12,10 +12,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ahash::{AHashMap, AHashSet};
+use ahash::AHashMap;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_limits::{DataLimit, Tally};
+use sluice_limits::{DataLimit, Growth, SharedResource, Shares, Tally};
 use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, PacketId, QoS};
 use sluice_storage::delayed::{RECEIPT_PREFIX, SENDER_PREFIX};
@@ -53,7 +53,6 @@ pub struct DelayedMessages {
     has_new_first: Notify,
 }
 
-#[derive(Default)]
 struct State {
     messages: BTreeMap<String, Entry>,
     receipts: BTreeMap<String, Entry>,
@@ -61,11 +60,12 @@ struct State {
     lone_senders: BTreeMap<String, Bytes>,
     /// The messages that this node is cancelling, and the record that has removed each of them.
     removals: AHashMap<String, Option<Position>>,
-    /// The IDs of the reservations whose rows have not arrived.
-    expected: AHashSet<String>,
+    /// The IDs and sizes of the reservations whose rows have not arrived.
+    expected: AHashMap<String, u64>,
     /// Includes the rows that are being stored.
     bytes: u64,
     bytes_by_client: AHashMap<ClientId, u64>,
+    shares: Arc<Shares>,
     /// Starts at a random number, so that the IDs of different nodes and runs differ.
     last_number: u64,
 }
@@ -80,13 +80,22 @@ pub struct DelayedReservation {
     table: Arc<DelayedMessages>,
     id: String,
     client: ClientId,
-    bytes: u64,
 }
 
 impl DelayedMessages {
     pub(crate) fn new(max_bytes: DataLimit) -> Arc<Self> {
         let last_number = RandomState::new().hash_one(0) >> 1;
-        let state = Mutex::new(State { last_number, ..State::default() });
+        let state = Mutex::new(State {
+            messages: BTreeMap::new(),
+            receipts: BTreeMap::new(),
+            lone_senders: BTreeMap::new(),
+            removals: AHashMap::new(),
+            expected: AHashMap::new(),
+            bytes: 0,
+            bytes_by_client: AHashMap::new(),
+            shares: Shares::new(SharedResource::DelayedBytes),
+            last_number,
+        });
         let (has_receipts, has_new_first) = Default::default();
         Arc::new(Self { max_bytes, state, tally: Arc::default(), has_receipts, has_new_first })
     }
@@ -94,6 +103,10 @@ impl DelayedMessages {
     /// Counts the messages by publisher, including those that are being stored.
     pub fn tally(&self) -> &Arc<Tally> {
         &self.tally
+    }
+
+    pub fn shares(&self) -> Arc<Shares> {
+        Arc::clone(&self.state.lock().shares)
     }
 
     /// Returns the rows for a new message, or `None` at the limit.
@@ -119,7 +132,7 @@ impl DelayedMessages {
         if state.bytes + bytes > total || own_bytes + bytes > per_client {
             return None;
         }
-        if !self.tally.admits(&client) {
+        if !self.tally.admits(&client) || !state.shares.admits(&client, bytes, total, Growth::New) {
             return None;
         }
         self.tally.add(&client, 1);
@@ -130,8 +143,8 @@ impl DelayedMessages {
         // A sender that came before its message could be deleted as a lone one.
         let mut rows = vec![Row { value, ..delayed::deletion(&id) }];
         rows.extend(entry.sender.map(|sender| delayed::sender_row(&id, Some(sender))));
-        state.expected.insert(id.clone());
-        Some((rows, DelayedReservation { table: Arc::clone(self), id, client, bytes }))
+        state.expected.insert(id.clone(), bytes);
+        Some((rows, DelayedReservation { table: Arc::clone(self), id, client }))
     }
 
     pub fn receipt(publisher: &Publisher, id: PacketId, now_ms: u64) -> Row {
@@ -270,11 +283,12 @@ impl TableObserver for DelayedMessages {
             batch.filter(|batch| batch.len() == usize::from(id.is_some())).map(Arc::new)
         });
         let mut state = self.state.lock();
-        let is_counted = state.expected.remove(name);
+        let reserved = new.as_ref().and_then(|_| state.expected.remove(name));
         let new = new.map(|batch| Entry { batch, sender: None });
         if let Some(new) = &new {
             state.add_bytes(new.client(), new.bytes());
-            self.tally.add(new.client(), (id.is_some() && !is_counted).into());
+            state.free_bytes(new.client(), reserved.unwrap_or(0));
+            self.tally.add(new.client(), (id.is_some() && reserved.is_none()).into());
         } else if row.value.is_some() {
             tracing::error!(key, "skipping a delayed message that cannot be decoded");
         }
@@ -316,11 +330,13 @@ impl State {
 
     fn add_bytes(&mut self, client: &ClientId, bytes: u64) {
         self.bytes += bytes;
+        self.shares.add(client, bytes);
         *self.bytes_by_client.entry(limit_holder(client)).or_default() += bytes;
     }
 
     fn free_bytes(&mut self, client: &ClientId, bytes: u64) {
         self.bytes -= bytes;
+        self.shares.remove(client, bytes);
         let holder = limit_holder(client);
         if let Some(own) = self.bytes_by_client.remove(&holder).filter(|own| *own > bytes) {
             self.bytes_by_client.insert(holder, own - bytes);
@@ -331,17 +347,17 @@ impl State {
 impl DelayedReservation {
     /// A cluster can store a row and then ignore it.
     pub fn has_arrived(&self) -> bool {
-        !self.table.state.lock().expected.contains(&self.id)
+        !self.table.state.lock().expected.contains_key(&self.id)
     }
 }
 
 impl Drop for DelayedReservation {
     fn drop(&mut self) {
         let mut state = self.table.state.lock();
-        if state.expected.remove(&self.id) {
+        if let Some(bytes) = state.expected.remove(&self.id) {
             self.table.tally.remove(&self.client, 1);
+            state.free_bytes(&self.client, bytes);
         }
-        state.free_bytes(&self.client, self.bytes);
     }
 }
 

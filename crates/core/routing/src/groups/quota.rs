@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sluice_delivery::HandleId;
-use sluice_mqtt::TopicFilter;
+use sluice_limits::{Growth, PendingShare};
+use sluice_mqtt::{ClientId, TopicFilter};
 
 use crate::subscriptions::index::group_bytes;
 use crate::subscriptions::table::Subscriptions;
@@ -29,8 +30,9 @@ impl GroupQuota {
     }
 
     /// Returns an empty reservation for the groups that this session is about to create.
-    pub fn reserve(&self, handle: HandleId) -> GroupReservation<'_> {
-        GroupReservation { quota: self, handle, bytes: 0 }
+    pub fn reserve(&self, client_id: &ClientId, handle: HandleId) -> GroupReservation<'_> {
+        let share = self.subscriptions.group_shares().begin(client_id);
+        GroupReservation { quota: self, handle, bytes: 0, share }
     }
 }
 
@@ -40,11 +42,13 @@ pub struct GroupReservation<'a> {
     quota: &'a GroupQuota,
     handle: HandleId,
     bytes: usize,
+    share: PendingShare,
 }
 
 impl GroupReservation<'_> {
     /// Returns `false` if a subscription to `filter` would create a group that exceeds the limit.
-    /// The groups of one session may use only half of the limit.
+    /// The groups of one session may use only half of the limit, and its tenant must leave the
+    /// reserve to the others.
     pub fn try_add(&mut self, filter: &TopicFilter) -> bool {
         let quota = self.quota;
         let Some(max_bytes) = quota.max_bytes.filter(|_| filter.is_shared()) else { return true };
@@ -59,7 +63,9 @@ impl GroupReservation<'_> {
         let used = subscriptions.group_bytes();
         // The read lock keeps other reservations from turning into groups in the meantime.
         let reserved = quota.reserved_bytes.fetch_add(bytes, Ordering::AcqRel);
-        if used + reserved + bytes > max_bytes {
+        if used + reserved + bytes > max_bytes
+            || !self.share.try_add(bytes as u64, Some(max_bytes as u64), Growth::New)
+        {
             quota.reserved_bytes.fetch_sub(bytes, Ordering::AcqRel);
             return false;
         }

@@ -67,7 +67,8 @@ impl Note {
         (note != Self::default()).then_some(note)
     }
 
-    fn bytes(&self, filter: &TopicFilter) -> u64 {
+    /// Estimated memory.
+    pub fn bytes(&self, filter: &TopicFilter) -> u64 {
         self.bookmark.as_ref().map_or(0, |text| NOTE_BYTES + text.len() as u64)
             + self.mount_point.as_ref().map_or(0, |it| NOTE_BYTES + it.topic_prefix().len() as u64)
             + self.requested.as_ref().map_or(0, |own| rewrite_bytes(filter, own))

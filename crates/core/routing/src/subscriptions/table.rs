@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use sluice_delivery::{HandleId, SessionHandles};
-use sluice_limits::{SUBSCRIPTION_BYTES, Tally};
+use sluice_limits::{SUBSCRIPTION_BYTES, SharedResource, Shares, Tally};
 use sluice_mqtt::{ClientId, QoS, RequestedFilter, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     GroupId, LogOffset, Position, Row, StorageError, Table, TableObserver, is_integration,
@@ -53,6 +53,8 @@ pub struct Subscriptions {
     ended: Mutex<Ended>,
     samples: Samples,
     tally: Arc<Tally>,
+    memory_shares: Arc<Shares>,
+    group_shares: Arc<Shares>,
     /// Increases whenever the recipients of a message may have changed, to invalidate caches.
     version: AtomicU64,
 }
@@ -142,6 +144,8 @@ impl Subscriptions {
             ended: Mutex::default(),
             samples: Samples::default(),
             tally: Arc::default(),
+            memory_shares: Shares::new(SharedResource::SessionMemory),
+            group_shares: Shares::new(SharedResource::Groups),
             version: AtomicU64::new(0),
         }
     }
@@ -404,6 +408,7 @@ impl Subscriptions {
         }
         let entry = SubscriptionEntry { since, options: row.options, queues_qos_0 };
         let mut state = self.state.write();
+        let before = state.sizes();
         if state.newest(handle.id(), &filter).is_none() {
             let added = state.filters.entry(handle.id()).or_default().add(filter.clone());
             state.bytes += added;
@@ -411,6 +416,7 @@ impl Subscriptions {
         }
         state.set_note(handle.id(), &filter, note);
         state.change(position, handle.id(), filter, Some(entry));
+        self.update_shares(client_id, before, state.sizes());
         self.increase_version();
         true
     }
@@ -421,6 +427,7 @@ impl Subscriptions {
         if state.newest(handle.id(), &filter).is_none() {
             return;
         }
+        let before = state.sizes();
         state.set_note(handle.id(), &filter, None);
         let mut removed = 0;
         if let Entry::Occupied(mut filters) = state.filters.entry(handle.id()) {
@@ -432,7 +439,24 @@ impl Subscriptions {
         state.bytes -= removed;
         self.tally.remove(handle.client_id(), 1);
         state.change(position, handle.id(), filter, None);
+        self.update_shares(client_id, before, state.sizes());
         self.increase_version();
+    }
+
+    /// Attributes a change of [`SubscriptionState::sizes`] to a client. All members of a group
+    /// belong to one tenant.
+    fn update_shares(&self, client_id: &ClientId, before: [u64; 2], after: [u64; 2]) {
+        self.memory_shares.replace(client_id, before[0], after[0]);
+        self.group_shares.replace(client_id, before[1], after[1]);
+    }
+
+    /// Divides `mqtt.sessions-max-bytes`. Sessions add their own memory to it.
+    pub fn memory_shares(&self) -> &Arc<Shares> {
+        &self.memory_shares
+    }
+
+    pub fn group_shares(&self) -> &Arc<Shares> {
+        &self.group_shares
     }
 
     /// Counts the subscriptions as the sessions see them.
@@ -465,6 +489,7 @@ impl Subscriptions {
     pub fn remove_all(&self, handle: HandleId) {
         let session = self.session_handles.by_id(handle);
         let mut state = self.state.write();
+        let before = state.sizes();
         let SubscriptionState { index, filters, notes, bytes, pending_by_handle, .. } = &mut *state;
         let removed = filters.remove(&handle).unwrap_or_default();
         *bytes -= removed.bytes;
@@ -486,6 +511,9 @@ impl Subscriptions {
             }
         }
         notes.remove_all(handle);
+        if let Some(session) = &session {
+            self.update_shares(session.client_id(), before, state.sizes());
+        }
         state.update_metrics();
         self.increase_version();
     }
@@ -541,6 +569,11 @@ impl SubscriptionState {
     /// The sum of [`group_bytes`] over all groups, including those that pending changes may create.
     pub(crate) fn group_bytes(&self) -> usize {
         self.index.group_bytes() + self.pending_group_bytes
+    }
+
+    /// The memory of all subscriptions, and the size of the groups if it is limited, as in a cluster.
+    fn sizes(&self) -> [u64; 2] {
+        [self.bytes, if self.applies_at_once { self.index.group_bytes() as u64 } else { 0 }]
     }
 
     /// The sum of [`group_bytes`] over the session's groups.

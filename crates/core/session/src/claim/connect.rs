@@ -95,7 +95,7 @@ impl Connector {
             members: Arc::clone(members),
             rejections: Arc::clone(rejections),
             claims: Arc::clone(claims),
-            session_limits: SessionLimits::new(dependencies, engine),
+            session_limits: SessionLimits::new(dependencies, engine, &registry.quotas().shares),
             delivery: Arc::clone(&dependencies.delivery),
             queues: Arc::clone(&dependencies.queues.session),
             journal: dependencies.journal.clone(),
@@ -203,7 +203,7 @@ impl Connector {
         }
         let application_permit = application.then(|| {
             permits.application.unwrap_or_else(|| {
-                Arc::new(self.registry.counter(SessionLimit::Applications).acquire())
+                Arc::new(self.registry.counter(SessionLimit::Applications).acquire(client_id))
             })
         });
         let outbox = Outbox::with_journal(

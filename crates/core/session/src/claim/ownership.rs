@@ -234,7 +234,7 @@ impl Ownership {
         let latest_ms = clock::wall_ms() + WILL_GRACE_MS;
         row.offline_since_ms = row.offline_since_ms.map(|since_ms| since_ms.min(latest_ms));
         row.apply_pending_removal();
-        *locked.session() = Some(self.lifecycle.session_of_other_node(row));
+        *locked.session() = Some(self.lifecycle.session_of_other_node(client_id, row));
         self.lifecycle.handle_offline_session(client_id, locked, was_connected);
     }
 

@@ -238,7 +238,7 @@ impl Claims {
             locked.session().take()
         } else {
             self.lifecycle.leave_to_other_node(client_id, locked);
-            before.map(|row| self.lifecycle.session_of_other_node(row))
+            before.map(|row| self.lifecycle.session_of_other_node(client_id, row))
         };
         StoredClaim { old, row: after, has_durable_row }
     }
@@ -273,7 +273,7 @@ impl Claims {
         row.will = None;
         // The QoS 2 exchanges are not inherited, because the old connection may still have appends
         // that the dispatcher will ignore.
-        let mut session = self.registry.existing_session(row);
+        let mut session = self.registry.existing_session(client_id, row);
         if let Some(old) = &old {
             inherit_wills(client_id, &mut session, old);
         }

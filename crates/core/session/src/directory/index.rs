@@ -11,10 +11,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sluice_limits::Adjustable;
+use sluice_limits::{Adjustable, Shares};
 use sluice_mqtt::{ByClientId, ClientId, HasClientId};
 use sluice_storage::Epoch;
 use tokio::time::Instant;
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::row::format::SessionRow;
 use crate::state::counter::{SessionLimit, session_bytes};
+use crate::state::quotas::shares::AllShares;
 
 /// A node normally ends a refused session within this time. If it is slower, the session occupies a
 /// place until it has ended.
@@ -80,11 +82,13 @@ pub(super) struct SessionIndex {
     uncounted: VecDeque<(Instant, ClientId, Epoch)>,
     /// The estimated memory of all sessions, including those that exceed a limit.
     bytes: u64,
+    shares: Option<Arc<AllShares>>,
 }
 
 impl SessionIndex {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, shares: Arc<AllShares>) -> Self {
         Self {
+            shares: Some(shares),
             sessions: LimitedCount { current: 0, limit: config.sessions_limit.clone() },
             applications: LimitedCount {
                 current: 0,
@@ -209,6 +213,7 @@ impl SessionIndex {
     fn take(&mut self, client_id: &ClientId) -> Option<IndexEntry> {
         let ByClientId(entry) = self.entries.take(client_id.as_str())?;
         self.bytes -= entry.bytes();
+        self.update_shares(&entry, Shares::remove);
         let counted = u64::from(entry.is_counted);
         self.sessions.current -= counted;
         self.applications.current -= if entry.application { counted } else { 0 };
@@ -224,7 +229,15 @@ impl SessionIndex {
         let client_id = client_id.clone();
         let entry = IndexEntry { client_id, row, epoch, application, is_counted, is_ending: false };
         self.bytes += entry.bytes();
+        self.update_shares(&entry, Shares::add);
         self.entries.insert(ByClientId(Box::new(entry)));
+    }
+
+    fn update_shares(&self, entry: &IndexEntry, update: fn(&Shares, &ClientId, u64)) {
+        let Some(shares) = &self.shares else { return };
+        update(&shares.sessions, &entry.client_id, 1);
+        update(&shares.applications, &entry.client_id, entry.application.into());
+        update(&shares.memory, &entry.client_id, entry.bytes());
     }
 }
 

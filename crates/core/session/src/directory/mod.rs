@@ -22,6 +22,7 @@ use self::index::SessionIndex;
 use crate::config::Config;
 use crate::row::format::{SessionCommand, SessionRow};
 use crate::state::counter::SessionLimit;
+use crate::state::quotas::shares::AllShares;
 use crate::state::registry::all_clients;
 
 /// The result of one of this node's claims, once the claim has taken effect. Also used on a single
@@ -91,10 +92,10 @@ pub(crate) struct PendingWork {
 }
 
 impl Directory {
-    pub(crate) fn new(peers: Arc<Peers>, config: &Config) -> Self {
+    pub(crate) fn new(peers: Arc<Peers>, config: &Config, shares: Arc<AllShares>) -> Self {
         Self {
             peers,
-            index: Mutex::new(SessionIndex::new(config)),
+            index: Mutex::new(SessionIndex::new(config, shares)),
             claim_results: Mutex::default(),
             claiming: Mutex::default(),
             displaced: DisplacedConnections::default(),

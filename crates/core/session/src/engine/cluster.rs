@@ -116,7 +116,7 @@ impl Engine for Cluster {
         // claims that would be rejected.
         let is_allowed =
             self.is_counted_elsewhere(client_id, limit) || !self.directory.is_full(limit);
-        is_allowed.then(|| self.registry.counter(limit).acquire())
+        is_allowed.then(|| self.registry.counter(limit).acquire(client_id))
     }
 
     fn owns(&self, client_id: &ClientId) -> bool {

@@ -203,11 +203,11 @@ impl Engine for SingleNode {
 
     fn try_acquire_permit(
         &self,
-        _: &ClientId,
+        client_id: &ClientId,
         limit: SessionLimit,
         max: Option<u64>,
     ) -> Option<SessionPermit> {
-        self.registry.counter(limit).try_acquire(max)
+        self.registry.counter(limit).try_acquire(client_id, max)
     }
 
     fn owns(&self, _: &ClientId) -> bool {

@@ -120,7 +120,7 @@ impl Lifecycle {
             self.members.track_former_member(client_id);
             self.members.client_disconnected(client_id);
         }
-        let mut session = self.registry.existing_session(row);
+        let mut session = self.registry.existing_session(client_id, row);
         session.update_memory_use(client_id);
         if was_connected {
             self.note_waiting_will(client_id, &session);
@@ -482,11 +482,11 @@ impl Lifecycle {
     }
 
     /// Uses a row from the log to rebuild a session that another node owned.
-    pub(crate) fn session_of_other_node(&self, row: SessionRow) -> Session {
+    pub(crate) fn session_of_other_node(&self, client_id: &ClientId, row: SessionRow) -> Session {
         if row.will.is_some() {
             metrics::LAST_WILL_CLIENTS.inc();
         }
-        self.registry.existing_session(row)
+        self.registry.existing_session(client_id, row)
     }
 
     /// Ends the connection after a panic. Otherwise, the session would stay connected, keep

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use sluice_mqtt::ReasonCode;
+use sluice_limits::Shares;
+use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_telemetry::metrics;
 
 /// The estimated memory of a session, which counts towards `mqtt.sessions-max-bytes`. It includes
@@ -46,29 +47,51 @@ pub(crate) struct SessionCounter(Arc<SessionUsage>);
 struct SessionUsage {
     sessions: AtomicU64,
     bytes: AtomicU64,
+    /// The tenants' parts of the number of sessions, and of their memory.
+    shares: Option<[Arc<Shares>; 2]>,
 }
 
 /// Counts one session for as long as this permit exists.
 #[derive(Debug)]
 pub(crate) struct SessionPermit {
     usage: Arc<SessionUsage>,
+    client_id: ClientId,
     /// The session's estimated memory, which is part of `usage.bytes`.
     bytes: AtomicU64,
 }
 
 impl SessionCounter {
+    /// A counter that also reports to the tenants' shares. In a cluster, the directory does that,
+    /// because it has the sessions of all nodes.
+    pub(crate) fn with_shares(count: &Arc<Shares>, memory: &Arc<Shares>) -> Self {
+        let shares = Some([count, memory].map(Arc::clone));
+        Self(Arc::new(SessionUsage { shares, ..SessionUsage::default() }))
+    }
+
     /// Returns `None` if the limit is reached.
-    pub(crate) fn try_acquire(&self, limit: Option<u64>) -> Option<SessionPermit> {
+    pub(crate) fn try_acquire(
+        &self,
+        client_id: &ClientId,
+        limit: Option<u64>,
+    ) -> Option<SessionPermit> {
         let limit = limit.unwrap_or(u64::MAX);
         let one_more = |count: u64| (count < limit).then_some(count + 1);
         self.0.sessions.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
-        Some(SessionPermit { usage: Arc::clone(&self.0), bytes: AtomicU64::new(0) })
+        Some(self.permit(client_id))
     }
 
     /// Counts a session without checking the limit. Use this for sessions that already exist.
-    pub(crate) fn acquire(&self) -> SessionPermit {
+    pub(crate) fn acquire(&self, client_id: &ClientId) -> SessionPermit {
         self.0.sessions.fetch_add(1, Ordering::Relaxed);
-        SessionPermit { usage: Arc::clone(&self.0), bytes: AtomicU64::new(0) }
+        self.permit(client_id)
+    }
+
+    fn permit(&self, client_id: &ClientId) -> SessionPermit {
+        if let Some([count, _]) = &self.0.shares {
+            count.add(client_id, 1);
+        }
+        let (usage, client_id) = (Arc::clone(&self.0), client_id.clone());
+        SessionPermit { usage, client_id, bytes: AtomicU64::new(0) }
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -90,6 +113,9 @@ impl SessionPermit {
         self.usage.bytes.fetch_add(bytes, Ordering::Relaxed);
         let before = self.bytes.swap(bytes, Ordering::Relaxed);
         self.usage.bytes.fetch_sub(before, Ordering::Relaxed);
+        if let Some([_, memory]) = &self.usage.shares {
+            memory.replace(&self.client_id, before, bytes);
+        }
     }
 }
 
@@ -97,6 +123,9 @@ impl Drop for SessionPermit {
     fn drop(&mut self) {
         self.usage.sessions.fetch_sub(1, Ordering::Relaxed);
         self.set_bytes(0);
+        if let Some([count, _]) = &self.usage.shares {
+            count.remove(&self.client_id, 1);
+        }
     }
 }
 
@@ -108,7 +137,7 @@ mod tests {
     #[test]
     fn the_session_limit_is_exact_with_concurrent_clients() {
         let counter = SessionCounter::default();
-        let take = || counter.try_acquire(Some(50));
+        let take = || counter.try_acquire(&ClientId::new("c"), Some(50));
         let held: Vec<SessionPermit> = std::thread::scope(|scope| {
             let take_permits = || (0..100).filter_map(|_| take()).collect::<Vec<SessionPermit>>();
             let threads = [(); 8].map(|()| scope.spawn(take_permits));

@@ -64,14 +64,18 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    pub(crate) fn new(quotas: Arc<TenantQuotas>) -> Self {
+    pub(crate) fn new(quotas: Arc<TenantQuotas>, has_all_sessions: bool) -> Self {
+        let counter = |count| match has_all_sessions {
+            true => SessionCounter::with_shares(count, &quotas.shares.memory),
+            false => SessionCounter::default(),
+        };
         Self {
             entries: Default::default(),
             connections: Default::default(),
             hasher: ahash::RandomState::new(),
             connected: AtomicUsize::new(0),
-            session_counter: SessionCounter::default(),
-            application_counter: SessionCounter::default(),
+            session_counter: counter(&quotas.shares.sessions),
+            application_counter: counter(&quotas.shares.applications),
             quotas,
         }
     }
@@ -151,10 +155,10 @@ impl Registry {
 
     /// Creates a session without a connection from a stored row. This succeeds even if it exceeds a
     /// session limit, which may have been lowered since the row was stored.
-    pub(crate) fn existing_session(&self, row: SessionRow) -> Session {
-        let permit = Arc::new(self.session_counter.acquire());
+    pub(crate) fn existing_session(&self, client_id: &ClientId, row: SessionRow) -> Session {
+        let permit = Arc::new(self.session_counter.acquire(client_id));
         let application =
-            row.is_application().then(|| Arc::new(self.application_counter.acquire()));
+            row.is_application().then(|| Arc::new(self.application_counter.acquire(client_id)));
         Session::new(row, permit, application)
     }
 

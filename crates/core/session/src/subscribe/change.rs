@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use sluice_delivery::{HandleId, RetainedSender, SessionHandles};
-use sluice_limits::Reservation;
+use sluice_limits::{Growth, PendingShare, Reservation};
 use sluice_mqtt::mount::{Mount, tenant_of_group};
 use sluice_mqtt::{
     ClientId, QoS, ReplayOffset, RequestedFilter, RetainHandling, SubscriptionOptions, TopicFilter,
 };
 use sluice_routing::{
     GroupQuota, GroupReservation, Note, SubscriptionRow, Subscriptions, rewrite_bytes,
+    subscription_bytes,
 };
 use sluice_rules::RuleStore;
 use sluice_security::{Grant, Security};
@@ -74,7 +75,8 @@ impl Subscribing {
         members: &Arc<GroupMembers>,
         events: &Arc<Events>,
     ) -> Arc<Self> {
-        let catalog = Catalog::new(dependencies);
+        let shares = &registry.quotas().shares;
+        let catalog = Catalog::new(dependencies, &shares.replays);
         Arc::new(Self {
             config: dependencies.config.clone(),
             registry: Arc::clone(registry),
@@ -86,9 +88,9 @@ impl Subscribing {
             node: dependencies.node.clone(),
             engine: Arc::clone(engine),
             members: Arc::clone(members),
-            checks: Checks::new(dependencies, engine, &catalog),
+            checks: Checks::new(dependencies, engine, &catalog, shares),
             catalog,
-            retained: Replayer::new(dependencies),
+            retained: Replayer::new(dependencies, registry.quotas()),
             tables: TableWriter::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
@@ -144,10 +146,11 @@ impl Subscribing {
             mount,
             is_application: session.application.is_some(),
             quota: self.subscriptions.tally().reservation(client_id, count),
+            memory: self.subscriptions.memory_shares().begin(client_id),
+            new_groups: self.group_quota.reserve(client_id, handle),
             locked,
             seek_deadline: Instant::now() + self.config.append_timeout,
             allowance: self.checks.allowance(handle),
-            new_groups: self.group_quota.reserve(handle),
             changes: Changes::default(),
             stored: None,
         })
@@ -203,12 +206,13 @@ pub(super) struct Change<'a> {
     grant: Option<Arc<Grant>>,
     mount: Mount,
     is_application: bool,
-    /// Must be dropped before the lock.
+    /// These three must be dropped before the lock.
     quota: Reservation,
+    memory: PendingShare,
+    new_groups: GroupReservation<'a>,
     locked: Locked<'a>,
     seek_deadline: Instant,
     allowance: Allowance,
-    new_groups: GroupReservation<'a>,
     changes: Changes,
     stored: Option<Position>,
 }
@@ -322,7 +326,7 @@ impl Change<'_> {
         retain_handling: RetainHandling,
     ) -> Result<QoS, Denial> {
         let mut note = self.note(&request);
-        let Request { filter, options, requested, offset, .. } = request;
+        let Request { filter, options, requested, offset, succeeds } = request;
         let offset = requested_offset(&filter, offset)?;
         self.check(&filter, requested.as_ref(), Some(options.qos))?;
         let earlier = self.shared.subscriptions.get(self.handle, &filter);
@@ -344,13 +348,17 @@ impl Change<'_> {
             }
             added?;
         }
+        note.bookmark = self.changes.replays.get(&filter).map(|replay| replay.bookmark.encode());
+        // A subscription that moves to another filter is something that the tenant already has.
+        if is_new && !succeeds.iter().any(|old| self.options(old).is_some()) {
+            self.reserve_memory(&filter, &note)?;
+        }
         self.allowance = remaining;
 
         // A replaced subscription keeps its start offset, so that no message is missed
         // (MQTT-3.8.4-4).
         let (options, since) = (self.granted(&filter, options), earlier.map(|entry| entry.since));
         let fields = SubscriptionRow { options, incarnation: self.incarnation, since };
-        note.bookmark = self.changes.replays.get(&filter).map(|replay| replay.bookmark.encode());
         self.push_row(subscription_row(self.client_id, &filter, &fields, &note));
         if let Some(conn) = self.conn {
             conn.outbox.set_requested_filter(&filter, requested);
@@ -362,6 +370,19 @@ impl Change<'_> {
         self.changes.handled.insert(filter.clone());
         self.changes.added.push((filter, earlier.map(|entry| entry.options)));
         Ok(options.qos)
+    }
+
+    /// Keeps room for a new subscription in its tenant's share, or else undoes the earlier steps.
+    fn reserve_memory(&mut self, filter: &TopicFilter, note: &Note) -> Result<(), Denial> {
+        let max = self.shared.config.sessions_max_bytes.get().map(|max| max.total);
+        if self.memory.try_add(subscription_bytes(filter) + note.bytes(filter), max, Growth::New) {
+            return Ok(());
+        }
+        self.quota.remove();
+        if self.changes.replays.remove(filter).is_some() {
+            self.changes.replay_count = Some(self.replay_count().saturating_sub(1));
+        }
+        Err(Denial::ReservedMemory)
     }
 
     fn allowance_after(
@@ -528,7 +549,8 @@ impl Change<'_> {
         let rows = engine.fence_subscriptions(rows, self.epoch);
         let stored = tables.put_subscriptions(rows, durability).await;
         self.stored = stored.filter(|_| self.owns_session());
-        self.new_groups = self.shared.group_quota.reserve(self.handle);
+        self.new_groups = self.shared.group_quota.reserve(self.client_id, self.handle);
+        self.memory.release();
         self.record();
         if let Some(conn) = self.conn {
             self.update_connection(conn).await?;

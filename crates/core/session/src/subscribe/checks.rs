@@ -14,6 +14,7 @@ use crate::config::{Config, TopicRestriction};
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::limits::SessionLimits;
+use crate::state::quotas::shares::AllShares;
 
 /// How many more subscriptions the client may add, and how much more memory they may use.
 #[derive(Clone, Copy)]
@@ -63,10 +64,11 @@ impl Checks {
         dependencies: &Dependencies,
         engine: &Arc<dyn Engine>,
         catalog: &Arc<Catalog>,
+        shares: &Arc<AllShares>,
     ) -> Self {
         Self {
             config: dependencies.config.clone(),
-            session_limits: SessionLimits::new(dependencies, engine),
+            session_limits: SessionLimits::new(dependencies, engine, shares),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             catalog: Arc::clone(catalog),
         }

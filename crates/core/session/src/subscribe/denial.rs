@@ -19,6 +19,7 @@ pub(crate) enum Denial {
     TooManyReplays,
     TooManySubscriptions,
     TenantQuota,
+    ReservedMemory,
     TooManyGroups,
     NotStored,
     InvalidOffset,
@@ -29,6 +30,7 @@ pub(crate) enum Denial {
     ClientReplayLimit,
     NodeReplayLimit,
     TenantReplayLimit,
+    ReservedReplays,
 }
 
 impl Denial {
@@ -53,6 +55,8 @@ impl Denial {
             Self::TooManyReplays
             | Self::TooManySubscriptions
             | Self::TenantQuota
+            | Self::ReservedMemory
+            | Self::ReservedReplays
             | Self::TooManyGroups
             | Self::ClientReplayLimit
             | Self::TenantReplayLimit
@@ -80,7 +84,8 @@ impl Denial {
                 "a limit on the number or size of subscriptions is reached"
             }
             Self::TenantQuota => "the tenant's quota subscriptions is reached",
-            Self::TooManyGroups => "the limit on the number of shared groups is reached",
+            Self::ReservedMemory => "the rest of mqtt.sessions-max-bytes is reserved for others",
+            Self::TooManyGroups => "the space for shared groups is full, or reserved for others",
             Self::NotStored => "the subscription could not be stored",
             Self::InvalidOffset => {
                 "the offset is not earliest, latest or Unix time in microseconds (16 digits)"
@@ -92,6 +97,7 @@ impl Denial {
             Self::ClientReplayLimit => "mqtt.replay.max-per-client is reached",
             Self::NodeReplayLimit => "mqtt.replay.max-per-node is reached",
             Self::TenantReplayLimit => "the tenant uses half of mqtt.replay.max-per-node",
+            Self::ReservedReplays => "the rest of mqtt.replay.max-per-node is reserved for others",
         }
     }
 }

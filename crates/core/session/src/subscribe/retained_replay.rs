@@ -5,6 +5,8 @@
 //! replay fills the queue only up to a limit, so that it never displaces *live* (newly published)
 //! messages.
 //!
+//! The copies for a tenant's client count towards that tenant's rates, and wait for them.
+//!
 //! A long replay is split into short steps, and only a few such steps run at the same time, so that
 //! replays do not delay other connections.
 
@@ -22,6 +24,7 @@ use super::replay_queue::{QueueFiller, QueueTarget, RetainedCopy};
 use crate::client::conn::Conn;
 use crate::client::replays::ReplayRequest;
 use crate::dependencies::Dependencies;
+use crate::state::quotas::checks::TenantQuotas;
 
 /// A replay counts as short until it has found this many messages. After that, each of its steps
 /// needs a permit, which limits how many steps run at the same time.
@@ -39,10 +42,11 @@ pub(super) struct Replayer {
     router: Router,
     target: Arc<QueueTarget>,
     limits: Arc<RateLimits>,
+    quotas: Arc<TenantQuotas>,
 }
 
 impl Replayer {
-    pub(super) fn new(dependencies: &Dependencies) -> Arc<Self> {
+    pub(super) fn new(dependencies: &Dependencies, quotas: &Arc<TenantQuotas>) -> Arc<Self> {
         Arc::new(Self {
             replay_permits: replay_permits(),
             retained: Arc::clone(&dependencies.retained),
@@ -51,6 +55,7 @@ impl Replayer {
             router: dependencies.router.clone(),
             target: QueueTarget::new(dependencies),
             limits: Arc::clone(&dependencies.limits),
+            quotas: Arc::clone(quotas),
         })
     }
 
@@ -83,6 +88,10 @@ impl Replayer {
 fn replay_permits() -> Semaphore {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     Semaphore::new((processors / 2).max(1))
+}
+
+fn size((message, _): &RetainedCopy) -> usize {
+    message.batch().message_bytes(message.index())
 }
 
 /// The replay task of one connection.
@@ -204,12 +213,18 @@ impl ReplayTask {
         copies.truncate(allowed);
         let is_queued =
             |(_, delivery): &RetainedCopy| self.conn.persistent && delivery.qos.is_acknowledged();
-        let (queued, unqueued): (Vec<RetainedCopy>, Vec<RetainedCopy>) =
-            copies.into_iter().partition(is_queued);
         let subscription_ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
-        self.send(request, &unqueued, &subscription_ids).await
-            && self.enqueue(request, &queued, &subscription_ids, filler).await
-            && !is_quota_exhausted
+        while !copies.is_empty() {
+            let count = self.shared.quotas.admit_copies(&self.conn, copies.iter().map(size)).await;
+            let (queued, unqueued): (Vec<RetainedCopy>, Vec<RetainedCopy>) =
+                copies.drain(..count).partition(is_queued);
+            if !self.send(request, &unqueued, &subscription_ids).await
+                || !self.enqueue(request, &queued, &subscription_ids, filler).await
+            {
+                return false;
+            }
+        }
+        !is_quota_exhausted
     }
 
     /// Returns how many of the copies the throughput quota allows. Retained messages count towards

@@ -29,8 +29,8 @@ struct State {
 }
 
 impl State {
-    /// Charges a message, unless it would have to wait longer than `tolerance`.
-    fn admit(
+    /// Charges a message to the rates, unless it would have to wait longer than `tolerance`.
+    fn charge(
         &mut self,
         quotas: &Quotas,
         bytes: usize,
@@ -41,7 +41,6 @@ impl State {
             return Err(delay);
         }
         self.pace.charge(quotas, bytes as u64, now);
-        self.count(bytes);
         Ok(())
     }
 
@@ -54,16 +53,36 @@ impl State {
 impl Usage {
     /// Counts a published message, unless it must wait for a rate quota.
     pub fn try_admit(&self, quotas: &Quotas, bytes: usize) -> Result<(), Quota> {
-        self.state.lock().admit(quotas, bytes, Duration::ZERO).map_err(|(_, quota)| quota)
+        let mut state = self.state.lock();
+        state.charge(quotas, bytes, Duration::ZERO).map_err(|(_, quota)| quota)?;
+        state.count(bytes);
+        Ok(())
     }
 
     /// Waits for a message's turn, and counts it. `on_pause` gets the cause of each pause. Cancel
     /// safe: yes.
     pub async fn admit(&self, quotas: impl Fn() -> Quotas, bytes: usize, on_pause: impl Fn(Quota)) {
+        self.charge(quotas, bytes, on_pause).await;
+        self.state.lock().count(bytes);
+    }
+
+    /// Like [`Self::charge`], but returns `false` instead of waiting or passing those who wait.
+    pub fn try_charge(&self, quotas: &Quotas, bytes: usize) -> bool {
+        let charge = || self.state.lock().charge(quotas, bytes, Duration::ZERO).is_ok();
+        self.turn.try_lock().is_ok_and(|_turn| charge())
+    }
+
+    /// Like [`Self::admit`], for a message that counts towards the rates but was not published.
+    pub async fn charge(
+        &self,
+        quotas: impl Fn() -> Quotas,
+        bytes: usize,
+        on_pause: impl Fn(Quota),
+    ) {
         let _turn = self.turn.lock().await;
         let mut tolerance = Duration::ZERO;
         loop {
-            let admitted = self.state.lock().admit(&quotas(), bytes, tolerance);
+            let admitted = self.state.lock().charge(&quotas(), bytes, tolerance);
             let Err((delay, quota)) = admitted else { return };
             on_pause(quota);
             sleep(delay.clamp(MIN_PAUSE, MAX_PAUSE)).await;
@@ -78,9 +97,8 @@ impl Usage {
     /// only briefly, because a whole fleet can lose its connections at once.
     pub fn count_will(&self, quotas: &Quotas, bytes: usize) {
         let mut state = self.state.lock();
-        if state.admit(quotas, bytes, BURST).is_err() {
-            state.count(bytes);
-        }
+        state.charge(quotas, bytes, BURST).ok();
+        state.count(bytes);
     }
 
     pub fn add(&self, totals: &Totals) {

@@ -8,12 +8,13 @@ use serde::Serialize;
 use sluice_limits::{Reservation, Tally};
 use sluice_mqtt::ClientId;
 use sluice_storage::{OwnLimits, QueueInspector, QueueKey, SessionQueues};
-use sluice_telemetry::problems::Finding;
+use sluice_telemetry::problems::{Finding, MAX_PER_KIND};
 use sluice_tenants::{Quota, Tenant, Tenants, Totals};
 use tokio::time::{sleep, timeout};
 
 use super::meter::Meter;
 use super::notices::Notices;
+use super::shares::AllShares;
 use crate::client::conn::Conn;
 use crate::dependencies::Dependencies;
 use crate::row::format::SessionRow;
@@ -66,6 +67,7 @@ pub struct CurrentUsage {
 
 pub struct TenantQuotas {
     pub(crate) tenants: Arc<Tenants>,
+    pub(crate) shares: Arc<AllShares>,
     connections: Arc<Tally>,
     sessions: Arc<Tally>,
     subscriptions: Arc<Tally>,
@@ -84,6 +86,7 @@ impl TenantQuotas {
         let connections = Arc::default();
         let quotas = Arc::new(Self {
             tenants: Arc::clone(dependencies.security.tenants()),
+            shares: AllShares::new(dependencies),
             meter: Meter::new(dependencies, &connections),
             connections,
             sessions: Arc::default(),
@@ -180,6 +183,21 @@ impl TenantQuotas {
         tenant.usage().admit(|| tenant.quotas(), bytes, note).await;
     }
 
+    /// Charges copies of retained messages with these sizes to the rates of the client's tenant.
+    /// Waits for the turn of the first, and returns how many may be sent now.
+    pub(crate) async fn admit_copies(
+        &self,
+        conn: &Conn,
+        mut sizes: impl ExactSizeIterator<Item = usize>,
+    ) -> usize {
+        let Some(tenant) = conn.tenant() else { return sizes.len() };
+        let Some(first) = sizes.next() else { return 0 };
+        let note = |quota| self.notices.note(tenant, quota, Some(&conn.client_id));
+        tenant.usage().charge(|| tenant.quotas(), first, note).await;
+        let quotas = tenant.quotas();
+        1 + sizes.take_while(|bytes| tenant.usage().try_charge(&quotas, *bytes)).count()
+    }
+
     /// Charges an administrator's message to the rates. It does not wait, because all tenants share
     /// the connections of the REST API.
     pub fn admit_message(&self, tenant: &Tenant, bytes: usize) -> Result<(), Quota> {
@@ -238,7 +256,10 @@ impl TenantQuotas {
                 self.notices.note(&tenant, Quota::QueueLength, Some(&client));
             }
         }
-        self.notices.findings(window.as_millis() as u64)
+        let mut findings = self.notices.findings(window.as_millis() as u64);
+        findings.extend(self.shares.findings(window));
+        findings.truncate(MAX_PER_KIND);
+        findings
     }
 
     /// Records usage until the task is aborted.

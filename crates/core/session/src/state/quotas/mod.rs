@@ -7,3 +7,4 @@
 pub(crate) mod checks;
 mod meter;
 mod notices;
+pub(crate) mod shares;

@@ -76,7 +76,9 @@ fn effect(quota: Quota) -> &'static str {
     match quota {
         Quota::Connections | Quota::Sessions => "new clients are refused",
         Quota::Subscriptions => "new subscriptions are refused",
-        Quota::MessagesPerSecond | Quota::BytesPerSecond => "publishers have to wait",
+        Quota::MessagesPerSecond | Quota::BytesPerSecond => {
+            "publishers and retained messages have to wait"
+        }
         Quota::RequestsPerSecond => "clients have to wait to connect or subscribe",
         Quota::RetainedMessages => "no further topic can retain a message",
         Quota::DelayedMessages => "delayed messages are refused",

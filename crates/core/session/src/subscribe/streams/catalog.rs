@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sluice_limits::Tally;
+use sluice_limits::{Shares, Tally};
 use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, ReplayFilter, ReplayOffset, TopicFilter, covers};
 use sluice_rules::RuleStore;
@@ -18,30 +18,34 @@ pub(crate) struct Catalog {
     history: Arc<dyn History>,
     permits: Arc<Semaphore>,
     running: Arc<Tally>,
-    max_per_tenant: u64,
+    shares: Arc<Shares>,
+    max: u64,
 }
 
 /// Counts a replay towards the limit of this node, and its tenant's part of that.
 pub(crate) struct ReplayPermit {
     _node: OwnedSemaphorePermit,
     running: Arc<Tally>,
+    shares: Arc<Shares>,
     client: ClientId,
 }
 
 impl Drop for ReplayPermit {
     fn drop(&mut self) {
         self.running.remove(&self.client, 1);
+        self.shares.remove(&self.client, 1);
     }
 }
 
 impl Catalog {
-    pub(crate) fn new(dependencies: &Dependencies) -> Arc<Self> {
+    pub(crate) fn new(dependencies: &Dependencies, shares: &Arc<Shares>) -> Arc<Self> {
         Arc::new(Self {
             rules: Arc::clone(&dependencies.rules),
             history: Arc::clone(&dependencies.message_history),
             permits: Arc::new(Semaphore::new(dependencies.config.max_replays)),
             running: Arc::default(),
-            max_per_tenant: dependencies.config.max_replays.div_ceil(2) as u64,
+            shares: Arc::clone(shares),
+            max: dependencies.config.max_replays as u64,
         })
     }
 
@@ -75,14 +79,19 @@ impl Catalog {
 
     pub(crate) fn permit(&self, client: &ClientId) -> Result<ReplayPermit, Denial> {
         let node = Arc::clone(&self.permits).try_acquire_owned();
-        let permit = ReplayPermit {
-            _node: node.map_err(|_| Denial::NodeReplayLimit)?,
-            running: Arc::clone(&self.running),
-            client: client.clone(),
-        };
+        let node = node.map_err(|_| Denial::NodeReplayLimit)?;
         self.running.add(client, 1);
         let count = tenant_of_client(client.as_str()).map_or(0, |name| self.running.of(name));
-        if count > self.max_per_tenant { Err(Denial::TenantReplayLimit) } else { Ok(permit) }
+        let denial = if count > self.max.div_ceil(2) {
+            Denial::TenantReplayLimit
+        } else if self.shares.try_add(client, 1, self.max) {
+            let (running, shares) = (Arc::clone(&self.running), Arc::clone(&self.shares));
+            return Ok(ReplayPermit { _node: node, running, shares, client: client.clone() });
+        } else {
+            Denial::ReservedReplays
+        };
+        self.running.remove(client, 1);
+        Err(denial)
     }
 
     pub(crate) async fn seek(&self, offset: ReplayOffset) -> Result<Cursor, Denial> {
