@@ -9,5 +9,6 @@ mod neighbours;
 mod operations;
 mod quotas;
 mod shares;
+mod stored;
 mod tools;
 mod twins;

@@ -12,8 +12,8 @@ use sluice_storage::{Durability, Row, StorageError, Table, pending_append};
 
 use crate::codec;
 
-const TABLE: Table = Table::Settings;
-const KEY_PREFIX: &str = "queue-index/";
+pub(crate) const TABLE: Table = Table::Settings;
+pub(crate) const KEY_PREFIX: &str = "queue-index/";
 
 /// Whether a row describes a partition. Such rows must not move to another cluster in a backup.
 pub fn is_index_size_row(table: Table, key: &[u8]) -> bool {
@@ -115,7 +115,13 @@ impl ClusterIndex {
     /// Whether the index is too large even with all nodes. A restart or a failure does not change
     /// this, because it depends neither on the present nodes nor on their partitions.
     pub(crate) fn is_full(&self) -> bool {
-        self.largest_share(self.all_nodes()) > self.node_bytes
+        let (used, limit) = self.usage();
+        used > limit
+    }
+
+    /// The bytes that decide [`Self::is_full`], and their limit.
+    pub(crate) fn usage(&self) -> (u64, u64) {
+        (self.largest_share(self.all_nodes()), self.node_bytes)
     }
 
     pub(crate) fn are_nodes_away(&self) -> bool {

@@ -73,12 +73,14 @@ impl Queues {
     /// Starts writing requests. Call this after [`Control::join`].
     pub fn start(&self) {
         self.requests.start();
-        let Self { requests, sessions, devices, .. } = self.clone();
+        let Self { requests, sessions, devices, owners, .. } = self.clone();
         self.requests.control().spawn("queue questions", async move {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 requests.check_questions();
                 devices.sweep(&sessions);
+                // The owners read the same rows, and report those that they cannot decode.
+                owners.sum_up_tenants().ok();
             }
         });
     }

@@ -14,7 +14,7 @@ use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::DropReason;
 
 use crate::application::Applications;
-use crate::burst::{Cut, Level, Limited};
+use crate::burst::{Cut, Level, Limited, LimitedRef};
 use crate::codec::{self, StoredMessage, take};
 use crate::device::Devices;
 use crate::drops::Drops;
@@ -184,6 +184,27 @@ impl Partition {
 
     pub(crate) fn longer_than(&self, messages: u64) -> impl Iterator<Item = Limited> {
         self.devices().longer_than(messages).chain(self.groups().longer_than(messages))
+    }
+
+    /// The queues that a [`Cut`] can shorten.
+    pub(crate) fn cuttable(&self) -> impl Iterator<Item = (LimitedRef<'_>, Size)> {
+        let devices = self.devices().sizes().map(|(name, size)| (LimitedRef::Device(name), size));
+        let groups = self.groups().usage(Size::default());
+        devices.chain(groups.map(|(filter, size, _)| (LimitedRef::Group(filter), size)))
+    }
+
+    /// The sizes of a queue's messages, in the order in which a [`Cut`] drops them.
+    pub(crate) fn droppable<'a>(
+        &'a self,
+        queue: LimitedRef<'a>,
+    ) -> Box<dyn Iterator<Item = u64> + 'a> {
+        match queue {
+            LimitedRef::Device(name) => {
+                let payloads = self.devices().droppable(name);
+                Box::new(payloads.map(|payload| self.payloads.info(payload).bytes.into()))
+            }
+            LimitedRef::Group(filter) => Box::new(self.groups().droppable(filter)),
+        }
     }
 
     /// `limit` is that of one client's queue.

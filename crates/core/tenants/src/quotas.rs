@@ -17,6 +17,7 @@ pub struct Quotas {
     pub retained_messages: Option<u64>,
     pub delayed_messages: Option<u64>,
     pub queue_length: Option<NonZeroU32>,
+    pub stored_bytes: Option<NonZeroU64>,
 }
 
 impl Quotas {
@@ -31,6 +32,7 @@ impl Quotas {
             Quota::RetainedMessages => self.retained_messages,
             Quota::DelayedMessages => self.delayed_messages,
             Quota::QueueLength => self.queue_length.map(|length| length.get().into()),
+            Quota::StoredBytes => self.stored_bytes.map(u64::from),
         }
     }
 }
@@ -48,6 +50,7 @@ pub enum Quota {
     RetainedMessages,
     DelayedMessages,
     QueueLength,
+    StoredBytes,
 }
 
 impl Quota {
@@ -63,6 +66,7 @@ impl Quota {
             Self::RetainedMessages => "retainedMessages",
             Self::DelayedMessages => "delayedMessages",
             Self::QueueLength => "queueLength",
+            Self::StoredBytes => "storedBytes",
         }
     }
 }

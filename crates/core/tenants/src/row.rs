@@ -1,5 +1,7 @@
 //! The stored form of a tenant: one row of the settings table, which earlier releases ignore.
 
+use std::num::{NonZeroU32, NonZeroU64};
+
 use serde::{Deserialize, Serialize};
 use sluice_storage::{Row, StorageError, Table};
 
@@ -28,14 +30,42 @@ pub(crate) struct TenantRow {
     pub(crate) revision: u64,
     pub(crate) created_ms: u64,
     pub(crate) state: TenantState,
+    #[serde(with = "FirstQuotas")]
     pub(crate) quotas: Quotas,
+}
+
+/// The fields of `quotas` in a row. Release 5584e787 rejects a row that has any other there.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Quotas", rename_all = "camelCase", deny_unknown_fields)]
+struct FirstQuotas {
+    connections: Option<u64>,
+    sessions: Option<u64>,
+    subscriptions: Option<u64>,
+    messages_per_second: Option<NonZeroU64>,
+    bytes_per_second: Option<NonZeroU64>,
+    requests_per_second: Option<NonZeroU64>,
+    retained_messages: Option<u64>,
+    delayed_messages: Option<u64>,
+    queue_length: Option<NonZeroU32>,
+    #[serde(skip)]
+    stored_bytes: Option<NonZeroU64>,
+}
+
+/// Later quotas are beside `quotas`, where earlier releases ignore them.
+#[derive(Serialize, Deserialize)]
+struct StoredRow {
+    #[serde(flatten)]
+    row: TenantRow,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stored_bytes: Option<NonZeroU64>,
 }
 
 impl TenantRow {
     pub(crate) fn encode(&self, name: &str) -> Row {
         let mut value = vec![VERSION];
+        let stored = StoredRow { row: *self, stored_bytes: self.quotas.stored_bytes };
         // Serializing this type to memory cannot fail.
-        value.extend(serde_json::to_vec(self).unwrap_or_default());
+        value.extend(serde_json::to_vec(&stored).unwrap_or_default());
         Row { value: Some(value.into()), ..Self::deletion(name) }
     }
 
@@ -47,8 +77,9 @@ impl TenantRow {
         let Some(json) = value.strip_prefix(&[VERSION]) else {
             return Err(StorageError::Damaged("tenant row with an unknown version".into()));
         };
-        serde_json::from_slice(json)
-            .map_err(|error| StorageError::Damaged(format!("invalid tenant row: {error}")))
+        let StoredRow { row, stored_bytes } = serde_json::from_slice(json)
+            .map_err(|error| StorageError::Damaged(format!("invalid tenant row: {error}")))?;
+        Ok(Self { quotas: Quotas { stored_bytes, ..row.quotas }, ..row })
     }
 }
 
@@ -73,6 +104,25 @@ pub fn is_tenant_row(table: Table, key: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_quota_of_stored_bytes_is_outside_the_part_that_earlier_releases_check() {
+        const EARLIER: &str = concat!(
+            "\x01{\"id\":18446744073709551615,\"revision\":2,\"created_ms\":5,\"state\":\"ACTIVE\",",
+            r#""quotas":{"connections":3,"sessions":null,"subscriptions":null,"#,
+            r#""messagesPerSecond":null,"bytesPerSecond":null,"requestsPerSecond":null,"#,
+            r#""retainedMessages":null,"delayedMessages":null,"queueLength":null}"#,
+        );
+        for (bytes, end) in [(0, "}"), (7, r#","stored_bytes":7}"#)] {
+            let stored_bytes = NonZeroU64::new(bytes);
+            let quotas = Quotas { connections: Some(3), stored_bytes, ..Quotas::default() };
+            let state = TenantState::Active;
+            let row = TenantRow { id: u64::MAX, revision: 2, created_ms: 5, state, quotas };
+            let value = row.encode("acme").value.unwrap();
+            assert_eq!(value, format!("{EARLIER}{end}"));
+            assert_eq!(TenantRow::decode(&value).unwrap(), row);
+        }
+    }
 
     #[test]
     fn only_the_first_of_two_concurrent_changes_counts() {

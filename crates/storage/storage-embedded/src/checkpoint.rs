@@ -173,6 +173,8 @@ pub(super) struct CheckpointProgress {
     pub(super) retention: RetentionProgress,
     /// When the last scan of the APPLICATION queues for expired entries ended.
     pub(super) scanned: Instant,
+    /// When the queues of tenants are counted next.
+    pub(super) count_due: Instant,
     /// Set while a checkpoint runs. It stays set if the checkpoint panics.
     pub(super) is_unfinished: bool,
 }
@@ -262,6 +264,7 @@ impl Checkpointer {
         self.write_rows()?;
         self.queues.check_bursts(expiry_ms());
         self.remove_expired_from_full_queues()?;
+        self.apply_tenant_quotas(&mut progress.count_due);
         if progress.scanned.elapsed() >= APPLICATION_SCAN_INTERVAL
             && self.remove_expired_from_application_queues()?
         {

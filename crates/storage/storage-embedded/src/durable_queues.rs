@@ -7,7 +7,8 @@ use sluice_storage::{
     AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, Epoch, Incarnation,
     IntegrationProgress, IntegrationQueues, LogBatch, OwnLimits, PacketIdRange, Page, QueueAppend,
     QueueAppender, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState,
-    QueueSummary, QueuedMessage, RetentionLimits, SessionQueues, StorageError, pending_append,
+    QueueSummary, QueuedMessage, RetentionLimits, SessionQueues, StorageError, TenantStorage,
+    pending_append,
 };
 use sluice_storage_io::Database;
 use sluice_telemetry::clock::expiry_ms;
@@ -371,6 +372,10 @@ impl SessionQueues for EmbeddedQueues {
 
     fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         self.queues.mark_sent(queue, incarnation, sent_below);
+    }
+
+    fn tenant_storage(&self) -> Option<&Arc<TenantStorage>> {
+        Some(self.queues.tenants())
     }
 
     fn own_limits(&self) -> Option<&OwnLimits> {

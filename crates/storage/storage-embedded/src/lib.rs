@@ -47,6 +47,7 @@ mod long_keys;
 mod losses;
 mod publish_log;
 mod queue;
+mod queue_bytes;
 mod queue_limits;
 mod queue_meta;
 mod queues;
@@ -59,6 +60,7 @@ mod start;
 mod startup_progress;
 mod state_files;
 mod tables;
+mod tenant_usage;
 #[cfg(test)]
 mod tests;
 mod unused_segments;

@@ -24,6 +24,7 @@ use sluice_storage::{
 use super::chunks::{Chunk, ChunkEntry, Chunks, MessageLocation, PageSources};
 use super::expiry_order::ExpiryOrder;
 use super::losses::{Cause, Locator, Losses, Place, QueueLosses};
+use super::queue_bytes::QueueBytes;
 use super::queue_limits::{QueueLimit, SizeExtents};
 use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
@@ -40,7 +41,7 @@ const MAX_STALLED_SCAN_ENTRIES: u64 = 250_000;
 const ENTRY_MEMORY_BYTES: usize = 96;
 
 /// For size limits, an entry counts as its topic, properties and payload plus this many bytes.
-const OVERHEAD_BYTES: u64 = 32;
+pub(super) const OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Debug)]
 pub(super) struct Queue {
@@ -92,6 +93,8 @@ pub(super) struct Queue {
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
     losses: Option<Box<Losses>>,
+    /// Only if the queue's name has a tenant.
+    pub(super) bytes: Option<Box<QueueBytes>>,
 }
 
 /// When `Queue::hot` becomes empty, it is freed if its capacity exceeds this many entries.
@@ -154,6 +157,7 @@ impl Queue {
             retention_bytes: None,
             lost: 0,
             losses: None,
+            bytes: None,
         }
     }
 
@@ -181,6 +185,11 @@ impl Queue {
 
     pub(super) fn depth(&self) -> u64 {
         self.meta.unacked.len()
+    }
+
+    /// The size of a tenant's queue, as far as it is measured.
+    pub(super) fn count_bytes(&mut self) -> u64 {
+        self.bytes.as_mut().map_or(0, |bytes| bytes.count(&self.meta.unacked))
     }
 
     /// Call this before appending entries that are not part of the log replay.
@@ -286,6 +295,10 @@ impl Queue {
         }
         self.meta.unacked.extend(first_seq, count);
         self.meta.next_seq += count;
+        if let Some(bytes) = &mut self.bytes {
+            let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(counted_bytes);
+            bytes.add(self.meta.unacked.first().unwrap_or(first_seq), first_seq, sizes);
+        }
         match limit {
             QueueLimit::Messages(limit) => {
                 let max_depth = self.max_depth(now_ms, limit);

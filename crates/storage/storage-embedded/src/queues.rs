@@ -7,6 +7,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use ahash::RandomState;
@@ -14,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sluice_storage::{
     Appended, AtomicLogOffset, Incarnation, IntegrationProgress, LogBatch, LogOffset, NearlyFull,
     OwnLimits, QueueAppend, QueueKey, QueuePointer, QueueSetting, QueueState, QueuedMessage,
-    StorageError,
+    StorageError, TenantStorage,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
@@ -23,6 +24,7 @@ use super::chunks::{Chunk, PageSources};
 use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
 use super::losses::QueueLosses;
 use super::queue::Queue;
+use super::queue_bytes::QueueBytes;
 use super::queue_limits::{Limits, QueueLimit, reached_limit};
 use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
 use super::settings::EmbeddedSettings;
@@ -55,6 +57,7 @@ pub(super) struct Queues {
     settings: EmbeddedSettings,
     limits: Limits,
     bursts: Bursts,
+    tenants: Arc<TenantStorage>,
     /// Bytes of messages in memory.
     hot_bytes: AtomicI64,
     /// The bytes in chunks that no checkpoint has stored yet.
@@ -129,6 +132,7 @@ impl Queues {
         Self {
             shards: (0..SHARDS).map(|_| shard()).collect(),
             hasher: hasher.clone(),
+            tenants: Arc::default(),
             limits: Limits::new(&settings),
             bursts: Bursts::new(settings.burst_bytes.unwrap_or(settings.max_log_bytes / 2)),
             settings,
@@ -205,7 +209,8 @@ impl Queues {
 
     /// Adds a queue that was loaded from the database.
     pub(super) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
-        let queue = self.register_if_integration(&key, Queue::from_stored(meta, chunks));
+        let queue =
+            self.register_if_integration(&key, measured(&key, Queue::from_stored(meta, chunks)));
         if !key.is_application() && queue.burst_bytes() > 0 {
             let is_recovered = true;
             self.bursts.begin(&key, queue.meta.number, is_recovered);
@@ -273,7 +278,8 @@ impl Queues {
                 return;
             }
         }
-        let mut fresh = self.register_if_integration(&key, Queue::new(offset.get(), incarnation));
+        let mut fresh = self
+            .register_if_integration(&key, measured(&key, Queue::new(offset.get(), incarnation)));
         // No connection attaches to a backlog. Its members count as present until they stall.
         fresh.meta.has_reader = key.group_filter().is_some();
         if let Some(mut old) = shard.queues.insert(key.clone(), Box::new(fresh)) {
@@ -546,6 +552,10 @@ impl Queues {
             QueueLimit::Messages(messages) | QueueLimit::Burst { messages, .. } => Some(messages),
             QueueLimit::Bytes(_) => None,
         }
+    }
+
+    pub(super) fn tenants(&self) -> &Arc<TenantStorage> {
+        &self.tenants
     }
 
     pub(super) fn own_limits(&self) -> &OwnLimits {
@@ -858,10 +868,15 @@ impl Queues {
     }
 }
 
+/// Makes the queue of a tenant keep track of its size.
+fn measured(key: &QueueKey, mut queue: Queue) -> Queue {
+    let bytes = |_| Box::new(QueueBytes::new(queue.meta.next_seq));
+    queue.bytes = TenantStorage::named_by(key.name()).map(bytes);
+    queue
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use sluice_mqtt::{Delivery, QoS};
     use sluice_storage::{LogIncarnation, MessageRef, Position, QueueEntry, SourceId};
     use sluice_storage_testing::contract::{batch_of, device_queue};

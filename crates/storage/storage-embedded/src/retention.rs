@@ -21,7 +21,7 @@ use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
 use super::cold_read::{MessageReader, visit_stored_chunks};
 use super::database_size::CompactedSizes;
-use super::disk_pressure::QueueSizes;
+use super::disk_pressure::{QueueSizes, needs_sizes};
 use super::queue::Queue;
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::settings::MAX_COMPACTION_BYTES;
@@ -75,8 +75,10 @@ struct RelocatedSweep {
     resume_at: Option<LogOffset>,
     /// All relocated messages below this log offset have been deleted.
     deleted_below: LogOffset,
-    /// Only while a sweep may find more than `max_relocated_bytes`.
+    /// Only while a sweep may find nearly `max_relocated_bytes`.
     sizes: Option<QueueSizes>,
+    /// The result of the last sweep, if it has caused a warning.
+    warned: Option<QueueSizes>,
     /// Queues have given way since the last sweep, so the next one can free space.
     has_dropped: bool,
 }
@@ -377,10 +379,13 @@ impl Checkpointer {
     fn sweep_relocated(&self, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
         let min_growth = self.settings().max_garbage_bytes.unwrap_or(MIN_SWEEP_GROWTH_BYTES);
         let limit = self.settings().max_relocated_bytes;
-        let may_exceed_limit = sweep.kept_bytes + sweep.added_bytes > limit;
+        let bytes = sweep.kept_bytes + sweep.added_bytes;
+        let measures = needs_sizes(&self.queues, bytes, limit);
+        let may_warn = measures && (sweep.warned.is_none() || sweep.added_bytes > limit / 16);
         let due = sweep.added_bytes >= min_growth
-            && (sweep.added_bytes >= sweep.kept_bytes || may_exceed_limit)
+            && (sweep.added_bytes >= sweep.kept_bytes || bytes > limit || may_warn)
             || sweep.has_dropped
+            || sweep.warned.as_ref().is_some_and(|sizes| sizes.have_shrunk(&self.queues))
             || self.wal.reserve().is_reached();
         // `delete_below` may have left messages behind, which matters only on a small disk.
         let first = if self.settings().max_garbage_bytes.is_some() {
@@ -392,13 +397,14 @@ impl Checkpointer {
             return Ok(());
         };
         if sweep.resume_at.is_none() {
-            (sweep.added_bytes, sweep.kept_bytes) = (0, 0);
-            sweep.sizes = may_exceed_limit.then(QueueSizes::default);
+            (sweep.added_bytes, sweep.kept_bytes, sweep.warned) = (0, 0, None);
+            sweep.sizes = measures.then(QueueSizes::default);
         }
         self.sweep_from(from, sweep)?;
         if sweep.resume_at.is_none() {
             let (sizes, total_bytes) = (sweep.sizes.take().unwrap_or_default(), sweep.kept_bytes);
             sweep.has_dropped = sizes.shrink(&self.queues, total_bytes, limit);
+            sweep.warned = sizes.warn(&self.queues, total_bytes, limit);
         }
         if sweep.has_dropped || sweep.sizes.is_some() && !self.wal.reserve().is_reached() {
             self.checkpoint_trigger.request_soon();
@@ -434,9 +440,11 @@ impl Checkpointer {
             }
         }
         if let Some(sizes) = &mut sweep.sizes {
-            self.visit_pointers(&range, |key, number, seq, (offset, _)| {
-                sizes.add(key, number, seq, message_bytes.get(&offset).copied().unwrap_or(0));
+            self.visit_pointers(&range, |key, number, seq, message| {
+                let bytes = message_bytes.get(&message.0).copied().unwrap_or(0);
+                sizes.add(&self.queues, (key, number), seq, (message, bytes));
             })?;
+            sizes.end_step();
         }
         if changes.is_empty() { Ok(()) } else { self.database.commit(changes) }
     }

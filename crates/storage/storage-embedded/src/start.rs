@@ -156,9 +156,10 @@ fn start(
         retention,
         is_unfinished: false,
         scanned: Instant::now(),
+        count_due: Instant::now(),
     };
     let checkpointer = Arc::new(Checkpointer {
-        saver: Saver::new(&recorder, &database),
+        saver: Saver::new(&recorder, &database, queues.tenants()),
         recorder,
         links,
         database,

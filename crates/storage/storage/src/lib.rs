@@ -72,10 +72,11 @@ pub use monitoring::{DropStats, DropStatsRow, EventLog, NodeReports, StorageUse,
 pub use operation::{BoxFuture, StorageError};
 pub use peers::{PartitionStatus, Peers};
 pub use queue::{
-    Appended, IntegrationProgress, IntegrationQueues, NearlyFull, OwnLimits, PacketIdRange, Page,
-    QueueAppend, QueueAppender, QueueEntry, QueueHandles, QueueInspector, QueueLifecycle,
-    QueuePointer, QueueReader, QueueSetting, QueueState, QueueSummary, QueuedMessage,
-    RetentionLimits, SeqSet, SessionQueues, burst,
+    Appended, FindQuota, IntegrationProgress, IntegrationQueues, NearlyFull, OwnLimits,
+    PacketIdRange, Page, QueueAppend, QueueAppender, QueueEntry, QueueHandles, QueueInspector,
+    QueueLifecycle, QueuePointer, QueueReader, QueueSetting, QueueState, QueueSummary,
+    QueuedMessage, RetentionLimits, SeqSet, SessionQueues, Shortage, TenantDirectory,
+    TenantStorage, burst, give_way,
 };
 pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher, StoredAt};
 pub use stores::Stores;

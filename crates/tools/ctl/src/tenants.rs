@@ -113,6 +113,9 @@ pub(crate) struct QuotaArgs {
     /// Connects, and filters in SUBSCRIBE and UNSUBSCRIBE, on each node.
     #[arg(long, value_name = "N", value_parser = parse_positive_quota)]
     requests_per_second: Option<Value>,
+    /// Bytes in all queues.
+    #[arg(long, value_name = "N", value_parser = parse_positive_quota)]
+    stored_bytes: Option<Value>,
 }
 
 fn parse_quota(text: &str) -> Result<Value, &'static str> {
@@ -128,7 +131,7 @@ fn parse_positive_quota(text: &str) -> Result<Value, &'static str> {
 
 impl QuotaArgs {
     /// The option, the field in the REST API, and the requested value of each quota.
-    fn all(&self) -> [(&str, &str, &Option<Value>); 9] {
+    fn all(&self) -> [(&str, &str, &Option<Value>); 10] {
         [
             ("connections", "connections", &self.connections),
             ("sessions", "sessions", &self.sessions),
@@ -139,6 +142,7 @@ impl QuotaArgs {
             ("delayed-messages", "delayedMessages", &self.delayed_messages),
             ("queue-length", "queueLength", &self.queue_length),
             ("requests-per-second", "requestsPerSecond", &self.requests_per_second),
+            ("stored-bytes", "storedBytes", &self.stored_bytes),
         ]
     }
 

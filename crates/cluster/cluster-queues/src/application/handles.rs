@@ -7,6 +7,7 @@ use sluice_storage::{
     AppendCallback, Appended, BoxFuture, Epoch, Incarnation, LogBatch, OwnLimits, PacketIdRange,
     Page, QueueAppend, QueueAppender, QueueHandles, QueueInspector, QueueKey, QueueLifecycle,
     QueuePointer, QueueReader, QueueState, QueueSummary, SessionQueues, StorageError,
+    TenantStorage,
 };
 
 use super::client::Client;
@@ -192,6 +193,10 @@ impl<D: SessionQueues> SessionQueues for AllQueues<D> {
 
     fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         self.of(queue).mark_sent(queue, incarnation, sent_below);
+    }
+
+    fn tenant_storage(&self) -> Option<&Arc<TenantStorage>> {
+        self.devices.tenant_storage()
     }
 
     fn own_limits(&self) -> Option<&OwnLimits> {

@@ -10,7 +10,7 @@ use sluice_storage::{
     AppendCallback, AppendOutcome, Appended, BoxFuture, Epoch, Incarnation, LogBatch,
     LogIncarnation, MessageRef, OwnLimits, PacketIdRange, Page, Position, QueueAppend,
     QueueAppender, QueueEntry, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader,
-    QueueState, QueueSummary, QueuedMessage, SessionQueues, SourceId, StorageError,
+    QueueState, QueueSummary, QueuedMessage, SessionQueues, SourceId, StorageError, TenantStorage,
 };
 
 use super::open_queues::{OpenQueues, Opener};
@@ -315,6 +315,10 @@ impl SessionQueues for DeviceQueues {
     fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         let change = Change::Ack { seqs: Vec::new(), sent_below, reason: AckReason::Settled };
         self.send(&self.target(queue, incarnation), change);
+    }
+
+    fn tenant_storage(&self) -> Option<&Arc<TenantStorage>> {
+        Some(self.requests.tenants())
     }
 
     fn own_limits(&self) -> Option<&OwnLimits> {

@@ -203,6 +203,10 @@ impl Devices {
         self.queues.iter().map(|(name, queue)| (&**name, queue.counted_size()))
     }
 
+    pub(crate) fn droppable(&self, name: &str) -> impl Iterator<Item = PayloadId> {
+        self.queues.get(name).into_iter().flat_map(|queue| queue.droppable())
+    }
+
     pub(crate) fn largest(&self) -> Size {
         let sizes = self.queues.values().map(|queue| queue.counted_size());
         sizes.fold(Size::default(), Size::max)

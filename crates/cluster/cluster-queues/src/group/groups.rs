@@ -202,6 +202,10 @@ impl Groups {
         }
     }
 
+    pub(crate) fn droppable(&self, filter: &str) -> impl Iterator<Item = u64> {
+        self.groups.get(filter).into_iter().flat_map(Group::droppable)
+    }
+
     /// The most that any one group could drop.
     pub(crate) fn largest(&self) -> Size {
         self.groups.values().map(Group::size).fold(Size::default(), Size::max)

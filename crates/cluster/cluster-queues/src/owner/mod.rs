@@ -30,6 +30,7 @@ mod scanner;
 mod shared;
 mod shelf;
 mod store;
+mod tenants;
 mod upkeep;
 mod waiting;
 

@@ -2,17 +2,22 @@
 //!
 //! Every owner computes the same limit, a quarter below the largest queue that uses this memory. So
 //! a partition of small queues drops nothing. The limit falls step by step until memory suffices.
+//! If tenants store messages, each tenant has such a limit, and only the largest tenants get one.
 
+use sluice_storage::StorageError;
+use sluice_storage::give_way::{OUTSIDE, QueueSizeLimits, queue_limits};
 use sluice_telemetry::Throttle;
 
 use super::shared::Owner;
+use super::tenants::{Unit, cut};
 use crate::effects::Size;
 use crate::index_sizes::ClusterIndex;
 use crate::partition::Upkeep;
+use crate::tenant_sizes::TenantTotals;
 
 /// Between two steps, the owners report their queues.
 const STEP_TICKS: u32 = 4;
-/// A queue of this length never gives way.
+/// Unless tenants store messages, a queue of this length never gives way.
 const MIN_MESSAGES: u64 = 16;
 
 static TRIM_LOG: Throttle = Throttle::per_minute();
@@ -50,17 +55,23 @@ pub(super) struct Pressure {
 
 impl Pressure {
     /// `largest` describes the owner's own partition.
-    pub(super) fn tick(&mut self, owner: &Owner, index: &ClusterIndex, largest: Size) {
-        let limit = self.message_limit(owner, index);
-        let Some(messages) = limit.filter(|limit| largest.messages > *limit) else { return };
-        owner.decide(&Upkeep::Trim(Size { messages, bytes: u64::MAX }));
-        if TRIM_LOG.ready().is_some() {
-            tracing::warn!(
-                memory = "index",
-                max_messages = messages,
-                "memory is nearly full; the largest queues are dropping their oldest messages"
-            );
+    pub(super) fn tick(
+        &mut self,
+        owner: &Owner,
+        index: &ClusterIndex,
+        largest: Size,
+    ) -> Result<(), StorageError> {
+        let Some(messages) = self.message_limit(owner, index) else { return Ok(()) };
+        if let Some(limits) = tenant_limits(owner, index)? {
+            // The common limit must not fall while it has no effect.
+            (self.cluster_index.largest, self.node_index.largest) = (0, 0);
+            let highest = limits.values().copied().max().unwrap_or(0);
+            cut(owner, &limits, Unit::Messages, |_| warn(highest));
+        } else if largest.messages > messages {
+            owner.decide(&Upkeep::Trim(Size { messages, bytes: u64::MAX }));
+            warn(messages);
         }
+        Ok(())
     }
 
     fn message_limit(&mut self, owner: &Owner, index: &ClusterIndex) -> Option<u64> {
@@ -76,5 +87,43 @@ impl Pressure {
             self.node_index.tick(longest.filter(|_| is_node_full)),
         ];
         Some(limits.into_iter().flatten().min()?.max(MIN_MESSAGES))
+    }
+}
+
+/// Lowers the largest tenants by a quarter of the largest one, in the cluster or else on this node.
+/// `None` if the common limit applies.
+fn tenant_limits(
+    owner: &Owner,
+    index: &ClusterIndex,
+) -> Result<Option<QueueSizeLimits>, StorageError> {
+    if !owner.node.requests.tenants().has_tenants() {
+        return Ok(None);
+    }
+    let (node, longest) = if index.is_full() {
+        (None, Some(index.longest_queue()))
+    } else {
+        let longest = owner.node.memory_use.lock().values().map(|used| used.longest_queue).max();
+        (Some(owner.control().address()), longest)
+    };
+    let totals = TenantTotals::read(owner.control(), index, node)?;
+    let mut holdings = totals.sizes.messages;
+    // A group keeps its last message, so such a tenant may be unable to free anything.
+    holdings.retain(|_, holding| holding.largest > 1);
+    let (totals_of, largest_of) =
+        (holdings.values().map(|it| it.total), holdings.values().map(|it| it.largest));
+    let room = totals_of.clone().sum::<u64>() - totals_of.max().unwrap_or(0).div_ceil(4);
+    // Only the common limit reaches messages that wait for an application log or a group's member.
+    let is_cuttable = longest.unwrap_or(0) <= 2 * largest_of.max().unwrap_or(0);
+    let has_tenant = holdings.keys().any(|tenant| tenant != OUTSIDE);
+    Ok((totals.is_plausible && is_cuttable && has_tenant).then(|| queue_limits(&holdings, room)))
+}
+
+fn warn(max_messages: u64) {
+    if TRIM_LOG.ready().is_some() {
+        tracing::warn!(
+            memory = "index",
+            max_messages,
+            "memory is nearly full; the largest queues are dropping their oldest messages"
+        );
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{Cache, CacheMemory, LogId, Logs, Topic};
+use sluice_storage::give_way::QueueSizeLimits;
 use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::metrics;
 
@@ -39,6 +40,8 @@ pub(crate) struct Owners {
     pub(super) memory_use: Mutex<BTreeMap<u32, MemoryUse>>,
     /// By partition.
     pub(super) nearly_full: Mutex<BTreeMap<u32, NearlyFull>>,
+    /// For the queues of the tenants that exceed their quota, in bytes.
+    pub(super) quota_limits: Mutex<QueueSizeLimits>,
     /// The last claim of drops that this node has counted, by partition.
     counted: Mutex<BTreeMap<u32, LogOffset>>,
 }
@@ -51,7 +54,7 @@ impl Owners {
         groups: GroupClient,
         topics: Arc<dyn Topics>,
     ) -> Self {
-        let (next_bundle, memory_use, nearly_full, counted) = Default::default();
+        let (next_bundle, memory_use, nearly_full, quota_limits, counted) = Default::default();
         Self {
             requests,
             settings,
@@ -61,6 +64,7 @@ impl Owners {
             next_bundle,
             memory_use,
             nearly_full,
+            quota_limits,
             counted,
         }
     }

@@ -13,6 +13,7 @@ use super::memory::SizeReporter;
 use super::notices;
 use super::pressure::Pressure;
 use super::shared::{Applied, Core, MemoryUse, Owner, TICK};
+use super::tenants::{self, TenantUpkeep};
 use crate::application::Forwarder;
 use crate::burst::all_nodes_know_bursts;
 use crate::effects::Size;
@@ -33,6 +34,7 @@ pub(super) async fn tick(
 ) -> Result<Infallible, StorageError> {
     let (mut pressure, mut reporter) = (Pressure::default(), SizeReporter::default());
     let (mut largest, mut budget) = (Size::default(), usize::MAX);
+    let (mut tenant_upkeep, storage) = (TenantUpkeep::default(), owner.node.requests.tenants());
     loop {
         let (applied, stored_bytes) = owner.core.change(|core| {
             core.links.find_ended(core.state.writers());
@@ -43,6 +45,9 @@ pub(super) async fn tick(
             if budget >= core.state.devices().len() {
                 (largest, budget) = (core.state.largest(), 0);
                 report_nearly_full(owner, &core.state, largest);
+                let reports =
+                    storage.has_tenants() && !core.is_replaying && !owner.node.settings.is_command;
+                tenant_upkeep.set_sizes(reports.then(|| tenants::measure(storage, &core.state)));
             }
             let used = MemoryUse {
                 reserved_bytes: 0,
@@ -61,7 +66,8 @@ pub(super) async fn tick(
         });
         let index = owner.node.cluster_index()?;
         reporter.tick(owner, &index, largest.messages);
-        pressure.tick(owner, &index, largest);
+        tenant_upkeep.tick(owner, &index)?;
+        pressure.tick(owner, &index, largest)?;
         sleep(TICK).await;
     }
 }

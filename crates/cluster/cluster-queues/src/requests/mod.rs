@@ -16,7 +16,7 @@ use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{LogWriter, Topic, WriteError, write};
 use sluice_limits::Adjustable;
 use sluice_storage::cluster::hash_name;
-use sluice_storage::{AppendOutcome, MessageRef, OwnLimits, Position, StorageError};
+use sluice_storage::{AppendOutcome, MessageRef, OwnLimits, Position, StorageError, TenantStorage};
 use sluice_telemetry::clock;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,6 +42,7 @@ struct Inner {
     control: Control,
     settings: Adjustable<Settings>,
     own_limits: Arc<OwnLimits>,
+    tenants: Arc<TenantStorage>,
     lanes: Vec<Watched<Lane>>,
     next_question: AtomicU64,
 }
@@ -50,7 +51,14 @@ impl Requests {
     pub(crate) fn new(control: Control, settings: Adjustable<Settings>) -> Self {
         let lanes = (0..control.layout().queue).map(|_| Watched::default()).collect();
         let (own_limits, next_question) = (Arc::default(), AtomicU64::new(1));
-        Self(Arc::new(Inner { control, settings, own_limits, lanes, next_question }))
+        Self(Arc::new(Inner {
+            control,
+            settings,
+            own_limits,
+            tenants: Arc::default(),
+            lanes,
+            next_question,
+        }))
     }
 
     /// The node's settings, including the limits that a reload has raised.
@@ -60,6 +68,10 @@ impl Requests {
 
     pub(crate) fn own_limits(&self) -> &Arc<OwnLimits> {
         &self.0.own_limits
+    }
+
+    pub(crate) fn tenants(&self) -> &Arc<TenantStorage> {
+        &self.0.tenants
     }
 
     pub(crate) fn start(&self) {

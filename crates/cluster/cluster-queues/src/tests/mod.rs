@@ -10,3 +10,4 @@ mod faults;
 mod harness;
 mod payloads;
 mod state;
+mod tenants;

@@ -455,7 +455,8 @@ impl Change<'_> {
                 let offset = offset.unwrap_or(ReplayOffset::Latest);
                 let is_older_than_history = !is_new && stored.is_none();
                 let from = if is_older_than_history { ReplayOffset::Earliest } else { offset };
-                let found = timeout_at(self.seek_deadline, catalog.seek(from)).await;
+                let found =
+                    timeout_at(self.seek_deadline, catalog.seek(&self.mount, filter, from)).await;
                 let cursor = found.map_err(|_| Denial::HistoryUnavailable)??;
                 Replay { bookmark: Bookmark { offset, cursor }, restarts: true, permit }
             }

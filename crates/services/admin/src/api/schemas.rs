@@ -46,6 +46,7 @@ pub(super) struct TenantCurrentUsage {
     bytes_per_second: u64,
     retained_messages: u64,
     delayed_messages: u64,
+    stored_bytes: u64,
 }
 
 /// The limits of a tenant. A missing or null field sets no limit.
@@ -68,6 +69,9 @@ pub(super) struct TenantQuotas {
     /// Connects, and filters in SUBSCRIBE and UNSUBSCRIBE, on each node.
     #[schema(minimum = 1)]
     requests_per_second: Option<u64>,
+    /// The messages in all queues. Above this size, the largest queues drop their oldest messages.
+    #[schema(minimum = 1)]
+    stored_bytes: Option<u64>,
 }
 
 #[derive(ToSchema)]

@@ -17,6 +17,7 @@ export const QUOTAS = Object.entries({
   sessions: 'Sessions',
   subscriptions: 'Subscriptions',
   queueLength: 'Queue length',
+  storedBytes: 'Stored bytes',
   messagesPerSecond: 'Messages per second',
   bytesPerSecond: 'Bytes per second',
   requestsPerSecond: 'Requests per second',

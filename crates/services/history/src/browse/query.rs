@@ -114,6 +114,11 @@ impl Query {
         Some(is_match)
     }
 
+    /// See [`History::for_filter`].
+    pub(super) fn longer_history(&self, history: &dyn History) -> Option<Arc<dyn History>> {
+        history.for_filter(&self.view.topic(self.filter.as_deref().unwrap_or("#")))
+    }
+
     /// The start and the end of the part of the log that can contain the messages.
     pub(super) async fn range(
         &self,

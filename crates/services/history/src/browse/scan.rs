@@ -33,6 +33,8 @@ pub(super) async fn summarize<T: Send + 'static>(
     add: fn(&mut T, &MessageRef, Option<Decoded>),
 ) -> Result<(T, Coverage), HistoryError> {
     let _permit = SCANS.acquire().await;
+    let longer = query.longer_history(history);
+    let history = longer.as_deref().unwrap_or(history);
     let (start, mut cursor) = query.range(history).await?;
     let reached_ms = Arc::new(AtomicU64::new(clock::wall_ms()));
     let select = selector(query.clone(), Arc::clone(&reached_ms));

@@ -125,6 +125,8 @@ pub async fn search(
     limit: usize,
 ) -> Result<Page, HistoryError> {
     let _permit = SCANS.acquire().await;
+    let longer = query.longer_history(history);
+    let history = longer.as_deref().unwrap_or(history);
     let mut cursor = match cursor {
         Some(cursor) => cursor,
         None => {

@@ -165,26 +165,44 @@ impl Index {
         self.header.rows_from = Some(offset);
     }
 
+    pub(super) fn set_max_visible_bytes(&mut self, bytes: u64) {
+        self.max_visible_bytes = Some(bytes);
+    }
+
+    /// Whether the index exceeds this size, or will soon have too many duplicates. If so, its oldest
+    /// block has ended.
+    pub(super) fn is_nearly_over(&self, max_bytes: u64) -> bool {
+        self.bytes > max_bytes.max(BLOCK_BYTES) || self.duplicates.len() > MAX_DUPLICATES / 2
+    }
+
+    /// Has no effect unless this is the number of the oldest block.
+    pub(super) fn remove_block(&mut self, number: u64) {
+        if self.header.first_block == number
+            && let Some(Block { bytes, newest_ms, .. }) = self.blocks.pop_front()
+        {
+            self.bytes -= bytes;
+            self.header.first_block += 1;
+            self.header.since_ms = self.header.since_ms.max(newest_ms.saturating_add(1));
+            let start = self.start();
+            self.duplicates = self.duplicates.split_off(&(start, 0));
+        }
+    }
+
     pub(super) fn apply_limits(&mut self, policy: &HistoryPolicy, now_ms: u64) {
-        self.max_visible_bytes = Some(policy.max_bytes);
+        self.set_max_visible_bytes(policy.max_bytes);
         let stored = policy.with_margin();
         self.trim(LogOffset::ZERO, stored.oldest_ms(now_ms), stored.max_bytes);
     }
 
     /// Removes the oldest blocks until the others are within these limits.
     pub(super) fn trim(&mut self, min_offset: LogOffset, oldest_ms: u64, max_bytes: u64) {
-        while let Some(&Block { offset, bytes, newest_ms, .. }) = self.blocks.front()
+        while let Some(&Block { offset, newest_ms, .. }) = self.blocks.front()
             && (offset < min_offset
                 || newest_ms < oldest_ms
                 || self.bytes > max_bytes
                 || self.duplicates.len() > MAX_DUPLICATES)
         {
-            self.blocks.pop_front();
-            self.bytes -= bytes;
-            self.header.first_block += 1;
-            self.header.since_ms = self.header.since_ms.max(newest_ms.saturating_add(1));
-            let start = self.start();
-            self.duplicates = self.duplicates.split_off(&(start, 0));
+            self.remove_block(self.header.first_block);
         }
     }
 

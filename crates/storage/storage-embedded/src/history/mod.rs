@@ -6,6 +6,7 @@
 //! | `notes` | the stored form of the index and the notes |
 //! | `index` | divides the history into *blocks* of about half a megabyte |
 //! | `recorder` | updates the index as frames are written and routed |
+//! | `spared`, `sparing` | keep the messages of quiet tenants beyond their blocks |
 //! | `saver` | stores and deletes notes, as part of each checkpoint |
 //! | `reader` | reads past messages |
 //! | `rows`, `copies`, `facts` | tell what happened to a message |
@@ -18,3 +19,5 @@ pub(crate) mod reader;
 pub(crate) mod recorder;
 mod rows;
 pub(crate) mod saver;
+mod spared;
+mod sparing;

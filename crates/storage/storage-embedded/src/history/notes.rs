@@ -33,6 +33,10 @@ pub(super) enum Kind {
     /// The *base* has the rows from before the oldest change. Its keys end in a hash.
     SessionBase = 7,
     SubscriptionBase = 8,
+    /// These describe and contain the spared messages. Their keys end in a hash of the tenant.
+    SparedPart = 9,
+    SparedMessages = 10,
+    SparedEnd = 11,
 }
 
 /// The tables that have a history, with the kinds of their changes and their base.

@@ -12,6 +12,7 @@ use sluice_storage::{
 use sluice_telemetry::clock::expiry_ms;
 
 use super::index::Index;
+use super::spared::{Spared, Start};
 use crate::checkpoint::{CheckpointKind, Checkpointer};
 use crate::driver::Driver;
 use crate::losses::Place;
@@ -26,11 +27,13 @@ const TAIL_DELAY: Duration = Duration::from_millis(5);
 pub(crate) struct EmbeddedHistory {
     pub(super) engine: Arc<Checkpointer>,
     driver: Driver,
+    /// Reads continue into the spared messages of this tenant.
+    tenant: Option<Arc<str>>,
 }
 
 impl EmbeddedHistory {
     pub(crate) fn new(engine: &Arc<Checkpointer>, driver: Driver) -> Self {
-        Self { engine: Arc::clone(engine), driver }
+        Self { engine: Arc::clone(engine), driver, tenant: None }
     }
 
     pub(super) fn blocking<T: Send + 'static>(
@@ -57,6 +60,26 @@ impl EmbeddedHistory {
         block.filter(|(_, offsets)| offsets.contains(&offset)).ok_or(HistoryError::Gone)
     }
 
+    fn spared<T>(&self, read: impl FnOnce(&Spared, &str) -> Option<T>) -> Option<T> {
+        let tenant = self.tenant.as_deref()?;
+        self.engine.saver.sparing.read(|spared| read(spared, tenant))?
+    }
+
+    /// The offsets around `offset` that one step can read: a block, or some spared messages.
+    fn stretch_at(&self, offset: LogOffset) -> Result<Range<LogOffset>, HistoryError> {
+        self.block_at(offset).map(|(_, offsets)| offsets).or_else(|error| {
+            self.spared(|spared, tenant| Some(spared.at(tenant, offset)?.0)).ok_or(error)
+        })
+    }
+
+    /// Where reads can begin.
+    fn start(&self) -> Result<Start, HistoryError> {
+        let visible = self.engine.recorder.read(Index::visible)?;
+        let own = self.tenant.as_ref().and_then(|it| self.engine.saver.sparing.start_of(it));
+        let own = own.filter(|own| own.offset < visible.start);
+        Ok(own.unwrap_or(Start { offset: visible.start, since_ms: visible.since_ms }))
+    }
+
     /// Visits the frames in a part of one block.
     pub(super) fn scan(
         &self,
@@ -77,7 +100,7 @@ impl EmbeddedHistory {
         Err(HistoryError::Gone)
     }
 
-    /// Reads the messages in a part of one block. The step leads to the end of that part.
+    /// Reads the messages in a part of one stretch. The step leads to the end of that part.
     fn step(
         &self,
         part: Range<Place>,
@@ -88,12 +111,11 @@ impl EmbeddedHistory {
         let offsets = part.start.0..frames_before(part.end);
         let duplicates = self.engine.recorder.read(|index| index.duplicates_in(&offsets))?;
         let mut step = self.last_step(part.end);
-        self.scan(offsets, &mut |offset, kind, _, body| {
-            if kind != FrameKind::Publishes {
-                return Ok(true);
-            }
-            let batch = Arc::new(Batch::parse(body)?);
-            for (index, view) in (0..).zip(batch.views()) {
+        let add = |step: &mut Step,
+                   offset: LogOffset,
+                   indices: &mut dyn Iterator<Item = u32>,
+                   batch: Arc<Batch>| {
+            for (at, (index, view)) in indices.zip(batch.views()).enumerate() {
                 let is_visible = part.contains(&(offset, index))
                     && view.kind != MessageKind::Release
                     && batch.received_at_ms() >= oldest_ms
@@ -106,12 +128,27 @@ impl EmbeddedHistory {
                         position: Position { partition: 0, offset },
                         index,
                     };
-                    let message = MessageRef::new(Arc::clone(&batch), index as usize);
+                    let message = MessageRef::new(Arc::clone(&batch), at);
                     step.messages.push(PastMessage { id, message });
                 }
             }
-            Ok(true)
-        })?;
+        };
+        let scanned = self.block_at(offsets.start).and_then(|_| {
+            self.scan(offsets.clone(), &mut |offset, kind, _, body| {
+                if kind == FrameKind::Publishes {
+                    add(&mut step, offset, &mut (0..), Arc::new(Batch::parse(body)?));
+                }
+                Ok(true)
+            })
+        });
+        let (Err(HistoryError::Gone), Some(tenant)) = (&scanned, &self.tenant) else {
+            return scanned.map(|()| step);
+        };
+        let frames = self.engine.saver.sparing.frames_at(tenant, offsets.start)?;
+        let mut step = self.last_step(part.end);
+        for (offset, indices, batch) in frames.ok_or(HistoryError::Gone)? {
+            add(&mut step, offset, &mut indices.into_iter(), batch);
+        }
         Ok(step)
     }
 
@@ -149,12 +186,24 @@ impl EmbeddedHistory {
 
     fn first_since(&self, time_ms: u64) -> Result<Cursor, HistoryError> {
         loop {
+            let (start, first_block) =
+                (self.start()?.offset, self.engine.recorder.read(Index::start)?);
+            let spared = self.spared(|spared, tenant| spared.first_since(tenant, time_ms));
+            if let Some(part) = spared.filter(|part| part.start.offset >= start) {
+                match self.first_in(part.start.offset..part.end, time_ms) {
+                    Err(HistoryError::Gone) if self.start()?.offset > start => continue,
+                    found => return found,
+                }
+            }
             let part = self.engine.recorder.read(|index| {
-                let start = index.visible().start;
                 let mut blocks = index.blocks_from(start).filter(|(_, at, _)| at.start >= start);
                 let found = blocks.find(|(.., block)| block.newest_ms >= time_ms);
                 found.map_or(index.header().end..index.header().end, |(_, offsets, _)| offsets)
             })?;
+            // A block may have been spared since the search among the spared messages.
+            if self.tenant.is_some() && self.engine.recorder.read(Index::start)? != first_block {
+                continue;
+            }
             let mut first = part.end;
             if part.is_empty() {
                 return Ok(self.cursor((first, 0)));
@@ -170,6 +219,15 @@ impl EmbeddedHistory {
                 return scanned.map(|()| self.cursor((first, 0)));
             }
         }
+    }
+
+    /// Searches the spared messages of one part, which are all in its last block.
+    fn first_in(&self, offsets: Range<LogOffset>, time_ms: u64) -> Result<Cursor, HistoryError> {
+        let tenant = self.tenant.as_deref().unwrap_or_default();
+        let frames = self.engine.saver.sparing.frames_at(tenant, offsets.start)?;
+        let mut frames = frames.ok_or(HistoryError::Gone)?.into_iter();
+        let first = frames.find(|(.., batch)| batch.received_at_ms() >= time_ms);
+        Ok(self.cursor((first.map_or(offsets.end, |(offset, ..)| offset), 0)))
     }
 }
 
@@ -209,12 +267,18 @@ impl History for EmbeddedHistory {
 
     fn kept(&self) -> HistoryFuture<'_, KeptRange> {
         let oldest_ms = self.oldest_ms();
-        Box::pin(std::future::ready(
-            self.engine.recorder.read(Index::visible).map(|it| KeptRange {
-                since_ms: it.since_ms.max(oldest_ms),
-                bytes: Some(it.bytes),
-            }),
-        ))
+        let kept = self.start().and_then(|start| {
+            let spared = self.engine.saver.sparing.read(Spared::bytes).unwrap_or(0);
+            let bytes = Some(self.engine.recorder.read(Index::visible)?.bytes + spared);
+            Ok(KeptRange { since_ms: start.since_ms.max(oldest_ms), bytes })
+        });
+        Box::pin(std::future::ready(kept))
+    }
+
+    fn for_filter(&self, filter: &str) -> Option<Arc<dyn History>> {
+        let tenants = &self.engine.saver.sparing.tenants;
+        let tenant = tenants.tenant_of_topics(filter).filter(|_| tenants.has_tenants())?;
+        Some(Arc::new(Self { tenant: Some(tenant.into()), ..self.clone() }))
     }
 
     fn seek(&self, to: Seek) -> HistoryFuture<'_, Cursor> {
@@ -243,7 +307,7 @@ impl History for EmbeddedHistory {
             if from >= end {
                 return Ok(self.last_step(from));
             }
-            let (to, select) = (end.min((self.block_at(from.0)?.1.end, 0)), Arc::clone(select));
+            let (to, select) = (end.min((self.stretch_at(from.0)?.end, 0)), Arc::clone(select));
             // The age limit does not apply: a cursor either gets every message, or `Gone`.
             let step = self.blocking(move |history| history.step(from..to, 0, &select)).await?;
             Ok(Step { is_last: to == end, ..step })
@@ -257,7 +321,7 @@ impl History for EmbeddedHistory {
         select: &'a Selector,
     ) -> HistoryFuture<'a, Step> {
         Box::pin(async move {
-            let start = (self.engine.recorder.read(Index::visible)?.start, 0);
+            let start = (self.start()?.offset, 0);
             let end = until.map_or(Ok(start), |until| self.place(until))?.max(start);
             let (from, select) =
                 (self.readable_up_to(self.place(from)?).await?, Arc::clone(select));
@@ -265,7 +329,7 @@ impl History for EmbeddedHistory {
                 return Ok(self.last_step(from));
             }
             let step = self.blocking(move |history| {
-                let to = end.max((history.block_at(frames_before(from) - 1)?.1.start, 0));
+                let to = end.max((history.stretch_at(frames_before(from) - 1)?.start, 0));
                 let mut step = history.step(to..from, history.oldest_ms(), &select)?;
                 step.messages.reverse();
                 Ok(Step { next: history.cursor(to), is_last: to == end, ..step })

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use sluice_storage::facts::Journal;
-use sluice_storage::{HistoryPolicy, LogOffset, Position, StorageError, encode_row};
+use sluice_storage::{HistoryPolicy, LogOffset, Position, StorageError, TenantStorage, encode_row};
 use sluice_storage_io::{Database, WriteBatch};
 use sluice_telemetry::Throttle;
 use sluice_telemetry::clock::{expiry_ms, wall_ms};
@@ -16,6 +16,8 @@ use tokio::time::Instant;
 use super::index::Index;
 use super::notes::{self, ALL_BLOCKS, Change, Kind, LossNote, RowNote, SPACE, TABLES};
 use super::recorder::Recorder;
+use super::spared::Spared;
+use super::sparing::Sparing;
 use crate::losses::{Cause, QueueLosses};
 use crate::tables::Tables;
 use crate::wal::Wal;
@@ -31,6 +33,7 @@ type Records = Vec<(Vec<u8>, Vec<u8>)>;
 pub(crate) struct Saver {
     recorder: Arc<Recorder>,
     database: Arc<dyn Database>,
+    pub(super) sparing: Sparing,
     state: Mutex<Saved>,
     /// Locked for writing while changes move into the base.
     base: RwLock<()>,
@@ -47,9 +50,20 @@ struct Saved {
 }
 
 impl Saver {
-    pub(crate) fn new(recorder: &Arc<Recorder>, database: &Arc<dyn Database>) -> Self {
+    pub(crate) fn new(
+        recorder: &Arc<Recorder>,
+        database: &Arc<dyn Database>,
+        tenants: &Arc<TenantStorage>,
+    ) -> Self {
+        let sparing = Sparing::load(recorder, database, tenants);
         let (state, base) = Default::default();
-        Self { recorder: Arc::clone(recorder), database: Arc::clone(database), state, base }
+        Self {
+            recorder: Arc::clone(recorder),
+            database: Arc::clone(database),
+            sparing,
+            state,
+            base,
+        }
     }
 
     pub(super) fn keep_base(&self) -> RwLockReadGuard<'_, ()> {
@@ -72,13 +86,18 @@ impl Saver {
         });
         // Removing a segment leaves this sum unchanged, so it is right while removals are pending.
         let log_bytes: u64 = wal.segments().iter().map(|segment| segment.end - segment.base).sum();
-        let room = wal.reserve().free_bytes().saturating_add(log_bytes);
+        let spared_bytes = self.sparing.read(Spared::bytes).unwrap_or(0);
+        let room = wal.reserve().free_bytes().saturating_add(log_bytes + spared_bytes);
         let room = if wal.reserve().is_reached() { 0 } else { room.saturating_sub(min_free_bytes) };
         if room < self.recorder.needed().1.min(policy.max_bytes) && DISK_SHORT.ready().is_some() {
             tracing::info!(bytes = room, "shortening the message history to keep disk space free");
         }
         let policy = policy.fitted_to(room);
-        self.recorder.update(|index| index.apply_limits(&policy, expiry_ms()));
+        if self.state.lock().generation == self.recorder.generation() {
+            self.sparing.apply_limits(wal, &policy);
+        } else {
+            self.recorder.update(|index| index.apply_limits(&policy, expiry_ms()));
+        }
     }
 
     /// Call this before the queue's chunks are deleted.

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
-use sluice_storage::{AppendOutcome, Durability, QueueKey, RetentionLimits, Row, Table};
+use sluice_storage::{
+    AppendOutcome, Durability, QueueKey, RetentionLimits, Row, Table, TenantDirectory,
+};
 use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_storage_testing::contract::{AppendOutcomes, FIRST, device_queue};
 use sluice_storage_testing::simulated::SimDisk;
@@ -108,6 +110,38 @@ async fn a_queue_that_would_fill_the_volume_drops_its_oldest_messages() {
     assert_eq!(seqs, Vec::from_iter([1].into_iter().chain(seqs[1]..=MESSAGES)));
     assert_eq!(engine.stores.log.damage(), None);
     assert_eq!(engine.crash().read().await, [(1, "of another client".to_owned())]);
+}
+
+/// INV-4. The quiet tenant has the largest queue.
+#[tokio::test(start_paused = true)]
+async fn the_tenant_that_stores_the_most_gives_way_after_a_warning() {
+    let mut engine = small_engine_with(|all| all.limit_queues_to_volume(DISK_BYTES)).await;
+    let storage = Arc::clone(engine.stores.queues.session.tenant_storage().unwrap());
+    let (has_tenants, quota) = (Box::new(|| true), Box::new(|_: &str| Some(u64::MAX)));
+    storage.set_directory(TenantDirectory { has_tenants, quota });
+    let quiet = device_queue("$tenant/quiet/c");
+    let noisy = Vec::from_iter((0..100).map(|n| device_queue(&format!("$tenant/noisy/{n}"))));
+    for queue in noisy.iter().chain([&quiet]) {
+        engine.stores.queues.session.open(queue, FIRST).await.expect("opens");
+    }
+    let (payload, mut warning) = ("m".repeat(MESSAGE_BYTES as usize / 2), None);
+    for (count, queue) in (1..).zip([&quiet; 10].into_iter().chain(noisy.iter().cycle().take(700)))
+    {
+        engine.queue = queue.clone();
+        engine.publish(&[&payload]).await;
+        engine.route().await;
+        settle(&engine, &*engine.database).await;
+        let depths = noisy.iter().chain([&quiet]).map(|it| engine.stores.queues.inspect.depth(it));
+        if depths.sum::<u64>() == count {
+            warning = storage.shortage();
+        }
+    }
+    assert_eq!(warning.expect("a warning precedes the first drop").first_to_lose, "noisy");
+    engine.queue = quiet;
+    assert_eq!(engine.read().await.len(), 10);
+    noisy.iter().for_each(|queue| engine.stores.queues.session.remove(queue, FIRST));
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(storage.shortage(), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -38,6 +38,12 @@ pub trait History: Send + Sync {
         Box::pin(ready(Ok(())))
     }
 
+    /// A history that has all messages for this global topic filter, and may reach further back,
+    /// because it need not have those of other tenants. Cursors are valid in both.
+    fn for_filter(&self, _filter: &str) -> Option<Arc<dyn History>> {
+        None
+    }
+
     fn kept(&self) -> HistoryFuture<'_, KeptRange>;
 
     fn seek(&self, to: Seek) -> HistoryFuture<'_, Cursor>;

@@ -15,6 +15,7 @@
 
 mod append;
 pub mod burst;
+pub mod give_way;
 mod handles;
 mod inspect;
 mod integration;
@@ -25,6 +26,7 @@ mod read;
 mod seq_set;
 mod session;
 mod setting;
+mod tenant_storage;
 
 pub use append::{Appended, QueueAppend, QueueAppender, QueueEntry, QueuePointer};
 pub use handles::QueueHandles;
@@ -37,3 +39,4 @@ pub use read::{Page, QueueReader, QueuedMessage};
 pub use seq_set::SeqSet;
 pub use session::SessionQueues;
 pub use setting::QueueSetting;
+pub use tenant_storage::{FindQuota, Shortage, TenantDirectory, TenantStorage};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::lifecycle::{PacketIdRange, QueueLifecycle};
 use super::own_limits::OwnLimits;
 use super::read::QueueReader;
+use super::tenant_storage::TenantStorage;
 use crate::append::AppendCallback;
 use crate::ids::{Incarnation, QueueKey};
 use crate::operation::{BoxFuture, StorageError};
@@ -48,6 +49,11 @@ pub trait SessionQueues: QueueLifecycle + QueueReader {
 
     /// Where sessions lower the [`Self::message_limit`] of their queues, if they can.
     fn own_limits(&self) -> Option<&OwnLimits> {
+        None
+    }
+
+    /// Where the engine learns the tenants, and reports what they store, if it measures that.
+    fn tenant_storage(&self) -> Option<&Arc<TenantStorage>> {
         None
     }
 

@@ -79,6 +79,10 @@ const TENANT_REFUSALS: Description = Description {
 };
 const TENANT_CONNECTIONS: Description =
     Description { name: "tenantConnections", help: "Connected clients of each tenant." };
+const TENANT_STORED_BYTES: Description = Description {
+    name: "tenantStoredBytes",
+    help: "Bytes in the queues of each tenant. Every node reports the total of the cluster.",
+};
 
 /// The HTTP content type of [`render`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
@@ -154,6 +158,7 @@ pub(super) fn families() -> Vec<Family> {
         (TENANT_BYTES, counter, vec!["tenant", "direction"]),
         (TENANT_REFUSALS, counter, vec!["tenant"]),
         (TENANT_CONNECTIONS, gauge, vec!["tenant"]),
+        (TENANT_STORED_BYTES, gauge, vec!["tenant"]),
     ] {
         families.push(Family { name, help, kind, labels, series: vec![] });
     }
@@ -314,6 +319,9 @@ fn tenant_metrics(family: &str) -> Option<Vec<proto::Metric>> {
         }
         name if name == TENANT_CONNECTIONS.name => {
             tenants::series(|tenant, used| gauge(&[("tenant", tenant)], used.connections as f64))
+        }
+        name if name == TENANT_STORED_BYTES.name => {
+            tenants::series(|tenant, used| gauge(&[("tenant", tenant)], used.stored_bytes as f64))
         }
         _ => return None,
     })

@@ -18,13 +18,15 @@ pub struct TenantMetrics {
     pub bytes: [u64; 2],
     pub refusals: u64,
     pub connections: u64,
+    pub stored_bytes: u64,
 }
 
-/// Takes each active tenant's current connections, and its other numbers since the last call.
+/// Takes each active tenant's current connections and stored bytes, and its other numbers since the
+/// last call.
 pub fn update_tenants(active: &[(&str, TenantMetrics)], exists: impl Fn(&str) -> bool) {
     let mut all = BY_LABEL.lock();
     all.retain(|label, _| label == OTHERS || exists(label));
-    all.values_mut().for_each(|metrics| metrics.connections = 0);
+    all.values_mut().for_each(|metrics| (metrics.connections, metrics.stored_bytes) = (0, 0));
     for &(name, new) in active {
         let label = if all.len() < MAX_LABELS || all.contains_key(name) { name } else { OTHERS };
         let sum = all.entry(label.into()).or_default();
@@ -34,6 +36,7 @@ pub fn update_tenants(active: &[(&str, TenantMetrics)], exists: impl Fn(&str) ->
         }
         sum.refusals += new.refusals;
         sum.connections += new.connections;
+        sum.stored_bytes += new.stored_bytes;
     }
 }
 

@@ -216,7 +216,13 @@ const SECTIONS: [(&str, &[&str]); 13] = [
     ),
     (
         "Tenants",
-        &["tenantMsgs_total", "tenantBytes_total", "tenantRefusals_total", "tenantConnections"],
+        &[
+            "tenantMsgs_total",
+            "tenantBytes_total",
+            "tenantRefusals_total",
+            "tenantConnections",
+            "tenantStoredBytes",
+        ],
     ),
     (
         "Security",

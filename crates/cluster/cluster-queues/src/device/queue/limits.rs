@@ -34,6 +34,12 @@ impl Queue {
         }
     }
 
+    /// The payloads that [`Self::trim`] can drop, oldest first.
+    pub(in crate::device) fn droppable(&self) -> impl Iterator<Item = PayloadId> {
+        let unsent = self.entries.starting_at(self.sent_below);
+        unsent.filter(|entry| !entry.has_pubrec).map(|entry| entry.payload)
+    }
+
     fn may_be_sent(&self, entry: &Entry) -> bool {
         entry.seq < self.sent_below
             || entry.has_pubrec

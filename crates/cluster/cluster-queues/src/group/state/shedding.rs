@@ -21,6 +21,12 @@ impl Group {
         })
     }
 
+    /// The sizes of the messages that [`Self::apply_limit`] can drop, in its order.
+    pub(in crate::group) fn droppable(&self) -> impl Iterator<Item = u64> {
+        let count = self.backlog().messages.saturating_sub(1) as usize;
+        self.parked.iter().chain(self.waiting.iter()).take(count).map(|(_, it)| it.bytes.into())
+    }
+
     /// Drops the oldest messages until the group is within `limit`. Leases may use half of it, so
     /// that stalled members do not cost the group its whole backlog.
     pub(in crate::group) fn trim(&mut self, limit: Size, context: &mut Context<'_, '_>) {

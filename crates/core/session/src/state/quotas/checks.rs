@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 use sluice_limits::{Reservation, Tally};
 use sluice_mqtt::ClientId;
-use sluice_storage::{OwnLimits, QueueInspector, QueueKey, SessionQueues};
+use sluice_storage::{OwnLimits, QueueInspector, QueueKey, SessionQueues, TenantStorage};
 use sluice_telemetry::problems::{Finding, MAX_PER_KIND};
 use sluice_tenants::{Quota, Tenant, Tenants, Totals};
 use tokio::time::{sleep, timeout};
@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::meter::Meter;
 use super::notices::Notices;
 use super::shares::AllShares;
+use super::stored;
 use crate::client::conn::Conn;
 use crate::dependencies::Dependencies;
 use crate::row::format::SessionRow;
@@ -63,6 +64,7 @@ pub struct CurrentUsage {
     pub bytes_per_second: u64,
     pub retained_messages: u64,
     pub delayed_messages: u64,
+    pub stored_bytes: u64,
 }
 
 pub struct TenantQuotas {
@@ -75,6 +77,7 @@ pub struct TenantQuotas {
     delayed: Arc<Tally>,
     queues: Arc<dyn SessionQueues>,
     inspector: Arc<dyn QueueInspector>,
+    storage: Arc<TenantStorage>,
     /// In a cluster, the rows of sessions show the connections of all nodes.
     rows_show_connections: bool,
     notices: Notices,
@@ -84,10 +87,12 @@ pub struct TenantQuotas {
 impl TenantQuotas {
     pub(crate) fn new(dependencies: &Dependencies, events: &Arc<Events>) -> Arc<Self> {
         let connections = Arc::default();
+        let storage = stored::connect(dependencies);
         let quotas = Arc::new(Self {
             tenants: Arc::clone(dependencies.security.tenants()),
             shares: AllShares::new(dependencies),
-            meter: Meter::new(dependencies, &connections),
+            meter: Meter::new(dependencies, &connections, &storage),
+            storage,
             connections,
             sessions: Arc::default(),
             subscriptions: Arc::clone(dependencies.subscriptions.tally()),
@@ -246,6 +251,7 @@ impl TenantQuotas {
             bytes_per_second,
             retained_messages: self.retained.of(name),
             delayed_messages: self.delayed.of(name),
+            stored_bytes: self.storage.stored_bytes(name),
         }
     }
 
@@ -256,9 +262,19 @@ impl TenantQuotas {
                 self.notices.note(&tenant, Quota::QueueLength, Some(&client));
             }
         }
+        for queue in self.storage.take_shortened() {
+            if let Some(tenant) =
+                TenantStorage::named_by(&queue).and_then(|it| self.tenants.get(it))
+            {
+                let client = self.tenants.of_client(&queue).map(|_| ClientId::new(&queue));
+                self.notices.note(&tenant, Quota::StoredBytes, client.as_ref());
+            }
+        }
         let mut findings = self.notices.findings(window.as_millis() as u64);
         findings.extend(self.shares.findings(window));
         findings.truncate(MAX_PER_KIND);
+        let is_cluster = self.rows_show_connections;
+        findings.extend(self.storage.shortage().map(|it| stored::finding(&it, is_cluster)));
         findings
     }
 

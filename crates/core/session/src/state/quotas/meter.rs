@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_limits::Tally;
-use sluice_storage::{AppendOutcome, Durability, Epoch, NodeId, Peers};
+use sluice_storage::{AppendOutcome, Durability, Epoch, NodeId, Peers, TenantStorage};
 use sluice_telemetry::clock;
 use sluice_telemetry::metrics::{self, TenantMetrics};
 use sluice_tenants::{DAY_MS, Tenant, Tenants, Totals};
@@ -24,6 +24,7 @@ pub(super) struct Meter {
     peers: Option<Arc<Peers>>,
     tenants: Arc<Tenants>,
     tables: TableWriter,
+    storage: Arc<TenantStorage>,
     all_connections: Arc<Tally>,
     /// Those of tenants on this node. Outboxes count anyway, so a delivery costs nothing extra.
     connections: Mutex<BTreeMap<Epoch, Metered>>,
@@ -45,13 +46,18 @@ impl Metered {
 }
 
 impl Meter {
-    pub(super) fn new(dependencies: &Dependencies, all_connections: &Arc<Tally>) -> Self {
+    pub(super) fn new(
+        dependencies: &Dependencies,
+        all_connections: &Arc<Tally>,
+        storage: &Arc<TenantStorage>,
+    ) -> Self {
         Self {
             node: dependencies.node.clone(),
             peers: dependencies.peers.clone(),
             tenants: Arc::clone(dependencies.security.tenants()),
             tables: TableWriter::new(dependencies),
             all_connections: Arc::clone(all_connections),
+            storage: Arc::clone(storage),
             connections: Mutex::default(),
         }
     }
@@ -94,12 +100,20 @@ impl Meter {
             if connections > 0 {
                 self.count_connections(tenant, 0);
             }
-            let Some(new) = tenant.usage().take_totals() else { continue };
             let name = tenant.name().as_str();
+            let stored_bytes = self.storage.stored_bytes(name);
+            let Some(new) = tenant.usage().take_totals() else {
+                let idle = TenantMetrics { stored_bytes, ..TenantMetrics::default() };
+                active.extend((stored_bytes > 0).then_some((name, idle)));
+                continue;
+            };
             self.tenants.daily_usage().add((name, tenant.created_ms()), &self.node.0, today(), new);
             let messages = [new.messages_in, new.messages_out];
             let (bytes, refusals) = ([new.bytes_in, new.bytes_out], new.refusals);
-            active.push((name, TenantMetrics { messages, bytes, refusals, connections }));
+            active.push((
+                name,
+                TenantMetrics { messages, bytes, refusals, connections, stored_bytes },
+            ));
             tokio::task::coop::consume_budget().await;
         }
         metrics::update_tenants(&active, |name| self.tenants.get(name).is_some());

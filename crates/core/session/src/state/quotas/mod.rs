@@ -1,6 +1,7 @@
 //! The quotas and the usage of tenants (docs/tenant-quotas.md).
 //!
 //! * `notices`: names a reached quota in timelines and problems
+//! * `stored`: tells the engine about tenants, and warns when their queues run out of space
 //! * `meter`: measures and stores usage
 //! * `checks`: connects the quotas to the tables that count for them
 
@@ -8,3 +9,4 @@ pub(crate) mod checks;
 mod meter;
 mod notices;
 pub(crate) mod shares;
+mod stored;

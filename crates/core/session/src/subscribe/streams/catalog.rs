@@ -94,13 +94,25 @@ impl Catalog {
         Err(denial)
     }
 
-    pub(crate) async fn seek(&self, offset: ReplayOffset) -> Result<Cursor, Denial> {
+    /// The history that reaches furthest back for the replay with this global filter.
+    pub(crate) fn history(&self, mount: &Mount, filter: &TopicFilter) -> Arc<dyn History> {
+        let topics = mount.own_filter(filter).and_then(|own| self.topics(mount, &own).ok());
+        let longer = topics.and_then(|it| self.history.for_filter(&mount.topic(it.as_str()).ok()?));
+        longer.unwrap_or_else(|| Arc::clone(&self.history))
+    }
+
+    pub(crate) async fn seek(
+        &self,
+        mount: &Mount,
+        filter: &TopicFilter,
+        offset: ReplayOffset,
+    ) -> Result<Cursor, Denial> {
         let to = match offset {
             ReplayOffset::Earliest => Seek::Oldest,
             ReplayOffset::Latest => Seek::End,
             ReplayOffset::Time(_) => Seek::Time(first_ms(offset)),
         };
-        match self.history.seek(to).await {
+        match self.history(mount, filter).seek(to).await {
             Ok(cursor) => Ok(cursor),
             Err(HistoryError::Off) => Err(Denial::NoHistory),
             Err(HistoryError::Gone | HistoryError::Storage(_)) => Err(Denial::HistoryUnavailable),

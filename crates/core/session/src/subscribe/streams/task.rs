@@ -13,7 +13,7 @@ use sluice_mqtt::{
 };
 use sluice_routing::{RateLimits, SubscriptionRow, Subscriptions};
 use sluice_storage::{
-    BatchBuilder, Cursor, History, HistoryError, MessageRef, MessageView, PastMessage, Selector,
+    BatchBuilder, Cursor, HistoryError, MessageRef, MessageView, PastMessage, Selector,
 };
 use sluice_telemetry::{CountGuard, Throttle, metrics};
 use tokio::time::{Instant, sleep, timeout};
@@ -50,7 +50,6 @@ static OVERTAKEN_LOG: Throttle = Throttle::per_minute();
 /// The components that all replay tasks use.
 pub(super) struct Shared {
     catalog: Arc<Catalog>,
-    history: Arc<dyn History>,
     subscriptions: Arc<Subscriptions>,
     registry: Arc<Registry>,
     events: Arc<Events>,
@@ -67,7 +66,6 @@ impl Shared {
     ) -> Arc<Self> {
         Arc::new(Self {
             catalog: Arc::clone(catalog),
-            history: Arc::clone(&dependencies.message_history),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             registry: Arc::clone(registry),
             events: Arc::clone(events),
@@ -90,7 +88,7 @@ impl Shared {
         let Bookmark { offset, cursor } = tokio::select! {
             biased;
             _ = conn.ended() => return,
-            bookmark = self.bookmark(handle, &filter) => bookmark,
+            bookmark = self.bookmark(conn.mount(), handle, &filter) => bookmark,
         };
         let progress = Mutex::new(Progress::new(cursor));
         let replay = Replay { shared: &self, conn: &conn, handle, filter, offset, progress };
@@ -105,14 +103,14 @@ impl Shared {
         }
     }
 
-    async fn bookmark(&self, handle: HandleId, filter: &TopicFilter) -> Bookmark {
+    async fn bookmark(&self, mount: &Mount, handle: HandleId, filter: &TopicFilter) -> Bookmark {
         if let Some(stored) = Bookmark::load(&self.subscriptions, handle, filter) {
             return stored;
         }
         // The subscription is older than this history, so even `latest` needs all of it.
         let offset = requested_offset(filter, None).ok().flatten().unwrap_or(ReplayOffset::Latest);
         loop {
-            match self.catalog.seek(ReplayOffset::Earliest).await {
+            match self.catalog.seek(mount, filter, ReplayOffset::Earliest).await {
                 Ok(cursor) => return Bookmark { offset, cursor },
                 Err(_) => sleep(CHECK_INTERVAL).await,
             }
@@ -165,8 +163,9 @@ impl Replay<'_> {
     }
 
     async fn follow(&self, permit: Option<ReplayPermit>) -> Result<Infallible, Interruption> {
-        let Shared { catalog, history, limits, .. } = self.shared;
+        let Shared { catalog, limits, .. } = self.shared;
         let topics = self.topics()?;
+        let history = catalog.history(self.conn.mount(), &self.filter);
         let _permit = permit.map_or_else(|| catalog.permit(&self.conn.client_id), Ok)?;
         let _counted = CountGuard::new(&metrics::REPLAYS);
         let mut next_id = PacketId::MIN;
@@ -238,7 +237,12 @@ impl Replay<'_> {
     async fn read_failed(&self, error: HistoryError) -> Interruption {
         match error {
             // Without a new position, the client would be disconnected again for the same messages.
-            HistoryError::Gone => match self.shared.catalog.seek(ReplayOffset::Earliest).await {
+            HistoryError::Gone => match self
+                .shared
+                .catalog
+                .seek(self.conn.mount(), &self.filter, ReplayOffset::Earliest)
+                .await
+            {
                 Ok(oldest) => Interruption::Overtaken(oldest),
                 Err(denial) => denial.into(),
             },
