@@ -1,4 +1,4 @@
-//! What tenants store in queues and in the history.
+//! What tenants store in queues and in the history (QTA-9).
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator};

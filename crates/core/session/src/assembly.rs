@@ -143,7 +143,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         Connector::new(deps, &claims, &engine, &registry, &lifecycle, &members, &rejections);
     let handshakes = Handshakes::new(deps, &drain, &events, connector);
     let publishing = Publishing::new(deps, &flow, &events, registry.quotas());
-    let subscribing = Subscribing::new(deps, &registry, &engine, &members, &events);
+    let subscribing = Subscribing::new(deps, &registry, &engine, &members, &events, &flow);
     let connections =
         Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
     let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);

@@ -256,7 +256,7 @@ fn detach_if_small(messages: &mut [QueuedMessage]) {
 }
 
 /// Returns `None` if the message no longer exists.
-fn read_message(
+pub(super) fn read_message(
     messages: &mut MessageReader<'_>,
     entry: &ChunkEntry,
 ) -> Result<Option<MessageRef>, StorageError> {

@@ -10,8 +10,8 @@ use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::Instant;
 
 use super::checkpoint::Checkpointer;
-use super::chunks::{MessageLocation, PageSources};
-use super::cold_read::{MessageReader, PageRequest, entries};
+use super::chunks::PageSources;
+use super::cold_read::{MessageReader, PageRequest, entries, read_message};
 use super::queue::{OVERHEAD_BYTES, Queue};
 use super::queue_bytes::Run;
 use super::queue_meta::CounterDelta;
@@ -141,12 +141,8 @@ impl Checkpointer {
         let Some((_, entry)) = entries(&*self.database, &page, &mut Vec::new())?.pop() else {
             return Ok(None);
         };
-        Ok(match entry.location {
-            MessageLocation::Inline(batch) => Some((batch.len(), batch.len())),
-            MessageLocation::Pointer { offset, index } => messages
-                .at(offset, index)?
-                .map(|it| (it.batch().message_bytes(it.index()), it.batch().body().len())),
-        })
+        let message = read_message(messages, &entry)?;
+        Ok(message.map(|it| (it.batch().message_bytes(it.index()), it.batch().body().len())))
     }
 }
 

@@ -32,6 +32,7 @@ use crate::config::Config;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::lifecycle::groups::GroupMembers;
+use crate::publish::flow::FlowControl;
 use crate::row::subscriptions::subscription_row;
 use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
@@ -74,6 +75,7 @@ impl Subscribing {
         engine: &Arc<dyn Engine>,
         members: &Arc<GroupMembers>,
         events: &Arc<Events>,
+        flow: &Arc<FlowControl>,
     ) -> Arc<Self> {
         let shares = &registry.quotas().shares;
         let catalog = Catalog::new(dependencies, &shares.replays);
@@ -90,7 +92,7 @@ impl Subscribing {
             members: Arc::clone(members),
             checks: Checks::new(dependencies, engine, &catalog, shares),
             catalog,
-            retained: Replayer::new(dependencies, registry.quotas()),
+            retained: Replayer::new(dependencies, registry.quotas(), flow),
             tables: TableWriter::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),

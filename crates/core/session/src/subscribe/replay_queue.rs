@@ -1,5 +1,6 @@
 //! Adds the retained messages of a replay to the session's queue, as far as it has space.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +10,14 @@ use sluice_mqtt::{Delivery, TopicFilter};
 use sluice_routing::{RetainedReplay, Subscriptions};
 use sluice_storage::{BoxFuture, MessageRef, PublishLog, QueueKey};
 use sluice_telemetry::{Direction, DropReason, record_dropped};
+use tokio::time::Instant;
 
 use super::replay_store::{MAX_POLL_INTERVAL, ReplayStore, replay_store};
 use crate::client::conn::Conn;
 use crate::client::replays::ReplayRequest;
 use crate::dependencies::Dependencies;
+use crate::publish::flow::FlowControl;
+use crate::publish::gate::{Admission, Load, Ticket};
 
 /// How many bytes a replay may append to the log before it waits for them to reach the session's
 /// queue. The last batch may exceed this limit.
@@ -26,21 +30,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) type RetainedCopy = (MessageRef, Delivery);
 
+pub(super) fn size((message, _): &RetainedCopy) -> usize {
+    message.batch().message_bytes(message.index())
+}
+
 /// The state that the [`QueueFiller`] of every replay shares.
 pub(super) struct QueueTarget {
     store: Box<dyn ReplayStore>,
     log: Arc<dyn PublishLog>,
     subscriptions: Arc<Subscriptions>,
     refill_limit: u64,
+    flow: Arc<FlowControl>,
 }
 
 impl QueueTarget {
-    pub(super) fn new(dependencies: &Dependencies) -> Arc<Self> {
+    pub(super) fn new(dependencies: &Dependencies, flow: &Arc<FlowControl>) -> Arc<Self> {
         Arc::new(Self {
             store: replay_store(dependencies),
             log: Arc::clone(&dependencies.log),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             refill_limit: dependencies.refill_limit,
+            flow: Arc::clone(flow),
         })
     }
 }
@@ -61,12 +71,16 @@ pub(super) struct QueueFiller {
     free_copies: usize,
     free_bytes: usize,
     appends: Vec<ReplayAppend>,
+    failed: Vec<(TopicFilter, Arc<RetainedReplay>)>,
+    /// `None` until the first copy, because most subscriptions match no retained message.
+    admission: Option<Arc<Admission>>,
 }
 
 impl QueueFiller {
     pub(super) fn new(shared: &Arc<QueueTarget>, conn: &Arc<Conn>, handle_id: HandleId) -> Self {
         let (shared, conn) = (Arc::clone(shared), Arc::clone(conn));
-        Self { shared, conn, handle_id, free_copies: 0, free_bytes: 0, appends: Vec::new() }
+        let (free_copies, free_bytes, appends, failed, admission) = Default::default();
+        Self { shared, conn, handle_id, free_copies, free_bytes, appends, failed, admission }
     }
 
     fn queue(&self) -> QueueKey {
@@ -77,8 +91,33 @@ impl QueueFiller {
         self.free_copies > 0 && self.free_bytes > 0
     }
 
-    /// Waits until the queue has space for more messages.
-    pub(super) async fn wait_for_space(&mut self) {
+    /// Waits until the queue has space for the first of these copies, and the gate admits them.
+    /// Returns how many that are.
+    pub(super) async fn admit(&mut self, copies: &[RetainedCopy]) -> (usize, Ticket) {
+        self.wait_for_space().await;
+        let new = || self.shared.flow.admission(&self.conn.client_id);
+        let admission = self.admission.get_or_insert_with(new);
+        let (mut load, mut count, mut bytes) = (Load::default(), 0, 0);
+        for copy in copies.iter().take(self.free_copies) {
+            load.add(1, size(copy));
+            (count, bytes) = (count + 1, bytes + size(copy));
+            if bytes >= self.free_bytes || admission.is_full(load) {
+                break;
+            }
+        }
+        (count, admission.admit(load, pending()).await)
+    }
+
+    /// Keeps the ticket until its copies are in the queue, or have failed once.
+    pub(super) async fn return_when_queued(&mut self, ticket: Ticket) {
+        if ticket.has_permit() {
+            self.await_outcomes().await;
+            self.shared.store.wait_until_queued().await;
+            ticket.routed(None, Instant::now());
+        }
+    }
+
+    async fn wait_for_space(&mut self) {
         if self.has_space() {
             return;
         }
@@ -158,20 +197,24 @@ impl QueueFiller {
     /// Waits until all appends are in the log. Repeats a failed append as long as its subscription
     /// exists. If an append was in doubt, the client may get its messages twice.
     pub(super) async fn store_all(&mut self) {
-        while !self.appends.is_empty() {
-            let mut failed = Vec::new();
-            for ReplayAppend { filter, record, is_stored } in std::mem::take(&mut self.appends) {
-                if !is_stored.await && !self.drop_if_too_large(&record.copies[0].0) {
-                    failed.push((filter, record));
-                }
+        loop {
+            self.await_outcomes().await;
+            if self.failed.is_empty() {
+                return;
             }
-            if !failed.is_empty() {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            for (filter, record) in failed {
+            tokio::time::sleep(RETRY_DELAY).await;
+            for (filter, record) in std::mem::take(&mut self.failed) {
                 if self.shared.subscriptions.get(self.handle_id, &filter).is_some() {
                     self.append_record(filter, record);
                 }
+            }
+        }
+    }
+
+    async fn await_outcomes(&mut self) {
+        for ReplayAppend { filter, record, is_stored } in std::mem::take(&mut self.appends) {
+            if !is_stored.await && !self.drop_if_too_large(&record.copies[0].0) {
+                self.failed.push((filter, record));
             }
         }
     }

@@ -5,7 +5,8 @@
 //! replay fills the queue only up to a limit, so that it never displaces *live* (newly published)
 //! messages.
 //!
-//! The copies for a tenant's client count towards that tenant's rates, and wait for them.
+//! The copies for a tenant's client count towards that tenant's rates, and wait for them. Those that
+//! go through the log also pass the gate.
 //!
 //! A long replay is split into short steps, and only a few such steps run at the same time, so that
 //! replays do not delay other connections.
@@ -20,10 +21,11 @@ use sluice_storage::{LogOffset, MessageRef, Position};
 use sluice_telemetry::task;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::replay_queue::{QueueFiller, QueueTarget, RetainedCopy};
+use super::replay_queue::{QueueFiller, QueueTarget, RetainedCopy, size};
 use crate::client::conn::Conn;
 use crate::client::replays::ReplayRequest;
 use crate::dependencies::Dependencies;
+use crate::publish::flow::FlowControl;
 use crate::state::quotas::checks::TenantQuotas;
 
 /// A replay counts as short until it has found this many messages. After that, each of its steps
@@ -46,14 +48,18 @@ pub(super) struct Replayer {
 }
 
 impl Replayer {
-    pub(super) fn new(dependencies: &Dependencies, quotas: &Arc<TenantQuotas>) -> Arc<Self> {
+    pub(super) fn new(
+        dependencies: &Dependencies,
+        quotas: &Arc<TenantQuotas>,
+        flow: &Arc<FlowControl>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             replay_permits: replay_permits(),
             retained: Arc::clone(&dependencies.retained),
             system_topics: Arc::clone(&dependencies.system_topics),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             router: dependencies.router.clone(),
-            target: QueueTarget::new(dependencies),
+            target: QueueTarget::new(dependencies, flow),
             limits: Arc::clone(&dependencies.limits),
             quotas: Arc::clone(quotas),
         })
@@ -88,10 +94,6 @@ impl Replayer {
 fn replay_permits() -> Semaphore {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     Semaphore::new((processors / 2).max(1))
-}
-
-fn size((message, _): &RetainedCopy) -> usize {
-    message.batch().message_bytes(message.index())
 }
 
 /// The replay task of one connection.
@@ -278,13 +280,15 @@ impl ReplayTask {
         filler: &mut QueueFiller,
     ) -> bool {
         while !copies.is_empty() {
-            filler.wait_for_space().await;
-            let _permit = self.work_permit().await;
+            let (count, ticket) = filler.admit(copies).await;
+            let permit = self.work_permit().await;
             if self.subscription(&request.filter).is_none() {
                 return false;
             }
-            let appended = filler.append(request, copies, subscription_ids);
+            let appended = filler.append(request, &copies[..count], subscription_ids);
             copies = &copies[appended..];
+            drop(permit);
+            filler.return_when_queued(ticket).await;
         }
         true
     }
