@@ -1,8 +1,9 @@
 //! Runs in which one tenant takes all that it can get. A quiet tenant must lose nothing, and be
-//! refused nothing within its share (QTA-8).
+//! refused nothing within its share (QTA-8, QTA-9).
 //!
 //! Each tenant has a listener. Neither has quotas. The seed decides on the limits, on the order of
 //! the hostile requests, and on whether the quiet tenant starts only when the limits are reached.
+//! While the quiet tenant has the longest queues, the hostile one fills the disk or the index.
 
 use std::cell::Cell;
 use std::sync::LazyLock;
@@ -20,8 +21,8 @@ use tokio::time::{sleep, timeout};
 use crate::connection::Connection;
 use crate::host::{StoppedStorage, empty_storage};
 use crate::rng::Rng;
-use crate::run::Simulation;
-use crate::scenario::Scenario;
+use crate::run::{Simulation, dropped_copies};
+use crate::scenario::{Scenario, StorageKind};
 
 const QUIET: ListenerKind = ListenerKind::Tcp;
 const HOSTILE: ListenerKind = ListenerKind::Ws;
@@ -33,6 +34,9 @@ const SESSION_BYTES: u64 = 1024;
 const SUBSCRIPTION_BYTES: u64 = 360;
 const DELAYED_BYTES: u64 = 700;
 const TOPIC_BYTES: u64 = 10;
+/// The hostile tenant spreads its messages over this many queues.
+const HOARDERS: usize = 40;
+const QUEUED_PAYLOAD_BYTES: usize = 1000;
 
 pub(crate) fn scenario(is_cluster: bool, rng: &mut Rng) -> Scenario {
     static WITH_TENANTS: LazyLock<Config> = LazyLock::new(|| {
@@ -47,8 +51,10 @@ pub(crate) fn scenario(is_cluster: bool, rng: &mut Rng) -> Scenario {
     let mut scenario = if is_cluster {
         Scenario { nodes: 3, ..Scenario::cluster(rng) }
     } else {
-        Scenario::new(rng)
+        Scenario { storage_kind: StorageKind::Disk, ..Scenario::new(rng) }
     };
+    scenario.max_relocated_bytes = Some(rng.between(150_000, 250_000));
+    scenario.shape.queues.index_bytes = 144 * rng.between(300, 400);
     scenario.shape.delay = rng.ms(0, 5);
     let config = &mut scenario.config;
     config.security = WITH_TENANTS.security.clone();
@@ -83,6 +89,12 @@ pub(crate) async fn run(sim: &Simulation, mut rng: Rng) {
         sleep(Duration::from_millis(10)).await;
     }
 
+    for number in 0..HOARDERS {
+        let mut hoarder = Client::resume(sim, HOSTILE, &number.to_string(), &mut rng).await;
+        assert_eq!(hoarder.subscribe(&format!("hoard/{number}")).await, 1);
+        hoarder.connection.disconnect(sim, "hoarder").await;
+    }
+    let hoarding = Client::resume(sim, HOSTILE, "hoarding", &mut rng).await;
     let hostile = Hostile { sim, refusals: Default::default(), is_quiet_done: Cell::new(false) };
     let [a, b, c, mut own] = [(); 4].map(|()| rng.fork());
     let quiet = async {
@@ -90,7 +102,7 @@ pub(crate) async fn run(sim: &Simulation, mut rng: Rng) {
         while comes_last && !hostile.has_reached_all_limits() {
             sleep(Duration::from_millis(100)).await;
         }
-        use_whole_share(sim, &mut own).await;
+        use_whole_share(sim, &mut own, hoard(hoarding)).await;
         hostile.is_quiet_done.set(true);
     };
     tokio::join!(biased; hostile.work("a", a), hostile.work("b", b), hostile.work("c", c), quiet);
@@ -135,11 +147,11 @@ impl Hostile<'_> {
 
     async fn work(&self, id: &str, mut rng: Rng) {
         let mut client = Client::resume(self.sim, HOSTILE, id, &mut rng).await;
-        for step in 0..2000 {
+        for step in 0..5000 {
             if self.has_reached_all_limits() && self.is_quiet_done.get() {
                 return;
             }
-            sleep(rng.ms(0, 30)).await;
+            sleep(rng.ms(0, if self.has_reached_all_limits() { 500 } else { 30 })).await;
             match rng.below(8) {
                 0 | 1 => {
                     let connect = Connect::v5(format!("{id}{step}")).persistent();
@@ -180,9 +192,26 @@ impl Hostile<'_> {
     }
 }
 
-/// Takes the guaranteed share of each limit, under the same names as the hostile tenant, and then
-/// expects every message.
-async fn use_whole_share(sim: &Simulation, rng: &mut Rng) {
+/// Fills queues until storage has dropped messages several times.
+async fn hoard(mut client: Client<'_>) {
+    let (payload, mut rounds_with_drops) = ("x".repeat(QUEUED_PAYLOAD_BYTES), 0);
+    for _ in 0..100 {
+        let dropped = dropped_copies();
+        for number in 0..HOARDERS {
+            assert_eq!(client.publish(0, &format!("hoard/{number}"), &payload).await, 0);
+        }
+        sleep(Duration::from_millis(300)).await;
+        rounds_with_drops += u32::from(dropped_copies() != dropped);
+        if rounds_with_drops == 2 {
+            return;
+        }
+    }
+    panic!("the queues have not reached the limit of the storage");
+}
+
+/// Takes the guaranteed share of each limit, under the same names as the hostile tenant, and
+/// expects every message after `absence`.
+async fn use_whole_share(sim: &Simulation, rng: &mut Rng, absence: impl Future<Output = ()>) {
     let Config { session, routing, .. } = &sim.scenario.config;
     let share = |limit: Option<u64>| guaranteed_share(limit.expect("it is set"), TENANTS.len());
     let share_of = |limit: Option<DataLimit>| share(limit.map(|limit| limit.total));
@@ -217,11 +246,13 @@ async fn use_whole_share(sim: &Simulation, rng: &mut Rng) {
     for _ in 0..share_of(Some(routing.delayed_max_bytes)) / DELAYED_BYTES {
         assert_eq!(device.publish(0, "$delayed/9000/t", "later").await, 0, "delayed");
     }
-    let numbers = Vec::from_iter((0..rng.between(10, 30)).map(|number| number.to_string()));
+    let payload = |number| format!("{number:QUEUED_PAYLOAD_BYTES$}");
+    let numbers = Vec::from_iter((0..rng.between(25, 30)).map(payload));
     for number in &numbers {
         assert_eq!(device.publish(0, "t", number).await, 0);
         sleep(rng.ms(0, 50)).await;
     }
+    absence.await;
 
     for (id, _) in readers {
         let mut reader = Client::resume(sim, QUIET, id, rng).await;

@@ -118,6 +118,13 @@ fn the_steps_of_a_connect_name_real_functions() {
 }
 
 #[test]
+fn the_steps_in_a_cluster_name_real_functions() {
+    let text = source::read("crates/cluster/README.md").unwrap().replace('\n', "\n//!");
+    assert_none(documents::packet_steps("connect", 9, &text, &rust_files(&CODE)));
+    assert_none(documents::packet_steps("publish", 10, &text, &rust_files(&CODE)));
+}
+
+#[test]
 fn every_requirement_has_a_test() {
     let text = source::read("docs/requirements.md").unwrap();
     assert_none(documents::requirements(&text, &rust_files(&CODE)));

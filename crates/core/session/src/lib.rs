@@ -90,7 +90,7 @@
 //! | replay | `subscribe::streams` | 1 per `$stream/` or `$s/` subscription of a connected client | sends past messages, and then follows the log |
 //! | keep-alive check | `connection::checks` | 1 | disconnects silent clients, and those whose appends are overdue or whose tokens have expired; disconnects all clients of a node that is isolated from Kafka |
 //! | permission changes | `connection::checks` | 1 | disconnects clients that are blocked, or whose authentication is no longer valid |
-//! | questions, answer | 1, and 1 per question | answer administrators' questions about this node's clients |
+//! | questions, answer | `admin` | 1, and 1 per question | answer administrators' questions about this node's clients |
 //! | log monitor | `publish::flow` | 1 | pauses publishers while the dispatcher lags too far behind the log |
 //! | session timers | `lifecycle::transitions` | 1 | publishes delayed Wills and ends expired sessions |
 //! | will | `lifecycle::transitions` | 1 per Will, on a single node | waits until the Will is in the log, and retries if necessary |

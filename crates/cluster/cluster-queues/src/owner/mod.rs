@@ -15,6 +15,7 @@
 //! | `scanner` | reads the payload log |
 //! | `checkpoints` | saves the state |
 //! | `memory` | waits until the partition fits, and reports its size |
+//! | `tenants` | reports what tenants store, and shortens their queues |
 //! | `pressure` | trims the largest queues |
 //! | `upkeep` | reports, sweeps, limits bursts, and counts drops |
 
