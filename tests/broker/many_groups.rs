@@ -121,7 +121,7 @@ mod as_root {
     use std::process::Command;
 
     use sluice_harness::support::wire::{self, QOS_1};
-    use sluice_harness::support::{AckKind, Level};
+    use sluice_harness::support::{AckKind, Level, Start};
     use tempfile::TempDir;
 
     use super::*;
@@ -131,17 +131,17 @@ mod as_root {
     struct Volume(TempDir);
 
     impl Volume {
-        fn mount() -> Self {
+        fn mount(mib: u32) -> Self {
             let folder = TempDir::new().unwrap();
             let mut mount = Command::new("mount");
-            mount.args(["-t", "tmpfs", "-o", "size=48m", "tmpfs"]).arg(folder.path());
+            mount.args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"]).arg(folder.path());
             succeeds(&mount.output().unwrap());
             Self(folder)
         }
 
         /// Starts a broker in which the client `quiet` has a queued message.
-        fn start(&self) -> Broker {
-            let start = operator::setup().env("STORAGE_EMBEDDED_PATH", self.0.path().display());
+        fn start(&self, setup: Start) -> Broker {
+            let start = setup.env("STORAGE_EMBEDDED_PATH", self.0.path().display());
             let warnings = ["disk", "cannot append to the publish log", "cannot store", "problem"];
             let broker = warnings.iter().fold(start, |start, text| start.allow_log(text)).start();
             let mut quiet = Client::connect(&broker, &session("quiet"));
@@ -167,8 +167,8 @@ mod as_root {
     #[test]
     #[ignore = "needs root: use `tests/run`"]
     fn a_message_whose_copies_would_exceed_the_volume_stops_nobody() {
-        let volume = Volume::mount();
-        let mut broker = volume.start();
+        let volume = Volume::mount(48);
+        let mut broker = volume.start(operator::setup());
         join(&broker, &session("member"), 250).disconnect();
         assert_eq!(publish(&broker, "t", &payload().repeat(2)), 0);
         broker.kill_and_restart();
@@ -178,9 +178,14 @@ mod as_root {
         (0..250).for_each(|_| assert_eq!(member.recv_and_ack().payload.len(), 2 * PAYLOAD_BYTES));
     }
 
-    /// Publishes messages whose copies cannot fit, because each record contains the name of its
+    /// With this, the gate admits more than fits on the volume.
+    fn absorbing_bursts() -> Start {
+        operator::setup().env("QUEUE_DISPATCH_LAG_ALLOWED_SECONDS", 60)
+    }
+
+    /// Publishes messages whose copies take 1.2 MB, because each record contains the name of its
     /// group. Returns the number of copies of the acknowledged messages.
-    fn flood(broker: &Broker) -> usize {
+    fn flood(broker: &Broker, messages: usize) -> usize {
         let mut member = Client::connect(broker, &session("member"));
         for group in 0..GROUPS {
             member.subscribe(format!("$share/{group:030000}/t"), 1);
@@ -188,15 +193,19 @@ mod as_root {
         member.disconnect();
         // Each message arrives on its own connection, and all of them at once.
         let connect = |id| Client::connect(broker, &Connect::v5(format!("publisher-{id}")));
-        let mut publishers: Vec<_> = (0..60).map(connect).collect();
+        let mut publishers: Vec<_> = (0..messages).map(connect).collect();
         broker.pause();
         let packet = wire::publish(Level::V5, QOS_1, "t", 1, &[], "m");
         publishers.iter_mut().for_each(|publisher| publisher.send(&packet));
         broker.resume();
         let reasons = publishers.iter_mut().map(|it| it.wait_for_ack(AckKind::Puback, 1));
-        let acknowledged = reasons.filter(|reason| *reason == 0).count();
+        reasons.filter(|reason| *reason == 0).count() * GROUPS
+    }
+
+    fn overfill(broker: &Broker) -> usize {
+        let copies = flood(broker, 60);
         broker.eventually("copies are dropped", |broker| broker.dropped(NO_ROOM) > 0);
-        acknowledged * GROUPS
+        copies
     }
 
     fn expect_recovery(broker: &Broker) {
@@ -207,10 +216,20 @@ mod as_root {
 
     #[test]
     #[ignore = "needs root: use `tests/run`"]
+    fn the_gate_admits_no_more_copies_than_the_reserve_holds() {
+        let volume = Volume::mount(192);
+        let broker = volume.start(operator::setup());
+        flood(&broker, 200);
+        expect_recovery(&broker);
+        assert_eq!(broker.dropped(NO_ROOM), 0);
+    }
+
+    #[test]
+    #[ignore = "needs root: use `tests/run`"]
     fn each_copy_is_delivered_or_counted_if_not_all_fit() {
-        let volume = Volume::mount();
-        let broker = volume.start();
-        let copies = flood(&broker);
+        let volume = Volume::mount(48);
+        let broker = volume.start(absorbing_bursts());
+        let copies = overfill(&broker);
         let (mut member, mut received) = (Client::connect(&broker, &session("member")), 0);
         broker.eventually("every copy is delivered or counted", |broker| {
             received += member.drain(Duration::from_millis(200)).len();
@@ -223,9 +242,9 @@ mod as_root {
     #[test]
     #[ignore = "needs root: use `tests/run`"]
     fn a_full_node_starts_and_recovers_when_a_session_is_deleted() {
-        let volume = Volume::mount();
-        let mut broker = volume.start();
-        flood(&broker);
+        let volume = Volume::mount(48);
+        let mut broker = volume.start(absorbing_bursts());
+        overfill(&broker);
         broker.kill_and_restart();
         Operator::login(&broker).delete("/api/client-session/remove?clientId=member").ok();
         expect_recovery(&broker);

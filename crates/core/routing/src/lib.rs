@@ -134,7 +134,7 @@ pub use rate_limits::{OnShortage, RateLimits};
 pub use retained::RetainedTable;
 pub use sluice_topic_index::RetainedCursor;
 pub use subscriptions::ended::EndedSubscription;
-pub use subscriptions::index::SubscriptionIndex;
+pub use subscriptions::index::{Recipients, SubscriptionIndex};
 pub use subscriptions::notes::{Note, rewrite_bytes};
 pub use subscriptions::row::SubscriptionRow;
 pub use subscriptions::samples::{FEW_RECIPIENTS, Sample, Samples};

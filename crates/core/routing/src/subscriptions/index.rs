@@ -17,6 +17,15 @@ pub(crate) fn group_bytes(filter: &str) -> usize {
     filter.len() + BACKLOG_OVERHEAD_BYTES
 }
 
+/// The subscriptions that match a topic.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Recipients {
+    /// A shared group counts as one.
+    pub count: u64,
+    /// The size of the groups' filters. The copies for a group are stored under its filter.
+    pub name_bytes: u64,
+}
+
 /// `K` identifies a session, and `E` is the data of a subscription.
 #[derive(Debug)]
 pub struct SubscriptionIndex<K, E> {
@@ -105,9 +114,13 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         self.plain.get(filter.as_str(), key)
     }
 
-    /// The number of matching plain subscriptions and groups.
-    pub(crate) fn count_matches(&self, topic: &str) -> usize {
-        self.plain.count_matches(topic) + self.shared.count_matches(topic)
+    pub(crate) fn recipients(&self, topic: &str) -> Recipients {
+        let mut all = Recipients { count: self.plain.count_matches(topic) as u64, name_bytes: 0 };
+        self.matches_groups(topic, &mut |group| {
+            all.count += 1;
+            all.name_bytes += group.filter().as_str().len() as u64;
+        });
+        all
     }
 
     /// Visits each matching group once.

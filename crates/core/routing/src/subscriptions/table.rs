@@ -22,7 +22,7 @@ use sluice_telemetry::metrics;
 use sluice_topic_index::{Subscriber, Subscribers};
 
 use super::ended::{Ended, EndedSubscription};
-use super::index::{SubscriptionIndex, group_bytes};
+use super::index::{Recipients, SubscriptionIndex, group_bytes};
 use super::notes::{Note, Notes};
 use super::row::SubscriptionRow;
 use super::samples::{FEW_RECIPIENTS, Samples};
@@ -331,9 +331,8 @@ impl Subscriptions {
         (handle_ids, total)
     }
 
-    /// The number of subscriptions that match a topic. A shared group counts as one.
-    pub fn count_matching(&self, topic: &str) -> u64 {
-        self.read().index.count_matches(topic) as u64
+    pub fn recipients(&self, topic: &str) -> Recipients {
+        self.read().index.recipients(topic)
     }
 
     /// The tokens that a publisher pays: one for the message, one for each queue in which it will

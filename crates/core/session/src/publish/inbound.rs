@@ -667,7 +667,7 @@ impl Inbound {
             BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
         });
         batch.push_release(id);
-        current.load.add(0, 0);
+        current.load.add_copies(0, 0);
         current.needs_sync = true;
         if let Some(deletion) = self.shared.delayed.find_receipt(&self.publisher, id) {
             current.delayed.get_or_insert_default().push(deletion);

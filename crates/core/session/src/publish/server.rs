@@ -463,7 +463,7 @@ impl ServerPublisher {
     }
 
     pub(super) fn add_to_load(&self, load: &mut Load, message: &MessageView<'_>) {
-        load.add(self.subscriptions.count_matching(message.topic), message.bytes());
+        load.add(self.subscriptions.recipients(message.topic), message.bytes());
     }
 
     /// Appends a Will at once. It cannot wait, because it must precede the messages of its client's

@@ -99,7 +99,7 @@ impl QueueFiller {
         let admission = self.admission.get_or_insert_with(new);
         let (mut load, mut count, mut bytes) = (Load::default(), 0, 0);
         for copy in copies.iter().take(self.free_copies) {
-            load.add(1, size(copy));
+            load.add_copies(1, size(copy));
             (count, bytes) = (count + 1, bytes + size(copy));
             if bytes >= self.free_bytes || admission.is_full(load) {
                 break;

@@ -1,5 +1,7 @@
 //! The work that messages cause. Its *cost* is counted in copies.
 
+use sluice_routing::Recipients;
+
 /// Writing this many bytes, to the log or to a recipient, costs as much as one copy.
 const BYTES_PER_COPY: u64 = 2048;
 
@@ -17,9 +19,15 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// `recipients` counts each shared group once.
     #[inline]
-    pub(crate) fn add(&mut self, recipients: u64, bytes: usize) {
+    pub(crate) fn add(&mut self, recipients: Recipients, bytes: usize) {
+        self.add_copies(recipients.count, bytes);
+        self.bytes += recipients.name_bytes;
+    }
+
+    /// Adds a message that goes to no shared group.
+    #[inline]
+    pub(crate) fn add_copies(&mut self, recipients: u64, bytes: usize) {
         self.messages += 1;
         self.copies += recipients;
         self.without_copies += u64::from(recipients == 0);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sluice_mqtt::ClientId;
+use sluice_routing::Recipients;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, advance, sleep, sleep_until, timeout};
 
@@ -39,7 +40,7 @@ fn client_in(gate: &Arc<Gate>, partition: u32) -> Arc<Admission> {
 
 fn load(messages: u64, fan_out: u64) -> Load {
     let mut load = Load::default();
-    (0..messages).for_each(|_| load.add(fan_out, 0));
+    (0..messages).for_each(|_| load.add_copies(fan_out, 0));
     load
 }
 
@@ -56,11 +57,14 @@ fn fill(gate: &Arc<Gate>, partition: u32) -> Vec<Ticket> {
 fn copies_and_written_bytes_count() {
     let cost = |recipients, bytes| {
         let mut load = Load::default();
-        load.add(recipients, bytes);
+        load.add_copies(recipients, bytes);
         load.cost()
     };
     assert_eq!([cost(0, 64), cost(1, 64), cost(250, 0)], [1, 1, 250]);
     assert_eq!([cost(0, 1 << 20), cost(1, 1 << 20), cost(9, 1 << 20)], [513, 1025, 5129]);
+    let mut for_groups = Load::default();
+    for_groups.add(Recipients { count: 10, name_bytes: 1 << 20 }, 0);
+    assert_eq!((for_groups.cost(), for_groups.bytes()), (522, 1 << 20));
 }
 
 /// IN-8
@@ -310,7 +314,7 @@ impl Clients {
         loop {
             let (ready, mut load) = (Instant::now(), load(1, self.fan_out));
             while self.pause.is_none() && !admission.is_full(load) {
-                load.add(self.fan_out, 0);
+                load.add_copies(self.fan_out, 0);
             }
             let ticket = admission.admit(load, pending()).await;
             assert!(log.try_send((index, ready, load.cost(), ticket)).is_ok());

@@ -58,7 +58,7 @@ impl Diversions {
 
     pub(super) fn check(&mut self, sources: &Sources, now_ms: u64) -> Vec<Finding> {
         let rules = sources.rules.current();
-        let is_heard = |topic: &str| sources.subscriptions.count_matching(topic) > 0;
+        let is_heard = |topic: &str| sources.subscriptions.recipients(topic).count > 0;
         for (topics, messages) in sources.subscriptions.samples().rewritten.take() {
             let [old, new] = &topics;
             if is_heard(old)
