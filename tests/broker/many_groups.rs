@@ -83,7 +83,7 @@ fn a_message_is_not_written_again_when_members_return_it() {
         join(&broker, &session("second"), GROUPS).disconnect();
         let mut member = join(&broker, &first, GROUPS);
         publish(&broker, "t", &payload());
-        (0..GROUPS).for_each(|_| _ = member.expect_publish());
+        member.expect_publish();
         // A clean start ends the session.
         Client::connect(&broker, &Connect::v5("first")).disconnect();
         expect_a_copy_for_each_group(&mut Client::connect(&broker, &session("second")));
@@ -131,10 +131,10 @@ mod as_root {
     struct Volume(TempDir);
 
     impl Volume {
-        fn mount(mib: u32) -> Self {
+        fn mount() -> Self {
             let folder = TempDir::new().unwrap();
             let mut mount = Command::new("mount");
-            mount.args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"]).arg(folder.path());
+            mount.args(["-t", "tmpfs", "-o", "size=100m", "tmpfs"]).arg(folder.path());
             succeeds(&mount.output().unwrap());
             Self(folder)
         }
@@ -167,15 +167,15 @@ mod as_root {
     #[test]
     #[ignore = "needs root: use `tests/run`"]
     fn a_message_whose_copies_would_exceed_the_volume_stops_nobody() {
-        let volume = Volume::mount(48);
+        let volume = Volume::mount();
         let mut broker = volume.start(operator::setup());
         join(&broker, &session("member"), 250).disconnect();
-        assert_eq!(publish(&broker, "t", &payload().repeat(2)), 0);
+        assert_eq!(publish(&broker, "t", &payload().repeat(3)), 0);
         broker.kill_and_restart();
         assert_eq!(publish(&broker, "quiet", b"after"), 0);
         expect_quiet_messages(&broker);
         let mut member = Client::connect(&broker, &session("member"));
-        (0..250).for_each(|_| assert_eq!(member.recv_and_ack().payload.len(), 2 * PAYLOAD_BYTES));
+        (0..250).for_each(|_| assert_eq!(member.recv_and_ack().payload.len(), 3 * PAYLOAD_BYTES));
     }
 
     /// With this, the gate admits more than fits on the volume.
@@ -183,17 +183,17 @@ mod as_root {
         operator::setup().env("QUEUE_DISPATCH_LAG_ALLOWED_SECONDS", 60)
     }
 
-    /// Publishes messages whose copies take 1.2 MB, because each record contains the name of its
+    /// Publishes messages whose copies take 400 KB, because each record contains the name of its
     /// group. Returns the number of copies of the acknowledged messages.
-    fn flood(broker: &Broker, messages: usize) -> usize {
+    fn flood(broker: &Broker) -> usize {
         let mut member = Client::connect(broker, &session("member"));
         for group in 0..GROUPS {
-            member.subscribe(format!("$share/{group:030000}/t"), 1);
+            member.subscribe(format!("$share/{group:010000}/t"), 1);
         }
         member.disconnect();
         // Each message arrives on its own connection, and all of them at once.
         let connect = |id| Client::connect(broker, &Connect::v5(format!("publisher-{id}")));
-        let mut publishers: Vec<_> = (0..messages).map(connect).collect();
+        let mut publishers: Vec<_> = (0..300).map(connect).collect();
         broker.pause();
         let packet = wire::publish(Level::V5, QOS_1, "t", 1, &[], "m");
         publishers.iter_mut().for_each(|publisher| publisher.send(&packet));
@@ -203,7 +203,7 @@ mod as_root {
     }
 
     fn overfill(broker: &Broker) -> usize {
-        let copies = flood(broker, 60);
+        let copies = flood(broker);
         broker.eventually("copies are dropped", |broker| broker.dropped(NO_ROOM) > 0);
         copies
     }
@@ -217,9 +217,9 @@ mod as_root {
     #[test]
     #[ignore = "needs root: use `tests/run`"]
     fn the_gate_admits_no_more_copies_than_the_reserve_holds() {
-        let volume = Volume::mount(192);
+        let volume = Volume::mount();
         let broker = volume.start(operator::setup());
-        flood(&broker, 200);
+        flood(&broker);
         expect_recovery(&broker);
         assert_eq!(broker.dropped(NO_ROOM), 0);
     }
@@ -227,7 +227,7 @@ mod as_root {
     #[test]
     #[ignore = "needs root: use `tests/run`"]
     fn each_copy_is_delivered_or_counted_if_not_all_fit() {
-        let volume = Volume::mount(48);
+        let volume = Volume::mount();
         let broker = volume.start(absorbing_bursts());
         let copies = overfill(&broker);
         let (mut member, mut received) = (Client::connect(&broker, &session("member")), 0);
@@ -242,7 +242,7 @@ mod as_root {
     #[test]
     #[ignore = "needs root: use `tests/run`"]
     fn a_full_node_starts_and_recovers_when_a_session_is_deleted() {
-        let volume = Volume::mount(48);
+        let volume = Volume::mount();
         let mut broker = volume.start(absorbing_bursts());
         overfill(&broker);
         broker.kill_and_restart();

@@ -36,7 +36,9 @@ const DELAYED_BYTES: u64 = 700;
 const TOPIC_BYTES: u64 = 10;
 /// The hostile tenant spreads its messages over this many queues.
 const HOARDERS: usize = 40;
-const QUEUED_PAYLOAD_BYTES: usize = 1000;
+const HOARDED_BYTES: usize = 1000;
+/// The queues of the quiet tenant stay within half of the smallest disk's room.
+const QUEUED_BYTES: usize = 400;
 
 pub(crate) fn scenario(is_cluster: bool, rng: &mut Rng) -> Scenario {
     static WITH_TENANTS: LazyLock<Config> = LazyLock::new(|| {
@@ -194,7 +196,7 @@ impl Hostile<'_> {
 
 /// Fills queues until storage has dropped messages several times.
 async fn hoard(mut client: Client<'_>) {
-    let (payload, mut rounds_with_drops) = ("x".repeat(QUEUED_PAYLOAD_BYTES), 0);
+    let (payload, mut rounds_with_drops) = ("x".repeat(HOARDED_BYTES), 0);
     for _ in 0..100 {
         let dropped = dropped_copies();
         for number in 0..HOARDERS {
@@ -246,7 +248,7 @@ async fn use_whole_share(sim: &Simulation, rng: &mut Rng, absence: impl Future<O
     for _ in 0..share_of(Some(routing.delayed_max_bytes)) / DELAYED_BYTES {
         assert_eq!(device.publish(0, "$delayed/9000/t", "later").await, 0, "delayed");
     }
-    let payload = |number| format!("{number:QUEUED_PAYLOAD_BYTES$}");
+    let payload = |number| format!("{number:QUEUED_BYTES$}");
     let numbers = Vec::from_iter((0..rng.between(25, 30)).map(payload));
     for number in &numbers {
         assert_eq!(device.publish(0, "t", number).await, 0);

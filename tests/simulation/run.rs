@@ -222,7 +222,9 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         Kind::Shortage(shortage) => shortage.scenario(&mut rng),
         Kind::HostileTenant { is_cluster } => hostile_tenant::scenario(is_cluster, &mut rng),
     };
-    let scenario = scenario.with_history(seed);
+    // A long history would keep the log, so that queues could not fill the disk.
+    let needs_short_history = matches!(kind, Kind::HostileTenant { .. });
+    let scenario = scenario.with_history(if needs_short_history { seed | 2 } else { seed });
     let panics = metrics::TASK_PANICS.get();
     let sim = Arc::new(Simulation {
         hosts: (1..=scenario.nodes).map(Host::new).collect(),

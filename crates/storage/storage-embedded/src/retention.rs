@@ -381,9 +381,9 @@ impl Checkpointer {
         let limit = self.settings().max_relocated_bytes;
         let bytes = sweep.kept_bytes + sweep.added_bytes;
         let measures = needs_sizes(&self.queues, bytes, limit);
-        let may_warn = measures && (sweep.warned.is_none() || sweep.added_bytes > limit / 16);
         let due = sweep.added_bytes >= min_growth
-            && (sweep.added_bytes >= sweep.kept_bytes || bytes > limit || may_warn)
+            && (sweep.added_bytes >= sweep.kept_bytes || bytes > limit)
+            || measures && self.queues.tenants().has_tenants() && sweep.added_bytes > limit / 16
             || sweep.has_dropped
             || sweep.warned.as_ref().is_some_and(|sizes| sizes.have_shrunk(&self.queues))
             || self.wal.reserve().is_reached();

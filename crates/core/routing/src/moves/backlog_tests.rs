@@ -7,7 +7,8 @@ use std::time::Duration;
 use sluice_delivery::{DeliveryConfig, Outbox, OutboxSettings, SessionSnapshot};
 use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
-    Durability, MessageRef, QueueKey, Row, Stores, Table, pending_append, retained_row,
+    BatchBuilder, Durability, MessageRef, MessageView, QueueKey, Row, Stores, Table,
+    pending_append, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use tokio::task::JoinHandle;
@@ -193,7 +194,12 @@ fn large_messages_for_many_groups_need_little_memory() {
         let memory = Memory::new(config);
         let stores = memory.stores();
         for number in 1..=2 {
-            append(&stores, &format!("{}{number}", "0".repeat(PAYLOAD_BYTES)));
+            // The records could share a batch that has nothing but their message.
+            let large = batch(&format!("{}{number}", "0".repeat(PAYLOAD_BYTES)));
+            let mut mixed = BatchBuilder::new(Arc::clone(large.publisher()), 1000);
+            mixed.push(&large.view(0));
+            mixed.push(&MessageView { topic: "other", payload: &[], ..large.view(0) });
+            stores.log.append(mixed.finish(), Durability::Durable, pending_append().0, 0);
         }
         settle().await;
         // The log keeps the records that it accepts in memory, which would spoil the measurement.

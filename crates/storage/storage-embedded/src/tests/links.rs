@@ -139,7 +139,7 @@ async fn a_message_is_stored_once_while_it_is_picked_relocated_and_moved() {
     assert!(log_bytes(&engine) < 150_000, "{} bytes after the picks", log_bytes(&engine));
     let mut engine = engine.crash();
     engine.turn_over().await;
-    let mut engine = engine.crash();
+    let engine = engine.crash();
     for number in 0..QUEUES {
         let entry = engine.queued(number).await.remove(0);
         engine.copy(&entry.message, queue(QUEUES + number), moved(queue(number), entry.seq)).await;
