@@ -142,7 +142,8 @@ mod as_root {
         /// Starts a broker in which the client `quiet` has a queued message.
         fn start(&self, setup: Start) -> Broker {
             let start = setup.env("STORAGE_EMBEDDED_PATH", self.0.path().display());
-            let warnings = ["disk", "cannot append to the publish log", "cannot store", "problem"];
+            let warnings =
+                ["disk", "cannot append to the publish log", "cannot store", "problem", "pausing"];
             let broker = warnings.iter().fold(start, |start, text| start.allow_log(text)).start();
             let mut quiet = Client::connect(&broker, &session("quiet"));
             quiet.subscribe("quiet", 1);

@@ -4,7 +4,7 @@
 //! connect and receive its messages, and a checkpoint must record that. Both need to write.
 //!
 //! New copies of messages that were already accepted may use half of the reserve, and moves between
-//! queues three quarters.
+//! queues an eighth more.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -87,7 +87,7 @@ impl Reserve {
     pub(super) fn has_room_for(&self, copies: Copies, bytes: u64) -> bool {
         let kept_bytes = match copies {
             Copies::New => self.base_bytes / 2,
-            Copies::Moved => self.base_bytes / 4,
+            Copies::Moved => self.base_bytes / 8 * 3,
         };
         self.lacks_room_for_copies(bytes).is_none() || self.has_free(bytes + kept_bytes)
     }
