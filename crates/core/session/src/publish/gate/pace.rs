@@ -28,7 +28,7 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub(crate) const SINGLE_NODE: Self = Self {
-        lag: Duration::from_millis(10),
+        lag: Duration::from_millis(20),
         period: Duration::from_millis(100),
         min_cost: 4096,
         min_messages: 32,
@@ -39,7 +39,7 @@ impl Pace {
 
     /// For each publish partition. A report of routing needs several round trips to Kafka.
     pub(crate) const CLUSTER: Self = Self {
-        lag: MAX_LAG,
+        lag: Duration::from_millis(250),
         period: Duration::from_secs(1),
         min_cost: 512,
         min_messages: 0,
