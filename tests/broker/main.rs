@@ -125,6 +125,8 @@ mod topics;
 mod trace;
 mod user_files;
 mod verify_command;
+#[cfg(target_os = "linux")]
+mod volume;
 mod websocket;
 mod will;
 

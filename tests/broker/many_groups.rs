@@ -118,45 +118,24 @@ fn the_format_changes_only_for_many_groups_and_follows_the_backup() {
 
 #[cfg(target_os = "linux")]
 mod as_root {
-    use std::process::Command;
-
     use sluice_harness::support::wire::{self, QOS_1};
     use sluice_harness::support::{AckKind, Level, Start};
-    use tempfile::TempDir;
 
     use super::*;
+    use crate::volume::Volume;
 
     const NO_ROOM: &str = "Queue limit exceeded";
 
-    struct Volume(TempDir);
-
-    impl Volume {
-        fn mount() -> Self {
-            let folder = TempDir::new().unwrap();
-            let mut mount = Command::new("mount");
-            mount.args(["-t", "tmpfs", "-o", "size=100m", "tmpfs"]).arg(folder.path());
-            succeeds(&mount.output().unwrap());
-            Self(folder)
-        }
-
-        /// Starts a broker in which the client `quiet` has a queued message.
-        fn start(&self, setup: Start) -> Broker {
-            let start = setup.env("STORAGE_EMBEDDED_PATH", self.0.path().display());
-            let warnings =
-                ["disk", "cannot append to the publish log", "cannot store", "problem", "pausing"];
-            let broker = warnings.iter().fold(start, |start, text| start.allow_log(text)).start();
-            let mut quiet = Client::connect(&broker, &session("quiet"));
-            quiet.subscribe("quiet", 1);
-            quiet.disconnect();
-            assert_eq!(publish(&broker, "quiet", b"before"), 0);
-            broker
-        }
-    }
-
-    impl Drop for Volume {
-        fn drop(&mut self) {
-            drop(Command::new("umount").arg("--lazy").arg(self.0.path()).status());
-        }
+    /// Starts a broker in which the client `quiet` has a queued message.
+    fn start(volume: &Volume, setup: Start) -> Broker {
+        let warnings =
+            ["disk", "cannot append to the publish log", "cannot store", "problem", "pausing"];
+        let broker = warnings.into_iter().fold(volume.add_to(setup), Start::allow_log).start();
+        let mut quiet = Client::connect(&broker, &session("quiet"));
+        quiet.subscribe("quiet", 1);
+        quiet.disconnect();
+        assert_eq!(publish(&broker, "quiet", b"before"), 0);
+        broker
     }
 
     fn expect_quiet_messages(broker: &Broker) {
@@ -169,7 +148,7 @@ mod as_root {
     #[ignore = "needs root: use `tests/run`"]
     fn a_message_whose_copies_would_exceed_the_volume_stops_nobody() {
         let volume = Volume::mount();
-        let mut broker = volume.start(operator::setup());
+        let mut broker = start(&volume, operator::setup());
         join(&broker, &session("member"), 250).disconnect();
         assert_eq!(publish(&broker, "t", &payload().repeat(3)), 0);
         broker.kill_and_restart();
@@ -219,7 +198,7 @@ mod as_root {
     #[ignore = "needs root: use `tests/run`"]
     fn the_gate_admits_no_more_copies_than_the_reserve_holds() {
         let volume = Volume::mount();
-        let broker = volume.start(operator::setup());
+        let broker = start(&volume, operator::setup());
         flood(&broker);
         expect_recovery(&broker);
         assert_eq!(broker.dropped(NO_ROOM), 0);
@@ -229,7 +208,7 @@ mod as_root {
     #[ignore = "needs root: use `tests/run`"]
     fn each_copy_is_delivered_or_counted_if_not_all_fit() {
         let volume = Volume::mount();
-        let broker = volume.start(absorbing_bursts());
+        let broker = start(&volume, absorbing_bursts());
         let copies = overfill(&broker);
         let (mut member, mut received) = (Client::connect(&broker, &session("member")), 0);
         broker.eventually("every copy is delivered or counted", |broker| {
@@ -244,7 +223,7 @@ mod as_root {
     #[ignore = "needs root: use `tests/run`"]
     fn a_full_node_starts_and_recovers_when_a_session_is_deleted() {
         let volume = Volume::mount();
-        let mut broker = volume.start(absorbing_bursts());
+        let mut broker = start(&volume, absorbing_bursts());
         overfill(&broker);
         broker.kill_and_restart();
         Operator::login(&broker).delete("/api/client-session/remove?clientId=member").ok();

@@ -109,3 +109,53 @@ fn copies_of_retained_messages_do_not_erase_the_history_of_another_tenant() {
         }
     });
 }
+
+#[cfg(target_os = "linux")]
+mod as_root {
+    use sluice_harness::problem_watcher::listed;
+
+    use super::*;
+    use crate::volume::Volume;
+
+    const QUEUES: u64 = 100;
+
+    /// The quiet tenant has the largest queue. The other one publishes more than the volume holds.
+    #[test]
+    #[ignore = "needs root: use `tests/run`"]
+    fn a_tenant_that_fills_the_disk_costs_another_no_message_and_no_refusal() {
+        let volume = Volume::mount();
+        let start = volume.add_to(operator::setup_basic());
+        let allowed = ["queue-nearly-full", "messages-lost", "disk-space", "dropping"];
+        let nodes = [allowed.into_iter().fold(start, Start::allow_log).start()];
+        let [quiet, noisy] = ["quiet", "noisy"].map(|name| Site::create(&nodes, name, &json!({})));
+        leave_subscribed(&quiet, "reader");
+        let mut device = quiet.connect(0, "publisher");
+        publish(&mut device, "t", 200);
+        for number in 0..QUEUES {
+            let mut client = noisy.connect(0, &number.to_string());
+            client.subscribe(number.to_string(), 1);
+            client.disconnect();
+        }
+        let mut publisher = noisy.connect(0, "publisher");
+        // The payload must not compress.
+        let noise = |number: u64| xxhash_rust::xxh3::xxh3_64(&number.to_le_bytes()).to_le_bytes();
+        let payload = Vec::from_iter((0..12_500).flat_map(noise));
+        let mut fill = |messages: u64| {
+            for number in 0..messages {
+                assert_eq!(publisher.publish((number % QUEUES).to_string(), &payload, 1), 0);
+            }
+            assert_eq!(device.publish("unheard", "", 1), 0);
+        };
+        fill(3 * QUEUES);
+        let operator = Operator::login(&nodes[0]);
+        nodes[0].eventually("a problem names the tenant", |_| {
+            let problem = listed(&operator, "queue-nearly-full:storage");
+            problem.is_some_and(|it| it.to_string().contains("the tenant noisy"))
+        });
+        assert_eq!(nodes[0].dropped("Queue limit exceeded"), 0);
+        (0..9).for_each(|_| fill(QUEUES));
+        assert!(nodes[0].dropped("Queue limit exceeded") > 0);
+        let mut reader = quiet.connect(0, "reader");
+        (0..200).for_each(|n| assert_eq!(reader.recv_and_ack().payload().trim(), n.to_string()));
+    }
+}

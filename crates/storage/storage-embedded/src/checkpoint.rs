@@ -225,6 +225,10 @@ impl Checkpointer {
             // Some batches may have been committed before the error, and still need a sync.
             progress.unsynced = true;
         }
+        let (reserve, has_advanced) = (self.wal.reserve(), progress.retention.has_advanced);
+        if reserve.is_freeing() && reserve.update_freeing(result.is_ok() && has_advanced) {
+            self.checkpoint_trigger.request_now();
+        }
         drop(progress);
         metrics::CHECKPOINT.observe(started.elapsed());
         // A running backup keeps log segments from being removed, and so may fill the disk.
@@ -280,7 +284,7 @@ impl Checkpointer {
             || previous.clean != is_final;
         let routing_rows = self.tables.start_flush(ROUTING_TABLES.into_iter());
         // The database frees files only after a write, so write the record even if it is unchanged.
-        let needs_space = self.wal.reserve().is_reached();
+        let needs_space = self.wal.reserve().is_reached() || self.wal.reserve().is_freeing();
         if has_changed || needs_space || !routing_rows.is_empty() {
             let state = state.to_vec();
             let record = Checkpoint { log, applied, committed, state, clean: is_final };

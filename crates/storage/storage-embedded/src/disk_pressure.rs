@@ -7,9 +7,7 @@
 use std::collections::BTreeMap;
 
 use ahash::AHashSet;
-use sluice_storage::give_way::{
-    Holdings, OUTSIDE, first_to_lose, is_nearly_full, queue_limits, scale,
-};
+use sluice_storage::give_way::{Holdings, OUTSIDE, is_nearly_full, queue_limits, scale};
 use sluice_storage::{QueueKey, Shortage};
 use sluice_telemetry::{Direction, DropReason, Throttle, record_dropped};
 
@@ -80,11 +78,8 @@ impl QueueSizes {
     /// Reports whether queues will soon give way. If so, it returns the sizes for
     /// [`Self::have_shrunk`].
     pub(super) fn warn(self, queues: &Queues, total_bytes: u64, max_bytes: u64) -> Option<Self> {
-        let is_due = is_nearly_full(total_bytes, max_bytes) && queues.tenants().has_tenants();
-        let shortage = first_to_lose(&self.tenants).filter(|_| is_due).map(|tenant| Shortage {
-            percent: scale(total_bytes, 100, max_bytes),
-            first_to_lose: tenant.to_owned(),
-        });
+        let shortage = Shortage::of(&self.tenants, total_bytes, max_bytes)
+            .filter(|_| queues.tenants().has_tenants());
         let sizes = shortage.is_some().then_some(self);
         queues.tenants().set_shortage(shortage);
         sizes

@@ -117,6 +117,10 @@ impl LocalLog for EmbeddedLog {
         })
     }
 
+    fn is_freeing_space(&self) -> bool {
+        self.wal.reserve().is_freeing()
+    }
+
     fn lacks_room(&self, bytes: u64) -> Option<Duration> {
         self.wal.reserve().lacks_room_for_copies(bytes)
     }

@@ -39,6 +39,8 @@ const EXCESS_DIVISOR: u64 = 16;
 const MIN_SWEEP_GROWTH_BYTES: u64 = 64 << 20;
 /// How many bytes of relocated messages one checkpoint sweeps.
 const SWEEP_STEP_BYTES: usize = 4 << 20;
+/// The same near the limit, where a sweep must be quicker than relocation.
+const URGENT_SWEEP_STEP_BYTES: usize = 64 << 20;
 
 /// The progress of segment removal, carried from one checkpoint to the next.
 #[derive(Debug, Default)]
@@ -46,6 +48,8 @@ pub(super) struct RetentionProgress {
     /// A synced checkpoint covers the log below this offset, and its stored commit shows that the
     /// dispatcher has routed all messages there.
     pub(super) checkpointed_below: LogOffset,
+    /// The last checkpoint has freed space, or has come closer to that.
+    pub(super) has_advanced: bool,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
     /// When `unused_segments` may search again.
@@ -83,11 +87,19 @@ struct RelocatedSweep {
     has_dropped: bool,
 }
 
+impl RelocatedSweep {
+    /// Queues may have to give way, or have just done so.
+    fn is_urgent(&self) -> bool {
+        self.sizes.is_some() || self.has_dropped
+    }
+}
+
 impl RetentionProgress {
     pub(super) fn new(checkpointed_below: LogOffset, relocated_bytes: u64) -> Self {
         let sweep = RelocatedSweep { added_bytes: relocated_bytes, ..RelocatedSweep::default() };
         Self {
             checkpointed_below,
+            has_advanced: false,
             copying: None,
             sweep,
             next_search: None,
@@ -132,7 +144,7 @@ impl Checkpointer {
         checkpoint_synced: bool,
     ) -> Result<(), StorageError> {
         let mut database_synced = checkpoint_synced;
-        let added_before = retention.sweep.added_bytes;
+        let (added_before, first_before) = (retention.sweep.added_bytes, self.wal.first());
         let max_log_bytes = if self.wal.reserve().is_reached() { 0 } else { self.max_log_bytes };
         // Raise the limit by the size of the largest integration queue. Such a queue often contains
         // most of the messages in the log, so relocating them would free no space.
@@ -177,7 +189,10 @@ impl Checkpointer {
         if checkpoint_synced {
             self.delete_oldest_relocated(&mut retention.sweep)?;
         }
-        self.sweep_relocated(&mut retention.sweep)
+        self.sweep_relocated(&mut retention.sweep)?;
+        retention.has_advanced =
+            has_relocated || self.wal.first() > first_before || retention.sweep.is_urgent();
+        Ok(())
     }
 
     /// Returns whether the segment can be removed: no queue needs it, or all needed messages are
@@ -412,17 +427,18 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Deletes the relocated messages that no queue points to, among about [`SWEEP_STEP_BYTES`].
+    /// Deletes the relocated messages that no queue points to, in one step of a sweep.
     fn sweep_from(&self, from: LogOffset, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
         let mut found = Vec::new();
         let mut read_bytes = 0;
+        let max_bytes = if sweep.is_urgent() { URGENT_SWEEP_STEP_BYTES } else { SWEEP_STEP_BYTES };
         self.database.scan(Space::Relocated, &relocated_key(from), &[], &mut |key, record| {
             found.push((relocated_offset(key)?, record.len() as u64));
             read_bytes += record.len();
-            Ok(read_bytes < SWEEP_STEP_BYTES)
+            Ok(read_bytes < max_bytes)
         })?;
         sweep.resume_at =
-            found.last().filter(|_| read_bytes >= SWEEP_STEP_BYTES).map(|(last, _)| last.next());
+            found.last().filter(|_| read_bytes >= max_bytes).map(|(last, _)| last.next());
         let Some((last, _)) = found.last() else { return Ok(()) };
         let range = from..last.next();
         let pointers = self.needed_messages(&range)?;

@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sluice_storage::give_way::{Holding, Holdings, OUTSIDE, shorten};
-use sluice_storage::{QueueKey, StorageError};
+use sluice_storage::{QueueKey, Shortage, StorageError};
+use sluice_storage_io::Space;
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::Instant;
 
@@ -48,6 +49,7 @@ impl Checkpointer {
                 }
             }
         });
+        self.warn_early(&holdings);
         let limits = tenants.report(holdings, unmeasured.is_empty());
         if !unmeasured.is_empty() {
             return self.measure(unmeasured);
@@ -66,6 +68,16 @@ impl Checkpointer {
         for (tenant, queues) in large {
             shorten(queues, limits[tenant], |queue| self.shrink_to(&queue, limits[tenant]));
         }
+    }
+
+    /// A sweep sees only relocated messages. On a small volume, the history can keep so many in the
+    /// log that they exceed the limit at once. This estimate is too high if queues share messages.
+    fn warn_early(&self, holdings: &Holdings) {
+        let log_bytes: u64 = self.wal.segments().iter().map(|it| it.end - it.base).sum();
+        let queued: u64 = holdings.values().map(|holding| holding.total).sum();
+        let used = queued.min(log_bytes + self.database.bytes(Space::Relocated));
+        let room = self.settings().max_relocated_bytes.saturating_add(self.max_log_bytes);
+        self.queues.tenants().set_estimated_shortage(Shortage::of(holdings, used, room));
     }
 
     fn visit_tenant_queues(&self, mut visit: impl FnMut(&str, &QueueKey, &mut Queue)) {

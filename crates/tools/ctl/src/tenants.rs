@@ -200,7 +200,14 @@ pub(crate) fn tenants(
                 ("REFUSALS", &field("refusals")),
             ];
             let usage = client.get(&path(&name, "/usage"), &[("days", &days.to_string())])?;
-            output.value(&usage, |output| output.rows(&usage["days"], &columns))
+            output.value(&usage, |output| {
+                output.rows(&usage["days"], &columns)?;
+                // Scripts read the table, so this goes to standard error.
+                if let Some(bytes) = usage["current"]["storedBytes"].as_u64() {
+                    output.progress(&format!("its queues store {bytes} bytes now\n"));
+                }
+                Ok(())
+            })
         }
         TenantsCommand::Suspend { name } => {
             done(client.post(&path(&name, "/suspend"), &json!({}))?, "suspended")

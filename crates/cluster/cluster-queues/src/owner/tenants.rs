@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use sluice_storage::give_way::{QueueSizeLimits, first_to_lose, is_nearly_full, scale, shorten};
+use sluice_storage::give_way::{QueueSizeLimits, shorten};
 use sluice_storage::{Shortage, StorageError, TenantStorage};
 
 use super::shared::{Owner, Owners};
@@ -36,9 +36,7 @@ impl Owners {
         let index = self.cluster_index()?;
         let TenantTotals { sizes, is_current, .. } = TenantTotals::read(control, &index, None)?;
         let (used, limit) = index.usage();
-        let loser = first_to_lose(&sizes.messages).filter(|_| is_nearly_full(used, limit));
-        let percent = scale(used, 100, limit);
-        tenants.set_shortage(loser.map(|it| Shortage { percent, first_to_lose: it.to_owned() }));
+        tenants.set_shortage(Shortage::of(&sizes.messages, used, limit));
         *self.quota_limits.lock() = tenants.report(sizes.bytes, is_current);
         Ok(())
     }

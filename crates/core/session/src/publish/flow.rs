@@ -1,5 +1,5 @@
 //! Connects the gate to the engine, and pauses publishers while the log holds too much that is not
-//! routed (IN-8).
+//! routed (IN-8), or while the disk is being freed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -153,7 +153,8 @@ impl FlowControl {
     /// Returns whether anybody was paused before.
     pub(crate) fn set_pause(&self, pause: Pause) -> bool {
         let before = self.pause.swap(pause as u8, Ordering::Relaxed);
-        if before != pause as u8 {
+        // The log does not say when it has freed space, so its waiters check each time.
+        if before != pause as u8 || pause == Pause::Nobody {
             self.pause_changed.notify_waiters();
         }
         before != Pause::Nobody as u8
@@ -162,7 +163,13 @@ impl FlowControl {
     #[inline]
     pub(crate) fn is_paused(&self, publisher: &Admission) -> bool {
         let pause = self.pause.load(Ordering::Relaxed);
-        pause == Pause::All as u8 || (pause == Pause::Heavy as u8 && !publisher.is_light())
+        let pauses_heavy = pause == Pause::Heavy as u8 || self.is_freeing_space();
+        pause == Pause::All as u8 || (pauses_heavy && !publisher.is_light())
+    }
+
+    #[inline]
+    fn is_freeing_space(&self) -> bool {
+        self.router.local().is_some_and(|local| local.log.is_freeing_space())
     }
 
     /// Waits while the publisher is paused. Cancel safe: yes.

@@ -5,6 +5,9 @@
 //!
 //! New copies of messages that were already accepted may use half of the reserve, and moves between
 //! queues an eighth more.
+//!
+//! A flood can fill the disk faster than checkpoints free it. Near the reserve, heavy publishers
+//! therefore wait for as long as checkpoints make progress, so that nobody has to be refused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,14 +40,15 @@ pub(crate) struct Reserve {
     /// The room that the state database needs to rewrite its files, in addition to `base_bytes`.
     compaction_bytes: AtomicU64,
     is_reached: AtomicBool,
+    is_freeing: AtomicBool,
     /// Since when every check has found less than half of `base_bytes` free.
     half_used_since: Mutex<Option<Instant>>,
 }
 
 impl Reserve {
     pub(super) fn new(segments: Arc<Segments>, base_bytes: u64) -> Self {
-        let (compaction_bytes, is_reached, half_used_since) = Default::default();
-        Self { segments, base_bytes, compaction_bytes, is_reached, half_used_since }
+        let (compaction_bytes, is_reached, is_freeing, half_used_since) = Default::default();
+        Self { segments, base_bytes, compaction_bytes, is_reached, is_freeing, half_used_since }
     }
 
     pub(crate) fn set_compaction_bytes(&self, bytes: u64) {
@@ -67,6 +71,20 @@ impl Reserve {
         let has_room = self.has_free(bytes + self.base_bytes + compaction_bytes);
         self.is_reached.store(!has_room, Ordering::Relaxed);
         has_room
+    }
+
+    /// See `LocalLog::is_freeing_space`.
+    pub(crate) fn is_freeing(&self) -> bool {
+        self.is_freeing.load(Ordering::Relaxed)
+    }
+
+    /// Call this when the log begins a segment, and after a checkpoint while space is being freed.
+    /// Returns whether a checkpoint must follow at once.
+    pub(crate) fn update_freeing(&self, may_succeed: bool) -> bool {
+        let near_bytes = 2 * self.base_bytes + self.compaction_bytes.load(Ordering::Relaxed);
+        let is_freeing = may_succeed && !self.is_reached() && !self.has_free(near_bytes);
+        self.is_freeing.store(is_freeing, Ordering::Relaxed);
+        is_freeing
     }
 
     /// See `LocalLog::lacks_room`.

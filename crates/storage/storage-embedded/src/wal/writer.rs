@@ -371,6 +371,9 @@ impl Writer {
         if !begins_segment || self.full_until.is_some() {
             return true;
         }
+        if self.reserve.update_freeing(true) {
+            applier.needs_space();
+        }
         let is_large = bytes > self.next_bytes && submission.frame.has_new_messages();
         let fits = !is_large || self.has_room_for_large(bytes, applier);
         if !self.wait_for_room(self.next_bytes, self.space_wait, applier) {

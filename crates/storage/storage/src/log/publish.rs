@@ -84,6 +84,11 @@ pub trait LocalLog: PublishLog {
         Box::pin(async {})
     }
 
+    /// The disk is nearly full, but will soon have more room. Until then, heavy publishers must wait.
+    fn is_freeing_space(&self) -> bool {
+        false
+    }
+
     /// `None` if the disk has room for addressed records of this size. Otherwise, returns how long
     /// it has had no room for any, which is zero if smaller ones fit.
     fn lacks_room(&self, _bytes: u64) -> Option<Duration> {

@@ -69,11 +69,6 @@ pub fn queue_limits(holdings: &Holdings, room: u64) -> QueueSizeLimits {
     holdings.iter().filter_map(limit).collect()
 }
 
-/// The tenant that gives way first.
-pub fn first_to_lose(holdings: &Holdings) -> Option<&str> {
-    holdings.iter().max_by_key(|(_, holding)| holding.total).map(|(tenant, _)| tenant.as_str())
-}
-
 /// Applies `limit` to the queues of one tenant, the largest first. `shrink` returns how much it has
 /// freed. That can be more than was asked for, because messages are indivisible, and then the
 /// smaller queues keep theirs.

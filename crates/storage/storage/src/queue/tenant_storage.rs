@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use sluice_mqtt::mount::{tenant_of_client, tenant_of_group, tenant_of_topic};
 
-use super::give_way::{Holdings, OUTSIDE, QueueSizeLimits};
+use super::give_way::{Holdings, OUTSIDE, QueueSizeLimits, is_nearly_full, scale};
 
 /// The drops of further queues are only counted.
 const MAX_SHORTENED: usize = 10_000;
@@ -29,6 +29,15 @@ pub struct Shortage {
     pub first_to_lose: String,
 }
 
+impl Shortage {
+    /// `None` while `used` is well below `limit`.
+    pub fn of(holdings: &Holdings, used: u64, limit: u64) -> Option<Self> {
+        let (largest, _) = holdings.iter().max_by_key(|(_, holding)| holding.total)?;
+        is_nearly_full(used, limit)
+            .then(|| Self { percent: scale(used, 100, limit), first_to_lose: largest.clone() })
+    }
+}
+
 #[derive(Default)]
 pub struct TenantStorage {
     directory: OnceLock<TenantDirectory>,
@@ -42,6 +51,7 @@ struct State {
     ceilings: Option<BTreeMap<String, u64>>,
     shortened: BTreeSet<String>,
     shortage: Option<Shortage>,
+    estimated_shortage: Option<Shortage>,
 }
 
 impl fmt::Debug for TenantStorage {
@@ -135,8 +145,15 @@ impl TenantStorage {
         self.state.lock().shortage = shortage;
     }
 
+    /// This applies while no shortage is measured.
+    pub fn set_estimated_shortage(&self, shortage: Option<Shortage>) {
+        self.state.lock().estimated_shortage = shortage;
+    }
+
     pub fn shortage(&self) -> Option<Shortage> {
-        self.state.lock().shortage.clone()
+        let has_tenants = self.has_tenants();
+        let state = self.state.lock();
+        state.shortage.clone().or_else(|| state.estimated_shortage.clone()).filter(|_| has_tenants)
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) fn finding(shortage: &Shortage, is_cluster: bool) -> Finding {
     let percent = shortage.percent.min(100);
     Finding::new(
         ProblemKind::QueueNearlyFull,
-        format!("queues use {percent} % of {space}; {loser} would lose messages first"),
+        format!("queues use up to {percent} % of {space}; {loser} would lose messages first"),
         format!("the largest queues of {loser}, which will lose their oldest messages"),
         format!(
             "Reconnect the subscribers, remove sessions that will not return, or {remedy}. The \
