@@ -89,6 +89,13 @@ fn a_hostile_tenant_takes_nothing_from_a_quiet_one() {
     }
 }
 
+/// With this seed, the hostile tenant fills the index with messages that it never acknowledges.
+#[test]
+fn unacknowledged_messages_count_towards_their_tenant() {
+    let _guard = ONE_AT_A_TIME.lock();
+    run::run(Kind::HostileTenant { is_cluster: true }, 11, false).unwrap();
+}
+
 /// With this seed, a node that is behind bookmarks a deleted checkpoint.
 #[test]
 fn explain_does_not_need_every_checkpoint() {

@@ -193,6 +193,11 @@ impl Partition {
         devices.chain(groups.map(|(filter, size, _)| (LimitedRef::Group(filter), size)))
     }
 
+    /// For each queue, the number of messages that no [`Cut`] drops, because clients have them.
+    pub(crate) fn handed_out(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.devices().handed_out().chain(self.groups().handed_out())
+    }
+
     /// The sizes of a queue's messages, in the order in which a [`Cut`] drops them.
     pub(crate) fn droppable<'a>(
         &'a self,

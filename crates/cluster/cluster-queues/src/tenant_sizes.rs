@@ -36,6 +36,11 @@ impl TenantSizes {
         }
     }
 
+    /// These messages take room in the index, but cannot be dropped.
+    pub(crate) fn add_handed_out(&mut self, tenant: &str, messages: u64) {
+        add(&mut self.messages, tenant, Holding { total: messages, largest: 0 });
+    }
+
     pub(crate) fn keep_largest(&mut self) {
         for holdings in [&mut self.messages, &mut self.bytes] {
             let mut all = Vec::from_iter(std::mem::take(holdings));

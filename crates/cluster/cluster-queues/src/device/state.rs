@@ -203,6 +203,10 @@ impl Devices {
         self.queues.iter().map(|(name, queue)| (&**name, queue.counted_size()))
     }
 
+    pub(crate) fn handed_out(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.queues.iter().map(|(name, queue)| (&**name, queue.sent_count()))
+    }
+
     pub(crate) fn droppable(&self, name: &str) -> impl Iterator<Item = PayloadId> {
         self.queues.get(name).into_iter().flat_map(|queue| queue.droppable())
     }

@@ -202,6 +202,10 @@ impl Groups {
         }
     }
 
+    pub(crate) fn handed_out(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.iter().map(|(filter, group)| (&**filter, group.handed_out()))
+    }
+
     pub(crate) fn droppable(&self, filter: &str) -> impl Iterator<Item = u64> {
         self.groups.get(filter).into_iter().flat_map(Group::droppable)
     }

@@ -193,6 +193,10 @@ impl Member {
         self.leases.iter().rfind(|(_, leased)| leased.entry.may_wait()).map(|(number, _)| *number)
     }
 
+    pub(super) fn lease_count(&self) -> u64 {
+        self.leases.len() as u64
+    }
+
     pub(super) fn leased_bytes(&self) -> u64 {
         self.leased.bytes + self.leased_qos0.bytes
     }

@@ -107,14 +107,17 @@ fn tenant_limits(
     };
     let totals = TenantTotals::read(owner.control(), index, node)?;
     let mut holdings = totals.sizes.messages;
-    // A group keeps its last message, so such a tenant may be unable to free anything.
-    holdings.retain(|_, holding| holding.largest > 1);
-    let (totals_of, largest_of) =
-        (holdings.values().map(|it| it.total), holdings.values().map(|it| it.largest));
-    let room = totals_of.clone().sum::<u64>() - totals_of.max().unwrap_or(0).div_ceil(4);
     // Only the common limit reaches messages that wait for an application log or a group's member.
-    let is_cuttable = longest.unwrap_or(0) <= 2 * largest_of.max().unwrap_or(0);
+    let largest = holdings.values().map(|it| it.largest).max().unwrap_or(0);
+    let is_cuttable = longest.unwrap_or(0) <= 2 * largest;
     let has_tenant = holdings.keys().any(|tenant| tenant != OUTSIDE);
+    // A large tenant may be unable to free anything, because sent messages and the last one of a
+    // group stay. The tenants below an equal share must not give way in its place.
+    let equal_share =
+        holdings.values().map(|it| it.total).sum::<u64>() / holdings.len().max(1) as u64;
+    holdings.retain(|_, holding| holding.largest > 1 && holding.total >= equal_share);
+    let totals_of = holdings.values().map(|it| it.total);
+    let room = totals_of.clone().sum::<u64>() - totals_of.max().unwrap_or(0).div_ceil(4);
     Ok((totals.is_plausible && is_cuttable && has_tenant).then(|| queue_limits(&holdings, room)))
 }
 

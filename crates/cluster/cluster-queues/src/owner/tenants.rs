@@ -47,6 +47,9 @@ pub(super) fn measure(tenants: &TenantStorage, state: &Partition) -> TenantSizes
     for (queue, size) in state.cuttable().filter(|(_, size)| *size != Size::default()) {
         sizes.add_queue(tenants.tenant_of_queue(queue.name()), size);
     }
+    for (queue, messages) in state.handed_out().filter(|(_, messages)| *messages > 0) {
+        sizes.add_handed_out(tenants.tenant_of_queue(queue), messages);
+    }
     sizes.keep_largest();
     sizes
 }

@@ -16,7 +16,7 @@ impl Queue {
     /// The size that limits apply to: the number of unsent entries, and the bytes of all.
     pub(in crate::device) fn counted_size(&self) -> Size {
         let all = self.entries.size();
-        Size { messages: all.messages - self.entries.count_below(self.sent_below) as u64, ..all }
+        Size { messages: all.messages - self.sent_count(), ..all }
     }
 
     pub(in crate::device) fn activity(&self) -> Activity {
@@ -32,6 +32,10 @@ impl Queue {
             has_reader: self.reader.is_some(),
             activity: self.activity(),
         }
+    }
+
+    pub(in crate::device) fn sent_count(&self) -> u64 {
+        self.entries.count_below(self.sent_below) as u64
     }
 
     /// The payloads that [`Self::trim`] can drop, oldest first.

@@ -21,6 +21,11 @@ impl Group {
         })
     }
 
+    /// The number of messages that members have, or are about to get.
+    pub(in crate::group) fn handed_out(&self) -> u64 {
+        self.members().map(|it| it.assigned.size().messages + it.lease_count()).sum()
+    }
+
     /// The sizes of the messages that [`Self::apply_limit`] can drop, in its order.
     pub(in crate::group) fn droppable(&self) -> impl Iterator<Item = u64> {
         let count = self.backlog().messages.saturating_sub(1) as usize;
