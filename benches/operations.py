@@ -1,4 +1,4 @@
-#!/usr/bin/env python3
+#!/usr/bin/env -S python3 -B
 """Measures an integration's condition, an export, REST publishes, and a cluster's backup and restore.
 
     cargo build --release --features cluster && benches/operations.py [--build LABEL PROGRAM]...
@@ -10,29 +10,25 @@ message is missing. The builds must be able to read each other's cluster data.
 Needs Linux, mosquitto-clients, and the tools of tests/services.
 """
 
-import argparse
 import json
 import os
-import resource
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection
+from collections.abc import Iterator
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from statistics import median
 
-sys.dont_write_bytecode = True
+from harness.broker import Node
+from harness.options import RELEASE, TARGET, builds, new_parser
+from harness.output import header, row, say, spread
+from harness.services import ClusterServices, Services
+from harness.system import HOST, children_cpu_seconds, run_threads, wait_for
 
-from cluster_bench.test_bed import ROOT, Node, Services, builds, log_in, rest_request, say  # noqa: E402
-
-HOST = "127.0.0.1"
 TIMEOUT = 120
 CLIENTS = 20
 CONDITION = "payload.t > 30"
@@ -51,19 +47,9 @@ def expect(what: str, found: object, expected: object) -> None:
         raise RuntimeError(f"{what}: expected {expected}, found {found}")
 
 
-def wait_for(what: str, is_done: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not is_done():
-        if time.monotonic() > deadline:
-            raise RuntimeError(f"timed out waiting for {what}")
-        time.sleep(0.02)
-
-
 def cpu_seconds(node: Node | None) -> float:
     """The CPU time of the node and of all finished commands."""
-    commands = resource.getrusage(resource.RUSAGE_CHILDREN)
-    # The clock ID of clock_getcpuclockid(3), which Python lacks. /proc counts only in steps of 10 ms.
-    return commands.ru_utime + commands.ru_stime + (time.clock_gettime(~node.process.pid << 3 | 2) if node else 0)
+    return children_cpu_seconds() + (node.cpu_seconds() if node else 0)
 
 
 def run_clients(program: str, node: Node, *words: str, lines: list[str] | None = None) -> list[list[str]]:
@@ -73,26 +59,11 @@ def run_clients(program: str, node: Node, *words: str, lines: list[str] | None =
                    "-t", f"plant/{number}", *words]
         return subprocess.check_output(command, input="\n".join(lines or []), text=True, timeout=TIMEOUT).splitlines()
 
-    with ThreadPoolExecutor(CLIENTS) as pool:
-        return list(pool.map(run, range(CLIENTS)))
+    return run_threads(CLIENTS, CLIENTS, run)
 
 
-def request(connection: HTTPConnection, token: str, path: str, body: object = None) -> bytes:
-    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token}"}
-    connection.request("GET" if body is None else "POST", path, None if body is None else json.dumps(body), headers)
-    response = connection.getresponse()
-    if response.status >= 300:
-        raise RuntimeError(f"{path}: status {response.status}: {response.read().decode()}")
-    return response.read()
-
-
-def connect(node: Node) -> closing[HTTPConnection]:
-    return closing(HTTPConnection(HOST, node.http, timeout=TIMEOUT))
-
-
-def count_exported(node: Node, token: str, level: str) -> int:
-    with connect(node) as connection:
-        return request(connection, token, f"/api/messages/export?topic={level}/%23").count(b"\n")
+def count_exported(node: Node, level: str) -> int:
+    return node.api.fetch(f"/api/messages/export?topic={level}/%23").count(b"\n")
 
 
 @contextmanager
@@ -119,13 +90,9 @@ class Turn:
         self.name, self.build, self.results = name, build, results
         self.scale = 20 if build.small else 1
 
-    @contextmanager
-    def node(self, services: Services | None = None, prefix: str = "") -> Iterator[Node]:
-        node = Node(self.build, services, prefix, "node")
-        try:
-            yield node
-        finally:
-            node.end()
+    def node(self, services: Services | None = None, prefix: str = "") -> Node:
+        settings = services.cluster_settings(prefix) if services else {}
+        return Node(self.build.broker, self.build.dir, {"TB_SERVICE_ID": "node", **settings})
 
     @contextmanager
     def measure(self, load: str, count: int, node: Node | None) -> Iterator[None]:
@@ -138,46 +105,48 @@ class Turn:
     def single_node(self) -> None:
         lines = payloads(5000 // self.scale)
         with self.node() as node:
-            token, count = log_in(node), CLIENTS * len(lines)
-            self.condition(node, token, lines)
+            node.api.log_in()
+            count = CLIENTS * len(lines)
+            self.condition(node, lines)
             with self.measure("export of the history", count, node):
-                expect("exported messages", count_exported(node, token, "plant"), count)
-            self.rest_publishes(node, token, payloads(200 // self.scale))
+                expect("exported messages", count_exported(node, "plant"), count)
+            self.rest_publishes(node, payloads(200 // self.scale))
 
-    def condition(self, node: Node, token: str, lines: list[str]) -> None:
+    def condition(self, node: Node, lines: list[str]) -> None:
         count = CLIENTS * len(lines)
         bodies: list[bytes] = []
-        with http_target(bodies) as url, connect(node) as connection:
+        with http_target(bodies) as url, node.api.connect() as connection:
             configuration = {"topicFilters": ["plant/#"], "condition": CONDITION,
                              "clientConfiguration": {"restEndpointUrl": url, "requestFormat": "JSON_LINES"}}
             body = {"name": "bench", "type": "HTTP", "enabled": False, "configuration": configuration}
-            path = "/api/integration/" + rest_request(node, "/api/integration?check=false", token, body)["id"]
+            path = "integration/" + node.api.call("integration?check=false", body)["id"]
 
             def is_drained() -> bool:
-                status = json.loads(request(connection, token, path))["status"]
+                status = json.loads(node.api.fetch(f"/api/{path}", over=connection))["status"]
                 return bool(status and status["sent"] + status["skipped"] >= count)
 
-            wait_for("the integration", lambda: rest_request(node, path, token)["status"])
+            wait_for("the integration", lambda: node.api.call(path)["status"])
             run_clients("mosquitto_pub", node, "-M", "500", "-l", lines=lines)
-            wait_for("the backlog", lambda: rest_request(node, path, token)["status"]["lagMessages"] >= count)
+            wait_for("the backlog", lambda: node.api.call(path)["status"]["lagMessages"] >= count)
             with self.measure(f"integration with `{CONDITION}`", count, node):
-                request(connection, token, f"{path}/resume", {})
+                node.api.fetch(f"/api/{path}/resume", {}, over=connection)
                 wait_for("the backlog to drain", is_drained)
         expect("forwarded messages", sum(len(one.splitlines()) for one in bodies), count // 10)
 
-    def rest_publishes(self, node: Node, token: str, lines: list[str]) -> None:
+    def rest_publishes(self, node: Node, lines: list[str]) -> None:
         def publish(number: int) -> None:
-            with connect(node) as connection:
+            with node.api.connect() as connection:
                 for line in lines:
-                    request(connection, token, "/api/mqtt/publish", {"topic": f"rest/{number}", "payload": line})
+                    node.api.fetch("/api/mqtt/publish", {"topic": f"rest/{number}", "payload": line}, over=connection)
 
         count = CLIENTS * len(lines)
-        with self.measure("REST publish", count, node), ThreadPoolExecutor(CLIENTS) as pool:
-            list(pool.map(publish, range(CLIENTS)))
-        wait_for(f"{count} messages in the history", lambda: count_exported(node, token, "rest") == count)
+        with self.measure("REST publish", count, node):
+            run_threads(CLIENTS, CLIENTS, publish)
+        wait_for(f"{count} messages in the history", lambda: count_exported(node, "rest") == count)
 
     def command(self, environment: dict[str, str], *words: str) -> None:
-        done = subprocess.run([self.build.broker, *words], env=environment, capture_output=True, text=True)
+        command = [os.path.abspath(self.build.broker), *words]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True)
         if done.returncode:
             raise RuntimeError(done.stderr)
 
@@ -185,13 +154,14 @@ class Turn:
         with tempfile.TemporaryDirectory(dir=self.build.dir) as folder:
             file = os.path.join(folder, "backup")
             with self.node(services, source) as node:
-                login = {"SLUICE_URL": f"http://{HOST}:{node.http}", "SLUICE_TOKEN": log_in(node), "HOME": folder}
+                token = node.api.log_in().token
+                login = {"SLUICE_URL": f"http://{HOST}:{node.api.port}", "SLUICE_TOKEN": token, "HOME": folder}
                 # A backup waits for routing, so the first one keeps the node's startup out of the measurement.
                 self.command(login, "backup", file)
                 with self.measure("cluster backup", count, node):
                     self.command(login, "backup", file)
             with self.measure("cluster restore", count, None):
-                self.command({**node.environment, "TB_KAFKA_PREFIX": target, "CACHE_PREFIX": target}, "restore", file)
+                self.command(node.environment | services.cluster_settings(target), "restore", file)
 
 
 def turns(options: Namespace, results: Results) -> Iterator[Turn]:
@@ -215,36 +185,33 @@ def back_up_and_restore(services: Services, order: list[Turn]) -> None:
 
 
 def print_table(names: list[str], results: Results) -> None:
-    say(f"\n| load | unit | {' | '.join(names)} |\n|{'---|' * (len(names) + 2)}")
+    say()
+    header("load", "unit", *names)
     for load, runs in results.items():
         for index, (unit, form) in enumerate([("CPU µs per message", ",.2f"), ("messages per second", ",.0f")]):
             columns = [[run[index] for run in runs[name]] for name in names]
-            cells = [f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
-                     + ("" if values is columns[0] else f", x{median(values) / median(columns[0]):.2f}")
-                     for values in columns]
-            say(f"| {'' if index else load} | {unit} | {' | '.join(cells)} |")
+            ratios = ["", *(f", x{median(values) / median(columns[0]):.2f}" for values in columns[1:])]
+            cells = [spread(values, form) + ratio for values, ratio in zip(columns, ratios, strict=True)]
+            row("" if index else load, unit, *cells)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = new_parser(__doc__)
     parser.add_argument("--build", action="append", nargs=2, metavar=("LABEL", "PROGRAM"),
                         help="a build to measure instead of target/release/sluice; can be repeated")
     parser.add_argument("--repeat", type=int, default=3, help="turns of each build (default: 3)")
     parser.add_argument("--small", action="store_true", help="run at 1/20 scale")
-    parser.add_argument("--dir", default=os.path.join(ROOT, "target"), help="folder for data, on a real disk")
+    parser.add_argument("--dir", default=TARGET, help="folder for data, on a real disk")
     parser.set_defaults(set=[])
     options = parser.parse_args()
-    options.build = options.build or [["release", os.path.join(ROOT, "target/release/sluice")]]
+    options.build = options.build or [["release", RELEASE]]
     results: Results = defaultdict(dict)
     for turn in turns(options, results):
         turn.single_node()
-    services = Services(options, 1)
-    try:
+    with ClusterServices(options.dir) as services:
         # Warms Kafka, and gives the first measured turn a restored cluster too.
         warm_up = Turn("warm-up", list(builds(options))[-1][1], defaultdict(dict))
         back_up_and_restore(services, [warm_up, *turns(options, results)])
-    finally:
-        services.end()
     print_table([name for name, _ in options.build], results)
 
 

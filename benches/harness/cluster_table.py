@@ -7,7 +7,12 @@ from collections import defaultdict
 from itertools import groupby
 from typing import NamedTuple
 
-from .test_bed import Cluster, Report, Services, builds, say, summary, warm_services
+from . import output
+from .cluster import Cluster, summary, warm_services
+from .load import Report
+from .options import builds
+from .output import say
+from .services import ClusterServices
 
 
 class Row(NamedTuple):
@@ -75,7 +80,7 @@ def measure(cluster: Cluster, row: Row) -> tuple[float, str, Report]:
     return report["delivery"]["p50_ms"] if row.rate else report["out_per_second"], summary(report), report
 
 
-def take_turn(name: str, build: Namespace, services: Services, rows: list[Row], results: Results) -> None:
+def take_turn(name: str, build: Namespace, services: ClusterServices, rows: list[Row], results: Results) -> None:
     with services.at_distance(rows[0].delay), Cluster(build, services, 3) as cluster:
         for row in rows:
             value, description, report = measure(cluster, row)
@@ -121,9 +126,10 @@ def table(options: Namespace, rows: list[Row]) -> bool:
                                 failures += 1
     finally:
         names = [name for name, _ in programs]
-        say(f"\n| load | {' | '.join(names)} |\n|{'---|' * (len(names) + 1)}")
+        say()
+        output.header("load", *names)
         for row in rows:
-            say(f"| {row.title()} | {' | '.join(cell(row, name, names[0], results) for name in names)} |")
+            output.row(row.title(), *(cell(row, name, names[0], results) for name in names))
         if failures:
             say(f"FAILED runs, which the table leaves out: {failures}")
     return not failures

@@ -1,1 +1,0 @@
-"""The modules of `benches/cluster` and `benches/operations.py`."""
