@@ -1,11 +1,9 @@
 //! Nodes crash at chosen points while they process messages, and the others continue.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sluice_harness::crash::clients::{Clients, subscribe_all};
-use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::load::strict::Clients;
 use sluice_harness::support::{Broker, Level, Random};
 
 use crate::nodes::nodes_with_own_settings;
@@ -40,15 +38,12 @@ fn crash_at(points: &[(&str, u32)]) {
     let node_settings: Vec<_> =
         points.iter().zip(&triggers).map(|(point, trigger)| settings(*point, trigger)).collect();
     let mut nodes = nodes_with_own_settings(&node_settings, &["WARN", "excluded this node"]);
-    let state = Arc::new(SharedState::default());
-    let addresses = |nodes: &[Broker]| nodes.iter().map(Broker::address).collect();
-    state.set_addresses(addresses(&nodes));
-    let mut random = Random::seeded(7);
-    let subscribers = subscribe_all(&state, &SUBSCRIBERS, &mut random);
+    let addresses = nodes.iter().map(Broker::address);
+    let mut clients = Clients::subscribe(addresses, &SUBSCRIBERS, 3, &mut Random::seeded(7));
     triggers.iter().for_each(|trigger| std::fs::write(trigger, "").unwrap());
-    let clients = Clients::start(&state, subscribers, 3, &mut random);
+    clients.start();
     let deadline = Instant::now() + TIMEOUT;
-    while triggers.iter().any(|trigger| trigger.exists()) && state.phase() != Phase::End {
+    while triggers.iter().any(|trigger| trigger.exists()) && !clients.shared.is_over() {
         assert!(Instant::now() < deadline, "not all of {points:?} were reached");
         std::thread::sleep(Duration::from_millis(50));
         for (node, trigger) in nodes.iter_mut().zip(&triggers) {
@@ -57,7 +52,7 @@ fn crash_at(points: &[(&str, u32)]) {
                 node.start_again();
             }
         }
-        state.set_addresses(addresses(&nodes));
+        clients.shared.set_addresses(nodes.iter().map(Broker::address));
     }
     std::thread::sleep(Duration::from_secs(1));
     let (errors, received) = clients.finish(TIMEOUT);

@@ -4,7 +4,6 @@
 //! `SLUICE_CLUSTER_FAULTS=30` runs the long version. `SLUICE_CRASH_SEED=…` repeats a run with the
 //! same faults.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rdkafka::config::ClientConfig;
@@ -12,8 +11,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::metadata::{Metadata, MetadataTopic};
 use rustix::process::Signal;
 use serde_json::json;
-use sluice_harness::crash::clients::{Clients, subscribe_all};
-use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::load::strict::Clients;
 use sluice_harness::operator::{Operator, PASSWORD};
 use sluice_harness::services::Services;
 use sluice_harness::support::{Broker, Level, Random, Start};
@@ -195,7 +193,6 @@ impl FaultyServices {
 
 /// Three nodes and their clients.
 struct Run {
-    state: Arc<SharedState>,
     nodes: Vec<Broker>,
     random: Random,
     clients: Clients,
@@ -219,17 +216,16 @@ impl Run {
             .env("SECURITY_ADMIN_PASSWORD", PASSWORD);
         let services = faulty_services.as_ref().map(|faulty| faulty.services.settings());
         let nodes = nodes_from(&base, &vec![services.unwrap_or_default(); NODES], &allowed);
-        let state = Arc::new(SharedState::default());
-        state.set_addresses(nodes.iter().map(Broker::address).collect());
         let mut random = Random::seeded(seed);
-        let subscribers = subscribe_all(&state, &SUBSCRIBERS, &mut random);
-        let clients = Clients::start(&state, subscribers, PUBLISHERS, &mut random);
-        Run { state, nodes, random, clients, faulty_services }
+        let addresses = nodes.iter().map(Broker::address);
+        let mut clients = Clients::subscribe(addresses, &SUBSCRIBERS, PUBLISHERS, &mut random);
+        clients.start();
+        Run { nodes, random, clients, faulty_services }
     }
 
     fn set_addresses_without(&self, failed: Option<usize>) {
         let available = self.nodes.iter().enumerate().filter(|(node, _)| Some(*node) != failed);
-        self.state.set_addresses(available.map(|(_, node)| node.address()).collect());
+        self.clients.shared.set_addresses(available.map(|(_, node)| node.address()));
     }
 
     fn inject(&mut self, fault: Fault) {
@@ -254,7 +250,7 @@ impl Run {
     fn kill_two_nodes(&mut self) {
         let remaining = self.random.below(NODES);
         eprintln!("KillTwoNodes: all but node {remaining}");
-        self.state.set_addresses(vec![self.nodes[remaining].address()]);
+        self.clients.shared.set_addresses([self.nodes[remaining].address()]);
         let mut killed: Vec<usize> = (0..NODES).filter(|node| *node != remaining).collect();
         killed.iter().for_each(|node| self.nodes[*node].signal(Signal::KILL));
         killed.iter().for_each(|node| _ = self.nodes[*node].await_exit());
@@ -337,7 +333,7 @@ impl Run {
             let fault = kinds.get(round).copied();
             let fault = fault.unwrap_or_else(|| *self.random.pick(kinds));
             self.inject(fault);
-            if self.state.phase() == Phase::End {
+            if self.clients.shared.is_over() {
                 break;
             }
         }

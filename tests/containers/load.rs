@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use sluice_harness::load::clients::{Publisher, Subscriber};
 use sluice_harness::load::connection::Connection;
 use sluice_harness::load::latency::{Latency, seconds};
-use sluice_harness::load::shared::{NODES, PAIRS, Shared};
+use sluice_harness::load::publisher::Publisher;
+use sluice_harness::load::shared::{NODES, PAIRS, Phase, Shared};
+use sluice_harness::load::subscriber::Subscriber;
 use sluice_harness::support::{Connect, Random};
 use tokio::runtime::Runtime;
 
@@ -33,7 +34,7 @@ struct IdleClients {
 impl Load {
     pub(crate) fn start(balancer: SocketAddr, idle: usize) -> Load {
         let load = Load {
-            shared: Arc::new(Shared::new([balancer; NODES])),
+            shared: Arc::new(Shared::steady([balancer; NODES])),
             idle: Arc::default(),
             idle_count: idle,
             runtime: Some(Runtime::new().unwrap()),
@@ -41,7 +42,7 @@ impl Load {
         let runtime = load.runtime.as_ref().unwrap();
         for pair in 0..PAIRS {
             runtime.spawn(Subscriber::new(&load.shared, pair, false).run());
-            runtime.spawn(Publisher::new(&load.shared, pair).run());
+            runtime.spawn(Publisher::new(&load.shared, pair, 1).run());
         }
         for number in 0..idle {
             runtime.spawn(run_idle_client(Arc::clone(&load.idle), balancer, number));
@@ -100,21 +101,21 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        self.shared.end();
+        self.shared.advance_to(Phase::End);
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(2));
     }
 }
 
 /// A client that stays connected. It reconnects after a random delay, as devices do.
 async fn run_idle_client(idle: Arc<IdleClients>, balancer: SocketAddr, number: usize) {
-    let connect = Connect::v5(format!("idle-{number}")).keep_alive(600).bytes();
+    let connect = Connect::v5(format!("idle-{number}")).keep_alive(600);
     let (mut random, mut since) = (Random::seeded(number as u64 + 1), Instant::now());
     loop {
         if let Ok(mut connection) = Connection::open(balancer, &connect, 128).await {
             idle.connected.fetch_add(1, Ordering::Relaxed);
             let offline = since.elapsed().as_millis() as u64;
             idle.longest_offline.fetch_max(offline, Ordering::Relaxed);
-            while connection.next_packet().await.is_ok() {}
+            while connection.recv().await.is_ok() {}
             idle.connected.fetch_sub(1, Ordering::Relaxed);
             since = Instant::now();
         }

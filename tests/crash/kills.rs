@@ -2,12 +2,9 @@
 //! messages at the end. The *shim* (`lost_writes.c`) is a library that is preloaded into the broker
 //! to record its writes and syncs.
 
-use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use sluice_harness::crash::clients::{Clients, subscribe_all};
-use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::load::strict::Clients;
 use sluice_harness::support::{Broker, Client, Connect, Level, Random, Start};
 
 use crate::lost_writes::{Disk, Loss, on_lossy_disk};
@@ -21,12 +18,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A broker that is killed again and again, and its clients.
 struct Run {
-    state: Arc<SharedState>,
     broker: Broker,
     disk: Disk,
     random: Random,
     clients: Clients,
-    checker: JoinHandle<StateChecker>,
     /// The number of file changes that may have been undone.
     lost: usize,
 }
@@ -52,10 +47,9 @@ impl Run {
             .env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 100)
             .env("LOST_WRITES_SYNC_WAIT_US", 1000);
         let mut broker = on_lossy_disk(start).start();
-        let state = Arc::new(SharedState::default());
-        state.set_address(Some(broker.address()));
         let mut random = Random::seeded(seed);
-        let subscribers = subscribe_all(&state, &SUBSCRIBERS, &mut random);
+        let mut clients =
+            Clients::subscribe([broker.address()], &SUBSCRIBERS, PUBLISHERS, &mut random);
         if after_clean_stop {
             broker.stop();
             Disk::of(&broker).lose_unsynced(Loss::Nothing, &mut random);
@@ -64,17 +58,15 @@ impl Run {
             Disk::of(&broker).lose_unsynced(Loss::Everything, &mut random);
         }
         broker.start_again();
-        state.set_address(Some(broker.address()));
-
-        let clients = Clients::start(&state, subscribers, PUBLISHERS, &mut random);
-        let checker = StateChecker::new(Arc::clone(&state), random.next_u64());
-        let checker = std::thread::spawn(move || checker.run());
+        clients.shared.set_addresses([broker.address()]);
+        clients.start();
+        clients.spawn(StateChecker::new(&clients.shared, random.next_u64()).run());
         let disk = Disk::of(&broker);
-        Run { state, broker, disk, random, clients, checker, lost: 0 }
+        Run { broker, disk, random, clients, lost: 0 }
     }
 
     fn kill(&mut self, loss: Loss) {
-        self.state.set_address(None);
+        self.clients.shared.set_addresses([]);
         self.broker.kill();
         self.lost += self.disk.lose_unsynced(loss, &mut self.random);
     }
@@ -93,18 +85,13 @@ impl Run {
             self.lost += self.disk.lose_unsynced(loss, &mut self.random);
         }
         self.broker.start_again();
-        self.state.set_address(Some(self.broker.address()));
+        self.clients.shared.set_addresses([self.broker.address()]);
     }
 
     /// Lets all clients finish. Returns the errors and the number of received messages.
-    fn finish(self) -> (Vec<String>, usize) {
-        let (mut errors, received) = self.clients.finish(TIMEOUT);
-        let checker = self.checker.join().unwrap();
-        // The state checker may report an error after the others have finished.
-        let late = self.state.errors().into_iter().filter(|error| !errors.contains(error));
-        errors.extend(late.collect::<Vec<_>>());
-        eprintln!("{} changes lost, {} checks", self.lost, checker.checks);
-        (errors, received)
+    fn finish(self) -> (Vec<String>, u64) {
+        eprintln!("{} changes lost", self.lost);
+        self.clients.finish(TIMEOUT)
     }
 }
 
@@ -119,7 +106,7 @@ fn acknowledged_messages_survive_kills_and_lost_writes() {
     assert!(run.disk.syncs() > 0, "the shim sees no syncs");
     for _ in 0..kills {
         run.round(None);
-        if run.state.phase() == Phase::End {
+        if run.clients.shared.is_over() {
             break;
         }
     }
@@ -136,7 +123,7 @@ fn without_syncs_the_test_finds_lost_messages() {
     let start = Start::new().env("STORAGE_EMBEDDED_SYNC", "never").allow_log("sync");
     let mut run = Run::start(start, seed(), true);
     for _ in 0..20 {
-        if run.state.phase() == Phase::End {
+        if run.clients.shared.is_over() {
             break;
         }
         run.round(Some(Loss::Everything));

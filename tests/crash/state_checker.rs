@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sluice_harness::crash::connection::{Connection, ConnectionEnd};
-use sluice_harness::crash::shared_state::{Phase, SharedState};
+use sluice_harness::load::connection::{Connection, ConnectionEnd, READ_BUFFER};
+use sluice_harness::load::failover::Failover;
+use sluice_harness::load::shared::{Phase, Shared};
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{AckKind, Connect, Level, Packet, Publish, Random, wire};
 
@@ -22,9 +23,8 @@ enum StateChange {
 }
 
 pub(crate) struct StateChecker {
-    state: Arc<SharedState>,
+    shared: Arc<Shared>,
     random: Random,
-    connect: Connect,
     next_id: u16,
     next_value: usize,
     /// The acknowledged state.
@@ -37,15 +37,14 @@ pub(crate) struct StateChecker {
     pending: Option<StateChange>,
     received: Vec<Publish>,
     /// The number of crashes after which the state was checked.
-    pub(crate) checks: usize,
+    checks: usize,
 }
 
 impl StateChecker {
-    pub(crate) fn new(state: Arc<SharedState>, seed: u64) -> StateChecker {
+    pub(crate) fn new(shared: &Arc<Shared>, seed: u64) -> StateChecker {
         StateChecker {
-            state,
+            shared: Arc::clone(shared),
             random: Random::seeded(seed),
-            connect: Connect::v5("checker").persistent(),
             next_id: 0,
             next_value: 0,
             retained: BTreeMap::new(),
@@ -57,42 +56,38 @@ impl StateChecker {
         }
     }
 
-    pub(crate) fn run(mut self) -> Self {
+    pub(crate) async fn run(mut self) {
+        let mut failover = Failover::new(&self.shared, Connect::v5("checker").persistent(), 0, 0);
         let mut has_session = false;
-        while let Some(connection) = self.state.connect("checker", &self.connect) {
+        while let Some(connection) = failover.connect(READ_BUFFER).await {
             if has_session && !connection.session_present {
-                self.state.report_error("checker: its session was lost".to_owned());
-                break;
+                return self.shared.session_lost("checker");
             }
-            match self.serve(connection, has_session) {
-                Ok(()) => break,
-                Err(end) if self.state.can_retry("checker", end.clone()) => {}
-                Err(_) => break,
-            }
+            let Err(end) = self.serve(connection, has_session).await else { break };
+            failover.next_node(end).await;
             has_session = true;
         }
-        self
+        eprintln!("{} checks", self.checks);
     }
 
-    fn serve(
+    async fn serve(
         &mut self,
         mut connection: Connection,
         has_session: bool,
     ) -> Result<(), ConnectionEnd> {
         if !self.has_end_filter {
-            self.request(&mut connection, |id| {
-                wire::subscribe(Level::V5, id, &[], &[(b"end", 1)])
-            })?;
+            self.request(&mut connection, |id| wire::subscribe(Level::V5, id, &[], &[(b"end", 1)]))
+                .await?;
             self.has_end_filter = true;
         }
         if has_session {
-            self.check_retained(&mut connection)?;
-            self.check_filters(&mut connection)?;
+            self.check_retained(&mut connection).await?;
+            self.check_filters(&mut connection).await?;
             self.checks += 1;
         }
-        while self.state.phase() == Phase::Load {
+        while self.shared.phase() == Phase::Load {
             let change = self.pending.clone().unwrap_or_else(|| self.choose_change());
-            self.apply(&mut connection, change)?;
+            self.apply(&mut connection, change).await?;
         }
         Ok(())
     }
@@ -110,7 +105,7 @@ impl StateChecker {
         }
     }
 
-    fn apply(
+    async fn apply(
         &mut self,
         connection: &mut Connection,
         change: StateChange,
@@ -118,25 +113,25 @@ impl StateChecker {
         self.pending = Some(change.clone());
         match &change {
             StateChange::Retain { topic, value } => {
-                self.publish(connection, 1, &format!("kept/{topic}"), &value.to_string())?;
+                self.publish(connection, 1, &format!("kept/{topic}"), &value.to_string()).await?;
                 self.retained.insert(*topic, *value);
             }
             StateChange::Clear { topic } => {
-                self.publish(connection, 1, &format!("kept/{topic}"), "")?;
+                self.publish(connection, 1, &format!("kept/{topic}"), "").await?;
                 self.retained.remove(topic);
             }
             StateChange::Subscribe { filter } => {
                 let name = format!("churn/{filter}");
                 self.request(connection, |id| {
                     wire::subscribe(Level::V5, id, &[], &[(name.as_bytes(), 1)])
-                })?;
+                })
+                .await?;
                 self.filters.insert(*filter);
             }
             StateChange::Unsubscribe { filter } => {
                 let name = format!("churn/{filter}");
-                self.request(connection, |id| {
-                    wire::unsubscribe(Level::V5, id, &[name.as_bytes()])
-                })?;
+                self.request(connection, |id| wire::unsubscribe(Level::V5, id, &[name.as_bytes()]))
+                    .await?;
                 self.filters.remove(filter);
             }
         }
@@ -144,7 +139,7 @@ impl StateChecker {
         Ok(())
     }
 
-    fn publish(
+    async fn publish(
         &mut self,
         connection: &mut Connection,
         retain: u8,
@@ -154,38 +149,39 @@ impl StateChecker {
         self.request(connection, |id| {
             wire::publish(Level::V5, QOS_1 | retain, topic, id, &[], text)
         })
+        .await
     }
 
     /// Sends a packet and waits for its acknowledgement.
-    fn request(
+    async fn request(
         &mut self,
         connection: &mut Connection,
         packet: impl Fn(u16) -> Vec<u8>,
     ) -> Result<(), ConnectionEnd> {
         self.next_id = self.next_id % u16::MAX + 1;
-        connection.send(&packet(self.next_id))?;
-        match self.recv(connection, TIMEOUT)? {
+        connection.send(&packet(self.next_id)).await?;
+        match self.recv(connection, TIMEOUT).await? {
             Some(
                 Packet::Ack { kind: AckKind::Puback, id, code: 0 | 0x10, .. }
                 | Packet::Suback { id, .. }
                 | Packet::Unsuback { id, .. },
             ) if id == self.next_id => Ok(()),
-            Some(other) => Err(ConnectionEnd::Violation(format!("unexpected {other:?}"))),
+            Some(other) => Err(ConnectionEnd::unexpected(&other)),
             None => Err(ConnectionEnd::Violation("no response".to_owned())),
         }
     }
 
     /// Returns the next packet that is not a PUBLISH, and collects any PUBLISH packets before it.
-    fn recv(
+    async fn recv(
         &mut self,
         connection: &mut Connection,
         time: Duration,
     ) -> Result<Option<Packet>, ConnectionEnd> {
         loop {
-            match connection.recv(time)? {
+            match connection.recv_within(time).await? {
                 Some(Packet::Publish(publish)) => {
                     if publish.qos == 1 {
-                        connection.send(&wire::ack(4, publish.id))?;
+                        connection.send(&wire::ack(4, publish.id)).await?;
                     }
                     self.received.push(publish);
                 }
@@ -207,15 +203,16 @@ impl StateChecker {
         allowed.into_iter().map(|value| value.map(|value| value.to_string())).collect()
     }
 
-    fn check_retained(&mut self, connection: &mut Connection) -> Result<(), ConnectionEnd> {
+    async fn check_retained(&mut self, connection: &mut Connection) -> Result<(), ConnectionEnd> {
         self.received.clear();
-        self.request(connection, |id| wire::subscribe(Level::V5, id, &[], &[(b"kept/#", 0)]))?;
+        self.request(connection, |id| wire::subscribe(Level::V5, id, &[], &[(b"kept/#", 0)]))
+            .await?;
         let expected = (0..TOPICS).filter(|topic| !self.allowed(*topic).contains(&None)).count();
         let deadline = Instant::now() + TIMEOUT;
         let quiet = Duration::from_millis(20);
         loop {
             let before = self.received.len();
-            let packet = self.recv(connection, quiet)?;
+            let packet = self.recv(connection, quiet).await?;
             let retained = self.received.iter().filter(|publish| publish.retain).count();
             let is_complete = self.received.len() == before && retained >= expected;
             if packet.is_none() && (is_complete || Instant::now() > deadline) {
@@ -232,24 +229,24 @@ impl StateChecker {
                 return Err(ConnectionEnd::Violation(message));
             }
         }
-        self.request(connection, |id| wire::unsubscribe(Level::V5, id, &[b"kept/#"]))
+        self.request(connection, |id| wire::unsubscribe(Level::V5, id, &[b"kept/#"])).await
     }
 
-    fn check_filters(&mut self, connection: &mut Connection) -> Result<(), ConnectionEnd> {
+    async fn check_filters(&mut self, connection: &mut Connection) -> Result<(), ConnectionEnd> {
         self.next_value += 1;
         let nonce = self.next_value.to_string();
         self.received.clear();
         for filter in 0..TOPICS {
-            self.publish(connection, 0, &format!("churn/{filter}"), &nonce)?;
+            self.publish(connection, 0, &format!("churn/{filter}"), &nonce).await?;
         }
-        self.publish(connection, 0, "end", &nonce)?;
+        self.publish(connection, 0, "end", &nonce).await?;
         let deadline = Instant::now() + TIMEOUT;
         let is_end = |publish: &Publish| publish.topic() == "end" && publish.payload() == nonce;
         while !self.received.iter().any(is_end) {
             if Instant::now() >= deadline {
                 return Err(ConnectionEnd::Violation("end: no copy received".to_owned()));
             }
-            self.recv(connection, Duration::from_millis(20))?;
+            self.recv(connection, Duration::from_millis(20)).await?;
         }
         for filter in 0..TOPICS {
             let name = format!("churn/{filter}");

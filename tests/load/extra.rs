@@ -1,17 +1,17 @@
 //! Clients in addition to the steady load: reconnecting clients, new clients, idle clients, a QoS 0
 //! flood, and a subscriber to all topics.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_harness::load::clients::{Failover, subscribe};
-use sluice_harness::load::connection::{Connection, PUBACK, PUBLISH, parse_publish};
+use sluice_harness::load::connection::{Connection, ConnectionEnd, Failure, READ_BUFFER};
+use sluice_harness::load::failover::Failover;
 use sluice_harness::load::oracle::Ticks;
+use sluice_harness::load::series::Series;
 use sluice_harness::load::shared::{NODES, PAIRS, Shared};
-use sluice_harness::support::{Connect, Level, wire as packets};
+use sluice_harness::support::{Connect, Level, Packet, wire as packets};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -21,7 +21,6 @@ const INTERVAL: u32 = 2;
 const IDLE_RATE: u32 = 1000;
 /// Read buffer of clients that receive no messages.
 const SMALL_BUFFER: usize = 1024;
-const READ_BUFFER: usize = 64 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AdditionalLoad {
@@ -34,13 +33,13 @@ pub(crate) enum AdditionalLoad {
 }
 
 impl AdditionalLoad {
-    fn connect(self, client: u32) -> Vec<u8> {
+    fn connect(self, client: u32) -> Connect {
         match self {
             AdditionalLoad::Resume(_) => {
-                Connect::v5(format!("resuming-{client}")).resume().expiry(3600).bytes()
+                Connect::v5(format!("resuming-{client}")).resume().expiry(3600)
             }
             AdditionalLoad::Connect(_) | AdditionalLoad::Flood => {
-                Connect::v5(format!("new-{client}")).bytes()
+                Connect::v5(format!("new-{client}"))
             }
         }
     }
@@ -68,11 +67,10 @@ impl ExtraClients {
     pub(crate) async fn prepare(shared: Arc<Shared>, load: AdditionalLoad) {
         let AdditionalLoad::Resume(per_second) = load else { return };
         for client in 0..per_second * INTERVAL {
-            let (address, connect) =
-                (shared.addresses[client as usize % NODES], load.connect(client));
-            if let Ok(mut connection) = Connection::open(address, &connect, SMALL_BUFFER).await {
-                subscribe(&mut connection, &format!("resuming/{client}")).await.ok();
-                connection.write(&packets::DISCONNECT).await.ok();
+            let (node, connect) = (client as usize % NODES, load.connect(client));
+            if let Ok(mut connection) = shared.open(node, &connect, SMALL_BUFFER).await {
+                connection.subscribe(&format!("resuming/{client}"), 1).await.ok();
+                connection.send(&packets::DISCONNECT).await.ok();
             }
         }
     }
@@ -117,10 +115,10 @@ impl ExtraClients {
             }
             node = (node + 1) % NODES;
             let begin = shared.now();
-            match Connection::open(shared.addresses[node], &connect, SMALL_BUFFER).await {
+            match shared.open(node, &connect, SMALL_BUFFER).await {
                 Ok(mut connection) => {
                     self.connect_times.lock().push(shared.now() - begin);
-                    connection.write(&packets::DISCONNECT).await.ok();
+                    connection.send(&packets::DISCONNECT).await.ok();
                 }
                 Err(failure) => shared.connect_failed(node, failure),
             }
@@ -129,17 +127,17 @@ impl ExtraClients {
     }
 
     async fn flood(self: Arc<Self>, shared: Arc<Shared>, node: usize) {
-        let connect = Connect::v5(format!("flood-{node}")).bytes();
+        let connect = Connect::v5(format!("flood-{node}"));
         let message = packets::publish(Level::V5, 0, format!("flood/{node}"), 0, &[], [b'.'; 256]);
-        let (address, messages) = (shared.addresses[node], message.repeat(100));
+        let messages = message.repeat(100);
         while !self.is_over(&shared) {
-            let Ok(mut connection) = Connection::open(address, &connect, SMALL_BUFFER).await else {
+            let Ok(mut connection) = shared.open(node, &connect, SMALL_BUFFER).await else {
                 sleep(Duration::from_millis(500)).await;
                 continue;
             };
             // After a timeout the last packet may be incomplete, so the client must reconnect.
             while !self.is_over(&shared)
-                && timeout(Duration::from_secs(1), connection.write(&messages))
+                && timeout(Duration::from_secs(1), connection.send(&messages))
                     .await
                     .is_ok_and(|written| written.is_ok())
             {}
@@ -165,26 +163,40 @@ impl ExtraClients {
 
     async fn stay_connected(self: Arc<Self>, shared: Arc<Shared>, client: usize) {
         let connect = Connect::v5(format!("idle-{client}")).resume().expiry(3600);
-        let mut failover = Failover::new(&shared, &connect, 0, 1000 + client);
+        let mut failover = Failover::new(&shared, connect, 0, 1000 + client);
         while let Some(mut connection) = failover.connect(SMALL_BUFFER).await {
             let is_new = !connection.session_present;
-            if is_new && subscribe(&mut connection, &format!("idle/{client}")).await.is_err() {
+            if is_new && connection.subscribe(&format!("idle/{client}"), 1).await.is_err() {
                 continue;
             }
             self.idle.fetch_add(1, Ordering::Relaxed);
             let mut is_broken = false;
             while !is_broken && !self.is_over(&shared) {
                 // These clients receive nothing, so the timeout is needed to check `is_over`.
-                let received = timeout(Duration::from_secs(5), connection.fill()).await;
-                is_broken = matches!(received, Ok(Err(_)));
+                is_broken = connection.recv_within(Duration::from_secs(5)).await.is_err();
             }
             self.idle.fetch_sub(1, Ordering::Relaxed);
             if self.is_over(&shared) {
-                connection.write(&packets::DISCONNECT).await.ok();
+                connection.send(&packets::DISCONNECT).await.ok();
                 return;
             }
-            failover.next_node().await;
+            failover.next_node(ConnectionEnd::Closed).await;
         }
+    }
+}
+
+/// Resumes the same session on one node twice a second, and reports each result.
+pub(crate) async fn probe(shared: Arc<Shared>, node: usize, report: impl Fn(Option<Failure>)) {
+    let connect = Connect::v5(format!("probe-{node}")).resume().expiry(3600);
+    while !shared.is_over() {
+        match shared.open(node, &connect, SMALL_BUFFER).await {
+            Ok(mut connection) => {
+                report(None);
+                connection.send(&packets::DISCONNECT).await.ok();
+            }
+            Err(failure) => report(Some(failure)),
+        }
+        sleep(Duration::from_millis(500)).await;
     }
 }
 
@@ -228,46 +240,39 @@ impl WildcardSubscriber {
 
     async fn run(self: Arc<Self>) {
         let connect = Connect::v5("wildcard").resume().expiry(3600);
-        let mut failover = Failover::new(&self.shared, &connect, 1, 999);
+        let mut failover = Failover::new(&self.shared, connect, 1, 999);
         while let Some(mut connection) = failover.connect(READ_BUFFER).await {
             let result = self.serve(&mut connection).await;
             while self.offline.load(Ordering::Relaxed) && !self.shared.is_over() {
                 sleep(Duration::from_millis(20)).await;
             }
-            if result.is_err() {
-                failover.next_node().await;
+            if let Err(end) = result {
+                failover.next_node(end).await;
             }
         }
     }
 
-    async fn serve(&self, connection: &mut Connection) -> io::Result<()> {
+    async fn serve(&self, connection: &mut Connection) -> Result<(), ConnectionEnd> {
         if !connection.session_present {
-            subscribe(connection, "load/+").await?;
+            connection.subscribe("load/+/1", 1).await?;
         }
         let mut acks = Vec::new();
         while !self.offline.load(Ordering::Relaxed) && !self.shared.is_over() {
-            if let Ok(received) = timeout(Duration::from_millis(200), connection.fill()).await {
-                received?;
-            }
             acks.clear();
-            connection.packets(|first, body| {
-                if first >> 4 == PUBLISH {
-                    let (id, payload) = parse_publish(first, body);
-                    self.record(payload);
-                    acks.extend_from_slice(&[PUBACK << 4, 2]);
-                    acks.extend_from_slice(&id.to_be_bytes());
-                }
-            });
-            connection.write(&acks).await?;
+            let mut next = connection.recv_within(Duration::from_millis(200)).await?;
+            while let Some(Packet::Publish(publish)) = next {
+                self.record(&publish.payload);
+                acks.extend(packets::ack(4, publish.id));
+                next = connection.buffered()?;
+            }
+            connection.send(&acks).await?;
         }
-        connection.write(&packets::DISCONNECT).await
+        connection.send(&packets::DISCONNECT).await
     }
 
     fn record(&self, payload: &[u8]) {
-        let word =
-            |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().unwrap());
-        let (mut next_numbers, number) = (self.next.lock(), word(4));
-        let next = &mut next_numbers[word(0) as usize];
+        let (series, number) = Series::read(payload).expect("a valid payload");
+        let next = &mut self.next.lock()[series.publisher];
         let expected = next.unwrap_or(number);
         if number >= expected {
             self.missing.fetch_add((number - expected) as usize, Ordering::Relaxed);

@@ -6,15 +6,16 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use sluice_harness::load::clients::{Publisher, Subscriber, probe};
 use sluice_harness::load::latency::{Latency, normal_since, seconds};
 use sluice_harness::load::oracle::{TICKS_PER_SECOND, Ticks};
-use sluice_harness::load::shared::{NODES, PAIRS, Shared};
+use sluice_harness::load::publisher::Publisher;
+use sluice_harness::load::shared::{NODES, PAIRS, Phase, Shared};
+use sluice_harness::load::subscriber::Subscriber;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cases::{Case, SHARED_GROUPS, Step};
 use crate::cluster::{Action, Cluster, Target};
-use crate::extra::{ExtraClients, WildcardSubscriber};
+use crate::extra::{ExtraClients, WildcardSubscriber, probe};
 use crate::health::HealthWatch;
 use crate::report::Report;
 
@@ -51,13 +52,13 @@ pub(crate) struct TestBed {
 impl TestBed {
     pub(crate) fn start(program: &Path, settings: &[(&str, &str)], shared_groups: bool) -> TestBed {
         let cluster = Cluster::start(program, settings);
-        let shared = Arc::new(Shared::new(cluster.addresses()));
+        let shared = Arc::new(Shared::steady(cluster.addresses()));
         let (health, threads) = HealthWatch::start(&shared, cluster.http_addresses());
         let runtime = || Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtimes = [runtime().unwrap(), runtime().unwrap()];
         for pair in 0..PAIRS {
             runtimes[0].spawn(Subscriber::new(&shared, pair, shared_groups).run());
-            runtimes[0].spawn(Publisher::new(&shared, pair).run());
+            runtimes[0].spawn(Publisher::new(&shared, pair, 1).run());
         }
         for node in 0..NODES {
             let (health, clock) = (Arc::clone(&health), Arc::clone(&shared));
@@ -354,7 +355,7 @@ impl TestBed {
 
 impl Drop for TestBed {
     fn drop(&mut self) {
-        self.shared.end();
+        self.shared.advance_to(Phase::End);
         for runtime in self.runtimes.take().unwrap() {
             runtime.shutdown_timeout(Duration::from_secs(1));
         }

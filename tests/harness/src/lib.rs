@@ -9,7 +9,6 @@
 #![allow(clippy::disallowed_types, reason = "the tests run beside the broker, in real time")]
 
 pub mod certificate_authority;
-pub mod crash;
 pub mod databases;
 pub mod event_sink;
 pub mod http_service;

@@ -1,22 +1,23 @@
-//! One MQTT 5 connection. It reads into a fixed buffer and allocates nothing per packet, so that
-//! the load costs little CPU in a debug build, too.
+//! A connection to a broker that may be killed at any time.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-pub const CONNACK: u8 = 2;
-pub const PUBLISH: u8 = 3;
-pub const PUBACK: u8 = 4;
-pub const SUBACK: u8 = 9;
+use crate::support::{Connect, Level, Packet, parse, wire};
 
+/// The read buffer of a client that receives many packets.
+pub const READ_BUFFER: usize = 64 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than a node takes to reject a CONNECT.
 const CONNACK_TIMEOUT: Duration = Duration::from_secs(8);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// `keep_alive` closes the connection if it has received nothing for this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Why a client could not connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,113 +30,129 @@ pub enum Failure {
     TimedOut,
 }
 
+/// Why a connection has ended.
+#[derive(Debug)]
+pub enum ConnectionEnd {
+    Closed,
+    /// DISCONNECT with this reason code.
+    Disconnected(u8),
+    /// The broker sent a packet that is malformed or fails one of the client's checks.
+    Violation(String),
+}
+
+impl ConnectionEnd {
+    pub fn unexpected(packet: &Packet) -> Self {
+        Self::Violation(format!("unexpected {packet:?}"))
+    }
+}
+
+impl From<io::Error> for ConnectionEnd {
+    fn from(_: io::Error) -> Self {
+        Self::Closed
+    }
+}
+
 pub struct Connection {
     stream: TcpStream,
-    buffer: Box<[u8]>,
-    filled: usize,
+    level: Level,
+    buffer: Vec<u8>,
+    /// The length of the packets in the buffer that were returned already.
+    taken: usize,
+    received: Instant,
+    pinged: Instant,
     pub session_present: bool,
 }
 
 impl Connection {
-    /// Connects, and waits for CONNACK. `buffer` is the size of the read buffer, which must be
-    /// larger than any incoming packet.
+    /// Connects, and waits for CONNACK. `buffer` is the initial size of the read buffer.
     pub async fn open(
         address: SocketAddr,
-        connect: &[u8],
+        connect: &Connect,
         buffer: usize,
     ) -> Result<Connection, Failure> {
         let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await else {
             return Err(Failure::Unreachable);
         };
         stream.set_nodelay(true).map_err(|_| Failure::Unreachable)?;
-        let buffer = vec![0; buffer].into_boxed_slice();
-        let mut connection = Connection { stream, buffer, filled: 0, session_present: false };
-        connection.write(connect).await.map_err(|_| Failure::Unreachable)?;
-        let (first, body) = match timeout(CONNACK_TIMEOUT, connection.next_packet()).await {
-            Err(_) => return Err(Failure::TimedOut),
-            Ok(Err(_)) => return Err(Failure::Unreachable),
-            Ok(Ok(packet)) => packet,
+        let mut connection = Connection {
+            stream,
+            level: connect.level,
+            buffer: Vec::with_capacity(buffer),
+            taken: 0,
+            received: Instant::now(),
+            pinged: Instant::now(),
+            session_present: false,
         };
-        assert_eq!(first >> 4, CONNACK, "the first packet is CONNACK");
-        connection.session_present = body[0] & 1 == 1;
-        if body[1] == 0 { Ok(connection) } else { Err(Failure::Refused(body[1])) }
-    }
-
-    pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.stream.write_all(bytes).await
-    }
-
-    /// Waits for data, and reads it into the buffer.
-    pub async fn fill(&mut self) -> io::Result<()> {
-        loop {
-            self.stream.readable().await?;
-            match self.stream.try_read(&mut self.buffer[self.filled..]) {
-                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(count) => {
-                    self.filled += count;
-                    return Ok(());
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error),
+        connection.send(&connect.bytes()).await.map_err(|_| Failure::Unreachable)?;
+        match connection.recv_within(CONNACK_TIMEOUT).await {
+            Ok(Some(Packet::Connack { session_present, code: 0, .. })) => {
+                Ok(Connection { session_present, ..connection })
             }
+            Ok(Some(Packet::Connack { code, .. })) => Err(Failure::Refused(code)),
+            Ok(None) => Err(Failure::TimedOut),
+            Err(ConnectionEnd::Closed) => Err(Failure::Unreachable),
+            other => panic!("CONNECT was answered with {other:?}"),
         }
     }
 
-    /// Removes every complete packet from the buffer, and calls `visit` with its first byte and
-    /// body.
-    pub fn packets(&mut self, mut visit: impl FnMut(u8, &[u8])) {
-        let mut taken = 0;
-        while let Some((body, end)) = packet(&self.buffer[taken..self.filled]) {
-            visit(self.buffer[taken], &self.buffer[taken + body..taken + end]);
-            taken += end;
-        }
-        if taken > 0 {
-            self.buffer.copy_within(taken..self.filled, 0);
-            self.filled -= taken;
-        }
-        assert!(self.filled < self.buffer.len(), "a packet is larger than the buffer");
+    pub async fn send(&mut self, bytes: &[u8]) -> Result<(), ConnectionEnd> {
+        Ok(self.stream.write_all(bytes).await?)
     }
 
-    /// The next packet, for handshakes.
-    pub async fn next_packet(&mut self) -> io::Result<(u8, Vec<u8>)> {
+    /// The next packet that is complete in the buffer.
+    pub fn buffered(&mut self) -> Result<Option<Packet>, ConnectionEnd> {
+        let parsed = parse(self.level, &self.buffer[self.taken..]);
+        let Some((packet, length)) = parsed.map_err(ConnectionEnd::Violation)? else {
+            return Ok(None);
+        };
+        self.taken += length;
+        match packet {
+            Packet::Disconnect { code, .. } => Err(ConnectionEnd::Disconnected(code)),
+            packet => Ok(Some(packet)),
+        }
+    }
+
+    /// Waits for the next packet. Cancel safe: yes.
+    pub async fn recv(&mut self) -> Result<Packet, ConnectionEnd> {
         loop {
-            if let Some((body, end)) = packet(&self.buffer[..self.filled]) {
-                let packet = (self.buffer[0], self.buffer[body..end].to_vec());
-                self.buffer.copy_within(end..self.filled, 0);
-                self.filled -= end;
+            if let Some(packet) = self.buffered()? {
                 return Ok(packet);
             }
-            self.fill().await?;
+            self.buffer.drain(..std::mem::take(&mut self.taken));
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
+                return Err(ConnectionEnd::Closed);
+            }
+            self.received = Instant::now();
         }
     }
-}
 
-/// Where the body of the first packet begins and ends, if the packet is complete.
-fn packet(bytes: &[u8]) -> Option<(usize, usize)> {
-    let (mut length, mut offset) = (0, 1);
-    loop {
-        let byte = *bytes.get(offset)?;
-        length |= usize::from(byte & 0x7F) << (7 * (offset - 1));
-        offset += 1;
-        if byte & 0x80 == 0 {
-            let end = offset + length;
-            return (end <= bytes.len()).then_some((offset, end));
+    /// Returns the next packet, or `None` after `time`.
+    pub async fn recv_within(&mut self, time: Duration) -> Result<Option<Packet>, ConnectionEnd> {
+        timeout(time, self.recv()).await.ok().transpose()
+    }
+
+    /// Subscribes, and waits for SUBACK.
+    pub async fn subscribe(&mut self, filter: &str, qos: u8) -> Result<(), ConnectionEnd> {
+        self.send(&wire::subscribe(self.level, 1, &[], &[(filter.as_bytes(), qos)])).await?;
+        loop {
+            match self.recv().await? {
+                Packet::Suback { .. } => return Ok(()),
+                Packet::Publish(_) => {}
+                other => return Err(ConnectionEnd::unexpected(&other)),
+            }
         }
     }
-}
 
-/// Reads a Two Byte Integer, such as a packet ID.
-pub fn read_u16(bytes: &[u8]) -> u16 {
-    u16::from_be_bytes([bytes[0], bytes[1]])
-}
-
-/// Packet ID and payload of a PUBLISH with at most 127 bytes of properties.
-pub fn parse_publish(first: u8, body: &[u8]) -> (u16, &[u8]) {
-    let mut offset = 2 + usize::from(read_u16(body));
-    let mut id = 0;
-    if first & 0x06 != 0 {
-        id = read_u16(&body[offset..]);
-        offset += 2;
+    /// Sends PINGREQ when it is due, and detects a node that does not answer any more.
+    pub(super) async fn keep_alive(&mut self) -> Result<(), ConnectionEnd> {
+        let now = Instant::now();
+        if now - self.received > IDLE_TIMEOUT {
+            return Err(ConnectionEnd::Closed);
+        }
+        if now - self.pinged > PING_INTERVAL {
+            self.pinged = now;
+            self.send(&wire::PINGREQ).await?;
+        }
+        Ok(())
     }
-    (id, &body[offset + 1 + usize::from(body[offset])..])
 }

@@ -1,7 +1,9 @@
-//! Adds send times and test cases to the delivery oracle.
+//! Adds send times, test cases and the rules for duplicates to the delivery oracle.
 
 pub use sluice_oracle::Counts;
 use sluice_oracle::{Observation, Oracle};
+
+use crate::support::Publish;
 
 /// Time since the start of the test, in units of 100 us.
 pub type Ticks = u32;
@@ -11,11 +13,13 @@ pub const TICKS_PER_SECOND: u32 = 10_000;
 #[derive(Clone, Copy, Debug)]
 struct Message {
     sent: Ticks,
-    /// Its publisher sent it again on another connection, so duplicates are expected.
-    resent: bool,
+    /// More than 1 if its publisher sent it again on another connection.
+    sends: u32,
+    /// The received copies with DUP=0.
+    first_deliveries: u32,
 }
 
-/// The messages from one publisher to one subscriber, in order.
+/// The messages of one series for one subscriber, in order.
 #[derive(Debug, Default)]
 pub struct MessageHistory {
     /// The number of the first message of the current test case.
@@ -38,7 +42,7 @@ impl MessageHistory {
 
     /// Records a new message, and returns its number.
     pub fn send(&mut self, now: Ticks) -> u32 {
-        self.messages.push(Message { sent: now, resent: false });
+        self.messages.push(Message { sent: now, sends: 1, first_deliveries: 0 });
         self.first + self.oracle.send() as u32
     }
 
@@ -48,7 +52,7 @@ impl MessageHistory {
 
     pub fn resend(&mut self, number: u32) {
         if let Some(index) = self.index(number) {
-            self.messages[index].resent = true;
+            self.messages[index].sends += 1;
         }
     }
 
@@ -58,12 +62,34 @@ impl MessageHistory {
         }
     }
 
+    /// Checks a copy before it is recorded. `qos` is the publisher's.
+    pub(super) fn check(&self, number: u32, qos: u8, copy: &Publish) -> Result<(), String> {
+        let index = self.index(number).ok_or("never sent")?;
+        let expected = self.oracle.expected() as usize;
+        // MQTT-4.6.0-5: first deliveries are in order and complete.
+        if index > expected {
+            return Err(format!("message {expected} is missing"));
+        }
+        if index < expected && copy.qos == 2 {
+            return Err("delivered twice at QoS 2".to_owned());
+        }
+        // Further copies with DUP=0 are allowed only if the publisher has sent the message again.
+        let Message { sends, first_deliveries, .. } = self.messages[index];
+        let copies = first_deliveries + u32::from(!copy.dup);
+        let allowed = if qos == 2 { 1 } else { sends };
+        if copies > allowed {
+            return Err(format!("{copies} copies with DUP=0, {allowed} allowed"));
+        }
+        Ok(())
+    }
+
     /// Records a received message. Returns its latency if it is the first copy.
     pub fn receive(&mut self, number: u32, dup: bool, now: Ticks) -> Option<Ticks> {
         let index = self.index(number)?;
-        let Message { sent, resent } = self.messages[index];
+        self.messages[index].first_deliveries += u32::from(!dup);
+        let Message { sent, sends, .. } = self.messages[index];
         if self.oracle.receive(index as u64)? == Observation::Duplicate {
-            self.redelivered += u64::from(dup || resent);
+            self.redelivered += u64::from(dup || sends > 1);
             return None;
         }
         Some(now.saturating_sub(sent))

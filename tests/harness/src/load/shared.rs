@@ -1,16 +1,18 @@
-//! State that all clients share: the clock, the rate, the messages, and the measurements.
+//! State that all clients share: the addresses, the rate, the messages, and the results.
 
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::net::{SocketAddr, SocketAddrV4};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::connection::Failure;
+use super::connection::{Connection, Failure};
 use super::oracle::{Counts, MessageHistory, TICKS_PER_SECOND, Ticks};
+use super::series::Series;
+use crate::support::Connect;
 
 pub const NODES: usize = 3;
-/// Pairs of a publisher and a persistent subscriber.
+/// Pairs of a publisher and a persistent subscriber in a steady run.
 pub const PAIRS: usize = 50;
 /// Latency is recorded in windows of 100 ms.
 pub const WINDOW: Ticks = TICKS_PER_SECOND / 10;
@@ -35,10 +37,23 @@ pub struct Refusal {
     pub failure: Failure,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// All clients are active.
+    Load,
+    /// Publishers finish their pending messages.
+    Finish,
+    /// All clients disconnect.
+    End,
+}
+
 pub struct Shared {
+    pub(super) is_strict: bool,
     start: Instant,
-    pub addresses: [SocketAddr; NODES],
-    /// The sent and received messages of each pair.
+    addresses: Mutex<Vec<SocketAddr>>,
+    /// The series and the subscriber of each history, in ascending order.
+    routes: Vec<(Series, usize)>,
+    /// In a steady run, each pair has one.
     pub histories: Vec<Mutex<MessageHistory>>,
     /// The node of each subscriber; `NODES` while it is not connected.
     pub subscriber_nodes: Vec<AtomicUsize>,
@@ -57,15 +72,30 @@ pub struct Shared {
     skipped: AtomicUsize,
     /// Persistent sessions that did not exist any more when their client reconnected.
     sessions_lost: AtomicUsize,
-    is_over: AtomicBool,
+    phase: AtomicU8,
+    errors: Mutex<Vec<String>>,
 }
 
 impl Shared {
-    pub fn new(addresses: [SocketAddr; NODES]) -> Shared {
+    pub fn steady(addresses: [SocketAddr; NODES]) -> Shared {
+        let routes = (0..PAIRS).map(|pair| (Series { publisher: pair, qos: 1 }, pair));
+        Shared::new(false, addresses.into(), routes.collect())
+    }
+
+    pub(super) fn strict(subscribers: usize, publishers: usize) -> Shared {
+        let series =
+            (0..publishers).flat_map(|publisher| [1, 2].map(|qos| Series { publisher, qos }));
+        let routes = series.flat_map(|series| (0..subscribers).map(move |index| (series, index)));
+        Shared::new(true, Vec::new(), routes.collect())
+    }
+
+    fn new(is_strict: bool, addresses: Vec<SocketAddr>, routes: Vec<(Series, usize)>) -> Shared {
         Shared {
+            is_strict,
             start: Instant::now(),
-            addresses,
-            histories: (0..PAIRS).map(|_| Mutex::default()).collect(),
+            addresses: Mutex::new(addresses),
+            histories: routes.iter().map(|_| Mutex::default()).collect(),
+            routes,
             subscriber_nodes: (0..PAIRS).map(|_| AtomicUsize::new(NODES)).collect(),
             windows: Mutex::default(),
             refusals: Mutex::default(),
@@ -76,7 +106,8 @@ impl Shared {
             offline: AtomicUsize::new(0),
             skipped: AtomicUsize::new(0),
             sessions_lost: AtomicUsize::new(0),
-            is_over: AtomicBool::new(false),
+            phase: AtomicU8::new(0),
+            errors: Mutex::default(),
         }
     }
 
@@ -85,6 +116,25 @@ impl Shared {
     }
 
     // --- control of the clients
+
+    pub fn set_addresses(&self, addresses: impl IntoIterator<Item = SocketAddrV4>) {
+        *self.addresses.lock() = addresses.into_iter().map(SocketAddr::V4).collect();
+    }
+
+    pub(super) fn node_count(&self) -> usize {
+        self.addresses.lock().len()
+    }
+
+    /// Connects to this node. If there are fewer nodes, the numbers wrap around.
+    pub async fn open(
+        &self,
+        node: usize,
+        connect: &Connect,
+        buffer: usize,
+    ) -> Result<Connection, Failure> {
+        let address = self.addresses.lock().iter().cycle().nth(node).copied();
+        Connection::open(address.ok_or(Failure::Unreachable)?, connect, buffer).await
+    }
 
     pub fn set_rate(&self, per_second: u32) {
         self.rate.store(per_second, Ordering::Relaxed);
@@ -109,12 +159,26 @@ impl Shared {
         self.node_offset.load(Ordering::Relaxed)
     }
 
-    pub fn end(&self) {
-        self.is_over.store(true, Ordering::Relaxed);
+    pub fn advance_to(&self, phase: Phase) {
+        self.phase.fetch_max(phase as u8, Ordering::Relaxed);
+    }
+
+    pub fn phase(&self) -> Phase {
+        [Phase::Load, Phase::Finish, Phase::End][usize::from(self.phase.load(Ordering::Relaxed))]
     }
 
     pub fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+        self.phase() == Phase::End
+    }
+
+    /// Reports an error and ends the run, because later errors may only be consequences.
+    pub fn report_error(&self, text: String) {
+        self.errors.lock().push(text);
+        self.advance_to(Phase::End);
+    }
+
+    pub fn errors(&self) -> Vec<String> {
+        self.errors.lock().clone()
     }
 
     pub fn connected(&self) {
@@ -144,8 +208,11 @@ impl Shared {
         self.skipped.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn session_lost(&self) {
+    pub fn session_lost(&self, client: &str) {
         self.sessions_lost.fetch_add(1, Ordering::Relaxed);
+        if self.is_strict {
+            self.report_error(format!("{client}: its session was lost"));
+        }
     }
 
     pub fn connect_failed(&self, node: usize, failure: Failure) {
@@ -156,8 +223,31 @@ impl Shared {
 
     // --- measurements
 
-    pub fn record(&self, now: Ticks, pair: usize, latencies: &[Ticks]) {
-        self.in_window(now, |window| window.latencies[pair % NODES].extend_from_slice(latencies));
+    /// Changes the history of a series for each of its subscribers.
+    pub(super) fn for_series(&self, series: Series, mut change: impl FnMut(&mut MessageHistory)) {
+        let first = self.routes.partition_point(|route| route.0 < series);
+        let count = self.routes[first..].iter().take_while(|route| route.0 == series).count();
+        self.histories[first..][..count].iter().for_each(|history| change(&mut history.lock()));
+    }
+
+    pub(super) fn history(
+        &self,
+        subscriber: usize,
+        series: Series,
+    ) -> Option<&Mutex<MessageHistory>> {
+        Some(&self.histories[self.routes.binary_search(&(series, subscriber)).ok()?])
+    }
+
+    /// Describes the first series of which a subscriber has not received all sent messages.
+    pub(super) fn missing(&self, subscriber: usize) -> Option<String> {
+        self.routes.iter().zip(&self.histories).find_map(|((series, index), history)| {
+            let Counts { sent, ok, .. } = history.lock().counts();
+            (*index == subscriber && ok < sent).then(|| format!("{series:?}: {ok} of {sent}"))
+        })
+    }
+
+    pub(super) fn record(&self, now: Ticks, pair: usize, latency: Ticks) {
+        self.in_window(now, |window| window.latencies[pair % NODES].push(latency));
     }
 
     fn in_window(&self, now: Ticks, change: impl FnOnce(&mut Window)) {
@@ -204,7 +294,9 @@ impl Shared {
         self.sessions_lost.store(0, Ordering::Relaxed);
     }
 
+    /// Panics if a client has found an error.
     pub fn all_received(&self) -> bool {
+        assert_eq!(self.errors(), [""; 0]);
         self.histories.iter().all(|history| history.lock().all_received())
     }
 

@@ -211,6 +211,10 @@ pub struct Connect {
 }
 
 impl Connect {
+    pub fn client_id(&self) -> String {
+        String::from_utf8_lossy(&self.id).into_owned()
+    }
+
     /// Clean start (clean session 1), without keep alive.
     pub fn new(level: Level, id: impl AsRef<[u8]>) -> Self {
         Connect {
