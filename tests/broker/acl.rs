@@ -183,7 +183,7 @@ fn denied_publishes_are_rejected_and_not_stored() {
         v3_client.expect_disconnect(&[]);
     }
     assert_eq!(subscriber.recv_and_ack().topic(), "ok");
-    subscriber.expect_silence(QUIET);
+    subscriber.expect_no_more(&broker);
     broker.await_dropped("Not authorized", 6);
 }
 

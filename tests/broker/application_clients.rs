@@ -73,16 +73,6 @@ fn lag(operator: &Operator, id: &str) -> u64 {
     session["lag"].as_u64().expect("a lag")
 }
 
-/// Waits until the broker has routed everything published so far. Messages are routed in order, so
-/// it is enough to wait for a marker message.
-fn wait_until_routed(broker: &Broker, publisher: &mut Client) {
-    let mut subscriber = Client::connect(broker, &Connect::v5("marker").user("dev"));
-    subscriber.subscribe("marker", 1);
-    publisher.publish("marker", "last", 1);
-    assert_eq!(subscriber.recv_and_ack().payload(), "last");
-    subscriber.disconnect();
-}
-
 /// APP-1, APP-3: the limit for queues of DEVICE clients does not apply. An APPLICATION client
 /// receives every message of QoS 1 and 2, once and in order; a DEVICE client receives only the
 /// newest ones.
@@ -100,7 +90,7 @@ fn application_clients_receive_all_missed_messages() {
     publish_numbers(&mut publisher, "t/1", 0..1500, 1);
     publish_numbers(&mut publisher, "t/2", 1500..1600, 2);
     publish_numbers(&mut publisher, "t/1", 1600..2000, 1);
-    wait_until_routed(&broker, &mut publisher);
+    broker.settle();
     assert_eq!(lag(&operator, "a"), 2000);
     let mut device = Client::connect(&broker, &dev("d"));
     take_numbers(&mut device, 1990..2000);
@@ -119,7 +109,7 @@ fn application_clients_receive_all_missed_messages() {
     assert!(timed.is_some_and(|timed| (2.0..=2100.0).contains(&timed)), "{timed:?} measurements");
     publish_numbers(&mut publisher, "t/1", 2000..2500, 1);
     take_numbers(&mut client, 2000..2500);
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
     client.disconnect();
     broker.await_metric("activeAppProcessors", 0.0);
 }
@@ -216,8 +206,7 @@ fn qos_2_exchanges_continue_after_a_crash() {
     client.send(&wire::ack(7, sent[1].id));
     let third = client.expect_publish();
     assert_eq!((third.payload(), third.id, third.dup), ("2".into(), sent[2].id, true));
-    client.ping();
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
 }
 
 /// APP-2: messages wait in the queue of a client that does not read. Other clients receive theirs
@@ -255,7 +244,7 @@ fn the_queue_is_deleted_with_its_session() {
         client.subscribe("t", 1);
         client.disconnect();
         publish_numbers(&mut publisher, "t", 0..10, 1);
-        wait_until_routed(&broker, &mut publisher);
+        broker.settle();
         match clean {
             true => Client::connect(&broker, &Connect::v5("a").user("app")).disconnect(),
             false => drop(operator.delete("/api/client-session/remove?clientId=a").ok()),
@@ -375,7 +364,7 @@ mod embedded {
         for number in 0..200 {
             publisher.publish("t", payload(number), 1);
         }
-        wait_until_routed(&broker, &mut publisher);
+        broker.settle();
         let queued = lag(&operator, "a") as usize;
         assert!((60..=75).contains(&queued), "{queued} messages in 64 KiB");
         broker.eventually("the dropped messages are counted", |broker| {
@@ -385,6 +374,6 @@ mod embedded {
         for number in 200 - queued..200 {
             assert_eq!(client.recv_and_ack().payload(), payload(number));
         }
-        client.expect_silence(QUIET);
+        client.expect_no_more(&broker);
     }
 }

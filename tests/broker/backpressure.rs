@@ -377,7 +377,7 @@ fn a_full_queue_drops_its_oldest_messages() {
     for expected in 10..20 {
         assert_eq!(client.recv_and_ack().payload(), expected.to_string());
     }
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
     broker.await_dropped("Queue limit exceeded", 8);
     client.disconnect();
     assert_eq!(broker.metric("droppedMsgs_total"), Some(8.0));

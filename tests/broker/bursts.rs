@@ -39,9 +39,7 @@ pub(crate) fn publish_numbers(broker: &Broker, numbers: Range<usize>) {
         publisher.send(&Vec::from_iter(packets));
         publisher.expect_acks(AckKind::Puback, 1..=batch.len() as u16);
     }
-    publisher.subscribe("routed", 1);
-    publisher.publish("routed", "", 1);
-    publisher.recv_and_ack();
+    broker.settle();
 }
 
 /// Receives these numbers in order, and skips earlier ones that are sent again.

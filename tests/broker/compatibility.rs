@@ -34,8 +34,7 @@ fn overlapping_filters_deliver_one_copy() {
                 received = hub.recv_and_ack();
             }
             assert_eq!((received.payload().as_str(), received.qos), (round, 1));
-            hub.ping();
-            hub.expect_silence(Duration::from_millis(50));
+            hub.expect_no_more(&broker);
         }
     }
 }
@@ -156,6 +155,5 @@ fn clients_written_for_aws_iot_get_standard_behaviour() {
     let mut device = Client::connect(&broker, &connect);
     let resent = device.recv_and_ack();
     assert_eq!((resent.id, resent.dup), (first.id, true), "the same packet ID, and DUP");
-    device.ping();
-    device.expect_silence(Duration::from_millis(50));
+    device.expect_no_more(&broker);
 }

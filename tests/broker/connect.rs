@@ -1,8 +1,6 @@
 //! CONNECT packets: which ones the broker accepts, and how it rejects the others (the CON
 //! requirements).
 
-use std::time::Duration;
-
 use sluice_harness::support::{
     Broker, Client, Connect, Level, Packet, Start, Will, hex, prop, wire,
 };
@@ -248,8 +246,7 @@ fn a_second_connect_does_not_take_over() {
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.send(&Connect::v5("other").bytes());
     client.expect_disconnect(&[0x82]);
-    other.ping();
-    other.expect_silence(Duration::from_millis(100));
+    other.expect_no_more(&broker);
 }
 
 /// CON-9, MQTT-4.13.1-1: repeated, truncated and unexpected properties, and values out of range.

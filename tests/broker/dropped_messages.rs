@@ -103,10 +103,8 @@ fn dropped_messages_are_counted_without_the_list() {
 fn a_retained_message_without_subscribers_is_not_counted_as_dropped() {
     let broker = sluice_harness::support::Broker::start();
     let mut client = Client::connect(&broker, &Connect::v5("c"));
-    client.subscribe("last", 0);
     client.retain("stored", "m");
     client.publish("lost", "m", 1);
-    client.publish("last", "m", 1);
-    client.recv_and_ack();
+    broker.settle();
     broker.await_dropped("No subscribers", 1);
 }

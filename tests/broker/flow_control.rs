@@ -94,7 +94,7 @@ fn each_connection_starts_with_its_own_receive_maximum() {
         assert_eq!(received[0].dup, number < 4);
         client.send(&wire::ack(4, received[0].id));
     }
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
 }
 
 /// FLO-2, RM-2, RM-5, MQTT-3.3.4-9: repeated acknowledgements, and those with unknown packet IDs,
@@ -318,7 +318,7 @@ fn a_resumed_session_reuses_no_packet_id_in_flight() {
         }
     }
     assert!(payloads.is_empty(), "{payloads:?}");
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
 }
 
 /// FLO-10, MQTT-3.3.1-1, -2, -3: the broker sets DUP on messages that it resends, and on no others.
@@ -399,11 +399,10 @@ fn an_error_acknowledgement_ends_the_exchange() {
         let kind = if received.qos == 1 { 0x40 } else { 0x50 };
         client.send(&wire::frame(kind, &[&received.id.to_be_bytes()[..], &[0x80]].concat()));
     }
-    client.ping();
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
     client.reset();
     let mut client = Client::connect(&broker, &session(1));
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
 }
 
 /// FLO-15, section 4.4: a client may acknowledge both the original message and the resent one.
@@ -422,7 +421,7 @@ fn an_extra_puback_after_a_resend_is_ignored() {
     for number in 1..300 {
         assert_eq!(client.recv_and_ack().payload(), number.to_string());
     }
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
 }
 
 /// RM-1: MQTT 3 clients cannot send a Receive Maximum, so a setting determines it.
@@ -514,7 +513,7 @@ fn slow_clients_without_a_queue_receive_everything() {
         for number in 0..MESSAGES {
             assert_eq!(client.recv_and_ack().payload().trim_end(), number.to_string());
         }
-        client.expect_silence(QUIET);
+        client.expect_no_more(&broker);
     }
     assert_eq!(broker.metric("droppedMsgs_total"), Some(0.0));
     broker.await_metric("flowControl_delayedQueueSize", 0.0);
@@ -555,7 +554,7 @@ fn the_size_of_messages_waiting_for_credit_is_limited() {
             for number in 0..=waiting {
                 assert_eq!(client.recv_and_ack().payload().trim_end(), number.to_string());
             }
-            client.expect_silence(QUIET);
+            client.expect_no_more(&broker);
             client.disconnect();
         }
     }

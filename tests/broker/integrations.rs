@@ -387,10 +387,7 @@ fn the_retention_limit_drops_the_oldest_messages() {
     for number in 0..MESSAGES {
         publisher.publish("t", format!("{number:050000}"), 1);
     }
-    // A new subscription gets a retained message only after all earlier ones are routed.
-    publisher.retain("routed", "m");
-    publisher.subscribe("routed", 1);
-    publisher.recv_and_ack();
+    broker.settle();
     let dropped = broker.dropped("Queue limit exceeded");
     assert!((MESSAGES / 4..MESSAGES * 3 / 4).contains(&dropped), "{dropped}");
     operator.post(&format!("{path}/resume"), &json!({})).ok();

@@ -93,7 +93,7 @@ fn queues_of_offline_clients_are_limited() {
     assert!(growth < bound * MIB, "{growth} KiB");
     let mut client = Client::connect(&broker, &Connect::v5("away7").persistent().resume());
     (0..50).for_each(|_| drop(client.recv_and_ack()));
-    client.expect_silence(Duration::from_millis(100));
+    client.expect_no_more(&broker);
 }
 
 /// MEM-6: sessions that end with messages in flight and in their queue leave nothing behind.

@@ -230,7 +230,7 @@ fn inbound_topic_aliases_are_resolved() {
         client.send(&wire::publish(Level::V5, QOS_0, topic, 0, &alias(number), "m"));
         client.expect_disconnect(&[code]);
     }
-    watcher.expect_silence(QUIET);
+    watcher.expect_no_more(&broker);
 }
 
 /// PRP-6, MQTT-3.1.2-26, -27, MQTT-3.3.2-11: the broker uses no topic alias above the maximum of
@@ -326,7 +326,7 @@ fn expired_messages_are_counted() {
         (received.payload().as_str(), received.properties.number(2)),
         ("without expiry", None)
     );
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
     broker.await_dropped("Message expired", 5);
 }
 
@@ -346,7 +346,7 @@ fn queued_messages_expire_after_the_configured_time() {
     std::thread::sleep(Duration::from_millis(1200));
     let mut client = Client::connect(&broker, &session);
     assert_eq!(client.recv_and_ack().payload(), "own expiry");
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
     broker.await_dropped("Message expired", 1);
 }
 

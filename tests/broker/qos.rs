@@ -29,12 +29,11 @@ fn subscriber(broker: &Broker, level: Level) -> Client {
 
 /// Expects exactly these payloads.
 #[track_caller]
-fn assert_receives(subscriber: &mut Client, expected: &[&str]) {
+fn assert_receives(broker: &Broker, subscriber: &mut Client, expected: &[&str]) {
     let received: Vec<String> =
         expected.iter().map(|_| subscriber.recv_and_ack().payload()).collect();
     assert_eq!(received, expected);
-    subscriber.ping();
-    subscriber.expect_silence(Duration::from_millis(50));
+    subscriber.expect_no_more(broker);
 }
 
 /// QOS-1, MQTT-4.3.3-10, v3.1.1 MQTT-4.3.3-2: a QoS 2 PUBLISH that is repeated before PUBREL is
@@ -56,7 +55,10 @@ fn a_repeated_qos2_publish_is_answered_each_time_and_delivered_once() {
         let mut publisher = Client::connect(&broker, &connect);
         publish_qos2(&mut publisher, DUP, 1, "once");
         assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 1), 0);
-        assert_receives(&mut sub, &["once"]);
+        assert_eq!(sub.recv_and_ack().payload(), "once");
+        // The crash could repeat a marker.
+        sub.ping();
+        sub.expect_silence(Duration::from_millis(50));
 
         broker.kill_and_restart();
         let mut publisher = Client::connect(&broker, &connect);
@@ -92,8 +94,7 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
             let received = sub.recv_and_ack();
             assert_eq!((received.payload().as_str(), received.dup), (expected, false));
         }
-        sub.ping();
-        sub.expect_silence(Duration::from_millis(50));
+        sub.expect_no_more(&broker);
     }
 }
 
@@ -116,7 +117,7 @@ fn every_pubrel_is_answered() {
         assert_eq!(release(&mut publisher, 7), unknown, "repeated PUBREL");
         assert_eq!(release(&mut publisher, 4711), unknown, "an unused id");
         publisher.ping();
-        assert_receives(&mut sub, &["released"]);
+        assert_receives(&broker, &mut sub, &["released"]);
     }
 }
 
@@ -137,7 +138,7 @@ fn a_resumed_publish_gets_one_pubrec() {
         publisher.ping();
         publisher.expect_silence(Duration::from_millis(100));
         assert_eq!(release(&mut publisher, 5), 0);
-        assert_receives(&mut sub, &["resumed"]);
+        assert_receives(&broker, &mut sub, &["resumed"]);
     }
 }
 
@@ -232,8 +233,7 @@ fn expiry_does_not_end_a_started_exchange() {
         (waiting.id, true),
         "a message that was sent before it expired"
     );
-    sub.ping();
-    sub.expect_silence(Duration::from_millis(50));
+    sub.expect_no_more(&broker);
 }
 
 /// QOS-10, DEV-5: above the queue limit, the oldest messages are dropped and counted. PUBACK still
@@ -306,7 +306,7 @@ fn endless_repeats_of_one_id_use_bounded_memory() {
     // Other clients are not affected.
     let mut sub = subscriber(&broker, Level::V5);
     Client::connect(&broker, &Connect::v5("pub")).publish("t", "fine", 2);
-    assert_receives(&mut sub, &["fine"]);
+    assert_receives(&broker, &mut sub, &["fine"]);
 }
 
 /// QOS-13: PUBCOMP frees the state of a QoS 2 exchange.

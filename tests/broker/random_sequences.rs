@@ -188,8 +188,7 @@ fn random_sequences_match_the_model() {
         }
         test.check();
         for peer in &mut test.peers {
-            peer.client.ping();
-            peer.client.expect_silence(Duration::from_millis(5));
+            peer.client.expect_no_more(&test.broker);
         }
         let growth = test.broker.rss_kib().saturating_sub(before);
         assert!(growth < 32 * 1024, "memory grew by {growth} KiB");

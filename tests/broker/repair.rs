@@ -90,11 +90,7 @@ fn damage_in_unneeded_data_does_not_stop_a_start() {
     let mut broker = setup().allow_log("ignoring damaged").start();
     fill(&broker);
     // A start needs the messages that were not routed before the stop.
-    let mut marker = Client::connect(&broker, &Connect::v5("marker"));
-    marker.subscribe("marker", 0);
-    marker.publish("marker", "", 0);
-    marker.expect_publish();
-    marker.disconnect();
+    broker.settle();
     broker.stop();
     let data = broker.data();
     let segment = flip_bit(&data.join("log"), "for nobody");

@@ -275,7 +275,6 @@ fn expired_messages_do_not_displace_live_ones_in_a_queue() {
     for number in (0..40).chain(100..130) {
         assert_eq!(offline.recv_and_ack().payload(), number.to_string());
     }
-    offline.ping();
-    offline.expect_silence(Duration::from_millis(50));
+    offline.expect_no_more(&broker);
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }

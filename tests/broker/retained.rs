@@ -20,14 +20,11 @@ fn client(broker: &Broker, id: &str) -> Client {
     Client::connect(broker, &Connect::v5(id))
 }
 
-/// The topics of all retained messages that a new subscription receives.
-fn retained_topics(broker: &Broker, id: &str, filter: &str) -> Vec<String> {
-    let mut client = client(broker, id);
+#[track_caller]
+fn expect_nothing_retained(broker: &Broker, filter: &str) {
+    let mut client = client(broker, "late");
     client.subscribe(filter, 1);
-    let mut topics: Vec<String> =
-        client.drain(QUIET).iter().map(|publish| publish.topic()).collect();
-    topics.sort();
-    topics
+    client.expect_no_more(broker);
 }
 
 /// RET-1, MQTT-3.3.1-12, -13: live and queued messages keep their RETAIN flag only for
@@ -107,11 +104,11 @@ fn an_empty_payload_clears_the_retained_message() {
     publisher.retain("t", "");
     let received = live.recv_and_ack();
     assert_eq!((received.payload().as_str(), received.retain), ("", false));
-    live.expect_silence(QUIET);
-    assert!(retained_topics(&broker, "late", "t").is_empty());
-    assert_eq!(broker.metric("retainedMessages"), Some(0.0));
+    live.expect_no_more(&broker);
+    expect_nothing_retained(&broker, "t");
+    broker.await_metric("retainedMessages", 0.0);
     broker.kill_and_restart();
-    assert!(retained_topics(&broker, "later", "t").is_empty());
+    expect_nothing_retained(&broker, "t");
 }
 
 /// RET-4, MQTT-3.3.1-9, -10, -11: with Retain Handling 0, each SUBSCRIBE receives the retained
@@ -234,25 +231,24 @@ fn a_retained_message_expires() {
     broker
         .eventually("the message expires", |broker| broker.metric("retainedMessages") == Some(0.0));
     assert!(start.elapsed() > Duration::from_millis(2900));
-    assert!(retained_topics(&broker, "late", "t").is_empty());
+    expect_nothing_retained(&broker, "t");
 }
 
 /// RET-9: a retained message that replaces an expiring one is kept.
 #[test]
 fn a_new_retained_message_does_not_expire_with_the_one_it_replaced() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS", 100).start();
-    let mut publisher = publisher(&broker);
     // Each message is replaced shortly before or after it expires.
-    for age_ms in (970..=1040).step_by(10) {
-        publisher.publish_with(
-            format!("t/{age_ms}"),
-            "short",
-            QOS_1 | RETAIN,
-            &prop::message_expiry(1),
-        );
+    let replace = |age_ms: u64| {
+        let (mut publisher, topic) = (client(&broker, &age_ms.to_string()), format!("t/{age_ms}"));
+        publisher.publish_with(&topic, "short", QOS_1 | RETAIN, &prop::message_expiry(1));
         std::thread::sleep(Duration::from_millis(age_ms));
-        publisher.retain(format!("t/{age_ms}"), "stays");
-    }
+        publisher.retain(&topic, "stays");
+    };
+    std::thread::scope(|scope| {
+        (970..=1040).step_by(10).for_each(|age_ms| _ = scope.spawn(move || replace(age_ms)));
+    });
+    // Lets the search for expired messages run once more.
     std::thread::sleep(QUIET);
     let mut late = client(&broker, "late");
     late.subscribe("t/#", 1);
@@ -292,7 +288,7 @@ fn message_expiry_survives_a_restart() {
         assert!(received.topic().ends_with("/long"), "{}", received.topic());
         let left = received.properties.number(2).expect("an expiry");
         assert!((40..=58).contains(&left), "{left} s left");
-        client.expect_silence(QUIET);
+        client.expect_no_more(&broker);
     }
 }
 
@@ -328,7 +324,7 @@ fn a_wildcard_returns_every_retained_message() {
         let received: BTreeSet<String> =
             (0..TOPICS).map(|_| client.recv_and_ack().topic()).collect();
         assert_eq!(received.len(), TOPICS);
-        client.expect_silence(QUIET);
+        client.expect_no_more(&broker);
     }
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 32 * 1024, "sending the retained messages used {growth} KiB");
@@ -376,7 +372,7 @@ fn retained_messages_do_not_displace_queued_ones() {
     assert!(live.iter().map(|publish| publish.payload().parse::<usize>().unwrap()).eq(0..LIVE));
     let topics: BTreeSet<String> = retained.iter().map(|publish| publish.topic()).collect();
     assert_eq!(topics.len(), 20 * 50);
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
 
@@ -426,7 +422,7 @@ fn unsubscribing_stops_the_retained_messages() {
         before += 1;
     }
     assert!(before < 2000, "{before} packets before UNSUBACK");
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
 }
 
 /// INV-5: if a client keeps subscribing without reading the retained messages, the broker refuses

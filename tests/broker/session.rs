@@ -51,8 +51,7 @@ fn an_expired_session_is_removed() {
         let mut client = Client::connect(&broker, &connect(id, 0));
         assert!(!client.session_present, "{id}");
         publisher.publish("t", "later", 1);
-        client.ping();
-        client.expect_silence(SECOND / 4);
+        client.expect_no_more(&broker);
     }
     let mut not_expired = Client::connect(&broker, &connect("not expired", 0));
     assert!(not_expired.session_present);
@@ -252,16 +251,14 @@ fn a_clean_start_deletes_the_previous_session() {
             publish(22..23, qos);
             let mut client = Client::connect(&broker, &Connect::new(level, "x"));
             publish(23..24, qos);
-            client.ping();
-            client.expect_silence(Duration::from_millis(50));
+            client.expect_no_more(&broker);
             client.disconnect();
             let mut client = Client::connect(&broker, &kept);
             assert!(!client.session_present);
             client.subscribe("t", qos);
             publish(100..120, qos);
             expect(&mut client, 100..120);
-            client.ping();
-            client.expect_silence(Duration::from_millis(20));
+            client.expect_no_more(&broker);
             client.disconnect();
             Client::connect(&broker, &Connect::new(level, "x")).disconnect();
         }
@@ -330,8 +327,7 @@ fn resuming_sends_no_retained_message() {
         client.reset();
         broker.await_metric("connectedSessions", 1.0);
         let mut client = Client::connect(&broker, &connect);
-        client.ping();
-        client.expect_silence(SECOND);
+        client.expect_no_more(&broker);
         client.subscribe("t", 1);
         let received = client.recv_and_ack();
         assert_eq!((received.payload(), received.retain), ("r".into(), true));

@@ -168,9 +168,7 @@ fn unsent_messages_of_a_disconnected_member_go_to_the_others() {
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publish(&mut publisher, "t", 1, 0..100);
     // A member that joins can get any message that is not routed yet.
-    publisher.subscribe("routed", 1);
-    publisher.publish("routed", "", 1);
-    publisher.recv_and_ack();
+    broker.settle();
     let sent: Vec<Publish> = (0..5).map(|_| members[0].expect_publish()).collect();
     members.push(Client::connect(&broker, &member("b")));
     members[1].subscribe("$share/g/t", 1);

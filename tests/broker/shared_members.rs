@@ -127,9 +127,7 @@ fn unacknowledged_messages_of_a_non_persistent_member_go_to_the_others() {
         let mut publisher = Client::connect(&broker, &Connect::v5("p"));
         publish(&mut publisher, "t", 1, 0..50);
         // A member that joins can get any message that is not routed yet.
-        publisher.subscribe("routed", 1);
-        publisher.publish("routed", "", 1);
-        publisher.recv_and_ack();
+        broker.settle();
         let taken: Vec<String> = (0..5).map(|_| slow.recv_and_ack().payload()).collect();
         assert_eq!(taken, ["0", "1", "2", "3", "4"]);
         slow.ping();

@@ -76,7 +76,7 @@ fn members_that_left_receive_nothing() {
         publisher.publish("t", "m", 1);
     }
     assert_eq!(members[1].drain_at_least(10, QUIET).len(), 10);
-    members[0].expect_silence(QUIET);
+    members[0].expect_no_more(&broker);
     members[1].unsubscribe(&[b"$share/g/t"]);
     let before = broker.dropped("No subscribers");
     for _ in 0..10 {
@@ -254,7 +254,7 @@ fn shared_and_plain_subscriptions_are_independent() {
             assert_eq!(client.drain_at_least(1, QUIET).len(), 1);
             assert_eq!(client.unsubscribe(&[filters[1 - removed]]), [0]);
             publisher.publish("t/x", "m", 1);
-            client.expect_silence(QUIET);
+            client.expect_no_more(&broker);
             client.disconnect();
         }
     }

@@ -264,7 +264,7 @@ fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usi
         round.stop_publishing.store(true, Ordering::Relaxed);
         publishers.into_iter().for_each(|thread| thread.join().unwrap());
         *losses.entry("flood").or_default() += flood.join().unwrap();
-        broker.await_metric("publishLogLagBytes", 0.0);
+        broker.settle();
         drop(all_routed);
         let published = round.published.load(Ordering::Acquire);
         for (id, subscriber) in TRANSIENT.into_iter().zip(transient) {

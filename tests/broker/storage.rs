@@ -21,12 +21,8 @@ fn qos_0_messages_are_not_queued_for_offline_clients() {
             publisher.publish("a", "1 on a", 1);
             if round == 1 {
                 broker.kill_and_restart();
-                publisher = Client::connect(&broker, &Connect::v311("pub"));
             }
-            // A new subscription gets a retained message only after all earlier ones are routed.
-            publisher.retain("routed", "m");
-            publisher.subscribe("routed", 1);
-            publisher.recv_and_ack();
+            broker.settle();
             let mut sub = Client::connect(&broker, &connect);
             let received = sub.drain_at_least(1, Duration::from_millis(100));
             // After the crash, the last acknowledged message can be repeated with DUP=1.
@@ -144,8 +140,7 @@ fn queued_messages_keep_every_field_after_a_kill() {
         let user = [("a".to_owned(), id.to_string()), ("a".to_owned(), "twice".to_owned())];
         assert_eq!(publish.properties.user(), user);
     }
-    sub.ping();
-    sub.expect_silence(Duration::from_millis(50));
+    sub.expect_no_more(&broker);
 }
 
 /// STO-3, MQTT-4.3.2-4, MQTT-4.5.0-1: a publisher pipelines messages for an offline client, and

@@ -9,7 +9,6 @@ use sluice_harness::support::{
 
 const MALFORMED: [u8; 2] = [0x81, 0x82];
 const TIMEOUT: Duration = Duration::from_secs(15);
-const QUIET: Duration = Duration::from_millis(100);
 
 /// SUB-2, MQTT-3.8.4-3, -4, -8: a second SUBSCRIBE with the same filter replaces the first.
 #[test]
@@ -22,8 +21,7 @@ fn a_second_subscribe_replaces_the_first() {
         client.publish("t", "once", 2);
         let received = client.recv_and_ack();
         assert_eq!((received.payload().as_str(), received.qos), ("once", 0));
-        client.ping();
-        client.expect_silence(QUIET);
+        client.expect_no_more(&broker);
     }
 }
 
@@ -52,8 +50,7 @@ fn changing_the_qos_loses_no_message() {
     }
     sending.join().unwrap();
     assert_eq!(numbers, (0..MESSAGES).collect::<Vec<_>>());
-    subscriber.ping();
-    subscriber.expect_silence(QUIET);
+    subscriber.expect_no_more(&broker);
 }
 
 /// SUB-3, MQTT-3.8.4-3: a second SUBSCRIBE replaces or removes the Subscription Identifier. The new
@@ -115,8 +112,7 @@ fn no_local_compares_client_ids() {
         assert!(client.session_present);
         assert_eq!(client.recv_and_ack().payload(), "offline");
     }
-    client.ping();
-    client.expect_silence(QUIET);
+    client.expect_no_more(&broker);
     client.subscribe("t", 1);
     client.publish("t", "own again", 1);
     assert_eq!(client.recv_and_ack().payload(), "own again");
@@ -142,8 +138,7 @@ fn there_is_one_code_for_each_filter() {
             assert_eq!(codes, expected);
         }
         client.publish("f/1", "m", 1);
-        client.ping();
-        client.expect_silence(QUIET);
+        client.expect_no_more(&broker);
     }
 }
 
@@ -199,8 +194,7 @@ fn unsubscribe_removes_only_the_exact_filter() {
         let received: Vec<String> =
             expected.iter().map(|_| client.recv_and_ack().payload()).collect();
         assert_eq!(received, expected, "client {number}");
-        client.ping();
-        client.expect_silence(Duration::from_millis(20));
+        client.expect_no_more(&broker);
     }
 }
 
@@ -243,8 +237,7 @@ fn random_subscriptions_match_the_model() {
         }
     }
     for (client, _) in &mut clients {
-        client.ping();
-        client.expect_silence(Duration::from_millis(5));
+        client.expect_no_more(&broker);
     }
 }
 

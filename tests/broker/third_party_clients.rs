@@ -4,7 +4,6 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::Duration;
 
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::programs::{packages_folder, require, script, text};
@@ -219,8 +218,7 @@ fn mosquitto_clients_receive_retained_messages() {
         mosquitto.publish(version, &["-t", "r", "-q", "1", "-r", "-n"]);
         let mut subscriber = Client::connect(&mosquitto.broker, &Connect::v311("subscriber"));
         subscriber.subscribe("r", 1);
-        subscriber.ping();
-        subscriber.expect_silence(Duration::from_millis(100));
+        subscriber.expect_no_more(&mosquitto.broker);
     }
 }
 

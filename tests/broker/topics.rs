@@ -1,7 +1,5 @@
 //! Topic names and filters (requirements `TOP-*`) are compared byte by byte, level by level.
 
-use std::time::Duration;
-
 use sluice_harness::support::wire::{QOS_1, RETAIN};
 use sluice_harness::support::{
     Broker, Client, Connect, Level, Start, Will, hex, matches, prop, wire,
@@ -48,8 +46,7 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
         expected.sort_unstable();
         received.sort_unstable();
         assert_eq!(received, expected, "retained messages for {filter}");
-        late.ping();
-        late.expect_silence(Duration::from_millis(20));
+        late.expect_no_more(&broker);
     }
 }
 
@@ -78,8 +75,7 @@ fn leading_wildcards_do_not_match_dollar_topics() {
     for filter in filters {
         late.subscribe(filter, 1);
     }
-    late.ping();
-    late.expect_silence(Duration::from_millis(100));
+    late.expect_no_more(&broker);
 }
 
 #[test]
@@ -303,8 +299,7 @@ fn similar_client_ids_have_separate_sessions() {
         let mut client = Client::connect(&broker, &Connect::v311(id).persistent());
         assert!(client.session_present, "{id:?} lost its session");
         assert_eq!(client.recv_and_ack().payload(), id);
-        client.ping();
-        client.expect_silence(Duration::from_millis(5));
+        client.expect_no_more(&broker);
     }
 }
 
@@ -326,8 +321,7 @@ fn similar_topics_are_kept_apart() {
         client.subscribe(topic, 1);
         let received = client.recv_and_ack();
         assert_eq!((received.topic(), received.payload()), (topic.to_owned(), topic.to_owned()));
-        client.ping();
-        client.expect_silence(Duration::from_millis(5));
+        client.expect_no_more(&broker);
     }
 }
 

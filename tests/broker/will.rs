@@ -233,7 +233,7 @@ fn a_retained_will_is_kept() {
     let empty = Will::new("w/r", "").qos(1).retain();
     Client::connect(&broker, &Connect::v5("x").will(empty)).reset();
     assert_eq!(watcher.recv_and_ack().payload(), "");
-    subscriber(8).expect_silence(Duration::from_millis(300));
+    subscriber(8).expect_no_more(&broker);
 }
 
 /// WIL-9, MQTT-4.5.0-1: a Will is stored and queued like any message, with its properties.
@@ -264,8 +264,7 @@ fn a_will_is_queued_for_an_offline_session() {
             remaining.is_some_and(|remaining| remaining <= LONG && remaining + 60 > LONG),
             "{remaining:?}"
         );
-        client.ping();
-        client.expect_silence(SECOND / 4);
+        client.expect_no_more(&broker);
     }
 }
 

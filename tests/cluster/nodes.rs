@@ -193,8 +193,7 @@ fn a_repeated_qos2_publish_is_delivered_once() {
     }
     publish(&mut publisher, 0, 1, "three");
     assert_eq!(payloads(&mut subscriber, 3), ["one", "two", "three"]);
-    subscriber.ping();
-    subscriber.expect_silence(Duration::from_millis(100));
+    subscriber.expect_no_more(&nodes[0]);
 }
 
 /// SHR-1: each message goes to exactly one member. The members are on two nodes, and only some have

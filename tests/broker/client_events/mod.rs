@@ -1,7 +1,5 @@
 //! Integrations receive client events.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use sluice_harness::event_sink::Sink;
 use sluice_harness::operator::{self, Operator};
@@ -109,7 +107,7 @@ fn clients_can_neither_read_nor_forge_events() {
     }
     Client::connect(&broker, &Connect::v5("other")).disconnect();
     sink.expect(&broker, "other", "CONNECTED");
-    client.expect_silence(Duration::from_millis(100));
+    client.expect_no_more(&broker);
 }
 
 #[test]

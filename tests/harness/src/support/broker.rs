@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use super::folder::broker_folder;
 use super::ports::free_port;
 use super::transport::Transport;
 use crate::services::{on_cluster, services};
@@ -102,7 +103,15 @@ impl Start {
 
     #[track_caller]
     pub fn start(self) -> Broker {
-        Broker::launch(self, Arc::new(TempDir::new().unwrap()))
+        Broker::launch(self, Arc::new(broker_folder()))
+    }
+
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.environment.iter().rfind(|it| it.0 == name).map(|it| it.1.as_str())
+    }
+
+    fn is_cluster_node(&self) -> bool {
+        on_cluster() && self.setting("STORAGE_TYPE") != Some("embedded")
     }
 
     fn command(&self) -> Command {
@@ -115,7 +124,7 @@ impl Start {
 
     /// Starts a broker, and returns its exit status and log if startup fails.
     pub fn try_start(self) -> Result<Broker, (ExitStatus, String)> {
-        Broker::try_launch(self, Arc::new(TempDir::new().unwrap()))
+        Broker::try_launch(self, Arc::new(broker_folder()))
     }
 }
 
@@ -129,6 +138,8 @@ pub struct Broker {
     child: Child,
     lines: Arc<Mutex<Vec<String>>>,
     readers: Vec<JoinHandle<()>>,
+    /// Publishes the delayed message that `settle` needs in a cluster.
+    pub(super) delayed_marker: Once,
 }
 
 impl Broker {
@@ -205,7 +216,17 @@ impl Broker {
         let err = child.stderr.take().expect("stderr is a pipe");
         let readers = vec![collect_lines(out, &lines), collect_lines(err, &lines)];
         let (start, folder) = (start.clone(), Arc::clone(folder));
-        Broker { start, folder, mqtt, client_port, http, child, lines, readers }
+        Broker {
+            start,
+            folder,
+            mqtt,
+            client_port,
+            http,
+            child,
+            lines,
+            readers,
+            delayed_marker: Once::new(),
+        }
     }
 
     /// Waits until the MQTT port accepts connections. Returns the exit status if the process ends
@@ -365,6 +386,23 @@ impl Broker {
         self.lines.lock().join("\n")
     }
 
+    pub(super) fn is_cluster_node(&self) -> bool {
+        self.start.is_cluster_node()
+    }
+
+    /// The configured password, or the one that the first start of this node has generated.
+    #[track_caller]
+    pub(super) fn admin_password(&self) -> String {
+        let find = || match self.start.setting("SECURITY_ADMIN_PASSWORD") {
+            Some(password) => Some(password.to_owned()),
+            None => {
+                self.lines.lock().iter().find_map(|it| Some(it.strip_prefix("  password ")?.into()))
+            }
+        };
+        self.eventually("the administrator's password is in the log", |_| find().is_some());
+        find().unwrap()
+    }
+
     /// The complete log of a process that has ended.
     fn finished_log(&mut self) -> String {
         self.readers.drain(..).for_each(|reader| reader.join().unwrap());
@@ -519,8 +557,7 @@ impl Drop for Broker {
 /// own cluster.
 fn cluster_settings(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
     let mut settings = Vec::new();
-    let embedded = ("STORAGE_TYPE".to_owned(), "embedded".to_owned());
-    if on_cluster() && !start.environment.contains(&embedded) {
+    if start.is_cluster_node() {
         settings = services().settings();
         let name = folder.path().file_name().expect("a folder has a name").to_string_lossy();
         let prefix = format!("{}.", name.trim_start_matches('.'));

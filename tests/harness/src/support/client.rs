@@ -363,7 +363,7 @@ impl Client {
     }
 
     #[track_caller]
-    fn acknowledge(&mut self, publish: &Publish) {
+    pub(super) fn acknowledge(&mut self, publish: &Publish) {
         match publish.qos {
             0 => {}
             1 => self.send(&wire::ack(4, publish.id)),
@@ -375,7 +375,8 @@ impl Client {
         }
     }
 
-    /// Fails if a packet arrives within `time`, or if the connection is closed.
+    /// Fails if a packet arrives within `time`, or if the connection is closed. Prefer
+    /// [`Self::expect_no_more`].
     #[track_caller]
     pub fn expect_silence(&mut self, time: Duration) {
         assert!(self.waiting.is_empty(), "already received: {:?}", self.waiting);

@@ -2,8 +2,10 @@
 //! packets that the broker sends. They do not use the broker's own codec, because a bug in it
 //! could then go unnoticed.
 
+mod barriers;
 mod broker;
 mod client;
+mod folder;
 mod matching;
 mod packets;
 mod parse;
