@@ -42,7 +42,7 @@ pub(super) async fn prepare(
     login_key::load(node.security(), config);
     node.accounts().prepare(show_password).await?;
     node.security().prepare().await?;
-    log_anonymous_access(config, node.security().is_authentication_enabled());
+    log_anonymous_access(config, node.security().providers.enabled().can_authenticate());
     Ok(())
 }
 

@@ -21,7 +21,7 @@ pub(crate) fn load(security: &Security, config: &Config) {
         FastLogin::DefaultKeyFile => return warn_of_missing_key(security),
     };
     if let Some(key) = &key {
-        security.set_login_key(key);
+        security.passwords.set_login_key(key);
     }
     // The keyed hashes of an unused key can stay on the disk for long. Without it, they are useless.
     if is_embedded

@@ -72,7 +72,8 @@ impl Reloader {
         }
         report.errors.extend(refused);
 
-        let error = self.security.reload_files().await.err().map(|error| error.to_string());
+        let error =
+            self.security.credentials_file.load().await.err().map(|error| error.to_string());
         report_failure("credentials file", error.as_slice());
         report.errors.extend(error);
 

@@ -108,13 +108,13 @@ async fn store(
     // Credentials are stored under their trimmed names.
     let names = names.map(str::trim);
     let imported: HashSet<&str> = names.clone().collect();
-    let old_names = security.credentials_of(None).into_iter().map(|old| old.name.clone());
+    let old_names = security.credentials.all_of(None).into_iter().map(|old| old.name.clone());
     let not_imported = old_names.filter(|name| !imported.contains(name.as_str())).collect();
     let rules = import.rules.iter().map(|(kind, list)| checked_row(*kind, list.clone()));
     let rules = rules.collect::<Result<Vec<_>, _>>()?;
     // A repeated import replaces the data that the interrupted one has stored.
     if !overwrite && !is_repeated {
-        let existing = names.filter(|name| security.credential_by_name(name).is_some());
+        let existing = names.filter(|name| security.credentials.find_by_name(None, name).is_some());
         refuse_existing("users", existing)?;
         let names = bridges.iter().map(|bridge| bridge.name.as_str());
         refuse_existing("bridges", names.filter(|name| integrations.id_of(name).is_some()))?;
@@ -145,7 +145,7 @@ async fn store(
     writer.put(rules).await?;
     let mut progress = Progress::new("storing users", users.len());
     for users in users.chunks_mut(CHUNK_SIZE) {
-        writer.put(security.rows_of_changes(None, users).await?).await?;
+        writer.put(security.credential_editor.rows_of_changes(None, users).await?).await?;
         progress.advance(users.len());
     }
     store_other_credentials(&security, other_credentials).await?;
@@ -177,7 +177,7 @@ async fn check_users(
     let names: Vec<String> = users.iter().map(|user| name_of(user).to_owned()).collect();
     let mut progress = Progress::new("checking users", users.len());
     let users = users.into_iter().inspect(|_| progress.advance(1));
-    let (report, changes) = security.check_replacements(users).await?;
+    let (report, changes) = security.credential_editor.check_replacements(users).await?;
     match report.errors.first() {
         Some((index, error)) => Err(format!("user {}: {error}", names[*index]).into()),
         None => Ok(changes),
@@ -204,7 +204,8 @@ fn refuse_ambiguous_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
 /// anything is stored.
 fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(), BoxError> {
     let existing: HashMap<_, _> = security
-        .credentials_of(None)
+        .credentials
+        .all_of(None)
         .into_iter()
         .map(|old| ((old.realm.clone(), old.key()), old))
         .collect();
@@ -229,9 +230,12 @@ async fn store_other_credentials(
 ) -> Result<(), BoxError> {
     let mut progress = Progress::new("storing other credentials", drafts.len());
     for mut draft in drafts {
-        draft.id = security.credential_by_name(draft.name.trim()).map(|old| old.id.to_string());
+        draft.id = security
+            .credentials
+            .find_by_name(None, draft.name.trim())
+            .map(|old| old.id.to_string());
         let name = draft.name.clone();
-        let stored = security.save_credential(None, draft).await;
+        let stored = security.credential_editor.save(None, draft).await;
         stored.map_err(|error| format!("user {name}: {error}"))?;
         progress.advance(1);
     }
@@ -241,7 +245,7 @@ async fn store_other_credentials(
 async fn store_blocks(security: &Security, blocks: Vec<Block>) -> Result<(), BoxError> {
     for block in blocks {
         let value = block.value.clone();
-        let stored = security.block(block).await;
+        let stored = security.blocks.block(block).await;
         stored.map_err(|error| format!("blocked client {value}: {error}"))?;
     }
     Ok(())

@@ -4,15 +4,20 @@ use std::sync::Arc;
 
 use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
 
-use super::Security;
-use super::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
-use super::database_trial::{DatabaseAnswer, Verdict};
-use super::identity::PeerIdentity;
-use super::listener_access::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
-use super::providers::database::{self, ShownRow};
-use super::providers::{BASIC, SCRAM};
-use super::requests::Requests;
-use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
+use crate::config::Config;
+use crate::credentials::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
+use crate::credentials::identity::PeerIdentity;
+use crate::credentials::store::CredentialStore;
+use crate::listeners::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
+use crate::login_database::trial::{DatabaseAnswer, Verdict};
+use crate::providers::database::{self, ShownRow};
+use crate::providers::selection::ProviderSelection;
+use crate::providers::{BASIC, SCRAM};
+use crate::rules::permissions::{
+    Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule,
+};
+use crate::rules::requests::Requests;
+use crate::tenants::Memberships;
 
 /// Client events are the connect and disconnect events that the broker publishes under `$SYS`.
 const NEEDS_SYS_RULE: &str =
@@ -28,7 +33,7 @@ pub struct AccessQuery<'a> {
     pub common_name: Option<&'a str>,
     pub operation: Operation,
     pub topic: &'a str,
-    /// From [`Security::database_answers`]. If it is empty, the database is left out.
+    /// From [`crate::DatabaseTrials::answers`]. If it is empty, the database is left out.
     pub database: &'a [DatabaseAnswer],
 }
 
@@ -45,7 +50,24 @@ pub struct AccessDecision {
     pub row: Option<ShownRow>,
 }
 
-impl Security {
+/// Answers an [`AccessQuery`].
+pub struct AccessExplainer {
+    config: Arc<Config>,
+    memberships: Arc<Memberships>,
+    credentials: Arc<CredentialStore>,
+    providers: Arc<ProviderSelection>,
+}
+
+impl AccessExplainer {
+    pub(crate) fn new(
+        config: Arc<Config>,
+        memberships: Arc<Memberships>,
+        credentials: Arc<CredentialStore>,
+        providers: Arc<ProviderSelection>,
+    ) -> Self {
+        Self { config, memberships, credentials, providers }
+    }
+
     /// Decides whether the client may use the topic, and explains why. Fails if the topic is
     /// invalid.
     pub fn explain_access(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
@@ -63,7 +85,7 @@ impl Security {
     pub fn explain_rules(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         // Remove the `$share/{group}/` prefix of a shared subscription.
         let filter = TopicFilter::new(query.topic).map_err(|error| format!("topic {error}"))?;
-        let mount = self.mount_of(query.client_id);
+        let mount = self.memberships.mount_of(query.client_id);
         let tenant = mount.tenant_name();
         let client_id = mount.own_client_id(query.client_id).unwrap_or(query.client_id);
         let query = &AccessQuery { client_id, topic: filter.plain(), ..*query };
@@ -115,7 +137,7 @@ impl Security {
             return credential.explain(query);
         }
         let anonymous = listener.anonymous.unwrap_or(self.config.anonymous);
-        let has_providers = self.enabled_providers().apply_to(listener);
+        let has_providers = listener.uses_any(&self.providers.enabled());
         if shares_logins && !has_providers && anonymous == Anonymous::Refused {
             return decide(
                 false,
@@ -148,7 +170,7 @@ impl Security {
     }
 
     fn asks_database_before(&self, credential: &Credential) -> bool {
-        let names = self.enabled_providers().names();
+        let names = self.providers.enabled().names();
         matches!(credential.value, CredentialValue::Basic(_))
             && names.into_iter().take_while(|name| *name != BASIC).any(|it| it == database::NAME)
     }
@@ -165,12 +187,12 @@ impl Security {
         let scram = |hash: ScramHash| {
             Some(CredentialKey::Scram(query.username?.into(), hash.name().into()))
         };
-        let is_implied = tenant.is_some() && self.checks_tenant_passwords(listener);
+        let is_implied = tenant.is_some() && listener.checks_tenant_passwords(&self.providers);
         let mut keys = Vec::new();
-        if is_implied || self.uses_provider(listener, BASIC) {
+        if is_implied || listener.asks(&self.providers, BASIC) {
             keys = CredentialKey::of_basic(query.client_id, query.username);
         }
-        if self.uses_provider(listener, SCRAM) {
+        if listener.asks(&self.providers, SCRAM) {
             keys.extend([ScramHash::Sha256, ScramHash::Sha512].into_iter().filter_map(scram));
         }
         let mut found =
@@ -334,7 +356,7 @@ mod tests {
     use sluice_telemetry::ListenerKind;
 
     use super::*;
-    use crate::Config;
+    use crate::Security;
 
     const WITHOUT_USERNAME: AccessQuery<'static> = AccessQuery {
         client_id: "c",
@@ -399,7 +421,7 @@ mod tests {
             };
             let storage = Memory::new(MemoryConfig::default());
             let security = Security::new(config, storage.stores().tables);
-            security.explain_access(&WITHOUT_USERNAME).unwrap()
+            security.explainer.explain_access(&WITHOUT_USERNAME).unwrap()
         };
         assert!(explain(Anonymous::Allowed, &[]).allowed);
         assert!(!explain(Anonymous::Refused, &[]).allowed);
@@ -419,7 +441,7 @@ mod tests {
 
     fn explain_with(config: Config, query: &AccessQuery<'_>) -> AccessDecision {
         let storage = Memory::new(MemoryConfig::default());
-        Security::new(config, storage.stores().tables).explain_access(query).unwrap()
+        Security::new(config, storage.stores().tables).explainer.explain_access(query).unwrap()
     }
 
     #[tokio::test]

@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::mount::Mount;
-use sluice_telemetry::{clock, metrics};
 
-use super::Security;
-use super::blocked::{Block, BlockList};
-use super::identity::Grant;
-use super::providers::{ANONYMOUS, database};
-use super::rules::AuthRules;
-use super::self_service::is_simple;
+use super::blocks::list::{Block, BlockList};
+use super::blocks::{database_user, global_user};
+use super::credentials::identity::Grant;
+use super::credentials::self_service::is_simple;
+use super::providers::ANONYMOUS;
+use super::rules::permissions::AuthRules;
 
 /// Selects the clients that meet any of these conditions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -97,44 +96,5 @@ impl ClientMatcher {
             || (*anonymous && grant.provider() == ANONYMOUS)
             || (credential.is_some_and(|it| credentials.contains(&it.name))
                 && rules.as_ref().is_none_or(|rules| grant.compile(rules).is_err()))
-    }
-}
-
-fn global_user(mount: &Mount, username: Option<&str>) -> Option<String> {
-    username.map(|name| mount.client_id(name).to_string())
-}
-
-fn database_user(grant: &Grant) -> Option<&str> {
-    grant.username().filter(|_| grant.provider() == database::NAME)
-}
-
-impl Security {
-    /// The block of a user of the login database, whatever its case and its trailing spaces.
-    pub fn block_of_database_user(
-        &self,
-        mount: &Mount,
-        username: Option<&str>,
-    ) -> Option<Arc<Block>> {
-        self.blocked.find_spelling(global_user(mount, username).as_deref(), clock::wall_ms())
-    }
-
-    /// Like [`Self::is_blocked`], for [`Self::block_of_database_user`].
-    pub fn is_blocked_database_user(&self, grant: Option<&Grant>) -> bool {
-        let mount = grant.and_then(Grant::mount).unwrap_or(Mount::root());
-        let block = self.block_of_database_user(mount, grant.and_then(database_user));
-        block.inspect(|_| metrics::BLOCKED_REFUSED.inc()).is_some()
-    }
-
-    /// The block that applies to a global client ID with its own user name.
-    /// Unlike [`Self::is_blocked`], this counts no refusal.
-    pub fn block_of(
-        &self,
-        client_id: &str,
-        username: Option<&str>,
-        address: Option<IpAddr>,
-    ) -> Option<Arc<Block>> {
-        let global =
-            self.tenants.of_client(client_id).and_then(|it| global_user(it.mount(), username));
-        self.blocked.find(client_id, global.as_deref().or(username), address, clock::wall_ms())
     }
 }

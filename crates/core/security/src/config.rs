@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use sluice_telemetry::ListenerId;
 
-use super::hashing::HashingConfig;
-use super::listener_access::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
-use super::login_key::LoginKey;
+use super::listeners::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
+use super::passwords::hashing::HashingConfig;
+use super::passwords::login_key::LoginKey;
 use super::providers::ConfiguredProvider;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

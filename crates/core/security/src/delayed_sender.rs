@@ -16,10 +16,10 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
 use super::Security;
-use super::identity::Grant;
+use super::credentials::identity::Grant;
 use super::json_row::{decode, encode};
 use super::providers::database::{self, Login, Standing};
-use super::rules::{Permissions, PlaceholderValues};
+use super::rules::permissions::{Permissions, PlaceholderValues};
 
 /// What is stored about the sender of a delayed message, in addition to its client ID.
 #[derive(Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl DelayedSender {
         client_id: &str,
         started: Instant,
     ) -> Option<Standing> {
-        let provider = security.database_provider()?;
+        let provider = security.providers.database()?;
         let (username, cn) = (self.username.as_deref(), self.cn.as_deref());
         let login = Login {
             tenant: tenant.map(Box::from),
@@ -106,14 +106,14 @@ impl DelayedSender {
         started: Instant,
     ) -> Result<Option<Permissions>, Cancellation> {
         let (username, cn) = (self.username.as_deref(), self.cn.as_deref());
-        let is_blocked = |name| security.block_of(client_id, name, self.address).is_some();
+        let is_blocked = |name| security.blocks.block_of(client_id, name, self.address).is_some();
         if is_blocked(username) || is_blocked(self.unverified_username.as_deref()) {
             return Err(Cancellation::Blocked);
         }
-        let mount = security.mount_of(client_id);
+        let mount = security.memberships.mount_of(client_id);
         let client_id = mount.own_client_id(client_id).unwrap_or(client_id);
         let rules = if self.is_from_database {
-            if security.block_of_database_user(&mount, username).is_some() {
+            if security.blocks.block_of_database_user(&mount, username).is_some() {
                 return Err(Cancellation::Blocked);
             }
             match self.look_up(security, mount.tenant_name(), client_id, started) {
@@ -123,7 +123,7 @@ impl DelayedSender {
             }
         } else {
             let Some(id) = &self.credential else { return Ok(None) };
-            security.credential(id).ok_or(Cancellation::CredentialDeleted)?.rules(cn)
+            security.credentials.get(id).ok_or(Cancellation::CredentialDeleted)?.rules(cn)
         };
         // A client to which its rules cannot be applied may not even connect.
         Permissions::compile(&rules, &PlaceholderValues { client_id, username, cn })
@@ -157,7 +157,7 @@ impl<'a> SenderCheck<'a> {
             sender.and_then(|value| decode(value, "sender").ok()).unwrap_or_default();
         let replaced = sender.replaced_topic.take();
         let prefix = sender.mount_point.as_deref().and_then(|text| Mount::prefix(text).ok());
-        let mount = prefix.unwrap_or_else(|| self.security.mount_of(client_id));
+        let mount = prefix.unwrap_or_else(|| self.security.memberships.mount_of(client_id));
         let topic = mount.own_topic(topic).unwrap_or(topic);
         let known = self.known.entry((client_id.to_owned(), sender));
         let (security, started) = (self.security, self.started);
@@ -165,7 +165,7 @@ impl<'a> SenderCheck<'a> {
             Err(cause) => Some(*cause),
             Ok(None) => None,
             Ok(Some(rules)) => {
-                let is_checked = replaced.is_none() || security.config.check_rewritten_topics;
+                let is_checked = replaced.is_none() || security.config().check_rewritten_topics;
                 let mut topics = replaced.as_deref().into_iter().chain(is_checked.then_some(topic));
                 topics.any(|topic| !rules.may_publish(topic)).then_some(Cancellation::TopicDenied)
             }

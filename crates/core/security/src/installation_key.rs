@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use sluice_storage::{Row, StorageError, Table};
 
-use super::credential::random;
+use super::credentials::credential::random;
 use super::json_row::{decode, encode};
 
 const ROW: &str = "signing-key";
@@ -14,7 +14,7 @@ const ROW: &str = "signing-key";
 const KEY_BYTES: usize = 64;
 
 #[derive(Default)]
-pub(super) struct InstallationKey(RwLock<Option<Arc<[u8]>>>);
+pub struct InstallationKey(RwLock<Option<Arc<[u8]>>>);
 
 impl InstallationKey {
     /// Returns the row that stores a new key.
@@ -32,7 +32,8 @@ impl InstallationKey {
         Ok(())
     }
 
-    pub(super) fn get(&self) -> Option<Arc<[u8]>> {
+    /// The key, once it is stored. SCRAM derives the fake salts of unknown users from it.
+    pub fn get(&self) -> Option<Arc<[u8]>> {
         self.0.read().clone()
     }
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use sluice_storage::{Position, Row, TableObserver};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 
-use super::blocked::{Block, BlockType};
-use super::credential::{Certificate, ClientType, CredentialValue, Scram, ScramHash};
-use super::management::CN_EXPRESSIONS;
-use super::rules::AuthRules;
-use super::{Config, CredentialDraft, ManageError, PURGE_INTERVAL, Security};
+use super::assembly::PURGE_INTERVAL;
+use super::blocks::list::{Block, BlockType};
+use super::credentials::credential::{Certificate, ClientType, CredentialValue, Scram, ScramHash};
+use super::provisioning::CN_EXPRESSIONS;
+use super::rules::permissions::AuthRules;
+use super::{Config, CredentialDraft, ManageError, Security};
 
 struct NoObserver;
 
@@ -32,7 +33,7 @@ async fn a_regex_credential_can_be_changed_when_no_more_can_be_added() {
             Certificate { cn: number.to_string(), is_expression: true, rules: vec![] };
         let (name, value) = (number.to_string(), CredentialValue::Certificate(certificate));
         let client_type = ClientType::default();
-        security.save_credential(
+        security.credential_editor.save(
             None,
             CredentialDraft {
                 id,
@@ -61,7 +62,7 @@ async fn supplied_scram_keys_replace_the_stored_ones() {
     let save = |id: Option<String>, scram: Scram| {
         let (name, value) = ("a".to_owned(), CredentialValue::Scram(scram));
         let client_type = ClientType::default();
-        security.save_credential(
+        security.credential_editor.save(
             None,
             CredentialDraft {
                 id,
@@ -99,8 +100,9 @@ async fn editing_the_credentials_file_disconnects_clients_only_if_the_password_c
                 "name": name, "credentialsType": kind, "userName": "u", "password": password,
                 "authRules": { "pubAuthRulePatterns": [topic] } }] });
             std::fs::write(&path, file.to_string()).expect("the folder is writable");
-            security.load_credentials_file().await.expect("the file is valid");
-            let stored = security.credential_by_name(name).expect("the entry is stored");
+            security.credentials_file.load().await.expect("the file is valid");
+            let stored =
+                security.credentials.find_by_name(None, name).expect("the entry is stored");
             assert_eq!(stored.rules(None).publish, Some(vec![topic.to_owned()]));
             stored
         };
@@ -124,10 +126,10 @@ async fn expired_blocks_are_removed_while_others_are_added() {
         expires_at_ms,
         created_ms: 1,
     };
-    security.block(block("expired", Some(2))).await.expect("the block is valid");
+    security.blocks.block(block("expired", Some(2))).await.expect("the block is valid");
     for value in ["a", "b", "c", "d"] {
         tokio::time::sleep(PURGE_INTERVAL / 2).await;
-        security.block(block(value, None)).await.expect("the block is valid");
+        security.blocks.block(block(value, None)).await.expect("the block is valid");
     }
-    assert!(security.blocked.all().iter().all(|block| block.value != "expired"));
+    assert!(security.blocks.list().all().iter().all(|block| block.value != "expired"));
 }

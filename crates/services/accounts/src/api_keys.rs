@@ -184,7 +184,7 @@ impl Accounts {
         let secret = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()));
         let (_, mut rows) = self.deletions(is_orphan);
         rows.push(self.key_row(&KeyHash::of(&secret).0, &key));
-        self.security.store(rows).await?;
+        self.security.writes.store(rows).await?;
         Ok((key, secret))
     }
 
@@ -202,7 +202,7 @@ impl Accounts {
         if rows.is_empty() {
             return Err(ManageError::NotFound);
         }
-        self.security.store(rows).await?;
+        self.security.writes.store(rows).await?;
         Ok(names)
     }
 }

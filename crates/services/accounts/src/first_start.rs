@@ -63,7 +63,8 @@ impl Accounts {
             && known.role == Role::Administrator
             && self
                 .security
-                .hashing()
+                .passwords
+                .pool()
                 .verify(Lane::Administration, None, &known.password, password.as_bytes())
                 .await?
         {

@@ -132,10 +132,16 @@ impl Accounts {
         }
         let (lane, password) = (Lane::Administration, password.as_bytes());
         let Some(account) = self.account(username) else {
-            self.security.hashing().verify_unknown_user(lane, address, password).await?;
+            self.security.passwords.pool().verify_unknown_user(lane, address, password).await?;
             return Err(LoginError::WrongPassword);
         };
-        if !self.security.hashing().verify(lane, address, &account.password, password).await? {
+        if !self
+            .security
+            .passwords
+            .pool()
+            .verify(lane, address, &account.password, password)
+            .await?
+        {
             return Err(LoginError::WrongPassword);
         }
         limit.login_succeeded(username, address);
@@ -227,7 +233,7 @@ impl Accounts {
             return Ok(());
         }
         let rows = self.renewals.rows(username, sid, link, self.end_of_rows_ms(login));
-        if let Err(error) = self.security.store(rows).await {
+        if let Err(error) = self.security.writes.store(rows).await {
             tracing::warn!(username, %error, "cannot revoke the earlier refresh tokens of a login");
         }
         Ok(())
@@ -278,6 +284,6 @@ impl Accounts {
     async fn end_login(&self, login: &Login) -> Result<(), ManageError> {
         let until_ms = self.end_of_rows_ms(login);
         let _guard = self.writes.lock().await;
-        self.security.store(self.logouts.rows(&login.sub, &login.sid, until_ms)).await
+        self.security.writes.store(self.logouts.rows(&login.sub, &login.sid, until_ms)).await
     }
 }

@@ -125,7 +125,7 @@ impl Accounts {
             (AccountChange::Create(password) | AccountChange::CreateOrReplace(password), _) => {
                 check_password_length(password)?;
                 (
-                    self.security.hashing().hash(address, password.as_bytes()).await?,
+                    self.security.passwords.pool().hash(address, password.as_bytes()).await?,
                     is_weak(username, password),
                 )
             }
@@ -152,7 +152,7 @@ impl Accounts {
             map.row(username, Some(&account)),
             self.weak_revisions.row(username, weak_revision),
         ];
-        self.security.store(rows).await?;
+        self.security.writes.store(rows).await?;
         Ok(account)
     }
 
@@ -160,7 +160,7 @@ impl Accounts {
         let _guard = self.writes.lock().await;
         let account = self.account(username).ok_or(ManageError::NotFound)?;
         self.check_not_last_administrator(username)?;
-        self.security.store(self.account_deletion(&account).into()).await
+        self.security.writes.store(self.account_deletion(&account).into()).await
     }
 
     fn account_deletion(&self, account: &Account) -> [Row; 2] {
@@ -184,7 +184,7 @@ impl Accounts {
         let _guard = self.writes.lock().await;
         let mut rows = self.key_deletions(tenant);
         rows.extend(self.accounts_of(tenant).iter().flat_map(|it| self.account_deletion(it)));
-        if rows.is_empty() { Ok(()) } else { self.security.store(rows).await }
+        if rows.is_empty() { Ok(()) } else { self.security.writes.store(rows).await }
     }
 
     /// Fails if `username` is the only administrator.

@@ -45,7 +45,7 @@ async fn with_account(storage: &Memory) -> Arc<Accounts> {
 
 /// A token for `a` with the claims that earlier releases wrote.
 fn earlier_token(accounts: &Accounts, header: &Header, refresh: bool) -> String {
-    let key = EncodingKey::from_secret(&accounts.security.installation_key().unwrap()).unwrap();
+    let key = EncodingKey::from_secret(&accounts.security.installation_key.get().unwrap()).unwrap();
     let claims = serde_json::json!({
         "sub": "a", "iss": "sluice", "iat": 0, "exp": u32::MAX, "role": "VIEWER",
         "revision": accounts.account("a").unwrap().revision, "refresh": refresh,
@@ -78,7 +78,7 @@ async fn a_token_is_valid_until_its_account_changes() {
     assert!(accounts.refresh(&tokens.refresh_token).await.is_ok());
     assert!(accounts.refresh(&tokens.token).await.is_err());
     assert!(accounts.caller(&tokens.refresh_token).is_none());
-    accounts.security.store(vec![other_signing_key()]).await.unwrap();
+    accounts.security.writes.store(vec![other_signing_key()]).await.unwrap();
     assert!(accounts.caller(&tokens.token).is_none(), "the key was changed");
 
     let old = accounts.login(None, "a", "p", Rotating).await.unwrap();
@@ -107,11 +107,11 @@ async fn a_login_rates_the_password_of_an_earlier_release() {
     let storage = Memory::new(MemoryConfig::default());
     let accounts = with_account(&storage).await;
     let account = accounts.account("a").unwrap();
-    accounts.security.store(vec![accounts.weak_revisions.row("a", None)]).await.unwrap();
+    accounts.security.writes.store(vec![accounts.weak_revisions.row("a", None)]).await.unwrap();
     assert!(!accounts.has_weak_password(&account));
     accounts.login(None, "a", "p", Rotating).await.unwrap();
     // The login does not wait for its row, but rows are stored in order.
-    accounts.security.store(vec![other_signing_key()]).await.unwrap();
+    accounts.security.writes.store(vec![other_signing_key()]).await.unwrap();
     assert!(accounts.has_weak_password(&account));
 }
 
@@ -138,7 +138,7 @@ async fn a_password_change_does_not_restore_a_deleted_account() {
 async fn a_damaged_account_prevents_the_start() {
     let storage = Memory::new(MemoryConfig::default());
     let row = Row { table: Table::Settings, key: "account/a".into(), value: Some("?".into()) };
-    load(&storage).unwrap().security.store(vec![row]).await.unwrap();
+    load(&storage).unwrap().security.writes.store(vec![row]).await.unwrap();
     assert!(matches!(load(&storage), Err(StorageError::Damaged(_))));
 }
 
@@ -147,7 +147,7 @@ async fn expired_logouts_are_removed() {
     let storage = Memory::new(MemoryConfig::default());
     let accounts = load(&storage).unwrap();
     let login = LoginId::generate();
-    accounts.security.store(accounts.logouts.rows("a", &login, 1)).await.unwrap();
+    accounts.security.writes.store(accounts.logouts.rows("a", &login, 1)).await.unwrap();
     assert!(accounts.logouts.contains("a", &login));
     let _tasks = accounts.start();
     tokio::time::sleep(2 * PURGE_INTERVAL).await;
@@ -167,7 +167,7 @@ async fn a_key_ends_even_if_only_the_row_of_its_creator_is_deleted() {
     let created =
         accounts.create_api_key("child", role, None, parent.name(), parent.api_key(), None);
     let (_, child) = created.await.unwrap();
-    accounts.security.store(vec![deletion]).await.unwrap();
+    accounts.security.writes.store(vec![deletion]).await.unwrap();
     assert!(accounts.caller(&child).is_none() && accounts.api_keys().is_empty());
     accounts.create_api_key("child", role, None, "a", None, None).await.unwrap();
     assert_eq!(accounts.api_keys.all().len(), 1);

@@ -43,7 +43,7 @@ impl SigningKey {
     }
 
     fn secret(&self) -> Option<Arc<[u8]>> {
-        self.configured.clone().or_else(|| self.security.installation_key())
+        self.configured.clone().or_else(|| self.security.installation_key.get())
     }
 
     /// Fails if the key has not been stored yet.

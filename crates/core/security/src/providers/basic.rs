@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use sluice_storage::BoxFuture;
 
+use super::context::LoginContext;
 use super::{AuthOutcome, Authenticator, BASIC, Provider};
-use crate::Security;
-use crate::credential::{CredentialKey, CredentialValue};
-use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
+use crate::credentials::credential::{CredentialKey, CredentialValue};
+use crate::credentials::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
+use crate::passwords::hashing::Busy;
 
 inventory::submit!(Provider {
     name: BASIC,
@@ -24,9 +24,9 @@ impl Authenticator for BasicAuthenticator {
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        security: &'a Security,
+        context: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
-        Box::pin(check(attempt, security))
+        Box::pin(check(attempt, context))
     }
 }
 
@@ -34,21 +34,22 @@ impl Authenticator for BasicAuthenticator {
 /// one for the client ID. Uses the first one that has the client's password or requires none.
 pub(crate) async fn check(
     attempt: &ConnectAttempt<'_>,
-    security: &Security,
+    context: &LoginContext<'_>,
 ) -> Result<AuthOutcome, Busy> {
     let keys = CredentialKey::of_basic(attempt.client_id, attempt.username);
-    let realm = &security.config.listener(&attempt.peer.listener).realm;
+    let realm = context.realm;
     let mut candidates = Vec::new();
-    for owner in security.credential_owners(attempt) {
+    for owner in context.credential_owners(attempt) {
         candidates
-            .extend(keys.iter().filter_map(|key| security.credentials.find(owner, realm, key)));
+            .extend(keys.iter().filter_map(|key| context.credentials.find(owner, realm, key)));
     }
     if candidates.is_empty() {
-        // If no other provider accepts the client, `admission.rs` hashes the password, so that the
+        // If no other provider accepts the client, `Admission` hashes the password, so that the
         // response time does not show which users exist.
         return Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()));
     }
-    let found = security.first_with_password(attempt.peer.address, &candidates, attempt.password);
+    let found =
+        context.passwords.first_with_password(attempt.peer.address, &candidates, attempt.password);
     if let Some(credential) = found.await?
         && let CredentialValue::Basic(basic) = &credential.value
     {

@@ -7,10 +7,10 @@ use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use subtle::ConstantTimeEq;
 
+use super::context::LoginContext;
 use super::{AuthOutcome, Authenticator, Provider, checked};
-use crate::Security;
-use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity};
+use crate::credentials::identity::{ConnectAttempt, Identity};
+use crate::passwords::hashing::Busy;
 
 const SETTINGS: &str = r#"
 security.mqtt.token:
@@ -42,7 +42,7 @@ impl Authenticator for FixedTokenAuthenticator {
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        _: &'a Security,
+        _: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
         let outcome = match attempt.password {
             None => AuthOutcome::Skipped("no password".into()),

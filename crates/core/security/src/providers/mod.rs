@@ -2,16 +2,20 @@
 //!
 //! To add a provider, create a module and declare it below. The module implements
 //! [`Authenticator`], and registers a [`Provider`] with `inventory::submit!` to declare its name
-//! and settings. This file and `provider_selection.rs` handle ordering, metrics, and enabling and
+//! and settings. This file and `selection.rs` handle ordering, metrics, and enabling and
 //! disabling for all providers. `fixed_token.rs` is a small example.
 
 pub(crate) mod basic;
+pub(crate) mod context;
 pub(crate) mod database;
+pub(crate) mod editor;
 #[cfg(test)]
 mod fixed_token;
 mod http;
 pub(crate) mod jwt;
+mod missing_rules;
 mod nested_fields;
+pub(crate) mod selection;
 pub(crate) mod stored;
 mod stored_fields;
 mod tenant_field;
@@ -26,10 +30,10 @@ use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::metrics::Authentications;
 
-use super::Security;
-use super::credential::Credential;
-use super::hashing::Busy;
-use super::identity::{ConnectAttempt, Identity};
+use super::credentials::credential::Credential;
+use super::credentials::identity::{ConnectAttempt, Identity};
+use super::passwords::hashing::Busy;
+use context::LoginContext;
 
 /// The result of a stored configuration. The error names the invalid field.
 type Built = Result<Arc<dyn Authenticator>, String>;
@@ -47,14 +51,14 @@ const AUTH_ORDER_KEY: &str = "security.mqtt.auth-order";
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
 ///
 /// Administrators enable SCRAM like any other provider, but it does not implement this trait: it
-/// takes several packets, and a connected client can use it to re-authenticate (`enhanced.rs`). If
+/// takes several packets, and a connected client can use it to re-authenticate (`admission/enhanced.rs`). If
 /// a client requests it with the Authentication Method property, no other provider is tried.
 pub(super) trait Authenticator: Send + Sync {
     /// Checks one client. Fails with `Busy` if too many clients are waiting for a check.
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        security: &'a Security,
+        context: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>>;
 
     /// Does background work while the provider is enabled, such as renewing keys. The future is
@@ -225,9 +229,9 @@ impl ConfiguredProvider {
     pub(super) async fn authenticate(
         &self,
         attempt: &ConnectAttempt<'_>,
-        security: &Security,
+        context: &LoginContext<'_>,
     ) -> Result<AuthOutcome, Busy> {
-        let outcome = self.authenticator.authenticate(attempt, security).await?;
+        let outcome = self.authenticator.authenticate(attempt, context).await?;
         let counter = match outcome {
             AuthOutcome::Success(..) => &self.results.success,
             AuthOutcome::Failure(_) => &self.results.failure,

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use serde::Deserialize;
 use sluice_outbound::{HttpClient, HttpClientConfig, InvalidSetting, Pem};
 
-use crate::definition::{Object, no_value};
-use crate::rules::AuthRules;
+use crate::rules::definition::{Object, no_value};
+use crate::rules::permissions::AuthRules;
 
 pub(crate) type Headers = Option<BTreeMap<String, Option<String>>>;
 

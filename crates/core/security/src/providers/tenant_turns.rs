@@ -12,7 +12,7 @@ use sluice_limits::source_of;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::hashing::Busy;
+use crate::passwords::hashing::Busy;
 
 /// The requests of one tenant, and of each of its addresses. Further ones are refused.
 const MAX_REQUESTS: usize = 4096;

@@ -8,7 +8,7 @@ use sluice_telemetry::metrics;
 use tokio::sync::Mutex;
 
 use super::*;
-use crate::{Config, PeerIdentity};
+use crate::{Config, PeerIdentity, Security};
 
 /// Reads the providers as the broker does. Also returns the errors and the warnings.
 fn providers_with(env: &[(&str, &str)]) -> (Vec<ConfiguredProvider>, Vec<String>, Vec<String>) {
@@ -39,7 +39,11 @@ async fn adding_a_provider_needs_only_a_new_module() {
     let admit = async |password: Option<&'static [u8]>| {
         let attempt =
             ConnectAttempt { client_id: "c", username: None, password, peer: &peer, tenant: None };
-        security.admit(&attempt).await.map(|grant| grant.expect("not anonymous").provider())
+        security
+            .admission
+            .admit(&attempt)
+            .await
+            .map(|grant| grant.expect("not anonymous").provider())
     };
     assert_eq!(admit(Some(b"open sesame")).await, Ok("FIXED_TOKEN"));
     let refused = admit(Some(b"open barley")).await.expect_err("a wrong token");
@@ -84,8 +88,8 @@ async fn an_unknown_user_costs_a_password_hash_only_if_it_is_refused() {
             tenant: None,
         };
         let case = format!("basic={basic} token={token} password={password}");
-        assert_eq!(security.admit(&attempt).await.is_ok(), is_admitted, "{case}");
-        assert_eq!(security.pool.has_verified_unknown_user(), is_hashed, "{case}");
+        assert_eq!(security.admission.admit(&attempt).await.is_ok(), is_admitted, "{case}");
+        assert_eq!(security.passwords.pool().has_verified_unknown_user(), is_hashed, "{case}");
     }
 }
 
@@ -103,7 +107,7 @@ async fn the_reason_for_a_rejection_names_the_provider_once() {
     let password = Some("eyJhbGciOiJSUzI1NiJ9.e30.".as_bytes());
     let attempt =
         ConnectAttempt { client_id: "c", username: None, password, peer: &peer, tenant: None };
-    let refused = security.admit(&attempt).await.expect_err("the token has no signature");
+    let refused = security.admission.admit(&attempt).await.expect_err("the token has no signature");
     assert_eq!(refused.detail, "JWT: no key for algorithm RS256");
 }
 
@@ -144,7 +148,7 @@ impl Authenticator for BackgroundWork {
     fn authenticate<'a>(
         &'a self,
         _attempt: &'a ConnectAttempt<'a>,
-        _security: &'a Security,
+        _context: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
         unreachable!("no client connects")
     }
@@ -179,7 +183,7 @@ async fn background_work_runs_while_the_provider_is_enabled() {
     security.load(Box::new(|_, _| Ok(())), Arc::new(NoObserver)).expect("nothing is stored");
     let _tasks = security.start();
     for enable in [true, false, true] {
-        security.enable_provider("A", enable).await.expect("the change is stored");
+        security.provider_editor.enable("A", enable).await.expect("the change is stored");
         let applied = async {
             while running.try_lock().is_err() != enable {
                 tokio::task::yield_now().await;

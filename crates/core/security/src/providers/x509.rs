@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use sluice_storage::BoxFuture;
 
+use super::context::LoginContext;
 use super::{AuthOutcome, Authenticator, Provider, X509};
-use crate::Security;
-use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity, owner_of_certificate};
+use crate::credentials::identity::{ConnectAttempt, Identity, owner_of_certificate};
+use crate::passwords::hashing::Busy;
 
 inventory::submit!(Provider {
     name: X509,
@@ -24,24 +24,24 @@ impl Authenticator for X509Authenticator {
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        security: &'a Security,
+        context: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
-        Box::pin(async { Ok(check(attempt, security)) })
+        Box::pin(async { Ok(check(attempt, context)) })
     }
 }
 
 /// Tries the common names of the whole verified chain, the client's own first.
-fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
+fn check(attempt: &ConnectAttempt<'_>, context: &LoginContext<'_>) -> AuthOutcome {
     let Some(certificate) = &attempt.peer.certificate else {
         return AuthOutcome::Skipped("no verified client certificate".into());
     };
     if attempt.cn().is_none() {
         return AuthOutcome::Skipped("the client certificate has no readable common name".into());
     }
-    let realm = &security.config.listener(&attempt.peer.listener).realm;
+    let realm = context.realm;
     for cn in &certificate.common_names {
-        let find = |owner| security.credentials.find_by_cn(owner, false, realm, cn);
-        let Some(credential) = security.credential_owners(attempt).find_map(find) else { continue };
+        let find = |owner| context.credentials.find_by_cn(owner, false, realm, cn);
+        let Some(credential) = context.credential_owners(attempt).find_map(find) else { continue };
         let identity = Identity {
             client_type: credential.client_type,
             // Use the client's own common name. `cn` can be the name of a CA, which all clients of

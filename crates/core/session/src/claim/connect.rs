@@ -282,7 +282,7 @@ impl Connector {
         }
         // Permission changes are applied only to registered connections, so this one has missed any
         // change during its handshake. This check must follow `add_connection`.
-        end_if_not_permitted(&self.security, &conn, &self.security.enabled_providers());
+        end_if_not_permitted(&self.security, &conn, &self.security.providers.enabled());
         self.lifecycle.cancel_denied_will(client_id, locked);
         conn
     }

@@ -27,13 +27,13 @@ pub(crate) fn end_if_not_permitted(security: &Security, conn: &Conn, providers: 
     let username = conn.grant.as_ref().and_then(|grant| grant.username());
     let address = conn.peer.address.map(|address| address.ip());
     let client_id = conn.client_id.as_str();
-    let is_blocked = |name: Option<&str>| security.is_blocked(client_id, name, address);
+    let is_blocked = |name: Option<&str>| security.blocks.is_blocked(client_id, name, address);
     let unverified = conn.unverified_username.as_deref();
     if has_lost_permissions(conn, providers, clock::wall_ms()) {
         end_as_unauthorized(conn);
     } else if is_blocked(username)
         || (unverified.is_some() && is_blocked(unverified))
-        || security.is_blocked_database_user(conn.grant.as_deref())
+        || security.blocks.is_blocked_database_user(conn.grant.as_deref())
     {
         // DISCONNECT has no reason code for a ban (MQTT 5 table 2-6).
         conn.end_because(

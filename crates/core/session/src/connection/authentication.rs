@@ -106,19 +106,19 @@ where
         // Otherwise, slow password checks would keep other clients from connecting.
         drop(evicted);
         let started = Instant::now();
-        let grant = security.admit(attempt).await?;
+        let grant = security.admission.admit(attempt).await?;
         // A client that has given up may have reconnected already. This attempt would take over its
         // session, and then publish the Will.
         if started.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned().await {
             let attempt =
                 ConnectAttempt { tenant: mount_of(grant.as_deref()).tenant_name(), ..*attempt };
-            return Err(security.record_abandoned(&attempt).into());
+            return Err(security.admission.record_abandoned(&attempt).into());
         }
         return Ok(Authenticated { grant, ..Authenticated::default() });
     };
     // SCRAM has exactly one challenge and one response.
     let data = connect.properties.authentication_data.as_deref();
-    let exchange = security.begin_scram(method, data, attempt)?;
+    let exchange = security.admission.begin_scram(method, data, attempt)?;
     let challenge = auth_packet(ReasonCode::ContinueAuthentication, method, exchange.challenge());
     let time_limit = Duration::from_millis(AUTHENTICATION_TIMEOUT_MS);
     let response = tokio::select! {
@@ -134,7 +134,7 @@ where
         return Err(ReasonCode::ProtocolError.into());
     }
     let data = response.authentication_data.as_deref();
-    let (grant, data) = security.finish_scram(&exchange, data, attempt, None)?;
+    let (grant, data) = security.admission.finish_scram(&exchange, data, attempt, None)?;
     Ok(Authenticated { grant: Some(grant), method: Some(method.to_owned()), data: Some(data) })
 }
 
@@ -197,14 +197,15 @@ pub(super) fn reauthenticate(
     };
     match (packet.reason, pending.take()) {
         (ReasonCode::ReAuthenticate, None) => {
-            let exchange = security.begin_scram(method, data, &attempt).map_err(end_reason)?;
+            let exchange =
+                security.admission.begin_scram(method, data, &attempt).map_err(end_reason)?;
             let reason = ReasonCode::ContinueAuthentication;
             conn.outbox.control(&auth_packet(reason, method, exchange.challenge()));
             *pending = Some(Box::new(exchange));
             Ok(())
         }
         (ReasonCode::ContinueAuthentication, Some(exchange)) => {
-            let finished = security.finish_scram(&exchange, data, &attempt, Some(grant));
+            let finished = security.admission.finish_scram(&exchange, data, &attempt, Some(grant));
             let (_, data) = finished.map_err(end_reason)?;
             conn.outbox.control(&auth_packet(ReasonCode::Success, method, &data));
             Ok(())

@@ -63,7 +63,7 @@ impl ConnectionChecks {
                 continue;
             }
             let now_ms = clock::wall_ms();
-            let providers = self.security.enabled_providers();
+            let providers = self.security.providers.enabled();
             let is_isolated = self.drain.is_isolated();
             self.registry.each_connection(|conn| {
                 if is_isolated {
@@ -91,7 +91,7 @@ impl ConnectionChecks {
     /// Checks the Wills of clients whose permissions have changed, whether connected or not.
     pub(crate) async fn cancel_denied_wills(self: Arc<Self>, lifecycle: Arc<Lifecycle>) {
         loop {
-            for client_id in self.security.changed_clients().await {
+            for client_id in self.security.credentials.changed_clients().take().await {
                 let client_id = ClientId::new(&client_id);
                 lifecycle.cancel_denied_will(&client_id, &mut self.registry.lock(&client_id).await);
             }
@@ -103,7 +103,7 @@ impl ConnectionChecks {
     pub(crate) async fn apply_permission_changes(self: Arc<Self>) {
         let mut changes = self.security.permission_changes();
         while changes.changed().await.is_ok() {
-            let providers = self.security.enabled_providers();
+            let providers = self.security.providers.enabled();
             self.registry
                 .each_connection(|conn| end_if_not_permitted(&self.security, conn, &providers));
         }

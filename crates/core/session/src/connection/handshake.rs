@@ -185,7 +185,7 @@ impl Handshakes {
         let claimed = self.connector.claim(request, connack).await;
         if let Err(ConnectError::Other(ReasonCode::NotAuthorized)) = &claimed {
             let attempt = ConnectAttempt { tenant: mount.tenant_name(), ..attempt };
-            self.security.record_session_owner_mismatch(&attempt);
+            self.security.admission.record_session_owner_mismatch(&attempt);
         }
         Ok((claimed.map_err(explain_failed_claim).map_err(in_mount)?, tracker_token))
     }
@@ -200,7 +200,9 @@ impl Handshakes {
         self.check_client_id(connect, peer)?;
         let requested = requested_or_generated_id(connect);
         let attempt = connect_attempt(&requested, connect, identity);
-        let Some(id) = self.security.replacement_client_id(&attempt)? else { return Ok(requested) };
+        let Some(id) = self.security.admission.replacement_client_id(&attempt)? else {
+            return Ok(requested);
+        };
         connect.client_id = id;
         self.check_client_id(connect, peer)?;
         Ok(ClientId::new(&connect.client_id))

@@ -44,7 +44,7 @@ pub(super) fn cause_of_move(
 impl Subscribing {
     /// A global topic in each form in which rewrite rules can see it.
     pub(crate) fn topics_for_rules<'a>(&self, topic: &'a str) -> impl Iterator<Item = &'a str> {
-        self.security.names_for_rules(topic).into_iter().map(|(_, own)| own)
+        self.security.memberships.names_for_rules(topic).into_iter().map(|(_, own)| own)
     }
 
     /// A global filter as rewrite rules see it for the publishers with another mount point.

@@ -125,7 +125,7 @@ async fn a_client_that_is_blocked_during_its_handshake_is_disconnected() {
             expires_at_ms: None,
             created_ms: 0,
         };
-        node.dependencies.security.block(block).await.expect("the block is stored");
+        node.dependencies.security.blocks.block(block).await.expect("the block is stored");
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(locked);
     };
@@ -155,7 +155,7 @@ async fn blocking_a_user_name_disconnects_an_anonymous_client_that_sent_it() {
         expires_at_ms: None,
         created_ms: 0,
     };
-    security.block(block).await.expect("the block is stored");
+    security.blocks.block(block).await.expect("the block is stored");
     assert_eq!(node.try_connect(5, &body).await.1, ReasonCode::Banned as u8);
     assert_eq!(client.expect(DISCONNECT).await[0], ReasonCode::AdministrativeAction as u8);
     tasks.iter().for_each(tokio::task::JoinHandle::abort);

@@ -94,11 +94,11 @@ async fn check(
     let mut tenant = scope.select(&api, body.tenant.as_deref())?;
     let mut preface = String::new();
     if tenant.is_none() {
-        let mount = api.security.mount_of(&body.client_id);
+        let mount = api.security.memberships.mount_of(&body.client_id);
         if !mount.is_root() {
             body.topic = own_topic(&mount, &body.topic)?;
         } else if let Some((name, username)) =
-            api.security.tenant_of_login(&body.client_id, body.username.as_deref())
+            api.security.memberships.tenant_of_login(&body.client_id, body.username.as_deref())
         {
             tenant = scope.select(&api, Some(&name))?;
             preface = format!("The login belongs to the tenant {name}. ");
@@ -120,14 +120,14 @@ async fn check(
     // A tenant could otherwise look up the users of others.
     let may_look_up = scope.tenant().is_none() || session.is_some();
     let database =
-        &if may_look_up { api.security.database_answers(client).await? } else { Vec::new() };
+        &if may_look_up { api.security.database_trials.answers(client).await? } else { Vec::new() };
     let (operation, topic) = (body.operation.into(), body.topic.as_str());
     let query = AccessQuery { client_id, username, common_name: None, operation, topic, database };
     let mut answer = decide(&api, &query, address).map_err(ApiError::invalid)?;
-    let mut block = api.security.block_of(client_id, username, address);
+    let mut block = api.security.blocks.block_of(client_id, username, address);
     if answer.is_from_database {
-        let mount = api.security.mount_of(client_id);
-        block = block.or_else(|| api.security.block_of_database_user(&mount, username));
+        let mount = api.security.memberships.mount_of(client_id);
+        block = block.or_else(|| api.security.blocks.block_of_database_user(&mount, username));
         if session.is_some_and(|session| session.disconnected_ms.is_none()) {
             answer.explanation +=
                 " If the rows have changed, the connected client follows at its next recheck.";
@@ -164,7 +164,7 @@ fn decide(
     query: &AccessQuery<'_>,
     address: Option<IpAddr>,
 ) -> Result<AccessDecision, String> {
-    let mut answer = api.security.explain_access(query)?;
+    let mut answer = api.security.explainer.explain_access(query)?;
     let topics = match checked_topics(api, query, address) {
         Ok(topics) => topics,
         Err(reason) => return Ok(refused(answer, format!("Sluice refuses this: {reason}."))),
@@ -176,9 +176,9 @@ fn decide(
         }
         let step = AccessQuery { topic, ..*query };
         if query.operation == Operation::Publish && number < topics.len() {
-            answer = api.security.explain_rules(&step)?;
+            answer = api.security.explainer.explain_rules(&step)?;
         } else {
-            answer = api.security.explain_access(&step)?;
+            answer = api.security.explainer.explain_access(&step)?;
             if answer.allowed
                 && let Some(restriction) = restriction_of(api.sessions.config(), &step)
             {
@@ -207,7 +207,7 @@ fn checked_topics(
     address: Option<IpAddr>,
 ) -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let address = Some((address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0).into());
-    let mount = api.security.mount_of(query.client_id);
+    let mount = api.security.memberships.mount_of(query.client_id);
     let id = mount.own_client_id(query.client_id);
     let client = Client { id: id.unwrap_or(query.client_id), username: query.username, address };
     if query.operation != Operation::Publish {

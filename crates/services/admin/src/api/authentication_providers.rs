@@ -72,7 +72,7 @@ async fn list(
             ("type", |provider| SortKey::Text(provider.kind.to_owned())),
         ],
     )?;
-    let providers = api.security.providers();
+    let providers = api.security.providers.states();
     let state_of = |name: &str| providers.iter().find(|provider| provider.name == name);
     // TBMQ's scripts look up a provider here before they configure it.
     let others = [Configurable::Jwt, Configurable::Http].map(Configurable::name).into_iter();
@@ -81,7 +81,7 @@ async fn list(
     {
         if pager.matches_search(&[name]) {
             let stored =
-                Configurable::named(name).and_then(|kind| api.security.stored_provider(kind));
+                Configurable::named(name).and_then(|kind| api.security.providers.stored(kind));
             let body = ProviderBody {
                 id: name,
                 kind: name,
@@ -107,7 +107,7 @@ async fn select(
     administrator: Administrator,
     JsonBody(body): JsonBody<SelectionBody>,
 ) -> Result<StatusCode, ApiError> {
-    api.security.select_providers(&body.enabled).await?;
+    api.security.provider_editor.select(&body.enabled).await?;
     administrator.log_change("authentication providers selected", &body.enabled.join(", "));
     Ok(StatusCode::OK)
 }
@@ -119,7 +119,7 @@ async fn reset(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
 ) -> Result<StatusCode, ApiError> {
-    api.security.reset_providers().await?;
+    api.security.provider_editor.reset().await?;
     administrator.log_change("authentication providers reset to the settings", "");
     Ok(StatusCode::OK)
 }
@@ -134,7 +134,7 @@ async fn enable(
     administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    api.security.enable_provider(&id, true).await?;
+    api.security.provider_editor.enable(&id, true).await?;
     administrator.log_change("authentication provider enabled", &id);
     Ok(StatusCode::OK)
 }
@@ -148,7 +148,7 @@ async fn disable(
     administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    api.security.enable_provider(&id, false).await?;
+    api.security.provider_editor.enable(&id, false).await?;
     administrator.log_change("authentication provider disabled", &id);
     Ok(StatusCode::OK)
 }

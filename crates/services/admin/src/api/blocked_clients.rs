@@ -179,7 +179,7 @@ async fn block(
     JsonBody(body): JsonBody<Value>,
 ) -> Result<Json<BlockView>, ApiError> {
     let block = Block::from(tbmq::block::<BlockBody>(body)?);
-    api.security.block(block.clone()).await?;
+    api.security.blocks.block(block.clone()).await?;
     administrator.log_change("clients blocked", &format!("{:?} {}", block.kind, block.value));
     Ok(Json(BlockView::new(&block, dialect)))
 }
@@ -192,7 +192,10 @@ async fn unblock(
     administrator: Administrator,
     QueryParams(params): QueryParams<BlockParams>,
 ) -> Result<StatusCode, ApiError> {
-    api.security.unblock(params.r#type, &params.value, params.regex_match_target.values()).await?;
+    api.security
+        .blocks
+        .unblock(params.r#type, &params.value, params.regex_match_target.values())
+        .await?;
     administrator.log_change("clients unblocked", &format!("{:?} {}", params.r#type, params.value));
     Ok(StatusCode::OK)
 }
@@ -248,7 +251,7 @@ fn blocked_page(
             ("expirationTime", |block| SortKey::Number(block.expires_at_ms.unwrap_or(u64::MAX))),
         ],
     )?;
-    for block in api.security.blocks() {
+    for block in api.security.blocks.list().all() {
         let description = block.description.as_deref().unwrap_or_default();
         if pager.matches_search(&[&block.value, description]) && matches(&block) {
             // Several blocks can have the same value, but paging needs a unique name for each.
@@ -285,7 +288,7 @@ async fn list_or_show_unauthorized(
 ) -> Result<Json<UnauthorizedReply>, ApiError> {
     Ok(match filter.client_id {
         Some(client_id) => {
-            let found = api.security.unauthorized_client(&client_id);
+            let found = api.security.admission.unauthorized().get(&client_id);
             let found = found.ok_or_else(|| ApiError::not_found("unauthorized client"))?;
             Json(UnauthorizedReply::One(Box::new(UnauthorizedView::from(&*found))))
         }
@@ -333,7 +336,7 @@ fn unauthorized_page(
             ("ipAddress", |client| SortKey::Text(client.address.clone())),
         ],
     )?;
-    for client in api.security.unauthorized_clients() {
+    for client in api.security.admission.unauthorized().all() {
         let username = client.username.as_deref().unwrap_or_default();
         if pager.matches_search(&[&client.client_id, username, &client.address]) && matches(&client)
         {
@@ -352,8 +355,8 @@ async fn forget(
     QueryParams(UnauthorizedClientParams { client_id }): QueryParams<UnauthorizedClientParams>,
 ) -> Result<StatusCode, ApiError> {
     match &client_id {
-        None => api.security.remove_all_unauthorized(),
-        Some(client_id) if api.security.remove_unauthorized(client_id) => {}
+        None => api.security.admission.unauthorized().clear(),
+        Some(client_id) if api.security.admission.unauthorized().remove(client_id) => {}
         Some(_) => return Err(ApiError::not_found("unauthorized client")),
     }
     administrator.log_change("unauthorized clients cleared", &client_id.unwrap_or_default());

@@ -161,7 +161,7 @@ async fn import(
         return Err(ApiError::invalid(message));
     }
     let check_only = body.check_only || !errors.is_empty();
-    let report = api.security.import_credentials(address, credentials, check_only).await?;
+    let report = api.security.credential_editor.import(address, credentials, check_only).await?;
     errors.extend(report.errors.into_iter().map(|(index, error)| (line_numbers[index], error)));
     if !errors.is_empty() {
         errors.sort();

@@ -146,7 +146,12 @@ impl CredentialView {
             credentials_type: credentials_type(credential),
             credentials_id: credentials_id(&credential.key()),
             has_password,
-            open_access: api.security.open_access(credential).map(OpenAccess::text).collect(),
+            open_access: api
+                .security
+                .credential_editor
+                .open_access(credential)
+                .map(OpenAccess::text)
+                .collect(),
             credentials_value: value.to_string(),
             additional_info: is_basic.then(|| json!({ "mqttBasicPasswordIsSet": has_password })),
         }
@@ -184,12 +189,16 @@ pub(super) fn tenancy(scope: &Scope, named: Option<&str>) -> Result<Option<Tenan
 }
 
 fn find(api: &Api, scope: &Scope, id: &str) -> Result<Arc<Credential>, ApiError> {
-    let found = api.security.credential(id).filter(|found| scope.includes(found.tenant()));
+    let found = api.security.credentials.get(id).filter(|found| scope.includes(found.tenant()));
     found.ok_or_else(|| ApiError::not_found("credential"))
 }
 
 fn visible(api: &Api, tenant: Option<&str>) -> Vec<Arc<Credential>> {
-    if tenant.is_some() { api.security.credentials_of(tenant) } else { api.security.credentials() }
+    if tenant.is_some() {
+        api.security.credentials.all_of(tenant)
+    } else {
+        api.security.credentials.all()
+    }
 }
 
 fn audit_name(credential: &Credential) -> String {
@@ -220,7 +229,7 @@ async fn save(
     if let Some(id) = &draft.id {
         find(&api, &scope, id)?;
     }
-    let saved = api.security.save_credential(address, draft).await?;
+    let saved = api.security.credential_editor.save(address, draft).await?;
     administrator.log_change("credential saved", &audit_name(&saved));
     Ok(Json(CredentialView::new(&api, &saved, dialect)))
 }
@@ -246,7 +255,7 @@ async fn list(
     let tenant = tenancy(&scope, query.tenant.as_deref())?.map(|it| it.tenant);
     Ok(match query.name {
         Some(name) => {
-            let found = api.security.credential_in(tenant.as_deref(), &name);
+            let found = api.security.credentials.find_by_name(tenant.as_deref(), &name);
             let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
             Json(CredentialReply::One(Box::new(CredentialView::new(&api, &found, dialect))))
         }
@@ -369,7 +378,7 @@ async fn delete(
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let found = find(&api, &scope, &id)?;
-    api.security.delete_credential(&id, tenancy(&scope, None)?.as_ref()).await?;
+    api.security.credential_editor.delete(&id, tenancy(&scope, None)?.as_ref()).await?;
     administrator.log_change("credential deleted", &audit_name(&found));
     Ok(StatusCode::OK)
 }
@@ -393,7 +402,8 @@ async fn change_password(
     find(&api, &scope, &id)?;
     let changed = api
         .security
-        .change_credential_password(address, &id, current, new, author.as_ref())
+        .credential_editor
+        .change_password(address, &id, current, new, author.as_ref())
         .await?;
     administrator.log_change("credential password changed", &audit_name(&changed));
     Ok(Json(CredentialView::new(&api, &changed, dialect)))

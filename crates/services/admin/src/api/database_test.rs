@@ -110,7 +110,7 @@ async fn test_database(
         fields.remove("type");
     }
     let configuration = configuration.filter(|fields| !fields.is_empty()).map(Value::from);
-    let trial = api.security.database_trial(configuration).await?;
+    let trial = api.security.database_trials.begin(configuration).await?;
     let name = client.as_ref().map_or("", |it| it.username.as_deref().unwrap_or(&it.client_id));
     by.log_change("login database tested", name);
     if let Some(client) = client {

@@ -113,10 +113,12 @@ fn check_unchanged(name: &str, fields: &Map<String, Value>) -> Result<(), ApiErr
 
 fn view(api: &Api, name: &str, role: Role) -> Result<Json<ProviderView>, ApiError> {
     let kind = Configurable::named(name);
-    let stored = kind.and_then(|kind| api.security.stored_provider(kind));
+    let stored = kind.and_then(|kind| api.security.providers.stored(kind));
     let source = match stored {
         Some(_) => "ADMINISTRATOR",
-        None if api.security.providers().iter().any(|known| known.name == name) => "SETTINGS",
+        None if api.security.providers.states().iter().any(|known| known.name == name) => {
+            "SETTINGS"
+        }
         None if kind.is_some() => "NONE",
         None => return Err(ApiError::not_found("provider")),
     };
@@ -128,7 +130,7 @@ fn view(api: &Api, name: &str, role: Role) -> Result<Json<ProviderView>, ApiErro
     Ok(Json(ProviderView {
         id: name.to_owned(),
         r#type: name.to_owned(),
-        enabled: api.security.enabled_providers().contains(name),
+        enabled: api.security.providers.enabled().contains(name),
         source,
         created_time: stored.as_ref().map_or(0, StoredProvider::created_ms),
         configuration,
@@ -147,12 +149,12 @@ async fn save(
 ) -> Result<Json<ProviderView>, ApiError> {
     let (ProviderChange { r#type: name, enabled, .. }, fields) = ProviderChange::parse(&body)?;
     if let Some(kind) = Configurable::named(&name).filter(|_| !fields.is_empty()) {
-        api.security.configure_provider(kind, fields.into(), enabled).await?;
+        api.security.provider_editor.configure(kind, fields.into(), enabled).await?;
         by.log_change("authentication provider configured", &name);
     } else {
         check_unchanged(&name, &fields)?;
         if let Some(enabled) = enabled {
-            api.security.enable_provider(&name, enabled).await?;
+            api.security.provider_editor.enable(&name, enabled).await?;
         }
     }
     match enabled {
@@ -198,7 +200,7 @@ async fn delete(
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let kind = Configurable::named(&id).ok_or_else(|| ApiError::not_found("configuration"))?;
-    api.security.unconfigure_provider(kind).await?;
+    api.security.provider_editor.unconfigure(kind).await?;
     by.log_change("configuration of authentication provider deleted", &id);
     Ok(StatusCode::OK)
 }
@@ -217,6 +219,6 @@ async fn check(
     }
     // Even a check that fails may have sent credentials to the service.
     by.log_change("authentication provider checked", &change.r#type);
-    api.security.check_provider(Configurable::Http, fields.into()).await?;
+    api.security.providers.check(Configurable::Http, fields.into()).await?;
     Ok(StatusCode::OK)
 }

@@ -46,7 +46,7 @@ struct SettingBody {
     responses((status = 200, body = SettingsBody)))]
 async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<SettingsBody> {
     let settings = Arc::clone(&api.settings.borrow());
-    let mut overridden = api.security.providers();
+    let mut overridden = api.security.providers.states();
     overridden.retain(|provider| provider.enabled != provider.enabled_by_settings);
     let to_body = |described: &SettingDescription, setting: &EffectiveSetting| {
         let provider = overridden.iter().find(|provider| provider.setting == setting.key);

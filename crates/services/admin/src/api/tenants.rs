@@ -281,7 +281,7 @@ async fn contents(
     let tenant = find(&api, &name)?;
     let stored = TenantContents::under(&api, tenant.mount().clone()).await?;
     let (accounts, api_keys) = api.accounts.count_of_tenant(&tenant);
-    let credentials = api.security.credential_count(&name);
+    let credentials = api.security.credentials.count(Some(&name));
     let integrations = integrations_naming(&api, tenant.mount());
     Ok(Json(TenantContents { credentials, accounts, api_keys, integrations, ..stored }))
 }

@@ -11,10 +11,10 @@ use sluice_databases::{DatabaseConfig, Driver, TlsConfig, Verification};
 use sluice_outbound::{OutboundTlsConfig, Pem};
 use sluice_settings::{Reader, number};
 
-use crate::definition::parse_json;
-use crate::hash_function::HashFunction;
-use crate::imported_hashes::IMPORTED_HASH_ITERATIONS;
+use crate::passwords::hash_function::HashFunction;
+use crate::passwords::imported_hashes::IMPORTED_HASH_ITERATIONS;
 use crate::providers::stored_fields::public_pem;
+use crate::rules::definition::parse_json;
 
 /// Queries that wait for a connection to the database. Further clients are refused with 0x88.
 const WAITING_QUERIES: usize = 16_384;

@@ -5,8 +5,8 @@ use sluice_databases::{Row, Rows};
 
 use super::query::{Field, Query};
 use super::rule_list::{RuleList, ShownRow};
-use crate::database_login::{Fingerprint, Login};
-use crate::hash_function::HashFunction;
+use crate::credentials::database_login::{Fingerprint, Login};
+use crate::passwords::hash_function::HashFunction;
 
 /// Any other column of a login row may contain a secret.
 const SHOWN_COLUMNS: [&str; 5] = ["id", "username", "clientid", "client_id", "is_superuser"];

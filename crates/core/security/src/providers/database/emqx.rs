@@ -8,7 +8,7 @@ use super::convention::{Account, Convention, Queries, is_true, parse_field, reco
 use super::emqx_rule;
 use super::query::{Field, Query};
 use super::rule_list::{Placeholders, RuleList, ShownRow};
-use crate::database_login::Login;
+use crate::credentials::database_login::Login;
 
 pub(super) struct Emqx {
     driver: Driver,

@@ -8,10 +8,10 @@ use serde_json::Value;
 use sluice_mqtt::QoS;
 
 use super::rule_list::{Placeholders, RuleList, ShownRow};
-use crate::database_login::{Login, folded};
-use crate::expression::ExpressionList;
-use crate::requests::Requests;
-use crate::rules::{Action, Operation, RULE_BYTES};
+use crate::credentials::database_login::{Login, folded};
+use crate::rules::expression::ExpressionList;
+use crate::rules::permissions::{Action, Operation, RULE_BYTES};
+use crate::rules::requests::Requests;
 
 const BASICS: [&str; 6] = ["permission", "action", "topic", "topics", "qos", "retain"];
 /// The fields that limit a rule to some clients.

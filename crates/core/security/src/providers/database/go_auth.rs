@@ -9,9 +9,9 @@ use super::config::Config;
 use super::convention::{Account, Convention, Queries, is_true, parse_field};
 use super::query::{Field, Piece, Query};
 use super::rule_list::{Placeholders, RuleList, ShownRow, without_group};
-use crate::database_login::Login;
-use crate::requests::Requests;
-use crate::rules::{Action, Operation};
+use crate::credentials::database_login::Login;
+use crate::rules::permissions::{Action, Operation};
+use crate::rules::requests::Requests;
 
 /// The kinds of access, with Mosquitto's numbers. None implies another.
 const READ: i64 = 1;

@@ -11,13 +11,13 @@ use super::lookup::{Freshness, NEEDS_PASSWORD};
 use super::password::RowHash;
 use super::query::{Argument, Field};
 use super::rule_list::ShownRow;
-use crate::Security;
-use crate::database_login::{AcceptedRow, Login};
-use crate::hashing::{Busy, Lane, PASSWORD_BYTES};
-use crate::identity::{
+use crate::credentials::database_login::{AcceptedRow, Login};
+use crate::credentials::identity::{
     ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_certificate, owner_of_user,
 };
+use crate::passwords::hashing::{Busy, Lane, PASSWORD_BYTES};
 use crate::providers::AuthOutcome;
+use crate::providers::context::LoginContext;
 
 const WRONG_PASSWORD: &str = "wrong password";
 
@@ -52,10 +52,9 @@ impl Database {
     pub(super) async fn log_in(
         &self,
         attempt: &ConnectAttempt<'_>,
-        security: &Security,
+        context: &LoginContext<'_>,
     ) -> Result<AuthOutcome, Busy> {
-        let Trial { outcome, warnings, .. } =
-            self.decide(attempt, Purpose::Login, security).await?;
+        let Trial { outcome, warnings, .. } = self.decide(attempt, Purpose::Login, context).await?;
         if let Some(detail) = warnings.first()
             && let Some(suppressed) = FAULTY_RULE_LOG.ready()
         {
@@ -75,19 +74,19 @@ impl Database {
         &self,
         attempt: &ConnectAttempt<'_>,
         check_password: bool,
-        security: &Security,
+        context: &LoginContext<'_>,
     ) -> Result<Trial, Busy> {
         let purpose = if check_password { Purpose::Trial } else { Purpose::TrialWithoutPassword };
-        self.decide(attempt, purpose, security).await
+        self.decide(attempt, purpose, context).await
     }
 
     async fn decide(
         &self,
         attempt: &ConnectAttempt<'_>,
         purpose: Purpose,
-        security: &Security,
+        context: &LoginContext<'_>,
     ) -> Result<Trial, Busy> {
-        if let Some(outcome) = self.outcome_without_query(attempt, purpose, security) {
+        if let Some(outcome) = self.outcome_without_query(attempt, purpose, context) {
             return Ok(outcome.into());
         }
         let login = super::login_of(attempt);
@@ -99,7 +98,7 @@ impl Database {
         };
         let mut trial = Trial::from(AuthOutcome::Skipped("no row for this client".into()));
         for account in accounts {
-            trial = match self.refusal(&account, attempt, purpose, security).await? {
+            trial = match self.refusal(&account, attempt, purpose, context).await? {
                 Some(outcome) => outcome.into(),
                 None => self.accept(&account, attempt, purpose).await,
             };
@@ -116,7 +115,7 @@ impl Database {
         &self,
         attempt: &ConnectAttempt<'_>,
         purpose: Purpose,
-        security: &Security,
+        context: &LoginContext<'_>,
     ) -> Option<AuthOutcome> {
         let uses = |field| self.queries.login_uses(field);
         let skip = |reason: &str| Some(AuthOutcome::Skipped(reason.into()));
@@ -128,7 +127,7 @@ impl Database {
             return uses(Field::Password).then(|| AuthOutcome::Failure(NEEDS_PASSWORD.into()));
         }
         // Such a listener admits unknown names, so leaving out the password must not make one unknown.
-        if security.config.listener(&attempt.peer.listener).accepts_unverified(attempt.username) {
+        if context.accepts_unverified {
             return None;
         }
         match attempt.password {
@@ -154,11 +153,11 @@ impl Database {
         account: &Account,
         attempt: &ConnectAttempt<'_>,
         purpose: Purpose,
-        security: &Security,
+        context: &LoginContext<'_>,
     ) -> Result<Option<AuthOutcome>, Busy> {
         let (address, password) = (attempt.peer.address, attempt.password.unwrap_or_default());
         let tenant = account.tenant.as_deref().or(attempt.tenant);
-        let lane = security.lane(tenant, Lane::Passwords);
+        let lane = context.passwords.lane(tenant, Lane::Passwords);
         let reason = match RowHash::parse(&account.hash, &account.salt, &self.config, self.driver) {
             Err(reason) => reason,
             Ok(_) if purpose == Purpose::TrialWithoutPassword => return Ok(None),
@@ -166,9 +165,16 @@ impl Database {
                 let is_correct = if purpose == Purpose::Login {
                     let names = self.names(attempt).map(Option::unwrap_or_default);
                     let user = [names.as_slice(), tenant.as_slice()].concat().join("\0");
-                    security.check_database_password(lane, address, &user, &hash, password).await?
+                    context
+                        .passwords
+                        .check_database_password(lane, address, &user, &hash, password)
+                        .await?
                 } else {
-                    security.pool.verify(Lane::Administration, address, &hash, password).await?
+                    context
+                        .passwords
+                        .pool()
+                        .verify(Lane::Administration, address, &hash, password)
+                        .await?
                 };
                 return Ok((!is_correct).then(|| AuthOutcome::Failure(WRONG_PASSWORD.into())));
             }
@@ -186,7 +192,7 @@ impl Database {
         };
         if purpose == Purpose::Login {
             // A quick refusal would show that the user exists.
-            security.pool.verify_unknown_user(lane, address, password).await?;
+            context.passwords.pool().verify_unknown_user(lane, address, password).await?;
         }
         Ok(Some(AuthOutcome::Failure(reason)))
     }

@@ -13,8 +13,8 @@ use super::convention::Account;
 use super::query::{Argument, Field, Query};
 use super::rule_list::{ClientRules, Placeholders, RuleList};
 use super::{Database, emqx_rule};
-use crate::database_login::Login;
-use crate::rules::AuthRules;
+use crate::credentials::database_login::Login;
+use crate::rules::permissions::AuthRules;
 
 /// How often the queries are tried while they work.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);

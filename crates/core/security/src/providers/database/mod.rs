@@ -24,20 +24,19 @@ use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use tokio::sync::Notify;
 
+use super::context::LoginContext;
+use super::tenant_turns::TenantTurns;
+use super::{AuthOutcome, Authenticator, Built, Provider, checked};
+use crate::credentials::identity::ConnectAttempt;
+use crate::passwords::hashing::Busy;
+use crate::rules::permissions::{AuthRules, MAX_RULES};
 use cache::Cache;
 use config::{Config, ConventionName, Source};
 use convention::{Convention, Queries};
 use query::Field;
 use rule_list::{Placeholders, RuleList};
 
-use super::tenant_turns::TenantTurns;
-use super::{AuthOutcome, Authenticator, Built, Provider, checked};
-use crate::Security;
-use crate::hashing::Busy;
-use crate::identity::ConnectAttempt;
-use crate::rules::{AuthRules, MAX_RULES};
-
-pub(crate) use crate::database_login::Login;
+pub(crate) use crate::credentials::database_login::Login;
 pub(crate) use lookup::{Outage, Standing};
 pub(crate) use rule_list::ShownRow;
 
@@ -180,9 +179,9 @@ impl Authenticator for Database {
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        security: &'a Security,
+        context: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
-        Box::pin(self.log_in(attempt, security))
+        Box::pin(self.log_in(attempt, context))
     }
 
     fn run(&self) -> BoxFuture<'_, ()> {

@@ -4,9 +4,9 @@ use sluice_databases::Driver;
 use subtle::ConstantTimeEq;
 
 use super::config::{Config, ConventionName, HashName, SaltEncoding, SaltPosition};
-use crate::hash_function::{HashFunction, from_hex};
-use crate::hashing::hash_error;
-use crate::pbkdf2_hash::Pbkdf2Hash;
+use crate::passwords::hash_function::{HashFunction, from_hex};
+use crate::passwords::hashing::hash_error;
+use crate::passwords::pbkdf2_hash::Pbkdf2Hash;
 
 const MALFORMED: &str = "the password hash is malformed, or does not fit the setting `hash`";
 

@@ -3,7 +3,7 @@
 
 use sluice_databases::Driver;
 
-use crate::database_login::Login;
+use crate::credentials::database_login::Login;
 
 /// A value that differs between clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use crate::database_login::Login;
-use crate::rules::{Action, AuthRules, MAX_RULES, Operation, RULE_BYTES, Rule};
+use crate::credentials::database_login::Login;
+use crate::rules::permissions::{Action, AuthRules, MAX_RULES, Operation, RULE_BYTES, Rule};
 
 /// Further faults in the rules of one client are not described.
 const WARNINGS: usize = 20;

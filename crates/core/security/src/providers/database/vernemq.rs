@@ -10,9 +10,9 @@ use super::config::Config;
 use super::convention::{Account, Convention, Queries};
 use super::query::{Field, Piece, Query};
 use super::rule_list::{Placeholders, RuleList, ShownRow, without_group};
-use crate::database_login::Login;
-use crate::requests::Requests;
-use crate::rules::{Action, Operation};
+use crate::credentials::database_login::Login;
+use crate::rules::permissions::{Action, Operation};
+use crate::rules::requests::Requests;
 
 const LISTS: [(&str, Operation); 2] =
     [("publish_acl", Operation::Publish), ("subscribe_acl", Operation::Subscribe)];

@@ -7,8 +7,8 @@ use sluice_settings::Reader;
 use sluice_telemetry::clock;
 
 use super::response::Decision;
-use crate::credential::ClientType;
-use crate::identity::ConnectAttempt;
+use crate::credentials::credential::ClientType;
+use crate::credentials::identity::ConnectAttempt;
 use crate::providers::database::{emqx_rules, is_valid_emqx_rule};
 use crate::raw_value_key;
 

@@ -13,16 +13,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use emqx::EmqxDialect;
 use hmac::{Hmac, KeyInit, Mac};
 use hyper::Method;
 use hyper::body::Bytes;
 use hyper::header::HeaderMap;
 use parking_lot::Mutex;
-use request::{FilledRequest, RequestTemplate};
-use response::{Decision, Defaults, check_available, decision};
 use sha2::Sha256;
-use sluice_limits::{self as limits, KB};
+use sluice_limits as limits;
+use sluice_limits::KB;
 use sluice_outbound::{
     HttpClient, HttpClientConfig, HttpResponse, OutboundTlsConfig, Pem, Redirects, RequestError,
 };
@@ -32,15 +30,18 @@ use sluice_telemetry::{Throttle, metrics};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
+use super::context::LoginContext;
+use super::missing_rules::MissingRules;
 use super::tenant_turns::TenantTurns;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
-use crate::Security;
-use crate::credential::random;
-use crate::hashing::Busy;
-use crate::identity::{
+use crate::credentials::credential::random;
+use crate::credentials::identity::{
     ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_certificate, owner_of_user,
 };
-use crate::open_access_defaults::MissingRules;
+use crate::passwords::hashing::Busy;
+use emqx::EmqxDialect;
+use request::{FilledRequest, RequestTemplate};
+use response::{Decision, Defaults, check_available, decision};
 
 pub(super) use stored::from_json;
 
@@ -210,7 +211,7 @@ impl Authenticator for HttpAuthenticator {
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        _: &'a Security,
+        _: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
         Box::pin(async {
             let outcome = self.check(attempt).await;

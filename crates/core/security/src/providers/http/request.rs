@@ -9,7 +9,7 @@ use serde_json::json;
 use sluice_outbound::{percent_encode, split_url};
 
 use super::HttpConfig;
-use crate::identity::ConnectAttempt;
+use crate::credentials::identity::ConnectAttempt;
 use crate::template::PlaceholderTemplate;
 
 /// The configured URL and body, split at their placeholders.
@@ -197,7 +197,7 @@ impl Escaping {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::PeerIdentity;
+    use crate::PeerIdentity;
 
     fn path_and_body(url: &str, body: Option<&str>, content_type: &str) -> (String, String) {
         let mut config = HttpConfig {

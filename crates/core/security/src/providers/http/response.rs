@@ -6,13 +6,13 @@ use sluice_outbound::HttpResponse;
 use sluice_settings::leading_name;
 use sluice_telemetry::clock;
 
-use crate::credential::ClientType;
-use crate::definition::{Field, RulesDefinition, parse_json};
+use crate::credentials::credential::ClientType;
 use crate::providers::jwt::claims;
 use crate::providers::nested_fields::nested_fields;
 use crate::providers::tenant_field::tenant_in;
 use crate::raw_value_key;
-use crate::rules::{AuthRules, Operation};
+use crate::rules::definition::{Field, RulesDefinition, parse_json};
+use crate::rules::permissions::{AuthRules, Operation};
 
 /// The JSON body of a response.
 #[derive(Deserialize)]

@@ -12,10 +12,10 @@ use sluice_outbound::{HttpClientConfig, Redirects, percent_encode, split_url};
 use super::request::PLACEHOLDERS;
 use super::response::Defaults;
 use super::{HttpAuthenticator, HttpConfig};
-use crate::credential::ClientType;
-use crate::definition::{Object, parse_json};
-use crate::providers::Built;
-use crate::providers::stored_fields::{self as fields, Credentials, DefaultRules, Headers, number};
+use crate::credentials::credential::ClientType;
+use crate::providers::stored_fields::{Credentials, DefaultRules, Headers, number};
+use crate::providers::{Built, stored_fields as fields};
+use crate::rules::definition::{Object, parse_json};
 use crate::template::PlaceholderTemplate;
 
 #[derive(Deserialize)]

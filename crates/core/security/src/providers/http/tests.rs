@@ -5,9 +5,9 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
 use super::*;
-use crate::credential::ClientType;
-use crate::identity::PeerIdentity;
-use crate::rules::AuthRules;
+use crate::credentials::credential::ClientType;
+use crate::credentials::identity::PeerIdentity;
+use crate::rules::permissions::AuthRules;
 
 fn decide(status: u16, body: &str) -> Decision {
     decision(

@@ -16,7 +16,7 @@ use sluice_telemetry::Throttle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-use super::{EDDSA, RSA, decode_header};
+use super::header::{EDDSA, RSA, decode_header};
 use crate::raw_value_key;
 
 /// Keys in a JSON Web Key Set. A set with more is ignored.

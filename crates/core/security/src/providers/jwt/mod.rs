@@ -2,8 +2,10 @@
 //! keys of the type that its algorithm requires: a public key is never used as a shared secret.
 
 pub(crate) mod claims;
+pub(crate) mod header;
 pub(crate) mod key_set;
 mod public_key;
+pub(crate) mod signatures;
 mod stored;
 
 use std::collections::BTreeMap;
@@ -13,8 +15,6 @@ use std::time::Duration;
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation, decode};
-use key_set::{JwksKey, KeySet};
-use public_key::KeyWithAlgorithms;
 use serde_json::{Map, Value};
 use sluice_limits::KB;
 use sluice_outbound::{HttpClientConfig, OutboundTlsConfig, Pem, Redirects};
@@ -22,15 +22,17 @@ use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::{Throttle, clock};
 
+use super::context::LoginContext;
+use super::missing_rules::MissingRules;
 use super::tenant_field::tenant_in;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
-use crate::Security;
-use crate::credential::ClientType;
-use crate::hashing::{Busy, Lane};
-use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
-use crate::open_access_defaults::MissingRules;
-use crate::raw_value_key;
-use crate::rules::AuthRules;
+use crate::credentials::credential::ClientType;
+use crate::credentials::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
+use crate::passwords::hashing::{Busy, Lane};
+use crate::rules::permissions::AuthRules;
+use header::{HMAC, decode_header};
+use key_set::{JwksKey, KeySet};
+use public_key::KeyWithAlgorithms;
 
 pub(super) use stored::from_json;
 
@@ -60,17 +62,6 @@ const MIN_SECRET_BYTES: usize = 32;
 /// The maximum number of keys tried in one verification of a token. Each attempt verifies a
 /// signature.
 const MAX_KEYS_TRIED: usize = 4;
-
-const HMAC: &[Algorithm] = &[Algorithm::HS256, Algorithm::HS384, Algorithm::HS512];
-const RSA: &[Algorithm] = &[
-    Algorithm::RS256,
-    Algorithm::RS384,
-    Algorithm::RS512,
-    Algorithm::PS256,
-    Algorithm::PS384,
-    Algorithm::PS512,
-];
-const EDDSA: &[Algorithm] = &[Algorithm::EdDSA];
 
 #[derive(Default)]
 struct JwtConfig {
@@ -177,9 +168,9 @@ impl Authenticator for JwtAuthenticator {
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        security: &'a Security,
+        context: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
-        Box::pin(self.check(attempt, security))
+        Box::pin(self.check(attempt, context))
     }
 
     fn run(&self) -> BoxFuture<'_, ()> {
@@ -194,7 +185,7 @@ impl JwtAuthenticator {
     async fn check(
         &self,
         attempt: &ConnectAttempt<'_>,
-        security: &Security,
+        context: &LoginContext<'_>,
     ) -> Result<AuthOutcome, Busy> {
         let token = attempt.password.and_then(|password| std::str::from_utf8(password).ok());
         let Some(token) = token.filter(|token| token.split('.').count() == 3) else {
@@ -214,13 +205,14 @@ impl JwtAuthenticator {
             move || verifier.verify(&keys, &token, &client_id, username.as_deref())
         };
         let address = attempt.peer.address;
-        let lane = security.lane(attempt.tenant, Lane::Tokens);
-        let mut verified = security.pool.run(lane, address, verify(Arc::clone(&jwks_keys))).await?;
+        let lane = context.passwords.lane(attempt.tenant, Lane::Tokens);
+        let mut verified =
+            context.passwords.pool().run(lane, address, verify(Arc::clone(&jwks_keys))).await?;
         if verified.is_err()
             && let Some(set) = &self.key_set
             && let Some(keys) = set.newer_keys_for(token, &jwks_keys).await
         {
-            verified = security.pool.run(lane, address, verify(keys)).await?;
+            verified = context.passwords.pool().run(lane, address, verify(keys)).await?;
         }
         Ok(match verified {
             Ok(mut identity) => {
@@ -232,15 +224,6 @@ impl JwtAuthenticator {
             Err(error) => AuthOutcome::Failure(error),
         })
     }
-}
-
-/// Like `jsonwebtoken::decode_header`, but first rejects a token whose header or claims are not
-/// safe to parse (see [`raw_value_key`]).
-pub fn decode_header(token: &str) -> jsonwebtoken::errors::Result<Header> {
-    if raw_value_key::is_in_token(token) {
-        return Err(ErrorKind::InvalidToken.into());
-    }
-    jsonwebtoken::decode_header(token)
 }
 
 /// Verifies tokens with the keys from the settings, or with those of a key set.

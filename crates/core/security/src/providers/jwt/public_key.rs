@@ -7,7 +7,7 @@ use pkcs8::der::asn1::UintRef;
 use pkcs8::spki::SubjectPublicKeyInfoRef;
 use sluice_tls::Certificate;
 
-use super::{EDDSA, RSA};
+use super::header::{EDDSA, RSA};
 
 const RSA_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const EC_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");

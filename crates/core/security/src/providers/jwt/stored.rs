@@ -11,12 +11,10 @@ use super::key_set::KeySet;
 use super::{
     JwtAuthenticator, JwtConfig, MIN_SECRET_BYTES, TokenVerifier, key_set_client, public_key,
 };
-use crate::credential::ClientType;
-use crate::definition::{Object, no_value, parse_json};
-use crate::providers::Built;
-use crate::providers::stored_fields::{
-    self as fields, Credentials, DefaultRules, Headers, required,
-};
+use crate::credentials::credential::ClientType;
+use crate::providers::stored_fields::{Credentials, DefaultRules, Headers, required};
+use crate::providers::{Built, stored_fields as fields};
+use crate::rules::definition::{Object, no_value, parse_json};
 
 /// Every new installation of TBMQ has this secret, so anybody can sign tokens with it.
 const PUBLISHED_SECRET: &str = "please-change-this-32-char-jwt-secret";

@@ -12,11 +12,11 @@ use sluice_telemetry::clock;
 use sluice_telemetry::metrics::Authentications;
 use tokio::sync::OnceCell;
 
+use super::context::LoginContext;
 use super::database::{self, Database};
 use super::{AuthOutcome, Authenticator, Built, ConfiguredProvider, http, jwt};
-use crate::Security;
-use crate::hashing::Busy;
-use crate::identity::ConnectAttempt;
+use crate::credentials::identity::ConnectAttempt;
+use crate::passwords::hashing::Busy;
 
 /// A provider whose configuration can be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,11 +118,11 @@ impl Authenticator for Lazy {
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
-        security: &'a Security,
+        context: &'a LoginContext<'a>,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>> {
         Box::pin(async move {
             match self.get().await {
-                Ok(authenticator) => authenticator.authenticate(attempt, security).await,
+                Ok(authenticator) => authenticator.authenticate(attempt, context).await,
                 Err(error) => Ok(AuthOutcome::Unavailable(error.clone())),
             }
         })

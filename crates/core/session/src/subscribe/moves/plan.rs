@@ -198,7 +198,7 @@ impl Planner<'_> {
         let operation = Operation::Subscribe;
         let query =
             AccessQuery { client_id, username, common_name: None, operation, topic, database: &[] };
-        self.shared.security.explain_rules(&query).ok()
+        self.shared.security.explainer.explain_rules(&query).ok()
     }
 }
 

@@ -50,7 +50,9 @@ impl Lookups<'_> {
         let (own, (tenant, _)) = (self.scope.mount().clone(), self.unmounted(&filter));
         let security = Arc::clone(&self.api.security);
         let topics = move || match tenant.is_root() {
-            true if own.is_root() => rules.mounted_topics(&security.names_for_rules(&filter)),
+            true if own.is_root() => {
+                rules.mounted_topics(&security.memberships.names_for_rules(&filter))
+            }
             true => rules.own_topics(&own, &filter),
             false => rules.global_topics(&tenant, &filter),
         };
@@ -104,7 +106,7 @@ impl Lookups<'_> {
     /// Each way to split a topic outside the tenants into a mount point and the rest.
     fn below_mount_points(self, topic: &str) -> Vec<(&str, &str)> {
         let is_outside = self.scope.is_whole() && self.unmounted(topic).0.is_root();
-        if is_outside { self.api.security.names_for_rules(topic) } else { Vec::new() }
+        if is_outside { self.api.security.memberships.names_for_rules(topic) } else { Vec::new() }
     }
 
     /// The delayed message that fits, and is due first.

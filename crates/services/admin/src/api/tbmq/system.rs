@@ -55,7 +55,7 @@ async fn config(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Value>, A
 }
 
 fn summarize_config(api: &Api) -> Value {
-    let credentials = api.security.credentials();
+    let credentials = api.security.credentials.all();
     let values = || credentials.iter().map(|credential| &credential.value);
     let mut body = json!({
         "existsBasicCredentials": values().any(|one| matches!(one, CredentialValue::Basic(_))),
@@ -67,7 +67,7 @@ fn summarize_config(api: &Api) -> Value {
     });
     for (prefix, name) in PROVIDERS {
         body[format!("{prefix}AuthEnabled")] =
-            api.security.enabled_providers().contains(name).into();
+            api.security.providers.enabled().contains(name).into();
     }
     let settings = Arc::clone(&api.settings.borrow());
     for (prefix, name) in LISTENERS {

@@ -1,0 +1,448 @@
+//! The identity of a client: the information from its connection and its CONNECT, and the result of
+//! its authentication.
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Mutex, RwLock};
+use sluice_mqtt::mount::{Mount, TenantName};
+use sluice_mqtt::{QoS, ReasonCode, is_client_event};
+use sluice_telemetry::ListenerId;
+use sluice_tenants::Tenant;
+use sluice_tls::Certificate;
+
+use super::credential::{ClientType, Credential};
+use super::database_login::Login;
+use crate::rules::permissions::{AuthRules, Permissions, PlaceholderValues};
+use crate::rules::requests::Requests;
+
+/// What is known about a connection before its first packet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerIdentity {
+    pub listener: ListenerId,
+    /// The client's own address, even behind a trusted proxy. `None`: the connection has no IP
+    /// address, as in tests with an in-memory stream, and counts as local.
+    pub address: Option<IpAddr>,
+    /// The client may be on another host although `address` is local, for example if it is a web
+    /// page loaded from another site, or if a proxy may have hidden its real address.
+    pub may_be_remote: bool,
+    /// Whether the connection is encrypted.
+    pub secure: bool,
+    /// `None`: there is no verified client certificate, or its chain contains no common name.
+    pub certificate: Option<Arc<ClientCertificate>>,
+    /// The host name that the client has requested with TLS (SNI), in lower case.
+    pub server_name: Option<Box<str>>,
+}
+
+/// The session owner (see [`Identity::owner`]) if only the client ID was verified.
+pub(crate) const OWNER_CLIENT_ID: &str = "client-id";
+
+/// Returns the session owner (`user:…`) for clients that authenticate with this user name.
+pub fn owner_of_user(username: &str) -> String {
+    format!("user:{username}")
+}
+
+/// Returns the session owner (`cn:…`) for clients whose certificate has this common name.
+pub fn owner_of_certificate(cn: &str) -> String {
+    format!("cn:{cn}")
+}
+
+/// The common names in a client's verified certificate chain.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientCertificate {
+    /// The common names of the client's certificate, then of the other certificates in the chain.
+    pub common_names: Vec<String>,
+    /// The first common name of the client's own certificate, if it has one.
+    own_name: Option<String>,
+    /// The fields O and OU of the client's own certificate.
+    pub(crate) organizations: Vec<String>,
+    pub(crate) units: Vec<String>,
+}
+
+impl ClientCertificate {
+    /// Reads the common names of a verified certificate chain in DER, which begins with the
+    /// client's certificate. `None`: there is no chain, or it contains no common name.
+    pub fn of_chain(chain: &[Vec<u8>]) -> Option<Self> {
+        let mut common_names: Vec<String> = Vec::new();
+        let mut own_name = None;
+        let (mut organizations, mut units) = (Vec::new(), Vec::new());
+        for (index, certificate) in chain.iter().enumerate() {
+            let Some(certificate) = Certificate::parse(certificate) else { continue };
+            common_names.extend(certificate.common_names().into_iter().map(str::to_owned));
+            if index == 0 {
+                own_name = common_names.first().filter(|name| !name.is_empty()).cloned();
+                organizations.extend(certificate.organizations().into_iter().map(str::to_owned));
+                units.extend(certificate.organizational_units().into_iter().map(str::to_owned));
+            }
+        }
+        (!common_names.is_empty()).then_some(Self { common_names, own_name, organizations, units })
+    }
+
+    pub(crate) fn named(common_name: &str) -> Self {
+        Self {
+            common_names: vec![common_name.to_owned()],
+            own_name: Some(common_name.to_owned()),
+            ..Self::default()
+        }
+    }
+}
+
+/// The data of a CONNECT that is used for authentication.
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectAttempt<'a> {
+    /// The client's own ID, without its tenant.
+    pub client_id: &'a str,
+    pub username: Option<&'a str>,
+    pub password: Option<&'a [u8]>,
+    pub peer: &'a PeerIdentity,
+    /// The tenant that the client names. Sessions set it only for a client that has a grant.
+    pub tenant: Option<&'a str>,
+}
+
+impl ConnectAttempt<'_> {
+    /// Returns the common name of the client's own certificate.
+    pub(crate) fn cn(&self) -> Option<&str> {
+        let certificate = self.peer.certificate.as_ref()?;
+        certificate.own_name.as_deref()
+    }
+}
+
+/// Why a client was rejected. Only administrators see the detail, never the client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuthError {
+    pub reason: ReasonCode,
+    pub detail: String,
+    /// The login database has failed, which says nothing about the client.
+    pub is_database_outage: bool,
+    /// The tenant whose administrators may see the refusal.
+    pub tenant: Option<TenantName>,
+}
+
+impl AuthError {
+    pub(crate) fn new(reason: ReasonCode, detail: impl Into<String>) -> Self {
+        Self { reason, detail: detail.into(), is_database_outage: false, tenant: None }
+    }
+
+    pub(crate) fn database_outage(detail: String) -> Self {
+        Self { is_database_outage: true, ..Self::new(ReasonCode::ServerUnavailable, detail) }
+    }
+
+    pub(crate) fn blocked() -> Self {
+        Self::new(ReasonCode::Banned, "the client is blocked")
+    }
+
+    pub(crate) fn busy() -> Self {
+        Self::new(ReasonCode::ServerBusy, "too many clients are waiting for authentication")
+    }
+}
+
+/// The identity of an authenticated client.
+#[derive(Debug)]
+pub(crate) struct Identity {
+    pub(crate) client_type: ClientType,
+    pub(crate) rules: AuthRules,
+    pub(crate) username: Option<String>,
+    /// Otherwise, the client could have chosen any name.
+    pub(crate) is_username_verified: bool,
+    pub(crate) cn: Option<String>,
+    /// The verified identity that owns the client's session: `user:…`, `cn:…` (certificate),
+    /// `sub:…` (token), or [`OWNER_CLIENT_ID`]. It stays the same when a password, token or
+    /// certificate is renewed.
+    pub(crate) owner: Option<String>,
+    /// When the authentication expires, which ends the connection.
+    pub(crate) expires_at_ms: Option<u64>,
+    /// What is needed to look the client up in the login database again.
+    pub(crate) database_login: Option<Box<Login>>,
+    /// The tenant that the login proves.
+    pub(crate) tenant: Option<String>,
+}
+
+impl Identity {
+    /// Returns the identity of a DEVICE client without topic rules. The user name and the common
+    /// name are copied from `attempt` without any check.
+    pub(crate) fn from_attempt(attempt: &ConnectAttempt<'_>) -> Self {
+        Self {
+            client_type: ClientType::Device,
+            rules: AuthRules::default(),
+            username: attempt.username.map(str::to_owned),
+            is_username_verified: false,
+            cn: attempt.cn().map(str::to_owned),
+            owner: None,
+            expires_at_ms: None,
+            database_login: None,
+            tenant: None,
+        }
+    }
+}
+
+/// The part of the broker that a client sees.
+#[derive(Debug, Default)]
+pub(crate) struct Membership {
+    pub(crate) tenant: Option<Arc<Tenant>>,
+    pub(crate) mount: Mount,
+}
+
+/// The result of a successful authentication: the identity and permissions of a client. The
+/// permissions are updated when the client's credential changes. The session checks the permissions
+/// for each published message, and the outbox for each delivered one.
+#[derive(Debug)]
+pub struct Grant {
+    provider: &'static str,
+    client_type: ClientType,
+    /// The version of the client's credential that the permissions come from. The credential store
+    /// sets and updates it. `None`: the client did not authenticate with a stored credential.
+    pub(crate) credential: Mutex<Option<Arc<Credential>>>,
+    membership: Membership,
+    /// The global ID.
+    pub(crate) client_id: Arc<str>,
+    username: Option<Arc<str>>,
+    is_username_verified: bool,
+    cn: Option<Arc<str>>,
+    owner: Option<Arc<str>>,
+    /// When the authentication expires, or 0 if it never does.
+    expires_at_ms: u64,
+    /// The operations that have rules, as the bits [`PUBLISH`] and [`SUBSCRIBE`]. Checking an
+    /// operation without rules does not lock `permissions`.
+    restricted: AtomicU8,
+    permissions: RwLock<Arc<Permissions>>,
+    revoked: AtomicBool,
+    credential_deleted: AtomicBool,
+    retired: AtomicBool,
+    checks_rewritten_topics: bool,
+    /// The topic of the Will after and before any rewrite, if the rules apply only to the latter.
+    rewritten_will: OnceLock<Box<(String, String)>>,
+}
+
+const PUBLISH: u8 = 1;
+const SUBSCRIBE: u8 = 2;
+
+impl Grant {
+    pub(crate) fn new(
+        provider: &'static str,
+        identity: Identity,
+        client_id: &str,
+        membership: Membership,
+        checks_rewritten_topics: bool,
+    ) -> Result<Arc<Self>, AuthError> {
+        let global = |own: &str| Arc::<str>::from(membership.mount.client_id(own).as_str());
+        let grant = Self {
+            provider,
+            client_type: identity.client_type,
+            credential: Mutex::new(None),
+            client_id: global(client_id),
+            username: identity.username.map(Arc::from),
+            is_username_verified: identity.is_username_verified,
+            cn: identity.cn.map(Arc::from),
+            owner: identity.owner.as_deref().map(global),
+            membership,
+            expires_at_ms: identity.expires_at_ms.unwrap_or(0),
+            restricted: AtomicU8::new(0),
+            permissions: RwLock::default(),
+            revoked: AtomicBool::new(false),
+            credential_deleted: AtomicBool::new(false),
+            retired: AtomicBool::new(false),
+            checks_rewritten_topics,
+            rewritten_will: OnceLock::new(),
+        };
+        let rejected = |error| AuthError::new(ReasonCode::NotAuthorized, error);
+        grant.set_rules(&identity.rules).map_err(rejected)?;
+        Ok(Arc::new(grant))
+    }
+
+    /// Replaces the rules. Fails if they cannot be applied to this client.
+    pub(crate) fn set_rules(&self, rules: &AuthRules) -> Result<(), String> {
+        let permissions = self.compile(rules)?;
+        let publish = if permissions.restricts_publish() { PUBLISH } else { 0 };
+        let subscribe = if permissions.restricts_subscribe() { SUBSCRIBE } else { 0 };
+        let mut current = self.permissions.write();
+        *current = Arc::new(permissions);
+        self.restricted.store(publish | subscribe, Ordering::Release);
+        Ok(())
+    }
+
+    pub(crate) fn compile(&self, rules: &AuthRules) -> Result<Permissions, String> {
+        let client_id = self.membership.mount.own_client_id(&self.client_id).unwrap_or_default();
+        let values = PlaceholderValues { client_id, username: self.username(), cn: self.cn() };
+        Permissions::compile(rules, &values)
+    }
+
+    pub fn tenant(&self) -> Option<&Arc<Tenant>> {
+        self.membership.tenant.as_ref()
+    }
+
+    pub(crate) fn tenant_name(&self) -> Option<&str> {
+        self.membership.mount.tenant_name()
+    }
+
+    /// That of the client's tenant, or its listener's mount point. The rules apply to own topics.
+    #[inline]
+    pub fn mount(&self) -> Option<&Mount> {
+        Some(&self.membership.mount).filter(|mount| !mount.is_root())
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.tenant().is_some_and(|tenant| !tenant.is_active())
+    }
+
+    fn restricts(&self, operation: u8) -> bool {
+        self.restricted.load(Ordering::Acquire) & operation != 0
+    }
+
+    fn permissions(&self) -> Arc<Permissions> {
+        Arc::clone(&self.permissions.read())
+    }
+
+    pub fn may_publish_with(&self, topic: &str, message: Requests) -> bool {
+        !self.restricts(PUBLISH) || self.permissions().may_publish_with(topic, message)
+    }
+
+    /// Whether the client may publish at least some messages to this topic.
+    pub fn may_publish(&self, topic: &str) -> bool {
+        !self.restricts(PUBLISH) || self.permissions().may_publish(topic)
+    }
+
+    /// Deleting a credential cancels the Wills of its clients. A new password or an expired token
+    /// does not, because such a client is still trusted, and others must know that it is offline.
+    pub fn may_publish_will(&self, topic: &str) -> bool {
+        let rewrite = self.rewritten_will.get().filter(|topics| topics.0 == topic);
+        let is_allowed = match rewrite {
+            Some(topics) => self.may_publish(&topics.1),
+            // The original topic of an earlier connection's Will is unknown, and was allowed then.
+            None => !self.checks_rewritten(topic) || self.may_publish(topic),
+        };
+        is_allowed && !self.credential_deleted.load(Ordering::Acquire)
+    }
+
+    /// Whether the rules also apply to this result of a rewrite.
+    pub fn checks_rewritten(&self, topic: &str) -> bool {
+        self.checks_rewritten_topics || is_client_event(topic)
+    }
+
+    /// Makes [`Self::may_publish_will`] check `original`, which is not stored with the Will.
+    pub fn set_original_will_topic(&self, rewritten: &str, original: &str) {
+        self.rewritten_will.get_or_init(|| Box::new((rewritten.into(), original.into())));
+    }
+
+    /// The connect and disconnect events under `$SYS` need a rule that allows them explicitly, even
+    /// if the client's subscriptions are otherwise unrestricted.
+    pub fn may_subscribe_with(&self, filter: &str, qos: Option<QoS>) -> bool {
+        (!self.restricts(SUBSCRIBE) && !is_client_event(filter))
+            || self.permissions().may_subscribe_with(filter, qos)
+    }
+
+    pub fn may_receive(&self, topic: &str) -> bool {
+        (!self.restricts(SUBSCRIBE) && !is_client_event(topic))
+            || self.permissions().may_receive(topic)
+    }
+
+    pub(crate) fn revoke(&self) {
+        self.revoked.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn revoke_as_deleted(&self) {
+        self.credential_deleted.store(true, Ordering::Release);
+        self.revoke();
+    }
+
+    /// Declares that no connection and no Will depends on later changes, so that an offline session
+    /// causes no queries to the login database.
+    pub fn retire(&self) {
+        self.retired.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::Relaxed)
+    }
+
+    /// Whether the connection has to end, because its authentication has expired or its grant was
+    /// revoked, for example after its credential was deleted or got a new password.
+    pub fn has_ended(&self, now_ms: u64) -> bool {
+        let has_expired = self.expires_at_ms != 0 && self.expires_at_ms <= now_ms;
+        self.revoked.load(Ordering::Acquire) || has_expired || self.is_suspended()
+    }
+
+    /// Says why [`Self::has_ended`] is true.
+    pub fn end_cause(&self) -> &'static str {
+        if self.is_suspended() {
+            "its tenant is suspended"
+        } else if self.credential_deleted.load(Ordering::Acquire) {
+            "its credential was deleted"
+        } else if self.revoked.load(Ordering::Acquire) {
+            "its password or another part of its credential was changed"
+        } else {
+            "its token or login has expired"
+        }
+    }
+
+    /// The name of the stored credential with which the client has logged in.
+    pub fn credential_name(&self) -> Option<String> {
+        self.credential.lock().as_ref().map(|credential| credential.name.clone())
+    }
+
+    pub fn client_type(&self) -> ClientType {
+        self.client_type
+    }
+
+    pub fn provider(&self) -> &'static str {
+        self.provider
+    }
+
+    pub fn username(&self) -> Option<&str> {
+        self.username.as_deref()
+    }
+
+    /// The user name, if the provider has checked that it belongs to the client.
+    pub fn verified_username(&self) -> Option<&str> {
+        self.username().filter(|_| self.is_username_verified)
+    }
+
+    /// Returns the identity that owns the client's session. `None`: no identity was verified.
+    pub fn owner(&self) -> Option<&Arc<str>> {
+        self.owner.as_ref()
+    }
+
+    pub(crate) fn cn(&self) -> Option<&str> {
+        self.cn.as_deref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::string::BmpString;
+    use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
+
+    use super::*;
+
+    fn certificate(subject: &[(DnType, DnValue)]) -> Vec<u8> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name = DistinguishedName::new();
+        for (kind, value) in subject {
+            params.distinguished_name.push(kind.clone(), value.clone());
+        }
+        let key = KeyPair::generate().expect("a new key");
+        params.self_signed(&key).expect("a certificate").der().to_vec()
+    }
+
+    #[test]
+    fn common_names_are_read_from_the_whole_chain() {
+        let text = |text: &str| DnValue::Utf8String(text.to_owned());
+        let printable = DnValue::PrintableString("plant 7".try_into().expect("printable"));
+        let utf_16 = DnValue::BmpString(BmpString::try_from("other").expect("UTF-16"));
+        let chain = [
+            certificate(&[
+                (DnType::OrganizationName, text("Sluice")),
+                (DnType::CommonName, text("Gerät 1")),
+                (DnType::CountryName, text("DE")),
+            ]),
+            certificate(&[]),
+            certificate(&[(DnType::CommonName, utf_16)]),
+            certificate(&[(DnType::CommonName, printable)]),
+            b"no certificate".to_vec(),
+        ];
+        let certificate =
+            ClientCertificate::of_chain(&chain).expect("the chain contains common names");
+        assert_eq!(certificate.common_names, ["Gerät 1", "plant 7"]);
+        assert_eq!(ClientCertificate::of_chain(&chain[1..3]), None);
+    }
+}

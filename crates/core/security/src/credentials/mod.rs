@@ -1,0 +1,8 @@
+//! The stored credentials, and the grants of the clients that have logged in.
+
+pub(crate) mod changed_clients;
+pub(crate) mod credential;
+pub(crate) mod database_login;
+pub(crate) mod identity;
+pub(crate) mod self_service;
+pub(crate) mod store;
