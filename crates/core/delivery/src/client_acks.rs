@@ -1,20 +1,17 @@
 //! Acknowledgements from the client. After a PUBREC for a queued or leased message, Sluice sends
 //! PUBREL only once the PUBREC has been stored.
 
-use std::collections::VecDeque;
-
-use sluice_mqtt::codec::{self, AckKind};
+use sluice_mqtt::codec::AckKind;
 use sluice_mqtt::{PacketId, ReasonCode};
+use sluice_storage::facts::CopyKey;
 use sluice_storage::{AppendCallback, AppendOutcome, Incarnation, QueueKey};
 use sluice_telemetry::{fail_point, metrics};
 
 use super::Outbox;
+use super::lease_sender::serve_groups;
 use super::packet_ids::Stage;
+use super::pending_pubrecs::RESERVATION_APPEND_ID;
 use super::write_state::WriteState;
-
-/// The append ID of every storage write that reserves packet IDs. Writes that store PUBRECs have
-/// higher append IDs, so `on_complete` can tell which kind of write has completed.
-pub(super) const RESERVATION_APPEND_ID: u64 = 0;
 
 /// An acknowledgement from the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,30 +24,6 @@ pub struct ClientAck {
 /// The client sent an acknowledgement that does not match the message's QoS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongAck;
-
-/// PUBRECs that are being stored, oldest first. Bounded by the number of messages in flight.
-#[derive(Debug)]
-pub(super) struct PendingPubrecs {
-    next_append_id: u64,
-    /// The ID of each append, and the packet IDs of the PUBRECs that it stores.
-    pending: VecDeque<(u64, Vec<PacketId>)>,
-}
-
-impl Default for PendingPubrecs {
-    fn default() -> Self {
-        Self { next_append_id: RESERVATION_APPEND_ID + 1, pending: VecDeque::new() }
-    }
-}
-
-impl PendingPubrecs {
-    /// Returns the ID for the append that stores these PUBRECs.
-    fn add(&mut self, ids: Vec<PacketId>) -> u64 {
-        let append_id = self.next_append_id;
-        self.next_append_id += 1;
-        self.pending.push_back((append_id, ids));
-        append_id
-    }
-}
 
 /// The queued messages that one batch of acknowledgements refers to, by sequence number.
 #[derive(Default)]
@@ -97,7 +70,7 @@ impl Outbox {
         }
         let publish_acks = acked.len() - pubcomps;
         let AckedMessages { finished, pubrecs, lease_pubrecs, .. } = acked;
-        state.serve_groups();
+        serve_groups(&mut state);
         state.send_delayed(&self.config);
         state.resume_if_drained();
         let reservation = state.reserve_ids();
@@ -112,7 +85,7 @@ impl Outbox {
             .as_deref()
             .map(|cursor| (cursor.queue.clone(), cursor.incarnation, cursor.sent_below()));
         // A retained replay may have been waiting for credit.
-        let wake_waiters = state.watermark.is_writable() && std::mem::take(&mut state.has_waiters);
+        let wake_waiters = state.output.is_writable() && std::mem::take(&mut state.has_waiters);
         let client = &state.settings().client_id;
         let acks = acks.len();
         let done = finished.len();
@@ -157,7 +130,8 @@ impl Outbox {
             (AckKind::Puback, Some(Stage::Puback)) | (AckKind::Pubrec, Some(Stage::Pubrec))
                 if is_rejected =>
             {
-                state.note_rejected(ack.id, ack.reason);
+                let key = entry.map_or(CopyKey::NONE, |entry| entry.key);
+                state.notes.note_rejected(&state.settings().client_id, key, ack.reason);
                 Self::finish_exchange(state, ack.id, acked);
             }
             (AckKind::Puback, Some(Stage::Puback)) | (AckKind::Pubcomp, Some(Stage::Pubcomp)) => {
@@ -178,14 +152,14 @@ impl Outbox {
                     acked.lease_pubrecs.push(ack.id);
                 }
                 _ => {
-                    state.note_acknowledged(ack.id);
+                    state.notes.note_acknowledged(&state.encoder.settings().client_id, ack.id);
                     state.ids.set_stage(ack.id, Stage::Pubcomp);
-                    send_pubrel(state, ack.id, ReasonCode::Success);
+                    state.send_pubrel(ack.id, ReasonCode::Success);
                 }
             },
             // The client has repeated its PUBREC.
             (AckKind::Pubrec, Some(Stage::Pubcomp)) if !is_rejected => {
-                send_pubrel(state, ack.id, ReasonCode::Success);
+                state.send_pubrel(ack.id, ReasonCode::Success);
             }
             // An earlier connection sent the PUBLISH, and this connection may still resend it.
             // Ignore the PUBREC: after a PUBREL, the client would mistake the resent PUBLISH for a
@@ -195,7 +169,7 @@ impl Outbox {
                     || state.leases.as_ref().is_some_and(|leases| leases.may_resend(ack.id)) => {}
             // Answer an unknown PUBREC, so that the client can end the exchange.
             (AckKind::Pubrec, None) if !is_rejected => {
-                send_pubrel(state, ack.id, ReasonCode::PacketIdentifierNotFound);
+                state.send_pubrel(ack.id, ReasonCode::PacketIdentifierNotFound);
             }
             // Ignoring an acknowledgement of the wrong kind would leave its message in flight.
             (kind, Some(stage)) if !stage.allows(kind) => return Err(WrongAck),
@@ -209,7 +183,7 @@ impl Outbox {
         let Some(entry) = state.ids.remove(id) else { return };
         state.unacked_group_messages.acknowledged(id);
         state.metrics.acknowledged = state.metrics.acknowledged.wrapping_add(1);
-        state.note_acknowledged(id);
+        state.notes.note_acknowledged(&state.encoder.settings().client_id, id);
         if entry.holds_credit {
             state.credit.release();
         }
@@ -237,10 +211,8 @@ impl Outbox {
     fn pubrecs_stored(&self, state: &mut WriteState, append_id: u64) {
         let mut pubrecs = self.pubrecs.lock();
         let Some(pubrecs) = pubrecs.as_mut() else { return };
-        while let Some((_, ids)) =
-            pubrecs.pending.pop_front_if(|(pending, _)| *pending <= append_id)
-        {
-            ids.into_iter().for_each(|id| pubrec_stored(state, id));
+        while let Some(ids) = pubrecs.pop_stored(append_id) {
+            ids.into_iter().for_each(|id| state.pubrec_stored(id));
         }
     }
 
@@ -263,20 +235,6 @@ impl Outbox {
         next(&mut state);
         self.flush(state);
     }
-}
-
-pub(super) fn pubrec_stored(state: &mut WriteState, id: PacketId) {
-    if state.ids.get(id).is_some_and(|entry| entry.stage == Stage::StoringPubrec) {
-        state.ids.set_stage(id, Stage::Pubcomp);
-        send_pubrel(state, id, ReasonCode::Success);
-    }
-}
-
-/// PUBREL is a control packet and needs no credit (FLO-12).
-pub(super) fn send_pubrel(state: &mut WriteState, id: PacketId, reason: ReasonCode) {
-    let version = state.settings().version;
-    state.start_ack_timer(id, AckKind::Pubcomp);
-    state.control(1, |out| codec::encode_ack(AckKind::Pubrel, id, reason, version, out));
 }
 
 impl AppendCallback for Outbox {

@@ -7,19 +7,60 @@ use sluice_mqtt::{RequestedFilter, TopicFilter, is_client_event};
 use sluice_topic_index::Trie;
 
 use super::ReceivePermissions;
-use super::outbox::Outbox;
-use super::write_state::WriteState;
 
-/// The rewritten subscriptions of one client.
-pub(super) struct ClientTopics {
+/// The rewritten subscriptions of one client. Allocates no memory while there are none.
+#[derive(Default)]
+pub(super) struct ClientTopics(Option<Box<Rewritten>>);
+
+struct Rewritten {
     by_rewritten: Trie<TopicFilter, RequestedFilter>,
     /// A subscription has several filters while it is moved.
     by_requested: HashMap<TopicFilter, Vec<TopicFilter>>,
-    /// See [`Outbox::set_former_filters`]. The key is the position in its list.
-    former: Option<Box<Trie<usize, Option<RequestedFilter>>>>,
+    former: Option<Box<FormerFilters>>,
 }
 
+/// See `Outbox::set_former_filters`. The key is the position in its list.
+type FormerFilters = Trie<usize, Option<RequestedFilter>>;
+
 impl ClientTopics {
+    /// The global topic under which a rewritten subscription receives a message.
+    pub(super) fn restore(&self, topic: &str) -> Option<String> {
+        self.0.as_ref()?.restore(topic)
+    }
+
+    pub(super) fn set_requested(
+        &mut self,
+        filter: &TopicFilter,
+        requested: Option<RequestedFilter>,
+    ) {
+        self.0.take_if(|topics| {
+            topics.remove(filter);
+            topics.is_empty()
+        });
+        if let Some(requested) = requested {
+            let topics = self.0.get_or_insert_with(Rewritten::new);
+            topics.by_requested.entry(requested.filter().clone()).or_default().push(filter.clone());
+            topics.by_rewritten.insert(filter.plain(), filter.clone(), requested);
+        }
+    }
+
+    pub(super) fn set_former(&mut self, former: Option<Box<FormerFilters>>) {
+        if former.is_some() || self.0.is_some() {
+            self.0.get_or_insert_with(Rewritten::new).former = former;
+            self.0.take_if(|topics| topics.is_empty());
+        }
+    }
+
+    pub(super) fn rewritten(&self, requested: &TopicFilter) -> Vec<TopicFilter> {
+        self.0
+            .as_ref()
+            .and_then(|topics| topics.by_requested.get(requested))
+            .cloned()
+            .unwrap_or_default()
+    }
+}
+
+impl Rewritten {
     fn new() -> Box<Self> {
         Box::new(Self { by_rewritten: Trie::new(), by_requested: HashMap::new(), former: None })
     }
@@ -76,7 +117,7 @@ pub(super) fn visible_topic<'a>(
     is_allowed.then(|| client_topic.unwrap_or(topic))
 }
 
-/// See [`Outbox::may_receive`].
+/// See `Outbox::may_receive`.
 pub(super) fn may_receive(
     mount: &Mount,
     permissions: Option<&ReceivePermissions>,
@@ -87,56 +128,4 @@ pub(super) fn may_receive(
     // anonymous clients have no rules.
     (permissions.is_some() || !is_client_event(topic))
         && visible_topic(mount, permissions, topic, client_topic).is_some()
-}
-
-impl WriteState {
-    /// The global topic under which a rewritten subscription receives a message.
-    pub(super) fn client_topic(&self, topic: &str) -> Option<String> {
-        self.client_topics.as_ref()?.restore(topic)
-    }
-
-    /// See [`Outbox::may_receive`].
-    pub(super) fn may_receive(&self, topic: &str) -> bool {
-        let (settings, client_topic) = (self.settings(), self.client_topic(topic));
-        may_receive(&settings.mount, settings.permissions.as_ref(), topic, client_topic.as_deref())
-    }
-}
-
-impl Outbox {
-    /// Records which filter the client has requested instead of `filter`. `None` means that there
-    /// is no such subscription, or that it is not rewritten.
-    pub fn set_requested_filter(&self, filter: &TopicFilter, requested: Option<RequestedFilter>) {
-        let mut state = self.state.lock();
-        state.client_topics.take_if(|topics| {
-            topics.remove(filter);
-            topics.is_empty()
-        });
-        if let Some(requested) = requested {
-            let topics = state.client_topics.get_or_insert_with(ClientTopics::new);
-            topics.by_requested.entry(requested.filter().clone()).or_default().push(filter.clone());
-            topics.by_rewritten.insert(filter.plain(), filter.clone(), requested);
-        }
-    }
-
-    /// Sets the filters from which subscriptions have been moved, for the messages that they have
-    /// left behind. The last match decides, so the current filters follow, each with `None`.
-    pub fn set_former_filters(&self, filters: Vec<(TopicFilter, Option<RequestedFilter>)>) {
-        let mut former = None;
-        for (position, (filter, own)) in filters.into_iter().enumerate() {
-            let trie = former.get_or_insert_with(|| Box::new(Trie::new()));
-            trie.insert(filter.plain(), position, own);
-        }
-        let mut state = self.state.lock();
-        if former.is_some() || state.client_topics.is_some() {
-            state.client_topics.get_or_insert_with(ClientTopics::new).former = former;
-            state.client_topics.take_if(|topics| topics.is_empty());
-        }
-    }
-
-    /// The rewritten filters of the subscription that the client knows as `requested`.
-    pub fn rewritten_filters(&self, requested: &TopicFilter) -> Vec<TopicFilter> {
-        let state = self.state.lock();
-        let topics = state.client_topics.as_ref();
-        topics.and_then(|topics| topics.by_requested.get(requested)).cloned().unwrap_or_default()
-    }
 }

@@ -3,12 +3,12 @@
 //! This module tracks all others.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Weak;
 
-use sluice_mqtt::{PacketId, ReasonCode};
+use sluice_mqtt::{ClientId, PacketId, ReasonCode};
 use sluice_storage::facts::{CopyEvent, CopyKey, Journal, Sweep};
 
-use super::write_state::WriteState;
-use super::{Outbox, Outgoing};
+use super::Outgoing;
 
 /// How many sweeps have found a copy unacknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,76 +80,76 @@ impl CopyNotes {
 
     /// Asks the journal for sweeps, if there are new copies.
     #[inline]
-    pub(super) fn request_sweeps(&mut self, outbox: &Outbox) {
+    pub(super) fn request_sweeps(&mut self, outbox: &Weak<impl Sweep + 'static>) {
         if let (Some(unacked), Some(journal)) = (&mut self.unacked, &self.journal)
             && unacked.needs_sweep
             && !std::mem::replace(&mut unacked.is_watched, true)
         {
-            journal.watch(outbox.this.clone());
-        }
-    }
-}
-
-fn key_of(copy: &Outgoing<'_>) -> CopyKey {
-    CopyKey::of(copy.batch, copy.index, copy.delivery.retain)
-}
-
-impl WriteState {
-    pub(super) fn note(&self, event: CopyEvent, copy: &Outgoing<'_>) {
-        if self.notes.journal().is_some() {
-            self.note_key(event, key_of(copy));
+            journal.watch(outbox.clone());
         }
     }
 
-    fn note_key(&self, event: CopyEvent, key: CopyKey) {
-        if let Some(journal) = self.notes.journal() {
-            journal.note(self.settings().client_id.as_str(), event, key);
-        }
-    }
-
-    /// Like [`Self::add_in_flight`], for a queued or leased copy. Only an MQTT 5 client can reject it.
+    /// The key with which a rejection of the copy would be noted.
     #[inline]
-    pub(super) fn add_stored_in_flight(&mut self, id: PacketId, seq: u64, copy: &Outgoing<'_>) {
-        let needs_key = self.settings().version.is_v5() && self.notes.journal().is_some();
-        let key = if needs_key { key_of(copy) } else { CopyKey::NONE };
-        self.add_in_flight(id, seq, copy.delivery, key);
+    pub(super) fn key(&self, copy: &Outgoing<'_>) -> CopyKey {
+        if self.journal().is_some() { key_of(copy) } else { CopyKey::NONE }
     }
 
-    pub(super) fn note_rejected(&self, id: PacketId, code: ReasonCode) {
-        if let Some(key) = self.ids.get(id).map(|it| it.key).filter(|key| *key != CopyKey::NONE) {
-            self.note_key(CopyEvent::Rejected(code.byte()), key);
+    pub(super) fn note_rejected(&self, client: &ClientId, key: CopyKey, code: ReasonCode) {
+        if key != CopyKey::NONE {
+            self.note_key(client, CopyEvent::Rejected(code.byte()), key);
+        }
+    }
+
+    pub(super) fn note(&self, client: &ClientId, event: CopyEvent, copy: &Outgoing<'_>) {
+        if self.journal().is_some() {
+            self.note_key(client, event, key_of(copy));
+        }
+    }
+
+    fn note_key(&self, client: &ClientId, event: CopyEvent, key: CopyKey) {
+        if let Some(journal) = self.journal() {
+            journal.note(client.as_str(), event, key);
         }
     }
 
     /// The client has sent PUBACK or PUBREC.
     #[inline]
-    pub(super) fn note_acknowledged(&mut self, id: PacketId) {
-        let Some(unacked) = &mut self.notes.unacked else { return };
+    pub(super) fn note_acknowledged(&mut self, client: &ClientId, id: PacketId) {
+        let Some(unacked) = &mut self.unacked else { return };
         if let Some((key, Age::Overdue)) = unacked.remove(id) {
             // The next sweep frees the table.
             unacked.needs_sweep |= unacked.older.is_empty();
-            self.note_key(CopyEvent::Acknowledged, key);
+            self.note_key(client, CopyEvent::Acknowledged, key);
         }
     }
 
-    pub(super) fn note_abandoned(&mut self) {
-        let Some(unacked) = self.notes.unacked.take() else { return };
+    pub(super) fn note_abandoned(&mut self, client: &ClientId) {
+        let Some(unacked) = self.unacked.take() else { return };
         let in_flight =
             unacked.older.into_iter().chain(unacked.recent).map(|(id, (key, _))| (id, key));
-        self.note_in_order(CopyEvent::Abandoned, in_flight.collect());
+        self.note_in_order(client, CopyEvent::Abandoned, in_flight.collect());
     }
 
     /// Sorting keeps the journal independent of the hasher's random keys.
-    fn note_in_order(&self, event: CopyEvent, mut copies: Vec<(PacketId, CopyKey)>) {
+    fn note_in_order(
+        &self,
+        client: &ClientId,
+        event: CopyEvent,
+        mut copies: Vec<(PacketId, CopyKey)>,
+    ) {
         copies.sort_unstable_by_key(|(id, _)| *id);
-        copies.into_iter().for_each(|(_, key)| self.note_key(event, key));
+        copies.into_iter().for_each(|(_, key)| self.note_key(client, event, key));
     }
-}
 
-impl Sweep for Outbox {
-    fn sweep(&self) -> bool {
-        let mut state = self.state.lock();
-        let Some(mut unacked) = state.notes.unacked.take() else { return false };
+    /// Notes the copies that have become overdue, and returns whether another sweep is needed.
+    /// `each_delayed` visits the delayed messages.
+    pub(super) fn sweep(
+        &mut self,
+        client: &ClientId,
+        each_delayed: impl FnOnce(&mut dyn FnMut(&Outgoing<'_>, &mut Age)),
+    ) -> bool {
+        let Some(mut unacked) = self.unacked.take() else { return false };
         let mut needs_sweep = false;
         let mut becomes_overdue = |age: &mut Age| {
             let earlier = *age;
@@ -161,17 +161,18 @@ impl Sweep for Outbox {
         let in_flight = unacked.older.iter_mut();
         let overdue =
             in_flight.filter_map(|(id, (key, age))| becomes_overdue(age).then_some((*id, *key)));
-        state.note_in_order(CopyEvent::Overdue, overdue.collect());
-        if let Some(mut delayed) = state.delayed.take() {
-            delayed.each_until_overdue(|copy, age| {
-                if becomes_overdue(age) {
-                    state.note(CopyEvent::Overdue, copy);
-                }
-            });
-            state.delayed = Some(delayed);
-        }
+        self.note_in_order(client, CopyEvent::Overdue, overdue.collect());
+        each_delayed(&mut |copy, age| {
+            if becomes_overdue(age) {
+                self.note(client, CopyEvent::Overdue, copy);
+            }
+        });
         (unacked.needs_sweep, unacked.is_watched) = (needs_sweep, needs_sweep);
-        state.notes.unacked = (needs_sweep || !unacked.older.is_empty()).then_some(unacked);
+        self.unacked = (needs_sweep || !unacked.older.is_empty()).then_some(unacked);
         needs_sweep
     }
+}
+
+fn key_of(copy: &Outgoing<'_>) -> CopyKey {
+    CopyKey::of(copy.batch, copy.index, copy.delivery.retain)
 }

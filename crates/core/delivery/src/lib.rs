@@ -9,6 +9,10 @@
 //! session has no queue (`delayed`), the history (`replay_delivery`), and in a cluster the leases of
 //! shared groups (`lease_delivery`).
 //!
+//! One lock protects the parts in `write_state`. Each part owns its fields: `encoder` builds the
+//! packets, `output` buffers them, `socket` decides who writes them, and `copy_notes` tells the
+//! journal what became of them.
+//!
 //! Labels such as OUT-1 and RM-2 refer to docs/requirements.md.
 //!
 //! # Tasks
@@ -24,7 +28,7 @@
 //! * **Step 10**, in the dispatcher: [`Outbox::offer_queued`] encodes the PUBLISH if the copy is
 //!   next in the queue, its packet ID is reserved, and the client can take it. Otherwise, the copy
 //!   stays in the queue, and the writer task sends it later.
-//! * **Step 11**, in the dispatcher: on plain TCP, `write_now` in `socket` writes as much as the
+//! * **Step 11**, in the dispatcher: on plain TCP, `write_now` in `write_state` writes as much as the
 //!   socket accepts. The writer task writes the rest, and all data on other transports.
 //! * **Step 12**, in the subscriber's session task: [`Outbox::acknowledge`] handles the PUBACK,
 //!   which removes the copy from the queue and frees credit. Without a PUBACK, Sluice resends the
@@ -40,16 +44,21 @@ mod connection_metrics;
 mod copy_notes;
 mod credit;
 mod delayed;
+mod delayed_memory;
+mod encoder;
 mod group_cursor;
 mod group_leases;
 mod id_set;
 mod lease_delivery;
+mod lease_sender;
 mod live_topics;
 mod lock;
 mod out_buffer;
 mod outbox;
+mod output;
 mod packet_ids;
 mod pause;
+mod pending_pubrecs;
 mod queue_cursor;
 mod queue_delivery;
 mod replay_delivery;
@@ -83,7 +92,7 @@ use sluice_storage::Batch;
 pub use backlog_memory::BacklogMemory;
 pub use client_acks::{ClientAck, WrongAck};
 pub use config::DeliveryConfig;
-pub use delayed::DelayedMemory;
+pub use delayed_memory::DelayedMemory;
 pub use group_leases::GroupSettings;
 pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
 pub use send_limits::SendLimits;

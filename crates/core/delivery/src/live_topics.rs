@@ -6,14 +6,17 @@
 use std::collections::HashMap;
 
 use super::Outgoing;
-use super::write_state::WriteState;
 
 /// When this many topics are remembered, the replay skips all further messages: losing an old
 /// retained message is better than sending it after a newer one.
 const MAX_TOPICS: usize = 100_000;
 
-#[derive(Debug)]
-pub(super) struct LiveTopics {
+/// Allocates memory only while a replay runs.
+#[derive(Debug, Default)]
+pub(super) struct LiveTopics(Option<Box<Replays>>);
+
+#[derive(Debug, Default)]
+struct Replays {
     running_replays: usize,
     /// The number of the replay that began last. Numbers start at 1.
     newest_replay: u64,
@@ -22,41 +25,28 @@ pub(super) struct LiveTopics {
     hasher: ahash::RandomState,
 }
 
-impl WriteState {
+impl LiveTopics {
     /// Returns the number of the new replay.
-    pub(super) fn begin_retained_replay(&mut self) -> u64 {
-        let live = self.live_topics.get_or_insert_with(|| {
-            let hasher = ahash::RandomState::new();
-            Box::new(LiveTopics {
-                running_replays: 0,
-                newest_replay: 0,
-                topics: HashMap::new(),
-                hasher,
-            })
-        });
+    pub(super) fn begin_replay(&mut self) -> u64 {
+        let live = self.0.get_or_insert_default();
         live.running_replays += 1;
         live.newest_replay += 1;
         live.newest_replay
     }
 
-    pub(super) fn end_retained_replay(&mut self) {
-        let Some(live) = &mut self.live_topics else { return };
+    pub(super) fn end_replay(&mut self) {
+        let Some(live) = &mut self.0 else { return };
         live.running_replays -= 1;
         if live.running_replays == 0 {
-            self.live_topics = None;
+            self.0 = None;
         }
-    }
-
-    /// Whether there is buffer space for a retained message, and credit if it has QoS 1 or 2.
-    pub(super) fn accepts_retained(&self, needs_ack: bool) -> bool {
-        !self.closing && self.watermark.is_writable() && (!needs_ack || self.has_capacity())
     }
 
     /// During a replay, remembers the topic of a live message that was published with RETAIN.
     /// Do not call this for a copy that is dropped for lack of space or by a rate limit: the replay
     /// would skip the topic, and the client would get no value for it.
-    pub(super) fn remember_live_topic(&mut self, copy: &Outgoing<'_>) {
-        let Some(live) = &mut self.live_topics else { return };
+    pub(super) fn remember(&mut self, copy: &Outgoing<'_>) {
+        let Some(live) = &mut self.0 else { return };
         let view = copy.batch.view(copy.index);
         if view.retain && live.topics.len() < MAX_TOPICS {
             live.topics.insert(live.hasher.hash_one(view.topic), live.newest_replay);
@@ -66,7 +56,7 @@ impl WriteState {
     /// Whether a newly published retained message was sent on `topic` since the replay with the
     /// number `replay` began. Always `true` once [`MAX_TOPICS`] is reached.
     pub(super) fn was_sent_live(&self, topic: &str, replay: u64) -> bool {
-        let Some(live) = &self.live_topics else { return false };
+        let Some(live) = &self.0 else { return false };
         let sent_during = live.topics.get(&live.hasher.hash_one(topic));
         live.topics.len() >= MAX_TOPICS || sent_during.is_some_and(|newest| *newest >= replay)
     }

@@ -7,17 +7,17 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::codec::{self, AckKind, EncodeLimits, MAX_PACKET_SIZE, Packet};
-use sluice_mqtt::{PacketId, QoS, ReasonCode};
-use sluice_storage::facts::{CopyEvent, Journal};
+use sluice_mqtt::{PacketId, QoS, ReasonCode, RequestedFilter, TopicFilter};
+use sluice_storage::facts::{CopyEvent, Journal, Sweep};
 use sluice_storage::{Batch, QueueKey, QueueState, SessionQueues};
+use sluice_topic_index::Trie;
 use tokio::sync::Notify;
 
-use super::client_acks::PendingPubrecs;
 use super::client_topics::may_receive;
-use super::copy_notes::CopyNotes;
+use super::lease_sender::serve_groups;
 use super::lock::Lock;
+use super::pending_pubrecs::PendingPubrecs;
 use super::queue_cursor::QueueCursor;
-use super::socket::DirectSocket;
 use super::write_state::WriteState;
 use super::{
     DeliveryConfig, OutboxOwner, OutboxSettings, Outgoing, ReturnedMessage, SendLimits, Socket,
@@ -65,7 +65,10 @@ impl RetainedSender {
             if !state.accepts_retained(copy.delivery.qos.is_acknowledged()) {
                 break;
             }
-            if !state.was_sent_live(copy.batch.view(copy.index).topic, self.replay_number) {
+            if !state
+                .live_topics
+                .was_sent_live(copy.batch.view(copy.index).topic, self.replay_number)
+            {
                 state.send_now(&copy);
             }
             processed += 1;
@@ -76,13 +79,13 @@ impl RetainedSender {
 
     /// Whether a newly published retained message was sent on `topic` since the replay began.
     pub fn was_sent_live(&self, topic: &str) -> bool {
-        self.outbox.state.lock().was_sent_live(topic, self.replay_number)
+        self.outbox.state.lock().live_topics.was_sent_live(topic, self.replay_number)
     }
 }
 
 impl Drop for RetainedSender {
     fn drop(&mut self) {
-        self.outbox.state.lock().end_retained_replay();
+        self.outbox.state.lock().live_topics.end_replay();
     }
 }
 
@@ -120,8 +123,7 @@ impl Outbox {
         queues: Arc<dyn SessionQueues>,
         journal: Option<Journal>,
     ) -> Arc<Self> {
-        let mut state = WriteState::new(settings, &config);
-        state.notes = CopyNotes::new(journal.clone());
+        let state = WriteState::new(settings, &config, journal.clone());
         Arc::new_cyclic(|this| Self {
             state: Lock::new(state),
             journal,
@@ -149,7 +151,7 @@ impl Outbox {
             state.ids.continue_after(id);
         }
         state.attach_queue(cursor);
-        state.serve_groups();
+        serve_groups(&mut state);
         self.wake_writer(state);
     }
 
@@ -157,47 +159,41 @@ impl Outbox {
     /// a task when it needs one, for example because the socket is full.
     pub fn attach_socket(&self, socket: Arc<dyn Socket>, owner: Weak<dyn OutboxOwner>) {
         let mut state = self.state.lock();
-        state.socket = Some(DirectSocket { socket, owner });
-        state.writer_stopped = true;
+        state.writer.attach(socket, owner);
         if state.closing { self.wake_writer(state) } else { self.flush(state) }
     }
 
     /// Wakes the writer task, or starts one if there is none.
     fn wake_writer(&self, mut state: MutexGuard<'_, WriteState>) {
-        if std::mem::take(&mut state.writer_stopped)
-            && let Some(socket) = &state.socket
-        {
-            socket.start_writer(&self.this);
-            return;
+        if !state.writer.restart(&self.this) {
+            drop(state);
+            self.writer.notify_one();
         }
-        drop(state);
-        self.writer.notify_one();
     }
 
     pub(super) fn set_closed(&self) {
         let mut state = self.state.lock();
-        state.closed = true;
-        state.socket = None;
+        state.writer.close();
         self.wake_waiters(state);
     }
 
     /// Waits until the write side has ended, which happens some time after [`Self::close`].
     /// Cancel safe: yes.
     pub async fn closed(&self) {
-        self.wait_until(|state| state.closed).await;
+        self.wait_until(|state| state.writer.is_closed()).await;
     }
 
     /// Writes as much as the socket accepts, and wakes the writer task for the rest. Must be called
     /// after every change that adds something to send.
     pub(super) fn flush(&self, mut state: MutexGuard<'_, WriteState>) {
-        state.serve_groups();
-        state.notes.request_sweeps(self);
+        serve_groups(&mut state);
+        state.notes.request_sweeps(&self.this);
         let has_space = state.write_now();
         state.report_pace();
-        state.recycle_output();
+        state.output.recycle();
         // A writer task that is writing checks for more work when it has finished. Waking it
         // earlier would cost a system call for each message to a client that does not read.
-        let has_work = state.has_work() && !state.writing;
+        let has_work = state.has_work() && !state.writer.is_writing();
         // The writer task also runs the timer that ends a pause in queue delivery (see `pause`).
         // Such a pause may just have begun.
         let wake_writer = has_work || (has_space && state.next_resume_check().is_some());
@@ -335,7 +331,7 @@ impl Outbox {
     /// which it has sent live (newly published) retained messages. Call this before the
     /// subscription takes effect, so that no such message goes unnoticed.
     pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedSender {
-        let replay_number = self.state.lock().begin_retained_replay();
+        let replay_number = self.state.lock().live_topics.begin_replay();
         RetainedSender { outbox: Arc::clone(self), replay_number }
     }
 
@@ -349,19 +345,19 @@ impl Outbox {
     /// Waits until at most `bytes` are buffered, or until the outbox is closed. The session task
     /// uses this to stop reading while it has too many unsent responses (OUT-4). Cancel safe: yes.
     pub async fn drained_to(&self, bytes: usize) {
-        self.wait_until(|state| state.closing || state.watermark.buffered() <= bytes).await;
+        self.wait_until(|state| state.closing || state.output.buffered() <= bytes).await;
     }
 
     /// The number of bytes waiting to be written to the socket. A large payload is referenced
     /// rather than copied, so the whole allocation that contains it is counted.
     pub fn buffered(&self) -> usize {
-        self.state.lock().watermark.buffered()
+        self.state.lock().output.buffered()
     }
 
     /// Whether more than `bytes` are buffered. Always `false` when the outbox is closed.
     pub fn exceeds(&self, bytes: usize) -> bool {
         let state = self.state.lock();
-        !state.closing && state.watermark.buffered() > bytes
+        !state.closing && state.output.buffered() > bytes
     }
 
     /// Whether the client is allowed to receive messages on this topic.
@@ -369,14 +365,40 @@ impl Outbox {
         let (mount, permissions, client_topic) = {
             let state = self.state.lock();
             let settings = state.settings();
-            (settings.mount.clone(), settings.permissions.clone(), state.client_topic(topic))
+            (
+                settings.mount.clone(),
+                settings.permissions.clone(),
+                state.client_topics.restore(topic),
+            )
         };
         may_receive(&mount, permissions.as_ref(), topic, client_topic.as_deref())
     }
 
+    /// Records which filter the client has requested instead of `filter`. `None` means that there
+    /// is no such subscription, or that it is not rewritten.
+    pub fn set_requested_filter(&self, filter: &TopicFilter, requested: Option<RequestedFilter>) {
+        self.state.lock().client_topics.set_requested(filter, requested);
+    }
+
+    /// Sets the filters from which subscriptions have been moved, for the messages that they have
+    /// left behind. The last match decides, so the current filters follow, each with `None`.
+    pub fn set_former_filters(&self, filters: Vec<(TopicFilter, Option<RequestedFilter>)>) {
+        let mut former = None;
+        for (position, (filter, own)) in filters.into_iter().enumerate() {
+            let trie = former.get_or_insert_with(|| Box::new(Trie::new()));
+            trie.insert(filter.plain(), position, own);
+        }
+        self.state.lock().client_topics.set_former(former);
+    }
+
+    /// The rewritten filters of the subscription that the client knows as `requested`.
+    pub fn rewritten_filters(&self, requested: &TopicFilter) -> Vec<TopicFilter> {
+        self.state.lock().client_topics.rewritten(requested)
+    }
+
     pub fn is_writable(&self) -> bool {
         let state = self.state.lock();
-        !state.closing && state.watermark.is_writable()
+        !state.closing && state.output.is_writable()
     }
 
     /// Whether the buffer has space for message `index` of `batch`, if it is sent at `qos`. Even a
@@ -390,9 +412,9 @@ impl Outbox {
     pub fn available_credit(&self) -> u16 {
         let state = self.state.lock();
         let can_send = !state.closing
-            && state.watermark.is_writable()
-            && state.delayed_count() == 0
-            && !state.unacked_group_messages.is_full(&state.backlog);
+            && state.output.is_writable()
+            && state.delayed.len() == 0
+            && !state.groups_must_wait();
         if can_send { state.credit.left() } else { 0 }
     }
 
@@ -420,9 +442,9 @@ impl Outbox {
             in_flight: state.credit.in_flight(),
             acknowledged: state.metrics.acknowledged,
             receive_maximum: state.settings().receive_maximum,
-            delayed: state.delayed_count(),
-            buffered: state.watermark.buffered(),
-            paused: !state.watermark.is_writable()
+            delayed: state.delayed.len(),
+            buffered: state.output.buffered(),
+            paused: !state.output.is_writable()
                 || queue.is_some_and(|queue| !queue.pause.allows_sending()),
         }
     }
@@ -460,6 +482,13 @@ impl Outbox {
 
     #[cfg(test)]
     pub(super) fn is_closed(&self) -> bool {
-        self.state.lock().closed
+        self.state.lock().writer.is_closed()
+    }
+}
+
+impl Sweep for Outbox {
+    fn sweep(&self) -> bool {
+        let WriteState { notes, encoder, delayed, .. } = &mut *self.state.lock();
+        notes.sweep(&encoder.settings().client_id, |visit| delayed.each_until_overdue(visit))
     }
 }

@@ -69,7 +69,7 @@ pub(super) struct PacketIds {
     /// IDs whose position was taken while the table was mostly empty. The IDs of a slow client are
     /// far apart if its queue drops messages, and only the largest table would separate them all.
     displaced: BTreeMap<PacketId, InFlight>,
-    len: usize,
+    len: u16,
     /// Where the search for a free ID begins.
     next: Option<PacketId>,
     /// IDs that belong to shared groups. They are never allocated.
@@ -91,7 +91,7 @@ const _: () = assert!(
 
 impl PacketIds {
     pub(super) fn len(&self) -> usize {
-        self.len
+        usize::from(self.len)
     }
 
     pub(super) fn get(&self, id: PacketId) -> Option<InFlight> {
@@ -116,7 +116,7 @@ impl PacketIds {
             self.entries = vec![None; MIN_ENTRIES];
         }
         // With 65 536 entries, no two IDs share a position, so the table grows no further.
-        if self.entries[self.position(id)].is_some() && 2 * self.len >= self.entries.len() {
+        if self.entries[self.position(id)].is_some() && 2 * self.len() >= self.entries.len() {
             self.grow();
         }
         self.place(id, entry);
@@ -158,7 +158,7 @@ impl PacketIds {
         let in_table = self.entries.get_mut(position)?.take_if(|(used, _)| *used == id);
         let (_, entry) = in_table.or_else(|| self.displaced.remove_entry(&id))?;
         self.len -= 1;
-        if self.len == 0 && self.entries.len() > MAX_IDLE_ENTRIES {
+        if self.len() == 0 && self.entries.len() > MAX_IDLE_ENTRIES {
             self.entries = Vec::new();
         }
         Some(entry)
@@ -196,7 +196,7 @@ impl PacketIds {
 
     /// How many IDs are in flight or set aside. An ID that is both counts twice.
     pub(super) fn taken(&self) -> usize {
-        self.len + self.aside.as_ref().map_or(0, |aside| aside.len())
+        self.len() + self.aside.as_ref().map_or(0, |aside| aside.len())
     }
 
     /// Whether [`Self::allocate`] would succeed.

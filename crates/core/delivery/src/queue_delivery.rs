@@ -12,10 +12,12 @@ use sluice_storage::{
 use sluice_telemetry::clock;
 use tokio::time::Instant;
 
-use super::client_acks::{RESERVATION_APPEND_ID, send_pubrel};
+use super::encoder::SendOutcome;
+use super::lease_sender::serve_groups;
 use super::out_buffer::{OutBuffer, Released};
 use super::packet_ids::InFlight;
-use super::write_state::{IdReservation, SendOutcome, WriteState};
+use super::pending_pubrecs::RESERVATION_APPEND_ID;
+use super::write_state::{IdReservation, WriteState};
 use super::{Outbox, Outgoing};
 
 /// Messages in one *page*: the part of a durable queue that is read at once.
@@ -54,7 +56,7 @@ impl Outbox {
         let mut state = self.state.lock();
         for (seq, entry) in (first_seq..).zip(entries) {
             if live {
-                state.remember_live_topic(&outgoing(entry));
+                state.live_topics.remember(&outgoing(entry));
             }
             if state.queue.as_ref().is_none_or(|cursor| cursor.incarnation != incarnation) {
                 return;
@@ -165,7 +167,7 @@ impl Outbox {
         // while, so that the client can catch up (DEV-3).
         state.check_whether_to_resume();
         if state.leases.is_some() {
-            state.serve_groups();
+            serve_groups(&mut state);
             state.report_pace();
             state.update_metrics();
         }
@@ -173,9 +175,9 @@ impl Outbox {
         let out = if is_read_due && !state.should_postpone_read(&self.config) {
             None
         } else {
-            state.out.take().filter(|out| !out.is_empty())
+            state.output.take()
         };
-        state.writing = out.is_some();
+        state.writer.set_writing(out.is_some());
         if let Some(out) = out {
             if let Some(cursor) = state.queue.as_deref_mut() {
                 cursor.page_is_buffered = false;
@@ -189,12 +191,8 @@ impl Outbox {
         if !state.should_read_queue() {
             let next_check = state.next_resume_check();
             let reading = state.queue.as_deref().is_some_and(|cursor| cursor.reading);
-            state.writer_stopped = next_check.is_none() && !reading && state.socket.is_some();
-            return if state.writer_stopped {
-                WriterAction::Stop
-            } else {
-                WriterAction::Wait(next_check)
-            };
+            let stops = state.writer.stop_if(next_check.is_none() && !reading);
+            return if stops { WriterAction::Stop } else { WriterAction::Wait(next_check) };
         }
         let max_messages = QUEUE_PAGE_MESSAGES.min(usize::from(state.credit.left()).max(1));
         let Some(cursor) = state.queue.as_deref_mut() else { return WriterAction::Wait(None) };
@@ -220,7 +218,7 @@ impl Outbox {
         // because on a slow link, writing one buffer can take longer than that period.
         state.check_whether_to_resume();
         state.report_pace();
-        let drained = state.watermark.buffered() == 0;
+        let drained = state.output.buffered() == 0;
         state.metrics.count_written(released.sent);
         if writable_again || drained {
             self.wake_waiters(state);
@@ -300,7 +298,7 @@ impl Outbox {
         if has_pubrec {
             // The client has already sent PUBREC, so the exchange continues with PUBREL.
             if state.ids.insert(id, InFlight::released(message.seq)) {
-                send_pubrel(state, id, ReasonCode::Success);
+                state.send_pubrel(id, ReasonCode::Success);
             }
             return true;
         }

@@ -5,7 +5,8 @@ use sluice_mqtt::{PacketId, RequestedFilter};
 use sluice_storage::facts::CopyKey;
 use sluice_telemetry::DropReason;
 
-use super::write_state::{SendOutcome, WriteState};
+use super::encoder::SendOutcome;
+use super::write_state::WriteState;
 use super::{DeliveryConfig, Outbox, Outgoing};
 
 impl Outbox {
@@ -23,13 +24,13 @@ impl Outbox {
         let mut ids = Vec::new();
         let mut state = self.state.lock();
         for copy in copies {
-            let Some(id) = state.replay_id(*next_id, &self.config) else { break };
+            let Some(id) = replay_id(&state, *next_id, &self.config) else { break };
             *next_id = id.next();
             let id = copy.delivery.qos.is_acknowledged().then_some(id);
             let dup = false;
-            let outcome = state.send_as(&copy, id, dup, |state, topic| match requested {
+            let outcome = state.send_as(&copy, id, dup, |topics, topic| match requested {
                 Some(requested) => requested.restore(topic),
-                None => state.client_topic(topic),
+                None => topics.restore(topic),
             });
             // Expired and denied messages are not part of the replay, so they are not drops.
             if outcome == SendOutcome::TooLarge {
@@ -50,7 +51,7 @@ impl Outbox {
     /// Waits until [`Self::offer_replayed`] would accept a copy. It may miss that moment while other
     /// messages keep the buffer from becoming empty, so use a timeout. Cancel safe: yes.
     pub async fn ready_for_replay(&self, next_id: PacketId) {
-        self.wait_until(|state| state.replay_id(next_id, &self.config).is_some()).await;
+        self.wait_until(|state| replay_id(state, next_id, &self.config).is_some()).await;
     }
 
     pub fn is_in_flight(&self, id: PacketId) -> bool {
@@ -63,23 +64,21 @@ impl Outbox {
     }
 }
 
-impl WriteState {
-    /// If a replay may send a message now, returns the first usable packet ID from `first` on.
-    fn replay_id(&self, first: PacketId, config: &DeliveryConfig) -> Option<PacketId> {
-        let queue = self.queue.as_deref();
-        // Reading the queue takes time, in which a replay would use up all credit again.
-        let must_yield = queue.filter(|cursor| cursor.has_more()).is_some_and(|cursor| {
-            !cursor.pause.allows_sending() || self.credit.left() / 2 <= self.credit.in_flight()
-        });
-        let may_send = !self.closing
+/// If a replay may send a message now, returns the first usable packet ID from `first` on.
+fn replay_id(state: &WriteState, first: PacketId, config: &DeliveryConfig) -> Option<PacketId> {
+    let queue = state.queue.as_deref();
+    // Reading the queue takes time, in which a replay would use up all credit again.
+    let must_yield = queue.filter(|cursor| cursor.has_more()).is_some_and(|cursor| {
+        !cursor.pause.allows_sending() || state.credit.left() / 2 <= state.credit.in_flight()
+    });
+    let may_send = !state.closing
             && !must_yield
-            && self.has_capacity()
-            && self.watermark.buffered() <= config.write_buffer_high_bytes / 4
+            && state.has_capacity()
+            && state.output.buffered() <= config.write_buffer_high_bytes / 4
             // The IDs of earlier leases are not known yet.
-            && self.leases.as_ref().is_none_or(|leases| !leases.is_resuming());
-        let candidates = std::iter::successors(may_send.then_some(first), |id| Some(id.next()));
-        candidates
-            .take(usize::from(u16::MAX))
-            .find(|id| self.ids.is_free(*id) && queue.is_none_or(|cursor| !cursor.will_use(*id)))
-    }
+            && state.leases.as_ref().is_none_or(|leases| !leases.is_resuming());
+    let candidates = std::iter::successors(may_send.then_some(first), |id| Some(id.next()));
+    candidates
+        .take(usize::from(u16::MAX))
+        .find(|id| state.ids.is_free(*id) && queue.is_none_or(|cursor| !cursor.will_use(*id)))
 }

@@ -5,11 +5,7 @@
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Weak};
 
-use sluice_telemetry::metrics;
-
 use super::Outbox;
-use super::out_buffer::OutBuffer;
-use super::write_state::WriteState;
 
 /// A connection's write half. Any task can write to it.
 pub trait Socket: Send + Sync {
@@ -27,67 +23,62 @@ pub trait OutboxOwner: Send + Sync {
     fn write_side_ended(&self);
 }
 
-/// A socket that the outbox writes to directly.
-pub(super) struct DirectSocket {
-    pub(super) socket: Arc<dyn Socket>,
-    pub(super) owner: Weak<dyn OutboxOwner>,
+/// Decides who writes to the socket: the writer task, or whoever adds bytes to the outbox.
+#[derive(Default)]
+pub(super) struct WriterState {
+    /// Set if the outbox can write to the socket directly, and start writer tasks for it.
+    direct: Option<(Arc<dyn Socket>, Weak<dyn OutboxOwner>)>,
+    /// The writer task has taken the buffer and is writing it.
+    writing: bool,
+    /// No writer task is running.
+    stopped: bool,
+    /// The write side has ended, and no writer task will start again.
+    closed: bool,
 }
 
-impl DirectSocket {
-    pub(super) fn start_writer(&self, outbox: &Weak<Outbox>) {
+impl WriterState {
+    pub(super) fn attach(&mut self, socket: Arc<dyn Socket>, owner: Weak<dyn OutboxOwner>) {
+        self.direct = Some((socket, owner));
+        self.stopped = true;
+    }
+
+    /// The socket, if the caller may write to it directly.
+    pub(super) fn idle_socket(&self) -> Option<&dyn Socket> {
+        self.direct.as_ref().filter(|_| !self.writing).map(|(socket, _)| &**socket)
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.writing
+    }
+
+    pub(super) fn set_writing(&mut self, writing: bool) {
+        self.writing = writing;
+    }
+
+    /// Returns whether the writer task must end. It does so only if another one can be started.
+    pub(super) fn stop_if(&mut self, is_idle: bool) -> bool {
+        self.stopped = is_idle && self.direct.is_some();
+        self.stopped
+    }
+
+    /// Starts a writer task if none is running. Returns `false` if the caller must wake one instead.
+    pub(super) fn restart(&mut self, outbox: &Weak<Outbox>) -> bool {
+        let was_stopped = std::mem::take(&mut self.stopped);
+        let Some((socket, owner)) = self.direct.as_ref().filter(|_| was_stopped) else {
+            return false;
+        };
         if let Some(outbox) = outbox.upgrade() {
-            Arc::clone(&self.socket).start_writer(outbox, Weak::clone(&self.owner));
+            Arc::clone(socket).start_writer(outbox, Weak::clone(owner));
         }
-    }
-}
-
-impl WriteState {
-    /// Writes as much as the socket accepts at once. The rest, and any error, is left to the writer
-    /// task. Returns `true` if tasks waiting for buffer space should be woken.
-    pub(super) fn write_now(&mut self) -> bool {
-        let mut should_wake = false;
-        while let Some((socket, out)) = self.direct_output() {
-            let written = if let Some(slice) = out.only_slice() {
-                socket.try_write(&[IoSlice::new(slice)])
-            } else {
-                let (slices, count) = out.slices();
-                socket.try_write(&slices[..count])
-            };
-            let Ok(written @ 1..) = written else {
-                self.socket_is_full = true;
-                break;
-            };
-            should_wake |= self.advance_output(written);
-        }
-        should_wake
+        true
     }
 
-    /// The socket and the unsent bytes, if there are any and the caller may write them directly.
-    fn direct_output(&self) -> Option<(&dyn Socket, &OutBuffer)> {
-        if self.writing || self.closing {
-            return None;
-        }
-        let out = self.out.as_deref().filter(|out| !out.is_empty())?;
-        Some((&*self.socket.as_ref()?.socket, out))
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed
     }
 
-    /// Removes bytes that were written without a writer task. Returns `true` if tasks waiting for
-    /// buffer space should be woken.
-    fn advance_output(&mut self, written: usize) -> bool {
-        let Some(out) = &mut self.out else { return false };
-        let released = out.advance(written);
-        let client = &self.settings().client_id;
-        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
-        tracing::trace!(step = 11, %client, bytes = written, "writing at once");
-        self.metrics.count_written(released.sent);
-        self.bytes_released(released.memory) || self.watermark.buffered() == 0
-    }
-
-    /// Recycles the output buffer if it has been written in full.
-    pub(super) fn recycle_output(&mut self) {
-        if let Some(out) = self.out.take_if(|out| out.is_empty()) {
-            out.observe(&metrics::DELIVERY);
-            out.recycle();
-        }
+    pub(super) fn close(&mut self) {
+        self.closed = true;
+        self.direct = None;
     }
 }

@@ -54,8 +54,8 @@ fn offer_for_group(
 
 fn stalled_clients(config: &DeliveryConfig, count: usize) -> Vec<WriteState> {
     let stalled = |_| {
-        let mut state = WriteState::new(settings(u16::MAX), config);
-        state.socket_is_full = true;
+        let mut state = WriteState::new(settings(u16::MAX), config, None);
+        state.output.set_socket_full();
         offer(&mut state, config, QoS::AtLeastOnce, 200);
         state
     };
@@ -66,18 +66,17 @@ fn stalled_clients(config: &DeliveryConfig, count: usize) -> Vec<WriteState> {
 async fn stalled_clients_share_a_budget_that_does_not_limit_a_reading_client() {
     let config = small_machine();
     let stalled = stalled_clients(&config, 40);
-    let held =
-        |state: &WriteState| state.watermark.buffered() + state.delayed_count() * PAYLOAD_BYTES;
+    let held = |state: &WriteState| state.output.buffered() + state.delayed.len() * PAYLOAD_BYTES;
     let bytes: usize = stalled.iter().map(held).sum();
     // The two budgets, and 64 KiB and one message for each client.
     assert!(bytes < 6 * MIB + 40 * 80_000, "{bytes} bytes");
 
-    let mut reading = WriteState::new(settings(u16::MAX), &config);
+    let mut reading = WriteState::new(settings(u16::MAX), &config, None);
     offer(&mut reading, &config, QoS::AtMostOnce, 90);
-    assert!(reading.watermark.is_writable() && held(&reading) > 90 * PAYLOAD_BYTES);
-    assert!(reading.backlog.budget_is_exhausted());
+    assert!(reading.output.is_writable() && held(&reading) > 90 * PAYLOAD_BYTES);
+    assert!(reading.output.backlog().budget_is_exhausted());
     drop(stalled);
-    assert!(!reading.backlog.budget_is_exhausted());
+    assert!(!reading.output.backlog().budget_is_exhausted());
 }
 
 #[tokio::test(start_paused = true)]
@@ -89,21 +88,22 @@ async fn stalled_clients_leave_room_for_a_burst_to_another_client() {
         tokio::time::advance(Duration::from_secs(1)).await;
         stalled.iter_mut().for_each(|state| offer(state, &config, QoS::AtLeastOnce, 10));
     }
-    let mut healthy = WriteState::new(settings(1), &config);
+    let mut healthy = WriteState::new(settings(1), &config, None);
     offer(&mut healthy, &config, QoS::AtLeastOnce, 181);
-    assert_eq!(healthy.delayed_count(), 180);
+    assert_eq!(healthy.delayed.len(), 180);
 }
 
 #[tokio::test(start_paused = true)]
 async fn clients_that_stall_together_never_take_the_whole_budget() {
     let config = small_machine();
-    let mut stalled: Vec<_> = (0..20).map(|_| WriteState::new(settings(1), &config)).collect();
+    let mut stalled: Vec<_> =
+        (0..20).map(|_| WriteState::new(settings(1), &config, None)).collect();
     for _ in 0..100 {
         stalled.iter_mut().for_each(|state| offer(state, &config, QoS::AtLeastOnce, 1));
     }
-    let mut healthy = WriteState::new(settings(1), &config);
+    let mut healthy = WriteState::new(settings(1), &config, None);
     offer(&mut healthy, &config, QoS::AtLeastOnce, 181);
-    assert_eq!(healthy.delayed_count(), 180);
+    assert_eq!(healthy.delayed.len(), 180);
 }
 
 /// Stalled clients release the headroom only when another message arrives for them.
@@ -111,11 +111,11 @@ async fn clients_that_stall_together_never_take_the_whole_budget() {
 async fn a_reading_client_takes_a_burst_while_stalled_clients_hold_both_budgets() {
     let config = small_machine();
     let stalled = stalled_clients(&config, 5);
-    assert!(stalled[0].backlog.budget_is_exhausted());
-    assert!(stalled[4].delayed_count() < 10, "no memory is left for delayed messages");
-    let mut healthy = WriteState::new(settings(1), &config);
+    assert!(stalled[0].output.backlog().budget_is_exhausted());
+    assert!(stalled[4].delayed.len() < 10, "no memory is left for delayed messages");
+    let mut healthy = WriteState::new(settings(1), &config, None);
     offer(&mut healthy, &config, QoS::AtLeastOnce, 61);
-    assert_eq!(healthy.delayed_count(), 60);
+    assert_eq!(healthy.delayed.len(), 60);
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,11 +123,11 @@ async fn one_group_member_that_never_acknowledges_does_not_exhaust_the_budget() 
     let config = DeliveryConfig { backlog_memory: BacklogMemory::new(16 * MIB), ..small_machine() };
     let source = DecisionKey::for_group(Position::default(), 0, GroupId::new(1));
     let group = Some(GroupCopy { source, from_backlog: false });
-    let mut member = WriteState::new(settings(u16::MAX), &config);
+    let mut member = WriteState::new(settings(u16::MAX), &config, None);
     for _ in 0..2000 {
         offer_for_group(&mut member, &config, QoS::AtLeastOnce, 1, group);
-        member.bytes_released(member.watermark.buffered());
+        member.bytes_released(member.output.buffered());
     }
     assert!(member.unacked_group_messages.bytes() > 7 * MIB);
-    assert!(!member.backlog.budget_is_exhausted());
+    assert!(!member.output.backlog().budget_is_exhausted());
 }

@@ -1,30 +1,35 @@
-//! The state of one connection's write side. All methods run under the outbox's lock, and none of
-//! them waits. A *copy* is one message for one client (see [`Outgoing`]).
+//! The parts of one connection's write side, and the decisions that need several of them. All
+//! methods run under the outbox's lock, and none of them waits. A *copy* is one message for one
+//! client (see [`Outgoing`]).
 
 use sluice_limits::QUEUE_PAGE_BYTES;
-use sluice_mqtt::codec::{AckKind, PublishHeader};
-use sluice_mqtt::{Delivery, PacketId, QoS};
-use sluice_storage::facts::{CopyEvent, CopyKey};
-use sluice_storage::{Batch, Incarnation, PacketIdRange, QueueKey};
-use sluice_telemetry::{ConnectionDrops, CountGuard, DropReason, clock, metrics};
+use sluice_mqtt::codec::{self, AckKind};
+use sluice_mqtt::{Delivery, PacketId, QoS, ReasonCode};
+use sluice_storage::facts::{CopyEvent, CopyKey, Journal};
+use sluice_storage::{Batch, Incarnation, Pace, PacketIdRange, QueueKey};
+use sluice_telemetry::{ConnectionDrops, DropReason, metrics};
 use tokio::time::Instant;
 
-use super::alias::{AliasLookup, Aliases};
-use super::backlog_memory::BacklogShare;
-use super::client_topics::{ClientTopics, visible_topic};
+use super::client_topics::ClientTopics;
 use super::connection_metrics::ConnectionMetrics;
 use super::copy_notes::{Age, CopyNotes};
 use super::credit::Credit;
 use super::delayed::DelayedMessages;
+use super::encoder::{Encoder, SendOutcome};
 use super::group_leases::GroupLeases;
 use super::live_topics::LiveTopics;
-use super::out_buffer::{MAX_COPIED_PAYLOAD_BYTES, OutBuffer};
+use super::out_buffer::MAX_COPIED_PAYLOAD_BYTES;
+use super::output::Output;
 use super::packet_ids::{InFlight, PacketIds, Stage};
 use super::queue_cursor::QueueCursor;
-use super::socket::DirectSocket;
-use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages, pins_other_messages};
-use super::watermark::{Crossing, Watermark};
+use super::socket::WriterState;
+use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages};
 use super::{DeliveryConfig, OutboxSettings, Outgoing, SendLimits};
+
+/// After this many leases in a row, other messages get half of the Receive Maximum.
+const MAX_STREAK: u32 = 16;
+/// An APPLICATION client with more unsent messages in its queue counts as slow (SHR-4).
+const MAX_APPLICATION_UNSENT: u64 = 1024;
 
 /// The buffered bytes, in-flight messages and delayed messages of one connection.
 ///
@@ -40,46 +45,28 @@ use super::{DeliveryConfig, OutboxSettings, Outgoing, SendLimits};
 /// Credit does not affect these states. While none is left, QoS 1 and 2 messages wait in memory or
 /// in the queue until the client acknowledges an earlier message.
 pub(super) struct WriteState {
-    settings: OutboxSettings,
-    /// `None` while there is nothing to write.
-    pub(super) out: Option<Box<OutBuffer>>,
-    pub(super) watermark: Watermark,
-    pub(super) backlog: BacklogShare,
-    /// The socket did not accept the last write.
-    pub(super) socket_is_full: bool,
-    /// While this guard exists, the metrics count the connection as non-writable.
-    non_writable: Option<CountGuard>,
+    pub(super) encoder: Encoder,
+    pub(super) client_topics: ClientTopics,
+    pub(super) output: Output,
+    pub(super) writer: WriterState,
     pub(super) credit: Credit,
     pub(super) ids: PacketIds,
-    aliases: Option<Box<Aliases>>,
-    /// Set while the client has rewritten subscriptions.
-    pub(super) client_topics: Option<Box<ClientTopics>>,
     /// Messages that cannot be sent yet and are not stored in a durable queue.
-    pub(super) delayed: Option<Box<DelayedMessages>>,
+    pub(super) delayed: DelayedMessages,
     /// The position in the session's queue, if it has one.
     pub(super) queue: Option<Box<QueueCursor>>,
     /// Set in a cluster, from when the client joins a shared group until the outbox is closed.
     pub(super) leases: Option<Box<GroupLeases>>,
-    /// Set while retained messages are replayed: the topics that the replay must skip, because the
-    /// client was sent a newer retained message for them.
-    pub(super) live_topics: Option<Box<LiveTopics>>,
+    pub(super) live_topics: LiveTopics,
     pub(super) unacked_group_messages: UnackedGroupMessages,
+    pub(super) metrics: ConnectionMetrics,
+    pub(super) notes: CopyNotes,
+    drops: Option<Box<ConnectionDrops>>,
     /// Set by [`Self::close`]: no more messages are accepted.
     pub(super) closing: bool,
-    /// Lets the outbox write to the socket directly, unless the writer task is writing.
-    pub(super) socket: Option<DirectSocket>,
-    /// The writer task has taken the buffer and is writing it.
-    pub(super) writing: bool,
-    /// No writer task is running. A new one can be started through [`Self::socket`].
-    pub(super) writer_stopped: bool,
-    /// The write side has ended, and no writer task will start again.
-    pub(super) closed: bool,
     /// A task is waiting for this state to change. Code that changes the state clears the flag and
     /// wakes the task.
     pub(super) has_waiters: bool,
-    pub metrics: ConnectionMetrics,
-    drops: Option<Box<ConnectionDrops>>,
-    pub(super) notes: CopyNotes,
 }
 
 /// A range of packet IDs that must be stored before the first of them is used.
@@ -90,104 +77,65 @@ pub(super) struct IdReservation {
     pub(super) range: PacketIdRange,
 }
 
-/// The result of sending one copy of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SendOutcome {
-    Sent,
-    TooLarge,
-    Expired,
-    /// The client is not authorized to receive messages on this topic.
-    Denied,
-}
-
 impl WriteState {
-    pub(super) fn new(settings: OutboxSettings, config: &DeliveryConfig) -> Self {
-        let alias_max = settings.topic_alias_maximum.min(config.topic_alias_max);
-        let high = config.write_buffer_high_bytes;
+    pub(super) fn new(
+        settings: OutboxSettings,
+        config: &DeliveryConfig,
+        journal: Option<Journal>,
+    ) -> Self {
         Self {
-            out: None,
-            watermark: Watermark::new(high, config.write_buffer_low_bytes),
-            backlog: BacklogShare::new(&config.backlog_memory),
-            socket_is_full: false,
-            non_writable: None,
             credit: Credit::new(settings.receive_maximum),
+            encoder: Encoder::new(settings, config),
+            client_topics: ClientTopics::default(),
+            output: Output::new(config),
+            writer: WriterState::default(),
             ids: PacketIds::default(),
-            aliases: Aliases::new(alias_max, config.topic_alias_min_bytes),
-            client_topics: None,
-            delayed: None,
+            delayed: DelayedMessages::default(),
             queue: None,
             leases: None,
-            live_topics: None,
+            live_topics: LiveTopics::default(),
             unacked_group_messages: UnackedGroupMessages::default(),
-            closing: false,
-            socket: None,
-            writing: false,
-            writer_stopped: false,
-            closed: false,
-            has_waiters: false,
             metrics: ConnectionMetrics::default(),
+            notes: CopyNotes::new(journal),
             drops: None,
-            notes: CopyNotes::default(),
-            settings,
+            closing: false,
+            has_waiters: false,
         }
     }
 
     pub(super) fn settings(&self) -> &OutboxSettings {
-        &self.settings
+        self.encoder.settings()
     }
 
     /// Attaches the session's queue. From now on, QoS 1 and 2 messages come from it.
-    pub(super) fn attach_queue(&mut self, mut cursor: QueueCursor) {
-        if !self.watermark.is_writable() {
-            cursor.pause.congested();
-        }
+    pub(super) fn attach_queue(&mut self, cursor: QueueCursor) {
         self.queue = Some(Box::new(cursor));
+        self.pause_if_congested();
     }
 
-    fn buffer(&mut self) -> &mut OutBuffer {
-        self.out.get_or_insert_with(OutBuffer::begin)
-    }
-
-    pub(super) fn has_output(&self) -> bool {
-        self.out.as_ref().is_some_and(|out| !out.is_empty())
-    }
-
-    fn bytes_buffered(&mut self, bytes: usize) {
-        let mut crossing = self.watermark.add(bytes);
-        if crossing == Crossing::None
-            && self.socket_is_full
-            && self.backlog.is_too_large(self.watermark.buffered())
+    fn pause_if_congested(&mut self) {
+        if !self.output.is_writable()
+            && let Some(cursor) = &mut self.queue
         {
-            crossing = self.watermark.stop_early();
-        }
-        if crossing == Crossing::High {
-            self.non_writable = Some(CountGuard::new(&metrics::NON_WRITABLE_CLIENTS));
-            if let Some(cursor) = &mut self.queue {
-                cursor.pause.congested();
-            }
+            cursor.pause.congested();
         }
     }
 
     /// Returns `true` if the connection has become writable again.
     pub(super) fn bytes_released(&mut self, bytes: usize) -> bool {
-        let writable_again = self.watermark.remove(bytes) == Crossing::Low;
-        self.socket_is_full = false;
+        let writable_again = self.output.release(bytes);
         self.update_backlog();
-        if writable_again {
-            self.non_writable = None;
-            if let Some(cursor) = &mut self.queue {
-                cursor.pause.writable(self.ids.len(), Instant::now(), jitter());
-                cursor.has_priority_over_qos0 = cursor.has_more();
-            }
+        if writable_again && let Some(cursor) = &mut self.queue {
+            cursor.pause.writable(self.ids.len(), Instant::now(), jitter());
+            cursor.has_priority_over_qos0 = cursor.has_more();
         }
         writable_again
     }
 
     fn update_backlog(&mut self) {
-        let delayed = self.delayed.as_ref().map_or(0, |delayed| delayed.unreserved_bytes());
         let leased = self.leases.as_ref().map_or(0, |leases| leases.waiting_bytes());
         let of_groups = leased + self.unacked_group_messages.bytes();
-        self.backlog.set(self.watermark.buffered() + delayed + of_groups);
+        self.output.update_backlog(self.delayed.unreserved_bytes() + of_groups);
     }
 
     // === pausing the queue after the connection was non-writable (DEV-3) ===
@@ -197,7 +145,7 @@ impl WriteState {
         if self.ids.len() == 0
             && let Some(cursor) = &mut self.queue
         {
-            cursor.pause.drained(self.watermark.is_writable());
+            cursor.pause.drained(self.output.is_writable());
         }
     }
 
@@ -210,7 +158,7 @@ impl WriteState {
         if self.next_resume_check().is_some()
             && let Some(cursor) = &mut self.queue
         {
-            let writable = self.watermark.is_writable();
+            let writable = self.output.is_writable();
             cursor.pause.check(self.ids.len(), writable, Instant::now(), jitter());
         }
     }
@@ -251,7 +199,7 @@ impl WriteState {
     /// even if the mark is smaller than a page.
     pub(super) fn should_postpone_read(&self, config: &DeliveryConfig) -> bool {
         self.queue.as_deref().is_some_and(|cursor| !cursor.read_was_postponed)
-            && self.watermark.buffered() + QUEUE_PAGE_BYTES > config.write_buffer_high_bytes
+            && self.output.buffered() + QUEUE_PAGE_BYTES > config.write_buffer_high_bytes
     }
 
     /// Whether a QoS 0 copy would take buffer space that is reserved for the queue. Reading a page
@@ -268,7 +216,7 @@ impl WriteState {
         if batch.view(index).payload.len() > MAX_COPIED_PAYLOAD_BYTES {
             bytes = bytes.max(batch.payload_memory(index));
         }
-        self.watermark.buffered() + bytes > config.write_buffer_high_bytes / 2
+        self.output.buffered() + bytes > config.write_buffer_high_bytes / 2
     }
 
     /// Whether the buffer has space for message `index` of `batch`, if it is sent at `qos`.
@@ -279,16 +227,55 @@ impl WriteState {
         qos: QoS,
         config: &DeliveryConfig,
     ) -> bool {
-        self.watermark.is_writable()
+        self.output.is_writable()
             && (qos.is_acknowledged() || !self.would_starve_queue(batch, index, config))
     }
 
     /// Whether there is work for the writer task.
     pub(super) fn has_work(&self) -> bool {
-        self.has_output()
+        self.output.has_bytes()
             || self.should_read_queue()
             || self.can_send_delayed()
             || self.leases.as_ref().is_some_and(|leases| self.can_send_lease(leases))
+    }
+
+    /// Whether the oldest waiting lease could be sent now.
+    pub(super) fn can_send_lease(&self, leases: &GroupLeases) -> bool {
+        let Some(lease) = leases.peek() else { return false };
+        let Some(id) = lease.packet_id else { return self.output.is_writable() };
+        let queue = self.queue.as_deref();
+        // Reading the queue takes time, in which leases would use up all credit again.
+        let must_yield = leases.streak >= MAX_STREAK
+            && !leases.queue_is_slow
+            && leases.in_flight_count() >= usize::from(self.settings().receive_maximum / 2)
+            && (self.delayed.len() > 0 || queue.is_some_and(|cursor| cursor.has_more()));
+        let can_publish = self.output.is_writable()
+            && self.credit.left() > 0
+            && queue.is_none_or(|cursor| cursor.pause.allows_sending())
+            && !must_yield;
+        // If a crash has undone an acknowledgement, a queued message may have the same ID.
+        (lease.has_pubrec || can_publish) && self.ids.get(id).is_none()
+    }
+
+    /// Tells the groups if the client has become slow, or has caught up.
+    #[inline]
+    pub(super) fn report_pace(&mut self) {
+        let Some(leases) = &mut self.leases else { return };
+        let is_far_behind = self.queue.as_deref().is_some_and(|cursor| {
+            cursor.queue.is_application() && cursor.unsent() > MAX_APPLICATION_UNSENT
+        });
+        leases.set_pace(match (leases.settings.skipped_when_slow, self.output.is_writable()) {
+            (true, is_writable) if is_far_behind || !is_writable => Pace::Skipped,
+            (false, false) => Pace::Slow,
+            _ => Pace::Ready,
+        });
+    }
+
+    /// Messages other than leases have had their turn.
+    pub(super) fn end_lease_streak(&mut self) {
+        if let Some(leases) = &mut self.leases {
+            (leases.streak, leases.queue_is_slow) = (0, false);
+        }
     }
 
     /// Allocates another range of packet IDs when few are left. The caller must store the result
@@ -323,8 +310,9 @@ impl WriteState {
         encode: impl FnOnce(&mut Vec<u8>) -> T,
     ) -> T {
         metrics::SENT_CONTROL_PACKETS.add(packets as u64);
-        let (bytes, result) = self.buffer().push_with(encode);
-        self.bytes_buffered(bytes);
+        let (bytes, result) = self.output.buffer().push_with(encode);
+        self.output.count(bytes);
+        self.pause_if_congested();
         result
     }
 
@@ -347,11 +335,11 @@ impl WriteState {
         }
         // `has_capacity` is also false while messages are delayed, so this copy cannot overtake
         // them.
-        let must_wait = (needs_ack && !self.has_capacity())
-            || (group.is_some() && self.unacked_group_messages.is_full(&self.backlog));
+        let must_wait =
+            (needs_ack && !self.has_capacity()) || (group.is_some() && self.groups_must_wait());
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let (permit, reached_limit) =
-            match must_wait.then(|| self.delay_permit(copy, config)).transpose() {
+            match must_wait.then(|| self.delayed.permit(copy, &self.output, config)).transpose() {
                 Ok(permit) => (permit, None),
                 Err(limit) => (None, Some(limit)),
             };
@@ -371,17 +359,44 @@ impl WriteState {
             if let Some(limit) = reached_limit {
                 limit.warn(self.settings().client_id.as_str());
             }
-            self.release_headroom(reason, config);
+            while let Some(newest) = self.delayed.pop_for_headroom(&config.delayed_memory) {
+                self.count_dropped(reason, &newest.outgoing());
+            }
         } else if !limits.allow(copy) {
             self.count_dropped(DropReason::RateLimits, copy);
         } else if let Some(permit) = permit {
-            self.remember_live_topic(copy);
-            self.delay(copy, permit);
+            self.live_topics.remember(copy);
+            self.delayed.push(copy, permit);
+            self.notes.track(None, copy, Age::New);
         } else {
-            self.remember_live_topic(copy);
+            self.live_topics.remember(copy);
             self.send_now(copy);
         }
         true
+    }
+
+    pub(super) fn can_send_delayed(&self) -> bool {
+        self.delayed
+            .next_is_of_group()
+            .is_some_and(|is_of_group| !is_of_group || !self.groups_must_wait())
+            && !self.closing
+            && self.has_room()
+    }
+
+    /// Sends delayed messages as far as the client's credit and the high-water mark allow.
+    pub(super) fn send_delayed(&mut self, config: &DeliveryConfig) {
+        while self.can_send_delayed() {
+            let Some(next) = self.delayed.pop() else { break };
+            let copy = next.outgoing();
+            if next.has_timed_out(config.delayed_ttl) {
+                metrics::FLOW_DROPS_TTL.inc();
+                self.count_dropped(DropReason::InflightWindowExceeded, &copy);
+                continue;
+            }
+            self.send_with_new_id(&copy, next.age);
+            self.end_lease_streak();
+        }
+        self.delayed.free_if_empty();
     }
 
     /// Sends a copy. The caller has checked that there is buffer space, and credit if the copy
@@ -396,7 +411,7 @@ impl WriteState {
         }
     }
 
-    pub(super) fn send_with_new_id(&mut self, copy: &Outgoing<'_>, age: Age) {
+    fn send_with_new_id(&mut self, copy: &Outgoing<'_>, age: Age) {
         let Some(id) = self.ids.allocate() else {
             return self.count_dropped(DropReason::InternalError, copy);
         };
@@ -429,22 +444,29 @@ impl WriteState {
         self.start_ack_timer(id, expected);
     }
 
+    /// Like [`Self::add_in_flight`], for a queued or leased copy. Only an MQTT 5 client can reject it.
+    #[inline]
+    pub(super) fn add_stored_in_flight(&mut self, id: PacketId, seq: u64, copy: &Outgoing<'_>) {
+        let key =
+            if self.settings().version.is_v5() { self.notes.key(copy) } else { CopyKey::NONE };
+        self.add_in_flight(id, seq, copy.delivery, key);
+    }
+
     /// Times how long the client takes to answer a packet that was just sent.
-    pub(super) fn start_ack_timer(&mut self, id: PacketId, expected: AckKind) {
+    fn start_ack_timer(&mut self, id: PacketId, expected: AckKind) {
         if let Some(cursor) = self.queue.as_deref_mut() {
             cursor.ack_timer.sent(id, expected);
         }
     }
 
-    /// Encodes one PUBLISH into the buffer. Checks only permissions, size and expiry. A QoS 2
-    /// message is retransmitted even if it has expired (QOS-8).
+    /// Buffers one PUBLISH, as far as [`Encoder::publish`] allows.
     pub(super) fn send(
         &mut self,
         copy: &Outgoing<'_>,
         id: Option<PacketId>,
         dup: bool,
     ) -> SendOutcome {
-        self.send_as(copy, id, dup, Self::client_topic)
+        self.send_as(copy, id, dup, ClientTopics::restore)
     }
 
     /// Like [`Self::send`], with another source for the topic that the client sees.
@@ -454,98 +476,56 @@ impl WriteState {
         copy: &Outgoing<'_>,
         id: Option<PacketId>,
         dup: bool,
-        client_topic: impl FnOnce(&Self, &str) -> Option<String>,
+        client_topic: impl FnOnce(&ClientTopics, &str) -> Option<String>,
     ) -> SendOutcome {
-        let view = copy.batch.view(copy.index);
-        let client_topic = client_topic(self, view.topic);
-        let OutboxSettings { mount, permissions, .. } = &self.settings;
-        let topic = visible_topic(mount, permissions.as_ref(), view.topic, client_topic.as_deref());
-        let Some(topic) = topic else { return SendOutcome::Denied };
-        let properties =
-            mount.own_properties(view.properties, copy.batch.publisher().client_id.as_str());
-        let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
-        // A Message Expiry Interval follows the wall clock, even if that clock jumps forward.
-        let expiry_s = match copy.batch.expires_at_ms(copy.index) {
-            None => None,
-            Some(at_ms) => match at_ms.saturating_sub(clock::wall_ms()) {
-                0 if !is_qos2_resend => return SendOutcome::Expired,
-                // At least 1: an interval of 0 would tell the client that the message has expired,
-                // which is not allowed for a retransmission (MQTT-4.3.3-7).
-                left_ms => Some(u32::try_from(left_ms.div_ceil(1000).max(1)).unwrap_or(u32::MAX)),
-            },
-        };
-        let v5 = self.settings.version.is_v5();
-        let mut aliased = match &self.aliases {
-            Some(aliases) => aliases.look_up(topic),
-            None => AliasLookup::No,
-        };
-        let mut header = PublishHeader {
-            version: self.settings.version,
-            dup,
-            qos: copy.delivery.qos,
-            retain: copy.delivery.retain,
-            topic: if matches!(aliased, AliasLookup::Known(_)) { "" } else { topic },
-            packet_id: id,
-            alias: match aliased {
-                AliasLookup::No => None,
-                AliasLookup::First(alias) | AliasLookup::Known(alias) => Some(alias),
-            },
-            expiry_s: if v5 { expiry_s } else { None },
-            subscription_ids: if v5 { copy.subscription_ids } else { &[] },
-            properties: if v5 { &properties } else { &[] },
-            payload_len: view.payload.len(),
-        };
-        if let Some(max) = self.settings.maximum_packet_size
-            && header.wire_len() > max as usize
+        let client_topic = |topic: &str| client_topic(&self.client_topics, topic);
+        let outcome =
+            self.encoder.publish(copy, id, dup, client_topic, &mut self.output, &mut self.metrics);
+        self.pause_if_congested();
+        outcome
+    }
+
+    pub(super) fn pubrec_stored(&mut self, id: PacketId) {
+        if self.ids.get(id).is_some_and(|entry| entry.stage == Stage::StoringPubrec) {
+            self.ids.set_stage(id, Stage::Pubcomp);
+            self.send_pubrel(id, ReasonCode::Success);
+        }
+    }
+
+    /// PUBREL is a control packet and needs no credit (FLO-12).
+    pub(super) fn send_pubrel(&mut self, id: PacketId, reason: ReasonCode) {
+        let version = self.settings().version;
+        self.start_ack_timer(id, AckKind::Pubcomp);
+        self.control(1, |out| codec::encode_ack(AckKind::Pubrel, id, reason, version, out));
+    }
+
+    /// Writes as much as the socket accepts at once. The rest, and any error, is left to the writer
+    /// task. Returns `true` if tasks waiting for buffer space should be woken.
+    pub(super) fn write_now(&mut self) -> bool {
+        let mut should_wake = false;
+        while !self.closing
+            && let Some(socket) = self.writer.idle_socket()
+            && let Some(released) = self.output.write_with(|slices| socket.try_write(slices))
         {
-            // A new alias makes the packet larger, so it may still fit without one.
-            aliased = AliasLookup::No;
-            header = PublishHeader { topic, alias: None, ..header };
-            if header.wire_len() > max as usize {
-                return SendOutcome::TooLarge;
-            }
+            let client = &self.settings().client_id;
+            // `step` refers to "Steps of a PUBLISH" in the crate documentation.
+            tracing::trace!(step = 11, %client, bytes = released.sent, "writing at once");
+            self.metrics.count_written(released.sent);
+            should_wake |= self.bytes_released(released.memory) || self.output.buffered() == 0;
         }
-        // A shared payload keeps its whole batch in memory until the client has read it.
-        let pins_batch = self.socket_is_full && pins_other_messages(copy.batch, copy.index);
-        let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES && !pins_batch;
-        let (bytes, encoded) = self.buffer().push_with(|out| {
-            let encoded = header.encode(out).is_ok();
-            if encoded && !share_payload {
-                out.extend_from_slice(view.payload);
-            }
-            encoded
-        });
-        if !encoded {
-            // The only possible error: properties have made the packet larger than MQTT allows.
-            return SendOutcome::TooLarge;
-        }
-        self.bytes_buffered(bytes);
-        if share_payload {
-            let memory = copy.batch.payload_memory(copy.index);
-            let held = self.buffer().push_shared(copy.batch.payload(copy.index), memory);
-            self.bytes_buffered(held);
-        }
-        if let (AliasLookup::First(alias), Some(aliases)) = (aliased, &mut self.aliases) {
-            aliases.remember(topic, alias);
-        }
-        self.metrics.count_sent(copy.delivery.qos, view.payload.len());
-        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
-        tracing::trace!(step = 10, client = %self.settings.client_id, topic = view.topic,
-            qos = copy.delivery.qos.bits(), id = id.map(PacketId::get), dup, "encoded");
-        SendOutcome::Sent
+        should_wake
     }
 
     /// The messages of shared groups that a client without a queue has not acknowledged, oldest
     /// first: those sent at QoS 1, then those not sent yet.
     pub(super) fn group_messages(&self) -> impl Iterator<Item = ReturnedMessage> {
-        let unsent = self.delayed.iter().flat_map(|delayed| delayed.group_messages());
-        self.unacked_group_messages.iter().cloned().chain(unsent)
+        self.unacked_group_messages.iter().cloned().chain(self.delayed.group_messages())
     }
 
     /// Discards the messages that [`Self::group_messages`] returns. Call this only after
     /// [`Self::close`].
     pub(super) fn forget_group_messages(&mut self) {
-        self.delayed = None;
+        self.delayed = DelayedMessages::default();
         self.unacked_group_messages = UnackedGroupMessages::default();
     }
 
@@ -558,17 +538,20 @@ impl WriteState {
         if let Some(leases) = self.leases.take() {
             leases.close();
         }
-        if let Some(mut delayed) = self.delayed.take() {
-            delayed.keep_group_messages(|copy| match copy.group {
-                Some(_) => self.note(CopyEvent::Abandoned, copy),
-                None => self.count_dropped(DropReason::SessionEnded, copy),
-            });
-            self.delayed = Some(delayed);
-        }
-        self.note_abandoned();
+        let mut delayed = std::mem::take(&mut self.delayed);
+        delayed.keep_group_messages(|copy| match copy.group {
+            Some(_) => self.note(CopyEvent::Abandoned, copy),
+            None => self.count_dropped(DropReason::SessionEnded, copy),
+        });
+        self.delayed = delayed;
+        self.notes.note_abandoned(&self.encoder.settings().client_id);
         self.metrics.update(0, 0);
-        self.non_writable = None;
-        self.live_topics = None;
+        self.output.close();
+        self.live_topics = LiveTopics::default();
+    }
+
+    pub(super) fn note(&self, event: CopyEvent, copy: &Outgoing<'_>) {
+        self.notes.note(&self.settings().client_id, event, copy);
     }
 
     pub(super) fn count_dropped(&mut self, reason: DropReason, copy: &Outgoing<'_>) {
@@ -577,7 +560,8 @@ impl WriteState {
     }
 
     pub(super) fn count_dropped_topic(&mut self, reason: DropReason, topic: &str) {
-        self.drops.get_or_insert_default().count(reason, self.settings.client_id.as_str(), topic);
+        let client = self.encoder.settings().client_id.as_str();
+        self.drops.get_or_insert_default().count(reason, client, topic);
     }
 
     /// Counts the copy as dropped, unless it was sent.
@@ -598,18 +582,28 @@ impl WriteState {
     pub(super) fn update_metrics(&mut self) {
         self.update_backlog();
         if !self.closing {
-            let delayed = self.delayed_count();
-            self.metrics.update(self.ids.len(), delayed);
+            self.metrics.update(self.ids.len(), self.delayed.len());
         }
     }
 
     /// Whether there is buffer space and credit for a QoS 1 or 2 message, and no delayed message
     /// has to be sent first.
     pub(super) fn has_capacity(&self) -> bool {
-        self.watermark.is_writable()
-            && self.credit.left() > 0
-            && self.ids.has_free()
-            && self.delayed_count() == 0
+        self.has_room() && self.delayed.len() == 0
+    }
+
+    fn has_room(&self) -> bool {
+        self.output.is_writable() && self.credit.left() > 0 && self.ids.has_free()
+    }
+
+    /// Whether the unacknowledged messages of shared groups have reached their size limit.
+    pub(super) fn groups_must_wait(&self) -> bool {
+        self.unacked_group_messages.is_full(self.output.backlog())
+    }
+
+    /// Whether there is buffer space for a retained message, and credit if it has QoS 1 or 2.
+    pub(super) fn accepts_retained(&self, needs_ack: bool) -> bool {
+        !self.closing && self.output.is_writable() && (!needs_ack || self.has_capacity())
     }
 }
 

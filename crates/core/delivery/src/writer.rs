@@ -85,7 +85,7 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
             }
             WriterAction::ReadQueue { queue, incarnation, after_seq, max_messages } => {
                 let (queues, outbox) = (outbox.queues(), Arc::clone(outbox));
-                let is_memory_short = outbox.state.lock().backlog.budget_is_exhausted();
+                let is_memory_short = outbox.state.lock().output.backlog().budget_is_exhausted();
                 let max_bytes = if is_memory_short { UNIT_BYTES } else { QUEUE_PAGE_BYTES };
                 reading = Some(Box::pin(async move {
                     let started = Instant::now();
@@ -211,7 +211,7 @@ async fn write_all(
             let (slices, count) = buffer.slices();
             let polled = Pin::new(&mut *io).poll_write_vectored(cx, &slices[..count]);
             if polled.is_pending() {
-                outbox.state.lock().socket_is_full = true;
+                outbox.state.lock().output.set_socket_full();
             }
             polled
         });

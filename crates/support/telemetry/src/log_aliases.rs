@@ -10,6 +10,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice::admin::access", "sluice_admin::api::access"),
     ("sluice::admin::backup", "sluice_admin::api::backup"),
     ("sluice::broker::drop_stats", "sluice_server::monitoring::drop_stats"),
+    ("sluice_delivery::socket", "sluice_delivery::write_state"),
+    ("sluice_delivery::write_state", "sluice_delivery::encoder"),
     ("sluice_routing::addressed_append", "sluice_routing::addressed::append"),
     ("sluice_routing::cluster", "sluice_cluster_routing"),
     ("sluice_routing::delayed::scheduler", "sluice_session::publish::delayed_scheduler"),

@@ -1,0 +1,130 @@
+//! Encodes the PUBLISH packets of one connection.
+
+use sluice_mqtt::codec::PublishHeader;
+use sluice_mqtt::{PacketId, QoS};
+use sluice_telemetry::clock;
+
+use super::alias::{AliasLookup, Aliases};
+use super::client_topics::visible_topic;
+use super::connection_metrics::ConnectionMetrics;
+use super::out_buffer::MAX_COPIED_PAYLOAD_BYTES;
+use super::output::Output;
+use super::unacked_group_messages::pins_other_messages;
+use super::{DeliveryConfig, OutboxSettings, Outgoing};
+
+/// The result of sending one copy of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SendOutcome {
+    Sent,
+    TooLarge,
+    Expired,
+    /// The client is not authorized to receive messages on this topic.
+    Denied,
+}
+
+pub(super) struct Encoder {
+    settings: OutboxSettings,
+    aliases: Option<Box<Aliases>>,
+}
+
+impl Encoder {
+    pub(super) fn new(settings: OutboxSettings, config: &DeliveryConfig) -> Self {
+        let alias_max = settings.topic_alias_maximum.min(config.topic_alias_max);
+        Self { settings, aliases: Aliases::new(alias_max, config.topic_alias_min_bytes) }
+    }
+
+    pub(super) fn settings(&self) -> &OutboxSettings {
+        &self.settings
+    }
+
+    /// Adds one PUBLISH to `output`. Checks only permissions, size and expiry. A QoS 2 message is
+    /// retransmitted even if it has expired (QOS-8). `client_topic` undoes a rewrite of the topic.
+    #[inline]
+    pub(super) fn publish(
+        &mut self,
+        copy: &Outgoing<'_>,
+        id: Option<PacketId>,
+        dup: bool,
+        client_topic: impl FnOnce(&str) -> Option<String>,
+        output: &mut Output,
+        metrics: &mut ConnectionMetrics,
+    ) -> SendOutcome {
+        let view = copy.batch.view(copy.index);
+        let client_topic = client_topic(view.topic);
+        let OutboxSettings { mount, permissions, .. } = &self.settings;
+        let topic = visible_topic(mount, permissions.as_ref(), view.topic, client_topic.as_deref());
+        let Some(topic) = topic else { return SendOutcome::Denied };
+        let properties =
+            mount.own_properties(view.properties, copy.batch.publisher().client_id.as_str());
+        let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
+        // A Message Expiry Interval follows the wall clock, even if that clock jumps forward.
+        let expiry_s = match copy.batch.expires_at_ms(copy.index) {
+            None => None,
+            Some(at_ms) => match at_ms.saturating_sub(clock::wall_ms()) {
+                0 if !is_qos2_resend => return SendOutcome::Expired,
+                // At least 1: an interval of 0 would tell the client that the message has expired,
+                // which is not allowed for a retransmission (MQTT-4.3.3-7).
+                left_ms => Some(u32::try_from(left_ms.div_ceil(1000).max(1)).unwrap_or(u32::MAX)),
+            },
+        };
+        let v5 = self.settings.version.is_v5();
+        let mut aliased = match &self.aliases {
+            Some(aliases) => aliases.look_up(topic),
+            None => AliasLookup::No,
+        };
+        let mut header = PublishHeader {
+            version: self.settings.version,
+            dup,
+            qos: copy.delivery.qos,
+            retain: copy.delivery.retain,
+            topic: if matches!(aliased, AliasLookup::Known(_)) { "" } else { topic },
+            packet_id: id,
+            alias: match aliased {
+                AliasLookup::No => None,
+                AliasLookup::First(alias) | AliasLookup::Known(alias) => Some(alias),
+            },
+            expiry_s: if v5 { expiry_s } else { None },
+            subscription_ids: if v5 { copy.subscription_ids } else { &[] },
+            properties: if v5 { &properties } else { &[] },
+            payload_len: view.payload.len(),
+        };
+        if let Some(max) = self.settings.maximum_packet_size
+            && header.wire_len() > max as usize
+        {
+            // A new alias makes the packet larger, so it may still fit without one.
+            aliased = AliasLookup::No;
+            header = PublishHeader { topic, alias: None, ..header };
+            if header.wire_len() > max as usize {
+                return SendOutcome::TooLarge;
+            }
+        }
+        // A shared payload keeps its whole batch in memory until the client has read it.
+        let pins_batch = output.socket_is_full() && pins_other_messages(copy.batch, copy.index);
+        let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES && !pins_batch;
+        let (bytes, encoded) = output.buffer().push_with(|out| {
+            let encoded = header.encode(out).is_ok();
+            if encoded && !share_payload {
+                out.extend_from_slice(view.payload);
+            }
+            encoded
+        });
+        if !encoded {
+            // The only possible error: properties have made the packet larger than MQTT allows.
+            return SendOutcome::TooLarge;
+        }
+        output.count(bytes);
+        if share_payload {
+            let memory = copy.batch.payload_memory(copy.index);
+            let held = output.buffer().push_shared(copy.batch.payload(copy.index), memory);
+            output.count(held);
+        }
+        if let (AliasLookup::First(alias), Some(aliases)) = (aliased, &mut self.aliases) {
+            aliases.remember(topic, alias);
+        }
+        metrics.count_sent(copy.delivery.qos, view.payload.len());
+        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
+        tracing::trace!(step = 10, client = %self.settings.client_id, topic = view.topic,
+            qos = copy.delivery.qos.bits(), id = id.map(PacketId::get), dup, "encoded");
+        SendOutcome::Sent
+    }
+}
