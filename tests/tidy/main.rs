@@ -38,33 +38,18 @@ fn every_file_is_part_of_the_program() {
 }
 
 #[test]
-fn modules_have_no_import_cycles() {
-    let files = rust_files(&CODE);
-    let crates = [
-        "cluster/cluster",
-        "cluster/cluster-control",
-        "cluster/cluster-history",
-        "cluster/cluster-queues",
-        "cluster/cluster-routing",
-        "cluster/cluster-services",
-        "cluster/conversion",
-        "core/events",
-        "core/listener",
-        "core/routing",
-        "core/rules",
-        "core/security",
-        "core/session",
-        "core/tenants",
-        "core/topic-index",
-        "services/accounts",
-        "services/admin",
-        "services/history",
-        "services/payloads",
-        "services/server",
-        "storage/storage",
-    ];
-    let roots = crates.iter().map(|name| format!("crates/{name}/src")).chain(["src".to_owned()]);
-    assert_none(roots.flat_map(|root| imports::cycles(&files, &root)).collect());
+fn modules_have_only_the_listed_import_cycles() {
+    let files = rust_files(&["src", "crates"]);
+    let roots = files.iter().filter_map(|file| file.path.strip_suffix("/lib.rs"));
+    let found: Vec<_> = roots.flat_map(|root| imports::cycles(&files, root)).collect();
+    let list = source::read("tests/tidy/import_cycles.txt").unwrap();
+    let listed: Vec<_> =
+        list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    let new = found.iter().filter(|cycle| !listed.contains(&cycle.as_str()));
+    let gone = listed.iter().filter(|line| !found.iter().any(|cycle| cycle == *line));
+    let new = new.map(|cycle| format!("{cycle}: these modules import each other"));
+    let gone = gone.map(|line| format!("{line}: remove this line from import_cycles.txt"));
+    assert_none(new.chain(gone).collect());
 }
 
 /// Checks INV-8 where the compiler cannot enforce it.

@@ -30,24 +30,20 @@ mod kafka;
 mod message;
 mod mqtt;
 mod new_features;
+mod outcome;
 mod output;
 #[cfg(feature = "postgresql")]
 mod postgresql;
 mod republish;
+mod target;
 mod template;
 #[cfg(test)]
 mod test_process;
 mod time;
 
-use std::convert::Infallible;
-use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use serde::Serialize;
 use serde_json::Value;
-use tokio::sync::mpsc;
 
 use config_reader::ConfigReader;
 use file::FileTarget;
@@ -63,148 +59,8 @@ pub use json::parse as parse_json;
 pub use message::{Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
 pub use new_features::{new_feature, reads_decoded};
-
-/// In an error, the words of a database function follow this. They can quote a payload.
-pub const TRIGGER_FAILED: &str = "a trigger or function of the database has failed";
-
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// Returns whether the caller wants to stop sending.
-pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
-
-/// What happened to a message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    Delivered,
-    /// The integration's settings exclude this message. An MQTT bridge also skips expired messages,
-    /// and messages that have already crossed it and would otherwise loop.
-    Skipped,
-    /// A bridge was disconnected after the message was published, and is set not to keep it.
-    Outdated,
-    /// The target will never accept this message. The string gives the reason.
-    Rejected(String),
-}
-
-/// Some messages were not delivered, or it is unknown whether they were. Sending them again later
-/// may succeed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TemporaryError {
-    pub message: String,
-    /// The retry delay that the target requested.
-    pub retry_after: Option<Duration>,
-    /// The outcome of each message, or `None` if it must be sent again.
-    pub outcomes: Vec<Option<Outcome>>,
-    /// The index of a message that may have caused the error. The caller should not make other
-    /// clients' messages wait for it.
-    pub suspect: Option<usize>,
-    /// Nothing has failed: the unsent messages wait for a rate limit. The caller should offer them
-    /// again soon, followed by newer ones, which may pass them.
-    pub is_deferral: bool,
-}
-
-impl TemporaryError {
-    pub(crate) fn suspecting_first_unsent(self) -> Self {
-        Self { suspect: self.outcomes.iter().position(Option::is_none), ..self }
-    }
-}
-
-/// An invalid setting.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct FieldError {
-    /// A path in the configuration, such as `clientConfiguration.restEndpointUrl`.
-    pub field: String,
-    pub reason: String,
-}
-
-/// A system to which an integration sends messages.
-pub trait Target: Send + Sync {
-    /// Sends the messages in order, and returns one outcome for each of them. The caller can drop
-    /// the future at any time; it is then unknown which messages have arrived.
-    fn deliver<'a>(
-        &'a self,
-        messages: &'a [Message],
-    ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        self.deliver_until(messages, &|| false)
-    }
-
-    /// Like [`Target::deliver`], for messages from the queue. Starts no further request once
-    /// `is_stopped` returns `true`, and then returns an error that contains the outcomes so far.
-    fn deliver_until<'a>(
-        &'a self,
-        messages: &'a [Message],
-        is_stopped: IsStopped<'a>,
-    ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>>;
-
-    /// Must be called before the first message is sent.
-    fn set_local_publisher(&self, _publisher: LocalPublisher) {}
-
-    /// Cleans up after a crash. Called when the integration starts to send messages.
-    fn recover(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
-
-    /// Connects and authenticates, without sending a message.
-    fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>>;
-
-    /// Like [`Target::check`], but also returns a warning if the result is inconclusive.
-    fn check_with_warning(&self) -> BoxFuture<'_, Result<Option<String>, Vec<FieldError>>> {
-        Box::pin(async { self.check().await.map(|()| None) })
-    }
-
-    /// Returns a future that stores received messages in the inbox until the connection fails, and
-    /// then resolves to the error. The future also unsubscribes from `removed_filters`, which an
-    /// administrator has removed from the integration's settings.
-    ///
-    /// Returns `None` if there is nothing to receive and nothing to unsubscribe from.
-    fn receive<'a>(
-        &'a self,
-        _inbox: &'a dyn Inbox,
-        _removed_filters: &'a [String],
-    ) -> Option<BoxFuture<'a, String>> {
-        None
-    }
-
-    /// Starts to read the records of a source, in batches of this size.
-    fn feed(&self, _max_records: usize, _max_bytes: usize) -> Option<Feed> {
-        None
-    }
-
-    /// Reports again and again how many records of a source are not committed, or why that is unknown.
-    fn watch_lag(&self) -> Option<mpsc::Receiver<Result<u64, String>>> {
-        None
-    }
-
-    /// Makes the next feed repeat the records since this time. No feed may be open.
-    fn rewind_feed(&self, _since_ms: u64) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    /// Does the work that needs no message, for as long as the integration runs.
-    fn maintain<'a>(&'a self, _inbox: &'a dyn Inbox) -> BoxFuture<'a, Infallible> {
-        Box::pin(std::future::pending())
-    }
-
-    /// What the operator should know about the target, although no message is held up.
-    fn notices(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// Describes what [`Target::deliver`] would send for this message, without the credentials and
-    /// the values of secret headers.
-    fn preview(&self, message: &Message) -> Value;
-}
-
-/// Restrictions from the broker's configuration. They apply to all integrations, no matter who
-/// creates the integration.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TargetRestrictions {
-    /// The folder in which `FILE` targets create their own folders. `None` disables these targets.
-    pub files_dir: Option<PathBuf>,
-    /// Refuses addresses of this machine and of private networks.
-    pub only_public_addresses: bool,
-    /// A source may read neither these topics, nor those that add a dot and a suffix to them.
-    pub own_kafka_topics: Vec<String>,
-}
+pub use outcome::{BoxFuture, FieldError, Outcome, TRIGGER_FAILED, TemporaryError};
+pub use target::{ExclusiveResource, IsStopped, Target, TargetRestrictions};
 
 /// The caller of [`open`] reads these settings itself, so they are not reported as unknown.
 const CALLER_SETTINGS: [&str; 5] =
@@ -298,15 +154,6 @@ pub fn pin_partitioner(configuration: &mut Value, previous: Option<&Value>) {
     {
         properties["partitioner"] = JAVA.into();
     }
-}
-
-/// Something that only one integration can use: a folder, a client ID on another broker, or a
-/// consumer group.
-#[derive(Debug, PartialEq, Eq)]
-pub struct ExclusiveResource {
-    /// The setting that names the resource.
-    pub field: &'static str,
-    name: String,
 }
 
 impl ExclusiveResource {

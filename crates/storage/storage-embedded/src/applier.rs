@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use sluice_storage::{
-    AddressedRecord, AtomicLogOffset, Batch, LogItem, LogOffset, Row, StorageError, StoredAt, Table,
-};
+use sluice_storage::{AtomicLogOffset, LogOffset, Row, StorageError, Table};
 use sluice_telemetry::clock::wall_ms;
 
-use super::checkpoint::CheckpointTrigger;
+use super::checkpoint_trigger::CheckpointTrigger;
 use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
-use super::format::{read_addressed_frame, read_durable_rows, read_rows, read_unsynced_flag};
+use super::format::{read_durable_rows, read_rows, read_unsynced_flag};
 use super::history::recorder::Recorder;
 use super::links::Link;
+use super::log_items::log_item;
 use super::queues::Queues;
 use super::records::Checkpoint;
 use super::tables::{ROUTING_TABLES, Tables};
@@ -31,50 +30,6 @@ pub(super) struct FrameApplier {
     /// Items of applied frames. They go to the consumer buffer once their appends have completed.
     pub(super) new_items: Vec<PendingItem>,
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
-}
-
-/// Builds the consumer's item for the frame at `offset`, which contains messages. If `decoded` is
-/// given, the frame is not parsed again, and may be a link.
-pub(super) fn log_item(
-    offset: LogOffset,
-    kind: FrameKind,
-    metadata: &Bytes,
-    body: &Bytes,
-    decoded: Option<&Decoded>,
-) -> Result<LogItem, StorageError> {
-    let here = StoredAt { offset, indices: None };
-    Ok(match decode_item(kind, metadata, body, decoded)? {
-        link if Link::is_link(body) => link,
-        LogItem::Publishes(batch) => LogItem::Publishes(batch.with_stored_at(here)),
-        LogItem::Addressed(record) => {
-            let batch = Arc::clone(record.batch()).with_stored_at(here);
-            LogItem::Addressed(record.with_batch(batch))
-        }
-    })
-}
-
-fn decode_item(
-    kind: FrameKind,
-    metadata: &Bytes,
-    body: &Bytes,
-    decoded: Option<&Decoded>,
-) -> Result<LogItem, StorageError> {
-    match decoded {
-        Some(Decoded::Batch(batch)) => return Ok(LogItem::Publishes(Arc::clone(batch))),
-        Some(Decoded::Addressed(item)) => return Ok(item.clone()),
-        Some(Decoded::Rows(_)) | None => {}
-    }
-    if kind == FrameKind::Publishes {
-        return Ok(LogItem::Publishes(Arc::new(Batch::parse(body.clone())?)));
-    }
-    let (to, incarnation, copies) = read_addressed_frame(metadata)?;
-    let batch = Arc::new(Batch::parse(body.clone())?);
-    if copies.len() != batch.len() {
-        return Err(StorageError::Damaged(
-            "addressed frame: the number of messages is wrong".into(),
-        ));
-    }
-    Ok(LogItem::Addressed(AddressedRecord::new(to, incarnation, batch, copies)))
 }
 
 fn only_retained(rows: &Arc<[Row]>) -> Arc<[Row]> {

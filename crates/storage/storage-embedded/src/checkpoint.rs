@@ -9,7 +9,7 @@
 //! The module `queue` explains the terms *chunk* and *cold entry*.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ahash::AHashSet;
@@ -18,19 +18,19 @@ use sluice_storage::{AtomicLogOffset, LogOffset, QueueKey, StorageError, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_telemetry::clock::expiry_ms;
 use sluice_telemetry::metrics;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::checkpoint_trigger::CheckpointTrigger;
 use super::chunks::{Chunk, PageSources};
 use super::cold_read::{PageRequest, entries};
 use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
-use super::durable_queues::{log_range, submit_removal};
 use super::format::key_bytes;
 use super::history::recorder::Recorder;
 use super::history::saver::Saver;
 use super::links::Links;
 use super::queue::Queue;
+use super::queue_log::{log_range, submit_removal};
 use super::queue_meta::{ChunkChanges, Evict, Expiry, QueueMeta};
 use super::queues::Queues;
 use super::records::{
@@ -51,14 +51,6 @@ const MAX_SCAN_ENTRIES: usize = 1_000_000;
 /// How often expired entries are removed from APPLICATION queues.
 const APPLICATION_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
-    #[default]
-    Regular,
-    Soon,
-    Now,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CheckpointKind {
     /// Stores the changes, but keeps queued messages in memory, because subscribers that are
@@ -69,72 +61,6 @@ pub(super) enum CheckpointKind {
     Regular,
     /// The last checkpoint before a clean shutdown.
     Final,
-}
-
-/// The delays before the next checkpoint, by urgency.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct CheckpointDelays {
-    pub(super) urgent: Duration,
-    pub(super) soon: Duration,
-    pub(super) regular: Duration,
-}
-
-/// Asks for a checkpoint before it is due.
-#[derive(Debug, Default)]
-pub(super) struct CheckpointTrigger {
-    urgency: Mutex<Urgency>,
-    wake: Notify,
-    stop: AtomicBool,
-}
-
-impl CheckpointTrigger {
-    /// Asks for a checkpoint as soon as possible, to free memory.
-    pub(super) fn request_now(&self) {
-        self.request(Urgency::Now);
-    }
-
-    /// Asks for a checkpoint after a short delay, to store a large number of acknowledgements or to
-    /// delete expired messages.
-    pub(super) fn request_soon(&self) {
-        self.request(Urgency::Soon);
-    }
-
-    fn request(&self, requested: Urgency) {
-        let mut urgency = self.urgency.lock();
-        if *urgency < requested {
-            *urgency = requested;
-            drop(urgency);
-            self.wake.notify_one();
-        }
-    }
-
-    pub(super) fn stop(&self) {
-        self.stop.store(true, Ordering::Release);
-        self.wake.notify_one();
-    }
-
-    pub(super) fn stopped(&self) -> bool {
-        self.stop.load(Ordering::Acquire)
-    }
-
-    /// Waits until the next checkpoint is due, or until shutdown.
-    pub(super) async fn wait(&self, delays: CheckpointDelays) {
-        let started = Instant::now();
-        while !self.stopped() {
-            let delay = match *self.urgency.lock() {
-                Urgency::Regular => delays.regular,
-                Urgency::Soon => delays.soon,
-                Urgency::Now => delays.urgent,
-            };
-            let left = delay.saturating_sub(started.elapsed());
-            if left.is_zero() {
-                break;
-            }
-            // A request may have shortened the delay.
-            drop(tokio::time::timeout(left, self.wake.notified()).await);
-        }
-        *self.urgency.lock() = Urgency::Regular;
-    }
 }
 
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{FieldReader, GroupId, LogOffset, SeqSet, StorageError, put_varint};
 
+use super::chunk_entry::{ChunkEntry, MessageLocation};
 use super::format::{put_difference, read_difference};
 use super::version_1;
 
@@ -43,36 +44,6 @@ const INLINE: u8 = 1 << 6;
 const ORIGINAL: u8 = 1 << 7;
 /// This value in the QoS bits marks a gap: the number of skipped sequence numbers follows.
 const GAP: u8 = 3;
-
-/// Where the message of an entry is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MessageLocation {
-    /// In the log: the offset of a frame, and the message's index in the frame's batch.
-    Pointer { offset: LogOffset, index: u32 },
-    /// In the entry: a batch that contains only this message.
-    Inline(Bytes),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ChunkEntry {
-    pub(super) location: MessageLocation,
-    /// Where the message is, if `location` points to a link (see `links`).
-    pub(super) original: Option<(LogOffset, u32)>,
-    pub(super) delivery: Delivery,
-    pub(super) subscription_ids: Arc<[u32]>,
-    pub(super) expires_at_ms: Option<u64>,
-    pub(super) group: Option<GroupId>,
-}
-
-impl ChunkEntry {
-    /// The frame that contains the message, and the index in it. `None` if the entry contains it.
-    pub(super) fn stored_at(&self) -> Option<(LogOffset, u32)> {
-        match self.location {
-            MessageLocation::Pointer { offset, index } => self.original.or(Some((offset, index))),
-            MessageLocation::Inline(_) => None,
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {

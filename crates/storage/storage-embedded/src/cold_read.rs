@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use sluice_storage::{Batch, LogOffset, MessageRef, QueuedMessage, StorageError, StoredAt};
 use sluice_storage_io::{Database, Space};
 
-use super::chunks::{ChunkEntry, MessageLocation, PageSources, visit_chunk};
+use super::chunk_entry::{ChunkEntry, MessageLocation};
+use super::chunks::{PageSources, visit_chunk};
 use super::records::{chunk_first_seq, chunk_key};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};

@@ -10,7 +10,6 @@ use sluice_storage::{
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::Instant;
 
-use super::applier::log_item;
 use super::checkpoint::Checkpointer;
 use super::cold_read::{LastFrame, MessageReader};
 use super::consumer_buffer::{BufferRead, BufferedItem, ConsumerBuffer, item_bytes};
@@ -18,6 +17,7 @@ use super::driver::Driver;
 use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
 use super::history::recorder::Recorder;
 use super::links::{Link, is_still_queued};
+use super::log_items::log_item;
 use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::FrameKind;

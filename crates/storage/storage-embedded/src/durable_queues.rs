@@ -14,12 +14,13 @@ use sluice_storage_io::Database;
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
 
-use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
+use super::checkpoint::{CheckpointKind, Checkpointer};
+use super::checkpoint_trigger::CheckpointTrigger;
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
 use super::damage::Damage;
 use super::driver::Driver;
 use super::format::{id_range_frame, pubrec_frame, queue_frame};
-use super::queue_meta::LogRange;
+use super::queue_log::{log_range, submit_removal};
 use super::queues::{PagePlan, Queues};
 use super::wal::{Frame, FrameKind, Wal};
 
@@ -48,37 +49,6 @@ pub(super) struct EmbeddedQueues {
     pub(super) reads: Semaphore,
     pub(super) damage: Arc<Damage>,
     pub(super) shared_frames: Arc<SharedFrames>,
-}
-
-pub(super) fn log_range(wal: &Wal) -> LogRange {
-    LogRange { incarnation: wal.incarnation(), offsets: wal.first()..wal.end() }
-}
-
-/// Writes the removal of a queue to the log. If that fails, the next checkpoint tries again.
-pub(super) fn submit_removal(
-    wal: &Wal,
-    queues: &Arc<Queues>,
-    key: QueueKey,
-    incarnation: Incarnation,
-) {
-    let metadata = queue_frame(&key, incarnation);
-    let frame = Frame { kind: FrameKind::QueueRemove, metadata, body: Bytes::new(), decoded: None };
-    let callback = RemovalCallback { queues: Arc::clone(queues), key, incarnation };
-    wal.submit(frame, Durability::Durable, Arc::new(callback), 0);
-}
-
-struct RemovalCallback {
-    queues: Arc<Queues>,
-    key: QueueKey,
-    incarnation: Incarnation,
-}
-
-impl AppendCallback for RemovalCallback {
-    fn on_complete(&self, _append_id: u64, outcome: AppendOutcome) {
-        if !matches!(outcome, AppendOutcome::Stored(_)) {
-            self.queues.removal_failed(self.key.clone(), self.incarnation);
-        }
-    }
 }
 
 impl EmbeddedQueues {

@@ -12,41 +12,18 @@ use std::time::Duration;
 use fjall::config::PinningPolicy;
 use fjall::{AbstractTree, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, SeqNo};
 use parking_lot::{Mutex, RwLock};
-use sluice_storage::{StorageError, Table};
+use sluice_storage::StorageError;
 use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
 
-use super::fjall_journal::{self, Journal};
-use super::long_keys;
-use super::state_files::{StateFiles, io_error};
+use crate::fjall_journal::{self, Journal};
+use crate::keyspaces::KEYSPACES;
+use crate::long_keys;
+use crate::state_files::StateFiles;
+use crate::state_files::files::io_error;
 
 /// The maximum number of files that the state database keeps open.
 pub const STATE_FILES: usize = 200;
-
-/// Each space has its own keyspace. The names are stored on disk, so they must not change. Add
-/// new ones at the end: if the names are unreadable, a repair relies on this order.
-pub(super) const KEYSPACES: [(Space, &str); 11] = [
-    (Space::Meta, "meta"),
-    (Space::Queues, "queues"),
-    (Space::Entries, "entries"),
-    (Space::Relocated, "kept"),
-    (Space::Table(Table::Sessions), "sessions"),
-    (Space::Table(Table::Subscriptions), "subscriptions"),
-    (Space::Table(Table::Retained), "retained"),
-    (Space::Table(Table::Credentials), "credentials"),
-    (Space::Table(Table::Blocked), "blocked"),
-    (Space::Table(Table::Settings), "settings"),
-    (Space::Table(Table::Integrations), "integrations"),
-];
-
-/// The name of a space's keyspace. These names are also part of the backup format.
-pub(super) fn keyspace_name(space: Space) -> &'static str {
-    KEYSPACES.iter().find(|(known, _)| *known == space).map_or("", |(_, name)| name)
-}
-
-pub(super) fn space_of(keyspace: &str) -> Option<Space> {
-    KEYSPACES.iter().find(|(_, name)| *name == keyspace).map(|(space, _)| *space)
-}
 
 /// After this many bytes have been written, all keyspaces write their memtables to disk.
 ///
@@ -481,6 +458,7 @@ impl Database for FjallDatabase {
 #[cfg(test)]
 mod tests {
     use sluice_storage::Durability;
+    use sluice_storage::Table;
     use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue};
     use sluice_storage_testing::simulated::SimDisk;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use sluice_storage::{DataFormat, StorageError};
 
-use crate::state_files::{if_exists, io_error};
+use crate::state_files::files::{if_exists, io_error};
 
 const NAME: &str = "FORMAT";
 

@@ -14,8 +14,8 @@ use sha2::{Digest, Sha256};
 use sluice_storage::StorageError;
 use sluice_storage_io::{Space, Write};
 
-use super::fjall_database::keyspace_name;
 use super::format::{new_record, open_record};
+use super::keyspaces::keyspace_name;
 
 pub(super) fn is_long(key: &[u8]) -> bool {
     key.len() > usize::from(u16::MAX)

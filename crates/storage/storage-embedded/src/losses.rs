@@ -9,7 +9,8 @@ use sluice_storage::{Incarnation, LogOffset, QueueKey};
 use sluice_storage_io::Database;
 use sluice_telemetry::DropReason;
 
-use super::chunks::{MessageLocation, PageSources};
+use super::chunk_entry::MessageLocation;
+use super::chunks::PageSources;
 use super::cold_read::{PageRequest, entries};
 
 /// The offset of a frame, and the index of a message in it.

@@ -21,7 +21,8 @@ use sluice_storage::{
     QueueEntry, QueueKey, QueuePointer, QueueState, QueuedMessage, SourceId,
 };
 
-use super::chunks::{Chunk, ChunkEntry, Chunks, MessageLocation, PageSources};
+use super::chunk_entry::{ChunkEntry, MessageLocation};
+use super::chunks::{Chunk, Chunks, PageSources};
 use super::expiry_order::ExpiryOrder;
 use super::losses::{Cause, Locator, Losses, Place, QueueLosses};
 use super::queue_bytes::QueueBytes;

@@ -17,11 +17,11 @@ use sluice_storage::{LogOffset, MessageRef, QueueKey, StorageError};
 use sluice_storage_io::{Space, WriteBatch};
 use tokio::time::Instant;
 
-use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
 use super::cold_read::{MessageReader, visit_stored_chunks};
 use super::database_size::CompactedSizes;
 use super::disk_pressure::{QueueSizes, needs_sizes};
+use super::log_hold::LogHold;
 use super::queue::Queue;
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::settings::MAX_COMPACTION_BYTES;

@@ -19,28 +19,30 @@ use tokio::time::Instant;
 use super::applier::{FrameApplier, replay, replay_history};
 use super::backup::finish_restore;
 use super::check::{CheckedFolder, check_log, replay_from, with_advice};
-use super::checkpoint::{CheckpointDelays, CheckpointKind, CheckpointProgress, Checkpointer};
-use super::chunks::{Chunk, MessageLocation};
+use super::checkpoint::{CheckpointKind, CheckpointProgress, Checkpointer};
+use super::checkpoint_trigger::CheckpointDelays;
+use super::chunk_entry::MessageLocation;
+use super::chunks::Chunk;
 use super::cold_read::visit_stored_chunks;
 use super::consumer_buffer::ConsumerBuffer;
 use super::conversion::convert_queues;
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
 use super::fjall_database::FjallDatabase;
 use super::format::{read_addressed_frame, read_key};
-use super::history::reader::EmbeddedHistory;
 use super::history::recorder::Recorder;
 use super::history::saver::Saver;
+use super::history_reader::reader::EmbeddedHistory;
 use super::links::{Link, Links};
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
 use super::records::{
     CHECKPOINT_KEY, Checkpoint, chunk_list_key, has_originals, read_chunk_list, read_queue,
 };
-use super::repair::replace::refuse_unfinished_repair;
 use super::retention::RetentionProgress;
 use super::startup_progress::StartupProgress;
-use super::state_files::io_error;
+use super::state_files::files::io_error;
 use super::tables::{EmbeddedTables, Tables};
+use super::unfinished_repair::refuse_unfinished_repair;
 use super::wal::{CheckedLog, FolderLock, Frame, FrameKind, Wal};
 use super::{Driver, Embedded, EmbeddedSettings, format_file};
 

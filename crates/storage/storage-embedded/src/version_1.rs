@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use sluice_storage::{GroupId, LogOffset, StorageError};
 
-use super::chunks::{ChunkEntry, MessageLocation};
+use super::chunk_entry::{ChunkEntry, MessageLocation};
 use super::format::{open_record, read_delivery, read_subscription_ids};
 
 pub(super) const VERSION: u8 = 1;

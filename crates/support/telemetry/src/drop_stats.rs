@@ -18,7 +18,7 @@ use ahash::RandomState;
 use parking_lot::Mutex;
 
 use super::clock;
-use super::connection_drops::DropCounters;
+use super::drop_counters::DropCounters;
 use super::drop_reason::{Direction, DropReason, drop_kinds, dropped_so_far};
 
 /// Maximum number of rows in the table. If there are more, the oldest are removed.

@@ -16,6 +16,7 @@ mod commit;
 mod config;
 mod connection_drops;
 mod count_guard;
+mod drop_counters;
 mod drop_reason;
 pub mod drop_stats;
 pub mod fail_point;

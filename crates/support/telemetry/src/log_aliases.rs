@@ -67,6 +67,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_storage::pending_append", "sluice_storage::append::pending"),
     ("sluice_storage_cluster::kafka", "sluice_cluster_control"),
     ("sluice_storage_cluster::redis", "sluice_cluster_queues"),
+    ("sluice_storage_embedded::history::reader", "sluice_storage_embedded::history_reader::reader"),
 ];
 
 /// Returns the directives to append to a filter, so that its aliases take effect. A directive that

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use super::client::{Client, CtlError};
-use super::integrations::read_json;
+use super::client::Client;
+use super::error::CtlError;
+use super::json_file::read_json;
 use super::output::{Output, text};
 use super::password::read_password;
 

@@ -5,9 +5,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::arguments::ApiKeysCommand;
-use super::client::{Client, CtlError};
-use super::commands::field;
-use super::output::{Output, TableColumn, text};
+use super::client::Client;
+use super::error::CtlError;
+use super::output::{Output, TableColumn, field, text};
 use super::security::{role_and_grant, role_body};
 
 const PATH: &str = "/api/api-keys";

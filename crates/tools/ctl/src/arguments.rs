@@ -6,18 +6,17 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::access::AccessArgs;
+use super::client::{ConnectionArgs, GLOBAL};
 use super::delayed::DelayedCommand;
 use super::explain::ExplainArgs;
 use super::history::HistoryCommand;
 use super::messages::MessagesArgs;
+use super::paging::LimitArgs;
 use super::periods::{parse_period, parse_since};
 use super::providers::ProvidersCommand;
 use super::rules::RulesCommand;
 use super::schemas::SchemasCommand;
 use super::tenants::TenantsCommand;
-
-/// The help heading for options shared by all commands.
-const GLOBAL: &str = "Global options";
 
 #[derive(Debug, Args)]
 pub struct CtlArgs {
@@ -28,23 +27,6 @@ pub struct CtlArgs {
     pub(crate) connection: ConnectionArgs,
     #[command(subcommand)]
     pub(crate) command: CtlCommand,
-}
-
-/// Which broker to use. Defaults to the stored login.
-#[derive(Debug, Args)]
-pub struct ConnectionArgs {
-    /// Address of the broker's HTTP port, for example http://localhost:8083.
-    #[arg(long, global = true, env = "SLUICE_URL", help_heading = GLOBAL)]
-    pub(crate) url: Option<String>,
-    /// API key or access token, instead of a stored login.
-    #[arg(long, global = true, env = "SLUICE_TOKEN", hide_env_values = true, help_heading = GLOBAL)]
-    pub(crate) token: Option<String>,
-    /// Name of the stored login to use.
-    #[arg(long, global = true, env = "SLUICE_CONTEXT", help_heading = GLOBAL)]
-    pub(crate) context: Option<String>,
-    /// PEM file with the CA certificates to trust.
-    #[arg(long, global = true, value_name = "FILE", help_heading = GLOBAL)]
-    pub(crate) ca: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -267,13 +249,6 @@ pub(crate) struct ClientListArgs {
     pub(crate) tenant: Option<String>,
     #[command(flatten)]
     pub(crate) list: ListArgs,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct LimitArgs {
-    /// Maximum number of entries.
-    #[arg(long, short = 'n', default_value_t = 50)]
-    pub(crate) limit: u32,
 }
 
 #[derive(Debug, Args)]

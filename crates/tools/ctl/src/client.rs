@@ -1,15 +1,16 @@
 //! Sends requests to the REST API. If the token has expired, gets a new one.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Args;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use ureq::http::{Method, Request, Response};
 use ureq::{Agent, Body};
 
-use super::arguments::ConnectionArgs;
 use super::context::{Contexts, DEFAULT_CONTEXT, LoginContext};
+use super::error::CtlError;
 
 const DEFAULT_URL: &str = "http://localhost:8083";
 const LOGIN_PATH: &str = "/api/auth/login";
@@ -22,35 +23,24 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// A larger body is announced first, so that the broker can refuse it before it is sent.
 const LARGE_BODY_BYTES: usize = 64 << 10;
 
-/// Why a command has failed.
-#[derive(Debug, thiserror::Error)]
-pub enum CtlError {
-    #[error("{0}")]
-    NotFound(String),
-    #[error("{0}")]
-    NotAllowed(String),
-    #[error("{0}")]
-    Other(String),
-    /// The reader of a stream, such as `head`, has all that it wants.
-    #[error("the output is closed")]
-    OutputClosed,
-}
+/// The help heading for options shared by all commands.
+pub(crate) const GLOBAL: &str = "Global options";
 
-impl CtlError {
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            CtlError::OutputClosed => 0,
-            CtlError::Other(_) => 1,
-            CtlError::NotFound(_) => 3,
-            CtlError::NotAllowed(_) => 4,
-        }
-    }
-}
-
-impl From<std::io::Error> for CtlError {
-    fn from(error: std::io::Error) -> Self {
-        CtlError::Other(error.to_string())
-    }
+/// Which broker to use. Defaults to the stored login.
+#[derive(Debug, Args)]
+pub struct ConnectionArgs {
+    /// Address of the broker's HTTP port, for example http://localhost:8083.
+    #[arg(long, global = true, env = "SLUICE_URL", help_heading = GLOBAL)]
+    pub(crate) url: Option<String>,
+    /// API key or access token, instead of a stored login.
+    #[arg(long, global = true, env = "SLUICE_TOKEN", hide_env_values = true, help_heading = GLOBAL)]
+    pub(crate) token: Option<String>,
+    /// Name of the stored login to use.
+    #[arg(long, global = true, env = "SLUICE_CONTEXT", help_heading = GLOBAL)]
+    pub(crate) context: Option<String>,
+    /// PEM file with the CA certificates to trust.
+    #[arg(long, global = true, value_name = "FILE", help_heading = GLOBAL)]
+    pub(crate) ca: Option<PathBuf>,
 }
 
 /// A client for the REST API of one broker.

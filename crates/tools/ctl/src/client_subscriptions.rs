@@ -2,7 +2,8 @@
 
 use serde_json::json;
 
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::Output;
 
 const PATH: &str = "/api/subscription/change";

@@ -5,10 +5,11 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::arguments::{ClientListArgs, ClientsCommand};
-use super::client::{Client, CtlError};
+use super::client::Client;
 use super::client_subscriptions::{subscribe, unsubscribe};
-use super::commands::{SCAN_PAGE_SIZE, field, list_all};
-use super::output::{Output, TableColumn, text};
+use super::error::CtlError;
+use super::output::{Output, TableColumn, field, text};
+use super::paging::{SCAN_PAGE_SIZE, list_all};
 
 type Result<T> = std::result::Result<T, CtlError>;
 

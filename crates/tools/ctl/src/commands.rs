@@ -11,19 +11,21 @@ use serde_json::{Value, json};
 use super::access::access;
 use super::api_keys::api_keys;
 use super::arguments::{
-    CreateCredentialArgs, CredentialsCommand, CtlCommand, DropsArgs, LimitArgs, NodesCommand,
-    ProblemsCommand, PublishArgs, RetainedCommand, SettingsArgs, SubscribeArgs, TopicsCommand,
+    CreateCredentialArgs, CredentialsCommand, CtlCommand, DropsArgs, NodesCommand, ProblemsCommand,
+    PublishArgs, RetainedCommand, SettingsArgs, SubscribeArgs, TopicsCommand,
 };
-use super::client::{Client, CtlError, escape};
+use super::client::{Client, escape};
 use super::clients::clients;
 use super::delayed::delayed;
+use super::error::CtlError;
 use super::explain::explain;
 use super::history::history;
 use super::import::import_credentials;
 use super::integrations::integrations;
 use super::login::{log_in, log_out};
 use super::messages::messages;
-use super::output::{Output, TableColumn, client_name, text};
+use super::output::{Output, TableColumn, client_name, field, text};
+use super::paging::{LimitArgs, SCAN_PAGE_SIZE, list_all};
 use super::password::read_password;
 use super::problems::{problems, show_overview_problems};
 use super::providers::{note_disabled_passwords, providers};
@@ -35,8 +37,6 @@ use super::tenants::{tenant_status, tenants};
 
 type Result<T> = std::result::Result<T, CtlError>;
 
-/// The page size for `clients list --all`.
-pub(crate) const SCAN_PAGE_SIZE: &str = "1000";
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Give up after this many consecutive polls in which the node is not draining. A node needs up to
@@ -87,11 +87,6 @@ pub(crate) fn run(command: CtlCommand, mut client: Client, output: &Output) -> R
         CtlCommand::LogLevel { level } => log_level(client, level, output),
         CtlCommand::AuditLog { r#type, limit } => audit_log(client, r#type, &limit, output),
     }
-}
-
-/// Returns a function that formats the field `name` of an entry, for use as a table column.
-pub(crate) fn field(name: &'static str) -> impl Fn(&Value) -> String {
-    move |entry| text(&entry[name])
 }
 
 fn status(client: &mut Client, output: &Output) -> Result<()> {
@@ -186,36 +181,6 @@ fn wait_until_drained(client: &mut Client, name: &str, output: &Output) -> Resul
         thread::sleep(DRAIN_POLL_INTERVAL);
     }
     Err(CtlError::Other(format!("{name} is not draining: was it resumed or restarted?")))
-}
-
-/// Reads a whole list, and prints each page as soon as it arrives.
-pub(crate) fn list_all(
-    client: &mut Client,
-    path: &str,
-    query: &[(&str, &str)],
-    columns: &[TableColumn<'_>],
-    output: &Output,
-) -> Result<()> {
-    // The query parameter that selects the next page: a cursor, or else a page number.
-    let mut next = None::<(&str, String)>;
-    let mut pages = 0;
-    let mut has_printed_titles = false;
-    loop {
-        let parameter = next.iter().map(|(name, value)| (*name, value.as_str()));
-        let query: Vec<_> = query.iter().copied().chain(parameter).collect();
-        let page = client.get(path, &query)?;
-        let entries = page["data"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let print = |output: &Output| output.entries(entries, columns, !has_printed_titles);
-        output.streamed_values(entries, print)?;
-        has_printed_titles |= !entries.is_empty();
-        pages += 1;
-        match page["nextCursor"].as_str() {
-            Some(cursor) => next = Some(("cursor", cursor.to_owned())),
-            None if page["hasNext"] == true => next = Some(("page", pages.to_string())),
-            None if has_printed_titles => return Ok(()),
-            None => return output.notice("none found"),
-        }
-    }
 }
 
 fn subscriptions(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::client::CtlError;
+use super::error::CtlError;
 use super::private_file;
 
 pub(crate) const DEFAULT_CONTEXT: &str = "default";

@@ -3,7 +3,8 @@
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::{Output, TableColumn, text};
 
 #[derive(Debug, Subcommand)]

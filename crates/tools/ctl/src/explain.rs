@@ -3,7 +3,8 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::{Output, TableColumn, text};
 use super::periods::{parse_since, parse_until};
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::{Output, text};
 use super::periods::parse_period;
 

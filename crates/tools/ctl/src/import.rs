@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use sluice_user_files::csv;
 
 use super::arguments::ImportCredentialsArgs;
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::import_check::FileCheck;
 use super::output::Output;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::client::CtlError;
+use super::error::CtlError;
 
 /// Limits the errors printed, because a wrong header makes every line fail.
 const MAX_SHOWN_ERRORS: usize = 100;

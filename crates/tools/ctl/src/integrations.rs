@@ -1,6 +1,5 @@
 //! The commands that manage integrations.
 
-use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
@@ -9,12 +8,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::arguments::{
-    CreateIntegrationArgs, DeadLettersArgs, EditIntegrationArgs, IntegrationsCommand, LimitArgs,
+    CreateIntegrationArgs, DeadLettersArgs, EditIntegrationArgs, IntegrationsCommand,
     SaveIntegrationArgs,
 };
-use super::client::{Client, CtlError, escape, with_query};
-use super::commands::field;
-use super::output::{Output, TableColumn, text};
+use super::client::{Client, escape, with_query};
+use super::error::CtlError;
+use super::json_file::read_json;
+use super::output::{Output, TableColumn, field, text};
+use super::paging::LimitArgs;
 
 type Result<T> = std::result::Result<T, CtlError>;
 
@@ -303,13 +304,6 @@ fn set_target(configuration: &mut Value, name: &str, value: Option<&str>) -> Res
     }
     settings[name] = json!(value);
     Ok(())
-}
-
-pub(crate) fn read_json(file: &Path) -> Result<Value> {
-    let failed = |error: String| CtlError::Other(format!("{}: {error}", file.display()));
-    let text = sluice_user_files::read_text(file).map_err(|error| failed(error.to_string()))?;
-    let value: Value = serde_json::from_str(&text).map_err(|error| failed(error.to_string()))?;
-    if value.is_object() { Ok(value) } else { Err(failed("expected a JSON object".to_owned())) }
 }
 
 fn dead_letters(client: &mut Client, args: &DeadLettersArgs, output: &Output) -> Result<()> {

@@ -3,7 +3,8 @@
 use serde_json::json;
 
 use super::arguments::LoginArgs;
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::{Output, text};
 use super::password::read_password;
 

@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::client::{Client, CtlError};
-use super::commands::field;
-use super::output::{Output, TableColumn, client_name, text};
+use super::client::Client;
+use super::error::CtlError;
+use super::output::{Output, TableColumn, client_name, field, text};
 use super::periods::{parse_since, parse_until};
 use super::schemas::decoded_line;
 

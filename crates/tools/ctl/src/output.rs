@@ -7,7 +7,7 @@ use serde_json::Value;
 use time::macros::format_description;
 use time::{OffsetDateTime, UtcOffset};
 
-use super::client::CtlError;
+use super::error::CtlError;
 use super::periods::local_offset;
 
 /// Cells are padded to at most this width, so that one long topic does not widen every row. Longer
@@ -212,6 +212,11 @@ pub fn printable(text: &str) -> String {
         false => char.to_string(),
     };
     text.chars().map(escape).collect()
+}
+
+/// Returns a function that formats the field `name` of an entry, for use as a table column.
+pub(crate) fn field(name: &'static str) -> impl Fn(&Value) -> String {
+    move |entry| text(&entry[name])
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
-use super::client::CtlError;
+use super::error::CtlError;
 
 /// Reads one line from standard input. The prompt is shown only on a terminal.
 pub(crate) fn read_password(prompt: &str) -> Result<String, CtlError> {

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::arguments::ProblemsCommand;
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::{Output, TableColumn, text};
 
 const SILENCES: &str = "/api/problems/silences";

@@ -6,10 +6,10 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::access::{DatabaseTestArgs, test_database};
-use super::client::{Client, CtlError, escape};
-use super::commands::field;
-use super::integrations::read_json;
-use super::output::{Output, TableColumn};
+use super::client::{Client, escape};
+use super::error::CtlError;
+use super::json_file::read_json;
+use super::output::{Output, TableColumn, field};
 
 const ALL: &str = "/api/mqtt/auth/providers";
 const ONE: &str = "/api/mqtt/auth/provider";

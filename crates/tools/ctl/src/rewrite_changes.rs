@@ -5,7 +5,8 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 use serde_json::Value;
 
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::{Output, text};
 
 #[derive(Clone, Copy, Debug, Args)]

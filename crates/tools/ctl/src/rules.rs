@@ -6,7 +6,8 @@ use clap::Subcommand;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::client::{Client, CtlError};
+use super::client::Client;
+use super::error::CtlError;
 use super::output::{Output, TableColumn, text};
 use super::rewrite_changes::{PreviewArgs, change};
 

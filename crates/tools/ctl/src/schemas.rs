@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
 
-use super::client::{Client, CtlError, escape};
+use super::client::{Client, escape};
+use super::error::CtlError;
 use super::output::{Output, text};
 
 #[derive(Debug, Subcommand)]

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::arguments::{AccountArgs, AccountsCommand, BlockArgs, BlocksCommand};
-use super::client::{Client, CtlError, escape};
-use super::commands::field;
-use super::output::{Output, TableColumn};
+use super::client::{Client, escape};
+use super::error::CtlError;
+use super::output::{Output, TableColumn, field};
 use super::password::read_password;
 
 type Result<T> = std::result::Result<T, CtlError>;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::arguments::LimitArgs;
-use super::client::{Client, CtlError, escape};
-use super::commands::field;
-use super::output::{Output, TableColumn, text};
+use super::client::{Client, escape};
+use super::error::CtlError;
+use super::output::{Output, TableColumn, field, text};
+use super::paging::LimitArgs;
 
 const PATH: &str = "/api/tenants";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::KafkaError;
 use tokio::sync::mpsc::Receiver;
 
-use super::group::{GroupContext, Offsets, commit, offsets_of};
+use super::offsets::{Offsets, commit, offsets_of};
 use crate::Message;
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl Commits {
     /// `batch` must contain all records that were polled and are not committed.
     pub(super) fn begin(
         &mut self,
-        consumer: &BaseConsumer<GroupContext>,
+        consumer: &BaseConsumer<impl ConsumerContext>,
         batch: Arc<Vec<Message>>,
     ) -> Result<(), KafkaError> {
         self.current = Some((batch, offsets_of(&consumer.position()?)?));
@@ -38,7 +38,7 @@ impl Commits {
     /// Blocks until the current batch is committed, or the feed is closed.
     pub(super) fn finish(
         &mut self,
-        consumer: &BaseConsumer<GroupContext>,
+        consumer: &BaseConsumer<impl ConsumerContext>,
     ) -> Result<(), KafkaError> {
         self.error.take().map_or(Ok(()), Err)?;
         let Some((batch, ends)) = self.current.take() else { return Ok(()) };
@@ -57,7 +57,7 @@ impl Commits {
         Ok(())
     }
 
-    pub(super) fn before_rebalance(&mut self, consumer: &BaseConsumer<GroupContext>) {
+    pub(super) fn before_rebalance(&mut self, consumer: &BaseConsumer<impl ConsumerContext>) {
         self.error = self.finish(consumer).err();
         self.committed.clear();
     }

@@ -1,25 +1,22 @@
 //! The offsets of a source's consumer group. All functions block.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext, Rebalance};
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 
 use super::client::{ConnectError, OTHER_PROPERTIES, SERVERS};
 use super::commits::Commits;
+use super::offsets::{Offsets, commit, offsets_of};
 use crate::FieldError;
 
 pub(super) const TOPICS: &str = "clientConfiguration.kafkaTopics";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// An offset for each topic and partition.
-pub(super) type Offsets = HashMap<(String, i32), i64>;
 
 #[derive(Clone)]
 pub(super) struct GroupSettings {
@@ -183,29 +180,6 @@ impl Group {
     fn handle_events(&self) {
         while self.consumer.poll(Duration::from_millis(10)).is_some() {}
     }
-}
-
-pub(super) fn commit(
-    consumer: &BaseConsumer<GroupContext>,
-    offsets: &Offsets,
-) -> Result<(), KafkaError> {
-    if offsets.is_empty() {
-        return Ok(());
-    }
-    let list = offsets.iter().map(|(key, offset)| (key.clone(), Offset::Offset(*offset)));
-    consumer.commit(&list.collect(), CommitMode::Sync)
-}
-
-/// Omits the partitions that have no offset.
-pub(super) fn offsets_of(list: &TopicPartitionList) -> Result<Offsets, KafkaError> {
-    let mut offsets = Offsets::new();
-    for element in list.elements() {
-        element.error()?;
-        if let Offset::Offset(offset) = element.offset() {
-            offsets.insert((element.topic().to_owned(), element.partition()), offset);
-        }
-    }
-    Ok(offsets)
 }
 
 fn error_in(field: &str, reason: impl ToString) -> FieldError {

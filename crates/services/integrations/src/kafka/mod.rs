@@ -13,6 +13,7 @@ mod commits;
 mod group;
 mod loops;
 mod mapping;
+mod offsets;
 mod reader;
 mod source;
 mod target;

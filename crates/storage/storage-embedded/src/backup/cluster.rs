@@ -10,7 +10,7 @@ use sluice_telemetry::clock::wall_ms;
 use super::file::{BackupError, BackupInfo, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
 use super::read::{BackupReader, BackupSink, Contents};
 use crate::checkpoint::BATCH_BYTES;
-use crate::fjall_database::keyspace_name;
+use crate::keyspaces::keyspace_name;
 
 /// Writes the backup of a cluster.
 pub struct ClusterBackupWriter<'a> {

@@ -10,7 +10,6 @@
 
 mod cluster;
 mod file;
-mod hold;
 mod read;
 mod restore;
 
@@ -25,14 +24,14 @@ use sluice_telemetry::clock::wall_ms;
 
 use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};
 use super::checkpoint::{BATCH_BYTES, CheckpointKind, Checkpointer};
-use super::fjall_database::keyspace_name;
+use super::keyspaces::keyspace_name;
+use super::log_hold::LogHold;
 use super::wal::SegmentInfo;
 
 pub use self::cluster::{ClusterBackupWriter, ClusterItem};
 pub use self::file::{BackupError, BackupInfo};
 pub use self::read::{BackupReader, Contents};
 
-pub(super) use self::hold::LogHold;
 pub(super) use self::restore::{finish_restore, has_unfinished_restore, unmovable_part};
 
 /// Makes backups.
@@ -99,7 +98,7 @@ impl Backup {
         let written = self.write_blocks(&mut out);
         // After a cancellation, writing may fail because a segment is missing. Report the
         // cancellation instead, because it is the cause.
-        let written = hold.check().and(written);
+        let written = hold.check().map_err(BackupError::new).and(written);
         match &written {
             Ok(()) => out.block(BlockKind::End, &[])?,
             Err(error) => out.block(BlockKind::Failed, error.to_string().as_bytes())?,
@@ -126,7 +125,7 @@ impl Backup {
             let is_replayed = next.is_none_or(|next| next.base > self.replay_from);
             let (name, file, length) = match wal.open_segment(segment, is_last) {
                 Err(StorageError::Damaged(missing)) if !is_replayed => {
-                    self.hold.check()?;
+                    self.hold.check().map_err(BackupError::new)?;
                     self.source.checkpointer.damage.report(&missing);
                     continue;
                 }
@@ -141,7 +140,7 @@ impl Backup {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
                 }
                 // If the backup was cancelled, the file may have been reused for other messages.
-                self.hold.check()?;
+                self.hold.check().map_err(BackupError::new)?;
                 out.block(BlockKind::Data, &buffer[..count])?;
                 offset += count as u64;
             }
@@ -168,7 +167,7 @@ impl Backup {
             && let Err(StorageError::Damaged(problem)) =
                 checkpointer.wal.check_segment(segment, next, segment.base)
         {
-            self.hold.check()?;
+            self.hold.check().map_err(BackupError::new)?;
             checkpointer.damage.report(&problem);
         }
         Ok(())
@@ -186,7 +185,7 @@ impl Backup {
             let (key, value) = row?;
             put_row(&mut block, &key, &value);
             if block.len() >= BATCH_BYTES {
-                self.hold.check()?;
+                self.hold.check().map_err(BackupError::new)?;
                 out.block(BlockKind::Rows, &block)?;
                 block.clear();
             }

@@ -18,7 +18,7 @@ use super::read::{BackupReader, BackupSink, Contents};
 use crate::checkpoint::BATCH_BYTES;
 use crate::fjall_database::FjallDatabase;
 use crate::format_file;
-use crate::repair::replace::refuse_unfinished_repair;
+use crate::unfinished_repair::refuse_unfinished_repair;
 use crate::wal::FolderLock;
 
 const RESTORING: &str = "restoring";

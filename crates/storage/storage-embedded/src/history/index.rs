@@ -18,7 +18,7 @@ const MAX_DUPLICATES: usize = 200_000;
 const RECORD_BYTES: u64 = 48;
 
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(crate) struct Index {
     header: Header,
     saved_header: Option<Header>,
     blocks: VecDeque<Block>,
@@ -34,18 +34,18 @@ pub(super) struct Index {
 }
 
 /// The newest blocks that are within the size limit. Reads begin only in these.
-pub(super) struct Visible {
-    pub(super) start: LogOffset,
-    pub(super) since_ms: u64,
-    pub(super) bytes: u64,
+pub(crate) struct Visible {
+    pub(crate) start: LogOffset,
+    pub(crate) since_ms: u64,
+    pub(crate) bytes: u64,
 }
 
 impl Index {
-    pub(super) fn new(end: LogOffset, since_ms: u64) -> Self {
+    pub(crate) fn new(end: LogOffset, since_ms: u64) -> Self {
         Self { header: Header { end, since_ms, ..Header::default() }, ..Self::default() }
     }
 
-    pub(super) fn load(database: &dyn Database) -> Result<Option<Self>, StorageError> {
+    pub(crate) fn load(database: &dyn Database) -> Result<Option<Self>, StorageError> {
         let Some(record) = database.get(SPACE, &notes::header_key())? else { return Ok(None) };
         let mut index = Self { header: decode_row(&record, "history")?, ..Self::default() };
         let kept = index.header.first_block..u64::MAX;
@@ -59,19 +59,19 @@ impl Index {
         Ok(Some(index))
     }
 
-    pub(super) fn header(&self) -> Header {
+    pub(crate) fn header(&self) -> Header {
         self.header
     }
 
-    pub(super) fn start(&self) -> LogOffset {
+    pub(crate) fn start(&self) -> LogOffset {
         self.blocks.front().map_or(self.header.end, |block| block.offset)
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub(super) fn visible(&self) -> Visible {
+    pub(crate) fn visible(&self) -> Visible {
         let (mut since_ms, mut bytes) = (self.header.since_ms, self.bytes);
         for block in &self.blocks {
             if self.max_visible_bytes.is_none_or(|max| bytes <= max) {
@@ -83,12 +83,12 @@ impl Index {
         Visible { start: self.header.end, since_ms, bytes }
     }
 
-    pub(super) fn unsaved_bytes(&self) -> u64 {
+    pub(crate) fn unsaved_bytes(&self) -> u64 {
         self.unsaved_bytes
     }
 
     /// The blocks from the one that contains `offset` on, with their numbers and offsets.
-    pub(super) fn blocks_from(
+    pub(crate) fn blocks_from(
         &self,
         offset: LogOffset,
     ) -> impl Iterator<Item = (u64, Range<LogOffset>, &Block)> {
@@ -99,7 +99,7 @@ impl Index {
         })
     }
 
-    pub(super) fn duplicates_in(&self, offsets: &Range<LogOffset>) -> BTreeSet<Place> {
+    pub(crate) fn duplicates_in(&self, offsets: &Range<LogOffset>) -> BTreeSet<Place> {
         let following = self.duplicates.range((offsets.start, 0)..);
         following.take_while(|(offset, _)| *offset < offsets.end).copied().collect()
     }
@@ -129,7 +129,7 @@ impl Index {
         (number, block)
     }
 
-    pub(super) fn add_frame(&mut self, offsets: Range<LogOffset>, time_ms: u64, is_decision: bool) {
+    pub(crate) fn add_frame(&mut self, offsets: Range<LogOffset>, time_ms: u64, is_decision: bool) {
         let (_, block) = self.grow(offsets.end - offsets.start, time_ms);
         if is_decision {
             block.oldest_copy_ms = block.oldest_copy_ms.min(time_ms);
@@ -138,11 +138,11 @@ impl Index {
     }
 
     /// The log has no frames between the last one and `end`.
-    pub(super) fn extend_to(&mut self, end: LogOffset) {
+    pub(crate) fn extend_to(&mut self, end: LogOffset) {
         self.header.end = self.header.end.max(end);
     }
 
-    pub(super) fn add_note(&mut self, kind: Kind, note: &[u8], time_ms: u64) {
+    pub(crate) fn add_note(&mut self, kind: Kind, note: &[u8], time_ms: u64) {
         let (block, _) = self.grow(note.len() as u64, time_ms);
         self.unsaved_bytes += note.len() as u64;
         let mut of_block = self.unsaved.iter_mut().rev().take_while(|record| record.0 == block);
@@ -155,28 +155,28 @@ impl Index {
         }
     }
 
-    pub(super) fn add_duplicate(&mut self, place: Place) {
+    pub(crate) fn add_duplicate(&mut self, place: Place) {
         if place.0 >= self.start() && self.duplicates.insert(place) {
             self.add_note(Kind::Duplicate, &encode_row(&place), 0);
         }
     }
 
-    pub(super) fn set_rows_from(&mut self, offset: LogOffset) {
+    pub(crate) fn set_rows_from(&mut self, offset: LogOffset) {
         self.header.rows_from = Some(offset);
     }
 
-    pub(super) fn set_max_visible_bytes(&mut self, bytes: u64) {
+    pub(crate) fn set_max_visible_bytes(&mut self, bytes: u64) {
         self.max_visible_bytes = Some(bytes);
     }
 
     /// Whether the index exceeds this size, or will soon have too many duplicates. If so, its oldest
     /// block has ended.
-    pub(super) fn is_nearly_over(&self, max_bytes: u64) -> bool {
+    pub(crate) fn is_nearly_over(&self, max_bytes: u64) -> bool {
         self.bytes > max_bytes.max(BLOCK_BYTES) || self.duplicates.len() > MAX_DUPLICATES / 2
     }
 
     /// Has no effect unless this is the number of the oldest block.
-    pub(super) fn remove_block(&mut self, number: u64) {
+    pub(crate) fn remove_block(&mut self, number: u64) {
         if self.header.first_block == number
             && let Some(Block { bytes, newest_ms, .. }) = self.blocks.pop_front()
         {
@@ -188,14 +188,14 @@ impl Index {
         }
     }
 
-    pub(super) fn apply_limits(&mut self, policy: &HistoryPolicy, now_ms: u64) {
+    pub(crate) fn apply_limits(&mut self, policy: &HistoryPolicy, now_ms: u64) {
         self.set_max_visible_bytes(policy.max_bytes);
         let stored = policy.with_margin();
         self.trim(LogOffset::ZERO, stored.oldest_ms(now_ms), stored.max_bytes);
     }
 
     /// Removes the oldest blocks until the others are within these limits.
-    pub(super) fn trim(&mut self, min_offset: LogOffset, oldest_ms: u64, max_bytes: u64) {
+    pub(crate) fn trim(&mut self, min_offset: LogOffset, oldest_ms: u64, max_bytes: u64) {
         while let Some(&Block { offset, newest_ms, .. }) = self.blocks.front()
             && (offset < min_offset
                 || newest_ms < oldest_ms
@@ -207,7 +207,7 @@ impl Index {
     }
 
     /// Returns the keys and values that have changed. They must be stored atomically.
-    pub(super) fn take_unsaved(&mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pub(crate) fn take_unsaved(&mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut records = Vec::new();
         for (block, kind, record) in std::mem::take(&mut self.unsaved) {
             records.push((notes::key(kind, block, self.header.next_record), record));

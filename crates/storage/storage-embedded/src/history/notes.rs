@@ -16,12 +16,12 @@ use sluice_storage_io::{Database, Space};
 
 use crate::losses::{Cause, Place};
 
-pub(super) const SPACE: Space = Space::Entries;
+pub(crate) const SPACE: Space = Space::Entries;
 pub(crate) const QUEUE_NUMBER: u64 = 0;
-pub(super) const ALL_BLOCKS: Range<u64> = 0..u64::MAX;
+pub(crate) const ALL_BLOCKS: Range<u64> = 0..u64::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Header = 0,
     Block = 1,
     /// The [`Place`] of a message that the dispatcher has skipped.
@@ -40,64 +40,64 @@ pub(super) enum Kind {
 }
 
 /// The tables that have a history, with the kinds of their changes and their base.
-pub(super) const TABLES: [(Table, Kind, Kind); 2] = [
+pub(crate) const TABLES: [(Table, Kind, Kind); 2] = [
     (Table::Sessions, Kind::SessionChange, Kind::SessionBase),
     (Table::Subscriptions, Kind::SubscriptionChange, Kind::SubscriptionBase),
 ];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Header {
+pub(crate) struct Header {
     /// The end of the last frame that the index covers.
-    pub(super) end: LogOffset,
-    pub(super) since_ms: u64,
-    pub(super) first_block: u64,
-    pub(super) next_record: u64,
+    pub(crate) end: LogOffset,
+    pub(crate) since_ms: u64,
+    pub(crate) first_block: u64,
+    pub(crate) next_record: u64,
     /// The rows are known for the messages from this offset on. `None` until the base is stored.
-    pub(super) rows_from: Option<LogOffset>,
+    pub(crate) rows_from: Option<LogOffset>,
 }
 
 /// Consecutive frames, and the notes that were taken while they were the newest. A note is never
 /// about a later block, so both are deleted together.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Block {
-    pub(super) offset: LogOffset,
-    pub(super) bytes: u64,
+pub(crate) struct Block {
+    pub(crate) offset: LogOffset,
+    pub(crate) bytes: u64,
     /// The highest time of a message or note.
-    pub(super) newest_ms: u64,
+    pub(crate) newest_ms: u64,
     /// When the oldest message was received about which the block has a routing decision.
-    pub(super) oldest_copy_ms: u64,
+    pub(crate) oldest_copy_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) enum Change<'a> {
+pub(crate) enum Change<'a> {
     Row(#[serde(borrow)] RowNote<'a>),
     /// The unsynced rows below this offset have ended with their process.
     Restart(LogOffset),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct RowNote<'a> {
-    pub(super) offset: LogOffset,
-    pub(super) time_ms: Option<u64>,
-    pub(super) is_unsynced: bool,
-    pub(super) key: &'a [u8],
+pub(crate) struct RowNote<'a> {
+    pub(crate) offset: LogOffset,
+    pub(crate) time_ms: Option<u64>,
+    pub(crate) is_unsynced: bool,
+    pub(crate) key: &'a [u8],
     #[serde(borrow)]
-    pub(super) value: Option<&'a [u8]>,
+    pub(crate) value: Option<&'a [u8]>,
 }
 
 /// Consecutive entries that have left a queue other than through its reader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct LossNote<'a> {
-    pub(super) queue: &'a str,
-    pub(super) incarnation: Incarnation,
-    pub(super) seqs: Range<u64>,
-    pub(super) first: Place,
-    pub(super) last: Place,
-    pub(super) cause: Cause,
-    pub(super) time_ms: u64,
+pub(crate) struct LossNote<'a> {
+    pub(crate) queue: &'a str,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) seqs: Range<u64>,
+    pub(crate) first: Place,
+    pub(crate) last: Place,
+    pub(crate) cause: Cause,
+    pub(crate) time_ms: u64,
 }
 
-pub(super) fn key(kind: Kind, block: u64, record: u64) -> Vec<u8> {
+pub(crate) fn key(kind: Kind, block: u64, record: u64) -> Vec<u8> {
     [&QUEUE_NUMBER.to_be_bytes()[..], &[kind as u8], &block.to_be_bytes(), &record.to_be_bytes()]
         .concat()
 }
@@ -108,27 +108,27 @@ pub(crate) fn header_key() -> Vec<u8> {
 }
 
 /// The hash is cryptographic, because clients choose the keys of rows.
-pub(super) fn base_key(kind: Kind, row_key: &[u8]) -> Vec<u8> {
+pub(crate) fn base_key(kind: Kind, row_key: &[u8]) -> Vec<u8> {
     [&QUEUE_NUMBER.to_be_bytes()[..], &[kind as u8], &Sha256::digest(row_key)[..16]].concat()
 }
 
-pub(super) fn keys(kind: Kind, blocks: Range<u64>) -> Range<Vec<u8>> {
+pub(crate) fn keys(kind: Kind, blocks: Range<u64>) -> Range<Vec<u8>> {
     key(kind, blocks.start, 0)..key(kind, blocks.end, 0)
 }
 
-pub(super) fn all_keys() -> Range<Vec<u8>> {
+pub(crate) fn all_keys() -> Range<Vec<u8>> {
     header_key()..(QUEUE_NUMBER + 1).to_be_bytes().to_vec()
 }
 
 /// Decodes the first note, and removes it from `record`.
-pub(super) fn take<'a, T: Deserialize<'a>>(record: &mut &'a [u8]) -> Result<T, StorageError> {
+pub(crate) fn take<'a, T: Deserialize<'a>>(record: &mut &'a [u8]) -> Result<T, StorageError> {
     let (note, rest) = decode_leading_row(record, "history")?;
     *record = rest;
     Ok(note)
 }
 
 /// Calls `take_one` until it has [taken](take) all notes of these blocks, in order.
-pub(super) fn scan(
+pub(crate) fn scan(
     database: &dyn Database,
     kind: Kind,
     blocks: Range<u64>,

@@ -89,11 +89,11 @@ impl Recorder {
         &self.journal
     }
 
-    pub(super) fn policy(&self) -> Option<Arc<HistoryPolicy>> {
+    pub(crate) fn policy(&self) -> Option<Arc<HistoryPolicy>> {
         self.state.lock().policy.clone()
     }
 
-    pub(super) fn set_policy(&self, policy: HistoryPolicy, wal: &Wal) {
+    pub(crate) fn set_policy(&self, policy: HistoryPolicy, wal: &Wal) {
         self.journal.set_on(policy.enabled);
         let mut state = self.state.lock();
         if self.is_on.swap(policy.enabled, Ordering::SeqCst) != policy.enabled {
@@ -105,11 +105,11 @@ impl Recorder {
         self.routed.send_modify(|_| {});
     }
 
-    pub(super) fn read<T>(&self, read: impl FnOnce(&Index) -> T) -> Result<T, HistoryError> {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Index) -> T) -> Result<T, HistoryError> {
         self.state.lock().index.as_ref().map(read).ok_or(HistoryError::Off)
     }
 
-    pub(super) fn update(&self, change: impl FnOnce(&mut Index)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Index)) {
         if !self.is_on() {
             return;
         }
@@ -123,7 +123,7 @@ impl Recorder {
     }
 
     /// Starts again with an empty history.
-    pub(super) fn discard(&self, problem: &str) {
+    pub(crate) fn discard(&self, problem: &str) {
         tracing::warn!(problem, "discarding the message history");
         let mut state = self.state.lock();
         let empty = state.index.as_ref().map(|index| Index::new(index.header().end, wall_ms()));
@@ -131,16 +131,16 @@ impl Recorder {
     }
 
     /// Whether this process has begun the history, instead of loading it.
-    pub(super) fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.is_on() && self.generation() > 0
     }
 
-    pub(super) fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.state.lock().generation
     }
 
     /// Returns `None` if there is no index of this generation.
-    pub(super) fn in_generation<T>(
+    pub(crate) fn in_generation<T>(
         &self,
         generation: u64,
         change: impl FnOnce(&mut Index) -> T,
@@ -149,7 +149,7 @@ impl Recorder {
         state.index.as_mut().filter(|_| state.generation == generation).map(change)
     }
 
-    pub(super) fn rows_changed_below(&self) -> LogOffset {
+    pub(crate) fn rows_changed_below(&self) -> LogOffset {
         self.state.lock().rows_changed_below
     }
 
@@ -225,12 +225,12 @@ impl Recorder {
         self.routed.send_if_modified(has_readers);
     }
 
-    pub(super) fn routed(&self) -> LogOffset {
+    pub(crate) fn routed(&self) -> LogOffset {
         *self.routed.borrow()
     }
 
     /// Also returns if the history is turned off.
-    pub(super) async fn wait_routed(&self, end: LogOffset) {
+    pub(crate) async fn wait_routed(&self, end: LogOffset) {
         self.routed.subscribe().wait_for(|routed| *routed >= end || !self.is_on()).await.ok();
     }
 }

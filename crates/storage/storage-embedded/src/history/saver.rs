@@ -33,7 +33,7 @@ type Records = Vec<(Vec<u8>, Vec<u8>)>;
 pub(crate) struct Saver {
     recorder: Arc<Recorder>,
     database: Arc<dyn Database>,
-    pub(super) sparing: Sparing,
+    pub(crate) sparing: Sparing,
     state: Mutex<Saved>,
     /// Locked for writing while changes move into the base.
     base: RwLock<()>,
@@ -66,12 +66,12 @@ impl Saver {
         }
     }
 
-    pub(super) fn keep_base(&self) -> RwLockReadGuard<'_, ()> {
+    pub(crate) fn keep_base(&self) -> RwLockReadGuard<'_, ()> {
         self.base.read()
     }
 
     /// Makes the next checkpoint store a page of the journal.
-    pub(super) fn request_page(&self) {
+    pub(crate) fn request_page(&self) {
         self.state.lock().last_page = None;
     }
 

@@ -14,24 +14,24 @@ use super::notes::{self, ALL_BLOCKS, Kind, SPACE};
 
 /// A tenant has all its messages from this offset and this time on.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Start {
-    pub(super) offset: LogOffset,
-    pub(super) since_ms: u64,
+pub(crate) struct Start {
+    pub(crate) offset: LogOffset,
+    pub(crate) since_ms: u64,
 }
 
 /// The messages of one tenant in one block.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Part {
-    pub(super) block: u64,
+pub(crate) struct Part {
+    pub(crate) block: u64,
     /// The end of the tenant's previous part, or else its start.
-    pub(super) start: Start,
-    pub(super) end: LogOffset,
-    pub(super) newest_ms: u64,
-    pub(super) bytes: u64,
+    pub(crate) start: Start,
+    pub(crate) end: LogOffset,
+    pub(crate) newest_ms: u64,
+    pub(crate) bytes: u64,
 }
 
 impl Part {
-    pub(super) fn key(&self, kind: Kind, tenant: &str) -> Vec<u8> {
+    pub(crate) fn key(&self, kind: Kind, tenant: &str) -> Vec<u8> {
         let mut hash = [0; 8];
         hash.copy_from_slice(&Sha256::digest(tenant)[..8]);
         notes::key(kind, self.block, u64::from_be_bytes(hash))
@@ -52,7 +52,7 @@ struct Shelf {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Spared {
+pub(crate) struct Spared {
     shelves: BTreeMap<String, Shelf>,
     /// The start of a tenant without a shelf.
     start: Start,
@@ -65,7 +65,7 @@ pub(super) struct Spared {
 
 impl Spared {
     /// `log` is the start of the index.
-    pub(super) fn load(database: &dyn Database, log: Start) -> Result<Self, StorageError> {
+    pub(crate) fn load(database: &dyn Database, log: Start) -> Result<Self, StorageError> {
         let end = database.get(SPACE, &end_key())?;
         let end = end.map(|end| decode_row::<Start>(&end, "history")).transpose()?.unwrap_or(log);
         let mut spared = Self { start: end, end: end.offset, ..Self::default() };
@@ -76,26 +76,26 @@ impl Spared {
         Ok(spared)
     }
 
-    pub(super) fn end(&self) -> LogOffset {
+    pub(crate) fn end(&self) -> LogOffset {
         self.end
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub(super) fn tenants(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = &str> {
         self.shelves.iter().filter(|(_, it)| it.bytes > 0).map(|(tenant, _)| tenant.as_str())
     }
 
-    pub(super) fn start_of(&self, tenant: &str) -> Start {
+    pub(crate) fn start_of(&self, tenant: &str) -> Start {
         let start = |shelf: &Shelf| shelf.parts.front().map_or(shelf.next, |part| part.start);
         self.shelves.get(tenant).map_or(self.start, start)
     }
 
     /// The offsets around `offset` that have at most one part of the tenant, and this part. `None`
     /// if some of its messages there are deleted.
-    pub(super) fn at(
+    pub(crate) fn at(
         &self,
         tenant: &str,
         offset: LogOffset,
@@ -109,7 +109,7 @@ impl Spared {
         offsets.contains(&offset).then(|| (offsets, part.copied()))
     }
 
-    pub(super) fn first_since(&self, tenant: &str, time_ms: u64) -> Option<Part> {
+    pub(crate) fn first_since(&self, tenant: &str, time_ms: u64) -> Option<Part> {
         self.shelves.get(tenant)?.parts.iter().find(|part| part.newest_ms >= time_ms).copied()
     }
 
@@ -117,24 +117,24 @@ impl Spared {
 
     /// Starts again if blocks have left the history without being offered, because the spared
     /// messages would then be followed by a gap.
-    pub(super) fn follow(&mut self, log: Start) {
+    pub(crate) fn follow(&mut self, log: Start) {
         if self.end < log.offset {
             self.clear(log);
         }
     }
 
-    pub(super) fn clear(&mut self, log: Start) {
+    pub(crate) fn clear(&mut self, log: Start) {
         self.remove_while(|_, _, _| true);
         (self.shelves, self.start, self.end) = (BTreeMap::new(), log, log.offset);
     }
 
     /// Returns an empty part for the tenant's messages in the next block.
-    pub(super) fn next_part(&self, tenant: &str, block: u64, end: Start) -> Part {
+    pub(crate) fn next_part(&self, tenant: &str, block: u64, end: Start) -> Part {
         let start = self.shelves.get(tenant).map_or(self.start, |shelf| shelf.next);
         Part { block, start, end: end.offset, newest_ms: end.since_ms.saturating_sub(1), bytes: 0 }
     }
 
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         tenant: &str,
         part: Part,
@@ -156,7 +156,7 @@ impl Spared {
     }
 
     /// The tenant loses its messages below `end`.
-    pub(super) fn skip(&mut self, tenant: &str, end: Start) {
+    pub(crate) fn skip(&mut self, tenant: &str, end: Start) {
         let empty = Shelf { parts: VecDeque::new(), bytes: 0, next: end };
         if let Some(old) = self.shelves.insert(tenant.to_owned(), empty) {
             self.bytes -= old.bytes;
@@ -165,19 +165,19 @@ impl Spared {
     }
 
     /// Ends a block. All changes so far must be stored atomically.
-    pub(super) fn advance(&mut self, end: Start, batch: &mut WriteBatch) {
+    pub(crate) fn advance(&mut self, end: Start, batch: &mut WriteBatch) {
         self.end = end.offset;
         batch.put(SPACE, end_key(), encode_row(&end).into());
         self.delete_garbage(batch);
     }
 
-    pub(super) fn delete_garbage(&mut self, batch: &mut WriteBatch) {
+    pub(crate) fn delete_garbage(&mut self, batch: &mut WriteBatch) {
         self.garbage.drain(..).for_each(|key| batch.delete(SPACE, key));
     }
 
     /// Removes the oldest parts, until each tenant has at most `room_of` and all have at most
     /// `max_bytes`.
-    pub(super) fn limit(&mut self, room_of: impl Fn(&str) -> u64, max_bytes: u64, oldest_ms: u64) {
+    pub(crate) fn limit(&mut self, room_of: impl Fn(&str) -> u64, max_bytes: u64, oldest_ms: u64) {
         self.remove_while(|tenant, part, bytes| {
             part.newest_ms < oldest_ms || bytes > room_of(tenant)
         });

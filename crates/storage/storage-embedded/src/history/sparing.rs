@@ -37,13 +37,13 @@ const MESSAGE_BYTES: u64 = 32;
 /// By tenant.
 type Sizes = BTreeMap<String, u64>;
 /// The offset of a frame, and some of its messages with their indices in it.
-pub(super) type SparedFrame = (LogOffset, Vec<u32>, Arc<Batch>);
+pub(crate) type SparedFrame = (LogOffset, Vec<u32>, Arc<Batch>);
 
 #[derive(Debug)]
-pub(super) struct Sparing {
+pub(crate) struct Sparing {
     recorder: Arc<Recorder>,
     database: Arc<dyn Database>,
-    pub(super) tenants: Arc<TenantStorage>,
+    pub(crate) tenants: Arc<TenantStorage>,
     state: Mutex<State>,
     /// Locked for writing while `state` is ahead of the database.
     stored: RwLock<()>,
@@ -110,7 +110,7 @@ fn start_of(index: &Index) -> Start {
 }
 
 impl Sparing {
-    pub(super) fn load(
+    pub(crate) fn load(
         recorder: &Arc<Recorder>,
         database: &Arc<dyn Database>,
         tenants: &Arc<TenantStorage>,
@@ -131,7 +131,7 @@ impl Sparing {
     }
 
     /// Returns `None` if the spared messages do not lead up to the index.
-    pub(super) fn read<T>(&self, read: impl FnOnce(&Spared) -> T) -> Option<T> {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Spared) -> T) -> Option<T> {
         let (generation, start) = (self.recorder.generation(), self.recorder.read(Index::start));
         let state = self.state.lock();
         let is_valid = state.generation == generation && state.spared.end() >= start.ok()?;
@@ -140,13 +140,13 @@ impl Sparing {
 
     /// Where the reads of a tenant begin. `None` if the oldest blocks are about to lose its
     /// messages, so that its reads need the usual head start.
-    pub(super) fn start_of(&self, tenant: &str) -> Option<Start> {
+    pub(crate) fn start_of(&self, tenant: &str) -> Option<Start> {
         let has_room = self.state.lock().has_room(tenant);
         self.read(|spared| spared.start_of(tenant)).filter(|_| has_room)
     }
 
     /// Reads the tenant's part at `offset`. `None` if this offset is still in the index.
-    pub(super) fn frames_at(
+    pub(crate) fn frames_at(
         &self,
         tenant: &str,
         offset: LogOffset,
@@ -167,7 +167,7 @@ impl Sparing {
 
     /// Applies the limits to the index and to the spared messages. The database must have no notes
     /// of an earlier generation.
-    pub(super) fn apply_limits(&self, wal: &Wal, policy: &HistoryPolicy) {
+    pub(crate) fn apply_limits(&self, wal: &Wal, policy: &HistoryPolicy) {
         let (stored, now_ms) = (policy.with_margin(), expiry_ms());
         self.follow_index();
         let has_spared = self.state.lock().spared.bytes() > 0;

@@ -22,7 +22,8 @@ use crate::check::{check_log, check_log_completes, replay_from};
 use crate::format::rows_frame;
 use crate::format_file;
 use crate::records::Checkpoint;
-use crate::state_files::{StateFiles, io_error};
+use crate::state_files::StateFiles;
+use crate::state_files::files::io_error;
 use crate::wal::{FolderLock, FrameKind, LogLoss, LogPlan, RealDisk, SalvagedLog};
 
 /// A planned repair. The data folder stays locked until it is applied or dropped.

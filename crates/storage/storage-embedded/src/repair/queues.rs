@@ -9,7 +9,8 @@ use sluice_storage_io::{Space, WriteBatch};
 
 use super::report::Report;
 use super::state::SalvagedState;
-use crate::chunks::{Chunk, MessageLocation, visit_chunk};
+use crate::chunk_entry::MessageLocation;
+use crate::chunks::{Chunk, visit_chunk};
 use crate::format::{key_bytes, read_key};
 use crate::history::notes;
 use crate::long_keys;

@@ -11,14 +11,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use sluice_storage::StorageError;
-
-use crate::state_files::if_exists;
+use crate::state_files::files::if_exists;
+use crate::unfinished_repair::{REPAIRED, REPORT};
 
 const REPAIRING: &str = "repairing";
-const REPAIRED: &str = "repaired";
 const NEW: &str = "new";
-const REPORT: &str = "report.txt";
 
 /// Returns an empty folder for the new files, which has the layout of a data folder.
 pub(super) fn prepare(folder: &Path) -> io::Result<PathBuf> {
@@ -48,15 +45,6 @@ pub(super) fn commit(folder: &Path, report: &str) -> io::Result<()> {
 pub(super) fn unfinished_report(folder: &Path) -> io::Result<Option<String>> {
     let report = if_exists(fs::read(folder.join(REPAIRED).join(REPORT)))?;
     Ok(report.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
-}
-
-pub(crate) fn refuse_unfinished_repair(folder: &Path) -> Result<(), StorageError> {
-    if !folder.join(REPAIRED).join(REPORT).exists() {
-        return Ok(());
-    }
-    let folder = folder.display();
-    let text = format!("the repair of {folder} was interrupted; run `sluice repair` again");
-    Err(StorageError::Unavailable(text))
 }
 
 /// The renames that remain to be done, in order.

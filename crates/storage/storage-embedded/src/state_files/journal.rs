@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use sluice_storage::StorageError;
 
 use super::batch::{Change, find_batches, read_changes};
-use super::{io_error, numbered_files};
+use super::files::{io_error, numbered_files};
 
 const COPY_BYTES: usize = 1 << 20;
 

@@ -12,8 +12,8 @@ use lsm_tree::merge::Merger;
 use sluice_storage::StorageError;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
+use super::files::{if_exists, io_error, numbered_files, read_file};
 use super::table::{LostRows, TableReader};
-use super::{if_exists, io_error, numbered_files, read_file};
 
 const READ_BYTES: usize = 256 << 10;
 

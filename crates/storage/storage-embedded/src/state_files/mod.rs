@@ -12,6 +12,7 @@
 //! ```
 
 mod batch;
+pub(crate) mod files;
 mod journal;
 mod keyspace;
 mod table;
@@ -19,18 +20,19 @@ mod table;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use lsm_tree::{InternalValue, ValueType};
 use sluice_storage::StorageError;
 use sluice_storage_io::Space;
 
 use self::batch::Change;
+use self::files::{numbered_files, read_file};
 use self::journal::Journal;
 use self::keyspace::KeyspaceFiles;
-use crate::fjall_database::{KEYSPACES, space_of};
+use crate::keyspaces::{KEYSPACES, space_of};
 use crate::records::{CHECKPOINT_KEY, Checkpoint};
 use crate::relocated::relocated_offset;
 
@@ -225,35 +227,6 @@ impl StateFiles {
         let files = self.keyspace(number)?;
         files.visit_rows(rows.collect(), &mut |row| visit(&row.key.user_key, &row.value)).map(drop)
     }
-}
-
-pub(crate) fn io_error(path: &Path) -> impl Fn(io::Error) -> StorageError {
-    move |error| StorageError::Unavailable(format!("cannot use {}: {error}", path.display()))
-}
-
-pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-/// A missing file counts as empty.
-fn read_file(path: &Path) -> Result<Vec<u8>, StorageError> {
-    Ok(if_exists(fs::read(path)).map_err(io_error(path))?.unwrap_or_default())
-}
-
-/// The files whose name is a number and `suffix`, in ascending order.
-fn numbered_files(folder: &Path, suffix: &str) -> Result<Vec<(u64, PathBuf)>, StorageError> {
-    let mut files = Vec::new();
-    for entry in if_exists(fs::read_dir(folder)).map_err(io_error(folder))?.into_iter().flatten() {
-        let entry = entry.map_err(io_error(folder))?;
-        let name = entry.file_name();
-        let number = name.to_str().and_then(|name| name.strip_suffix(suffix)?.parse().ok());
-        files.extend(number.map(|number| (number, entry.path())));
-    }
-    files.sort_unstable();
-    Ok(files)
 }
 
 /// Reads `bytes` as a journal, a table file and a manifest's list of tables, for fuzzing.

@@ -17,13 +17,12 @@ use sluice_storage_testing::contract::{
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use super::harness::{Harness, entries, settings};
-use crate::Driver;
-use crate::Embedded;
-use crate::durable_queues::log_range;
 use crate::format::queue_frame;
+use crate::queue_log::log_range;
 use crate::start::build;
 use crate::startup_progress::StartupProgress;
 use crate::wal::{Frame, FrameKind};
+use crate::{Driver, Embedded};
 
 type Hook = Box<dyn FnOnce() + Send>;
 

@@ -25,7 +25,7 @@ use sluice_storage_testing::simulated::{MemoryDatabase, Random, SimDisk};
 use super::harness::{entries, settings};
 use crate::Embedded;
 use crate::checkpoint::CheckpointKind;
-use crate::durable_queues::log_range;
+use crate::queue_log::log_range;
 use crate::records::{chunk_key, chunk_list_key, read_chunk_list, read_queue};
 
 const SEEDS: u64 = 5;

@@ -58,16 +58,9 @@ pub use real_disk::RealDisk;
 pub(crate) use recover::CheckedLog;
 pub(crate) use salvage::{LogLoss, LogPlan, SalvagedLog};
 pub use types::{
-    Applier, Decoded, Frame, FrameKind, SegmentDamage, SegmentInfo, SyncMode, WalConfig,
+    Applier, Decoded, Frame, FrameKind, ReplayCallback, SegmentDamage, SegmentInfo, SyncMode,
+    VisitFrame, WalConfig,
 };
-
-/// Receives each frame during recovery, in order: offset, kind, metadata, body.
-pub type ReplayCallback<'a> =
-    &'a mut dyn FnMut(LogOffset, FrameKind, Bytes, Bytes) -> Result<(), StorageError>;
-
-/// Receives a frame: offset, kind, metadata, body. Returns `false` to stop before this frame.
-pub type VisitFrame<'a> =
-    &'a mut dyn FnMut(LogOffset, FrameKind, &Bytes, Bytes) -> Result<bool, StorageError>;
 
 /// The log. Clones refer to the same log, and it stops when the last one is dropped.
 #[derive(Clone)]

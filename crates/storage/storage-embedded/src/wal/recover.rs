@@ -15,13 +15,12 @@ use std::sync::Arc;
 use sluice_storage::{LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::Disk;
 
-use super::ReplayCallback;
 use super::format::{self, SegmentHeader};
 use super::next_segment::{self, PreparedSegment};
 use super::reserve;
 use super::segment_reader::{DO_NOT_DELETE, SegmentReader, Stop, StopReason};
 use super::segments::Segments;
-use super::types::{SegmentDamage, SegmentInfo, SyncMode, WalConfig};
+use super::types::{ReplayCallback, SegmentDamage, SegmentInfo, SyncMode, WalConfig};
 
 /// The capacity of the new segment if the disk has no space for the configured one.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;

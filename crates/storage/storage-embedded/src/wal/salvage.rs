@@ -14,11 +14,10 @@ use std::sync::Arc;
 use sluice_storage::{LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::Disk;
 
-use super::ReplayCallback;
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::recover::{follows_seal, open_segments, predecessor_end, random_incarnation};
 use super::segment_reader::{SegmentReader, Stop, StopReason};
-use super::types::FrameKind;
+use super::types::{FrameKind, ReplayCallback};
 
 /// Everything that is readable in a log.
 pub(crate) struct SalvagedLog {

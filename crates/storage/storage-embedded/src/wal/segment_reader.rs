@@ -9,11 +9,10 @@ use bytes::Bytes;
 use sluice_storage::{LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::{Disk, DiskFile};
 
-use super::ReplayCallback;
 use super::format::{self, BadHeader, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::frame_reader::{FrameRead, FrameReader};
 use super::staging::write_all;
-use super::types::FrameKind;
+use super::types::{FrameKind, ReplayCallback};
 
 /// The size of one read from disk.
 const READ_BYTES: usize = 4 << 20;

@@ -2,11 +2,11 @@
 
 use sluice_storage::{LogOffset, StorageError};
 
-use super::VisitFrame;
 use super::frame_reader::FrameReader;
 use super::recover::follows_seal;
 use super::segment_reader::SegmentReader;
 use super::segments::Segments;
+use super::types::VisitFrame;
 
 /// The size of one read from disk.
 const READ_BYTES: u64 = 1 << 20;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sluice_storage::{
-    AddressedKind, Batch, LogIncarnation, LogItem, LogOffset, Row, Table, delayed,
+    AddressedKind, Batch, LogIncarnation, LogItem, LogOffset, Row, StorageError, Table, delayed,
 };
 
 use super::format::{FRAME_HEADER, padded};
@@ -171,3 +171,11 @@ pub struct SegmentDamage {
     /// Includes the path of the file.
     pub problem: String,
 }
+
+/// Receives a frame: offset, kind, metadata, body. Returns `false` to stop before this frame.
+pub type VisitFrame<'a> =
+    &'a mut dyn FnMut(LogOffset, FrameKind, &Bytes, Bytes) -> Result<bool, StorageError>;
+
+/// Receives each frame during recovery, in order: offset, kind, metadata, body.
+pub type ReplayCallback<'a> =
+    &'a mut dyn FnMut(LogOffset, FrameKind, Bytes, Bytes) -> Result<(), StorageError>;

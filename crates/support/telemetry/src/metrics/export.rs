@@ -7,20 +7,15 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::{self, MetricFamily, MetricType};
 use prometheus::{Registry, TextEncoder};
 
-use super::super::commit::commit;
-use super::super::drop_reason::{Direction, DropReason, drop_kinds, dropped_so_far};
-use super::super::listeners::{ListenerKind, RejectReason};
-use super::super::problems::{ProblemKind, Severity};
 use super::authentications::{self, Authentications};
+use super::description::Description;
 use super::integrations::{self, IntegrationMetrics};
 use super::values::{BOUNDS_US, Timer};
 use super::{CATALOGUE, MetricSource, Series, health, process, tenants};
-
-/// The name and the help text of a metric family that is not in [`CATALOGUE`].
-pub(super) struct Description {
-    pub(super) name: &'static str,
-    pub(super) help: &'static str,
-}
+use crate::commit::commit;
+use crate::drop_reason::{Direction, DropReason, drop_kinds, dropped_so_far};
+use crate::listeners::{ListenerKind, RejectReason};
+use crate::problems::{ProblemKind, Severity};
 
 const BUILD_INFO: Description = Description {
     name: "sluice_build_info",

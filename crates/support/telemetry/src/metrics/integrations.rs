@@ -3,7 +3,7 @@
 
 use parking_lot::Mutex;
 
-use super::export::Description;
+use super::description::Description;
 
 pub(super) const MESSAGES: Description = Description {
     name: "integrationMsgs_total",

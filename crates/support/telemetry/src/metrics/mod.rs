@@ -6,6 +6,7 @@
 //! of integrations, listeners and tenants (MEM-5 in `docs/requirements.md`).
 
 mod authentications;
+mod description;
 mod export;
 mod health;
 mod integrations;

@@ -7,10 +7,9 @@ mod ws;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-use tls::TlsLayer;
-use ws::WsLayer;
-
 use super::transport::TransportConfig;
+use tls::{TlsLayer, ignore_would_block};
+use ws::WsLayer;
 
 #[derive(Debug)]
 pub(super) struct Wire {
@@ -147,14 +146,6 @@ impl Wire {
             Some(layers) => layers.flush(&self.socket),
             None => Ok(()),
         }
-    }
-}
-
-/// Treats `WouldBlock` as success, because a later flush sends the remaining bytes.
-fn ignore_would_block(flushed: io::Result<()>) -> io::Result<()> {
-    match flushed {
-        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),
-        flushed => flushed,
     }
 }
 

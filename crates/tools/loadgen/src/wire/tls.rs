@@ -142,6 +142,14 @@ impl TlsLayer {
     }
 }
 
+/// Treats `WouldBlock` as success, because a later flush sends the remaining bytes.
+pub(super) fn ignore_would_block(flushed: io::Result<()>) -> io::Result<()> {
+    match flushed {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),
+        flushed => flushed,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;

@@ -7,14 +7,11 @@ use sluice_security::MAX_RULES;
 use super::archive::Archive;
 use super::names::NameOverrides;
 use super::rules::Rules;
-use super::values::{entries, is_enabled, is_set, local_file, text};
+use super::values::{Settings, entries, is_enabled, is_set, local_file, text};
 use super::{database, http_login};
 use crate::Import;
 
 const PROVIDERS: [&str; 5] = ["basic", "x509", "jwt", "http", "database"];
-
-/// Keys in the section of one provider, with their values.
-pub(super) type Settings = Vec<(&'static str, String)>;
 
 struct Provider<'a> {
     name: &'static str,

@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 use sluice_security::check_database_configuration;
 
-use super::authentication::Settings;
-use super::values::{is_enabled, is_set, millis, number, text};
+use super::values::{Settings, is_enabled, is_set, millis, number, text};
 
 pub(super) fn settings(authenticator: &Value) -> Result<Settings, String> {
     let (algorithm, tls) = (&authenticator["password_hash_algorithm"], &authenticator["ssl"]);

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::authentication::Settings;
-use super::values::{fields, is_set, millis, text};
+use super::values::{Settings, fields, is_set, millis, text};
 
 const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";

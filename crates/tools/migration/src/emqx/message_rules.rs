@@ -4,8 +4,8 @@ use serde_json::Value;
 use sluice_rules::{Kind, RuleError, checked_row};
 
 use super::archive::Archive;
+use super::built_in::are_client_ids;
 use super::names::NameOverrides;
-use super::users;
 use super::values::{entries, is_enabled};
 use crate::Import;
 
@@ -26,7 +26,7 @@ pub(super) fn translate(archive: &Archive, has_anonymous: bool, import: &mut Imp
         entries(&config["auto_subscribe"]["topics"]).iter().cloned().map(with_numbers);
     add(Kind::AutoSubscribe, subscriptions.collect(), archive, import);
     let mut rules = import.rules.iter().flat_map(|(_, rules)| rules);
-    if (has_anonymous || users::are_client_ids(archive))
+    if (has_anonymous || are_client_ids(archive))
         && rules.any(|rule| rule.to_string().contains("${username}"))
     {
         import.stops.push(
@@ -87,7 +87,7 @@ fn adapt(kind: Kind, mut rule: Value, archive: &Archive) -> Result<Value, String
     if names.client_id_is_username {
         topic = topic.replace("${clientid}", "${username}");
     }
-    let forgeable = names.forgeable_placeholder(users::are_client_ids(archive));
+    let forgeable = names.forgeable_placeholder(are_client_ids(archive));
     if let Some(name) = forgeable.map(str::to_lowercase).filter(|name| topic.contains(name)) {
         return Err(format!("clients can choose {name} in Sluice, but could not in EMQX"));
     }

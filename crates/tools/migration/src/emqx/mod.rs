@@ -4,6 +4,7 @@
 mod anonymous;
 mod archive;
 mod authentication;
+mod built_in;
 mod database;
 mod denial;
 mod hocon;

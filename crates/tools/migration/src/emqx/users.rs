@@ -8,10 +8,11 @@ use sluice_security::{
 };
 
 use super::archive::Archive;
+use super::built_in::{are_client_ids, enabled_authenticators, is_built_in};
 use super::names::NameOverrides;
 use super::rules::Rules;
 use super::term::Term;
-use super::values::{entries, is_enabled, text};
+use super::values::text;
 use crate::Import;
 
 /// The table that contains the users of the built-in database.
@@ -29,21 +30,6 @@ struct PasswordSettings<'a> {
 /// `emqx.conf`, so if the database has users, assume that authentication is enabled.
 pub(super) fn allows_anonymous(archive: &Archive) -> bool {
     enabled_authenticators(archive).next().is_none() && archive.rows(USERS_TABLE).is_empty()
-}
-
-fn enabled_authenticators(archive: &Archive) -> impl Iterator<Item = &Value> {
-    entries(&archive.config["authentication"]).iter().filter(|config| is_enabled(config))
-}
-
-fn is_built_in(config: &Value) -> bool {
-    config["backend"] == "built_in_database" && config["mechanism"] == "password_based"
-}
-
-/// Whether the built-in database identifies its users by client ID instead of by user name.
-pub(super) fn are_client_ids(archive: &Archive) -> bool {
-    let authenticator = enabled_authenticators(archive).find(|config| is_built_in(config));
-    authenticator.is_some_and(|config| config["user_id_type"] == "clientid")
-        && !NameOverrides::read(&archive.config).client_id_is_username
 }
 
 /// Adds a credential for each user that Sluice can authenticate, and notes for the others.

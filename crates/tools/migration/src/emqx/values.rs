@@ -73,3 +73,6 @@ pub(super) fn local_file(value: &Value) -> Result<&str, &'static str> {
         _ => Err("copy the file from EMQX"),
     }
 }
+
+/// Keys in the section of one provider, with their values.
+pub(super) type Settings = Vec<(&'static str, String)>;

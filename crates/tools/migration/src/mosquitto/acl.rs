@@ -6,8 +6,10 @@ use std::path::Path;
 use sluice_security::{Action, AuthRules, Operation, Rule};
 use sluice_user_files::INVALID;
 
+use super::acl_entry::{AclEntry, Permission};
+use super::go_auth_rules;
 use super::narrowing::usable_filter;
-use super::{go_auth, read_text};
+use super::text_file::read_text;
 use crate::ImportError;
 
 /// A regular expression that allows every subscription with a wildcard. It allows no messages,
@@ -21,20 +23,6 @@ const FILTERS_WITH_WILDCARDS: &str = ".*[+#].*";
 pub(super) enum Dialect {
     Mosquitto,
     GoAuth,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Permission {
-    Deny,
-    Allow(Operation),
-    /// go-auth's `subscribe`, which does not allow receiving.
-    OnlySubscribe,
-}
-
-#[derive(Clone, Debug)]
-pub(super) struct AclEntry {
-    pub(super) permission: Permission,
-    pub(super) filter: String,
 }
 
 #[derive(Debug)]
@@ -133,7 +121,7 @@ impl Acl {
         match (self.dialect, username.filter(|name| !name.contains(['+', '#']))) {
             (Dialect::Mosquitto, Some(name)) => mosquitto_rules(own, &self.patterns, name),
             (Dialect::Mosquitto, None) => mosquitto_rules(own, &[], ""),
-            (Dialect::GoAuth, Some(name)) => go_auth::rules_of(self, own, name),
+            (Dialect::GoAuth, Some(name)) => go_auth_rules::rules_of(own, &self.patterns, name),
             (Dialect::GoAuth, None) => {
                 AuthRules { rules: Some(Vec::new()), ..AuthRules::default() }
             }
@@ -160,13 +148,6 @@ fn mosquitto_rules(own: &[AclEntry], patterns: &[AclEntry], username: &str) -> A
 fn denials_first(entries: &[AclEntry]) -> impl Iterator<Item = &AclEntry> {
     let denials = entries.iter().filter(|entry| entry.permission == Permission::Deny);
     denials.chain(entries.iter().filter(|entry| entry.permission != Permission::Deny))
-}
-
-impl AclEntry {
-    /// Replaces `%c` before `%u`, so that a `%c` in the user name is left unchanged.
-    pub(super) fn filled(&self, username: &str) -> Self {
-        Self { filter: self.filter.replace("%c", "${clientId}").replace("%u", username), ..*self }
-    }
 }
 
 /// Parses `[read|write|readwrite|deny] FILTER`.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use sluice_user_files::INVALID;
 
 use super::paths::PathFinder;
-use super::read_text;
+use super::text_file::read_text;
 use crate::ImportError;
 
 /// The boolean settings that affect the import. Mosquitto reads only the first word of their value,

@@ -11,7 +11,7 @@ use sluice_security::{Action, Operation, Rule};
 use sluice_user_files::INVALID;
 
 use super::narrowing::usable_filter;
-use super::read_text;
+use super::text_file::read_text;
 use crate::{Import, ImportError};
 
 /// The types of entries, in the order in which the plugin checks them within a role.

@@ -2,6 +2,7 @@
 
 mod access;
 mod acl;
+mod acl_entry;
 mod bridges;
 #[cfg(test)]
 mod bridges_tests;
@@ -10,6 +11,7 @@ mod config;
 mod database;
 mod dynamic_security;
 mod go_auth;
+mod go_auth_rules;
 mod listener;
 mod listeners;
 mod mount_point;
@@ -22,6 +24,7 @@ mod rights;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod text_file;
 mod tls;
 mod users;
 
@@ -88,13 +91,6 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     import.notes.retain(|note| seen.insert(note.clone()));
     import.stops.retain(|stop| seen.insert(stop.clone()));
     Ok(import)
-}
-
-/// Mosquitto reads its files as bytes, so it accepts lines that are not UTF-8. Each caller has to
-/// deal with [`sluice_user_files::INVALID`].
-fn read_text(path: &Path) -> Result<String, ImportError> {
-    let text = sluice_user_files::read_mixed_text(path);
-    text.map_err(|error| ImportError::Read { path: path.into(), error })
 }
 
 /// A missing file is normal. A missing folder means that the data is elsewhere.

@@ -7,13 +7,14 @@ use sluice_security::{
 };
 
 use super::access::Access;
+use super::certificates;
 use super::go_auth::GoAuth;
 use super::listener::{Login, MosquittoListener};
 use super::mount_point::remove_prefix;
 use super::narrowing::fit;
-use super::passwords::{NO_LOGIN, checked_hash, lock_out};
+use super::passwords::{self, NO_LOGIN, checked_hash, lock_out};
 use super::rights::Rights;
-use super::{certificates, passwords, read_text};
+use super::text_file::read_text;
 use crate::{Import, ImportError};
 
 /// The credentials that hold the rules of clients that are not authenticated.

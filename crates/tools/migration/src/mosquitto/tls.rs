@@ -5,7 +5,7 @@ use std::path::Path;
 use sluice_tls::{Certificate, Pem};
 
 use super::config::{ConfigLine, MosquittoConfig};
-use super::read_text;
+use super::text_file::read_text;
 use crate::Import;
 
 /// Sluice's cipher suites, under OpenSSL's names.

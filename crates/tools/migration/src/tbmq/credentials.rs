@@ -14,7 +14,7 @@ use sluice_security::{
     ImportedPassword, Scram, ScramHash, as_filter,
 };
 
-use super::pages;
+use super::pages::pages;
 use crate::live::rest::{RestApi, get, json_problem};
 use crate::{Import, ImportError, read_text};
 

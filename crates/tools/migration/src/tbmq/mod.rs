@@ -2,6 +2,7 @@
 //! the REST API of TBMQ.
 
 mod credentials;
+mod pages;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,15 +10,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sluice_mqtt::codec::{ForwardedProperty, put_forwarded_property};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_security::{Block, BlockType, CredentialValue, MatchTarget};
 
-use super::{Import, ImportError, ImportedMessage};
-use crate::live::rest::{PagedList, Paging, RestApi};
+use crate::live::rest::RestApi;
 use crate::live::tbmq::read_sessions;
+use crate::{Import, ImportError, ImportedMessage};
+use pages::pages;
 
 /// The names of authentication providers in TBMQ and in `security.mqtt.auth-order`.
 const PROVIDERS: [(&str, &str); 4] =
@@ -94,18 +95,6 @@ fn note_integrations(api: &mut dyn RestApi, import: &mut Import) -> Result<(), S
         ));
     }
     Ok(())
-}
-
-/// Returns the elements of all pages, which their field `key` tells apart. A missing resource counts
-/// as empty, because older releases lack some of them.
-fn pages<T: DeserializeOwned>(
-    api: &mut dyn RestApi,
-    path: &str,
-    key: Option<&str>,
-    import: &mut Import,
-) -> Result<Vec<T>, String> {
-    let list = PagedList { paging: Paging::Tbmq, path, key };
-    Ok(list.read(api, &mut import.stops, |_, element| Ok(Some(element)))?.unwrap_or_default())
 }
 
 #[derive(Deserialize)]

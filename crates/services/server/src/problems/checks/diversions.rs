@@ -10,8 +10,8 @@ use sluice_mqtt::mount::{Mount, TenantName, tenant_of_topic};
 use sluice_rules::Rewrites;
 use sluice_telemetry::problems::{Finding, ProblemKind};
 
-use super::Sources;
 use super::gone_subscribers::{GRACE_MS, MAX_LOST_TOPICS, MAX_REPORTED, MIN_MESSAGES, QUIET_MS};
+use super::sources::Sources;
 use super::timing::RESTART_GRACE_MS;
 use super::words::{Examples, count};
 use crate::problems::problem::MAX_CLIENTS;

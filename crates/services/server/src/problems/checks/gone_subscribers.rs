@@ -15,7 +15,7 @@ use sluice_rules::{Client, Rewrites};
 use sluice_telemetry::problems::{Finding, ProblemKind};
 use sluice_telemetry::{Direction, DropReason, drop_stats, dropped_so_far};
 
-use super::Sources;
+use super::sources::Sources;
 use super::timing::{DAY_MS, EVENT_DELAY_MS, HOUR_MS, Lasting, RESTART_GRACE_MS};
 use super::words::count;
 

@@ -16,17 +16,14 @@ mod queues;
 mod redis;
 mod resources;
 mod slow_subscribers;
+mod sources;
 mod timing;
 mod words;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sluice_events::history::History;
-use sluice_routing::Subscriptions;
-use sluice_rules::RuleStore;
-use sluice_session::SessionViews;
-use sluice_storage::{EventLog, NearlyFull};
+use sluice_storage::EventLog;
 use sluice_telemetry::problems::{self, Finding};
 use sluice_telemetry::{clock, metrics};
 
@@ -44,38 +41,15 @@ use self::resources::Resources;
 use self::slow_subscribers::SlowSubscribers;
 use super::config::Config;
 use super::problem::Problem;
-use crate::integrations::Integrations;
-use crate::monitoring::{NodeReport, Problem as UnhealthyComponent, SlowSubscriber};
+use crate::monitoring::{NodeReport, SlowSubscriber};
 
 pub(super) use census::Census;
 pub(super) use redis::watch_redis_memory;
 pub use resources::{Certificate, DataDisk};
+pub use sources::{Probe, Sources};
 
 /// A crash is reported for the window, but long enough for Prometheus to see it.
 const MIN_CRASH_NOTICE_MS: u64 = 120_000;
-
-/// Reads a current value. It may block briefly.
-pub type Probe<T> = Box<dyn Fn() -> T + Send + Sync>;
-
-/// The parts of the broker that the checks look at.
-pub struct Sources {
-    pub history: Arc<History>,
-    /// Keeps the state of the checks for the next run.
-    pub run_log: Arc<dyn EventLog>,
-    pub sessions: Arc<SessionViews>,
-    pub subscriptions: Arc<Subscriptions>,
-    pub rules: Arc<RuleStore>,
-    pub integrations: Arc<Integrations>,
-    pub health: Probe<Vec<UnhealthyComponent>>,
-    pub queues: Probe<NearlyFull>,
-    pub certificates: Probe<Vec<Certificate>>,
-    /// For each limit: its setting, the open connections, and the maximum.
-    pub connections: Probe<Vec<(String, usize, usize)>>,
-    /// `None` in a cluster.
-    pub disk: Option<DataDisk>,
-    /// The findings of crates that this one does not use.
-    pub others: Probe<Vec<Finding>>,
-}
 
 /// The state that the checks cannot find again after a restart.
 #[derive(Default, Serialize, Deserialize)]

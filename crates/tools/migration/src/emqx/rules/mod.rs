@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 use sluice_security::{Action, ImportedCredential, Operation, Rule};
 
 use super::archive::Archive;
-use super::authentication::Settings;
+use super::built_in::are_client_ids;
+use super::database;
 use super::denial::{Condition, covering_denial, covering_filter};
 use super::names::NameOverrides;
 use super::rule_fields::{fields, filter, operation};
 use super::term::{self, Term};
-use super::values::{entries, is_enabled, text};
-use super::{database, users};
+use super::values::{Settings, entries, is_enabled, text};
 use crate::Import;
 
 /// The first EMQX release that, by default, denies access if no rule matches.
@@ -380,7 +380,7 @@ impl Translation {
                 rule.filter = rule.filter.replace("${clientId}", "${username}");
             }
         }
-        let Some(placeholder) = names.forgeable_placeholder(users::are_client_ids(archive)) else {
+        let Some(placeholder) = names.forgeable_placeholder(are_client_ids(archive)) else {
             return;
         };
         let mut skipped = BTreeSet::new();

@@ -5,7 +5,8 @@ use sluice_security::Operation;
 
 use super::GoAuth;
 use crate::Import;
-use crate::mosquitto::acl::{Acl, AclEntry, Permission};
+use crate::mosquitto::acl::Acl;
+use crate::mosquitto::acl_entry::{AclEntry, Permission};
 
 impl GoAuth {
     /// `acl` is the result of [`Self::acl`].

@@ -4,7 +4,6 @@
 //! backend never widens access.
 
 mod database;
-mod rules;
 mod salts;
 
 use std::collections::BTreeMap;
@@ -13,9 +12,9 @@ use std::path::Path;
 use sluice_security::go_auth_hash;
 
 use super::acl::{Acl, Dialect};
-use super::{passwords, read_text};
+use super::passwords;
+use super::text_file::read_text;
 use crate::{Import, ImportError};
-pub(super) use rules::rules_of;
 
 const FILES: &str = "files";
 const DATABASES: [&str; 3] = ["postgres", "mysql", "redis"];

@@ -14,10 +14,10 @@ use sluice_storage::{
 use sluice_telemetry::DropReason;
 
 use super::copies::{QueuedCopy, decisions, fates};
-use super::index::Index;
-use super::notes::{self, Kind};
 use super::reader::EmbeddedHistory;
 use super::rows::rows_at;
+use crate::history::index::Index;
+use crate::history::notes::{self, Kind};
 
 const REFUSED: QueueFate = QueueFate::Dropped { reason: DropReason::RateLimits, time_ms: None };
 

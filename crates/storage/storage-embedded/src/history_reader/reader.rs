@@ -11,10 +11,10 @@ use sluice_storage::{
 };
 use sluice_telemetry::clock::expiry_ms;
 
-use super::index::Index;
-use super::spared::{Spared, Start};
 use crate::checkpoint::{CheckpointKind, Checkpointer};
 use crate::driver::Driver;
+use crate::history::index::Index;
+use crate::history::spared::{Spared, Start};
 use crate::losses::Place;
 use crate::wal::{FrameKind, VisitFrame};
 

@@ -8,7 +8,7 @@ use sluice_storage::facts::{RowChange, RowHistory, RowSelector, RowSpan, RowStat
 use sluice_storage::{LogOffset, Position, StorageError, Table};
 use sluice_storage_io::Database;
 
-use super::notes::{self, ALL_BLOCKS, Change, RowNote, TABLES};
+use crate::history::notes::{self, ALL_BLOCKS, Change, RowNote, TABLES};
 
 struct Search<'a> {
     span: RowSpan,

@@ -4,8 +4,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use sluice_storage::{AtomicLogOffset, LogOffset};
 
-use super::BackupError;
-
 /// A backup is cancelled if the log grows by more bytes than this before all segments are copied.
 const GROWTH_MAX: u64 = 8 << 30;
 
@@ -18,7 +16,7 @@ pub(crate) struct LogHold {
 }
 
 impl LogHold {
-    pub(super) fn new(log_start: LogOffset, log_end: LogOffset) -> Self {
+    pub(crate) fn new(log_start: LogOffset, log_end: LogOffset) -> Self {
         let needed_from = AtomicLogOffset::new(log_start);
         let is_cancelled = AtomicBool::new(false);
         Self { log_end_at_start: log_end, needed_from, is_cancelled }
@@ -30,7 +28,7 @@ impl LogHold {
         self.needed_from.load(Ordering::Acquire)
     }
 
-    pub(super) fn release_below(&self, offset: LogOffset) {
+    pub(crate) fn release_below(&self, offset: LogOffset) {
         if !self.is_cancelled.load(Ordering::Acquire) {
             self.needed_from.fetch_max(offset, Ordering::AcqRel);
         }
@@ -47,11 +45,10 @@ impl LogHold {
     }
 
     /// Fails if the backup was cancelled.
-    pub(super) fn check(&self) -> Result<(), BackupError> {
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
         if self.is_cancelled.load(Ordering::Acquire) {
-            let text = "the broker cancelled the backup because the log grew by 8 GiB \
-                        while it was running, or because the disk is full or failing";
-            return Err(BackupError::new(text));
+            return Err("the broker cancelled the backup because the log grew by 8 GiB \
+                        while it was running, or because the disk is full or failing");
         }
         Ok(())
     }

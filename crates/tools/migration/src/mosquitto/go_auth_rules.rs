@@ -7,13 +7,13 @@
 
 use sluice_security::{Action, AuthRules, Operation, Rule};
 
-use crate::mosquitto::acl::{Acl, AclEntry, Permission};
+use super::acl_entry::{AclEntry, Permission};
 
 const DOLLAR_TOPICS: &str = r"\$.*";
 
 /// `username` replaces `%u`, and can be a placeholder.
-pub(in crate::mosquitto) fn rules_of(acl: &Acl, own: &[AclEntry], username: &str) -> AuthRules {
-    let shared = acl.patterns.iter().map(|entry| entry.filled(username));
+pub(super) fn rules_of(own: &[AclEntry], patterns: &[AclEntry], username: &str) -> AuthRules {
+    let shared = patterns.iter().map(|entry| entry.filled(username));
     let entries: Vec<AclEntry> = own.iter().cloned().chain(shared).collect();
     let filters = |permission| {
         let matching = entries.iter().filter(move |entry| entry.permission == permission);

@@ -9,12 +9,12 @@ use sluice_storage::{
     Incarnation, LogItem, LogOffset, MovedFrom, PastMessage, QueueKey,
 };
 
-use super::notes::{self, Kind, LossNote};
 use super::reader::EmbeddedHistory;
-use crate::applier::log_item;
 use crate::checkpoint::Checkpointer;
 use crate::cold_read::MessageReader;
+use crate::history::notes::{self, Kind, LossNote};
 use crate::links::Link;
+use crate::log_items::log_item;
 use crate::losses::{Cause, Place};
 use crate::wal::FrameKind;
 
