@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::ClientId;
-
 use crate::ids::{DecisionSubject, Epoch, GroupId, Incarnation, LogOffset, Position, QueueKey};
 
 /// The key of a routing decision: a message in the log, and a shared group that it matches. The key
@@ -32,11 +30,6 @@ impl DecisionKey {
     #[inline]
     pub fn group(&self) -> GroupId {
         GroupId::new(self.subject.get())
-    }
-
-    /// Whether the decision is about this client's copy for a subscription that is not shared.
-    pub fn is_for_client(&self, client_id: &ClientId) -> bool {
-        self.subject == DecisionSubject::client(client_id)
     }
 }
 

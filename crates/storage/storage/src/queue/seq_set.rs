@@ -24,11 +24,6 @@ impl SeqSet {
     }
 
     #[inline]
-    pub fn range_count(&self) -> usize {
-        self.ranges.len()
-    }
-
-    #[inline]
     pub fn len(&self) -> u64 {
         self.len
     }
