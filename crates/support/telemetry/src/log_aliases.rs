@@ -10,6 +10,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice::admin::access", "sluice_admin::api::access"),
     ("sluice::admin::backup", "sluice_admin::api::backup"),
     ("sluice::broker::drop_stats", "sluice_server::monitoring::drop_stats"),
+    ("sluice_delivery::socket", "sluice_delivery::write_state"),
+    ("sluice_delivery::write_state", "sluice_delivery::encoder"),
     ("sluice_routing::addressed_append", "sluice_routing::addressed::append"),
     ("sluice_routing::cluster", "sluice_cluster_routing"),
     ("sluice_routing::delayed::scheduler", "sluice_session::publish::delayed_scheduler"),
@@ -21,7 +23,15 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_routing::shared_subscriptions", "sluice_routing::subscriptions::shares"),
     ("sluice_security", "sluice_accounts"),
     ("sluice_security::accounts::first_start", "sluice_accounts::first_start"),
+    ("sluice_security::blocked", "sluice_security::blocks::list"),
+    ("sluice_security::credential_store", "sluice_security::credentials::store"),
+    ("sluice_security::credentials_file_sync", "sluice_security::provisioning::file_sync"),
+    ("sluice_security::database_recheck", "sluice_security::login_database::recheck"),
+    ("sluice_security::hashing::threads", "sluice_security::passwords::hashing::threads"),
     ("sluice_security::management", "sluice_accounts::first_start"),
+    ("sluice_security::open_access", "sluice_security::provisioning::open_access"),
+    ("sluice_security::open_access_defaults", "sluice_security::providers::missing_rules"),
+    ("sluice_security::provider_selection", "sluice_security::providers::selection"),
     ("sluice_server::history", "sluice_events::history"),
     ("sluice_server::history::event_list", "sluice_events::history::event_list"),
     ("sluice_server::listener", "sluice_listener"),
@@ -57,6 +67,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_storage::pending_append", "sluice_storage::append::pending"),
     ("sluice_storage_cluster::kafka", "sluice_cluster_control"),
     ("sluice_storage_cluster::redis", "sluice_cluster_queues"),
+    ("sluice_storage_embedded::history::reader", "sluice_storage_embedded::history_reader::reader"),
 ];
 
 /// Returns the directives to append to a filter, so that its aliases take effect. A directive that
