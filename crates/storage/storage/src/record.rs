@@ -211,25 +211,28 @@ impl Batch {
         [&self.body[..header_bytes], &self.body[start_of(messages.start)..start_of(messages.end)]]
     }
 
+    #[inline]
     pub fn view(&self, index: usize) -> MessageView<'_> {
         let entry = &self.entries[index];
         let properties_at = entry.topic_at as usize + usize::from(entry.topic_len);
         let payload_at = properties_at + entry.properties_len as usize;
         let topic = &self.body[entry.topic_at as usize..properties_at];
+        #[expect(unsafe_code, reason = "validating the topic again slows a flood by a twentieth")]
+        // SAFETY: `BatchBuilder::push` has copied exactly this range from a `str`, or
+        // `BatchEntry::read` has validated it, and the body never changes.
+        let topic = unsafe { std::str::from_utf8_unchecked(topic) };
         MessageView {
             kind: entry.kind(),
             qos: QoS::from_bits(entry.flags & QOS).unwrap_or(QoS::ExactlyOnce),
             retain: entry.flags & RETAIN != 0,
             packet_id: PacketId::new(entry.packet_id),
             expiry_s: (entry.flags & EXPIRES != 0).then_some(entry.expiry_s),
-            // The topic was validated when the batch was built or parsed.
-            topic: std::str::from_utf8(topic).unwrap_or_default(),
+            topic,
             properties: &self.body[properties_at..payload_at],
             payload: &self.body[payload_at..payload_at + entry.payload_len as usize],
         }
     }
 
-    /// Like `view(index).kind`, without the cost of validating the topic.
     #[inline]
     pub fn kind(&self, index: usize) -> MessageKind {
         self.entries[index].kind()
@@ -435,24 +438,23 @@ impl BatchBuilder {
         };
         flags |= if message.expiry_s.is_some() { EXPIRES } else { 0 };
         let packet_id = message.packet_id.map_or(0, PacketId::get);
-        let topic_len = message.topic.len();
+        let topic_len = u16::try_from(message.topic.len()).expect("topics are validated");
         let properties_len = message.properties.len();
-        self.body
-            .reserve(MESSAGE_HEADER_BYTES + topic_len + properties_len + message.payload.len());
+        self.body.reserve(MESSAGE_HEADER_BYTES + message.bytes());
         self.body.push(flags);
         self.body.extend_from_slice(&packet_id.to_le_bytes());
         if let Some(expiry_s) = message.expiry_s {
             self.body.extend_from_slice(&expiry_s.to_le_bytes());
         }
-        self.body.extend_from_slice(&(topic_len as u16).to_le_bytes());
+        self.body.extend_from_slice(&topic_len.to_le_bytes());
         self.body.extend_from_slice(&(properties_len as u32).to_le_bytes());
         self.body.extend_from_slice(&(message.payload.len() as u32).to_le_bytes());
         self.entries.push(BatchEntry {
-            topic_at: self.body.len() as u32,
+            topic_at: u32::try_from(self.body.len()).expect("batches are far below 4 GiB"),
             properties_len: properties_len as u32,
             payload_len: message.payload.len() as u32,
             expiry_s: message.expiry_s.unwrap_or_default(),
-            topic_len: topic_len as u16,
+            topic_len,
             packet_id,
             flags,
         });
@@ -512,7 +514,8 @@ impl BatchEntry {
         let topic_len = reader.u16()?;
         let properties_len = reader.u32()?;
         let payload_len = reader.u32()?;
-        let topic_at = (batch_len - reader.len()) as u32;
+        let topic_at = u32::try_from(batch_len - reader.len())
+            .map_err(|_| reader.damaged("the batch is too large"))?;
         read_text(reader, topic_len)?;
         reader.take(properties_len as usize)?;
         reader.take(payload_len as usize)?;

@@ -58,6 +58,9 @@ pub(crate) struct MatchedCopies {
     pub(crate) last_session_number: u64,
     /// A buffer for the non-shared subscriptions that match one message.
     pub(crate) plain: Vec<(HandleId, SubscriptionEntry)>,
+    /// The item and index of that message, unless it matches a shared group. The next message of
+    /// the item usually has the same topic, and then needs no lookup.
+    pub(crate) plain_of: Option<(usize, usize)>,
     /// A buffer for the shared group members that were picked for one message, with their groups.
     pub(crate) picked: Vec<(HandleId, SubscriptionEntry, GroupId)>,
     /// Messages for the backlogs of shared groups.
@@ -169,6 +172,7 @@ impl SubscriptionIds {
 impl MatchedCopies {
     /// Prepares for the next batch. Reserves space for handle IDs below `id_upper_bound`.
     pub(crate) fn clear(&mut self, id_upper_bound: usize) {
+        self.plain_of = None;
         for recipient in &mut self.recipients[..self.used] {
             self.by_handle[recipient.handle_id.0 as usize] = 0;
             recipient.copies.clear();

@@ -162,33 +162,41 @@ impl Matcher {
         let mut plain = std::mem::take(&mut matches.plain);
         let mut picked = std::mem::take(&mut matches.picked);
         let mut backlogged = std::mem::take(&mut matches.backlogged);
-        subscriptions.index().matches(
-            view.topic,
-            &mut |subscriber| {
-                if subscriber.entry.since < position.offset {
-                    plain.push((subscriber.key, subscriber.entry));
-                }
-            },
-            &mut |group| {
-                has_group = true;
-                let decision = DecisionKey::for_group(position, index as u32, group.filter_hash());
-                if self.groups.try_defer(decision, batch, view.qos, decisions) {
-                    return;
-                }
-                match self.groups.pick_recipient(group, &decision, batch, matches, None) {
-                    GroupRecipient::Member(handle_id, entry) => {
-                        picked.push((handle_id, entry, decision.group()))
+        let is_repeated = matches.plain_of.is_some_and(|(last_item, last_index)| {
+            last_item == item && batch.view(last_index).topic == view.topic
+        });
+        if !is_repeated {
+            plain.clear();
+            subscriptions.index().matches(
+                view.topic,
+                &mut |subscriber| {
+                    if subscriber.entry.since < position.offset {
+                        plain.push((subscriber.key, subscriber.entry));
                     }
-                    GroupRecipient::Backlog(backlog) => {
-                        let group = decision.group();
-                        backlogged.push(BackloggedMessage { backlog, group, item, index });
+                },
+                &mut |group| {
+                    has_group = true;
+                    let decision =
+                        DecisionKey::for_group(position, index as u32, group.filter_hash());
+                    if self.groups.try_defer(decision, batch, view.qos, decisions) {
+                        return;
                     }
-                    GroupRecipient::Nobody => {}
-                }
-            },
-        );
+                    match self.groups.pick_recipient(group, &decision, batch, matches, None) {
+                        GroupRecipient::Member(handle_id, entry) => {
+                            picked.push((handle_id, entry, decision.group()))
+                        }
+                        GroupRecipient::Backlog(backlog) => {
+                            let group = decision.group();
+                            backlogged.push(BackloggedMessage { backlog, group, item, index });
+                        }
+                        GroupRecipient::Nobody => {}
+                    }
+                },
+            );
+        }
+        matches.plain_of = (!has_group).then_some(at);
         let is_sampled = plain.len() <= FEW_RECIPIENTS && !view.retain;
-        for (handle_id, entry) in plain.drain(..) {
+        for &(handle_id, entry) in &plain {
             let is_own = || self.belongs_to(handle_id, &entry, &batch.publisher().client_id);
             if entry.options.excludes(is_own) {
                 continue;
