@@ -11,7 +11,7 @@ use sluice_mqtt::ClientId;
 use sluice_mqtt::mount::tenant_of_client;
 use tokio::time::Instant;
 
-use super::reserve::{self, Growth};
+use super::reserve::{Growth, Reserve};
 use super::resource::{SharedResource, Sharing};
 
 /// Freed room stays with its tenant for between one and two such periods.
@@ -20,8 +20,8 @@ pub(super) const RETURN_PERIOD: Duration = Duration::from_secs(60);
 /// The tenants' parts of one resource. The resource's owner reports every change, and enforces the
 /// limit itself. Without tenants, this refuses nothing.
 ///
-/// A call takes constant time, apart from one pass over the tenants in each [`RETURN_PERIOD`]. It
-/// takes no other lock, so the caller may hold any.
+/// A call takes constant time, apart from one pass over the tenants in each [`RETURN_PERIOD`], and
+/// after the limit or their number has changed. It takes no other lock, so the caller may hold any.
 pub struct Shares {
     ends_with_connection: bool,
     count_tenants: OnceLock<Box<dyn Fn() -> usize + Send + Sync>>,
@@ -33,8 +33,8 @@ pub struct Shares {
 struct State {
     /// Only those that hold something.
     tenants: AHashMap<Box<str>, Part>,
-    /// The sum of [`Part::held`].
-    held: u64,
+    /// Counts [`Part::held`].
+    reserve: Reserve,
     /// The amounts of [`PendingShare`]s that are not stored yet. [`Part::used`] includes them.
     pending: AHashMap<ClientId, u64>,
     /// `None` if freed room is not kept.
@@ -66,12 +66,12 @@ impl State {
         let name = tenant_of(client);
         let (name, mut part) =
             self.tenants.remove_entry(name).unwrap_or_else(|| (name.into(), Part::default()));
-        self.held -= part.held();
+        let held = part.held();
         if self.period_end.is_some() {
             part.peaks[0] = part.peaks[0].max(part.used);
         }
         part.used = (part.used + added).saturating_sub(removed);
-        self.held += part.held();
+        self.reserve.replace(held, part.held());
         if part.held() > 0 {
             self.tenants.insert(name, part);
         }
@@ -80,20 +80,21 @@ impl State {
     fn begin_period(&mut self, end: Option<Instant>, forgets_all: bool) {
         self.period_end = end;
         self.tenants.retain(|_, part| {
+            let held = part.held();
             part.peaks = [0, if forgets_all { 0 } else { part.peaks[0] }];
+            self.reserve.replace(held, part.held());
             part.held() > 0
         });
-        self.held = self.tenants.values().map(|part| part.held()).sum();
     }
 
     fn admits(&mut self, client: &ClientId, request: Request, tenants: usize) -> bool {
         let name = tenant_of(client);
         let part = self.tenants.get(name).copied().unwrap_or_default();
         let own = part.used + request.amount;
-        let total = self.held - part.held() + own;
+        self.reserve.adapt(request.limit, tenants, self.tenants.values().map(|part| part.held()));
         let fits = tenants == 0
             || own <= part.held()
-            || reserve::allows(request.limit, tenants, own, total, request.growth);
+            || self.reserve.allows(part.held(), own, request.growth);
         if !fits {
             self.refusals.insert(name.into(), Instant::now());
         }

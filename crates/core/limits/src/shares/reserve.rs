@@ -1,13 +1,15 @@
 //! Decides who may use the last quarter of a shared limit.
 //!
-//! | the tenant would have | it may fill the limit to |
+//! | the tenants with more than | may together have |
 //! |---|---|
-//! | more than an equal share | 3/4 |
-//! | up to an equal share | 7/8 |
-//! | up to an eighth of an equal share | the end |
+//! | an equal share | 3/4 of the limit |
+//! | an eighth of an equal share | 7/8 |
 //!
-//! The last eighth holds the third row of all tenants at once. So each tenant gets that much, even
-//! if it comes last and all others are hostile.
+//! The last eighth holds an eighth of an equal share for all tenants at once. So each tenant gets
+//! that much, even if it comes last and all others are hostile.
+//!
+//! The rule does not depend on who came first. So after an outage or a restart, all tenants get
+//! back what they had, in whatever order their devices return.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Growth {
@@ -28,9 +30,43 @@ fn equal_share(limit: u64, tenants: usize) -> u64 {
     limit.div_ceil(tenants as u64 + 1)
 }
 
-/// Whether a tenant may have `own`, if all together then have `total`.
-pub(super) fn allows(limit: u64, tenants: usize, own: u64, total: u64, growth: Growth) -> bool {
-    let is_modest = own <= equal_share(limit, tenants) || growth == Growth::OfExisting;
-    let reserve = limit.div_ceil(if is_modest { 8 } else { 4 });
-    own <= guaranteed_share(limit, tenants) || total <= limit - reserve
+/// What the tenants of each row have together.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Reserve {
+    limit: u64,
+    tenants: usize,
+    above_equal: u64,
+    above_guaranteed: u64,
+}
+
+impl Reserve {
+    /// `parts` has the amount of each tenant. It is read only if the limit or the number of tenants
+    /// has changed.
+    pub(super) fn adapt(&mut self, limit: u64, tenants: usize, parts: impl Iterator<Item = u64>) {
+        if (self.limit, self.tenants) != (limit, tenants) {
+            *self = Self { limit, tenants, ..Self::default() };
+            parts.for_each(|part| self.replace(0, part));
+        }
+    }
+
+    /// Records that a tenant now has `new` in place of `old`.
+    pub(super) fn replace(&mut self, old: u64, new: u64) {
+        for (sum, share) in [
+            (&mut self.above_equal, equal_share(self.limit, self.tenants)),
+            (&mut self.above_guaranteed, guaranteed_share(self.limit, self.tenants)),
+        ] {
+            let counted = |part| if part > share { part } else { 0 };
+            *sum = *sum - counted(old) + counted(new);
+        }
+    }
+
+    /// Whether a tenant may have `new` in place of `old`.
+    pub(super) fn allows(mut self, old: u64, new: u64, growth: Growth) -> bool {
+        self.replace(old, new);
+        let Self { limit, tenants, above_equal, above_guaranteed } = self;
+        let is_modest = new <= equal_share(limit, tenants) || growth == Growth::OfExisting;
+        new <= guaranteed_share(limit, tenants)
+            || above_guaranteed <= limit - limit.div_ceil(8)
+                && (is_modest || above_equal <= limit - limit.div_ceil(4))
+    }
 }

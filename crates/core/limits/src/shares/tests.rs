@@ -23,17 +23,21 @@ fn fill(shares: &Shares, tenant: usize) -> u64 {
     (0..LIMIT).take_while(|_| shares.try_add(&client(tenant), 1, LIMIT)).count() as u64
 }
 
+/// Returns a function that gives a number below its argument.
+fn random(mut state: u64) -> impl FnMut(u64) -> u64 {
+    move |bound| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 33) % bound
+    }
+}
+
 /// QTA-8.
 #[tokio::test(start_paused = true)]
 async fn no_sequence_of_requests_takes_the_share_of_another_tenant() {
     for (resource, seed) in
         SharedResource::with_reserve().flat_map(|it| (1..40).map(move |n| (it, n)))
     {
-        let mut state: u64 = seed;
-        let mut below = |bound: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) % bound
-        };
+        let mut below = random(seed);
         let tenants = [1, 2, 3, 11][below(4) as usize];
         let (shares, share) = (shares(resource, tenants), guaranteed_share(LIMIT, tenants));
         let mut used = vec![0; tenants + 1];
@@ -54,6 +58,27 @@ async fn no_sequence_of_requests_takes_the_share_of_another_tenant() {
             }
             let promised: u64 = used.iter().map(|used| share.max(*used)).sum();
             assert!(promised <= LIMIT, "{resource:?}, seed {seed}: {used:?}");
+        }
+    }
+}
+
+/// A restart ends the clean sessions, and the node forgets whose they were.
+#[test]
+fn tenants_get_back_what_they_had_in_any_order() {
+    for seed in 1..200 {
+        let mut below = random(seed);
+        let tenants = [1, 2, 3, 11][below(4) as usize];
+        let before = shares(SharedResource::Sessions, tenants);
+        let mut devices = Vec::new();
+        for _ in 0..300 {
+            let largest = 1 + below(tenants as u64 + 1);
+            let (id, amount) = (client(below(largest) as usize), 1 + below(LIMIT / 50));
+            devices.extend(before.try_add(&id, amount, LIMIT).then_some((id, amount)));
+        }
+        let after = shares(SharedResource::Sessions, tenants);
+        while !devices.is_empty() {
+            let (id, amount) = devices.swap_remove(below(devices.len() as u64) as usize);
+            assert!(after.try_add(&id, amount, LIMIT), "seed {seed}");
         }
     }
 }
