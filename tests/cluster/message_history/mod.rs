@@ -1,6 +1,7 @@
 //! How long a real Kafka keeps the message history.
 
 mod node;
+mod tenants;
 
 use std::time::{Duration, Instant};
 

@@ -10,7 +10,7 @@ use sluice_cluster_queues::application::MemoryTopics;
 use sluice_cluster_services::memory::Servers;
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    AppendOutcome, BatchBuilder, Cursor, Durability, Epoch, HistoryError, HistoryPolicy,
+    AppendOutcome, BatchBuilder, Cursor, Durability, Epoch, History, HistoryError, HistoryPolicy,
     Incarnation, LocalBucket, MessageKind, MessageView, Publisher, RunId, Selector, Stores,
     TokenBucket, pending_append,
 };
@@ -46,6 +46,10 @@ impl Node {
 
     /// The topic of each message is its number. The publishers take turns.
     pub(super) async fn publish(&self, numbers: Range<u32>) {
+        self.publish_below("", numbers).await;
+    }
+
+    pub(super) async fn publish_below(&self, prefix: &str, numbers: Range<u32>) {
         let append = |number: u32| {
             let client_id = ClientId::new(&format!("p{}", number % PUBLISHERS));
             let publisher =
@@ -57,7 +61,7 @@ impl Node {
                 retain: false,
                 packet_id: None,
                 expiry_s: None,
-                topic: &number.to_string(),
+                topic: &format!("{prefix}{number}"),
                 properties: &[],
                 payload: &[0; PAYLOAD_BYTES],
             });
@@ -76,23 +80,32 @@ impl Node {
         from: &Cursor,
         backwards: bool,
     ) -> Result<Vec<u32>, HistoryError> {
-        let all: Selector = Arc::new(|_, _| true);
-        let (mut numbers, mut next) = (Vec::<u32>::new(), Some(from.clone()));
-        while let Some(cursor) = next {
-            let step = match backwards {
-                true => self.stores.history.read_back(&cursor, None, &all).await?,
-                false => self.stores.history.read(&cursor, None, &all).await?,
-            };
-            for past in &step.messages {
-                numbers.push(past.message.view().topic.parse().unwrap());
-            }
-            next = (!step.is_last).then_some(step.next);
-        }
-        for publisher in 0..PUBLISHERS {
-            let own = numbers.iter().filter(|number| *number % PUBLISHERS == publisher);
-            assert!(own.is_sorted_by(|a, b| (a < b) != backwards), "{numbers:?}");
-        }
-        numbers.sort_unstable();
-        Ok(numbers)
+        read_below(&*self.stores.history, "", from, backwards).await
     }
+}
+
+pub(super) async fn read_below(
+    history: &dyn History,
+    prefix: &'static str,
+    from: &Cursor,
+    backwards: bool,
+) -> Result<Vec<u32>, HistoryError> {
+    let all: Selector = Arc::new(move |_, message| message.topic.starts_with(prefix));
+    let (mut numbers, mut next) = (Vec::<u32>::new(), Some(from.clone()));
+    while let Some(cursor) = next {
+        let step = match backwards {
+            true => history.read_back(&cursor, None, &all).await?,
+            false => history.read(&cursor, None, &all).await?,
+        };
+        for past in &step.messages {
+            numbers.push(past.message.view().topic[prefix.len()..].parse().unwrap());
+        }
+        next = (!step.is_last).then_some(step.next);
+    }
+    for publisher in 0..PUBLISHERS {
+        let own = numbers.iter().filter(|number| *number % PUBLISHERS == publisher);
+        assert!(own.is_sorted_by(|a, b| (a < b) != backwards), "{numbers:?}");
+    }
+    numbers.sort_unstable();
+    Ok(numbers)
 }

@@ -6,7 +6,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::StoredCheckpoint;
 use sluice_cluster_services::{Layout, LogId, RecordNumber, Topic};
-use sluice_storage::{HistoryError, HistoryPolicy, LogIncarnation, LogOffset};
+use sluice_storage::{
+    HistoryError, HistoryPolicy, LogIncarnation, LogOffset, StorageError, decode_leading_row,
+    decode_row, encode_row,
+};
+
+use crate::snapshot::{SnapshotLink, Start};
 
 /// A place in every log. All that the logs say about the messages after it is also after it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -26,9 +31,27 @@ pub(crate) struct Bookmark {
     pub(crate) journal: RecordNumber,
     /// Of every worker that the cluster had then.
     pub(crate) checkpoints: BTreeMap<LogId, StoredCheckpoint>,
+    /// Stored as a second row, which older releases ignore.
+    #[serde(skip)]
+    pub(crate) snapshot: Option<Arc<SnapshotLink>>,
 }
 
 impl Bookmark {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let link = self.snapshot.as_deref().map(encode_row);
+        [encode_row(self), link.unwrap_or_default()].concat()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
+        let (bookmark, rest) = decode_leading_row(bytes, "bookmark")?;
+        let link = (!rest.is_empty()).then(|| decode_row(rest, "bookmark")).transpose()?;
+        Ok(Self { snapshot: link.map(Arc::new), ..bookmark })
+    }
+
+    pub(crate) fn start(&self) -> Start {
+        Start::new(self.at_ms, (0..).zip(self.messages.iter().map(|number| (*number, 0))))
+    }
+
     /// Whether the cluster had this layout then. Every later layout has more workers.
     pub(crate) fn has_layout(&self, layout: Layout) -> bool {
         self.checkpoints.len() == layout.worked_logs().count()
@@ -79,6 +102,22 @@ impl Bookmarks {
 
     pub(crate) fn oldest(&self) -> Result<&Bookmark, HistoryError> {
         self.iter().next().ok_or(HistoryError::Gone)
+    }
+
+    pub(crate) fn first_number(&self) -> RecordNumber {
+        self.0.first().map_or(RecordNumber::FIRST, |(number, _)| *number)
+    }
+
+    pub(crate) fn since(&self, first: RecordNumber) -> Self {
+        let mut later = self.clone();
+        later.forget_below(first);
+        later
+    }
+
+    /// The snapshots that these bookmarks continue, newest first, with their bookmarks' numbers.
+    pub(crate) fn snapshots(&self) -> impl Iterator<Item = (RecordNumber, &SnapshotLink)> {
+        let links = self.0.iter().filter_map(|(at, it)| Some((*at, it.snapshot.as_deref()?)));
+        links.rev().filter(|(_, link)| link.ends_at >= self.first_number())
     }
 
     /// The last bookmark before a record of a publish partition.

@@ -1,11 +1,12 @@
 //! Connects the parts, and runs each request off the threads that serve clients.
 
+use std::future::pending;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use sluice_cluster_control::Control;
+use sluice_cluster_control::{Control, Keeper};
 use sluice_cluster_queues::Queues;
 use sluice_cluster_routing::Router;
 use sluice_storage::facts::{
@@ -15,6 +16,7 @@ use sluice_storage::facts::{
 use sluice_storage::{
     BoxFuture, Cursor, History, HistoryError, HistoryFuture, HistoryPolicy, Incarnation, KeptRange,
     LogOffset, PastMessage, QueueKey, Seek, Selector, SourceId, Step, StorageError, Table,
+    TenantStorage,
 };
 use sluice_telemetry::task;
 use tokio::runtime::Handle;
@@ -33,6 +35,7 @@ use crate::pages::Pages;
 use crate::retention::Retention;
 use crate::rows::rows_at;
 use crate::scan::Scans;
+use crate::sparing::Sparing;
 
 const TICK: Duration = Duration::from_secs(1);
 /// How long a starting node waits for its bookmark, and a stopping one for its last page.
@@ -42,17 +45,19 @@ const PATIENCE: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub struct ClusterHistory(Arc<Parts>);
 
+#[derive(Clone)]
 struct Parts {
     control: Control,
     router: Router,
     runtime: Handle,
+    tenants: Arc<TenantStorage>,
     scans: Arc<Scans>,
     index: Arc<Index>,
     retention: Arc<Retention>,
     frontier: Arc<Frontier>,
     pages: Arc<Pages>,
     messages: Messages,
-    fates: Fates,
+    fates: Arc<Fates>,
 }
 
 impl ClusterHistory {
@@ -70,14 +75,13 @@ impl ClusterHistory {
         let retention = Arc::new(Retention::new(layout, &index, logs, control.retention()));
         let frontier = Arc::new(Frontier::new(control, router, &scans, &index));
         let pages = Arc::new(Pages::new(layout.publish, &scans, &index));
-        let keeper = Arc::clone(&retention);
-        control.set_keeper(Box::new(move || {
-            let keeper = Arc::clone(&keeper);
-            Box::pin(async move { keeper.first_kept().await })
-        }));
+        let tenants = Arc::clone(queues.tenants());
+        let sparing = Sparing::new(control, &tenants, &scans, &index, &frontier, &pages);
+        control.set_keeper(keeper(Arc::clone(&retention), Arc::new(sparing), runtime.clone()));
         Self(Arc::new(Parts {
             messages: Messages::new(layout, &scans, &index, &retention, &frontier, &pages),
-            fates: Fates::new(control, queues, &scans, &index),
+            fates: Arc::new(Fates::new(control, queues, &scans, &index)),
+            tenants,
             control: control.clone(),
             router: router.clone(),
             runtime,
@@ -139,6 +143,27 @@ impl ClusterHistory {
     }
 }
 
+/// Sparing reads whole logs, so it runs on `runtime`.
+fn keeper(retention: Arc<Retention>, sparing: Arc<Sparing>, runtime: Handle) -> Keeper {
+    Box::new(move || {
+        let (retention, sparing) = (Arc::clone(&retention), Arc::clone(&sparing));
+        let (sender, kept) = oneshot::channel();
+        let work = async move {
+            let _essential = task::ExitOnPanic("history keeper");
+            drop(sender.send(retention.first_kept(&sparing).await));
+        };
+        let task = AbortOnDropHandle::new(task::spawn_on(&runtime, "history keeper", work));
+        Box::pin(async move {
+            let _task = task;
+            match kept.await {
+                Ok(kept) => kept,
+                // The runtime is shutting down, and an empty answer would delete the history.
+                Err(_) => pending().await,
+            }
+        })
+    })
+}
+
 impl History for ClusterHistory {
     fn policy(&self) -> Arc<HistoryPolicy> {
         self.0.retention.policy()
@@ -147,6 +172,13 @@ impl History for ClusterHistory {
     fn set_policy(&self, policy: HistoryPolicy) {
         self.journal().set_on(policy.enabled);
         self.0.retention.set_policy(policy);
+    }
+
+    fn for_filter(&self, filter: &str) -> Option<Arc<dyn History>> {
+        let Parts { tenants, messages, .. } = &*self.0;
+        let tenant = tenants.tenant_of_topics(filter).filter(|_| tenants.has_tenants())?;
+        let parts = Parts { messages: messages.of_tenant(tenant), ..Parts::clone(&self.0) };
+        Some(Arc::new(Self(Arc::new(parts))))
     }
 
     fn kept(&self) -> HistoryFuture<'_, KeptRange> {

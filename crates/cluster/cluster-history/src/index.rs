@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_cluster_control::Control;
 use sluice_cluster_services::{Layout, LogId, NewRecord, RecordNumber, Topic, write};
-use sluice_storage::{HistoryError, LogIncarnation, decode_row, encode_row};
+use sluice_storage::{HistoryError, LogIncarnation};
 use sluice_telemetry::clock;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -73,7 +73,7 @@ impl Index {
             while let Some(record) = scan.next().await? {
                 let number = RecordNumber::at(record.position);
                 loaded.next = number.next();
-                match decode_row::<Bookmark>(&record.value, "bookmark") {
+                match Bookmark::decode(&record.value) {
                     Ok(bookmark) if bookmark.era == era => {
                         bookmarks.push(number, bookmark.extended_to(self.control.layout()));
                     }
@@ -107,12 +107,13 @@ impl Index {
             rows,
             journal,
             checkpoints,
+            snapshot: None,
         })
     }
 
     pub(crate) async fn add(&self, bookmark: Bookmark) -> Result<(), HistoryError> {
         let writer = self.control.services().logs.writer(LogId::BOOKMARKS);
-        let written = write(&*writer, NewRecord::new(encode_row(&bookmark))).await;
+        let written = write(&*writer, NewRecord::new(bookmark.encode())).await;
         written.map_err(|error| HistoryError::Storage(error.into()))?;
         self.expire().await;
         Ok(())

@@ -12,11 +12,13 @@ use sluice_storage::{
 };
 use sluice_telemetry::clock;
 
+use crate::bookmark::{Bookmark, Bookmarks};
 use crate::frontier::Frontier;
 use crate::index::Index;
-use crate::pages::{Accepted, Page, Pages, Place};
+use crate::pages::{Accepted, Page, Pages};
 use crate::retention::Retention;
-use crate::scan::Scans;
+use crate::scan::{Place, Scans};
+use crate::snapshot::Start;
 
 /// A step ends when it has looked at messages of this size.
 const STEP_BYTES: usize = 1 << 20;
@@ -27,7 +29,10 @@ enum Direction {
     Backward,
 }
 
+#[derive(Clone)]
 pub(crate) struct Messages {
+    /// Only this tenant's messages are needed, so reads continue into those that were spared.
+    tenant: Option<Arc<str>>,
     layout: Layout,
     scans: Arc<Scans>,
     index: Arc<Index>,
@@ -46,6 +51,7 @@ impl Messages {
         pages: &Arc<Pages>,
     ) -> Self {
         Self {
+            tenant: None,
             layout,
             scans: Arc::clone(scans),
             index: Arc::clone(index),
@@ -55,10 +61,28 @@ impl Messages {
         }
     }
 
+    pub(crate) fn of_tenant(&self, tenant: &str) -> Self {
+        Self { tenant: Some(tenant.into()), ..self.clone() }
+    }
+
     pub(crate) async fn kept(&self) -> Result<KeptRange, HistoryError> {
-        let kept = self.retention.kept().await?;
-        let bytes = kept.bytes() + self.retention.unmarked_bytes();
-        Ok(KeptRange { since_ms: kept.oldest()?.at_ms.max(self.oldest_ms()), bytes: Some(bytes) })
+        let bytes = self.retention.kept().await?.bytes() + self.retention.unmarked_bytes();
+        let (start, _) = self.start().await?;
+        Ok(KeptRange { since_ms: start.since_ms.max(self.oldest_ms()), bytes: Some(bytes) })
+    }
+
+    /// Where reads can begin, and the bookmarks after that.
+    async fn start(&self) -> Result<(Start, Bookmarks), HistoryError> {
+        let Some(tenant) = &self.tenant else {
+            let kept = self.retention.kept().await?;
+            return Ok((kept.oldest()?.start(), kept));
+        };
+        let all = self.index.bookmarks().await?;
+        let start = match all.snapshots().next() {
+            Some((_, link)) => link.load(&self.scans).await?.start_of(tenant),
+            None => all.oldest()?.start(),
+        };
+        Ok((start, Bookmarks::clone(&all)))
     }
 
     fn oldest_ms(&self) -> u64 {
@@ -70,28 +94,29 @@ impl Messages {
             // A limit that was just raised can cover cached bookmarks whose records are deleted.
             self.index.expire().await;
         }
-        let kept = self.retention.kept().await?;
-        let oldest = kept.oldest()?;
+        let (start, kept) = self.start().await?;
+        let era = kept.oldest()?.era;
         let ends = self.scans.ends(self.layout.logs(Topic::Publish).collect()).await?;
         let at_ms = match to {
-            Seek::End => return Ok(cursor(oldest.era, starts_of(&ends))),
+            Seek::End => return Ok(cursor(era, starts_of(&ends))),
             Seek::Oldest => self.oldest_ms(),
             Seek::Time(at_ms) => at_ms.max(self.oldest_ms()),
         };
-        let bookmark = kept.iter().rfind(|it| it.at_ms < at_ms).unwrap_or(oldest);
+        let mut from =
+            kept.iter().rfind(|it| it.at_ms < at_ms).map(Bookmark::start).unwrap_or_default();
+        from.advance(&start);
         let searches = (0..).zip(ends).map(|(partition, end): (u32, _)| {
-            self.find_time(partition, bookmark.messages[partition as usize]..end, at_ms)
+            self.find_time(partition, from.place(partition)..(end, 0), at_ms)
         });
-        Ok(cursor(oldest.era, try_join_all(searches).await?))
+        Ok(cursor(era, try_join_all(searches).await?))
     }
 
     async fn find_time(
         &self,
         partition: u32,
-        numbers: Range<RecordNumber>,
+        mut rest: Range<Place>,
         at_ms: u64,
     ) -> Result<Place, HistoryError> {
-        let mut rest = (numbers.start, 0)..(numbers.end, 0);
         while let Some(page) = self.page(partition, rest.clone(), Direction::Forward).await? {
             let mut messages = page.messages(rest.clone());
             if let Some(found) = messages.find(|it| it.routed.batch.received_at_ms() >= at_ms) {
@@ -114,7 +139,16 @@ impl Messages {
             None => starts_of(&self.frontier.current().await?),
         };
         let ranges = starts.into_iter().zip(ends).map(|(start, end)| start..end.max(start));
-        self.step(from.incarnation(), ranges.collect(), Direction::Forward, select).await
+        let ranges = Vec::from_iter(ranges);
+        let step = || self.step(from.incarnation(), ranges.clone(), Direction::Forward, select);
+        match step().await {
+            // The records were deleted just now, and a snapshot may have replaced them.
+            Err(HistoryError::Gone) if self.tenant.is_some() => {
+                self.index.expire().await;
+                step().await
+            }
+            step => step,
+        }
     }
 
     pub(crate) async fn read_back(
@@ -139,7 +173,8 @@ impl Messages {
         until: Option<&Cursor>,
         select: &Selector,
     ) -> Result<Step, HistoryError> {
-        let mut starts = starts_of(&self.retention.kept().await?.oldest()?.messages);
+        let (start, _) = self.start().await?;
+        let mut starts = Vec::from_iter((0..self.layout.publish).map(|at| start.place(at)));
         if let Some(until) = until {
             starts = starts.into_iter().zip(self.places(until)?).map(|(a, b)| a.max(b)).collect();
         }
@@ -171,7 +206,7 @@ impl Messages {
             return Err(HistoryError::Gone);
         }
         let topic = found.routed.batch.view(found.index).topic;
-        Ok((!self.retention.policy().excludes(topic)).then(|| message_of(found)))
+        Ok((!self.retention.policy().excludes(topic)).then(|| found.message()))
     }
 
     /// A cursor precedes all records of the partitions that were added after it was made.
@@ -196,7 +231,30 @@ impl Messages {
         if range.is_empty() {
             return Ok(None);
         }
-        let numbers = range.start.0..if range.end.1 > 0 { range.end.0.next() } else { range.end.0 };
+        let mut numbers =
+            range.start.0..if range.end.1 > 0 { range.end.0.next() } else { range.end.0 };
+        if let Some(tenant) = &self.tenant {
+            let wanted = match direction {
+                Direction::Forward => numbers.start,
+                Direction::Backward => RecordNumber::new(numbers.end.get() - 1),
+            };
+            // An older snapshot serves the readers that the newest has overtaken.
+            for (id, link) in self.index.bookmarks().await?.snapshots() {
+                let snapshot = link.load(&self.scans).await?;
+                let (end, _) = snapshot.end.place(partition);
+                if wanted >= end {
+                    numbers.start = numbers.start.max(end);
+                    break;
+                }
+                if range.start >= snapshot.start_of(tenant).place(partition) {
+                    return self
+                        .pages
+                        .spared((id, snapshot), tenant, partition, wanted)
+                        .await
+                        .map(Some);
+                }
+            }
+        }
         if !self.frontier.reach(Topic::Publish.partition(partition), numbers.end).await? {
             return Err(HistoryError::Gone);
         }
@@ -275,17 +333,13 @@ fn merge(
             if select(&next.routed.batch, &view) {
                 let position = Position { partition, offset: LogOffset::new(next.place.0.get()) };
                 let id = SourceId { incarnation: era, position, index: next.place.1 };
-                messages.push(PastMessage { id, message: message_of(next) });
+                messages.push(PastMessage { id, message: next.message() });
             }
         }
     }
     let is_last = lanes.iter_mut().all(|lane| lane.rank().is_none());
     let next = cursor(era, lanes.iter_mut().map(Lane::place).collect());
     Step { messages, next, scanned, is_last }
-}
-
-fn message_of(accepted: Accepted<'_>) -> MessageRef {
-    MessageRef::new(Arc::clone(&accepted.routed.batch), accepted.index)
 }
 
 fn starts_of(numbers: &[RecordNumber]) -> Vec<Place> {

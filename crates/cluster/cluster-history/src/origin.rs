@@ -11,8 +11,8 @@ use sluice_storage::{HistoryError, LogOffset, PastMessage, StorageError};
 
 use crate::bookmark::{Bookmark, Bookmarks};
 use crate::messages::number_of;
-use crate::pages::{Pages, Place, Routed};
-use crate::scan::{Scans, in_time};
+use crate::pages::{Pages, Routed};
+use crate::scan::{Place, Scans, in_time};
 
 /// Some records of a log, each with a bookmark before it.
 type Stops = BTreeMap<RecordNumber, Arc<Bookmark>>;

@@ -9,12 +9,16 @@ use parking_lot::Mutex;
 use sluice_cluster_queues::Source;
 use sluice_cluster_routing::{Outline, Ruling};
 use sluice_cluster_services::{LogId, Record, RecordNumber, Topic};
-use sluice_storage::{Batch, HistoryError, LogIncarnation, LogOffset, MessageKind, StorageError};
+use sluice_storage::{
+    Batch, HistoryError, LogIncarnation, LogOffset, MessageKind, MessageRef, StorageError,
+    decode_row,
+};
 use tokio::time::Instant;
 
 use crate::bookmark::Bookmark;
 use crate::index::Index;
-use crate::scan::Scans;
+use crate::scan::{Place, Scans};
+use crate::snapshot::{Run, Snapshot};
 
 /// The size of one page of each partition together. A page has at least one record.
 const PAGES_BYTES: usize = 4 << 20;
@@ -24,9 +28,6 @@ const PAGE_RECORDS: u64 = 2048;
 const CACHE_BYTES: usize = 48 << 20;
 const CACHE_PAGES: usize = 1024;
 const CACHE_TIME: Duration = Duration::from_secs(10);
-
-/// The number of a record, and an index among the messages that were routed with it.
-pub(crate) type Place = (RecordNumber, u32);
 
 /// A publisher's batch, or a Will.
 pub(crate) struct Routed {
@@ -48,8 +49,24 @@ pub(crate) struct Accepted<'a> {
     pub(crate) index: usize,
 }
 
+impl Accepted<'_> {
+    pub(crate) fn message(self) -> MessageRef {
+        MessageRef::new(Arc::clone(&self.routed.batch), self.index)
+    }
+}
+
+/// Identifies a series of pages within an era.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Series {
+    Log {
+        partition: u32,
+    },
+    /// One page of a snapshot: the number of the snapshot's bookmark, and the page's offset.
+    Spared(RecordNumber, usize),
+}
+
 pub(crate) struct Page {
-    key: (LogIncarnation, u32),
+    key: (LogIncarnation, Series),
     numbers: Range<RecordNumber>,
     batches: Vec<Routed>,
     memory: usize,
@@ -64,23 +81,32 @@ impl Page {
         &self,
         within: Range<Place>,
     ) -> impl DoubleEndedIterator<Item = Accepted<'_>> {
-        let all = self.batches.iter().flat_map(|routed| {
-            let number = RecordNumber::at(routed.source.position);
-            (0..routed.batch.len()).map(move |index| Accepted {
-                place: (number, routed.first_index + index as u32),
-                routed,
-                index,
-            })
-        });
-        all.filter(move |Accepted { place, routed, index }| {
-            within.contains(place)
-                && routed.batch.kind(*index) != MessageKind::Release
-                && routed.skipped.binary_search(&(*index as u32)).is_err()
-        })
+        let all = self.batches.iter().flat_map(Routed::accepted);
+        all.filter(move |accepted| within.contains(&accepted.place))
     }
 }
 
 impl Routed {
+    pub(crate) fn accepted(&self) -> impl DoubleEndedIterator<Item = Accepted<'_>> {
+        let number = RecordNumber::at(self.source.position);
+        let indices = (0..self.batch.len()).filter(|index| {
+            self.batch.kind(*index) != MessageKind::Release
+                && self.skipped.binary_search(&(*index as u32)).is_err()
+        });
+        indices.map(move |index| Accepted {
+            place: (number, self.first_index + index as u32),
+            routed: self,
+            index,
+        })
+    }
+
+    fn spared(log: LogId, run: Run) -> Result<Self, StorageError> {
+        let (number, first_index) = run.place;
+        let source = Source { log, position: LogOffset::new(number.get()), index: 0, part: 0 };
+        let batch = Arc::new(Batch::parse(run.batch)?);
+        Ok(Self { source, due_at: None, batch, first_index, skipped: Vec::new() })
+    }
+
     /// All that was routed with a record. Takes its rulings from the front of `rulings`.
     pub(crate) fn with(
         log: LogId,
@@ -141,7 +167,7 @@ impl Pages {
         // The cache must not outlast the history.
         self.index.bookmarks().await?.before(partition, numbers.start)?;
         let _turn = self.turns[partition as usize].lock().await;
-        match self.cached(partition, numbers.start) {
+        match self.cached(Series::Log { partition }, numbers.start) {
             Some(page) => Ok(page),
             None => self.load(partition, numbers).await,
         }
@@ -155,7 +181,7 @@ impl Pages {
     ) -> Result<Arc<Page>, HistoryError> {
         let back = |count| RecordNumber::new(numbers.end.get().saturating_sub(count));
         let _turn = self.turns[partition as usize].lock().await;
-        if let Some(page) = self.cached(partition, back(1)) {
+        if let Some(page) = self.cached(Series::Log { partition }, back(1)) {
             return Ok(page);
         }
         let mut from = back(PAGE_RECORDS).max(numbers.start);
@@ -168,8 +194,39 @@ impl Pages {
         }
     }
 
-    fn cached(&self, partition: u32, number: RecordNumber) -> Option<Arc<Page>> {
-        let (key, mut cache) = ((self.index.era(), partition), self.cache.lock());
+    /// A page with the tenant's messages in this record. `id` identifies the snapshot.
+    pub(crate) async fn spared(
+        &self,
+        (id, snapshot): (RecordNumber, &Snapshot),
+        tenant: &str,
+        partition: u32,
+        number: RecordNumber,
+    ) -> Result<Arc<Page>, HistoryError> {
+        let (numbers, stored) = snapshot.page_at(tenant, partition, number);
+        let series = Series::Spared(id, stored.map_or(0, |page| page.bytes.start));
+        let mut page =
+            Page { key: (self.index.era(), series), numbers, batches: Vec::new(), memory: 0 };
+        let Some(stored) = stored else { return Ok(Arc::new(page)) };
+        if let Some(cached) = self.cached(series, number) {
+            return Ok(cached);
+        }
+        let bytes = snapshot.pages.read(&self.scans, stored.bytes.clone()).await?;
+        for run in decode_row::<Vec<Run>>(&bytes, "spared messages")? {
+            page.batches.push(Routed::spared(Topic::Publish.partition(partition), run)?);
+        }
+        Ok(self.add_to_cache(page))
+    }
+
+    fn add_to_cache(&self, mut page: Page) -> Arc<Page> {
+        page.memory = page.batches.iter().map(|it| size_of::<Routed>() + it.batch.memory()).sum();
+        let page = Arc::new(page);
+        self.cache.lock().push_back((Instant::now(), Arc::clone(&page)));
+        self.shrink_cache();
+        page
+    }
+
+    fn cached(&self, series: Series, number: RecordNumber) -> Option<Arc<Page>> {
+        let (key, mut cache) = ((self.index.era(), series), self.cache.lock());
         let at = cache.iter().rposition(|(_, it)| it.key == key && it.numbers.contains(&number))?;
         let (_, page) = cache.remove(at)?;
         cache.push_back((Instant::now(), Arc::clone(&page)));
@@ -196,7 +253,7 @@ impl Pages {
         let bookmark = bookmarks.before(partition, numbers.start)?;
         let records = self.records(partition, &mut numbers).await?;
         let mut rulings = self.rulings(bookmark, partition, &mut numbers, |_| true).await?;
-        let key = (bookmark.era, partition);
+        let key = (bookmark.era, Series::Log { partition });
         let mut page = Page { key, numbers, batches: Vec::new(), memory: 0 };
         for record in &records {
             if RecordNumber::at(record.position) < page.numbers.end {
@@ -207,11 +264,7 @@ impl Pages {
                 )?);
             }
         }
-        page.memory = page.batches.iter().map(|it| size_of::<Routed>() + it.batch.memory()).sum();
-        let page = Arc::new(page);
-        self.cache.lock().push_back((Instant::now(), Arc::clone(&page)));
-        self.shrink_cache();
-        Ok(page)
+        Ok(self.add_to_cache(page))
     }
 
     /// Shortens `numbers` if their records do not fit into a page.

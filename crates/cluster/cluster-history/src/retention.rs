@@ -14,6 +14,7 @@ use sluice_telemetry::clock;
 use crate::bookmark::{Bookmark, Bookmarks};
 use crate::index::Index;
 use crate::meter::{KEPT_TOPICS, MeteredLogs};
+use crate::sparing::Sparing;
 
 /// Bookmarks divide the maximum age and the maximum size into this many steps each.
 const STEPS: u64 = 128;
@@ -108,12 +109,12 @@ impl Retention {
     }
 
     /// The first record to keep of each log.
-    pub(crate) async fn first_kept(&self) -> BTreeMap<LogId, RecordNumber> {
+    pub(crate) async fn first_kept(&self, sparing: &Sparing) -> BTreeMap<LogId, RecordNumber> {
         if self.policy.lock().is_some() {
             match self.index.bookmarks().await {
                 Ok(all) => {
                     self.failures.store(0, Ordering::Relaxed);
-                    return all.stored(&self.policy(), clock::wall_ms()).needs(self.layout);
+                    return sparing.stored(&all, &self.policy()).await.needs(self.layout);
                 }
                 Err(error) if self.failures.fetch_add(1, Ordering::Relaxed) >= MAX_FAILURES => {
                     tracing::warn!(%error, "deleting the message history: its index is unreadable");

@@ -17,6 +17,9 @@ use crate::meter::KEPT_TOPICS;
 const SCANS_PER_LOG: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The number of a record, and an index among the messages that were routed with it.
+pub(crate) type Place = (RecordNumber, u32);
+
 /// Limits a step that would otherwise wait through an outage.
 pub(crate) async fn in_time<T>(
     log: LogId,

@@ -7,6 +7,7 @@ use sluice_cluster_control::{Assignment, Channel, Control, Watched};
 use sluice_cluster_services::RecordNumber;
 use sluice_storage::{
     BoxFuture, Leases, MessageRef, NearlyFull, QueueHandles, QueueSetting, StorageError,
+    TenantStorage,
 };
 
 use crate::application::{ApplicationNotice, ApplicationQueues, Topics};
@@ -95,6 +96,10 @@ impl Queues {
     pub async fn flush(&self) {
         self.devices.sweep_all();
         self.requests.flush().await;
+    }
+
+    pub fn tenants(&self) -> &Arc<TenantStorage> {
+        self.requests.tenants()
     }
 
     pub fn handles(&self) -> QueueHandles {
