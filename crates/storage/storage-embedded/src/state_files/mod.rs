@@ -20,7 +20,6 @@ mod table;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -236,7 +235,7 @@ impl StateFiles {
 /// Panics if batches overlap or exceed the input, or if a parser fails instead of skipping damage.
 #[cfg(any(test, feature = "test-util"))]
 pub fn parse_as_state_files(bytes: &[u8]) {
-    let file = || io::Cursor::new(bytes);
+    let file = || std::io::Cursor::new(bytes);
     let mut end = 0;
     let found = batch::find_batches(file(), &mut |batch, _| {
         assert!(end <= batch.start && batch.end <= bytes.len() as u64);

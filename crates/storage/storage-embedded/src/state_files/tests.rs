@@ -1,6 +1,7 @@
 //! Compares the readers with what fjall has written, so that a change of its format is noticed.
 
 use std::fs;
+use std::io;
 
 use fjall::{Database, KeyspaceCreateOptions};
 use sluice_storage::Table;
