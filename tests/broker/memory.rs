@@ -34,6 +34,8 @@ fn a_backlog_is_sent_at_the_clients_pace() {
     client.disconnect();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publish_many(&mut publisher, "t", 0, BACKLOG, 2000);
+    // Messages are queued after their acknowledgement, which takes memory too.
+    broker.settle();
     let before = broker.rss_kib();
     let mut client = Client::connect(&broker, &slow.resume());
     let mut outstanding: Vec<u16> = Vec::new();

@@ -97,6 +97,9 @@ fn receive_maximum_is_reset_on_another_node() {
         "z",
         "QoS 0 does not count towards Receive Maximum"
     );
+    // In a take-over, the queue can open before it knows what was sent. Then all messages have DUP.
+    client.disconnect();
+    nodes[0].settle();
     let mut client = Client::connect(&nodes[1], &connect(5));
     let received: Vec<_> = (0..5).map(|_| client.expect_publish()).collect();
     assert_eq!(
