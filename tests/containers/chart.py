@@ -26,6 +26,8 @@ VALUES = {
         "service": {"type": "LoadBalancer", "annotations": {"a": "b"}, "externalTrafficPolicy": "Local",
                     "loadBalancerSourceRanges": ["192.0.2.0/24"], "extraPorts": [{"name": "wss", "port": 8085}]},
         "settings": {"SSL_ENABLED": True},
+        "extraVolumes": [{"name": "ca", "configMap": {"name": "ca"}}],
+        "extraVolumeMounts": [{"name": "ca", "mountPath": "/etc/sluice/ca"}],
     },
     "OpenShift": {"podSecurityContext": {"fsGroup": None}},
 }
@@ -72,6 +74,17 @@ def settings_keep_their_values():
     assert variables.items() >= expected.items(), variables
 
 
+def kubernetes_passes_dollars_through():
+    def expand(text):
+        return re.sub(r"\$(\$|\(NAME\))", lambda found: "$" if found[1] == "$" else "value", text)
+
+    texts = ["$${username}", "${HOME}", "$SYS/#", "a$", "$$$"]
+    settings = {f"V{number}": text for number, text in enumerate(texts)}
+    variables = container({"settings": settings | {"REFERENCE": "$(NAME)"}})["env"]
+    received = {one["name"]: expand(one.get("value") or "") for one in variables}
+    assert received.items() >= (settings | {"REFERENCE": "value"}).items(), received
+
+
 def probes_use_https_if_the_api_does():
     for value, scheme in ((None, "HTTP"), (False, "HTTP"), (True, "HTTPS"), ("true", "HTTPS")):
         probe = container({"settings": {"SSL_ENABLED": value}})["readinessProbe"]
@@ -107,6 +120,7 @@ def nothing_is_random_if_the_secrets_are_named():
 for name, values in VALUES.items():
     check(name, values)
 settings_keep_their_values()
+kubernetes_passes_dollars_through()
 probes_use_https_if_the_api_does()
 the_nodes_of_a_cluster_share_a_login_key()
 the_service_has_only_the_chosen_ports()

@@ -37,6 +37,9 @@ loginKeySecret: ""
 credentialsSecret: ""
 # The name of a Secret of the type kubernetes.io/tls. It enables MQTT over TLS on port 8883.
 tlsSecret: ""
+# Further files, such as the CA of Kafka, Redis or a database. docs/kubernetes.md has an example.
+extraVolumes: []
+extraVolumeMounts: []
 
 # The service for MQTT clients. The REST API has a service of its own, which is never public.
 service:

@@ -59,9 +59,10 @@ spec:
             {{- if .Values.credentialsSecret }}
             - {name: SECURITY_CREDENTIALS_FILE, value: /etc/sluice/credentials/credentials.yml}
             {{- end }}
-            # toJson, because Helm would write large numbers as 1e+06.
+            # toJson, because Helm would write large numbers as 1e+06. Kubernetes turns $$ into $, so
+            # each $ is doubled, except in a reference to another variable.
             {{- range $name, $value := .Values.settings }}
-            - {name: {{ $name }}, value: {{ kindIs "float64" $value | ternary ($value | toJson) $value | quote }}}
+            - {name: {{ $name }}, value: {{ kindIs "float64" $value | ternary ($value | toJson) $value | quote | replace "$" "$$" | replace "$$(" "$(" }}}
             {{- end }}
           {{- with .Values.secretSettings }}
           envFrom:
@@ -97,7 +98,13 @@ spec:
             {{- if .Values.credentialsSecret }}
             - {name: credentials, mountPath: /etc/sluice/credentials, readOnly: true}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         {{- with .Values.tlsSecret }}
         - {name: tls, secret: {secretName: {{ . }}}}
         {{- end }}
