@@ -50,8 +50,8 @@ impl EventStream {
         let ms = after >> SEQUENCE_BITS;
         let sequence = after % (1 << SEQUENCE_BITS);
         let mut range = Pipeline::new();
-        // The parenthesis excludes the entry at `after`.
-        range.cmd("XRANGE").arg(&self.key).arg(format!("({ms}-{sequence}")).arg("+");
+        // Redis has exclusive ranges only since version 6.2.
+        range.cmd("XRANGE").arg(&self.key).arg(format!("{ms}-{}", sequence + 1)).arg("+");
         range.arg("COUNT").arg(EVENTS_PER_PAGE);
         let (entries,): (Vec<StreamEntry>,) = self.keys.run(&range).await?;
         let event = |(id, (_, event)): StreamEntry| Some((position(&id)?, event));

@@ -224,6 +224,11 @@ impl AuditLog {
         Some((list, position, entry))
     }
 
+    /// See [`EventList::read_error`].
+    pub fn read_error(&self) -> Option<sluice_storage::StorageError> {
+        self.lists.iter().find_map(EventList::read_error)
+    }
+
     /// Takes the entries of other nodes and the removed ones into account.
     fn count_shares(&self, list: AuditList, capacity: usize) {
         let Some(mut shares) = self.shares.get(list.index()).map(Mutex::lock) else { return };

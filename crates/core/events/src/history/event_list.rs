@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use sluice_storage::{EventLog, StoredEvent};
+use sluice_storage::{EventLog, StorageError, StoredEvent};
 use sluice_telemetry::clock;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +16,8 @@ use super::Config;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of events waiting to be stored. Further ones are not recorded.
 const PENDING_MAX: usize = 50_000;
+/// Reading is reported after this many failures in a row, which take at least a minute.
+const FAILURES_TO_WARN: u32 = 60;
 /// The maximum number of events in one write to storage. This limits the memory used for their JSON
 /// text when many clients connect at once.
 const EVENTS_PER_APPEND: usize = 500;
@@ -37,11 +39,13 @@ pub struct EventList<E> {
     batch_ready: Notify,
     /// The stored events of all nodes with their positions in the event log, the oldest first.
     stored: RwLock<VecDeque<(u64, E)>>,
+    read_error: Mutex<Option<StorageError>>,
 }
 
 impl<E> Default for EventList<E> {
     fn default() -> Self {
-        Self { pending: Mutex::default(), batch_ready: Notify::new(), stored: RwLock::default() }
+        let (pending, batch_ready, stored, read_error) = Default::default();
+        Self { pending, batch_ready, stored, read_error }
     }
 }
 
@@ -79,6 +83,11 @@ impl<E: Event> EventList<E> {
         found.take(limit).cloned().collect()
     }
 
+    /// Why the last attempt to load events has failed. Until one succeeds, events may be missing.
+    pub fn read_error(&self) -> Option<StorageError> {
+        self.read_error.lock().clone()
+    }
+
     /// Calls `visit` with the events after a position, the oldest first. Returns the position to
     /// pass to the next call.
     pub fn visit_after(&self, after: u64, mut visit: impl FnMut(&E)) -> u64 {
@@ -103,22 +112,38 @@ impl<E: Event> EventList<E> {
         on_new: impl Fn(&[(u64, E)]),
         stop: &CancellationToken,
     ) {
-        let mut last_position = 0;
+        let (mut last_position, mut failures) = (0, 0);
         while !stop.is_cancelled() {
             self.store(log).await;
-            while let Some(Ok(page)) = stop.run_until_cancelled(log.read(last_position)).await
-                && let Some((position, _)) = page.last()
-            {
-                last_position = *position;
-                let mut events = decode(page);
-                on_new(&events);
-                events.iter_mut().for_each(|(_, event)| event.shrink());
-                self.stored.write().extend(events);
+            let load = self.load(log, &mut last_position, &on_new);
+            let error = stop.run_until_cancelled(load).await.and_then(Result::err);
+            failures = if error.is_some() { failures + 1 } else { 0 };
+            if let Some(error) = error.as_ref().filter(|_| failures == FAILURES_TO_WARN) {
+                tracing::warn!(%error, "cannot read client events or the audit log; will retry");
             }
+            *self.read_error.lock() = error;
             on_new(&[]);
             self.remove_old(config);
             let wait = tokio::time::timeout(SYNC_INTERVAL, self.batch_ready.notified());
             stop.run_until_cancelled(wait).await;
+        }
+    }
+
+    /// Loads the events after `last_position`, and advances it. Cancel safe: yes.
+    async fn load(
+        &self,
+        log: &dyn EventLog,
+        last_position: &mut u64,
+        on_new: impl Fn(&[(u64, E)]),
+    ) -> Result<(), StorageError> {
+        loop {
+            let page = log.read(*last_position).await?;
+            let Some((position, _)) = page.last() else { return Ok(()) };
+            *last_position = *position;
+            let mut events = decode(page);
+            on_new(&events);
+            events.iter_mut().for_each(|(_, event)| event.shrink());
+            self.stored.write().extend(events);
         }
     }
 
@@ -168,7 +193,7 @@ fn decode<E: Event>(page: Vec<StoredEvent>) -> Vec<(u64, E)> {
 mod tests {
     use std::sync::Arc;
 
-    use sluice_storage::{BoxFuture, StorageError};
+    use sluice_storage::BoxFuture;
     use sluice_telemetry::task;
 
     use super::super::AuditEntry;

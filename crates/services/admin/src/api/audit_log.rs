@@ -11,8 +11,9 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{QueryParams, Viewer};
+use super::history::explain_if_empty;
 use super::state::Api;
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, ErrorBody};
 
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1000;
@@ -82,7 +83,7 @@ fn view((list, position, entry): (AuditList, u64, AuditEntry)) -> AuditEntryView
 
 /// Returns the changes, the logins and the messages of the users of this API, on all nodes.
 #[utoipa::path(get, path = "/api/audit-log", tag = "history", params(AuditQuery),
-    responses((status = 200, body = AuditPage)))]
+    responses((status = 200, body = AuditPage), (status = 503, body = ErrorBody)))]
 async fn audit_log(
     State(api): State<Arc<Api>>,
     _: Viewer,
@@ -102,8 +103,9 @@ async fn audit_log(
         AuditType::Read => AuditKind::Read,
     });
     let log = &api.sessions.history().audit;
-    let data =
+    let data: Vec<_> =
         std::iter::from_fn(|| log.previous(&mut cursor, only)).take(limit).map(view).collect();
+    explain_if_empty(&data, log.read_error())?;
     let next = cursor.to_string();
     Ok(Json(AuditPage { data, next: log.previous(&mut cursor, only).and(Some(next)) }))
 }

@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_events::history::{ClientEvent, ClientEventKind, Event};
+use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -15,7 +17,7 @@ use utoipa_axum::routes;
 use super::access::QueryParams;
 use super::scope::Scope;
 use super::state::Api;
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, ErrorBody};
 
 /// The default and the maximum of the parameter `limit`.
 const DEFAULT_LIMIT: usize = 100;
@@ -63,7 +65,7 @@ struct EventPage {
 /// Returns the events of clients on all nodes: when they connected, subscribed, disconnected or
 /// were refused, and why.
 #[utoipa::path(get, path = "/api/client-events", tag = "history", params(EventQuery, EventPageParams),
-    responses((status = 200, body = EventPage)))]
+    responses((status = 200, body = EventPage), (status = 503, body = ErrorBody)))]
 async fn client_events(
     State(api): State<Arc<Api>>,
     scope: Scope,
@@ -80,12 +82,22 @@ async fn client_events(
                     && client_id.as_deref().is_none_or(|wanted| event.is_about(wanted))
                     && address.is_none_or(|wanted| event.address == Some(wanted))
             };
-            page(paging, |before, limit| {
+            let page = page(paging, |before, limit| {
                 let found = events.find(before, limit, is_wanted).into_iter();
                 found.map(|(id, event)| (id, shown(event, scope))).collect()
-            })
+            })?;
+            explain_if_empty(&page.data, events.read_error()).map(|()| page)
         })
         .await?
+}
+
+/// The events in memory are useful during an outage, but an empty list would mislead.
+pub(super) fn explain_if_empty<T>(
+    found: &[T],
+    read_error: Option<StorageError>,
+) -> Result<(), ApiError> {
+    let Some(error) = read_error.filter(|_| found.is_empty()) else { return Ok(()) };
+    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("cannot read the events: {error}")))
 }
 
 fn shown(mut event: ClientEvent, scope: &Scope) -> ClientEvent {
