@@ -261,8 +261,10 @@ impl Broker {
     ) -> Result<(), BoxError> {
         // The node serves clients until `serve` completes, so it must stop at once if it is fenced
         // before then. If it is fenced later, stopping the storage engine returns the error.
+        let mut is_stopping = false;
         let serve = async {
             shutdown.await;
+            is_stopping = true;
             systemd::notify(&NotifyState::Stopping);
             self.health.set_listening(false);
             self.listeners.iter().for_each(JoinHandle::abort);
@@ -279,6 +281,11 @@ impl Broker {
             () = serve => None,
         };
         if let Some(reason) = fenced {
+            if !is_stopping && self.engine.may_rejoin() {
+                tracing::warn!(reason, "restarting to rejoin the cluster");
+                let Err(error) = sluice_platform::restart();
+                tracing::error!(%error, "cannot restart");
+            }
             // Dropping the storage engine can block on Kafka, so this needs a deadline too.
             deadline.set_step("stopping after this node was fenced");
             deadline.start();

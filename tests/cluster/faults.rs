@@ -301,11 +301,11 @@ impl Run {
                 node.start_again();
             }
             Fault::SuspendNode => {
+                let rejoins = node.log().matches("restarting to rejoin").count();
                 node.pause();
                 std::thread::sleep(Duration::from_secs(14));
                 node.resume();
-                assert_eq!(node.await_exit().code(), Some(1), "{}", node.log());
-                node.start_again();
+                crate::nodes::await_rejoin(node, rejoins + 1);
             }
             Fault::PauseNode => {
                 node.pause();

@@ -196,13 +196,13 @@ fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
 }
 
 /// CLU-7: while a node is suspended, Kafka deletes log records that the node has not read,
-/// including the record that marks the node as failed. The node exits when it resumes.
+/// including the record that marks the node as failed. The node restarts when it resumes.
 #[test]
-fn a_node_exits_if_its_unread_log_records_were_deleted() {
+fn a_node_restarts_if_its_unread_log_records_were_deleted() {
     let services = services();
     let prefix = services.prefix();
     let settings = [("TB_KAFKA_PREFIX", prefix.as_str()), ("CACHE_PREFIX", prefix.as_str())];
-    let mut nodes = nodes_with(2, &settings, &["WARN", "this node must stop"]);
+    let nodes = nodes_with(2, &settings, &["WARN", "no longer contains"]);
     nodes[0].pause();
     nodes[1].eventually("the node is fenced", |node| node.log().contains("was declared failed"));
 
@@ -219,9 +219,10 @@ fn a_node_exits_if_its_unread_log_records_were_deleted() {
     assert!(done.elements().iter().all(|partition| partition.error().is_ok()), "{done:?}");
 
     nodes[0].resume();
-    let status = nodes[0].await_exit();
+    // Whether that start succeeds depends on whether the deleted records were saved.
+    nodes[0]
+        .eventually("the node restarts", |node| node.log().matches("starting sluice").count() == 2);
     let log = nodes[0].log();
-    assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("no longer contains the next record"), "{log}");
     client.ping();
 }

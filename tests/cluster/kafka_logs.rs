@@ -152,7 +152,7 @@ async fn a_reader_passes_the_records_that_compaction_has_removed() {
     let kafka = Kafka::open(settings).unwrap();
     let (logs, log) = (kafka.logs(), Topic::Payload.partition(0));
     let put = async |key: &'static str, value: &'static str| {
-        let record = NewRecord { key: Bytes::from(key), value: Bytes::from(value) };
+        let record = NewRecord::with_key(Bytes::from(key), Bytes::from(value));
         write(&*logs.writer(log), record).await.unwrap()
     };
     put("deleted", "a").await;

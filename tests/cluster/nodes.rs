@@ -14,6 +14,16 @@ pub(crate) fn nodes(count: usize, allowed: &[&str]) -> Vec<Broker> {
     nodes_with(count, &[], allowed)
 }
 
+/// Waits until a node that the others had given up has restarted itself this often, and is ready.
+#[track_caller]
+pub(crate) fn await_rejoin(node: &Broker, times: usize) {
+    node.eventually("the node is back", |node| {
+        let log = node.log();
+        let runs = log.split("restarting to rejoin").skip(1);
+        runs.filter(|run| run.contains("ready to accept connections")).count() >= times
+    });
+}
+
 /// Like `nodes`, with settings for all nodes.
 pub(crate) fn nodes_with(count: usize, settings: &[(&str, &str)], allowed: &[&str]) -> Vec<Broker> {
     let to_owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
@@ -279,11 +289,11 @@ fn no_message_is_lost_when_a_node_is_killed() {
 }
 
 /// TKO-6, WIL-11, CLU-7: other nodes take over the sessions of a suspended node. When that node
-/// resumes, it exits with code 1.
+/// resumes, it closes its connections and joins again.
 #[test]
-fn a_suspended_node_stops_when_it_was_declared_dead() {
+fn a_suspended_node_rejoins_when_it_was_declared_dead() {
     let allowed = ["missed its heartbeats", "excluded this node"];
-    let mut nodes = nodes(2, &allowed);
+    let nodes = nodes(2, &allowed);
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w", 1);
     let connect = Connect::v5("x").persistent();
@@ -297,9 +307,8 @@ fn a_suspended_node_stops_when_it_was_declared_dead() {
     assert!(new.session_present);
     nodes[0].resume();
     old.expect_close();
-    let status = nodes[0].await_exit();
-    assert_eq!(status.code(), Some(1), "{}", nodes[0].log());
-    let mut publisher = client(&nodes[1], "publisher");
+    await_rejoin(&nodes[0], 1);
+    let mut publisher = client(&nodes[0], "publisher");
     publisher.publish("q", "to the new one", 1);
     assert_eq!(new.recv_and_ack().payload(), "to the new one");
     watcher.ping();

@@ -10,7 +10,7 @@ use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Start, free_port, wire,
 };
 
-use crate::nodes::payloads;
+use crate::nodes::{await_rejoin, payloads};
 use crate::tcp_proxy::TcpProxy;
 
 /// Node `a` is connected to Kafka and Redis directly, node `b` through proxies that can block
@@ -73,10 +73,10 @@ fn node_of(broker: &Broker, client: &str) -> String {
 }
 
 /// Other nodes take over the sessions of a node that cannot reach Kafka. That node acknowledges
-/// nothing meanwhile. Within 15 s, it is not ready and has released its clients. It stops when it
-/// can reach Kafka again, and works normally after a restart.
+/// nothing meanwhile. Within 15 s, it is not ready and has released its clients. It rejoins when it
+/// can reach Kafka again.
 fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partition)) {
-    let mut partition = Partition::start();
+    let partition = Partition::start();
     let mover = Connect::v5("mover").persistent();
     let mut old = Client::connect(&partition.b, &mover);
     old.subscribe("t", 1);
@@ -110,7 +110,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     refused.send(&mover.bytes());
     refused.expect_connect_refused(&[0x88]);
     unblock(&partition);
-    assert_eq!(partition.b.await_exit().code(), Some(1), "{}", partition.b.log());
+    await_rejoin(&partition.b, 1);
     // The unacknowledged message may have reached Kafka by now. If so, it is delivered.
     let mut publisher_b = Client::connect(&partition.a, &publisher);
     assert!(publisher_b.session_present);
@@ -123,7 +123,6 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     }
     received.dedup();
     assert_eq!(received, ["2", "4"]);
-    partition.b.start_again();
     assert_eq!([&partition.a, &partition.b].map(|node| node_of(node, "mover")), ["a", "a"]);
     let mut reconnected = Client::connect(&partition.b, &mover);
     assert!(reconnected.session_present);
@@ -205,12 +204,11 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let without_resend = Connect::v5("without_resend").persistent();
     let mut old = Client::connect(&partition.b, &publisher);
     let mut old_other = Client::connect(&partition.b, &without_resend);
-    let mut old_plain = Client::connect(&partition.b, &Connect::v5("plain"));
     partition.kafka.block();
     let retained = wire::publish(Level::V5, QOS_1 | RETAIN, "kept", 9, &[], "old");
     old.send(&wire::concat(&[&retained, &publish(4, 7, "once")]));
-    old_plain.send(&publish(2, 8, "late"));
-    old_other.send(&publish(4, 7, "not resent"));
+    // Nobody repeats a QoS 0 message, so it counts. It shows when the others have arrived.
+    old_other.send(&wire::concat(&[&publish(4, 7, "not resent"), &publish(0, 0, "late")]));
     let mut new = Client::connect(&partition.a, &publisher);
     let mut new_other = Client::connect(&partition.a, &without_resend);
     assert!(new.session_present && new_other.session_present);
@@ -218,7 +216,6 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     new.retain("kept", "new");
     assert_eq!(payloads(&mut watcher, 1), ["once"]);
     partition.kafka.unblock();
-    // A delayed QoS 1 message is delivered, because QoS 1 allows duplicates.
     assert_eq!(payloads(&mut watcher, 1), ["late"]);
     exchange(&mut new, 4, "next");
     exchange(&mut new_other, 4, "another");

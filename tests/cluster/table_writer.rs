@@ -76,7 +76,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     let common = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| setting(name, prefix.clone()));
     let settings = [[suspended, common.to_vec()].concat(), common.to_vec()];
     let allowed = ["WARN", "excluded this node"];
-    let mut nodes = nodes_with_own_settings(&settings, &allowed);
+    let nodes = nodes_with_own_settings(&settings, &allowed);
     let mut client = Client::connect(&nodes[1], &Connect::v5("client"));
     client.retain("k", "first");
     let topic = format!("{prefix}tbmq.msg.retained");
@@ -90,8 +90,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     client.retain("k", "newest");
     wait_until("the successor writes", || last_value_contains(&topic, "k", "newest"));
     nodes[0].resume();
-    let status = nodes[0].await_exit();
-    assert_eq!(status.code(), Some(1), "{}", nodes[0].log());
+    crate::nodes::await_rejoin(&nodes[0], 1);
     let values = stored_values(&topic, "k");
     assert!(values.last().is_some_and(|value| value.contains("newest")), "{values:?}");
     client.retain("k", "next");

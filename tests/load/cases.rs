@@ -194,7 +194,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case(
         "node_pause_10",
-        "a node is paused for 10 s: it exits and is restarted",
+        "a node is paused for 10 s: it restarts itself",
         &[Do(Stop, Node(2)), Wait(10_000), Do(Cont, Node(2))],
     ),
     case(

@@ -62,13 +62,13 @@ fn node(running: &Running) -> &ClusterNode {
     running.backend.cluster_node().expect("the node belongs to a cluster")
 }
 
-/// Waits until the other nodes have excluded this one. A real broker process would then exit.
+/// Waits until the other nodes have excluded this one. A real broker process would then restart.
 async fn fenced(sim: &Simulation, running: &Running) {
     let peers = node(running).cluster.control().peers();
     let reason = peers.fenced().await;
     sim.trace.note(peers.node(), &reason);
-    // Only a node that was cut off from Kafka has a reason to exit.
-    let was_cut_off = reason.contains("timed out") || reason.contains("no longer contains");
+    // Only a node that was cut off from Kafka has a reason to stop, and it needs no supervisor.
+    let was_cut_off = peers.may_rejoin();
     if !was_cut_off || !sim.scenario.faults.storage_errors {
         sim.trace.report_violation(peers.node(), format_args!("exits: {reason}"));
     }

@@ -6,77 +6,13 @@ use std::time::Duration;
 
 use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
 use sluice_harness::support::wire::{DUP, QOS_1, QOS_2, RETAIN};
-use sluice_harness::support::{AckKind, Connect, Level, Packet, parse, wire};
-use sluice_telemetry::ListenerKind;
-use sluice_telemetry::clock;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
-use tokio::time::{sleep, timeout};
+use sluice_harness::support::{AckKind, Connect, Level, Packet, wire};
+use tokio::time::sleep;
 
-use crate::ONE_AT_A_TIME;
 use crate::host::{Host, NodeStorage, StoppedStorage};
 use crate::rng::Rng;
 use crate::scenario::Scenario;
-
-struct Client {
-    stream: DuplexStream,
-    unread: Vec<u8>,
-}
-
-impl Client {
-    async fn connect(host: &Host, connect: &Connect) -> Self {
-        let (stream, _) = host.connect(ListenerKind::Tcp, 1 << 16).await;
-        let mut client = Self { stream, unread: Vec::new() };
-        client.send(&connect.bytes()).await;
-        let packet = client.recv().await;
-        assert!(matches!(packet, Packet::Connack { code: 0, .. }), "{packet:?}");
-        client
-    }
-
-    async fn send(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).await.expect("the connection is open");
-    }
-
-    async fn recv(&mut self) -> Packet {
-        loop {
-            if let Some((packet, length)) = parse(Level::V5, &self.unread).expect("a valid packet")
-            {
-                self.unread.drain(..length);
-                return packet;
-            }
-            let byte = timeout(Duration::from_secs(60), self.stream.read_u8()).await;
-            self.unread.push(byte.expect("the node answers").expect("the connection is open"));
-        }
-    }
-
-    async fn publish(&mut self, flags: u8, id: u16, payload: &str) {
-        self.send(&wire::publish(Level::V5, flags, "t", id, &[], payload)).await;
-    }
-
-    async fn expect_ack(&mut self, expected: AckKind) {
-        let packet = self.recv().await;
-        let is_expected = matches!(packet, Packet::Ack { kind, code: 0, .. } if kind == expected);
-        assert!(is_expected, "{packet:?}");
-    }
-
-    async fn expect_message(&mut self, payload: &str) {
-        let packet = self.recv().await;
-        let Packet::Publish(publish) = &packet else { panic!("{packet:?}") };
-        assert_eq!(publish.payload(), payload);
-    }
-}
-
-fn run(scenario: impl Future<Output = ()>) {
-    let _guard = ONE_AT_A_TIME.lock();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .expect("a runtime without I/O can be built");
-    runtime.block_on(async {
-        clock::follow_tokio();
-        scenario.await;
-    });
-}
+use crate::script::{Client, run};
 
 /// INV-2, TKO-4: once a client's newer connection has claimed its session, the dispatcher ignores
 /// the QoS 2 messages of its older connection, which must not get a PUBREC for them.
@@ -101,10 +37,18 @@ async fn publish_after_takeover(resumes: bool) {
     subscriber.send(&wire::subscribe(Level::V5, 1, &[], &[("t".as_bytes(), 0)])).await;
     assert!(matches!(subscriber.recv().await, Packet::Suback { .. }));
     let mut other = Client::connect(&a, &Connect::v5("other")).await;
+    let mut held = Client::connect(&a, &Connect::v5("held")).await;
     let persistent = Connect::v5("device").persistent();
     let mut old = Client::connect(&a, &persistent).await;
 
     storage_a.set_faults(LinkFaults { blocked: &[Traffic::ControlReads], ..LinkFaults::default() });
+    // A QoS 1 message does not wait until the node reads the log, even behind one that does.
+    held.send(&wire::publish(Level::V5, QOS_2, "elsewhere", 1, &[], "")).await;
+    sleep(Duration::from_millis(100)).await;
+    other.publish(QOS_1, 1, "timely").await;
+    other.expect_ack(AckKind::Puback).await;
+    subscriber.expect_message("timely").await;
+
     let connect = if resumes { persistent.clone() } else { Connect::v5("device").expiry(300) };
     let mut new = Client::connect(&b, &connect).await;
     new.publish(QOS_2, 1, "new").await;
@@ -114,12 +58,12 @@ async fn publish_after_takeover(resumes: bool) {
     old.publish(QOS_2, 2, "old").await;
     // Time is paused, so this returns when the node has done all that it can.
     sleep(Duration::from_millis(100)).await;
-    // A later QoS 1 message does not wait until the node reads the log.
-    other.publish(QOS_1, 1, "other").await;
-    other.expect_ack(AckKind::Puback).await;
-    subscriber.expect_message("other").await;
+    // By now, the node is so far behind that it checks QoS 1 too. This client has not moved.
+    other.publish(QOS_1, 2, "late").await;
+    subscriber.expect_message("late").await;
 
     storage_a.set_faults(LinkFaults::default());
+    other.expect_ack(AckKind::Puback).await;
     let packet = old.recv().await;
     assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
 

@@ -280,6 +280,10 @@ impl Engine for ClusterStorage {
         Box::pin(async { self.cluster.control().peers().fenced().await })
     }
 
+    fn may_rejoin(&self) -> bool {
+        self.cluster.control().peers().may_rejoin()
+    }
+
     /// Raises `timeout` to at least [`MIN_STOP_TIMEOUT`]. Fails if this node is fenced.
     fn stop(
         self: Box<Self>,

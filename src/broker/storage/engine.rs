@@ -39,6 +39,11 @@ pub(super) trait Engine {
     /// Waits until this node is fenced, and returns the reason. Must be cancel safe.
     fn fenced(&self) -> LocalBoxFuture<'_, String>;
 
+    /// Whether this node is fenced, and would work again after a restart.
+    fn may_rejoin(&self) -> bool {
+        false
+    }
+
     /// Writes all pending data, and stops. Calls `on_step` with a description before each step.
     fn stop(
         self: Box<Self>,

@@ -80,6 +80,10 @@ impl StorageEngine {
         self.0.fenced().await
     }
 
+    pub(super) fn may_rejoin(&self) -> bool {
+        self.0.may_rejoin()
+    }
+
     /// Runs a step of startup or of an import, but fails as soon as this node is fenced. A fenced
     /// node may no longer read the log, so a step that waits for the log would never finish.
     pub(crate) async fn unless_fenced<T>(

@@ -43,10 +43,17 @@ pub(super) fn configure(servers: &[&str], topic: Option<&str>, key: &str, value:
 }
 
 /// Sets or removes the produce quota of a `client-id` or a `user`.
-pub(super) fn set_quota(server: &str, (kind, name): (&str, &str), bytes_per_second: Option<u64>) {
-    let value = (bytes_per_second.unwrap_or(0) as f64).to_be_bytes();
-    let remove = [u8::from(bytes_per_second.is_none())];
-    let change = concat(&[ONE, &text("producer_byte_rate"), &value, &remove]);
+pub(super) fn set_quota(server: &str, entity: (&str, &str), bytes_per_second: Option<u64>) {
+    set_any_quota(server, entity, ("producer_byte_rate", bytes_per_second.map(|it| it as f64)));
+}
+
+pub(crate) fn set_any_quota(
+    server: &str,
+    (kind, name): (&str, &str),
+    (key, rate): (&str, Option<f64>),
+) {
+    let (value, remove) = (rate.unwrap_or(0.0).to_be_bytes(), [u8::from(rate.is_none())]);
+    let change = concat(&[ONE, &text(key), &value, &remove]);
     alter(server, ALTER_CLIENT_QUOTAS, &[ONE, ONE, &text(kind), &text(name), &change, FALSE]);
 }
 

@@ -1,6 +1,6 @@
 //! The producer of the logs, on real Kafka brokers.
 
-mod admin;
+pub(crate) mod admin;
 mod compression;
 mod failures;
 mod load;

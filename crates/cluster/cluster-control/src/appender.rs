@@ -26,6 +26,8 @@ pub(crate) struct Appender {
     stream: Watched<Stream>,
     /// Held while callbacks run, so that they run in order.
     completing: Mutex<()>,
+    /// This node has read every record that was stored before this time.
+    current_at: Mutex<Instant>,
 }
 
 /// All numbers are sequence numbers of this run's records.
@@ -40,6 +42,8 @@ struct Stream {
     /// Somebody waits until this record is read, or a later one.
     awaited: u64,
     last_probe: u64,
+    /// A record that is not read yet, and when it was appended.
+    timed: Option<(u64, Instant)>,
     pending: BTreeMap<u64, Pending>,
     pending_bytes: usize,
 }
@@ -55,7 +59,8 @@ struct Pending {
 impl Appender {
     pub(crate) fn new(logs: Arc<dyn Logs>, run: RunId) -> Arc<Self> {
         let stream = Stream { writer: Some(logs.writer(LogId::CONTROL)), ..Stream::default() };
-        Arc::new(Self { logs, run, stream: Watched::new(stream), completing: Mutex::new(()) })
+        let (completing, current_at) = (Mutex::new(()), Mutex::new(Instant::now()));
+        Arc::new(Self { logs, run, stream: Watched::new(stream), completing, current_at })
     }
 
     /// Appends a record that the caller repeats until it sees the effect.
@@ -139,6 +144,7 @@ impl Appender {
                 this.complete(sequence, outcome);
             }
         };
+        stream.timed.get_or_insert_with(|| (sequence, Instant::now()));
         writer.append(NewRecord::new(value), Box::new(on_written));
         stream.appended = sequence;
         Some(bytes)
@@ -154,10 +160,17 @@ impl Appender {
         self.stream.borrow().read
     }
 
+    pub(crate) fn current_at(&self) -> Instant {
+        *self.current_at.lock()
+    }
+
     /// This node has applied the log up to `position`, including its own record `sequence`.
     pub(crate) fn set_read(self: &Arc<Self>, sequence: u64, position: LogOffset) {
         self.stream.change(|stream| {
             (stream.read, stream.read_at) = (stream.read.max(sequence), position);
+            if let Some((_, appended)) = stream.timed.take_if(|(timed, _)| *timed <= sequence) {
+                *self.current_at.lock() = appended;
+            }
             self.probe_if_awaited(stream);
         });
     }

@@ -12,6 +12,7 @@ use sluice_storage::{
     BoxFuture, LogIncarnation, LogOffset, Peers, RunId, StorageError, Table, TableStore,
 };
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::checkpoint::{self, Checkpoint};
 use crate::downlink::{self, Downlink};
@@ -181,6 +182,11 @@ impl Control {
         self.run.fence(reason);
     }
 
+    /// Ends a run that has missed records, and makes the node start again.
+    pub fn rejoin(&self, reason: &str) {
+        self.run.rejoin(reason);
+    }
+
     /// Gives the cluster more partitions. This run must have been the last one, and have stopped.
     pub async fn grow(&self, growth: Growth) -> Result<(), StorageError> {
         growth::grow(&self.run, growth).await
@@ -271,6 +277,12 @@ impl Control {
         &self,
     ) -> impl Future<Output = Result<LogOffset, StorageError>> + Send + use<> {
         self.run.appender.read_back()
+    }
+
+    /// Until this time, no client of this node can have moved to another node unnoticed. Only the
+    /// order of repeated messages may depend on this, because clocks can stand still.
+    pub fn clients_stay_until(&self) -> Instant {
+        self.run.appender.current_at() + liveness::CLIENTS_STAY
     }
 
     /// The lowest control position of the dispatchers' checkpoints.

@@ -113,10 +113,12 @@ pub(crate) async fn receive(
         }
         Ok::<_, StorageError>(())
     };
-    run.fence(&match receive.await {
-        Ok(()) => "the downlink no longer contains the next record that this node must read".into(),
-        Err(error) => format!("this node cannot read its downlink ({error})"),
-    });
+    match receive.await {
+        Ok(()) => {
+            run.rejoin("the downlink no longer contains the next record that this node must read")
+        }
+        Err(error) => run.fence(&format!("this node cannot read its downlink ({error})")),
+    }
 }
 
 /// Each receiver gets a prefix of the messages that were sent to it, as with a [`LogWriter`].

@@ -25,6 +25,12 @@ const ROUNDS_TO_RELIEVE: u32 = 4;
 /// A run that comes back was only slow, and moving partitions makes their new node slow in turn.
 /// So each return triples the run's limit, until it has been punctual for this long.
 const ROUNDS_TO_FORGET: u32 = 120;
+/// After a run was last current, its clients are not expected on other nodes for this long. A late
+/// message of theirs may then still sit in a socket for 1.6 seconds.
+pub(crate) const CLIENTS_STAY: Duration = Duration::from_secs(1);
+/// Other nodes take over a run's clients without its answer when it has not read on for this long.
+/// That is at least 3 seconds, so no socket still holds an unchecked message (docs/decisions/019).
+const ROUNDS_TO_TAKE_CLIENTS: u32 = 7;
 /// A run has failed when it has written nothing for this long.
 const ROUNDS_TO_FAIL: u32 = 12;
 /// A relieved run waits this long before it asks for partitions again.
@@ -165,6 +171,7 @@ impl FailureDetector {
         if run.offers_work.load(Ordering::Acquire) {
             self.move_partitions(run, &silent);
         }
+        silent.retain(|other| self.others[other].without_progress >= ROUNDS_TO_TAKE_CLIENTS);
         run.peers.set_silent(silent);
     }
 

@@ -14,6 +14,9 @@ use crate::record::{Body, ControlRecord, decode};
 use crate::run::{Run, Workers, control_position};
 use crate::tables::{FED_TABLES, Feed};
 
+const LEFT_BEHIND: &str = "the control log no longer contains the next record that this node must \
+    read: the node was suspended or cut off from Kafka, or another program has deleted records";
+
 pub(crate) struct ControlReader {
     run: Arc<Run>,
     log: GuardedReader,
@@ -26,11 +29,7 @@ pub(crate) struct ControlReader {
 pub(crate) async fn next_records(log: &mut dyn LogReader) -> Result<Vec<Record>, StorageError> {
     match log.next().await? {
         Read::Records(records) => Ok(records),
-        Read::TailLost | Read::Trimmed => Err(StorageError::Damaged(
-            "the control log no longer contains the next record that this node must read: the \
-             node was suspended or cut off from Kafka, or another program has deleted records"
-                .into(),
-        )),
+        Read::TailLost | Read::Trimmed => Err(StorageError::Damaged(LEFT_BEHIND.into())),
     }
 }
 
@@ -72,7 +71,12 @@ impl ControlReader {
     /// Reads until the run ends. A node that cannot read on must not keep its clients.
     pub(crate) async fn follow(mut self) {
         loop {
-            match self.next().await.and_then(|records| self.apply_all(&records)) {
+            let applied = match self.log.next().await {
+                Ok(Read::Records(records)) => self.apply_all(&records),
+                Ok(Read::TailLost | Read::Trimmed) => return self.run.rejoin(LEFT_BEHIND),
+                Err(error) => Err(error),
+            };
+            match applied {
                 Ok(()) => consume_budget().await,
                 Err(StorageError::Fenced) => return self.run.end(),
                 Err(error) => return self.run.fence(&error.to_string()),
@@ -199,13 +203,19 @@ impl ControlReader {
         if is_member || !self.has_joined {
             return true;
         }
-        let reason = match &record.body {
-            Body::Leave => return false,
-            Body::Join { .. } => "another process has joined under this node's name".into(),
-            Body::Lost(loss) => losses::exit_reason(loss.log),
-            _ => "the other nodes timed out waiting for this node's heartbeats".into(),
-        };
-        self.run.peers.fence(&format!("the cluster has excluded this node because {reason}"));
+        let excluded =
+            |reason: &str| format!("the cluster has excluded this node because {reason}");
+        let peers = &self.run.peers;
+        match &record.body {
+            Body::Leave => {}
+            Body::Join { .. } => {
+                peers.fence(&excluded("another process has joined under this node's name"));
+            }
+            Body::Lost(loss) => peers.fence(&excluded(&losses::exit_reason(loss.log))),
+            _ => peers.fence_until_restart(&excluded(
+                "the other nodes timed out waiting for this node's heartbeats",
+            )),
+        }
         false
     }
 

@@ -173,6 +173,12 @@ impl Run {
         self.end();
     }
 
+    /// Ends the run, and makes the node start again.
+    pub(crate) fn rejoin(&self, reason: &str) {
+        self.peers.fence_until_restart(reason);
+        self.end();
+    }
+
     /// Ends the run if the cluster has got more partitions since this node loaded its state.
     pub(crate) fn check_layout(&self, found: Layout) -> Result<(), StorageError> {
         if found.worked_logs().count() > self.layout.worked_logs().count() {

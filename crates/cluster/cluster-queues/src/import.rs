@@ -61,7 +61,7 @@ impl Import {
         let id = PayloadId::new(LogOffset::ZERO, number);
         let (.., payloads) = self.partition.parts_mut();
         payloads.insert(id, PayloadInfo::new(message, expires_at_ms, u64::MAX));
-        (id, NewRecord { key: id.key(), value: encode_message(message) })
+        (id, NewRecord::with_key(id.key(), encode_message(message)))
     }
 
     /// Uses a payload for one more entry, which has the same expiry.

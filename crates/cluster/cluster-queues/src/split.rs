@@ -116,7 +116,7 @@ async fn save(
     payloads: Vec<(PayloadId, Bytes)>,
 ) -> Result<(), StorageError> {
     let writer = logs.writer(Topic::Payload.partition(queue_log.partition));
-    let records = payloads.into_iter().map(|(id, value)| NewRecord { key: id.key(), value });
+    let records = payloads.into_iter().map(|(id, value)| NewRecord::with_key(id.key(), value));
     write_all(&*writer, records).await?;
     Ok(())
 }

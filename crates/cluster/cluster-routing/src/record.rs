@@ -34,6 +34,7 @@ pub(crate) enum Content {
     /// Only raises the control position of its log.
     Marker,
     /// In a publish log. If it is checked and its connection has ended, only QoS 0 counts.
+    /// `is_checked` must stay the last byte of the record: see [`NewRecord::late_from`].
     Publish { messages: Messages, is_checked: bool },
     /// In a publish log: the output for its forwards up to this one is stored.
     Routed(Source),

@@ -113,8 +113,13 @@ impl Router {
         if let Some(reader) = reader {
             self.0.receiver.start();
             self.spawn("retained reader", |parts| async move {
-                let Err(error) = reader.run(bounds).await;
-                parts.node.control.fence(&format!("cannot read the retained log: {error}"));
+                let control = &parts.node.control;
+                match reader.run(bounds).await {
+                    Ok(()) => control.rejoin(
+                        "the retained log no longer contains the next record that this node must read",
+                    ),
+                    Err(error) => control.fence(&format!("cannot read the retained log: {error}")),
+                }
             });
             self.spawn("retained expiry", |parts| async move {
                 parts.node.retained.expire(parts.retained_expiry_period).await;

@@ -109,11 +109,26 @@ pub async fn write_all(
 pub struct NewRecord {
     pub key: Bytes,
     pub value: Bytes,
+    /// From this time on, a writer sends the value with a last byte of 1, also in a retry.
+    pub late_from: Option<Instant>,
 }
 
 impl NewRecord {
     pub fn new(value: impl Into<Bytes>) -> Self {
-        Self { key: Bytes::new(), value: value.into() }
+        Self::with_key(Bytes::new(), value)
+    }
+
+    pub fn with_key(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self { key: key.into(), value: value.into(), late_from: None }
+    }
+
+    /// A writer calls this whenever it sends the record. Returns whether the value has changed.
+    pub fn mark_if_late(&mut self, now: Instant) -> bool {
+        let is_late = self.late_from.take_if(|from| *from <= now).is_some();
+        if let Some((_, start)) = self.value.split_last().filter(|_| is_late) {
+            self.value = [start, &[1]].concat().into();
+        }
+        is_late
     }
 }
 

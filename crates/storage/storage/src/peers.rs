@@ -28,8 +28,8 @@ pub struct Peers {
     run: RunId,
     calls: Calls,
     members: watch::Sender<Arc<Members>>,
-    /// Why this run must stop.
-    fenced: OnceLock<String>,
+    /// Why this run must stop, and whether a new run would work.
+    fenced: OnceLock<(String, bool)>,
     was_fenced: Notify,
     is_isolated: AtomicBool,
     silent: Mutex<Vec<RunId>>,
@@ -90,7 +90,7 @@ impl Peers {
     pub async fn fenced(&self) -> String {
         loop {
             let was_fenced = self.was_fenced.notified();
-            if let Some(reason) = self.fenced.get() {
+            if let Some((reason, _)) = self.fenced.get() {
                 return reason.clone();
             }
             was_fenced.await;
@@ -102,13 +102,18 @@ impl Peers {
         self.fenced.get().is_some()
     }
 
+    /// Whether this run was fenced only because it has lost touch with the cluster.
+    pub fn may_rejoin(&self) -> bool {
+        self.fenced.get().is_some_and(|(_, may_rejoin)| *may_rejoin)
+    }
+
     /// Whether this node has lost Kafka while other nodes may not have. It should then release its
     /// clients.
     pub fn is_isolated(&self) -> bool {
         self.is_isolated.load(Ordering::Relaxed)
     }
 
-    /// Whether a live node has shown no progress for about two seconds.
+    /// Whether a live node has shown no progress for at least three seconds.
     pub fn is_silent(&self, node: &str) -> bool {
         self.members().get(node).is_some_and(|member| self.silent.lock().contains(&member.run))
     }
@@ -133,7 +138,13 @@ impl Peers {
 
     /// Marks this run as fenced, so that the process exits. Keeps the first reason.
     pub fn fence(&self, reason: &str) {
-        self.fenced.get_or_init(|| reason.to_owned());
+        self.fenced.get_or_init(|| (reason.to_owned(), false));
+        self.was_fenced.notify_waiters();
+    }
+
+    /// Like [`Self::fence`], but the node [may rejoin](Self::may_rejoin).
+    pub fn fence_until_restart(&self, reason: &str) {
+        self.fenced.get_or_init(|| (reason.to_owned(), true));
         self.was_fenced.notify_waiters();
     }
 

@@ -5,9 +5,13 @@
 //! | name | number | job |
 //! |---|---|---|
 //! | HTTP client connection | 1 per outgoing HTTP connection | sends requests and receives responses; closes expired connections |
+//! | kafka sockets | 1 thread, once Kafka is used | closes dead connections |
+//! | kafka brokers | 1 thread, once Kafka is used | tells the clients about failed brokers |
 
 mod connect;
 mod http;
+#[cfg(feature = "kafka")]
+pub mod kafka;
 mod kafka_trust;
 mod tls;
 

@@ -8,12 +8,14 @@
 mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
+mod restart;
 mod usage;
 
 #[cfg(target_os = "linux")]
 pub use linux::*;
 #[cfg(target_os = "macos")]
 pub use macos::*;
+pub use restart::restart;
 pub use usage::ProcessUsage;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]

@@ -57,6 +57,11 @@ pub fn process_usage(pid: u32) -> Option<ProcessUsage> {
     })
 }
 
+/// Only keepalives find a dead connection here.
+pub fn unanswered_packets(_: BorrowedFd<'_>) -> Option<(u8, Duration)> {
+    None
+}
+
 pub fn lower_thread_priority() -> io::Result<()> {
     // SAFETY: The call has no preconditions.
     match unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, 0) } {

@@ -1,9 +1,9 @@
 //! Starts and stops a broker process with its own data folder, ports and log.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::net::{SocketAddrV4, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Arc, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -12,24 +12,14 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::folder::broker_folder;
 use super::ports::free_port;
+use super::start::{Start, cluster_settings};
 use super::transport::Transport;
-use crate::services::{on_cluster, services};
 
 /// Timeout for a request or a shutdown on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A node may have to wait for a starting Kafka, which takes minutes on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// On a loaded machine, a healthy Kafka or Redis can need longer than the broker's default limits
-/// of a few seconds. The broker would then refuse a CONNECT, or log a warning.
-const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
-    ("MQTT_CONNECT_CLAIM_TIMEOUT_MS", "25000"),
-    ("QUEUE_DISPATCH_LAG_MAX_SECONDS", "30"),
-    ("REDIS_USE_DEFAULT_CLIENT_CONFIG", "false"),
-    ("REDIS_CLIENT_READ_TIMEOUT", "25000"),
-];
-
 /// Warnings that fail no test.
 const ALWAYS_ALLOWED: [&str; 4] = [
     // Repeats a drop, a refusal or another warning. The tests in `problems` check these lines.
@@ -41,92 +31,6 @@ const ALWAYS_ALLOWED: [&str; 4] = [
     // Tests check drops with `Broker::dropped`.
     "a full queue is dropping messages",
 ];
-
-/// Options for starting a broker process. The process inherits only `PATH` from the environment.
-#[derive(Clone, Default)]
-pub struct Start {
-    environment: Vec<(String, String)>,
-    /// The texts that were passed to `allow_log`.
-    allowed: Vec<String>,
-    /// Arguments of the shell's `ulimit`.
-    ulimit: Option<&'static str>,
-    default_timeouts: bool,
-    default_partitions: bool,
-    program: Option<PathBuf>,
-    config_file: Option<PathBuf>,
-}
-
-impl Start {
-    pub fn new() -> Self {
-        Start::default()
-    }
-
-    pub fn env(mut self, name: &str, value: impl ToString) -> Self {
-        self.environment.push((name.to_owned(), value.to_string()));
-        self
-    }
-
-    /// Allows WARN and ERROR lines that contain this text. Any other such line fails the test.
-    pub fn allow_log(mut self, text: &str) -> Self {
-        self.allowed.push(text.to_owned());
-        self
-    }
-
-    /// Starts the broker with these arguments for `ulimit`, for example `-n 1024`.
-    pub fn ulimit(mut self, arguments: &'static str) -> Self {
-        self.ulimit = Some(arguments);
-        self
-    }
-
-    /// Gives a cluster its default number of partitions, instead of two.
-    pub fn default_partitions(mut self) -> Self {
-        self.default_partitions = true;
-        self
-    }
-
-    /// Does not set `LONG_CLUSTER_TIMEOUTS`. For tests of what a cluster does during a fault.
-    pub fn default_timeouts(mut self) -> Self {
-        self.default_timeouts = true;
-        self
-    }
-
-    pub fn config_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.config_file = Some(path.into());
-        self
-    }
-
-    /// Runs this program instead of the current build.
-    pub fn program(mut self, path: impl Into<PathBuf>) -> Self {
-        self.program = Some(path.into());
-        self
-    }
-
-    #[track_caller]
-    pub fn start(self) -> Broker {
-        Broker::launch(self, Arc::new(broker_folder()))
-    }
-
-    fn setting(&self, name: &str) -> Option<&str> {
-        self.environment.iter().rfind(|it| it.0 == name).map(|it| it.1.as_str())
-    }
-
-    fn is_cluster_node(&self) -> bool {
-        on_cluster() && self.setting("STORAGE_TYPE") != Some("embedded")
-    }
-
-    fn command(&self) -> Command {
-        let binary = self.program.clone().unwrap_or_else(crate::programs::sluice);
-        let Some(limit) = self.ulimit else { return Command::new(binary) };
-        let mut shell = Command::new("sh");
-        shell.arg("-c").arg(format!("ulimit {limit} && exec \"$0\" \"$@\"")).arg(binary);
-        shell
-    }
-
-    /// Starts a broker, and returns its exit status and log if startup fails.
-    pub fn try_start(self) -> Result<Broker, (ExitStatus, String)> {
-        Broker::try_launch(self, Arc::new(broker_folder()))
-    }
-}
 
 pub struct Broker {
     start: Start,
@@ -150,7 +54,7 @@ impl Broker {
     }
 
     #[track_caller]
-    fn launch(start: Start, folder: Arc<TempDir>) -> Broker {
+    pub(super) fn launch(start: Start, folder: Arc<TempDir>) -> Broker {
         match Broker::try_launch(start, folder) {
             Ok(broker) => broker,
             Err((status, log)) => panic!("the broker ended with {status}:\n{log}"),
@@ -158,7 +62,10 @@ impl Broker {
     }
 
     /// Starts the broker. Retries with new ports if another process has taken one of its ports.
-    fn try_launch(start: Start, folder: Arc<TempDir>) -> Result<Broker, (ExitStatus, String)> {
+    pub(super) fn try_launch(
+        start: Start,
+        folder: Arc<TempDir>,
+    ) -> Result<Broker, (ExitStatus, String)> {
         let mut tries = 0;
         loop {
             tries += 1;
@@ -186,10 +93,10 @@ impl Broker {
             .env("NO_COLOR", "1")
             .env("RUST_BACKTRACE", "1")
             .env("RUST_LOG", "info")
-            .env("LISTENER_TCP_BIND_ADDRESS", "127.0.0.1")
+            .env("LISTENER_TCP_BIND_ADDRESS", start.ip().to_string())
             .env("LISTENER_TCP_BIND_PORT", mqtt.to_string())
             .env("LISTENER_WS_ENABLED", "false")
-            .env("HTTP_BIND_ADDRESS", "127.0.0.1")
+            .env("HTTP_BIND_ADDRESS", start.ip().to_string())
             .env("HTTP_BIND_PORT", http.to_string())
             .env("STORAGE_EMBEDDED_PATH", folder.path().join("data"))
             // The default size would cause heavy disk I/O at each start.
@@ -261,16 +168,16 @@ impl Broker {
 
     /// The address for MQTT over TCP.
     pub fn address(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, self.mqtt)
+        SocketAddrV4::new(self.start.ip(), self.mqtt)
     }
 
     pub fn http_address(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, self.http)
+        SocketAddrV4::new(self.start.ip(), self.http)
     }
 
     /// The address for the transport that the tests use.
     pub fn client_address(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, self.client_port)
+        SocketAddrV4::new(self.start.ip(), self.client_port)
     }
 
     // --- stopping and starting again
@@ -422,7 +329,7 @@ impl Broker {
     /// Sends a request without a body.
     #[track_caller]
     pub fn request(&self, method: &str, path: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.http)).unwrap();
+        let mut stream = TcpStream::connect(self.http_address()).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(
             stream,
@@ -551,32 +458,6 @@ impl Drop for Broker {
             unexpected.join("\n")
         );
     }
-}
-
-/// Settings for a cluster on Kafka and Redis, if the tests run on one. Each data folder gets its
-/// own cluster.
-fn cluster_settings(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
-    let mut settings = Vec::new();
-    if start.is_cluster_node() {
-        settings = services().settings();
-        let name = folder.path().file_name().expect("a folder has a name").to_string_lossy();
-        let prefix = format!("{}.", name.trim_start_matches('.'));
-        #[cfg(feature = "kafka")]
-        crate::topic_cleanup::delete_after_test(services().kafka(), &prefix);
-        settings.push(("STORAGE_TYPE".into(), "cluster".into()));
-        settings.push(("TB_KAFKA_PREFIX".into(), prefix.clone()));
-        settings.push(("CACHE_PREFIX".into(), prefix));
-        settings.push(("SECURITY_FAST_LOGIN_SECRET".into(), "k".repeat(32)));
-        // Hundreds of clusters share one Kafka, which cannot hold the default partitions for all.
-        if !start.default_partitions {
-            settings.push(("TB_KAFKA_PUBLISH_PARTITIONS".into(), "2".into()));
-            settings.push(("TB_KAFKA_QUEUE_PARTITIONS".into(), "2".into()));
-        }
-        if !start.default_timeouts {
-            settings.extend(LONG_CLUSTER_TIMEOUTS.map(|(name, value)| (name.into(), value.into())));
-        }
-    }
-    settings
 }
 
 fn collect_lines(

@@ -14,10 +14,11 @@ mod properties;
 mod random;
 pub mod releases;
 mod set_on_drop;
+mod start;
 mod transport;
 mod wall_clock;
 
-pub use broker::{Broker, Start};
+pub use broker::Broker;
 pub use client::{Client, TIMEOUT, expect_not_authorized};
 pub use matching::matches;
 pub use packets::{Connect, Level, Will, hex, prop, wire};
@@ -25,6 +26,7 @@ pub use parse::{AckKind, Packet, Publish, parse};
 pub use ports::free_port;
 pub use random::Random;
 pub use set_on_drop::SetOnDrop;
+pub use start::Start;
 pub use transport::{
     ClientStream, Transport, encrypt, server_certificate, tls_config, tls_config_builder,
 };

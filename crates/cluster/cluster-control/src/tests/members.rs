@@ -33,7 +33,7 @@ async fn partitions_move_after_two_seconds_and_sessions_after_six() {
     b.put("late").await;
     assert_eq!(a.value(), b"", "the rows of a failed node do not count");
     b.block(&[]);
-    assert!(b.peers().fenced().await.contains("timed out"));
+    assert!(b.peers().fenced().await.contains("timed out") && b.peers().may_rejoin());
 }
 
 #[tokio::test(start_paused = true)]
@@ -52,6 +52,7 @@ async fn a_new_run_replaces_the_old_one_but_not_the_other_way_round() {
     let new = Node::start(&servers, "a").await;
     assert!(new.works_on_all());
     assert!(old.peers().fenced().await.contains("under this node's name"));
+    assert!(!old.peers().may_rejoin());
     let writer = new.services().logs.writer(LogId::CONTROL);
     for late in records_of_old {
         write(&*writer, NewRecord::new(late.value)).await.unwrap();
@@ -65,9 +66,11 @@ async fn a_node_that_cannot_read_loses_its_partitions_for_a_while() {
     let (a, b) = Node::pair(&Servers::new(1)).await;
     b.block(&[Traffic::ControlReads]);
     sleep_ms(3000).await;
-    assert!(a.works_on_all() && a.peers().is_silent("b"));
+    assert!(a.works_on_all());
+    sleep_ms(1000).await;
+    assert!(a.peers().is_silent("b"));
     b.block(&[]);
-    sleep_ms(5000).await;
+    sleep_ms(4000).await;
     assert!(a.works_on_all() && !a.peers().is_silent("b"));
     sleep_ms(7000).await;
     assert!(!a.works_on_all());

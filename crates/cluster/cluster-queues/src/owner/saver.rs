@@ -26,7 +26,7 @@ pub(super) async fn save_payloads(owner: &Owner) -> Infallible {
             let Some(&(first, _)) = due.first() else { break };
             let records = due.iter();
             let records =
-                records.map(|(id, new)| NewRecord { key: id.key(), value: encode_message(new) });
+                records.map(|(id, new)| NewRecord::with_key(id.key(), encode_message(new)));
             let number = store(owner, records.collect()).await;
             owner.core.borrow().store.add_landmark(first, number);
             owner.core.change(|core| due.iter().for_each(|(id, _)| core.store.saved(*id)));
@@ -41,7 +41,7 @@ pub(super) async fn delete_payloads(owner: &Owner) -> Infallible {
         // Notices that were made before the payloads were freed may still have to load them.
         sleep(TICK).await;
         for ids in stale.chunks(BATCH_KEYS) {
-            let records = ids.iter().map(|id| NewRecord { key: id.key(), value: Bytes::new() });
+            let records = ids.iter().map(|id| NewRecord::with_key(id.key(), Bytes::new()));
             store(owner, records.collect()).await;
             owner.core.change(|core| core.store.deleted(ids));
         }

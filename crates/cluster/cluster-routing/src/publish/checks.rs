@@ -22,6 +22,9 @@ pub(super) struct HeldAppend {
     pub(super) append_id: u64,
     /// The connection that must still be open, if the append is checked.
     pub(super) connection: Option<Arc<Publisher>>,
+    /// The connection's next appends are checked too. Not after an append that was only late, or a
+    /// publisher that never pauses would stay checked forever.
+    pub(super) holds_next: bool,
     /// The batch retains messages, and this node has not yet read them from the retained log.
     pub(super) awaits_forward: bool,
     /// Set when the append is stored and has passed its check.
@@ -51,10 +54,15 @@ impl Checks {
 
     pub(super) fn hold(&self, ticket: u64, append: HeldAppend) {
         let mut state = self.state.lock();
-        if let Some(connection) = &append.connection {
+        if let Some(connection) = append.connection.as_ref().filter(|_| append.holds_next) {
             *state.per_connection.entry(connection.epoch).or_default() += 1;
         }
         state.by_ticket.insert(ticket, append);
+    }
+
+    /// Checks an append after all. It may be held already, for its forward.
+    pub(super) fn check_late(&self, ticket: u64, append: HeldAppend, connection: Arc<Publisher>) {
+        self.state.lock().by_ticket.entry(ticket).or_insert(append).connection = Some(connection);
     }
 
     pub(super) fn written(&self, ticket: u64, outcome: AppendOutcome) {
@@ -122,7 +130,7 @@ impl Checks {
         let Some(append) = self.state.lock().by_ticket.remove(&ticket) else { return };
         // The connection's next append stays checked until the connection knows this outcome.
         append.callback.on_complete(append.append_id, outcome);
-        let Some(connection) = append.connection else { return };
+        let Some(connection) = append.connection.filter(|_| append.holds_next) else { return };
         if let Entry::Occupied(mut held) = self.state.lock().per_connection.entry(connection.epoch)
         {
             *held.get_mut() -= 1;

@@ -3,12 +3,13 @@
 use std::sync::{Arc, Weak};
 
 use sluice_cluster_control::Control;
-use sluice_cluster_services::{LogId, Topic, WriteError, Written};
+use sluice_cluster_services::{LogId, NewRecord, Topic, WriteError, Written};
 use sluice_mqtt::QoS;
 use sluice_storage::{
     AppendCallback, AppendOutcome, AppendSource, Batch, Durability, Epoch, LogOffset, Position,
     PublishLog, RetainingLog, is_integration,
 };
+use tokio::time::Instant;
 
 use super::checks::{Checks, HeldAppend};
 use super::partition::PartitionWriter;
@@ -41,14 +42,9 @@ impl ClusterLog {
     /// has finished, and a late retained message would replace a newer one. A message that follows
     /// an ignored one must be ignored too, or it would overtake the retransmission.
     fn needs_check(&self, batch: &Batch) -> bool {
-        let publisher = batch.publisher();
-        let mut acknowledged =
-            batch.views().filter(|message| message.qos.is_acknowledged()).peekable();
-        publisher.epoch != Epoch::NONE
-            && !is_integration(publisher.client_id.as_str())
-            && acknowledged.peek().is_some()
-            && (acknowledged.any(|message| message.retain || message.qos == QoS::ExactlyOnce)
-                || self.checks.is_holding(publisher.epoch))
+        let mut acknowledged = batch.views().filter(|message| message.qos.is_acknowledged());
+        acknowledged.any(|message| message.retain || message.qos == QoS::ExactlyOnce)
+            || self.checks.is_holding(batch.publisher().epoch)
     }
 
     fn ticket(&self, batch: &Batch, callback: &Arc<dyn AppendCallback>, append_id: u64) -> Ticket {
@@ -69,26 +65,39 @@ impl RetainingLog for ClusterLog {
     ) {
         let log = self.control.layout().publish_log(batch.publisher().client_id.as_str());
         let ticket = self.ticket(&batch, &callback, append_id);
-        let is_checked = self.needs_check(&batch);
-        let checks = (is_checked || !retained.is_empty()).then(|| Arc::clone(&self.checks));
-        if let Some(checks) = &checks {
-            let append = HeldAppend {
-                callback: Arc::clone(&callback),
-                append_id,
-                connection: is_checked.then(|| Arc::clone(batch.publisher())),
-                awaits_forward: !retained.is_empty(),
-                passed: None,
-            };
-            checks.hold(ticket.number, append);
+        let is_repeatable = is_repeatable(&batch);
+        let is_checked = is_repeatable && self.needs_check(&batch);
+        // Any other QoS 1 message is checked if it is sent so late that it may follow its repetition.
+        let late_from = (is_repeatable && !is_checked).then(|| self.control.clients_stay_until());
+        let (publisher, awaits_forward) = (Arc::clone(batch.publisher()), !retained.is_empty());
+        let append = HeldAppend {
+            callback,
+            append_id,
+            connection: None,
+            holds_next: is_checked,
+            awaits_forward,
+            passed: None,
+        };
+        let is_held = is_checked || awaits_forward;
+        if is_held {
+            let connection = is_checked.then(|| Arc::clone(&publisher));
+            self.checks.hold(ticket.number, HeldAppend { connection, ..append.clone() });
         }
         let content =
             Content::Publish { messages: Messages::new(batch, retained.into()), is_checked };
         let entry = Entry { control: self.control.position(), ticket: Some(ticket), content };
-        let tickets = Arc::clone(&self.tickets);
-        self.partitions[log.partition as usize].append(entry.encode(), move |written| {
-            match checks {
-                Some(checks) => checks.written(ticket.number, outcome(log, written)),
-                None => callback.on_complete(append_id, outcome(log, written)),
+        let (tickets, checks) = (Arc::clone(&self.tickets), Arc::clone(&self.checks));
+        let record = NewRecord { late_from, ..entry.encode() };
+        self.partitions[log.partition as usize].append(record, move |written| {
+            let outcome = outcome(log, written);
+            // The writer has looked at the same clock earlier, so this covers every marked record.
+            if late_from.is_some_and(|from| from <= Instant::now()) {
+                checks.check_late(ticket.number, append, publisher);
+                checks.written(ticket.number, outcome);
+            } else if is_held {
+                checks.written(ticket.number, outcome);
+            } else {
+                append.callback.on_complete(append_id, outcome);
             }
             if written.is_err() {
                 tickets.close(ticket.number, None);
@@ -133,6 +142,14 @@ impl PublishLog for ClusterLog {
     }
 
     fn set_source(&self, _: Weak<dyn AppendSource>) {}
+}
+
+/// Whether a client would send some of these messages again, on its next connection.
+fn is_repeatable(batch: &Batch) -> bool {
+    let publisher = batch.publisher();
+    publisher.epoch != Epoch::NONE
+        && !is_integration(publisher.client_id.as_str())
+        && batch.views().any(|message| message.qos.is_acknowledged())
 }
 
 /// A writer learns only the number of its record, which stands in for the position.

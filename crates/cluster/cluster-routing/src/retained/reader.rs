@@ -1,6 +1,5 @@
 //! Applies the retained log to this node's table.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -57,7 +56,8 @@ impl RetainedReader {
         Ok(Self { control, log, checks, position, state, changes: Vec::new() })
     }
 
-    pub(crate) async fn run(mut self, bounds: Bounds) -> Result<Infallible, StorageError> {
+    /// Reads until the log no longer contains the next record.
+    pub(crate) async fn run(mut self, bounds: Bounds) -> Result<(), StorageError> {
         let mut reader = resume(&self.control, LogId::RETAINED, self.position, bounds);
         while let Read::Records(records) = reader.next().await? {
             for record in records {
@@ -69,8 +69,7 @@ impl RetainedReader {
             self.log.set_applied(self.position, self.state.control);
             tokio::task::yield_now().await;
         }
-        let text = "the log no longer contains the next record that this node must read";
-        Err(StorageError::Unavailable(text.into()))
+        Ok(())
     }
 
     fn apply(&mut self, entry: Entry) {

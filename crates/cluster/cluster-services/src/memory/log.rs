@@ -98,7 +98,7 @@ impl Log {
             .retain(|record| record.key.is_empty() || newest[&record.key] == record.position);
     }
 
-    fn append(&mut self, NewRecord { key, value }: NewRecord) -> Record {
+    fn append(&mut self, NewRecord { key, value, .. }: NewRecord) -> Record {
         let record = Record { position: self.next_position(), key, value };
         self.records.push_back(record.clone());
         self.bounds.end = self.bounds.end.next();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_telemetry::task;
+use tokio::time::Instant;
 
 use super::link::{Link, Traffic};
 use super::log::LogServer;
@@ -15,6 +16,9 @@ use crate::position::RecordNumber;
 
 /// How long a request can still be on its way after its sender has given up, or has crashed.
 const MAX_LATE_DELAY: Duration = Duration::from_secs(2);
+/// A socket repeats a request that does not get through for this long. Then the writer resets the
+/// connection, and sends the request anew.
+const MAX_RETRANSMISSION: Duration = Duration::from_millis(1600);
 
 pub(super) struct Writer(Arc<Stream>);
 
@@ -69,7 +73,7 @@ impl Stream {
         unsent.as_mut().map(std::mem::take)
     }
 
-    async fn send(&self, records: Vec<NewRecord>) -> Result<Vec<RecordNumber>, WriteError> {
+    async fn send(&self, mut records: Vec<NewRecord>) -> Result<Vec<RecordNumber>, WriteError> {
         let faults = self.link.faults();
         let max_bytes = self.server.max_record_bytes();
         if self.has_failed.load(Ordering::Acquire)
@@ -82,12 +86,14 @@ impl Stream {
         }
         let is_control = self.log == LogId::CONTROL;
         let traffic = if is_control { Traffic::ControlWrites } else { Traffic::LogWrites };
+        mark_late(&mut records, Duration::ZERO);
         if self.link.transfer(traffic).await.is_err()
             || self.link.random_below(1000) < faults.in_doubt_per_mille.into()
         {
             self.store_some_later(records, traffic);
             return Err(WriteError::InDoubt);
         }
+        mark_late(&mut records, MAX_RETRANSMISSION);
         let numbers = records.into_iter().map(|record| self.server.append(self.log, record));
         let numbers = numbers.collect();
         self.link.transfer(traffic).await.map_err(|_| WriteError::InDoubt)?;
@@ -103,7 +109,14 @@ impl Stream {
             if !link.is_closed() {
                 link.unblocked(traffic).await;
             }
+            mark_late(&mut records, MAX_RETRANSMISSION);
             records.into_iter().for_each(|record| _ = server.append(log, record));
         });
     }
+}
+
+/// For a request that was sent `age` ago.
+fn mark_late(records: &mut [NewRecord], age: Duration) {
+    let Some(sent) = Instant::now().checked_sub(age) else { return };
+    records.iter_mut().for_each(|record| _ = record.mark_if_late(sent));
 }

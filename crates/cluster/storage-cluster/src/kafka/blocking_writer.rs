@@ -12,10 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdkafka::client::ClientContext;
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
+use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::error::KafkaError;
 use rdkafka::message::{DeliveryResult, Message};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
+use sluice_outbound::kafka::Watched;
 use sluice_storage::StorageError;
 use sluice_telemetry::fail_point;
 use tokio::time::Instant;
@@ -86,7 +87,7 @@ pub(super) struct BlockingWriter {
     health: Arc<KafkaHealth>,
     failed: Arc<AtomicU64>,
     /// Created when it is needed, and again after each error.
-    producer: Option<BaseProducer<BlockingDeliveryReports>>,
+    producer: Option<Watched<BaseProducer<BlockingDeliveryReports>>>,
 }
 
 impl BlockingWriter {
@@ -100,11 +101,11 @@ impl BlockingWriter {
             let health = Arc::clone(&self.health);
             let reports =
                 BlockingDeliveryReports { failed, last_offsets: Mutex::default(), health };
-            let producer = BaseProducer::from_config_and_context(&self.config, reports)
+            let producer = Watched::with_context(&self.config, reports)
                 .map_err(|error| unavailable("cannot create a Kafka producer", &error))?;
             self.producer = Some(producer);
         }
-        self.producer.as_ref().ok_or_else(|| StorageError::Unavailable("no producer".into()))
+        self.producer.as_deref().ok_or_else(|| StorageError::Unavailable("no producer".into()))
     }
 
     /// Fences all earlier writers with the same `transactional.id`. Does nothing and returns

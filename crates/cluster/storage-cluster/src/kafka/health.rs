@@ -101,9 +101,10 @@ impl ConsumerContext for HealthCallbacks {}
 /// Forwards a librdkafka log line to our log.
 pub(super) fn log_line(level: RDKafkaLogLevel, facility: &str, message: &str) {
     let is_detail = matches!(level, RDKafkaLogLevel::Info | RDKafkaLogLevel::Debug);
-    // Hide the warning about a setting that Sluice itself enables. Warnings about the operator's
-    // settings are still shown.
-    let is_own_setting = facility == "CONFWARN" && message.contains("enable.gapless.guarantee");
+    // Hide the warnings about settings that Sluice itself enables, or passes later. Warnings about
+    // the operator's settings are still shown.
+    let is_own_setting = facility == "CONFWARN"
+        && ["enable.gapless.guarantee", "bootstrap.servers"].iter().any(|it| message.contains(it));
     if is_detail || is_own_setting {
         tracing::debug!(facility, "kafka: {message}");
     } else if facility != "FAIL" {

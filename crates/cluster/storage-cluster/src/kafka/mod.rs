@@ -12,7 +12,7 @@
 //! | `segment_limits`, `segments` | the settings with which Kafka frees its disk soon |
 //! | `needs`, `duties` | whether Kafka provides what Sluice needs |
 //! | `settings`, `check`, `health` | the configuration and the errors of librdkafka's clients |
-//! | `admin`, `native_admin`, `scan`, `blocking_writer`, `flush`, `threads` | calls that block |
+//! | `admin`, `creation`, `native_admin`, `scan`, `blocking_writer`, `flush`, `threads` | calls that block |
 //!
 //! # Tasks
 //!
@@ -28,6 +28,7 @@ mod admin;
 mod application;
 mod blocking_writer;
 mod check;
+mod creation;
 #[cfg(test)]
 mod damaged_batch;
 mod deletions;

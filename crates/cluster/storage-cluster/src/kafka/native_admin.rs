@@ -11,6 +11,7 @@ use std::time::Duration;
 use rdkafka::bindings::{self as sys, rd_kafka_admin_op_t as Api};
 use rdkafka::client::Client;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use sluice_outbound::kafka::Owned;
 
 use super::health::HealthCallbacks;
 use super::topic_spec::TopicSpec;
@@ -64,35 +65,6 @@ impl From<RDKafkaErrorCode> for Refusal {
     }
 }
 
-/// A pointer that is not null, and the function that destroys its object.
-pub(super) struct Owned<T>(*mut T, unsafe extern "C" fn(*mut T));
-
-impl<T> Owned<T> {
-    /// # Safety
-    ///
-    /// `pointer` must be null, or an object that the caller may pass to `destroy`.
-    pub(super) unsafe fn new(
-        pointer: *mut T,
-        destroy: unsafe extern "C" fn(*mut T),
-    ) -> KafkaResult<Self> {
-        if pointer.is_null() {
-            return Err(KafkaError::AdminOp(RDKafkaErrorCode::InvalidArgument));
-        }
-        Ok(Self(pointer, destroy))
-    }
-
-    pub(super) fn get(&self) -> *mut T {
-        self.0
-    }
-}
-
-impl<T> Drop for Owned<T> {
-    fn drop(&mut self) {
-        // SAFETY: guaranteed by the caller of `new`.
-        unsafe { (self.1)(self.0) }
-    }
-}
-
 /// One request about one topic.
 pub(super) struct Request<'a> {
     client: &'a Client<HealthCallbacks>,
@@ -116,20 +88,30 @@ impl<'a> Request<'a> {
             let options = Owned::new(options, sys::rd_kafka_AdminOptions_destroy)?;
             let queue = Owned::new(sys::rd_kafka_queue_new(native), sys::rd_kafka_queue_destroy)?;
             let text = text.as_mut_ptr();
-            check(sys::rd_kafka_AdminOptions_set_request_timeout(options.0, timeout_ms, text, 1))?;
+            check(sys::rd_kafka_AdminOptions_set_request_timeout(
+                options.get(),
+                timeout_ms,
+                text,
+                1,
+            ))?;
             Ok(Self { client, topic: CString::new(topic)?, options, queue })
         }
     }
 
     /// The operations that this client may perform on the topic. `None`: Kafka does not tell.
     pub(super) fn permissions(self) -> KafkaResult<Option<Vec<AclOperation>>> {
-        let options = self.options.0;
+        let options = self.options.get();
         // SAFETY: librdkafka copies the arguments, and the result lives as long as `event`.
         unsafe {
             check_owned(sys::rd_kafka_AdminOptions_set_include_authorized_operations(options, 1))?;
             let topics = sys::rd_kafka_TopicCollection_of_topic_names(&mut self.topic.as_ptr(), 1);
             let topics = Owned::new(topics, sys::rd_kafka_TopicCollection_destroy)?;
-            sys::rd_kafka_DescribeTopics(self.client.native_ptr(), topics.0, options, self.queue.0);
+            sys::rd_kafka_DescribeTopics(
+                self.client.native_ptr(),
+                topics.get(),
+                options,
+                self.queue.get(),
+            );
             let event = self.response()?;
             let topic = only_result(&event, sys::rd_kafka_DescribeTopics_result_topics)?;
             let mut count = 0;
@@ -141,19 +123,19 @@ impl<'a> Request<'a> {
 
     /// Asks whether Kafka would create the topic, without creating it.
     pub(super) fn validate(self, spec: &TopicSpec) -> KafkaResult<Option<Refusal>> {
-        let (native, options) = (self.client.native_ptr(), self.options.0);
+        let (native, options) = (self.client.native_ptr(), self.options.get());
         let (name, mut text) = (self.topic.as_ptr(), [0]);
         // SAFETY: librdkafka copies the arguments, and the result lives as long as `event`.
         unsafe {
             let text = text.as_mut_ptr();
             check(sys::rd_kafka_AdminOptions_set_validate_only(options, 1, text, 1))?;
             let new = sys::rd_kafka_NewTopic_new(name, spec.partitions(), spec.replicas(), text, 1);
-            let mut new = Owned::new(new, sys::rd_kafka_NewTopic_destroy)?;
+            let new = Owned::new(new, sys::rd_kafka_NewTopic_destroy)?;
             for (key, value) in spec.settings() {
                 let (key, value) = (CString::new(key.as_str())?, CString::new(value.as_str())?);
-                check(sys::rd_kafka_NewTopic_set_config(new.0, key.as_ptr(), value.as_ptr()))?;
+                check(sys::rd_kafka_NewTopic_set_config(new.get(), key.as_ptr(), value.as_ptr()))?;
             }
-            sys::rd_kafka_CreateTopics(native, &mut new.0, 1, options, self.queue.0);
+            sys::rd_kafka_CreateTopics(native, &mut new.get(), 1, options, self.queue.get());
             let event = self.response()?;
             let result = only_result(&event, sys::rd_kafka_CreateTopics_result_topics)?;
             let reason = sys::rd_kafka_topic_result_error_string(result);
@@ -163,22 +145,28 @@ impl<'a> Request<'a> {
 
     /// Changes these settings of the topic, and keeps all others.
     pub(super) fn alter(self, changes: &BTreeMap<String, String>) -> KafkaResult<Option<Refusal>> {
-        let (native, options) = (self.client.native_ptr(), self.options.0);
+        let (native, options) = (self.client.native_ptr(), self.options.get());
         let kind = sys::rd_kafka_ResourceType_t::RD_KAFKA_RESOURCE_TOPIC;
         // SAFETY: librdkafka copies the arguments, and the result lives as long as `event`.
         unsafe {
             let topic = sys::rd_kafka_ConfigResource_new(kind, self.topic.as_ptr());
-            let mut topic = Owned::new(topic, sys::rd_kafka_ConfigResource_destroy)?;
+            let topic = Owned::new(topic, sys::rd_kafka_ConfigResource_destroy)?;
             for (key, value) in changes {
                 let (key, value) = (CString::new(key.as_str())?, CString::new(value.as_str())?);
                 check_owned(sys::rd_kafka_ConfigResource_add_incremental_config(
-                    topic.0,
+                    topic.get(),
                     key.as_ptr(),
                     sys::rd_kafka_AlterConfigOpType_t::RD_KAFKA_ALTER_CONFIG_OP_TYPE_SET,
                     value.as_ptr(),
                 ))?;
             }
-            sys::rd_kafka_IncrementalAlterConfigs(native, &mut topic.0, 1, options, self.queue.0);
+            sys::rd_kafka_IncrementalAlterConfigs(
+                native,
+                &mut topic.get(),
+                1,
+                options,
+                self.queue.get(),
+            );
             let event = self.response()?;
             let result =
                 only_result(&event, sys::rd_kafka_IncrementalAlterConfigs_result_resources)?;
@@ -191,9 +179,9 @@ impl<'a> Request<'a> {
     fn response(&self) -> KafkaResult<Owned<sys::rd_kafka_event_t>> {
         // SAFETY: the queue is valid, and the caller of `rd_kafka_queue_poll` owns the event.
         unsafe {
-            let event = sys::rd_kafka_queue_poll(self.queue.0, -1);
+            let event = sys::rd_kafka_queue_poll(self.queue.get(), -1);
             let event = Owned::new(event, sys::rd_kafka_event_destroy)?;
-            check(sys::rd_kafka_event_error(event.0))?;
+            check(sys::rd_kafka_event_error(event.get()))?;
             Ok(event)
         }
     }
@@ -209,7 +197,7 @@ unsafe fn only_result<T>(
     let mut count = 0;
     // SAFETY: the accessor returns an array of `count` pointers.
     unsafe {
-        let results = results(event.0, &mut count);
+        let results = results(event.get(), &mut count);
         if count == 1 {
             Ok(*results)
         } else {
@@ -232,6 +220,6 @@ pub(super) unsafe fn check_owned(error: *mut sys::rd_kafka_error_t) -> KafkaResu
     // SAFETY: guaranteed by the caller.
     unsafe {
         let Ok(error) = Owned::new(error, sys::rd_kafka_error_destroy) else { return Ok(()) };
-        check(sys::rd_kafka_error_code(error.0))
+        check(sys::rd_kafka_error_code(error.get()))
     }
 }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::client::Client;
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext};
+use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use sluice_cluster_services::REPAIR_ADVICE;
+use sluice_outbound::kafka::Watched;
 use sluice_storage::StorageError;
 use tokio::time::Instant;
 
@@ -91,8 +92,8 @@ pub(super) fn scan_partitions(
     // makes such a fetch return almost at once.
     config.set("fetch.wait.max.ms", "10");
     let callbacks = HealthCallbacks(Arc::clone(health));
-    let consumer: BaseConsumer<HealthCallbacks> =
-        BaseConsumer::from_config_and_context(&config, callbacks).map_err(failed)?;
+    let consumer: Watched<BaseConsumer<HealthCallbacks>> =
+        Watched::with_context(&config, callbacks).map_err(failed)?;
     let mut assignment = TopicPartitionList::new();
     let (mut end_offsets, mut is_done) = (Vec::new(), Vec::new());
     // Look up the leaders first: if one is unknown, librdkafka pauses for up to half a second.

@@ -160,6 +160,22 @@ impl TopicSpec {
         &self.settings
     }
 
+    /// The same topic with one partition, which Kafka validates at the lowest charge to a quota.
+    pub(super) fn with_one_partition(&self) -> Self {
+        Self { partitions: 1, ..self.clone() }
+    }
+
+    /// Leaves out the optional settings that Kafka has refused for another topic.
+    pub(super) fn avoid(&mut self, refused: &[(String, String)]) {
+        let keys = self.optional.clone();
+        for (key, value) in self.take_optional().iter().filter(|setting| !refused.contains(setting))
+        {
+            if let Some(key) = keys.iter().find(|known| *known == key) {
+                self.set_optional(key, value);
+            }
+        }
+    }
+
     /// The same topic, with Kafka's defaults for all settings but `max.message.bytes`.
     pub(super) fn with_only_record_limit(&self, bytes: usize) -> Self {
         let settings = [(MAX_MESSAGE_BYTES_KEY.to_owned(), bytes.to_string())].into();

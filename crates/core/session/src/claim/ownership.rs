@@ -14,7 +14,7 @@ use sluice_storage::Epoch;
 use sluice_storage::cluster::Members;
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::protocol::Claims;
 use crate::config::Config;
@@ -28,8 +28,8 @@ use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
 use crate::state::tables::TableWriter;
 
-/// The pause between attempts to do the [`Postponed`] work.
-const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The pause between attempts to do the [`Postponed`] work, or to answer a hand-over.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The work for sessions that were locked. A lock may be held until Kafka recovers, and other
 /// sessions must not wait for it. The first three fields correspond to those of [`PendingWork`],
@@ -173,7 +173,7 @@ impl Ownership {
                 }
             }
             if is_retry_due {
-                retry_at = Instant::now() + LOCKED_RETRY_PAUSE;
+                retry_at = Instant::now() + RETRY_PAUSE;
             }
         }
     }
@@ -284,10 +284,19 @@ impl Ownership {
         });
     }
 
-    /// Lets a connection handle the packets that it has received, and then answers the command.
+    /// Answers the command once the connection has handled the packets that it has received, and
+    /// their messages are stored. Otherwise, those could follow the messages of the next connection.
     async fn hand_over(self: Arc<Self>, client_id: ClientId, epoch: Epoch) {
         let deadlines = Deadlines::for_hand_over(&self.config);
-        let mut locked = self.registry.lock_after_read(&client_id, None, deadlines).await;
+        drop(self.registry.lock_after_read(&client_id, None, deadlines).await);
+        let read_at = Instant::now();
+        while let Some(conn) = self.registry.connection(epoch)
+            && conn.is_append_overdue(read_at.elapsed())
+            && Instant::now() < deadlines.hand_over
+        {
+            sleep(RETRY_PAUSE).await;
+        }
+        let mut locked = self.registry.lock(&client_id).await;
         self.execute_locked(&client_id, epoch, SessionCommand::HandOver, &mut locked);
     }
 

@@ -176,7 +176,7 @@ async fn a_qos_0_message_that_is_in_doubt_ends_its_connection() {
 /// WIL-1
 #[tokio::test(start_paused = true)]
 async fn a_take_over_without_a_disconnect_publishes_the_will_first() {
-    for (blocked, max_wait) in [(&[][..], SECOND), (Traffic::ALL, 3 * SECOND)] {
+    for (blocked, max_wait) in [(&[][..], SECOND), (Traffic::ALL, 7 * SECOND / 2)] {
         let mut nodes = Nodes::start().await;
         let _client = nodes.old.connect_with(4, WITH_WILL).await;
         nodes.old_storage.block(blocked);

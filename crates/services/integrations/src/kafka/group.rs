@@ -9,6 +9,7 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
+use sluice_outbound::kafka::Watched;
 
 use super::client::{ConnectError, OTHER_PROPERTIES, SERVERS};
 use super::commits::Commits;
@@ -62,7 +63,7 @@ impl ConsumerContext for GroupContext {
 }
 
 pub(super) struct Group {
-    pub(super) consumer: BaseConsumer<GroupContext>,
+    pub(super) consumer: Watched<BaseConsumer<GroupContext>>,
     settings: GroupSettings,
 }
 
@@ -70,7 +71,7 @@ impl Group {
     /// Does not join the group.
     pub(super) fn open(settings: GroupSettings) -> Result<Self, FieldError> {
         let context = GroupContext { gap: Arc::clone(&settings.gap), ..GroupContext::default() };
-        let consumer = settings.config.create_with_context(context);
+        let consumer = Watched::with_context(&settings.config, context);
         Ok(Self {
             consumer: consumer.map_err(|error| error_in(OTHER_PROPERTIES, error))?,
             settings,
@@ -127,7 +128,7 @@ impl Group {
     }
 
     fn commit_as_outsider(&self, offsets: &Offsets) -> Result<(), FieldError> {
-        commit(&self.consumer, offsets).map_err(|error| match error.rdkafka_error_code() {
+        commit(&*self.consumer, offsets).map_err(|error| match error.rdkafka_error_code() {
             Some(RDKafkaErrorCode::UnknownMemberId) => error_in(
                 "clientConfiguration.groupId",
                 "cannot set the offsets while the consumer group has other members",

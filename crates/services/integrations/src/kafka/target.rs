@@ -14,12 +14,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rdkafka::bindings::rd_kafka_flush;
 use rdkafka::client::ClientContext;
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
+use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
 use rdkafka::types::RDKafkaRespErr;
 use serde_json::{Value, json};
+use sluice_outbound::kafka::Watched;
 use tokio::sync::{RwLock, oneshot};
 use tokio::task::JoinHandle;
 
@@ -76,7 +77,7 @@ pub(crate) struct KafkaTarget {
     format: Format,
 }
 
-type DeliveryProducer = ThreadedProducer<DeliveryContext>;
+type DeliveryProducer = Watched<ThreadedProducer<DeliveryContext>>;
 
 struct KafkaRecord {
     topic: String,
@@ -281,7 +282,7 @@ impl KafkaTarget {
         let mut config = self.config.clone();
         config.set("batch.size", batch_bytes.to_string());
         let context = DeliveryContext { batch_bytes, ..DeliveryContext::default() };
-        let new = Arc::new(DeliveryProducer::from_config_and_context(&config, context)?);
+        let new = Arc::new(DeliveryProducer::with_context(&config, context)?);
         drop_in_background(producer.replace(Arc::clone(&new)));
         Ok(new)
     }
@@ -374,8 +375,7 @@ impl KafkaTarget {
             field: field.into(),
             reason: error.to_string(),
         };
-        let producer =
-            DeliveryProducer::from_config_and_context(config, DeliveryContext::default());
+        let producer = DeliveryProducer::with_context(config, DeliveryContext::default());
         let producer = producer.map_err(|reason| error(OTHER_PROPERTIES, reason))?;
         let metadata = producer.client().fetch_metadata(topic.as_deref(), CHECK_TIMEOUT);
         let metadata = metadata.map_err(|reason| {

@@ -2,6 +2,7 @@
 
 mod memory;
 mod process;
+mod tcp;
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -16,6 +17,7 @@ pub use process::process_usage;
 use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags, StatxAttributes, StatxFlags};
 use rustix::process::{Gid, Uid};
 use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
+pub use tcp::unanswered_packets;
 
 /// The folder that has an entry for each open file of this process.
 pub const OPEN_FILES_FOLDER: &str = "/proc/self/fd";

@@ -10,12 +10,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext};
+use rdkafka::config::ClientConfig;
 use rdkafka::consumer::base_consumer::PartitionQueue;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use sluice_cluster_services::damaged;
+use sluice_outbound::kafka::Watched;
 use sluice_storage::StorageError;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -39,13 +40,13 @@ const LOOKUP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 type SharedConsumer = BaseConsumer<HealthCallbacks>;
 
 pub(super) struct ConsumerPool {
-    consumers: Vec<Arc<SharedConsumer>>,
+    consumers: Vec<Watched<Arc<SharedConsumer>>>,
     /// A separate consumer for metadata requests and offset commits. An offset commit in progress
     /// would delay the start of a [`LogStream`] on the same consumer.
-    control: Arc<SharedConsumer>,
+    control: Watched<Arc<SharedConsumer>>,
     /// A separate consumer for [`Self::scan`]. The topic may already be assigned to one of
     /// `consumers`, and cannot be assigned to it twice.
-    lookup: Arc<SharedConsumer>,
+    lookup: Watched<Arc<SharedConsumer>>,
     /// Held during a lookup.
     lookup_lock: Mutex<()>,
     /// Selects the consumer for the next stream of a client, round-robin.
@@ -71,8 +72,7 @@ impl ConsumerPool {
         let config = settings.application_consumer(&settings.config.topics.application);
         let new_consumer = |config: &ClientConfig| {
             let callbacks = HealthCallbacks(Arc::clone(health));
-            SharedConsumer::from_config_and_context(config, callbacks)
-                .map(Arc::new)
+            Watched::open(config, |config| config.create_with_context(callbacks).map(Arc::new))
                 .map_err(|error| unavailable("cannot create a Kafka consumer", &error))
         };
         let integration_config = settings.integration_consumer(&settings.config.topics.application);

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use rdkafka::client::ClientContext;
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
+use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Message, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext, PurgeConfig};
+use sluice_outbound::kafka::Watched;
 use sluice_storage::StorageError;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
@@ -176,13 +177,15 @@ struct WaitingBatch {
     enqueued: oneshot::Sender<Arc<PendingDelivery>>,
 }
 
+type KafkaProducer = Watched<BaseProducer<ApplicationDeliveryReports>>;
+
 pub(super) struct ApplicationProducer {
     config: ClientConfig,
     /// The producer's `batch.size`.
     max_batch_bytes: usize,
     health: Arc<KafkaHealth>,
     /// `None` after shutdown, and while a replacement cannot be created.
-    producer: RwLock<Option<BaseProducer<ApplicationDeliveryReports>>>,
+    producer: RwLock<Option<KafkaProducer>>,
     /// Increases each time the producer is replaced.
     generation: AtomicU64,
     /// The generation of the last producer that failed because a topic rejected a record, and the
@@ -215,9 +218,9 @@ impl ApplicationProducer {
         Ok(producer)
     }
 
-    fn create_producer(&self) -> Result<BaseProducer<ApplicationDeliveryReports>, StorageError> {
+    fn create_producer(&self) -> Result<KafkaProducer, StorageError> {
         let reports = ApplicationDeliveryReports(Arc::clone(&self.health));
-        BaseProducer::from_config_and_context(&self.config, reports)
+        Watched::with_context(&self.config, reports)
             .map_err(|error| unavailable("cannot create a Kafka producer", &error))
     }
 
@@ -225,8 +228,7 @@ impl ApplicationProducer {
     pub(super) fn set_linger(&self, linger_ms: &str) {
         let mut config = self.config.clone();
         let reports = ApplicationDeliveryReports(Arc::clone(&self.health));
-        let producer =
-            BaseProducer::from_config_and_context(config.set("linger.ms", linger_ms), reports);
+        let producer = Watched::with_context(config.set("linger.ms", linger_ms), reports);
         *self.producer.write() = Some(producer.expect("creates a producer"));
     }
 

@@ -16,11 +16,12 @@ use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::types::RDKafkaType;
 use sluice_cluster_services::{LogId, NewRecord, RecordNumber, Topic};
+use sluice_outbound::kafka::{Owned, Watched};
 use sluice_storage::StorageError;
 
 use crate::kafka::format::CONTROL_HEADER;
 use crate::kafka::health::{HealthCallbacks, KafkaHealth, log_line, unavailable};
-use crate::kafka::native_admin::{Owned, check_owned};
+use crate::kafka::native_admin::check_owned;
 use crate::kafka::settings::{KafkaSettings, log_client_id};
 
 const HEADER_NAME: &CStr = c"sluice";
@@ -33,7 +34,7 @@ pub(super) struct LogClient {
     topics: Vec<TopicHandle>,
     health: Arc<KafkaHealth>,
     /// Must be dropped after the handles above.
-    client: Client<HealthCallbacks>,
+    client: Watched<Client<HealthCallbacks>>,
 }
 
 // SAFETY: librdkafka's clients, queues and topics are thread-safe.
@@ -77,11 +78,13 @@ impl LogClient {
         config.set("client.id", log_client_id(&config, topics));
         // SAFETY: all handles are new, and are destroyed before their client.
         let create = || unsafe {
-            let native = config.create_native_config()?;
-            let events = sys::RD_KAFKA_EVENT_DR | sys::RD_KAFKA_EVENT_ERROR;
-            sys::rd_kafka_conf_set_events(native.ptr(), events);
-            sys::rd_kafka_conf_set_throttle_cb(native.ptr(), Some(on_throttle));
-            let client = Client::new(&config, native, kind, HealthCallbacks(Arc::clone(health)))?;
+            let client = Watched::open(&config, |config| {
+                let native = config.create_native_config()?;
+                let events = sys::RD_KAFKA_EVENT_DR | sys::RD_KAFKA_EVENT_ERROR;
+                sys::rd_kafka_conf_set_events(native.ptr(), events);
+                sys::rd_kafka_conf_set_throttle_cb(native.ptr(), Some(on_throttle));
+                Client::new(config, native, kind, HealthCallbacks(Arc::clone(health)))
+            })?;
             let queue = sys::rd_kafka_queue_get_main(client.native_ptr());
             let queue = Owned::new(queue, sys::rd_kafka_queue_destroy)?;
             let handle = |&topic| {

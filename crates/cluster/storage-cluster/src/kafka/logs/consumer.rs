@@ -159,9 +159,8 @@ impl Consumer {
 }
 
 fn copy(event: Event<'_>) -> Option<Fetched> {
-    let record = |(key, value)| NewRecord {
-        key: Bytes::copy_from_slice(key),
-        value: Bytes::copy_from_slice(value),
+    let record = |(key, value)| {
+        NewRecord::with_key(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
     };
     match event {
         Event::Record { number, term, content } => {

@@ -7,8 +7,11 @@ mod survey;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use sluice_storage::{StorageError, Table};
+use tokio::time::Instant;
 
 pub(super) use self::rules::alter_command;
 use self::survey::Survey;
@@ -17,7 +20,10 @@ use super::duties::Duties;
 use super::partitions::Partitions;
 use super::settings::KafkaSettings;
 use super::topic_spec::{MAX_MESSAGE_BYTES_KEY, number};
-use crate::UnmetNeed;
+use crate::{KafkaConfig, UnmetNeed};
+
+/// Each validation of a topic uses up some of the quota for new partitions.
+const VALIDATION_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// The outcome of [`prepare`].
 pub struct Prepared {
@@ -104,11 +110,14 @@ pub struct KafkaNeeds {
     duties: Arc<Duties>,
     /// Ends the questions about the transaction log, which Kafka may deny and log each time.
     is_transaction_log_settled: Arc<AtomicBool>,
+    /// When Kafka last accepted new application logs, and for which configuration.
+    validated: Arc<Mutex<Option<(Instant, KafkaConfig)>>>,
 }
 
 impl KafkaNeeds {
     pub(super) fn new(settings: Arc<KafkaSettings>, duties: Arc<Duties>) -> Self {
-        Self { settings, duties, is_transaction_log_settled: Arc::default() }
+        let (is_transaction_log_settled, validated) = Default::default();
+        Self { settings, duties, is_transaction_log_settled, validated }
     }
 
     #[must_use]
@@ -129,7 +138,15 @@ impl KafkaNeeds {
         let settings = &self.settings;
         let admin = TopicAdmin::new(settings, Arc::default())?;
         let mut needs = Survey::take(&admin, settings)?.needs(settings);
-        needs.extend(survey::application_logs(&admin, settings)?);
+        let is_validated = self.validated.lock().as_ref().is_some_and(|(at, config)| {
+            at.elapsed() < VALIDATION_INTERVAL && *config == settings.config
+        });
+        if !is_validated {
+            let unmet = survey::application_logs(&admin, settings)?;
+            *self.validated.lock() =
+                unmet.is_empty().then(|| (Instant::now(), settings.config.clone()));
+            needs.extend(unmet);
+        }
         if !self.is_transaction_log_settled.load(Ordering::Relaxed) {
             let need = survey::transaction_log(&admin, settings)?;
             self.is_transaction_log_settled.store(need.is_none(), Ordering::Relaxed);

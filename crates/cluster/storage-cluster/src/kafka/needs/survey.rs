@@ -5,6 +5,7 @@ use sluice_storage::StorageError;
 
 use super::rules::{self, TopicFacts};
 use crate::kafka::admin::TopicAdmin;
+use crate::kafka::creation::Refused;
 use crate::kafka::partitions::wanted_layout;
 use crate::kafka::settings::KafkaSettings;
 use crate::kafka::topic_spec::{
@@ -46,9 +47,11 @@ impl Survey {
             });
         }
         if !missing.is_empty() {
-            let brokers = admin.expected_brokers(settings)?;
+            let (brokers, refused) = (admin.expected_brokers(settings)?, &mut Refused::new());
             for topic in missing {
-                survey.absent.extend(new_topic(admin, settings, &topic, brokers, brokers)?);
+                survey
+                    .absent
+                    .extend(new_topic(admin, settings, &topic, brokers, brokers, refused)?);
             }
         }
         Ok(survey)
@@ -75,10 +78,10 @@ pub(super) fn application_logs(
         Some(replicas) => replicas.max(live_brokers),
         None => admin.expected_brokers(settings)?,
     };
-    let mut needs = Vec::new();
+    let (mut needs, refused) = (Vec::new(), &mut Refused::new());
     for config in &[&topics.application, &topics.application_shared].map(example) {
         let topic = RequiredTopic::new(settings, config, TopicKind::Application);
-        needs.extend(new_topic(admin, settings, &topic, brokers, live_brokers)?);
+        needs.extend(new_topic(admin, settings, &topic, brokers, live_brokers, refused)?);
     }
     Ok(needs)
 }
@@ -91,14 +94,15 @@ fn new_topic(
     topic: &RequiredTopic<'_>,
     brokers: usize,
     fallback: usize,
+    refused: &mut Refused,
 ) -> Result<Option<UnmetNeed>, StorageError> {
     let name = topic.name.clone();
-    match admin.negotiate(&name, TopicSpec::new(settings, topic, brokers)?)? {
+    match admin.negotiate(&name, TopicSpec::new(settings, topic, brokers)?, refused)? {
         Ok(spec) => Ok(rules::new_topic(&name, &spec)),
         Err(refusal)
             if refusal.code == RDKafkaErrorCode::InvalidReplicationFactor && fallback < brokers =>
         {
-            new_topic(admin, settings, topic, fallback, fallback)
+            new_topic(admin, settings, topic, fallback, fallback, refused)
         }
         Err(refusal) => Ok(rules::refused_topic(settings, topic, &refusal)),
     }

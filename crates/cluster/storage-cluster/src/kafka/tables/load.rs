@@ -12,6 +12,7 @@ use bytes::Bytes;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::topic_partition_list::Offset;
 use sluice_cluster_services::{SavedRow, SavedTables};
+use sluice_outbound::kafka::Watched;
 use sluice_storage::{LogOffset, Row, StorageError, Table};
 use tokio::time::Instant;
 
@@ -93,11 +94,11 @@ fn find_missing(
     partition: u32,
     end: u64,
 ) -> Result<Fit, StorageError> {
-    let consumer: BaseConsumer<HealthCallbacks> = settings
-        .admin()
-        .set("isolation.level", "read_uncommitted")
-        .create_with_context(HealthCallbacks(Arc::default()))
-        .map_err(|error| unreadable(topic, &error))?;
+    let mut config = settings.admin();
+    config.set("isolation.level", "read_uncommitted");
+    let consumer: Watched<BaseConsumer<_>> =
+        Watched::with_context(&config, HealthCallbacks(Arc::default()))
+            .map_err(|error| unreadable(topic, &error))?;
     let timeout = settings.config.command_timeout;
     let (_, stored) = watermarks(consumer.client(), topic, partition as i32, timeout)?;
     Ok(if stored >= end { Fit::NotVisibleYet } else { Fit::Torn })

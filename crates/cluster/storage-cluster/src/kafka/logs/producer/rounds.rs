@@ -104,8 +104,9 @@ impl Rounds<'_> {
 
     /// Enqueues the next request of a log, and returns its size.
     fn send(&self, client: &LogClient, log: LogId) -> Option<usize> {
-        let request = self.backlog.take(log)?;
-        for (index, (writer, record)) in request.records.iter().enumerate() {
+        let mut request = self.backlog.take(log)?;
+        for (index, (writer, record)) in request.records.iter_mut().enumerate() {
+            record.mark_if_late(Instant::now());
             if self.backlog.admit(log, index, writer, record) {
                 let Err(error) = client.send(log, record, index) else { continue };
                 log_refusal(log, &error);

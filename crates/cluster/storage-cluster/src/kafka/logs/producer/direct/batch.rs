@@ -9,6 +9,7 @@ use kafka_protocol::records::{
 };
 use sluice_cluster_services::{LogId, NewRecord, WriteError, Written};
 use sluice_telemetry::clock;
+use tokio::time::Instant;
 
 use crate::kafka::format::CONTROL_HEADER;
 use crate::kafka::logs::client::number_at;
@@ -40,7 +41,7 @@ enum Sequence {
 struct Batch {
     /// With their indexes in the log's request.
     records: Vec<(usize, NewRecord)>,
-    /// Every attempt sends the same bytes, so that Kafka recognizes a duplicate.
+    /// Every attempt has the same sequence numbers, by which Kafka recognizes a duplicate.
     encoded: Option<Bytes>,
     /// An earlier attempt may have stored the batch.
     is_in_doubt: bool,
@@ -80,6 +81,12 @@ impl Batches {
             Sequence::Unused | Sequence::Spent(_) => (newest, 0),
         };
         self.sequence = Sequence::Next(producer, first);
+        let now = Instant::now();
+        for (_, record) in records.iter_mut() {
+            if record.mark_if_late(now) {
+                *encoded = None;
+            }
+        }
         let encode = || encode(log, records, producer, first, compression);
         Some(encoded.get_or_insert_with(encode).clone())
     }
@@ -206,6 +213,24 @@ mod tests {
         let outcomes = batches.settle(LOG, Ok(7)).unwrap();
         assert_eq!(outcomes, [(0, Ok(number_at(7))), (2, Ok(number_at(8)))]);
         assert_eq!(send(&mut batches, NEW), Some((1, 6)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_retry_marks_its_records_and_keeps_its_numbers() {
+        let second = std::time::Duration::from_secs(1);
+        let mut batches = Batches { sequence: Sequence::Next(OLD, 4), current: None };
+        let timely =
+            NewRecord { late_from: Some(Instant::now() + second), ..NewRecord::new("a\0") };
+        batches.begin(vec![(0, timely), (1, NewRecord::new("b\0"))]);
+        for expected in ["a\0", "a\x01", "a\x01"] {
+            let mut bytes = batches.encoded(LOG, OLD, Compression::None).unwrap();
+            let records = RecordBatchDecoder::decode(&mut bytes).unwrap().records;
+            let sent: Vec<_> =
+                records.into_iter().map(|it| (it.sequence, it.value.unwrap())).collect();
+            assert_eq!(sent, [(4, expected.into()), (5, "b\0".into())]);
+            assert_eq!(batches.settle(LOG, Err(ResponseError::NetworkException)), None);
+            tokio::time::advance(second).await;
+        }
     }
 
     #[test]

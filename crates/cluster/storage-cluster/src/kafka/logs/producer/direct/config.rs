@@ -1,11 +1,13 @@
 //! The client properties that the direct sender serves. librdkafka has validated their values.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
+use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use rustls::sign::SingleCertAndKey;
 use sluice_cluster_services::Topic;
@@ -98,6 +100,9 @@ pub(super) struct Config {
     pub(super) refresh_interval: Duration,
     /// The operator's tuning properties that have no effect.
     pub(super) ignored: Vec<String>,
+    /// For each broker, the connections in a row that had something unsupported. `None` until the
+    /// first connection has worked.
+    pub(super) unsupported: Mutex<Option<BTreeMap<Address, u32>>>,
 }
 
 impl Config {
@@ -117,6 +122,7 @@ impl Config {
         let named = |&topic| (topic, TopicName(settings.log_topic(topic).into()));
         Ok(Self {
             ignored: unserved(&given)?,
+            unsupported: Mutex::default(),
             servers: servers.map(Address::of_server).collect(),
             client_id: log_client_id(&settings.log_producer(), topics).into(),
             topics: topics.iter().map(named).collect(),

@@ -14,6 +14,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request};
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig};
 use rustls::CertificateError;
+use sluice_outbound::kafka::WatchedSocket;
 use sluice_outbound::{ConnectError, Endpoint};
 use sluice_telemetry::Throttle;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -28,6 +29,9 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(5);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest answers list the partitions of the logs, and are far smaller.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
+/// Once a connection has worked, a failed handshake is probably a passing fault, such as a proxy with
+/// the wrong certificate. librdkafka takes over only after this many, which take over a minute.
+const MAX_UNSUPPORTED: u32 = 600;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 static FAILURES: Throttle = Throttle::per_minute();
@@ -80,6 +84,7 @@ impl Failure {
 pub(super) struct Connection<'a> {
     config: &'a Config,
     stream: BufReader<Box<dyn sluice_outbound::Connection>>,
+    _watched: WatchedSocket,
     versions: Vec<ApiVersion>,
     correlation_id: i32,
     /// Shortly before the SASL session expires.
@@ -92,11 +97,14 @@ impl<'a> Connection<'a> {
         let (host, port, tls) = (broker.host.clone(), broker.port, config.tls.clone());
         let endpoint = Endpoint { host, port, tls, only_public_addresses: false };
         let open = async {
-            let stream = endpoint.start_tls(connect_tcp(&endpoint).await?).await;
+            let stream = connect_tcp(&endpoint).await?;
+            let watched = WatchedSocket::new(&stream).map_err(Failure::broken)?;
+            let stream = endpoint.start_tls(stream).await;
             let stream = BufReader::new(stream.map_err(Failure::of_handshake)?);
             let mut this = Self {
                 config,
                 stream,
+                _watched: watched,
                 versions: Vec::new(),
                 correlation_id: 0,
                 expires: None,
@@ -110,7 +118,23 @@ impl<'a> Connection<'a> {
             }
             Ok(this)
         };
-        timeout(SETUP_TIMEOUT, open).await.map_err(Failure::broken)?
+        let opened = timeout(SETUP_TIMEOUT, open).await.map_err(Failure::broken)?;
+        match (opened, &mut *config.unsupported.lock()) {
+            (Ok(connection), unsupported) => {
+                unsupported.get_or_insert_default().remove(broker);
+                Ok(connection)
+            }
+            (Err(Failure::Unsupported(text)), Some(unsupported)) => {
+                let count = unsupported.entry(broker.clone()).or_default();
+                *count += 1;
+                Err(if *count < MAX_UNSUPPORTED {
+                    Failure::Broken(text)
+                } else {
+                    Failure::Unsupported(text)
+                })
+            }
+            (Err(failure), _) => Err(failure),
+        }
     }
 
     /// Whether the broker would soon close this connection at its next request.
@@ -238,36 +262,42 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_ends_of_a_tls_connection_are_verified() {
+    async fn tls_is_verified_and_only_a_lasting_failure_needs_librdkafka() {
         let [server, client] = ["127.0.0.1", "client"]
             .map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).unwrap());
         let clients = Arc::new(Trust::read(&Pem::Text(client.cert.pem())).unwrap());
-        let key = PrivatePkcs8KeyDer::from(server.signing_key.serialize_der());
-        let tls = rustls::ServerConfig::builder()
-            .with_client_cert_verifier(client_verifier(clients, true))
-            .with_single_cert(vec![server.cert.der().clone()], key.into());
-        let acceptor = TlsAcceptor::from(Arc::new(tls.unwrap()));
         let mock = MockCluster::new(1).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::new("127.0.0.1", listener.local_addr().unwrap().port());
-        let open = async |trusted: &rcgen::Certificate| {
-            let ca = tempfile::NamedTempFile::new().unwrap();
-            std::fs::write(&ca, trusted.pem()).unwrap();
-            let config = config(&[
-                ("security.protocol", "SSL"),
-                ("ssl.ca.location", ca.path().to_str().unwrap()),
-                ("ssl.certificate.pem", &client.cert.pem()),
-                ("ssl.key.pem", &client.signing_key.serialize_pem()),
-            ]);
+        let ca = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&ca, server.cert.pem()).unwrap();
+        let config = config(&[
+            ("security.protocol", "SSL"),
+            ("ssl.ca.location", ca.path().to_str().unwrap()),
+            ("ssl.certificate.pem", &client.cert.pem()),
+            ("ssl.key.pem", &client.signing_key.serialize_pem()),
+        ]);
+        let config = config.unwrap();
+        let open = async |presented: &rcgen::CertifiedKey<rcgen::KeyPair>| {
+            let key = PrivatePkcs8KeyDer::from(presented.signing_key.serialize_der());
+            let tls = rustls::ServerConfig::builder()
+                .with_client_cert_verifier(client_verifier(Arc::clone(&clients), true))
+                .with_single_cert(vec![presented.cert.der().clone()], key.into());
+            let acceptor = TlsAcceptor::from(Arc::new(tls.unwrap()));
             let forward = async {
                 let mut outer = acceptor.accept(listener.accept().await?.0).await?;
                 let mut inner = TcpStream::connect(mock.bootstrap_servers()).await?;
                 tokio::io::copy_bidirectional(&mut outer, &mut inner).await
             };
-            let config = config.unwrap();
             tokio::join!(async { Connection::open(&address, &config).await.map(drop) }, forward).0
         };
-        open(&server.cert).await.unwrap();
-        assert!(matches!(open(&client.cert).await, Err(Failure::Unsupported(_))));
+        assert!(matches!(open(&client).await, Err(Failure::Unsupported(_))));
+        for failures in [2, MAX_UNSUPPORTED - 1] {
+            open(&server).await.unwrap();
+            for _ in 0..failures {
+                assert!(matches!(open(&client).await, Err(Failure::Broken(_))));
+            }
+        }
+        assert!(matches!(open(&client).await, Err(Failure::Unsupported(_))));
     }
 }

@@ -1,0 +1,77 @@
+//! A client and a runtime for scripted scenarios.
+
+use std::time::Duration;
+
+use sluice_harness::support::{AckKind, Connect, Level, Packet, parse, wire};
+use sluice_telemetry::{ListenerKind, clock};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::time::timeout;
+
+use crate::ONE_AT_A_TIME;
+use crate::host::Host;
+
+pub(crate) struct Client {
+    stream: DuplexStream,
+    unread: Vec<u8>,
+}
+
+impl Client {
+    pub(crate) async fn connect(host: &Host, connect: &Connect) -> Self {
+        let (stream, _) = host.connect(ListenerKind::Tcp, 1 << 16).await;
+        let mut client = Self { stream, unread: Vec::new() };
+        client.send(&connect.bytes()).await;
+        let packet = client.recv().await;
+        assert!(matches!(packet, Packet::Connack { code: 0, .. }), "{packet:?}");
+        client
+    }
+
+    pub(crate) async fn send(&mut self, bytes: &[u8]) {
+        self.stream.write_all(bytes).await.expect("the connection is open");
+    }
+
+    pub(crate) async fn recv(&mut self) -> Packet {
+        self.try_recv().await.expect("the node answers")
+    }
+
+    /// `None` if the connection is closed, or stays silent.
+    pub(crate) async fn try_recv(&mut self) -> Option<Packet> {
+        loop {
+            if let Some((packet, length)) = parse(Level::V5, &self.unread).expect("a valid packet")
+            {
+                self.unread.drain(..length);
+                return Some(packet);
+            }
+            let byte = timeout(Duration::from_secs(60), self.stream.read_u8()).await;
+            self.unread.push(byte.ok()?.ok()?);
+        }
+    }
+
+    pub(crate) async fn publish(&mut self, flags: u8, id: u16, payload: &str) {
+        self.send(&wire::publish(Level::V5, flags, "t", id, &[], payload)).await;
+    }
+
+    pub(crate) async fn expect_ack(&mut self, expected: AckKind) {
+        let packet = self.recv().await;
+        let is_expected = matches!(packet, Packet::Ack { kind, code: 0, .. } if kind == expected);
+        assert!(is_expected, "{packet:?}");
+    }
+
+    pub(crate) async fn expect_message(&mut self, payload: &str) {
+        let packet = self.recv().await;
+        let Packet::Publish(publish) = &packet else { panic!("{packet:?}") };
+        assert_eq!(publish.payload(), payload);
+    }
+}
+
+pub(crate) fn run(scenario: impl Future<Output = ()>) {
+    let _guard = ONE_AT_A_TIME.lock();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime without I/O can be built");
+    runtime.block_on(async {
+        clock::follow_tokio();
+        scenario.await;
+    });
+}
