@@ -32,7 +32,7 @@ use super::links::Links;
 use super::queue::Queue;
 use super::queue_log::{log_range, submit_removal};
 use super::queue_meta::{ChunkChanges, Evict, Expiry, QueueMeta};
-use super::queues::Queues;
+use super::queues::{QueueShard, Queues};
 use super::records::{
     CHECKPOINT_KEY, Checkpoint, chunk_key, chunk_list_key, chunk_list_record, has_short_list,
     queue_record, read_queue,
@@ -200,6 +200,8 @@ impl Checkpointer {
         {
             progress.scanned = Instant::now();
         }
+        // After a clean shutdown, the next start would trust the queues that are not rewritten yet.
+        let clean = self.queues.mark_recovered() && is_final;
         progress.unsynced |= self.write_queues(kind)?;
         self.delete_removed_queues(&[])?;
         progress.unsynced |= self.saver.commit(WriteBatch::default(), is_final)?;
@@ -207,13 +209,13 @@ impl Checkpointer {
         let previous = &progress.last;
         let has_changed = (previous.applied, previous.committed) != (applied, committed)
             || previous.state != *state
-            || previous.clean != is_final;
+            || previous.clean != clean;
         let routing_rows = self.tables.start_flush(ROUTING_TABLES.into_iter());
         // The database frees files only after a write, so write the record even if it is unchanged.
         let needs_space = self.wal.reserve().is_reached() || self.wal.reserve().is_freeing();
         if has_changed || needs_space || !routing_rows.is_empty() {
             let state = state.to_vec();
-            let record = Checkpoint { log, applied, committed, state, clean: is_final };
+            let record = Checkpoint { log, applied, committed, state, clean };
             let mut changes = WriteBatch::default();
             changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), record.encode());
             // Write these rows in the same batch as the commit: after a crash, the dispatcher must
@@ -365,11 +367,14 @@ impl Checkpointer {
     fn add_queue(&self, key: QueueKey, changes: &mut WriteBatch, written: &mut Vec<WrittenQueue>) {
         let log_range = log_range(&self.wal);
         let mut shard = self.queues.shard(&key);
-        let Some(queue) = shard.queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
+        let QueueShard { queues, pointers, .. } = &mut *shard;
+        let Some(queue) = queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
         queue.dirty = false;
         let number = queue.meta.number;
         let end_seq = queue.meta.next_seq;
-        let (ChunkChanges { chunks, list_changed, deleted }, delta) = queue.begin_write(&log_range);
+        let (ChunkChanges { chunks, list_changed, deleted, lowest_added }, delta) =
+            queue.begin_write(&log_range);
+        pointers.lower(&key, queue, lowest_added.unwrap_or(LogOffset::MAX));
         let list = queue.chunks().list();
         // A short list of chunks is part of the queue record. A long one needs its own record.
         let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));

@@ -91,6 +91,8 @@ pub(super) struct Chunks {
     deleted: Vec<Chunk>,
     /// The list differs from the stored one.
     list_changed: bool,
+    /// The lowest offset that the entries since [`Self::take_lowest_added`] point to.
+    lowest_added: Option<LogOffset>,
 }
 
 /// The locations of the chunks that are needed to read one page of a queue.
@@ -138,6 +140,9 @@ impl Chunks {
             Box::new(OpenChunk::new(seq))
         });
         open.push(seq, entry);
+        if let Some((offset, _)) = entry.stored_at() {
+            self.lowest_added = Some(self.lowest_added.map_or(offset, |lowest| lowest.min(offset)));
+        }
         if let (Some((offset, _)), Some(chunk)) = (entry.original, self.list.back_mut()) {
             chunk.add_original(offset);
             self.list_changed = true;
@@ -279,7 +284,17 @@ impl Chunks {
         self.deleted.iter().chain(&self.list).map(lowest).min()
     }
 
+    /// A lower bound for the `original` offsets that are at least `from`.
+    pub(super) fn next_original(&self, from: LogOffset) -> Option<LogOffset> {
+        let ranges = self.deleted.iter().chain(&self.list).filter_map(|chunk| chunk.originals);
+        ranges.filter(|(_, highest)| *highest >= from).map(|(lowest, _)| lowest.max(from)).min()
+    }
+
     // === checkpoints ===
+
+    pub(super) fn take_lowest_added(&mut self) -> Option<LogOffset> {
+        self.lowest_added.take()
+    }
 
     /// Passes the key and the record of each new or changed chunk to `put`. Returns the chunks that
     /// must be deleted from the database.

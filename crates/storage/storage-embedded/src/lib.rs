@@ -51,6 +51,8 @@ mod log_hold;
 mod log_items;
 mod long_keys;
 mod losses;
+mod pointer_index;
+mod pointers;
 mod publish_log;
 mod queue;
 mod queue_bytes;

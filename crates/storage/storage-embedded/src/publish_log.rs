@@ -121,6 +121,10 @@ impl LocalLog for EmbeddedLog {
         self.wal.reserve().is_freeing()
     }
 
+    fn unsaved_rows(&self) -> (u64, u64) {
+        (self.tables.dirty_bytes(), self.consumer_buffer.settings.max_unsaved_row_bytes)
+    }
+
     fn lacks_room(&self, bytes: u64) -> Option<Duration> {
         self.wal.reserve().lacks_room_for_copies(bytes)
     }

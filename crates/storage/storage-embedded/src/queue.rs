@@ -85,6 +85,8 @@ pub(super) struct Queue {
     has_reserved: bool,
     /// The queue differs from the database.
     pub(super) dirty: bool,
+    /// See `pointer_index`. [`LogOffset::MAX`] if the queue is not listed there.
+    pub(super) indexed_at: LogOffset,
     /// The queue's removal was submitted to the log, but is not applied yet.
     pub(super) removal_pending: bool,
     /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
@@ -154,6 +156,7 @@ impl Queue {
             progress: 0,
             has_reserved: false,
             dirty: false,
+            indexed_at: LogOffset::MAX,
             removal_pending: false,
             retention_bytes: None,
             lost: 0,
@@ -1062,7 +1065,9 @@ impl Queue {
         delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
         self.stored_floor = self.floor();
         self.acked = 0;
-        (ChunkChanges { chunks, list_changed: self.chunks.take_changed(), deleted }, delta)
+        let (list_changed, lowest_added) =
+            (self.chunks.take_changed(), self.chunks.take_lowest_added());
+        (ChunkChanges { chunks, list_changed, deleted, lowest_added }, delta)
     }
 
     /// Finishes a write to the database. The database now contains all entries below

@@ -107,4 +107,6 @@ pub(super) struct ChunkChanges {
     /// The queue's list of chunks has changed, so it must be written again.
     pub(super) list_changed: bool,
     pub(super) deleted: Vec<Chunk>,
+    /// The lowest offset that the new entries point to.
+    pub(super) lowest_added: Option<LogOffset>,
 }

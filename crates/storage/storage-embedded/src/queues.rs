@@ -23,6 +23,7 @@ use super::bursts::Bursts;
 use super::chunks::{Chunk, PageSources};
 use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
 use super::losses::QueueLosses;
+use super::pointer_index::PointerIndex;
 use super::queue::Queue;
 use super::queue_bytes::QueueBytes;
 use super::queue_limits::{Limits, QueueLimit, reached_limit};
@@ -31,6 +32,7 @@ use super::settings::EmbeddedSettings;
 use super::wal::FrameKind;
 
 const SHARDS: usize = 64;
+pub(super) const RECOVERED_PER_CHECKPOINT: usize = 2048;
 /// A checkpoint starts early when more than 1/32 of a queue's limit has been acknowledged since the
 /// last one.
 ///
@@ -84,9 +86,16 @@ pub(super) struct QueueShard {
     pub(super) queues: HashMap<QueueKey, Box<Queue>, RandomState>,
     /// The queues that the next checkpoint must visit.
     dirty: Vec<QueueKey>,
+    /// Recovery has changed these queues. Each checkpoint writes only some of them.
+    recovered: Vec<QueueKey>,
+    pub(super) pointers: PointerIndex,
 }
 
 impl QueueShard {
+    pub(super) fn get(&self, key: &QueueKey, number: u64) -> Option<&Queue> {
+        self.queues.get(key).map(Box::as_ref).filter(|queue| queue.meta.number == number)
+    }
+
     /// Returns the queue, and marks it for the next checkpoint.
     fn find_and_mark_dirty(
         &mut self,
@@ -127,7 +136,7 @@ impl Queues {
         let hasher = RandomState::with_seeds(k0, k1, k2, k3);
         let shard = || {
             let queues = HashMap::with_hasher(hasher.clone());
-            Mutex::new(QueueShard { queues, dirty: Vec::new() })
+            Mutex::new(QueueShard { queues, ..QueueShard::default() })
         };
         Self {
             shards: (0..SHARDS).map(|_| shard()).collect(),
@@ -223,12 +232,20 @@ impl Queues {
     pub(super) fn recover_after_crash(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
-            let QueueShard { queues, dirty } = &mut *shard;
+            let QueueShard { queues, recovered, .. } = &mut *shard;
+            let changed =
+                queues.iter_mut().filter_map(|(key, queue)| queue.recover().then_some(key));
+            recovered.extend(changed.cloned());
+        }
+    }
+
+    /// Lists the queues that were loaded in their shards' [`PointerIndex`].
+    pub(super) fn index_pointers(&self) {
+        for shard in &self.shards {
+            let QueueShard { queues, pointers, .. } = &mut *shard.lock();
             for (key, queue) in queues {
-                if queue.recover() && !queue.dirty {
-                    queue.dirty = true;
-                    dirty.push(key.clone());
-                }
+                let lowest = queue.chunks().lowest_offset();
+                pointers.lower(key, queue, lowest.unwrap_or(LogOffset::MAX));
             }
         }
     }
@@ -833,6 +850,24 @@ impl Queues {
 
     pub(super) fn put_back_removed(&self, removed: Vec<(QueueKey, u64)>) {
         self.removed.lock().extend(removed);
+    }
+
+    /// Marks some of the queues that recovery has changed for the next checkpoint. Returns whether
+    /// those were the last.
+    pub(super) fn mark_recovered(&self) -> bool {
+        let mut is_done = true;
+        for shard in &self.shards {
+            let QueueShard { queues, dirty, recovered, .. } = &mut *shard.lock();
+            let kept = recovered.len().saturating_sub(RECOVERED_PER_CHECKPOINT / SHARDS);
+            for key in recovered.drain(kept..) {
+                if queues.get_mut(&key).is_some_and(|it| !std::mem::replace(&mut it.dirty, true)) {
+                    dirty.push(key);
+                }
+            }
+            recovered.shrink_to(2 * kept);
+            is_done &= kept == 0;
+        }
+        is_done
     }
 
     /// Takes the keys of the queues that the next checkpoint must visit, either to store their

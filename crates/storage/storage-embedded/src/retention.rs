@@ -12,17 +12,16 @@
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use ahash::{AHashMap, AHashSet};
+use ahash::AHashMap;
 use sluice_storage::{LogOffset, MessageRef, QueueKey, StorageError};
 use sluice_storage_io::{Space, WriteBatch};
 use tokio::time::Instant;
 
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
-use super::cold_read::{MessageReader, visit_stored_chunks};
+use super::cold_read::MessageReader;
 use super::database_size::CompactedSizes;
 use super::disk_pressure::{QueueSizes, needs_sizes};
 use super::log_hold::LogHold;
-use super::queue::Queue;
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::settings::MAX_COMPACTION_BYTES;
 use super::wal::SegmentInfo;
@@ -79,6 +78,8 @@ struct RelocatedSweep {
     resume_at: Option<LogOffset>,
     /// All relocated messages below this log offset have been deleted.
     deleted_below: LogOffset,
+    /// This queue pointed to that offset, so no other needs to be visited while it still does.
+    oldest_queue: Option<QueueKey>,
     /// Only while a sweep may find nearly `max_relocated_bytes`.
     sizes: Option<QueueSizes>,
     /// The result of the last sweep, if it has caused a warning.
@@ -153,6 +154,7 @@ impl Checkpointer {
         let max_bytes = max_bytes.max(history_bytes);
         let removable_below = retention.removable_below().min(history_start);
         loop {
+            self.update_pointer_index()?;
             let segments = self.wal.segments();
             let excess = total_bytes(&segments).saturating_sub(max_bytes);
             if excess == 0 && !checkpoint_synced {
@@ -246,82 +248,6 @@ impl Checkpointer {
         needed.for_each(|part| self.damage.report(&part.problem));
     }
 
-    pub(super) fn may_point_into(&self, range: &Range<LogOffset>) -> bool {
-        self.queues.shards().any(|shard| {
-            let points = |queue: &Queue| queue.chunks().pointing_into(range.start, range.end);
-            shard.lock().queues.values().any(|queue| points(queue).is_some())
-        }) || !self.links.pinned(range).is_empty()
-    }
-
-    /// The messages in this part of the log that queues point to, as log offset and index in the
-    /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
-    /// because a crash would restore them, and the messages that links have pinned.
-    fn needed_messages(
-        &self,
-        range: &Range<LogOffset>,
-    ) -> Result<Vec<(LogOffset, u32)>, StorageError> {
-        let mut pointers = AHashSet::new();
-        self.visit_needed(range, |pointer| _ = pointers.insert(pointer))?;
-        let mut pointers: Vec<_> = pointers.into_iter().collect();
-        pointers.sort_unstable();
-        Ok(pointers)
-    }
-
-    /// Visits the same messages as [`Self::needed_messages`], in any order, and some repeatedly.
-    pub(super) fn visit_needed(
-        &self,
-        range: &Range<LogOffset>,
-        mut visit: impl FnMut((LogOffset, u32)),
-    ) -> Result<(), StorageError> {
-        self.visit_pointers(range, |_, _, _, pointer| visit(pointer))?;
-        self.links.pinned(range).into_iter().for_each(visit);
-        Ok(())
-    }
-
-    /// Visits the stored entries that point into this part of the log. Each comes with the key and
-    /// the number of its queue, and with its sequence number.
-    fn visit_pointers(
-        &self,
-        range: &Range<LogOffset>,
-        mut visit: impl FnMut(&QueueKey, u64, u64, (LogOffset, u32)),
-    ) -> Result<(), StorageError> {
-        let mut queues = Vec::new();
-        for shard in self.queues.shards() {
-            for (key, queue) in &shard.lock().queues {
-                if let Some(chunks) = queue.chunks().pointing_into(range.start, range.end) {
-                    let (floor, has_gaps) = (queue.stored_floor(), queue.has_gaps());
-                    queues.push((key.clone(), queue.meta.number, chunks, floor, has_gaps));
-                }
-            }
-        }
-        let mut damage = Vec::new();
-        for (key, number, chunks, floor, has_gaps) in queues {
-            // One unacknowledged entry must not keep the messages of all others in its chunk.
-            let stored = has_gaps.then(|| self.stored_queue(&key, number)).transpose()?.flatten();
-            visit_stored_chunks(
-                &*self.database,
-                number,
-                chunks,
-                &mut damage,
-                &mut |seq, entry| {
-                    if let Some((offset, index)) = entry.stored_at()
-                        && range.contains(&offset)
-                        && stored
-                            .as_ref()
-                            .map_or(seq >= floor, |stored| stored.unacked.contains(seq))
-                    {
-                        visit(&key, number, seq, (offset, index));
-                    }
-                    Ok(true)
-                },
-            )?;
-        }
-        // Only report the damaged chunks. A queue counts their entries as dropped when it tries to
-        // read them.
-        damage.iter().for_each(|description| self.damage.report(description));
-        Ok(())
-    }
-
     /// Takes messages from the end of `remaining`, and copies them into the database until about
     /// `max_bytes` bytes are copied. Returns the number of bytes. Stops early while the segment
     /// `base` has an I/O error that may be temporary.
@@ -376,11 +302,18 @@ impl Checkpointer {
         if sweep.added_bytes == 0 && sweep.kept_bytes == 0 {
             return Ok(());
         }
+        let lowest_of = |key| self.queues.shard(key).queues.get(key)?.chunks().lowest_offset();
         let mut lowest = self.wal.first();
+        let known = sweep.oldest_queue.as_ref().and_then(lowest_of);
+        if known.map_or(lowest, |known| known.min(lowest)) <= sweep.deleted_below {
+            return Ok(());
+        }
         for shard in self.queues.shards() {
-            let shard = shard.lock();
-            let pointers = shard.queues.values().filter_map(|queue| queue.chunks().lowest_offset());
-            lowest = pointers.min().map_or(lowest, |pointer| pointer.min(lowest));
+            for (key, queue) in &shard.lock().queues {
+                if let Some(pointer) = queue.chunks().lowest_offset().filter(|it| *it < lowest) {
+                    (lowest, sweep.oldest_queue) = (pointer, Some(key.clone()));
+                }
+            }
         }
         lowest = self.links.lowest_pinned().map_or(lowest, |pinned| pinned.min(lowest));
         if lowest > sweep.deleted_below {

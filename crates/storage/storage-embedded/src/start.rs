@@ -371,6 +371,7 @@ fn recover(
         queues.recover_after_crash();
     }
     convert_queues(database, &queues)?;
+    queues.index_pointers();
     resume_links(&links, &wal, &queues)?;
     // Clear the `clean` flag, so that the next startup detects a crash. Also store the log's
     // incarnation before the first frame is written, for `check_log`.

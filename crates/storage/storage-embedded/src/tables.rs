@@ -13,6 +13,7 @@ use sluice_storage::{
     StorageError, Table, TableObserver, TableStore, delayed, retained_message,
 };
 use sluice_storage_io::{Database, Space, WriteBatch};
+use sluice_telemetry::Throttle;
 
 use super::format::rows_frame;
 use super::records::{read_row, row_record};
@@ -21,6 +22,8 @@ use super::wal::{Decoded, Frame, FrameKind, Wal};
 /// The tables that routing uses. After a crash, the dispatcher routes the log again from its last
 /// commit, so it needs these tables as they were at that commit.
 pub(super) const ROUTING_TABLES: [Table; 2] = [Table::Subscriptions, Table::Retained];
+
+static REJECTED_LOG: Throttle = Throttle::per_minute();
 
 /// Changed rows by key: the offset in the log, and the value (`None`: deleted).
 type DirtyRows = HashMap<Bytes, (LogOffset, Option<Bytes>), ahash::RandomState>;
@@ -258,7 +261,8 @@ pub(super) struct EmbeddedTables {
     pub(super) tables: Arc<Tables>,
     pub(super) wal: Wal,
     pub(super) database: Arc<dyn Database>,
-    /// Durable rows are rejected while more bytes than this await a checkpoint.
+    /// Durable rows are rejected while more bytes than this await a checkpoint. The last eighth is
+    /// not for messages, so that clients can still connect.
     pub(super) max_dirty_bytes: u64,
 }
 
@@ -266,7 +270,15 @@ impl EmbeddedTables {
     /// Returns `None` if the rows are durable, and too many others await a checkpoint.
     fn frame(&self, rows: Vec<Row>, durability: Durability) -> Option<Frame> {
         let unsynced = durability == Durability::Unsynced;
-        if !unsynced && self.tables.dirty_bytes() > self.max_dirty_bytes {
+        let is_message = |row: &Row| row.table == Table::Retained || delayed::is_message(row);
+        let reserve = if rows.iter().any(is_message) { self.max_dirty_bytes / 8 } else { 0 };
+        let limit = self.max_dirty_bytes - reserve;
+        if !unsynced && self.tables.dirty_bytes() > limit {
+            if let Some(suppressed) = REJECTED_LOG.ready() {
+                let text =
+                    "rejecting changes: the limit for those that await a checkpoint is reached";
+                tracing::warn!(limit_bytes = limit, suppressed, "{text}");
+            }
             return None;
         }
         let (metadata, body) = rows_frame(&rows, unsynced);

@@ -1,5 +1,5 @@
 //! Connects the gate to the engine, and pauses publishers while the log holds too much that is not
-//! routed (IN-8), or while the disk is being freed.
+//! routed (IN-8), while the disk is being freed, or while checkpoints are behind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -21,21 +21,22 @@ use crate::dependencies::Dependencies;
 const MAX_HOLD: Duration = Duration::from_secs(5);
 
 static PAUSED_THROTTLE: Throttle = Throttle::per_minute();
+static UNSAVED_THROTTLE: Throttle = Throttle::per_minute();
 static RESUMED_THROTTLE: Throttle = Throttle::per_minute();
 
 /// Who must not publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pause {
     Nobody,
-    /// `queue.dispatch-lag.max-bytes` is exceeded.
+    /// A limit, such as `queue.dispatch-lag.max-bytes`, is exceeded.
     Heavy,
     /// It is exceeded by a quarter.
     All,
 }
 
 impl Pause {
-    fn at(unrouted_bytes: u64, max_bytes: u64) -> Self {
-        match unrouted_bytes.saturating_sub(max_bytes) {
+    fn at(bytes: u64, max_bytes: u64) -> Self {
+        match bytes.saturating_sub(max_bytes) {
             0 => Self::Nobody,
             excess if excess <= max_bytes / 4 => Self::Heavy,
             _ => Self::All,
@@ -153,7 +154,7 @@ impl FlowControl {
     /// Returns whether anybody was paused before.
     pub(crate) fn set_pause(&self, pause: Pause) -> bool {
         let before = self.pause.swap(pause as u8, Ordering::Relaxed);
-        // The log does not say when it has freed space, so its waiters check each time.
+        // The log does not say when it has freed space or saved rows, so its waiters check each time.
         if before != pause as u8 || pause == Pause::Nobody {
             self.pause_changed.notify_waiters();
         }
@@ -162,9 +163,20 @@ impl FlowControl {
 
     #[inline]
     pub(crate) fn is_paused(&self, publisher: &Admission) -> bool {
-        let pause = self.pause.load(Ordering::Relaxed);
+        let mut pause = self.pause.load(Ordering::Relaxed);
+        if publisher.has_stored_rows() {
+            let (bytes, max_bytes) = self.unsaved_rows();
+            pause = pause.max(Pause::at(bytes, max_bytes) as u8);
+        }
         let pauses_heavy = pause == Pause::Heavy as u8 || self.is_freeing_space();
         pause == Pause::All as u8 || (pauses_heavy && !publisher.is_light())
+    }
+
+    /// Their size, and the size from which their publishers pause.
+    fn unsaved_rows(&self) -> (u64, u64) {
+        let Some(local) = self.router.local() else { return (0, u64::MAX) };
+        let (bytes, limit) = local.log.unsaved_rows();
+        (bytes, limit / 2)
     }
 
     #[inline]
@@ -226,6 +238,14 @@ impl LogMonitor {
 
     /// Near the limit, the state can change often, so the log lines are throttled.
     fn update_pause(&self, bytes: u64, age_ms: u64) {
+        let (unsaved_bytes, limit_bytes) = self.flow.unsaved_rows();
+        if unsaved_bytes > limit_bytes
+            && let Some(suppressed) = UNSAVED_THROTTLE.ready()
+        {
+            let text =
+                "pausing publishers of retained and delayed messages: checkpoints are behind";
+            tracing::warn!(unsaved_bytes, limit_bytes, suppressed, "{text}");
+        }
         let pause = Pause::at(bytes, self.max_bytes);
         let (was_paused, is_paused) = (self.flow.set_pause(pause), pause != Pause::Nobody);
         if is_paused && !was_paused {

@@ -751,6 +751,8 @@ impl Inbound {
         let batches = current.take_batches();
         // The `AckWindow` holds back the acknowledgements until all these appends complete.
         let append_id = self.hold_acks(&mut current, &batches, size);
+        let retains = batches.iter().flatten().any(|batch| !batch.retained.is_empty());
+        self.admission.set_has_stored_rows(retains || current.delayed.is_some());
         let [certificates, batch] = batches;
         if let Some(certificates) = certificates {
             self.submit(certificates, durability, None, append_id);

@@ -409,6 +409,7 @@ impl ServerPublisher {
         let mut appends =
             Vec::from_iter(batches.flat_map(|one| self.append_reserved(&one.finish(), &admission)));
         if delayed.len() > 0 {
+            admission.set_has_stored_rows(true);
             let (callback, pending) = pending_append();
             delayed.store(&*self.tables, callback, 0);
             appends.push(pending);
@@ -517,6 +518,7 @@ impl ServerPublisher {
         let batch = Arc::clone(batch);
         let is_retained = |index: &u32| may_retain && batch.view(*index as usize).retain;
         let retained_indices: Vec<u32> = (0..batch.len() as u32).filter(is_retained).collect();
+        admission.set_has_stored_rows(!retained_indices.is_empty());
         if retained_indices.is_empty() {
             self.log.append(batch, Durability::Durable, gated(callback), 0);
             return appends;

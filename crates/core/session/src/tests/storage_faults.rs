@@ -9,6 +9,7 @@ use sluice_routing::RetainedTable;
 use sluice_storage::{
     AddressedCopy, AddressedRecord, CopyOrigin, Epoch, Incarnation, QueueKey, pending_append,
 };
+use sluice_storage_testing::Faults;
 use tokio::task::JoinHandle;
 
 use super::support::*;
@@ -16,6 +17,23 @@ use crate::publish::flow::Pause;
 use crate::row::format::SessionRow;
 use crate::testing::{MAX_RETAINED, Node, config};
 use crate::{Config, PublishError, ServerMessage, SessionError};
+
+#[tokio::test(start_paused = true)]
+async fn late_checkpoints_pause_only_the_publishers_of_retained_messages() {
+    let node = Node::new(1 << 20);
+    let _tasks = node.sessions.start();
+    node.memory.set_faults(Faults { unsaved_rows: 80, ..Faults::default() });
+    let (mut retains, mut other) = (node.connect(5, b'r').await, node.connect(5, b'p').await);
+    for id in 1..=2 {
+        retains.send(PUBLISH_QOS1 | RETAIN, &[0, 1, b't', 0, id, 0, b'm']).await;
+        other.send(PUBLISH_QOS1, &[0, 1, b't', 0, id, 0, b'm']).await;
+        other.expect(PUBACK).await;
+    }
+    retains.expect(PUBACK).await;
+    retains.expect_silence().await;
+    node.clear_faults();
+    assert_eq!(retains.expect(PUBACK).await[..2], [0, 2]);
+}
 
 /// QOS-1, IN-2: if a QoS 2 message was not stored, it is stored when the client resends it. The
 /// failure disconnects an MQTT 3.1.1 client and is reported to an MQTT 5 client as an error.

@@ -13,6 +13,7 @@ mod damage;
 mod damaged_files;
 mod harness;
 mod history;
+mod large_fleets;
 mod late_wills;
 mod limits;
 mod links;

@@ -99,6 +99,10 @@ impl LocalLog for MemoryLog {
         (committed, Box::new(MemoryConsumer { engine: Arc::clone(&self.engine) }))
     }
 
+    fn unsaved_rows(&self) -> (u64, u64) {
+        (self.engine.state.lock().faults.unsaved_rows, 100)
+    }
+
     fn end(&self, _partition: u32) -> Position {
         at(self.engine.state.lock().end)
     }

@@ -33,6 +33,8 @@ pub struct Faults {
     pub in_doubt_per_mille: u32,
     /// Rejects all messages, but not table rows or queue updates.
     pub reject_messages: bool,
+    /// The rows that await a checkpoint, in percent of their limit.
+    pub unsaved_rows: u64,
     /// If set, a crash may store pending appends, lose unsynced records, and restore an older
     /// snapshot of the engine's state. Even if it is not set, a crash loses the commits since the
     /// newest snapshot.

@@ -23,6 +23,7 @@ struct MemoryState {
     unsynced: Vec<Undo>,
     failing: bool,
     failing_space: Option<Space>,
+    scans: u64,
 }
 
 impl MemoryDatabase {
@@ -46,6 +47,10 @@ impl MemoryDatabase {
     /// The number of batches that a power failure can discard.
     pub fn unsynced(&self) -> usize {
         self.state.lock().unsynced.len()
+    }
+
+    pub fn scans(&self) -> u64 {
+        self.state.lock().scans
     }
 
     /// Makes commits, syncs and `delete_below` fail, or succeed again.
@@ -81,7 +86,8 @@ impl Database for MemoryDatabase {
         visit: Visit<'_>,
     ) -> Result<(), StorageError> {
         let found: Vec<(Vec<u8>, Vec<u8>)> = {
-            let state = self.state.lock();
+            let mut state = self.state.lock();
+            state.scans += 1;
             let entries = state.contents.range((space, from.to_vec())..);
             let is_in_range =
                 |key: &(Space, Vec<u8>)| key.0 == space && (to.is_empty() || *key.1 < *to);

@@ -89,6 +89,12 @@ pub trait LocalLog: PublishLog {
         false
     }
 
+    /// The size of the table rows that await a checkpoint, and its limit. From half of the limit on,
+    /// the publishers of retained and delayed messages must wait.
+    fn unsaved_rows(&self) -> (u64, u64) {
+        (0, u64::MAX)
+    }
+
     /// `None` if the disk has room for addressed records of this size. Otherwise, returns how long
     /// it has had no room for any, which is zero if smaller ones fit.
     fn lacks_room(&self, _bytes: u64) -> Option<Duration> {

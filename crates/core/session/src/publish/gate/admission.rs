@@ -41,6 +41,8 @@ pub(crate) struct Admission {
     unrouted: AtomicU64,
     ticket_returned: Notify,
     was_misjudged: AtomicBool,
+    /// Its last append had retained or delayed messages.
+    has_stored_rows: AtomicBool,
 }
 
 /// Admits one batch. It is kept until the batch is routed, or has failed.
@@ -110,6 +112,7 @@ impl Admission {
             unrouted: AtomicU64::new(0),
             ticket_returned: Notify::new(),
             was_misjudged: AtomicBool::new(false),
+            has_stored_rows: AtomicBool::new(false),
         })
     }
 
@@ -124,6 +127,16 @@ impl Admission {
     pub(crate) fn is_full(&self, load: Load) -> bool {
         let cost = load.cost() * BATCHES_PER_LIMIT;
         cost >= self.gate.pace.min_cost && cost >= self.partition.heavy.limit_for(load)
+    }
+
+    #[inline]
+    pub(crate) fn set_has_stored_rows(&self, has_rows: bool) {
+        self.has_stored_rows.store(has_rows, Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn has_stored_rows(&self) -> bool {
+        self.has_stored_rows.load(Relaxed)
     }
 
     pub(crate) fn is_light(&self) -> bool {
