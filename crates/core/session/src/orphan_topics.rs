@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_routing::{SharedSubscription, Subscriptions};
-use sluice_storage::{ApplicationTopics, QueueKey, StorageError, TopicOwner};
+use sluice_storage::{ApplicationTopics, QueueKey, StorageError, TopicOwner, is_integration};
 use tokio::time::Instant;
 
 use crate::dependencies::Dependencies;
 use crate::directory::Directory;
+use crate::row::format::SessionRow;
 use crate::state::tables::TableWriter;
 
 /// How often one node of the cluster searches for such topics.
@@ -61,21 +62,25 @@ impl OrphanTopics {
         let unavailable = || StorageError::Unavailable("the log is not responding".into());
         let directory = &self.directory;
         let listed = topics.list().await?;
+        if listed.is_empty() {
+            return Ok(Vec::new());
+        }
         // To catch up with the log, store a row that has no effect. When this node has read it
         // back, it has also read all earlier rows. No shared subscription has the ID "none".
         let no_op = SharedSubscription::tombstone("none");
         self.tables.put_durably(no_op).await.ok_or_else(unavailable)?;
-        let session_topic = |client_id| {
-            let incarnation = directory.get(&client_id)?.incarnation;
-            Some((QueueKey::Application(client_id), Some(incarnation)))
-        };
-        let groups = self.subscriptions.groups().into_iter();
-        let group_topic = |filter: &str| (QueueKey::ApplicationGroup(Arc::from(filter)), None);
-        let owned: Vec<TopicOwner> = directory
-            .clients()
-            .filter_map(session_topic)
-            .chain(groups.map(|(filter, _)| group_topic(filter.as_str())))
-            .collect();
+        let mut owned: Vec<TopicOwner> = Vec::new();
+        for client_id in directory.clients() {
+            tokio::task::coop::consume_budget().await;
+            let has_topic =
+                |row: &SessionRow| row.is_application() || is_integration(client_id.as_str());
+            if let Some(row) = directory.get(&client_id).filter(has_topic) {
+                owned.push((QueueKey::Application(client_id), Some(row.incarnation)));
+            }
+        }
+        for (filter, _) in self.subscriptions.groups() {
+            owned.push((QueueKey::ApplicationGroup(Arc::from(filter.as_str())), None));
+        }
         Ok(topics.orphans(listed, &owned))
     }
 
