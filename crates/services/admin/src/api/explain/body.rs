@@ -166,8 +166,11 @@ impl ExplanationBody {
         self.notes.extend(new.map(|new| format!("A rule now rewrites this topic to {new}.")));
         if *wanted.period.start() < self.kept_since {
             let age = sentences::duration(clock::wall_ms().saturating_sub(self.kept_since));
-            self.notes
-                .push(format!("The history goes back {age}. Earlier messages are not known."));
+            let earlier = match lookups.api.security.tenants().is_empty() {
+                true => "are not known",
+                false => "cannot be explained, even if their tenant's share still has them",
+            };
+            self.notes.push(format!("The history goes back {age}. Earlier messages {earlier}."));
         }
         Self { outcome: Some(outcome), summary, ..self }
     }

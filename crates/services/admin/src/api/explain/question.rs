@@ -39,5 +39,12 @@ pub(super) async fn in_time<T>(
         let reason = "the search takes too long: shorten the period, or try again later";
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
     };
-    timeout(TIME_LIMIT, answer).await.map_err(too_slow)?.map_err(history_error)
+    timeout(TIME_LIMIT, answer).await.map_err(too_slow)?.map_err(|error| match error {
+        // A tenant's share may still have the messages themselves.
+        HistoryError::Gone => ApiError::new(
+            StatusCode::GONE,
+            "the history no longer knows what became of these messages",
+        ),
+        error @ (HistoryError::Off | HistoryError::Storage(_)) => history_error(error),
+    })
 }

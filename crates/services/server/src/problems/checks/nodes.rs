@@ -47,8 +47,9 @@ pub(super) fn crash(node: &str) -> Finding {
         ProblemKind::NodeCrashed,
         format!("the node {node} has restarted without a clean shutdown"),
         "its clients, which lost their connections",
-        "Read the end of its previous log. If that gives no reason, check whether the system ran \
-         out of memory, lost power, or killed the process during its shutdown.",
+        "Read the end of its previous log: a node that was cut off from its cluster restarts to \
+         rejoin. If the log gives no reason, check whether the system ran out of memory, lost \
+         power, or killed the process during its shutdown.",
     )
     .about(node)
 }
@@ -81,9 +82,12 @@ impl Nodes {
             // A new container has a new name.
             let is_replaced = other.nodes_before_stop.is_some_and(|before| running >= before);
             let (state, advice, is_critical) = match other.departure() {
-                Some(Departure::Failed) => {
-                    ("has failed", "Its log may say why. Restart it, or add another node.", true)
-                }
+                Some(Departure::Failed) => (
+                    "has failed",
+                    "Its log may say why. If it was only frozen or cut off, it rejoins by itself. \
+                     Otherwise restart it, or add another node.",
+                    true,
+                ),
                 Some(Departure::Stopped) if is_missed && is_overdue && !is_replaced => (
                     "has stopped",
                     "Start it again. If it was removed on purpose, this clears in a few minutes.",
