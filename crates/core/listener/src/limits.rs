@@ -163,6 +163,8 @@ struct UsedPermits {
     last_id: u64,
     /// Keyed by increasing id, so the first entry is the oldest.
     permits: BTreeMap<u64, UsedPermit>,
+    /// A search before this time would find no connection to evict.
+    next_search: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -201,13 +203,16 @@ impl HandshakeLimit {
         let limit = self.limit.get();
         let now = Instant::now();
         if used.permits.len() >= limit {
+            if let Some(next_search) = used.next_search.filter(|time| now < *time) {
+                return Err(next_search);
+            }
             let candidates = || used.permits.iter().skip(limit / 4);
             let Some((&id, older)) = candidates().find(|(_, older)| older.grace_ends_at <= now)
             else {
-                return Err(candidates()
-                    .map(|(_, older)| older.grace_ends_at)
-                    .min()
-                    .unwrap_or(now));
+                // A connection that comes later may have a shorter grace period.
+                let ends = candidates().map(|(_, older)| older.grace_ends_at);
+                let next_search = ends.fold(now + GRACE, Instant::min);
+                return Err(*used.next_search.insert(next_search));
             };
             older.evicted.notify_one();
             used.permits.remove(&id);

@@ -5,18 +5,20 @@
 //! of a CONNECT before and after [`Claims::claim_session`], which stores the claim.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_delivery::{DeliveryConfig, Outbox, SessionSnapshot};
 use sluice_mqtt::codec::{Connack, Packet};
-use sluice_mqtt::{ProtocolVersion, ReasonCode};
+use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_routing::Subscriptions;
 use sluice_security::Security;
 use sluice_storage::facts::Journal;
-use sluice_storage::{NodeId, SessionQueues};
-use sluice_telemetry::metrics;
+use sluice_storage::{Epoch, NodeId, SessionQueues};
+use sluice_telemetry::{Throttle, metrics, task};
 use sluice_tenants::Quota;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::admission::{Admission, Permit, TARGET};
 use super::order::ClaimOrder;
 use super::protocol::{Claims, StoredClaim};
 use super::queue::QueueOpener;
@@ -39,6 +41,17 @@ use crate::state::deadlines::Deadlines;
 use crate::state::registry::{Locked, Registry};
 use crate::state::session::Session;
 
+/// Longer than most clients wait, because a refused client comes back, and each attempt costs time.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+static BUSY_LOG: Throttle = Throttle::per_minute();
+
+/// A CONNECT that may claim its session now.
+pub(crate) struct Turn {
+    permit: Permit,
+    waited: Duration,
+}
+
 /// The connection that has taken over a session.
 struct NewOwner {
     conn: Arc<Conn>,
@@ -50,6 +63,8 @@ struct NewOwner {
 
 pub(crate) enum ConnectError {
     Quota(Quota),
+    /// The CONNECT did not get its turn.
+    Busy,
     Other(ReasonCode),
 }
 
@@ -57,6 +72,7 @@ pub(crate) enum ConnectError {
 pub(crate) struct Connector {
     config: Config,
     node: NodeId,
+    admission: Arc<Admission>,
     order: ClaimOrder,
     store: Arc<dyn ClaimStore>,
     engine: Arc<dyn Engine>,
@@ -87,6 +103,7 @@ impl Connector {
         Self {
             config: dependencies.config.clone(),
             node: dependencies.node.clone(),
+            admission: Admission::new(),
             order: ClaimOrder::default(),
             store: Arc::clone(claims.store()),
             engine: Arc::clone(engine),
@@ -105,19 +122,63 @@ impl Connector {
         }
     }
 
+    /// Waits for the rate of the client's tenant, and then until this node can take another client.
+    /// `gone` completes when the client has given up.
+    pub(crate) async fn wait_for_turn(
+        &self,
+        request: &ConnectRequest,
+        gone: impl Future<Output = ()>,
+    ) -> Result<Turn, ConnectError> {
+        if let Some(tenant) = request.tenant() {
+            let turn = self.registry.quotas().admit_connect(tenant, &request.client_id);
+            turn.await.map_err(ConnectError::Quota)?;
+        }
+        if let Some(permit) = self.admission.try_enter() {
+            return Ok(Turn { permit, waited: Duration::ZERO });
+        }
+        let arrived = Instant::now();
+        let permit = tokio::select! {
+            biased;
+            () = gone => None,
+            permit = timeout(MAX_WAIT, self.enter_unless_overtaken(request)) => permit.ok().flatten(),
+        };
+        let waited = arrived.elapsed();
+        if waited > self.config.claim_timeout
+            && let Some(suppressed) = BUSY_LOG.ready()
+        {
+            tracing::warn!(?waited, suppressed, "clients connect faster than this node takes them");
+        }
+        permit.map(|permit| Turn { permit, waited }).ok_or(ConnectError::Busy)
+    }
+
+    /// A client may try again while its first CONNECT waits. That one must not displace the second.
+    async fn enter_unless_overtaken(&self, request: &ConnectRequest) -> Option<Permit> {
+        let before = self.newest_epoch(&request.client_id).await;
+        let tenant = request.tenant().map(|tenant| tenant.name().clone());
+        let permit = self.admission.enter(tenant).await;
+        let after = self.newest_epoch(&request.client_id).await;
+        (after.is_none() || after == before).then_some(permit)
+    }
+
+    /// Waits for a claim that is in progress on this node.
+    async fn newest_epoch(&self, client_id: &ClientId) -> Option<Epoch> {
+        let mut locked = self.registry.lock(client_id).await;
+        let local = locked.session().as_ref().map(|session| session.epoch);
+        self.engine.shared_row(client_id).map(|row| row.epoch).or(local)
+    }
+
     /// Claims the session after all earlier claims of the same client. If this succeeds, CONNACK is
     /// in the outbox of the new connection.
     pub(crate) async fn claim(
         &self,
         request: ConnectRequest,
         connack: Connack,
+        Turn { permit, waited }: Turn,
     ) -> Result<Arc<Conn>, ConnectError> {
         let client_id = request.client_id.clone();
-        if let Some(tenant) = request.tenant() {
-            let turn = self.registry.quotas().admit_connect(tenant, &client_id);
-            turn.await.map_err(ConnectError::Quota)?;
-        }
-        let deadlines = Deadlines::from_now(&self.config);
+        let deadlines = Deadlines::from_now(&self.config).after_waiting(waited);
+        // The claims of one client run one by one, and must not hold many permits meanwhile.
+        let permit = Some(permit).filter(|_| !self.order.has_claim(&client_id));
         let claimed = match timeout_at(deadlines.claim, self.order.lock(&client_id)).await {
             Ok(_guard) => {
                 let admitted = self.registry.quotas().admit_client(&client_id);
@@ -132,6 +193,17 @@ impl Connector {
             Ok(_) => self.rejections.reset(),
             Err(ReasonCode::ServerUnavailable) => self.rejections.record(&client_id),
             Err(_) => {}
+        }
+        match (&claimed, permit) {
+            (Ok(conn), Some(permit)) if !conn.is_attached() => {
+                let conn = Arc::clone(conn);
+                task::spawn("admission", async move {
+                    drop(timeout(TARGET, conn.attached()).await);
+                    permit.finish();
+                });
+            }
+            (Ok(_) | Err(ReasonCode::ServerUnavailable), Some(permit)) => permit.finish(),
+            _ => {}
         }
         claimed.map_err(ConnectError::Other)
     }

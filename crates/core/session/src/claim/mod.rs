@@ -3,11 +3,13 @@
 //!
 //! * `store`: the steps that depend on the engine; `single_node` and `cluster` implement them
 //! * `protocol`: runs these steps, for clients and integrations
+//! * `admission`: limits the CONNECTs in progress
 //! * `order`: orders the claims of one client ID
 //! * `queue`: attaches the session's queue to a new connection
 //! * `connect`: the steps of a CONNECT before and after its claim is stored
 //! * `ownership`: in a cluster, follows the claims and failures of other nodes
 
+pub(crate) mod admission;
 pub(crate) mod cluster;
 pub(crate) mod connect;
 mod order;

@@ -23,6 +23,10 @@ pub(super) struct ClaimGuard<'a> {
 }
 
 impl ClaimOrder {
+    pub(super) fn has_claim(&self, client_id: &ClientId) -> bool {
+        self.0.lock().contains_key(client_id)
+    }
+
     /// Waits for the claims before this one. Cancel safe: yes.
     pub(super) async fn lock<'a>(&'a self, client_id: &'a ClientId) -> ClaimGuard<'a> {
         // Create the guard first, so that it is dropped last if the wait is cancelled. The guard

@@ -579,6 +579,10 @@ impl Conn {
         self.is_opening_queue.store(false, Ordering::Release);
     }
 
+    pub(crate) fn is_attached(&self) -> bool {
+        self.is_attached.load(Ordering::Acquire)
+    }
+
     pub(crate) fn set_attached(&self) {
         self.is_attached.store(true, Ordering::Release);
         self.changed.notify_waiters();
@@ -586,7 +590,7 @@ impl Conn {
 
     /// Waits until the session's queue and shared groups are attached. Cancel safe: yes.
     pub(crate) async fn attached(&self) -> Result<(), EndReason> {
-        self.wait_for(|| match self.is_attached.load(Ordering::Acquire) {
+        self.wait_for(|| match self.is_attached() {
             true => Some(Ok(())),
             false => self.end_reason().map(Err),
         })

@@ -15,13 +15,9 @@ use sluice_security::{
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use super::handshake_stream::{HandshakeStream, NoPacket};
+use super::handshake_stream::{HALF_CLOSE_GRACE, HandshakeStream, NoPacket};
 use crate::client::conn::{Conn, EndReason, mount_of};
 use crate::client::incoming::{Evicted, PeerInfo};
-
-/// A client that closes only its sending side after CONNECT still gets a CONNACK that is ready
-/// within this time.
-const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 const NO_METHOD: DecodeError =
     DecodeError::protocol("AUTH without an authentication method in CONNECT (MQTT-4.12.0-7)");
@@ -38,6 +34,8 @@ pub(super) struct Refusal {
     pub(super) detail: Option<String>,
     /// The `security` crate has refused the client, and not because the login database fails.
     pub(super) is_authentication: bool,
+    /// A storm would cause more events than anybody can store.
+    pub(super) is_unrecorded: bool,
     /// Decides in whose timeline the refusal appears.
     pub(super) mount: Mount,
 }
@@ -51,7 +49,8 @@ impl Refusal {
 
 impl From<ReasonCode> for Refusal {
     fn from(reason: ReasonCode) -> Self {
-        Self { reason, detail: None, is_authentication: false, mount: Mount::default() }
+        let mount = Mount::default();
+        Self { reason, detail: None, is_authentication: false, is_unrecorded: false, mount }
     }
 }
 
@@ -59,7 +58,7 @@ impl From<AuthError> for Refusal {
     fn from(error: AuthError) -> Self {
         let is_authentication = !error.is_database_outage;
         let mount = error.tenant.as_ref().map(Mount::tenant).unwrap_or_default();
-        Self { reason: error.reason, detail: Some(error.detail), is_authentication, mount }
+        Self { detail: Some(error.detail), is_authentication, mount, ..error.reason.into() }
     }
 }
 

@@ -16,11 +16,11 @@ use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security}
 use sluice_storage::is_integration;
 use sluice_telemetry::{Direction, DropReason, RejectReason, Throttle, clock, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout_at;
+use tokio::time::{sleep, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::authentication::{Authenticated, Refusal, authenticate, peer_identity};
-use super::handshake_stream::{HandshakeStream, NoPacket};
+use super::handshake_stream::{HALF_CLOSE_GRACE, HandshakeStream, NoPacket};
 use super::large_packets::reason_string;
 use super::will::WillChecks;
 use crate::claim::connect::{ConnectError, Connector};
@@ -102,7 +102,10 @@ impl Handshakes {
                 let address = peer.address.map(|address| address.ip());
                 match self.answer(stream, connect, peer.clone(), evicted).await {
                     Ok(accepted) => return Some(accepted),
-                    Err(Refusal { reason, detail, is_authentication, mount }) => {
+                    Err(Refusal { reason, is_unrecorded: true, .. }) => {
+                        Some(ErrorConnack { version, reason, maximum_packet_size })
+                    }
+                    Err(Refusal { reason, detail, is_authentication, mount, .. }) => {
                         let client_id = global_id(&mount, &own_id.unwrap_or_default());
                         let client_id = client_id.unwrap_or_else(|_| mount.client_id(""));
                         let detail = detail.unwrap_or_else(|| reason.text().to_owned());
@@ -182,7 +185,15 @@ impl Handshakes {
         connack.properties.assigned_client_id = needs_id.then(|| own_id.to_string());
 
         // Steps 8 to 11: claim the session, and put CONNACK into the outbox.
-        let claimed = self.connector.claim(request, connack).await;
+        let gone = async {
+            sleep(HALF_CLOSE_GRACE).await;
+            stream.abandoned().await;
+        };
+        let turn = self.connector.wait_for_turn(&request, gone).await;
+        let turn = turn.map_err(explain_failed_claim).map_err(in_mount)?;
+        // The node may have begun to stop meanwhile.
+        self.check_limits(&connect).map_err(in_mount)?;
+        let claimed = self.connector.claim(request, connack, turn).await;
         if let Err(ConnectError::Other(ReasonCode::NotAuthorized)) = &claimed {
             let attempt = ConnectAttempt { tenant: mount.tenant_name(), ..attempt };
             self.security.admission.record_session_owner_mismatch(&attempt);
@@ -301,6 +312,9 @@ fn global_id(mount: &Mount, own: &str) -> Result<ClientId, Refusal> {
 fn explain_failed_claim(error: ConnectError) -> Refusal {
     let reason = match error {
         ConnectError::Other(reason) => reason,
+        ConnectError::Busy => {
+            return Refusal { is_unrecorded: true, ..ReasonCode::ServerBusy.into() };
+        }
         ConnectError::Quota(quota) => {
             return Refusal::because(ReasonCode::QuotaExceeded, &quota.to_string());
         }

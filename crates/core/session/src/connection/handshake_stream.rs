@@ -17,6 +17,10 @@ const CONNECT_BYTES: u32 = 128 << 10;
 /// connection. [`linger`] then waits at most this long again.
 pub(super) const LAST_PACKET_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A client that closes only its sending side after CONNECT still gets a CONNACK that is ready
+/// within this time.
+pub(super) const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
+
 /// After the last packet, at most this many bytes are read and discarded before the socket is
 /// closed. A client may read why its packet is too large only after it has sent all of it.
 const LINGER_BYTES: usize = codec::MAX_PACKET_SIZE as usize;
@@ -63,11 +67,16 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
 
     /// Whether the client has closed the connection without having sent anything after CONNECT.
     pub(super) async fn is_abandoned(&mut self) -> bool {
-        if !self.buffer.unread().is_empty() {
-            return false;
+        timeout(Duration::ZERO, self.abandoned()).await.is_ok()
+    }
+
+    /// Waits until [`Self::is_abandoned`]. Cancel safe: yes.
+    pub(super) async fn abandoned(&mut self) {
+        let has_sent_more = !self.buffer.unread().is_empty()
+            || matches!(self.buffer.fill(&mut self.read, 0).await, Ok(1..));
+        if has_sent_more {
+            std::future::pending().await
         }
-        let read = timeout(Duration::ZERO, self.buffer.fill(&mut self.read, 0)).await;
-        matches!(read, Ok(Ok(0) | Err(_)))
     }
 
     /// The size limit for packets during the handshake.

@@ -39,6 +39,12 @@ impl Deadlines {
         Self { read, disconnect, hand_over, claim: now + claim_timeout }
     }
 
+    /// A DISCONNECT has had the time that the CONNECT has waited for its turn.
+    pub(crate) fn after_waiting(self, waited: Duration) -> Self {
+        let left = self.disconnect.saturating_duration_since(Instant::now());
+        Self { disconnect: self.disconnect - waited.min(left), ..self }
+    }
+
     /// The deadlines of the node that a client is leaving.
     pub(crate) fn for_hand_over(config: &Config) -> Self {
         Self { read: Instant::now() + config.claim_timeout / 2, ..Self::from_now(config) }

@@ -10,5 +10,6 @@ mod moves;
 mod prefixes;
 mod server_order;
 mod storage_faults;
+mod storms;
 mod support;
 mod wills;

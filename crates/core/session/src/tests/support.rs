@@ -92,6 +92,13 @@ impl Node {
 
     /// Sends a CONNECT with the given body. Also returns the reason code in CONNACK.
     pub(crate) async fn try_connect(&self, level: u8, body: &[u8]) -> (Client, u8) {
+        let mut client = self.begin_connect(level, body).await;
+        let connack = client.expect(CONNACK).await;
+        (client, connack[1])
+    }
+
+    /// Does not wait for CONNACK.
+    pub(crate) async fn begin_connect(&self, level: u8, body: &[u8]) -> Client {
         let (client_end, server_end) = tokio::io::duplex(1 << 16);
         let (read, write) = tokio::io::split(server_end);
         let sessions = self.sessions.clone();
@@ -107,8 +114,7 @@ impl Node {
         task::spawn("connection", async move { sessions.serve(read, write, incoming).await });
         let mut client = Client { stream: client_end, level };
         client.send(CONNECT, body).await;
-        let connack = client.expect(CONNACK).await;
-        (client, connack[1])
+        client
     }
 }
 
