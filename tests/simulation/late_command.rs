@@ -43,7 +43,8 @@ async fn cut_and_repeat(seed: u64) {
     let mut patient = Client::connect(&a, &Connect::v5("patient")).await;
 
     sleep(rng.ms(0, 1000)).await;
-    node_a.set_faults(LinkFaults { blocked: *rng.pick(&CUTS), ..LinkFaults::default() });
+    let &blocked = rng.pick(&CUTS);
+    node_a.set_faults(LinkFaults { blocked, ..LinkFaults::default() });
     sleep(rng.ms(0, 1500)).await;
     old.publish(QOS_1, 1, "open").await;
     patient.publish(QOS_1, 1, "patient").await;
