@@ -27,13 +27,15 @@ fn publish_many(client: &mut Client, topic: &str, from: usize, messages: usize, 
 #[test]
 fn a_backlog_is_sent_at_the_clients_pace() {
     const BACKLOG: usize = 8000;
+    // The buffers for Kafka can grow by 20 MB, which would hide a small backlog.
+    let bytes = if on_cluster() { 8000 } else { 2000 };
     let broker = Broker::start();
     let slow = Connect::v5("slow").persistent().with(prop::receive_maximum(20));
     let mut client = Client::connect(&broker, &slow);
     client.subscribe("t", 1);
     client.disconnect();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
-    publish_many(&mut publisher, "t", 0, BACKLOG, 2000);
+    publish_many(&mut publisher, "t", 0, BACKLOG, bytes);
     // Messages are queued after their acknowledgement, which takes memory too.
     broker.settle();
     let before = broker.rss_kib();
@@ -54,7 +56,8 @@ fn a_backlog_is_sent_at_the_clients_pace() {
         client.send(&acks);
     }
     let growth = broker.rss_kib().saturating_sub(before);
-    assert!(growth < 12 * MIB, "{growth} KiB for a backlog of 16 MB");
+    let backlog = (BACKLOG * bytes / 1024) as u64;
+    assert!(growth < backlog * 3 / 4, "{growth} KiB for a backlog of {backlog} KiB");
     client.ping();
 }
 
