@@ -796,8 +796,9 @@ mqtt:
     # [ms, 100 to 600000, default 10000] Time allowed for a new connection to send a complete
     # CONNECT. Slower connections are closed.
     timeout-ms: "${MQTT_CONNECT_TIMEOUT_MS:10000}"
-    # [ms, 1 to 600000, default 5000] Time allowed from authentication until the session is ready.
-    # If it takes longer, the client is refused with 0x88 (MQTT 3.x: return code 3).
+    # [ms, 1 to 600000, default 5000] Time allowed from a client's turn until its session is ready.
+    # If it takes longer, the client is refused with 0x88 (MQTT 3.x: return code 3). In a reconnect
+    # storm, the turn can come up to 30 seconds after authentication.
     claim-timeout-ms: "${MQTT_CONNECT_CLAIM_TIMEOUT_MS:5000}"
     # [ms, 0 to 60000, default 500] In a cluster, how long a CONNECT waits for a possible DISCONNECT
     # if the client is still connected to another node. Capped at half of `claim-timeout-ms`. While
