@@ -33,8 +33,8 @@ def subscribe_packet(topic_filter: str, qos: int = 1) -> bytes:
     return packet(SUBSCRIBE, b"\0\1" + text(topic_filter) + bytes([qos]))
 
 
-def publish_packet(topic: str, payload: bytes = b"", packet_id: int = 1, qos: int = 1) -> bytes:
-    return packet(PUBLISH | qos << 1, text(topic) + (packet_id.to_bytes(2) if qos else b"") + payload)
+def publish_packet(topic: str, payload: bytes = b"", packet_id: int = 1, qos: int = 1, retain: bool = False) -> bytes:
+    return packet(PUBLISH | qos << 1 | retain, text(topic) + (packet_id.to_bytes(2) if qos else b"") + payload)
 
 
 def read(client: socket.socket, count: int) -> bytes:

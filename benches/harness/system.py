@@ -1,5 +1,6 @@
 """Ports, threads, and the resources that processes use."""
 
+import contextlib
 import os
 import resource
 import socket
@@ -49,6 +50,16 @@ def run_threads(count: int, workers: int, work: Callable[[int], T]) -> list[T]:
 def cpu_seconds(pid: int) -> float:
     # The clock ID of clock_getcpuclockid(3), which Python lacks. /proc counts only in steps of 10 ms.
     return time.clock_gettime(~pid << 3 | 2)
+
+
+def thread_seconds(pid: int) -> dict[tuple[str, int], float]:
+    """The CPU time of each thread, by its name and ID."""
+    found = {}
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            nanoseconds = int((task / "schedstat").read_text().split()[0])
+            found[(task / "comm").read_text().strip(), int(task.name)] = nanoseconds / 1e9
+    return found
 
 
 def children_cpu_seconds() -> float:

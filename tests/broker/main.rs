@@ -49,6 +49,7 @@ mod dropped_messages;
 mod encrypted_backup;
 mod explain;
 mod fast_login;
+mod fleets;
 mod flood;
 mod flow_control;
 mod flow_control_settings;

@@ -44,6 +44,7 @@ mod scenario;
 mod script;
 mod shared_writer;
 mod shortages;
+mod spread_group;
 mod subscriber;
 mod trace;
 mod will_client;

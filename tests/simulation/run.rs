@@ -26,7 +26,7 @@ use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
 use crate::{
     cluster, cluster_faults, explanations, fault_injection, final_checks, hostile_tenant,
-    one_shot_clients, rewrites,
+    one_shot_clients, rewrites, spread_group,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -326,6 +326,9 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
     }
     if scenario.nodes > 1 && scenario.faults.storage_errors {
         task::spawn("one-shot clients", one_shot_clients::run(Arc::clone(sim), rng.fork()));
+    }
+    if let Some(delay) = scenario.spread_after {
+        task::spawn("spread", spread_group::run(Arc::clone(sim), delay));
     }
     task::spawn("probe", probe(Arc::clone(sim)));
 }

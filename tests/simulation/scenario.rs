@@ -103,6 +103,8 @@ pub(crate) struct Scenario {
     pub(crate) keeps_all_messages: bool,
     /// A rule rewrites some topics, and subscribers reject some messages.
     pub(crate) has_rewrites_and_rejections: bool,
+    /// When the shared group gets several partitions, counted from the first message.
+    pub(crate) spread_after: Option<Duration>,
     pub(crate) config: Config,
 }
 
@@ -147,6 +149,8 @@ impl Scenario {
         // The in-memory engine has no history.
         self.keeps_all_messages = enabled && !is_tiny && self.storage_kind != StorageKind::Memory;
         self.has_rewrites_and_rejections = self.keeps_all_messages && seed % 4 == 1;
+        let is_spread = self.storage_kind == StorageKind::Cluster && seed % 3 != 0;
+        self.spread_after = is_spread.then(|| Duration::from_millis(seed % 7 * seed % 11 * 500));
         self
     }
 
@@ -189,6 +193,7 @@ impl Scenario {
             max_relocated_bytes: None,
             keeps_all_messages: false,
             has_rewrites_and_rejections: false,
+            spread_after: None,
             config: settings(rng, high_bytes),
         }
     }

@@ -13,6 +13,8 @@ use crate::config::Config;
 const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
 /// For each queue partition.
 const DEFAULT_BURST_BYTES: u64 = 512 << 20;
+/// More threads would mostly wait for the indexes that they share.
+const MAX_ROW_THREADS: usize = 8;
 
 /// With two threads, heartbeats continue while the node applies many rows.
 static CONTROL_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| runtime("control", 2));
@@ -39,6 +41,12 @@ pub fn cluster_settings(config: &Config, run: RunId, layout: Layout) -> Settings
     let mut settings = Settings::new(&config.service.id, run, layout);
     settings.control.start_timeout = config.storage.kafka.command_timeout;
     settings.control.urgent_runtime = Some(CONTROL_RUNTIME.handle().clone());
+    let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+    settings.control.row_threads = match config.service.worker_threads.unwrap_or_else(cores) {
+        // The other work of a CONNECT keeps so few cores busy.
+        0..4 => 1,
+        workers => workers.min(MAX_ROW_THREADS),
+    };
     settings.history_runtime = Some(HISTORY_RUNTIME.handle().clone());
     settings.retained_expiry_period = config.routing.retained_expiry_period;
     settings.queues.limits = QueueLimits {

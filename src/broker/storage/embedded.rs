@@ -22,6 +22,8 @@ const PROBLEM_LOG_BYTES: u64 = STORED_RECORDS as u64 * 600;
 const RUN_LOG_BYTES: u64 = 32 << 10;
 /// The history and the audit log may each use the size of the volume divided by this.
 const EVENTS_VOLUME_DIVISOR: u64 = 32;
+/// With fewer workers, they are busier than the log thread, so it sends the acknowledgements itself.
+const MANY_WORKERS: usize = 4;
 
 pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), BoxError> {
     let embedded = &config.storage.embedded;
@@ -29,6 +31,8 @@ pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), B
     settings.wal.segment_bytes = embedded.segment_bytes;
     settings.wal.sync = embedded.sync;
     settings.wal.group_commit = embedded.group_commit;
+    let runtime = tokio::runtime::Handle::current();
+    settings.wal.workers = (runtime.metrics().num_workers() >= MANY_WORKERS).then_some(runtime);
     settings.checkpoint_every = embedded.checkpoint_period;
     settings.queue_limit = config.storage.device_queue_messages as u64;
     settings.burst_bytes = config.storage.device_burst_bytes;

@@ -12,7 +12,7 @@ use sluice_storage::{
 use sluice_telemetry::clock::wall_ms;
 use tokio::time::Instant;
 
-use crate::record::{Body, ControlRecord, encode};
+use crate::record::{Body, ControlRecord, LEVEL, encode};
 use crate::watched::Watched;
 
 /// Further records are refused while this much waits.
@@ -128,7 +128,7 @@ impl Appender {
     fn append(self: &Arc<Self>, stream: &mut Stream, body: Body) -> Option<usize> {
         let writer = stream.writer.as_mut()?;
         let sequence = stream.appended + 1;
-        let value = encode(&(ControlRecord { run: self.run, sequence, body }, wall_ms()));
+        let value = encode(&(ControlRecord { run: self.run, sequence, body }, wall_ms(), LEVEL));
         let bytes = Some(value.len()).filter(|bytes| *bytes <= self.logs.max_record_bytes())?;
         if writer.has_failed() {
             *writer = self.logs.writer(LogId::CONTROL);

@@ -19,11 +19,11 @@ use crate::downlink::{self, Downlink};
 use crate::growth::{self, Growth};
 use crate::losses::{self, GuardedReader};
 use crate::reader::ControlReader;
-use crate::record::{Body, Progress, StoredCheckpoint};
+use crate::record::{Body, Progress, Spread, StoredCheckpoint};
 use crate::run::Run;
 use crate::settings::Settings;
 use crate::startup::{self, in_time};
-use crate::state::{Address, PastLayout};
+use crate::state::{Address, PastLayout, Spreads};
 use crate::tables::changes::Change;
 use crate::tables::{Feed, RetainedTopic};
 use crate::trimming::Keeper;
@@ -297,11 +297,28 @@ impl Control {
 
     /// The position and the value of a key's current row.
     pub fn row(&self, table: Table, key: &[u8]) -> Option<(LogOffset, Bytes)> {
-        self.run.rows.lock().get(table, key).cloned()
+        self.run.rows.get(table, key)
     }
 
     pub fn retained(&self) -> &RetainedTopic {
         &self.run.retained
+    }
+
+    // === shared groups ===
+
+    pub fn spreads(&self) -> Arc<Spreads> {
+        Arc::clone(&self.run.state.lock().spreads)
+    }
+
+    /// Whether every live node can read a [`Spread`]. One that cannot stops when it meets one.
+    pub fn can_spread(&self) -> bool {
+        let knows = |run| self.run.levels.lock().get(&run).is_some_and(|level| *level >= 1);
+        self.addresses().into_iter().map(Address::run).all(knows)
+    }
+
+    /// Also fails if the state has no room for another spread.
+    pub async fn spread(&self, spread: Spread) -> Result<(), StorageError> {
+        self.run.appender.submit(Body::Spread(spread)).await
     }
 
     // === workers ===
@@ -362,14 +379,14 @@ impl Control {
         checkpoint::load_old(&self.run, log, stored).await
     }
 
-    /// The first current rows after a key.
+    /// The first current rows after a key, in an order that depends only on their keys.
     pub fn rows_after(&self, table: Table, key: Option<Bytes>, limit: usize) -> Vec<SavedRow> {
-        self.run.rows.lock().after(table, key).take(limit).collect()
+        self.run.rows.after(table, key, limit)
     }
 
     /// Those that may not be in [`LogId::ROW_CHANGES`] yet.
     pub fn unsaved_changes(&self) -> Vec<Change> {
-        self.run.rows.lock().changes_up_to(LogOffset::MAX)
+        self.run.rows.changes_up_to(LogOffset::MAX)
     }
 
     // === the downlink ===

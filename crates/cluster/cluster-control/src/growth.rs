@@ -45,7 +45,7 @@ pub(crate) async fn grow(run: &Run, growth: Growth) -> Result<(), StorageError> 
         stored.insert(log, checkpoint::store(logs, layout, log, checkpoint).await?);
     }
     let cluster = run.state.lock().grown(layout, stored);
-    let changes = run.rows.lock().changes_up_to(position);
+    let changes = run.rows.changes_up_to(position);
     changes::append(logs, changes).await?;
     fail_point::hit("growth.prepared");
 
@@ -74,7 +74,7 @@ async fn has_node_joined(run: &Run, after: LogOffset) -> Result<bool, StorageErr
     while reader.next_number() < end {
         let Read::Records(records) = reader.next().await? else { return Ok(true) };
         for record in &records {
-            if matches!(decode_record(record)?.0.body, Body::Join { .. }) {
+            if matches!(decode_record(record)?.record.body, Body::Join { .. }) {
                 return Ok(true);
             }
         }

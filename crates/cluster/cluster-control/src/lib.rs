@@ -19,6 +19,7 @@
 //! | `liveness` | heartbeats, and failure detection |
 //! | `reach` | finds out whether this node alone cannot reach one of Kafka's brokers |
 //! | `witness` | compares this node's position with that of the others, through the cache |
+//! | `row_batches` | applies rows, those of different clients in parallel |
 //! | `reader` | applies the control log |
 //! | `checkpoint` | saves and loads the states of workers |
 //! | `workers` | starts and stops the workers of this node |
@@ -54,6 +55,7 @@ mod losses;
 mod reach;
 mod reader;
 mod record;
+mod row_batches;
 mod run;
 pub mod salvage;
 mod settings;
@@ -73,9 +75,9 @@ pub use control::Control;
 pub use downlink::{Channel, Downlink, DownlinkSender};
 pub use first_state::FirstState;
 pub use growth::Growth;
-pub use record::{Progress, StoredCheckpoint, describe_record, messages_record};
+pub use record::{Progress, Spread, StoredCheckpoint, describe_record, messages_record};
 pub use settings::Settings;
-pub use state::{Address, PastLayout};
+pub use state::{Address, PastLayout, Spreads};
 pub use tables::changes::{Change, Values};
 pub use tables::{Feed, Resolve, RetainedRows, RetainedTopic, Rows, accept_all};
 pub use trimming::Keeper;

@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use sluice_cluster_services::{LogId, LogReader, Read, ReadFrom, Record, RecordNumber};
-use sluice_storage::{AppendOutcome, LogOffset, Row, RunId, StorageError};
+use sluice_storage::{AppendOutcome, LogOffset, RunId, StorageError};
 use sluice_telemetry::metrics;
 use tokio::task::coop::consume_budget;
 
 use crate::liveness::{self, FailureDetector};
 use crate::losses::{self, GuardedReader};
 use crate::record::{Body, ControlRecord, decode};
+use crate::row_batches::{RowApplier, Rows};
 use crate::run::{Run, Workers, control_position};
-use crate::tables::{FED_TABLES, Feed};
+use crate::tables::{FED_TABLES, Feed, shard_of};
 
 const LEFT_BEHIND: &str = "the control log no longer contains the next record that this node must \
     read: the node was suspended or cut off from Kafka, or another program has deleted records";
@@ -20,7 +21,7 @@ const LEFT_BEHIND: &str = "the control log no longer contains the next record th
 pub(crate) struct ControlReader {
     run: Arc<Run>,
     log: GuardedReader,
-    feed: Option<Arc<dyn Feed>>,
+    rows: RowApplier,
     detector: FailureDetector,
     has_joined: bool,
 }
@@ -33,12 +34,21 @@ pub(crate) async fn next_records(log: &mut dyn LogReader) -> Result<Vec<Record>,
     }
 }
 
-/// Also returns the writer's time.
-pub(crate) fn decode_record(record: &Record) -> Result<(ControlRecord, Option<u64>), StorageError> {
-    let offset = RecordNumber::at(record.position).get() - 1;
+pub(crate) struct Decoded {
+    pub(crate) position: LogOffset,
+    pub(crate) record: ControlRecord,
+    /// By the writer's clock.
+    pub(crate) time_ms: Option<u64>,
+    level: u8,
+}
+
+pub(crate) fn decode_record(stored: &Record) -> Result<Decoded, StorageError> {
+    let offset = RecordNumber::at(stored.position).get() - 1;
     let (record, rest) =
-        decode(&record.value, format_args!("the record at offset {offset} of the control log"))?;
-    Ok((record, postcard::from_bytes(&rest).ok()))
+        decode(&stored.value, format_args!("the record at offset {offset} of the control log"))?;
+    let (time_ms, rest) = postcard::take_from_bytes(&rest).ok().unzip();
+    let level = rest.and_then(<[u8]>::first).copied().unwrap_or(0);
+    Ok(Decoded { position: stored.position, record, time_ms, level })
 }
 
 impl ControlReader {
@@ -47,12 +57,13 @@ impl ControlReader {
         let log = GuardedReader::new(run, LogId::CONTROL, ReadFrom::After(run.position()));
         if let Some(feed) = &feed {
             for table in FED_TABLES {
-                run.rows.lock().of(table).try_for_each(|saved| feed.load(&saved))?;
+                run.rows.after(table, None, usize::MAX).iter().try_for_each(|it| feed.load(it))?;
             }
             feed.floor(run.floor());
         }
         let detector = FailureDetector::default();
-        Ok(Self { run: Arc::clone(run), log, feed, detector, has_joined: false })
+        let rows = RowApplier { run: Arc::clone(run), feed };
+        Ok(Self { run: Arc::clone(run), log, rows, detector, has_joined: false })
     }
 
     pub(crate) fn has_joined(&self) -> bool {
@@ -72,7 +83,7 @@ impl ControlReader {
     pub(crate) async fn follow(mut self) {
         loop {
             let applied = match self.log.next().await {
-                Ok(Read::Records(records)) => self.apply_all(&records),
+                Ok(Read::Records(records)) => self.apply_all(&records).await,
                 Ok(Read::TailLost | Read::Trimmed) => return self.run.rejoin(LEFT_BEHIND),
                 Err(error) => Err(error),
             };
@@ -85,15 +96,25 @@ impl ControlReader {
     }
 
     /// Returns [`StorageError::Fenced`] at the record that ends this run.
-    pub(crate) fn apply_all(&mut self, records: &[Record]) -> Result<(), StorageError> {
-        let mut own_sequence = None;
+    pub(crate) async fn apply_all(&mut self, records: &[Record]) -> Result<(), StorageError> {
+        let (mut own_sequence, mut sharded, has_shards) =
+            (None, Vec::new(), self.rows.has_shards());
         for stored in records {
-            let (record, time_ms) = decode_record(stored)?;
-            if record.run == self.run.settings.run {
-                own_sequence = own_sequence.max(Some(record.sequence));
+            let decoded = decode_record(stored)?;
+            if decoded.record.run == self.run.settings.run {
+                own_sequence = own_sequence.max(Some(decoded.record.sequence));
             }
-            self.apply(stored.position, time_ms, record)?;
+            if let Body::Rows(rows) = &decoded.record.body
+                && has_shards
+                && let Some(shard) = shard_of(rows)
+            {
+                sharded.push((shard, decoded));
+            } else {
+                self.apply_sharded(std::mem::take(&mut sharded)).await?;
+                self.apply(decoded)?;
+            }
         }
+        self.apply_sharded(sharded).await?;
         self.run.advanced.notify_waiters();
         if let Some(sequence) = own_sequence {
             self.run.appender.set_read(sequence, self.run.position());
@@ -101,17 +122,40 @@ impl ControlReader {
         Ok(())
     }
 
-    fn apply(
-        &mut self,
-        position: LogOffset,
-        time_ms: Option<u64>,
-        mut record: ControlRecord,
-    ) -> Result<(), StorageError> {
-        let run = Arc::clone(&self.run);
-        let counts = run.state.lock().apply(position, &record);
-        let (is_own, sequence) = (record.run == run.settings.run, record.sequence);
+    /// Applies consecutive records of rows. The position advances only when all have taken effect.
+    async fn apply_sharded(&mut self, records: Vec<(usize, Decoded)>) -> Result<(), StorageError> {
+        let (mut batch, mut headers) = (Vec::new(), Vec::new());
+        for (shard, Decoded { position, mut record, time_ms, .. }) in records {
+            let counts = self.admit(position, &record);
+            let rows = match &mut record.body {
+                Body::Rows(rows) if counts => std::mem::take(rows),
+                _ => Vec::new(),
+            };
+            batch.push((shard, Rows { position, time_ms, rows }));
+            headers.push((position, record, counts));
+        }
+        let resolved = self.rows.apply_in_shards(batch).await?;
+        for ((position, record, counts), rows) in headers.into_iter().zip(resolved) {
+            self.advance(position, ControlRecord { body: Body::Rows(rows), ..record }, counts);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the record counts.
+    fn admit(&mut self, position: LogOffset, record: &ControlRecord) -> bool {
+        let counts = self.run.state.lock().apply(position, record);
         let shows_progress = counts && matches!(record.body, Body::Heartbeat { .. } | Body::Ready);
         self.detector.heard(record.run, shows_progress);
+        counts
+    }
+
+    fn apply(&mut self, decoded: Decoded) -> Result<(), StorageError> {
+        let Decoded { position, mut record, time_ms, level } = decoded;
+        let (run, counts) = (Arc::clone(&self.run), self.admit(position, &record));
+        let (is_own, sequence) = (record.run == run.settings.run, record.sequence);
+        if counts && matches!(record.body, Body::Heartbeat { .. }) {
+            run.levels.lock().insert(record.run, level);
+        }
         let mut is_alive = true;
         match &mut record.body {
             Body::Heartbeat { .. } if is_own => {
@@ -121,26 +165,29 @@ impl ControlReader {
             Body::Rows(rows) if !counts => rows.clear(),
             Body::Join { layout, .. } if !counts => run.check_layout(*layout)?,
             _ if !counts => {}
-            Body::Rows(rows) => *rows = self.apply_rows(position, time_ms, std::mem::take(rows))?,
+            Body::Rows(rows) => {
+                *rows = self.rows.apply(Rows { position, time_ms, rows: std::mem::take(rows) })?;
+            }
             Body::Heartbeat { progress, unreachable, .. } => {
                 liveness::note_progress(&run, record.run, progress);
                 run.set_unreachable(record.run, *unreachable);
             }
             Body::Messages(body) => {
-                self.feed.iter().try_for_each(|feed| feed.messages(position, body))?;
+                self.rows.feed.iter().try_for_each(|feed| feed.messages(position, body))?;
             }
             Body::Checkpoint(..) => self.raise_floor(),
             // Kafka may have lost a save that was announced before this run loaded the tables.
             Body::Saved(up_to) if self.has_joined => {
                 run.unsaved.lock().forget_up_to(up_to.control);
-                run.rows.lock().forget_changes_up_to(up_to.control);
+                run.rows.forget_changes_up_to(up_to.control);
                 run.retained.forget_up_to(up_to.retained);
             }
             Body::Found { .. }
             | Body::Probe
             | Body::Saved(_)
             | Body::Settle { .. }
-            | Body::Seen(_) => {}
+            | Body::Seen(_)
+            | Body::Spread(_) => {}
             Body::Join { .. }
             | Body::Leave
             | Body::Fail(_)
@@ -148,6 +195,14 @@ impl ControlReader {
             | Body::Relieve(_)
             | Body::Lost(_) => is_alive = self.apply_change_of_runs(&record),
         }
+        self.advance(position, record, counts);
+        if is_alive { Ok(()) } else { Err(StorageError::Fenced) }
+    }
+
+    /// Call this once the record has taken effect.
+    fn advance(&self, position: LogOffset, record: ControlRecord, counts: bool) {
+        let (run, sequence) = (&self.run, record.sequence);
+        let is_own = record.run == run.settings.run;
         if !record.body.is_transient() {
             run.unsaved.lock().push(position, record);
         }
@@ -156,37 +211,12 @@ impl ControlReader {
             let stored = AppendOutcome::Stored(control_position(position));
             run.appender.complete(sequence, if counts { stored } else { AppendOutcome::NotStored });
         }
-        if is_alive { Ok(()) } else { Err(StorageError::Fenced) }
-    }
-
-    /// Returns the resolved rows.
-    fn apply_rows(
-        &self,
-        position: LogOffset,
-        time_ms: Option<u64>,
-        rows: Vec<Row>,
-    ) -> Result<Vec<Row>, StorageError> {
-        let (changes, due) =
-            self.run.rows.lock().apply(position, time_ms, rows, self.run.settings.resolve);
-        if let Some(feed) = &self.feed {
-            due.iter().try_for_each(|batch| feed.messages(position, batch.body()))?;
-        }
-        for row in &changes {
-            if let Some(feed) = self.feed.as_ref().filter(|_| FED_TABLES.contains(&row.table)) {
-                feed.change(position, row)?;
-            }
-            let observer = self.run.observers.lock().get(&row.table).cloned();
-            if let Some(observer) = observer {
-                observer.apply(control_position(position), row);
-            }
-        }
-        Ok(changes)
     }
 
     fn raise_floor(&self) {
         let floor = self.run.state.lock().floor();
         if self.run.floor.fetch_max(floor, Ordering::AcqRel) < floor
-            && let Some(feed) = &self.feed
+            && let Some(feed) = &self.rows.feed
         {
             feed.floor(floor);
         }
@@ -197,6 +227,7 @@ impl ControlReader {
         self.show_workers();
         self.show_members();
         let members = self.run.peers.members();
+        self.run.levels.lock().retain(|run, _| members.is_active(*run));
         let is_member = members.is_active(self.run.settings.run);
         self.has_joined |= is_member;
         self.log_change(record);

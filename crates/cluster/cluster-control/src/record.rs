@@ -10,7 +10,10 @@ use sluice_storage::{LogIncarnation, LogOffset, Row, RunId, StorageError};
 
 const VERSION: u8 = 2;
 
-/// The writer's time in milliseconds may follow it.
+/// Tells the other nodes which records this release can read. With 1, it can read [`Body::Spread`].
+pub(crate) const LEVEL: u8 = 1;
+
+/// The writer's time in milliseconds may follow it, and then the writer's [`LEVEL`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ControlRecord {
     pub(crate) run: RunId,
@@ -61,6 +64,18 @@ pub(crate) enum Body {
     Messages(Bytes),
     /// The writer's workers have read these records, so their successors must find them too.
     Seen(Vec<(LogId, LogOffset)>),
+    Spread(Spread),
+}
+
+/// Spreads shared groups over queue partitions, until the row of their definition is deleted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spread {
+    /// The key of that row in the settings table.
+    pub share: Bytes,
+    /// That of one group, or the one that follows the names of several.
+    pub filter: String,
+    /// 1 ends the spread.
+    pub parts: u32,
 }
 
 impl Body {

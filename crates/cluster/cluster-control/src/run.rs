@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use sluice_cluster_services::{Layout, LogId, SavedRow, Services};
 use sluice_storage::{
     AppendCallback, AtomicLogOffset, Durability, LogOffset, Peers, Position, Row, RunId,
@@ -34,17 +34,19 @@ pub(crate) struct Run {
     pub(crate) peers: Arc<Peers>,
     pub(crate) appender: Arc<Appender>,
     pub(crate) retained: RetainedTopic,
-    pub(crate) observers: Mutex<BTreeMap<Table, Arc<dyn TableObserver>>>,
+    pub(crate) observers: RwLock<BTreeMap<Table, Arc<dyn TableObserver>>>,
 
     // The reader of the control log writes these.
     pub(crate) state: Mutex<ClusterState>,
-    pub(crate) rows: Mutex<Rows>,
+    pub(crate) rows: Rows,
     pub(crate) unsaved: Mutex<Unsaved>,
     pub(crate) workers: Watched<Workers>,
     pub(crate) position: AtomicLogOffset,
     pub(crate) advanced: Notify,
     pub(crate) floor: AtomicLogOffset,
 
+    /// The [level](crate::record::LEVEL) in the last heartbeat of each live run.
+    pub(crate) levels: Mutex<BTreeMap<RunId, u8>>,
     /// The last report of each partition's worker, on whichever node.
     pub(crate) progress: Mutex<BTreeMap<LogId, Progress>>,
     /// The last record that this node has read from each log.
@@ -80,14 +82,15 @@ impl Run {
             peers: Arc::new(Peers::new(&settings.node, settings.run, state.members().clone())),
             appender: Appender::new(Arc::clone(&services.logs), settings.run),
             retained,
-            observers: Mutex::default(),
-            rows: Mutex::new(rows),
+            observers: RwLock::default(),
+            rows,
             unsaved: Mutex::new(Unsaved::new(state.clone(), recovered)),
             workers: Watched::default(),
             position: AtomicLogOffset::new(state.position()),
             advanced: Notify::new(),
             floor: AtomicLogOffset::new(state.position()),
             state: Mutex::new(state),
+            levels: Mutex::default(),
             progress: Mutex::default(),
             read: Mutex::default(),
             offers_work: AtomicBool::new(false),
@@ -193,7 +196,7 @@ impl Run {
         tasks.iter().flatten().for_each(AbortHandle::abort);
         self.appender.close();
         // Observers can refer to this run.
-        let observers = std::mem::take(&mut *self.observers.lock());
+        let observers = std::mem::take(&mut *self.observers.write());
         drop(observers);
     }
 }
@@ -215,15 +218,13 @@ impl TableStore for Run {
         table: Table,
         visit: &mut dyn FnMut(Position, &[u8], &[u8]),
     ) -> Result<(), StorageError> {
-        // A slow visitor must not hold up the reader of the log.
-        let rows: Vec<_> = self.rows.lock().of(table).collect();
-        for SavedRow { position, row } in rows {
+        for SavedRow { position, row } in self.rows.of(table) {
             visit(control_position(position), &row.key, &row.value.unwrap_or_default());
         }
         Ok(())
     }
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
-        self.observers.lock().insert(table, observer);
+        self.observers.write().insert(table, observer);
     }
 }

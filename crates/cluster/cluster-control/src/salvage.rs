@@ -43,7 +43,7 @@ pub async fn state_to_replay(
     let mut reader = logs.reader(LogId::CONTROL, ReadFrom::After(start));
     while reader.next_number() < bounds.end {
         for stored in next_records(&mut *reader).await? {
-            let (position, (record, _)) = (stored.position, decode_record(&stored)?);
+            let (position, record) = (stored.position, decode_record(&stored)?.record);
             has_gap |= RecordNumber::at(position) != RecordNumber::at(replayed.position()).next();
             // A run numbers nothing but its `Join`s until it has joined.
             let has_joined = record.sequence > 0 && !matches!(record.body, Body::Join { .. });

@@ -24,6 +24,8 @@ pub struct Settings {
     /// A runtime for the heartbeats and the reader of the control log. On the runtime that serves
     /// the clients, they would wait behind all other tasks, and a busy node would seem dead.
     pub urgent_runtime: Option<Handle>,
+    /// How many threads apply the rows of different clients at the same time.
+    pub row_threads: usize,
     /// This run is `sluice repair`: its logs can have gaps, nobody else sees what it appends, and
     /// no queue has an owner.
     pub is_repair: bool,
@@ -40,6 +42,7 @@ impl Settings {
             start_timeout,
             retention,
             urgent_runtime: None,
+            row_threads: 1,
             is_repair: false,
         }
     }

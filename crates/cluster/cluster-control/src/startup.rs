@@ -12,7 +12,7 @@ use sluice_storage::{LogIncarnation, LogOffset, StorageError, Table};
 use tokio::time::{sleep, timeout};
 
 use crate::losses;
-use crate::reader::{ControlReader, decode_record, next_records};
+use crate::reader::{ControlReader, Decoded, decode_record, next_records};
 use crate::record::{Body, ControlRecord, encode};
 use crate::run::Run;
 use crate::settings::Settings;
@@ -38,15 +38,15 @@ pub(crate) async fn load(services: Services, settings: Settings) -> Result<Arc<R
     };
     let mut retained =
         RetainedRows { position: retained_position, rows: Vec::new(), state: retained_state };
-    let mut rows = Rows::default();
+    let rows = Rows::default();
     for saved in saved.rows {
         match saved.row.table {
             Table::Retained => retained.rows.push(saved),
-            _ => rows.set(saved.position, saved.row),
+            _ => rows.set(saved.position, &saved.row),
         }
     }
     let recovered = match saved.is_torn {
-        true => recover_rows(logs, &settings, &cluster, &mut rows).await?,
+        true => recover_rows(logs, &settings, &cluster, &rows).await?,
         false => Vec::new(),
     };
     let retained = RetainedTopic::new(retained);
@@ -69,7 +69,7 @@ async fn found(logs: &dyn Logs, settings: &Settings) -> Result<ClusterState, Sto
     loop {
         let records = next_records(&mut *reader).await?;
         let Some(first) = records.first() else { continue };
-        let Body::Found { incarnation, layout } = decode_record(first)?.0.body else {
+        let Body::Found { incarnation, layout } = decode_record(first)?.record.body else {
             let text = "the control log has records, but the state topic has lost its contents";
             return Err(StorageError::Damaged(text.into()));
         };
@@ -83,7 +83,7 @@ async fn recover_rows(
     logs: &dyn Logs,
     settings: &Settings,
     state: &ClusterState,
-    rows: &mut Rows,
+    rows: &Rows,
 ) -> Result<Vec<SavedRow>, StorageError> {
     let bounds = logs.bounds(LogId::CONTROL).await?;
     let mut reader = logs.reader(LogId::CONTROL, ReadFrom::Number(bounds.first));
@@ -91,7 +91,7 @@ async fn recover_rows(
     while reader.next_number() < bounds.end.min(RecordNumber::at(state.position()).next()) {
         let records = in_time(settings.start_timeout, next_records(&mut *reader)).await?;
         for stored in records.iter().filter(|stored| stored.position <= state.position()) {
-            let (position, (record, time_ms)) = (stored.position, decode_record(stored)?);
+            let Decoded { position, record, time_ms, .. } = decode_record(stored)?;
             let left_at = state.members().by_run(record.run).and_then(|(_, run)| run.left_at);
             if let Body::Rows(new) = record.body
                 && left_at.is_none_or(|left_at| position < left_at)
@@ -111,32 +111,38 @@ pub(crate) async fn join(
 ) -> Result<Vec<Range<LogOffset>>, StorageError> {
     let limit = run.settings.start_timeout;
     let mut gaps = Vec::new();
-    let mut apply = |reader: &mut ControlReader, records: Vec<Record>| {
-        let mut expected = run.position().next();
-        for Record { position, .. } in &records {
-            if *position < expected {
-                let text = "the control log is behind the table topics: its topic was recreated";
-                return Err(StorageError::Damaged(text.into()));
-            }
-            gaps.extend((expected < *position).then_some(expected..*position));
-            expected = position.next();
-        }
-        reader.apply_all(&records)
-    };
     let end = run.services.logs.bounds(LogId::CONTROL).await?.end;
     while reader.next_number() < end {
         let records = in_time(limit, reader.next()).await?;
-        apply(reader, records)?;
+        catch_up(run, reader, &records, &mut gaps).await?;
     }
     let mut asking = pin!(in_time(limit, ask_to_join(run)));
     while !reader.has_joined() {
         tokio::select! {
             biased;
             timed_out = &mut asking => timed_out?,
-            records = reader.next() => apply(reader, records?)?,
+            records = reader.next() => catch_up(run, reader, &records?, &mut gaps).await?,
         }
     }
     Ok(gaps)
+}
+
+async fn catch_up(
+    run: &Run,
+    reader: &mut ControlReader,
+    records: &[Record],
+    gaps: &mut Vec<Range<LogOffset>>,
+) -> Result<(), StorageError> {
+    let mut expected = run.position().next();
+    for Record { position, .. } in records {
+        if *position < expected {
+            let text = "the control log is behind the table topics: its topic was recreated";
+            return Err(StorageError::Damaged(text.into()));
+        }
+        gaps.extend((expected < *position).then_some(expected..*position));
+        expected = position.next();
+    }
+    reader.apply_all(records).await
 }
 
 /// Asks again after each failure, until the future is dropped.

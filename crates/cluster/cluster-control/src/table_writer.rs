@@ -70,9 +70,9 @@ async fn write_while_responsible(run: &Run, failures: &mut Failures) -> Result<(
             saved.as_ref().is_none_or(|saved| saved.up_to().control < state.up_to().control);
         let is_saving = !rows.is_empty() || Instant::now() >= due;
         if is_saving {
-            let changes = run.rows.lock().changes_up_to(state.up_to().control);
+            let changes = run.rows.changes_up_to(state.up_to().control);
             changes::append(&*run.services.logs, changes).await?;
-            run.rows.lock().forget_changes_up_to(state.up_to().control);
+            run.rows.forget_changes_up_to(state.up_to().control);
             writer.save(rows, state.encode()).await?;
             *failures = Failures::default();
             run.unsaved.lock().forget_up_to(state.up_to().control);

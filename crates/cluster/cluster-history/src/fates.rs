@@ -8,6 +8,7 @@ use bytes::Bytes;
 use sluice_cluster_control::{Control, StoredCheckpoint};
 use sluice_cluster_queues::{CopyName, Queues, Tracer};
 use sluice_cluster_services::{Layout, LogId, RecordNumber};
+use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_storage::facts::{Gap, GroupFate, QueueFate};
 use sluice_storage::{HistoryError, QueueKey};
 use tokio::sync::Mutex;
@@ -60,10 +61,17 @@ impl Fates {
         Ok(fates)
     }
 
+    /// Each copy is named by its origin, its publisher and its group.
     pub(crate) async fn in_groups(
         &self,
-        copies: &[(Origin, QueueKey)],
+        copies: Vec<(Origin, ClientId, Arc<str>)>,
     ) -> Result<Vec<GroupFate>, HistoryError> {
+        let spreads = self.control.spreads();
+        let copies = &Vec::from_iter(copies.into_iter().map(|(origin, publisher, group)| {
+            let target = |group| spreads.target(&group, &publisher, origin.control);
+            let queue = QueueKey::DeviceGroup(TopicFilter::new(&group).map_or(group, target));
+            (origin, queue)
+        }));
         let mut fates = vec![GroupFate::Unassigned(UNKNOWN); copies.len()];
         for (log, wanted) in self.by_log(copies) {
             let _turn = self.turn.lock().await;

@@ -298,9 +298,11 @@ impl Inquiry for ClusterInquiry {
     }
 
     fn shared(&self, copies: Vec<(usize, Arc<str>)>) -> HistoryFuture<'_, Vec<GroupFate>> {
-        let copy =
-            |(at, group): (usize, _)| (self.origins[at].clone(), QueueKey::DeviceGroup(group));
+        let copy = |(at, group): (usize, _)| {
+            let publisher = self.messages[at].message.batch().publisher().client_id.clone();
+            (self.origins[at].clone(), publisher, group)
+        };
         let copies: Vec<_> = copies.into_iter().map(copy).collect();
-        self.history.run(|parts| Box::pin(async move { parts.fates.in_groups(&copies).await }))
+        self.history.run(|parts| Box::pin(async move { parts.fates.in_groups(copies).await }))
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use sluice_storage::OwnLimits;
+use sluice_storage::{OwnLimits, without_part};
 use sluice_telemetry::{Direction, DropReason, FullQueue, dropped, metrics, record_dropped};
 
 /// Further drops are counted only by their reason.
@@ -28,7 +28,7 @@ impl Drops {
             return;
         }
         let has_room = self.rows.len() < MAX_ROWS && client.len() + topic.len() <= MAX_NAME_BYTES;
-        let (client, topic) = if has_room { (client, topic) } else { ("", "") };
+        let (client, topic) = if has_room { (without_part(client), topic) } else { ("", "") };
         *self.rows.entry((reason.text().into(), client.into(), topic.into())).or_default() += count;
     }
 

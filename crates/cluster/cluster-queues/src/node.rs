@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_cluster_control::{Assignment, Channel, Control, Watched};
 use sluice_cluster_services::RecordNumber;
 use sluice_storage::{
-    BoxFuture, Leases, MessageRef, NearlyFull, QueueHandles, QueueSetting, StorageError,
+    BoxFuture, Leases, LogOffset, MessageRef, NearlyFull, QueueHandles, QueueSetting, StorageError,
     TenantStorage,
 };
 
@@ -108,6 +108,12 @@ impl Queues {
 
     pub fn leases(&self) -> Arc<dyn Leases> {
         Arc::new(self.groups.clone())
+    }
+
+    /// Lets this node's members read the parts of their groups. Call this in a loop. All messages
+    /// that were matched below the control position `routed` must be in the queue logs.
+    pub async fn serve_group_parts(&self, routed: LogOffset) {
+        self.groups.serve_parts(routed).await;
     }
 
     /// Covers the partitions that this node owns.

@@ -177,8 +177,8 @@ impl Partition {
     }
 
     /// The size of the largest queue, as [`Upkeep::Trim`] measures it.
-    pub(crate) fn largest(&self) -> Size {
-        let Parts { devices, groups, applications } = &self.parts;
+    pub(crate) fn largest(&mut self) -> Size {
+        let Parts { devices, groups, applications } = &mut self.parts;
         devices.largest().max(groups.largest()).max(applications.largest())
     }
 

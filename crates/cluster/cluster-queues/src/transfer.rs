@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sluice_cluster_services::Topic;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    GroupId, Incarnation, MemberId, MessageRef, QueueKey, QueuedMessage, StorageError,
+    GroupId, Incarnation, MemberId, MessageRef, QueueKey, QueuedMessage, StorageError, split_part,
 };
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -37,18 +37,40 @@ impl Queues {
         mut visit: impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
     ) -> Result<(), E> {
         let control = self.requests().control();
+        let mut visit = |queue: &QueueKey, message: &QueuedMessage, packet_id| {
+            visit(queue.whole_group().as_ref().unwrap_or(queue), message, packet_id)
+        };
         for log in control.layout().logs(Topic::Queue) {
             let snapshot = Snapshot::load(control, log).await?;
             export_devices(&snapshot, sessions, &mut visit).await?;
-            export_groups(&snapshot, sessions, |_, _| true, &mut visit).await?;
-            for (topic, first_seq) in snapshot.applications().topics() {
-                match topic.queue.client() {
-                    None => self.export_overflow(&snapshot, topic, first_seq, &mut visit).await?,
-                    Some(id) if queue_of(sessions, id, topic.incarnation) == Some(&topic.queue) => {
-                        self.export_topic(topic, first_seq, &mut visit).await?;
-                    }
-                    Some(_) => {}
+            self.export_others(&snapshot, sessions, false, &mut visit).await?;
+        }
+        // A group's own messages precede those of its parts.
+        for log in control.layout().logs(Topic::Queue).filter(|_| !control.spreads().is_empty()) {
+            let snapshot = Snapshot::load(control, log).await?;
+            self.export_others(&snapshot, sessions, true, &mut visit).await?;
+        }
+        Ok(())
+    }
+
+    /// Exports the groups and topics: either those of parts, or the others.
+    async fn export_others<E: From<StorageError>>(
+        &self,
+        snapshot: &Snapshot,
+        sessions: &ExportedSessions,
+        parts: bool,
+        visit: &mut impl FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let is_wanted = |name: &str| split_part(name).is_some() == parts;
+        export_groups(snapshot, sessions, |name, _| is_wanted(name), visit).await?;
+        for (topic, first_seq) in snapshot.applications().topics() {
+            match topic.queue.client() {
+                _ if !is_wanted(topic.queue.name()) => {}
+                None => self.export_overflow(snapshot, topic, first_seq, visit).await?,
+                Some(id) if queue_of(sessions, id, topic.incarnation) == Some(&topic.queue) => {
+                    self.export_topic(topic, first_seq, visit).await?;
                 }
+                Some(_) => {}
             }
         }
         Ok(())

@@ -238,7 +238,7 @@ impl ClusterRouting for Router {
     }
 
     fn shortage_cost(&self, publisher: &ClientId, message: &MessageView<'_>) -> u64 {
-        self.0.node.shortage.cost(&self.0.node.tables, publisher, message)
+        self.0.node.shortage.cost(&self.0.node.control, &self.0.node.tables, publisher, message)
     }
 
     fn admit_in_shortage(&self, cost: u64) -> BoxFuture<'_, ()> {

@@ -12,7 +12,7 @@ use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_queues::Queues;
 use sluice_cluster_services::Layout;
 use sluice_mqtt::ClientId;
-use sluice_storage::{MessageView, QueueKey};
+use sluice_storage::MessageView;
 use sluice_telemetry::problems::{self, Finding, ProblemKind};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -83,6 +83,7 @@ impl Shortage {
     /// limits the use of Kafka's disk.
     pub(crate) fn cost(
         &self,
+        control: &Control,
         tables: &Tables,
         publisher: &ClientId,
         message: &MessageView<'_>,
@@ -94,7 +95,8 @@ impl Shortage {
             let history = tables.read();
             let sessions = history.newest().sessions(publisher, message).into_iter();
             let groups = history.newest().groups(message.topic).into_iter().map(|group| {
-                self.layout.queue_log(&QueueKey::DeviceGroup(group.to_arc_str())).partition
+                let name = control.spreads().target(&group, publisher, control.position());
+                self.layout.queue_log_of_name(&name).partition
             });
             let queued = sessions.filter(|found| found.is_queued());
             queued.map(|found| found.queue_partition).chain(groups).collect()

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use sluice_storage::QueueKey;
 use sluice_storage::cluster::hash_name;
+use sluice_storage::{QueueKey, split_part};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Topic {
@@ -126,9 +126,11 @@ impl Layout {
         self.queue_log_of_name(queue.name())
     }
 
-    /// `name` is a client ID, or the filter of a group.
+    /// `name` is a client ID, or the name of a group or of its part.
     pub fn queue_log_of_name(self, name: &str) -> LogId {
-        Topic::Queue.partition((hash_name(name) % u64::from(self.queue)) as u32)
+        let (name, offset) = split_part(name).unwrap_or((name, 0));
+        let first = (hash_name(name) % u64::from(self.queue)) as u32;
+        Topic::Queue.partition((first + offset % self.queue) % self.queue)
     }
 
     /// Whether a cluster can change to `later`. A queue partition can only be split evenly.

@@ -7,6 +7,7 @@
 //! | `tables` | all tables behind one [`TableStore`](sluice_storage::TableStore) |
 //! | `calls` | carries administrators' questions between nodes |
 //! | `idle_logs` | lets Kafka free the space of logs without traffic |
+//! | `spreads` | spreads shared groups over queue partitions |
 //! | `node` | [`Cluster`], and the order in which its parts start and stop |
 //!
 //! # Tasks
@@ -15,12 +16,14 @@
 //! |---|---|---|
 //! | calls | 1 | sends questions and answers to other nodes |
 //! | idle logs | 1 | on the table writer, appends fillers |
+//! | spreads, group parts | 1 each | follow the definitions of shared groups; let members read their parts |
 //! | quota | 1 per token bucket | leases tokens of the quota for this node |
 
 mod calls;
 mod idle_logs;
 mod node;
 mod sessions;
+mod spreads;
 mod tables;
 
 pub use node::{Cluster, Settings};

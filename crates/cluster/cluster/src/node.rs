@@ -14,10 +14,10 @@ use sluice_session::session_route;
 use sluice_storage::{BoxFuture, History, RunId, StorageError, Stores, TableStore, TokenBucket};
 use tokio::runtime::Handle;
 
-use crate::calls;
 use crate::idle_logs::fill_idle_logs;
 use crate::sessions::{Outboxes, resolve, session_state};
 use crate::tables::Tables;
+use crate::{calls, spreads};
 
 #[derive(Clone)]
 pub struct Settings {
@@ -118,9 +118,17 @@ impl Cluster {
             let (limits, period) = (this.queues.limits(), this.idle_check_period);
             let fill = fill_idle_logs(this.control().clone(), limits, period);
             this.control().spawn("idle logs", fill);
+            this.start_spreads();
             tokio::join!(biased; this.work(), this.history.start()).0
         };
         (self.routing.clone(), Arc::new(self.router.clone()), Box::pin(start))
+    }
+
+    fn start_spreads(&self) {
+        let (control, subscriptions) = (self.control(), Arc::clone(&self.routing.subscriptions));
+        control.spawn("spreads", spreads::follow_definitions(control.clone(), subscriptions));
+        let serve = spreads::serve_parts(control.clone(), self.queues.clone(), self.router.clone());
+        control.spawn("group parts", serve);
     }
 
     /// Stores the last changes to queues, hands over the partitions, and leaves the cluster.

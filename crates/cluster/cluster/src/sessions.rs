@@ -15,13 +15,14 @@ use sluice_storage::{
 /// Resolves conflicts between the rows of different nodes.
 pub(crate) fn resolve(offset: LogOffset, rows: &Rows, row: Row) -> Option<Row> {
     let before = rows.value(row.table, &row.key);
+    let before = before.as_deref();
     match row.table {
         Table::Sessions => resolve_session(Position { partition: 0, offset }, before, row),
         Table::Subscriptions => {
             let key = SubscriptionRow::parse_key(&row.key).ok();
             let session =
                 key.and_then(|(client, _)| rows.value(Table::Sessions, client.as_str().as_bytes()));
-            resolve_subscription(session, before, row)
+            resolve_subscription(session.as_deref(), before, row)
         }
         Table::Settings if sluice_tenants::is_outdated(&row, before) => None,
         Table::Settings => resolve_setting(rows, row),
@@ -34,7 +35,7 @@ pub(crate) fn resolve(offset: LogOffset, rows: &Rows, row: Row) -> Option<Row> {
 fn resolve_setting(rows: &Rows, row: Row) -> Option<Row> {
     let Some((writer, row)) = delayed::writer(&row) else { return Some(row) };
     let session = rows.value(Table::Sessions, writer.client_id.as_str().as_bytes());
-    let session = session.and_then(|value| session_route(&writer.client_id, value).ok());
+    let session = session.and_then(|value| session_route(&writer.client_id, &value).ok());
     session.is_none_or(|session| session.epoch <= writer.epoch).then_some(row)
 }
 

@@ -45,6 +45,11 @@ pub(super) struct GroupCursor {
     /// The serial number of the newest `Join`, until it is answered.
     pub unanswered_join: Option<u64>,
     pub start: Start,
+    /// Only for a part of a group: the group itself may still have earlier messages for the client.
+    /// Until it has none, the part gets no credit, and is not read.
+    pub is_held: bool,
+    /// Only for a group with parts: they are released once its leases below `end` are taken.
+    pub is_drained: bool,
     pub credit: Option<IdBlock>,
     /// The IDs of the leases of earlier connections. They stay set aside after the client's
     /// acknowledgement, which a crash can undo.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use sluice_mqtt::PacketId;
-use sluice_storage::{GroupLink, Lease, MemberRequest, Membership, Pace};
+use sluice_storage::{GroupLink, Lease, MemberRequest, Membership, Pace, split_part};
 
 use super::group_cursor::{GroupCursor, Reading, Start, credit_size};
 use super::id_set::IdSet;
@@ -99,16 +99,55 @@ impl GroupLeases {
 
     // === membership ===
 
-    /// Joins a group in which earlier connections may have left leases.
-    pub(super) fn resume(&mut self, group: &Filter, membership: Option<Membership>) {
-        let cursor = GroupCursor { start: Start::Resuming, ..GroupCursor::default() };
-        self.groups.insert(Arc::clone(group), cursor);
-        self.resuming += 1;
-        self.join(group, membership);
+    /// Joins the groups in which earlier connections may have left leases.
+    pub(super) fn resume(&mut self, groups: &BTreeMap<Filter, Option<Membership>>) {
+        for (group, membership) in self.with_parts(groups) {
+            let cursor = GroupCursor { start: Start::Resuming, ..GroupCursor::default() };
+            self.groups.insert(Arc::clone(&group), cursor);
+            self.resuming += 1;
+            self.join(&group, membership);
+        }
+    }
+
+    /// Each group precedes its parts.
+    fn with_parts<T: Copy>(&self, groups: &BTreeMap<Filter, T>) -> BTreeMap<Filter, T> {
+        let mut all = groups.clone();
+        for (group, value) in groups {
+            all.extend(self.settings.link.parts(group).into_iter().map(|part| (part, *value)));
+        }
+        all
+    }
+
+    pub(super) fn join_new_parts(&mut self) {
+        let groups = self.groups.iter().filter(|(name, _)| split_part(name).is_none());
+        let subscriptions =
+            groups.filter_map(|(group, cursor)| Some((Arc::clone(group), cursor.membership?)));
+        self.set_subscriptions(&subscriptions.collect());
+    }
+
+    /// See [`GroupNotice::Drained`](sluice_storage::GroupNotice::Drained).
+    pub(super) fn drained(&mut self, group: &Filter, end: u64) {
+        if let Some(cursor) = self.groups.get_mut(group) {
+            (cursor.end, cursor.is_drained) = (cursor.end.max(end), true);
+            self.follow_up(group);
+        }
+    }
+
+    fn release_parts(&mut self, group: &Filter) {
+        for part in self.settings.link.parts(group) {
+            if let Some(cursor) = self.groups.get_mut(&part).filter(|cursor| cursor.is_held) {
+                cursor.is_held = false;
+                if cursor.unanswered_join.is_none() {
+                    self.without_credit.insert(Arc::clone(&part));
+                }
+                self.follow_up(&part);
+            }
+        }
     }
 
     /// Tells each group whose subscription has changed.
     pub(super) fn set_subscriptions(&mut self, subscriptions: &BTreeMap<Filter, Membership>) {
+        let subscriptions = self.with_parts(subscriptions);
         let has_changed = |group: &&Filter| {
             let known = self.groups.get(*group).and_then(|cursor| cursor.membership);
             known.as_ref() != subscriptions.get(*group)
@@ -124,6 +163,8 @@ impl GroupLeases {
         self.last_serial += 1;
         let serial = self.last_serial;
         let cursor = self.groups.entry(Arc::clone(group)).or_default();
+        let is_new_part = cursor.membership.is_none() && split_part(group).is_some();
+        cursor.is_held = membership.is_some() && (cursor.is_held || is_new_part);
         cursor.membership = membership;
         cursor.unanswered_join = Some(serial);
         self.without_credit.remove(group);
@@ -162,7 +203,7 @@ impl GroupLeases {
             }
             cursor.resumed_ids = packet_ids;
         }
-        if cursor.membership.is_some() {
+        if cursor.membership.is_some() && !cursor.is_held {
             self.without_credit.insert(Arc::clone(group));
         }
         if cursor.is_spent() && numbers.is_empty() {
@@ -262,7 +303,8 @@ impl GroupLeases {
             cursor.reading = Reading::No;
             self.requested_reads -= 1;
         }
-        let is_next = cursor.start == Start::Known && numbers.contains(&cursor.next);
+        let is_next =
+            cursor.start == Start::Known && !cursor.is_held && numbers.contains(&cursor.next);
         is_next.then_some((cursor.next, was_requested))
     }
 
@@ -277,11 +319,16 @@ impl GroupLeases {
     /// Plans a read if leases are missing, and asks to be forgotten if the cursor is spent.
     pub(super) fn follow_up(&mut self, group: &Filter) {
         let Some(cursor) = self.groups.get_mut(group) else { return };
-        if cursor.is_behind() && cursor.reading == Reading::No {
+        let has_all = cursor.start == Start::Known && !cursor.is_behind();
+        let releases_parts = has_all && std::mem::take(&mut cursor.is_drained);
+        if cursor.is_behind() && cursor.reading == Reading::No && !cursor.is_held {
             cursor.reading = Reading::Due;
             self.due_reads.push_back(Arc::clone(group));
         } else if cursor.is_spent() {
             self.join(group, None);
+        }
+        if releases_parts {
+            self.release_parts(group);
         }
     }
 

@@ -29,8 +29,7 @@ impl Outbox {
     ) {
         let mut state = self.state.lock();
         if !state.closing {
-            let leases = state.leases.insert(Box::new(GroupLeases::new(settings)));
-            resumed.iter().for_each(|(group, membership)| leases.resume(group, *membership));
+            state.leases.insert(Box::new(GroupLeases::new(settings))).resume(resumed);
         }
     }
 

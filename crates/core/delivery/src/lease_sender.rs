@@ -54,6 +54,8 @@ impl LeaseSender<'_> {
                 }
                 self.leases.follow_up(group);
             }
+            GroupNotice::Spread => self.leases.join_new_parts(),
+            GroupNotice::Drained { end } => self.leases.drained(group, end),
         }
     }
 

@@ -42,6 +42,10 @@ impl GroupLink for Link {
         self.unstored.lock().push(callback);
     }
 
+    fn parts(&self, _: &str) -> Vec<Arc<str>> {
+        Vec::new()
+    }
+
     fn find_groups(&self) -> BoxFuture<'_, Result<Vec<Arc<str>>, StorageError>> {
         unreachable!("only sessions look for groups")
     }

@@ -284,9 +284,27 @@ impl Outbox {
 
     /// Sends acknowledgements for packets that this client has sent.
     pub fn send_acks(&self, acks: &[OutgoingAck]) {
+        if let Some(state) = self.encode_acks(acks) {
+            self.flush(state);
+        }
+    }
+
+    /// Like [`Self::send_acks`], but leaves the socket to [`Self::send_buffered`].
+    pub fn buffer_acks(&self, acks: &[OutgoingAck]) {
+        drop(self.encode_acks(acks));
+    }
+
+    pub fn send_buffered(&self) {
+        let state = self.state.lock();
+        if !state.closing {
+            self.flush(state);
+        }
+    }
+
+    fn encode_acks(&self, acks: &[OutgoingAck]) -> Option<MutexGuard<'_, WriteState>> {
         let mut state = self.state.lock();
         if state.closing {
-            return;
+            return None;
         }
         let version = state.settings().version;
         state.control(acks.len(), |out| {
@@ -294,7 +312,7 @@ impl Outbox {
                 codec::encode_ack(ack.kind, ack.id, ack.reason, version, out);
             }
         });
-        self.flush(state);
+        Some(state)
     }
 
     /// Sends a control packet. If it is larger than the client's Maximum Packet Size, its Reason

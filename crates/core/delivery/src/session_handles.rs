@@ -2,12 +2,13 @@
 //! handle when it first subscribes or connects, or when this node reads its row from storage. The
 //! handle exists until the session ends.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use sluice_mqtt::{ByClientId, ClientId, HasClientId};
+use sluice_mqtt::{ByClientId, ClientId, HasClientId, natural_order};
 use sluice_storage::{Incarnation, QueueKey};
 
 use super::Outbox;
@@ -145,6 +146,23 @@ struct Inner {
     by_client: HashSet<ByClientId<Arc<SessionHandle>>, ahash::RandomState>,
     by_id: Vec<Option<Arc<SessionHandle>>>,
     free_ids: Vec<u32>,
+    listed: BTreeSet<Listed>,
+}
+
+/// A client ID, in the order of the lists that administrators see.
+#[derive(PartialEq, Eq)]
+struct Listed(ClientId);
+
+impl Ord for Listed {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        natural_order(self.0.as_str(), other.0.as_str())
+    }
+}
+
+impl PartialOrd for Listed {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl HasClientId for SessionHandle {
@@ -172,6 +190,7 @@ impl SessionHandles {
             connected_remotely: AtomicBool::new(false),
         });
         inner.by_client.insert(ByClientId(Arc::clone(&handle)));
+        inner.listed.insert(Listed(client_id.clone()));
         if id as usize == inner.by_id.len() {
             inner.by_id.push(None);
         }
@@ -199,6 +218,12 @@ impl SessionHandles {
         handles.iter().for_each(visit);
     }
 
+    /// Up to `max` clients that follow `after` in [`natural_order`].
+    pub fn listed_after(&self, after: &str, max: usize) -> Vec<ClientId> {
+        let range = (Bound::Excluded(Listed(ClientId::new(after))), Bound::Unbounded);
+        self.inner.read().listed.range(range).take(max).map(|it| it.0.clone()).collect()
+    }
+
     /// An exclusive upper bound for all handle IDs.
     pub fn id_upper_bound(&self) -> usize {
         self.inner.read().by_id.len()
@@ -212,6 +237,7 @@ impl SessionHandles {
         if current.is_some_and(|current| Arc::ptr_eq(current, handle)) {
             inner.by_id[handle.id.0 as usize] = None;
             inner.by_client.remove(handle.client_id.as_str());
+            inner.listed.remove(&Listed(handle.client_id.clone()));
             inner.free_ids.push(handle.id.0);
         }
     }

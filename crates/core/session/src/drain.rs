@@ -129,7 +129,7 @@ impl Drain {
     async fn disconnect_in_steps(&self, per_second: usize, reason: ReasonCode) {
         let (step_size, pause) = step_size_and_pause(per_second);
         let mut clients = Vec::with_capacity(self.registry.connected());
-        self.registry.each_connection(|conn| clients.push(Arc::downgrade(conn)));
+        clients.extend(self.registry.connections().map(|conn| Arc::downgrade(&conn)));
         for step in clients.chunks(step_size) {
             for conn in step.iter().filter_map(Weak::upgrade) {
                 conn.end(EndReason::Server(reason));
@@ -162,7 +162,7 @@ impl Drain {
         let all_ended = async {
             loop {
                 let end = EndReason::Server(ReasonCode::ServerShuttingDown);
-                self.registry.each_connection(|conn| conn.end(end));
+                self.registry.connections().for_each(|conn| conn.end(end));
                 // Repeat until all connections have ended, because a client whose handshake was in
                 // progress may be registered later.
                 if tokio::time::timeout(STOP_INTERVAL, connections.wait()).await.is_ok() {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_routing::{SharedSubscription, Subscriptions};
-use sluice_storage::{ApplicationTopics, QueueKey, StorageError, TopicOwner, is_integration};
+use sluice_storage::{
+    ApplicationTopics, Leases, QueueKey, StorageError, TopicOwner, is_integration,
+};
 use tokio::time::Instant;
 
 use crate::dependencies::Dependencies;
@@ -42,6 +44,7 @@ impl Candidates {
 pub struct OrphanTopics {
     directory: Arc<Directory>,
     subscriptions: Arc<Subscriptions>,
+    leases: Option<Arc<dyn Leases>>,
     tables: TableWriter,
 }
 
@@ -50,6 +53,7 @@ impl OrphanTopics {
         Arc::new(Self {
             directory: Arc::clone(directory),
             subscriptions: Arc::clone(&dependencies.subscriptions),
+            leases: dependencies.leases.clone(),
             tables: TableWriter::new(dependencies),
         })
     }
@@ -79,7 +83,9 @@ impl OrphanTopics {
             }
         }
         for (filter, _) in self.subscriptions.groups() {
-            owned.push((QueueKey::ApplicationGroup(Arc::from(filter.as_str())), None));
+            let parts = self.leases.iter().flat_map(|leases| leases.parts(filter.as_str()));
+            let names = parts.chain([filter.to_arc_str()]);
+            owned.extend(names.map(|name| (QueueKey::ApplicationGroup(name), None)));
         }
         Ok(topics.orphans(listed, &owned))
     }

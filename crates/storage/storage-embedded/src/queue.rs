@@ -85,6 +85,8 @@ pub(super) struct Queue {
     has_reserved: bool,
     /// The queue differs from the database.
     pub(super) dirty: bool,
+    /// The queue is in `QueueShard::watched`.
+    pub(super) is_watched: bool,
     /// See `pointer_index`. [`LogOffset::MAX`] if the queue is not listed there.
     pub(super) indexed_at: LogOffset,
     /// The queue's removal was submitted to the log, but is not applied yet.
@@ -156,6 +158,7 @@ impl Queue {
             progress: 0,
             has_reserved: false,
             dirty: false,
+            is_watched: false,
             indexed_at: LogOffset::MAX,
             removal_pending: false,
             retention_bytes: None,

@@ -88,6 +88,8 @@ pub(super) struct QueueShard {
     dirty: Vec<QueueKey>,
     /// Recovery has changed these queues. Each checkpoint writes only some of them.
     recovered: Vec<QueueKey>,
+    /// Periodic checks visit only these: see [`Queues::needs_watching`].
+    watched: HashSet<QueueKey, RandomState>,
     pub(super) pointers: PointerIndex,
 }
 
@@ -225,7 +227,11 @@ impl Queues {
             self.bursts.begin(&key, queue.meta.number, is_recovered);
             self.bursts.set_bytes(queue.meta.number, queue.burst_bytes());
         }
-        self.shard(&key).queues.insert(key, Box::new(queue));
+        let mut queue = Box::new(queue);
+        queue.is_watched = self.needs_watching(&key, &queue);
+        let mut shard = self.shard(&key);
+        shard.watched.extend(queue.is_watched.then(|| key.clone()));
+        shard.queues.insert(key, queue);
     }
 
     /// Calls [`Queue::recover`] on every queue. Recovery must have applied all queue frames.
@@ -420,6 +426,10 @@ impl Queues {
         }
         let scan_due = queue.take_scan_due();
         let queue_number = queue.meta.number;
+        if !queue.is_watched && self.needs_watching(&key, queue) {
+            queue.is_watched = true;
+            shard.watched.insert(key.clone());
+        }
         drop(shard);
         self.apply_delta(&key, delta);
         if scan_due {
@@ -747,26 +757,46 @@ impl Queues {
         queues
     }
 
-    /// Leaves out the queues of integrations, which report their own backlog.
+    pub(super) fn len(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().queues.len()).sum()
+    }
+
+    /// Whether a queue is half full, or has messages of APPLICATION clients. Integrations report
+    /// their own backlog, and have their own age limit.
+    fn needs_watching(&self, key: &QueueKey, queue: &Queue) -> bool {
+        let least = if key.is_application() { 0 } else { self.limits.device.size() / 2 };
+        queue.depth() > least && !key.is_integration()
+    }
+
+    fn each_watched(&self, mut visit: impl FnMut(&QueueKey, &Queue)) {
+        for shard in &self.shards {
+            let QueueShard { queues, watched, .. } = &mut *shard.lock();
+            watched.retain(|key| {
+                let Some(queue) = queues.get_mut(key) else { return false };
+                queue.is_watched = self.needs_watching(key, queue);
+                if queue.is_watched {
+                    visit(key, queue);
+                }
+                queue.is_watched
+            });
+        }
+    }
+
     pub(super) fn nearly_full(&self) -> NearlyFull {
         let (mut found, has_room) = (NearlyFull::default(), self.bursts.have_room());
-        for shard in &self.shards {
-            let shard = shard.lock();
-            let queues = shard.queues.iter().filter(|(_, queue)| queue.depth() > 0);
-            for (key, queue) in queues.filter(|(key, _)| !key.is_integration()) {
-                let usage = match self.limits.of(key).0 {
-                    // No setting raises a session's own limit, so it is reported elsewhere.
-                    QueueLimit::Messages(_) | QueueLimit::Burst { .. } => {
-                        (queue.depth(), self.limits.device.size())
-                    }
-                    QueueLimit::Bytes(bytes) => (queue.meta.extents.bytes(), bytes),
-                };
-                match has_room && queue.meta.has_reader && !key.is_application() {
-                    true => found.offer_burst(key.name(), usage, queue.progress.into()),
-                    false => found.offer(key.name(), &[usage]),
+        self.each_watched(|key, queue| {
+            let usage = match self.limits.of(key).0 {
+                // No setting raises a session's own limit, so it is reported elsewhere.
+                QueueLimit::Messages(_) | QueueLimit::Burst { .. } => {
+                    (queue.depth(), self.limits.device.size())
                 }
+                QueueLimit::Bytes(bytes) => (queue.meta.extents.bytes(), bytes),
+            };
+            match has_room && queue.meta.has_reader && !key.is_application() {
+                true => found.offer_burst(key.name(), usage, queue.progress.into()),
+                false => found.offer(key.name(), &[usage]),
             }
-        }
+        });
         found
     }
 
@@ -812,13 +842,11 @@ impl Queues {
     /// of integrations, which have their own age limit.
     pub(super) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
         let mut backlogs = Vec::new();
-        for shard in &self.shards {
-            for (key, queue) in &shard.lock().queues {
-                if key.is_application() && !key.is_integration() && queue.depth() > 0 {
-                    backlogs.push((key.clone(), queue.meta.number));
-                }
-            }
-        }
+        self.each_watched(|key, queue| {
+            backlogs.extend(key.is_application().then(|| (key.clone(), queue.meta.number)));
+        });
+        // The order of the set is random, and a simulation must be repeatable.
+        backlogs.sort_unstable_by_key(|(_, number)| *number);
         backlogs
     }
 

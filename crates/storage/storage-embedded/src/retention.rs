@@ -68,6 +68,9 @@ struct SegmentCopy {
     remaining: Vec<(LogOffset, u32)>,
 }
 
+/// With more queues, a checkpoint does not always look for the oldest relocated message in use.
+const SEARCHED_PER_CHECKPOINT: usize = 50_000;
+
 #[derive(Debug, Default)]
 struct RelocatedSweep {
     /// Bytes relocated since the last sweep began. At startup, all relocated messages count.
@@ -80,6 +83,8 @@ struct RelocatedSweep {
     deleted_below: LogOffset,
     /// This queue pointed to that offset, so no other needs to be visited while it still does.
     oldest_queue: Option<QueueKey>,
+    /// The queues that the next search for that queue may visit. It waits until that is enough.
+    search_budget: usize,
     /// Only while a sweep may find nearly `max_relocated_bytes`.
     sizes: Option<QueueSizes>,
     /// The result of the last sweep, if it has caused a warning.
@@ -308,6 +313,11 @@ impl Checkpointer {
         if known.map_or(lowest, |known| known.min(lowest)) <= sweep.deleted_below {
             return Ok(());
         }
+        sweep.search_budget += SEARCHED_PER_CHECKPOINT;
+        if sweep.search_budget < self.queues.len() {
+            return Ok(());
+        }
+        sweep.search_budget = 0;
         for shard in self.queues.shards() {
             for (key, queue) in &shard.lock().queues {
                 if let Some(pointer) = queue.chunks().lowest_offset().filter(|it| *it < lowest) {

@@ -190,6 +190,11 @@ pub enum GroupNotice {
     Joined { serial: u64, numbers: Range<u64>, packet_ids: Vec<PacketId> },
     /// All leases of the member within `numbers`. Its newest lease is below `end`.
     Page { numbers: Range<u64>, end: u64, leases: Vec<Lease> },
+    /// The group may have new [parts](GroupLink::parts).
+    Spread,
+    /// Of the messages that precede those in the group's parts, the member gets only its leases
+    /// below `end`. Follows the `Join` of a part.
+    Drained { end: u64 },
 }
 
 /// The write side of a member's connection.
@@ -213,6 +218,9 @@ pub trait GroupLink: Send + Sync {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     );
+
+    /// See [`Leases::parts`]. The caller may hold its lock.
+    fn parts(&self, group: &str) -> Vec<Arc<str>>;
 
     /// Finds all groups that know the session, including those that it has unsubscribed from.
     fn find_groups(&self) -> BoxFuture<'_, Result<Vec<Arc<str>>, StorageError>>;
@@ -242,6 +250,9 @@ pub trait Leases: Send + Sync {
         epoch: Epoch,
         holder: Weak<dyn LeaseHolder>,
     ) -> Arc<dyn GroupLink>;
+
+    /// The names of the parts over which a group is or was spread. A member joins each like a group.
+    fn parts(&self, group: &str) -> Vec<Arc<str>>;
 
     /// How many messages wait in each group. Leaves out the groups that have neither waiting nor
     /// leased messages, and those that do not answer in time.

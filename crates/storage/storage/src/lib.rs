@@ -58,6 +58,7 @@ pub use history::{
 pub use ids::{
     AtomicEpoch, AtomicLogOffset, DecisionSubject, Epoch, GroupId, INTEGRATION_PREFIX, Incarnation,
     LogIncarnation, LogOffset, NodeId, Position, QueueKey, RunId, SourceId, is_integration,
+    part_name, split_part, without_part,
 };
 pub use lease::{
     GroupLink, GroupNotice, GroupRoster, IdBlock, Lease, LeaseHolder, Leases, MemberId,

@@ -1,6 +1,7 @@
 //! Applies control records.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,7 @@ use sluice_storage::{LogIncarnation, LogOffset, RunId};
 
 use super::generations::Generations;
 use super::placement::Placement;
+use super::spreads::Spreads;
 use crate::record::{Body, ControlRecord, Loss, SavedUpTo, StoredCheckpoint, StoredState};
 
 /// A run, and the partition of the downlink that it reads.
@@ -76,6 +78,9 @@ pub(crate) struct ClusterState {
     /// Oldest first. The saved state has them only if there are any.
     #[serde(skip)]
     pub(crate) past_layouts: Vec<PastLayout>,
+    /// The same holds for these.
+    #[serde(skip)]
+    pub(crate) spreads: Arc<Spreads>,
 }
 
 impl ClusterState {
@@ -94,6 +99,7 @@ impl ClusterState {
             seen: BTreeMap::new(),
             losses: BTreeMap::new(),
             past_layouts: Vec::new(),
+            spreads: Arc::default(),
         };
         let empty = StoredCheckpoint {
             position: LogOffset::ZERO,
@@ -111,6 +117,7 @@ impl ClusterState {
         let mut grown = Self {
             losses: self.losses.clone(),
             past_layouts: self.past_layouts.clone(),
+            spreads: Arc::clone(&self.spreads),
             ..Self::new(self.incarnation, layout, self.position)
         };
         grown.past_layouts.push(PastLayout { layout: self.layout, queue_ends });
@@ -146,7 +153,17 @@ impl ClusterState {
             // Of two runs that report each other, one must keep working.
             Body::Relieve(other) => self.placement.is_ready(run) && self.placement.remove(*other),
             Body::Heartbeat { read_to, .. } => self.members.set_read_to(run, *read_to),
-            Body::Probe | Body::Rows(_) => true,
+            Body::Probe => true,
+            Body::Rows(rows) => {
+                for share in self.spreads.ended_by(rows) {
+                    Arc::make_mut(&mut self.spreads).end(&share, position);
+                }
+                true
+            }
+            Body::Spread(spread) => {
+                let floor = self.floor();
+                Arc::make_mut(&mut self.spreads).apply(spread, position, self.layout.queue, floor)
+            }
             Body::Checkpoint(log, stored) => self.add_checkpoint(*log, stored),
             Body::Saved(up_to) => {
                 self.saved.set(*up_to);

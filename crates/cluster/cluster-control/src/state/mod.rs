@@ -4,6 +4,8 @@
 mod cluster;
 mod generations;
 mod placement;
+mod spreads;
 
 pub use cluster::{Address, PastLayout};
 pub(crate) use cluster::{ClusterState, RecordedCheckpoint};
+pub use spreads::Spreads;

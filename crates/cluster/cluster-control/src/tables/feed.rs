@@ -5,9 +5,9 @@ use sluice_storage::{LogOffset, Row, StorageError, Table};
 
 pub(crate) const FED_TABLES: [Table; 2] = [Table::Sessions, Table::Subscriptions];
 
-/// Receives the resolved rows of sessions and subscriptions, in the order of the control log. Each
-/// call comes before [`Control::position`](crate::Control::position) reaches its record. An error
-/// stops the node.
+/// Receives the resolved rows of sessions and subscriptions, those of each client in the order of
+/// the control log. Calls for different clients can overlap. Each call comes before
+/// [`Control::position`](crate::Control::position) reaches its record. An error stops the node.
 pub trait Feed: Send + Sync {
     /// A row of the table topics, which are not ahead of the floor. Sessions come first.
     fn load(&self, saved: &SavedRow) -> Result<(), StorageError>;

@@ -12,5 +12,6 @@ mod unsaved;
 pub(crate) use feed::FED_TABLES;
 pub use feed::Feed;
 pub use retained::{RetainedRows, RetainedTopic};
+pub(crate) use rows::shard_of;
 pub use rows::{Resolve, Rows, accept_all};
 pub(crate) use unsaved::{SavedState, Unsaved};

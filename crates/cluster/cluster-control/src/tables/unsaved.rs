@@ -1,6 +1,7 @@
 //! The part of the control log that is not in the table topics yet.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ const BYTES_PER_SAVE: usize = 16 << 20;
 /// Precedes the state of a cluster that has got more partitions. A release that would misread its
 /// split queues takes this for an unknown version, and refuses to start.
 const GROWN: u8 = 3;
+/// The same for a cluster that has spread a shared group.
+const SPREAD: u8 = 4;
 
 /// The state that is saved together with the rows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,16 +35,23 @@ impl SavedState {
 
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, StorageError> {
         let kind = "the saved state of the cluster";
-        if bytes.first() != Some(&GROWN) {
+        let Some(&kind_of_state @ (GROWN | SPREAD)) = bytes.first() else {
             return Ok(decode(bytes, kind)?.0);
-        }
-        let (mut state, past_layouts): (Self, _) = decode(&bytes.slice(1..), kind)?.0;
+        };
+        let ((mut state, past_layouts), rest): ((Self, _), _) = decode(&bytes.slice(1..), kind)?;
         state.cluster.past_layouts = past_layouts;
+        if kind_of_state == SPREAD {
+            state.cluster.spreads = Arc::new(decode(&rest, kind)?.0);
+        }
         Ok(state)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
+        let spreads = &*self.cluster.spreads;
         match &self.cluster.past_layouts[..] {
+            past_layouts if !spreads.is_empty() => {
+                [vec![SPREAD], encode(&(self, past_layouts)), encode(spreads)].concat().into()
+            }
             [] => encode(self).into(),
             past_layouts => [vec![GROWN], encode(&(self, past_layouts))].concat().into(),
         }

@@ -9,7 +9,8 @@ use sluice_storage_testing::compatibility;
 
 use super::node::LAYOUT;
 use crate::record::{
-    Body, ControlRecord, Loss, Progress, SavedUpTo, StoredCheckpoint, StoredState, decode, encode,
+    Body, ControlRecord, Loss, Progress, SavedUpTo, Spread, StoredCheckpoint, StoredState, decode,
+    encode,
 };
 use crate::state::ClusterState;
 use crate::tables::SavedState;
@@ -68,11 +69,23 @@ fn stored_records_of_earlier_releases_are_read() {
     }
     let grown = state.grown(Layout { queue: 2 * LAYOUT.queue, ..LAYOUT }, [].into());
     samples.push(("grown-state", SavedState::new(grown).encode().into()));
-    samples.push(("state", SavedState::new(state).encode().into()));
+    samples.push(("state", SavedState::new(state.clone()).encode().into()));
+    let body = Body::Spread(Spread { share: "key".into(), filter: "a/#".into(), parts: 3 });
+    let mut spread = ControlRecord { run: RunId::new(4), sequence: 1, body };
+    samples.push(("spread", encode(&spread)));
+    let join = Body::Join { node: "d".into(), layout: LAYOUT, read_to: LogOffset::ZERO };
+    state.apply(LogOffset::new(98), &ControlRecord { body: join, ..spread.clone() });
+    spread.sequence += 1;
+    assert!(state.apply(LogOffset::new(99), &spread));
+    let saved = SavedState::new(state.clone()).encode();
+    assert_eq!(SavedState::decode(&saved).unwrap().cluster.spreads, state.spreads);
+    samples.push(("spread-state", saved.into()));
     compatibility::check(Path::new("src/tests/stored_records"), &samples, |name, bytes| {
         let bytes = Bytes::copy_from_slice(bytes);
         match name {
-            "state" | "grown-state" => format!("{:?}", SavedState::decode(&bytes).unwrap()),
+            "state" | "grown-state" | "spread-state" => {
+                format!("{:?}", SavedState::decode(&bytes).unwrap())
+            }
             _ => format!("{:?}", decode::<ControlRecord>(&bytes, name).unwrap()),
         }
     });

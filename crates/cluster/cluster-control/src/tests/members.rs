@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use sluice_cluster_services::memory::{Servers, Traffic};
 use sluice_cluster_services::{LogId, NewRecord, write};
+use sluice_storage::RunId;
 use tokio::runtime::{Builder, Handle};
 
-use super::node::{Node, sleep_ms};
+use super::node::{LAYOUT, Node, sleep_ms};
 use crate::reader::decode_record;
-use crate::record::Body;
+use crate::record::{Body, ControlRecord, encode};
 
 /// How often a run was relieved of its partitions.
 fn moves(servers: &Servers) -> usize {
     let records = servers.records(LogId::CONTROL);
     records
         .iter()
-        .filter(|it| matches!(decode_record(it).unwrap().0.body, Body::Relieve(_)))
+        .filter(|it| matches!(decode_record(it).unwrap().record.body, Body::Relieve(_)))
         .count()
 }
 
@@ -166,4 +167,23 @@ async fn a_node_whose_main_runtime_hangs_is_replaced() {
     sleep_ms(10_000).await;
     assert!(healthy.works_on_all() && hung.peers().is_fenced());
     stuck.shutdown_background();
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_group_is_spread_beside_a_node_that_cannot_read_it() {
+    let (a, _b) = Node::pair(&Servers::new(1)).await;
+    assert!(a.can_spread());
+    let read_to = a.position();
+    let records = [
+        (Body::Join { node: "old".into(), layout: LAYOUT, read_to }, false),
+        (Body::Heartbeat { read_to, progress: Vec::new(), unreachable: None }, false),
+        (Body::Leave, true),
+    ];
+    for (sequence, (body, can_spread)) in (1..).zip(records) {
+        // Release 0.2.0 adds only its time.
+        let record = encode(&(ControlRecord { run: RunId::new(u64::MAX), sequence, body }, 7_u64));
+        write(&*a.services().logs.writer(LogId::CONTROL), NewRecord::new(record)).await.unwrap();
+        a.read_back().await.unwrap();
+        assert_eq!(a.can_spread(), can_spread);
+    }
 }

@@ -4,4 +4,5 @@ mod checkpoints;
 mod format;
 mod members;
 mod node;
+mod shards;
 mod tables;

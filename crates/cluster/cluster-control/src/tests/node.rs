@@ -20,7 +20,7 @@ pub(super) async fn sleep_ms(ms: u64) {
 
 /// Appends each value to the previous one, so that a table shows its whole history.
 fn concatenate(_: LogOffset, rows: &Rows, row: Row) -> Option<Row> {
-    let value = [rows.value(row.table, &row.key).unwrap_or_default(), row.value.as_ref()?].concat();
+    let value = [rows.value(row.table, &row.key).unwrap_or_default(), row.value.clone()?].concat();
     Some(Row { value: Some(value.into()), ..row })
 }
 
@@ -43,6 +43,12 @@ impl Node {
 
     pub(super) async fn start_on(services: Services, connection: Connection, name: &str) -> Self {
         Self::join(Control::open(services, settings(name)).await.unwrap(), connection).await
+    }
+
+    pub(super) async fn start_with_threads(servers: &Servers, name: &str, threads: usize) -> Self {
+        let connection = servers.connect();
+        let settings = Settings { row_threads: threads, ..settings(name) };
+        Self::join(Control::open(connection.services(), settings).await.unwrap(), connection).await
     }
 
     /// Only the urgent tasks of this node use the runtime of the test.

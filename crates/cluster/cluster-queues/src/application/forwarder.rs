@@ -258,7 +258,7 @@ impl Forwarder {
     ) -> Result<(), StorageError> {
         let page = self.topics.read(topic, REFILL_BYTES).await?;
         if page.removed > 0 {
-            FullQueue::ApplicationGroup.warn(id.name.as_str());
+            FullQueue::ApplicationGroup.warn(sluice_storage::without_part(id.name.as_str()));
         }
         for page in refills(from, page) {
             let refill = ApplicationOp::Refill { topic: id.clone(), page };

@@ -12,6 +12,7 @@
 
 mod client;
 mod entries;
+mod largest;
 mod open_queues;
 mod protocol;
 mod queue;

@@ -12,6 +12,7 @@ use sluice_mqtt::ClientId;
 use sluice_storage::{Epoch, Incarnation, QueueState};
 use sluice_telemetry::DropReason;
 
+use super::largest::Largest;
 use super::protocol::{Backlogs, Change, Filling, Listed, Listing, Push, Request};
 use super::queue::Queue;
 use crate::burst::{Cut, Level, Limited};
@@ -32,6 +33,9 @@ pub(crate) struct Devices {
     /// Collects the new entries of each queue during one record.
     #[serde(skip)]
     pushes: BTreeMap<ClientId, (Address, Push, Vec<PayloadId>)>,
+    /// `None` until it is first needed.
+    #[serde(skip)]
+    largest: Option<Largest>,
 }
 
 impl Devices {
@@ -63,6 +67,7 @@ impl Devices {
         queue.push(&entry, payload.id, payload.info.bytes);
         queue.trim(name, Size { messages: fx.limits().messages, bytes: fx.limits().bytes }, fx);
         fx.note_length(queue.status().depth, || Limited::Device(client_id.clone()));
+        self.largest.iter_mut().for_each(|largest| largest.offer(name, queue.counted_size()));
 
         let Some((node, epoch)) = queue.reader() else { return };
         let status = queue.status();
@@ -119,7 +124,10 @@ impl Devices {
                 queue.report_sent(epoch, sent_below);
                 evicting(name, queue, fx, |queue, fx| queue.ack(epoch, seqs, fx));
             }
-            Change::Close { sent_below } => queue.close(name, epoch, sent_below, fx),
+            Change::Close { sent_below } => {
+                queue.close(name, epoch, sent_below, fx);
+                self.largest.iter_mut().for_each(|it| it.offer(name, queue.counted_size()));
+            }
             Change::Remove(_) => {
                 if let Some(queue) = self.queues.remove(name) {
                     queue.discard(name, fx);
@@ -211,9 +219,18 @@ impl Devices {
         self.queues.get(name).into_iter().flat_map(|queue| queue.droppable())
     }
 
-    pub(crate) fn largest(&self) -> Size {
-        let sizes = self.queues.values().map(|queue| queue.counted_size());
-        sizes.fold(Size::default(), Size::max)
+    /// Visits the queues only if a largest one has shrunk.
+    pub(crate) fn largest(&mut self) -> Size {
+        let size_of = |name: &str| self.queues.get(name).map(|queue| queue.counted_size());
+        let known = self.largest.take();
+        let known = known.filter(|it| it.is_current(|name| size_of(name).unwrap_or_default()));
+        let largest = known.unwrap_or_else(|| {
+            let mut largest = Largest::default();
+            self.sizes().for_each(|(name, size)| largest.offer(name, size));
+            largest
+        });
+        debug_assert_eq!(largest.size, self.sizes().fold(Size::default(), |a, (_, b)| a.max(b)));
+        self.largest.insert(largest).size
     }
 
     /// Compares the queues after `cursor` with their sessions, and advances it.

@@ -117,6 +117,12 @@ impl Groups {
                 });
                 effects.answer(&groups.collect::<Found>(), Vec::new());
             }
+            Op::Earlier { group: filter, members } => {
+                let (group, has_overflow) = (self.groups.get(filter), overflow(filter) > 0);
+                let end = |member| group.map_or(Some(0), |group| group.last_leases_end(member));
+                let ends = members.iter().map(|member| end(member).filter(|_| !has_overflow));
+                effects.answer(&ends.collect::<Vec<_>>(), Vec::new());
+            }
         }
     }
 

@@ -89,6 +89,7 @@ impl Picker {
         seq: u64,
         entry: &GroupEntry,
         members: &BTreeMap<Slot, Member>,
+        is_part: impl Fn() -> bool,
     ) -> Option<Slot> {
         let (key, topic, declined) = (self.key(entry), entry.topic_hash, self.declined.get(&seq));
         let is_sticky = self.policy == Policy::Sticky;
@@ -114,6 +115,8 @@ impl Picker {
             let score = match key {
                 Some(key) => member.scores()(key),
                 None if self.policy == Policy::LeastInflight => u64::MAX - member.load().messages,
+                // All parts of a group must agree, so they choose the oldest connection.
+                None if is_sticky && is_part() => u64::MAX - member.epoch().get(),
                 None => u64::MAX,
             };
             let rank = (!self.avoided.contains(&(topic, slot)), score);

@@ -24,9 +24,23 @@ impl OfPart for GroupOp {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Op {
-    Request { group: Filter, member: MemberId, epoch: Epoch, request: MemberRequest },
-    Correction { group: Filter, correction: Correction },
+    Request {
+        group: Filter,
+        member: MemberId,
+        epoch: Epoch,
+        request: MemberRequest,
+    },
+    Correction {
+        group: Filter,
+        correction: Correction,
+    },
     Query(Query),
+    /// Asks whether a group that is spread still has earlier messages for these members. For each,
+    /// the answer is the end of its leases, or `None` if more may follow.
+    Earlier {
+        group: Filter,
+        members: Vec<MemberId>,
+    },
 }
 
 /// What the sweep has found. One that names an epoch has no effect if the member has joined again.

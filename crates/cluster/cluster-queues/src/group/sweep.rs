@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Epoch, GroupRoster, LogOffset, MemberId, Membership, Presence};
+use sluice_storage::{Epoch, GroupRoster, LogOffset, MemberId, Membership, Presence, without_part};
 use sluice_telemetry::clock;
 use tokio::time::Instant;
 
@@ -82,7 +82,7 @@ impl Sweep {
         as_of: LogOffset,
     ) -> Vec<Correction> {
         let mut corrections = Vec::new();
-        let mut subscribers: BTreeMap<_, _> = roster.subscribers(filter).into_iter().collect();
+        let mut subscribers = BTreeMap::from_iter(roster.subscribers(without_part(filter)));
         if subscribers.is_empty() && group.can_be_abandoned(as_of) {
             corrections.push(Correction::Abandoned { as_of });
         }

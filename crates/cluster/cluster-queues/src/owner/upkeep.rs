@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use sluice_cluster_control::{Assignment, Progress};
-use sluice_storage::{NearlyFull, StorageError};
+use sluice_storage::{NearlyFull, StorageError, without_part};
 use sluice_telemetry::{FullQueue, clock};
 use tokio::time::{sleep, timeout};
 
@@ -137,7 +137,7 @@ pub(super) async fn cut_until_stopped(owner: &Owner, assignment: &Assignment) {
         let Some(cuts) = due.filter(|_| all_nodes_know_bursts(owner.control())) else { continue };
         for cut in cuts {
             if cut.idle_since.is_none() && owner.core.borrow().overflows.limit().is_some() {
-                FullQueue::DeviceBurst.warn(cut.queue.name());
+                FullQueue::DeviceBurst.warn(without_part(cut.queue.name()));
             }
             owner.decide(&Upkeep::Cut(cut));
         }

@@ -15,7 +15,6 @@ use serde::de::DeserializeOwned;
 use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{LogWriter, Topic, WriteError, write};
 use sluice_limits::Adjustable;
-use sluice_storage::cluster::hash_name;
 use sluice_storage::{AppendOutcome, MessageRef, OwnLimits, Position, StorageError, TenantStorage};
 use sluice_telemetry::clock;
 use tokio::sync::oneshot;
@@ -89,9 +88,8 @@ impl Requests {
         self.0.lanes.len() as u32
     }
 
-    /// Agrees with [`Layout::queue_log`](sluice_cluster_services::Layout::queue_log).
     pub(crate) fn partition_of(&self, name: &str) -> u32 {
-        (hash_name(name) % u64::from(self.partitions())) as u32
+        self.control().layout().queue_log_of_name(name).partition
     }
 
     /// Runs no callback, so the caller may hold a lock.

@@ -53,7 +53,27 @@ type Forwarded = BTreeMap<QueueKey, LogOffset>;
 
 impl<'a> Salvage<'a> {
     /// No queue owner may run. This blocks while it uses `scratch` and the callbacks.
-    pub async fn run(mut self, scratch: &dyn FileExt) -> Result<(), StorageError> {
+    pub async fn run(self, scratch: &dyn FileExt) -> Result<(), StorageError> {
+        let Self { control, sessions, read_topic, visit, findings } = self;
+        // A group's own messages precede those of its parts, which therefore need a second pass.
+        let mut has_parts = false;
+        let others = &mut |queue: &QueueKey, message: &QueuedMessage, packet_id| {
+            let is_part = queue.whole_group().is_some();
+            has_parts |= is_part;
+            if is_part { Ok(()) } else { visit(queue, message, packet_id) }
+        };
+        Salvage { control, sessions, read_topic, visit: others, findings }.pass(scratch).await?;
+        if has_parts {
+            let parts = &mut |queue: &QueueKey, message: &QueuedMessage, packet_id| {
+                queue.whole_group().map_or(Ok(()), |group| visit(&group, message, packet_id))
+            };
+            let findings = &mut Findings::default();
+            Salvage { control, sessions, read_topic, visit: parts, findings }.pass(scratch).await?;
+        }
+        Ok(())
+    }
+
+    async fn pass(mut self, scratch: &dyn FileExt) -> Result<(), StorageError> {
         for log in self.control.layout().logs(Topic::Queue) {
             let replay = Replay::run(self.control, log, scratch).await?;
             self.findings.without_checkpoint.extend((!replay.has_checkpoint).then_some(log));
@@ -198,7 +218,8 @@ impl<'a> Salvage<'a> {
         let mut queued = with(message.unwrap_or_else(placeholder));
         let mut is_kept = queued.delivery.qos.is_acknowledged();
         if is_missing {
-            *self.findings.without_payload.entry(queue.clone()).or_default() += 1;
+            let queue = queue.whole_group().unwrap_or_else(|| queue.clone());
+            *self.findings.without_payload.entry(queue).or_default() += 1;
             // Without PUBREL, the client would take a later message with this ID for a repeat.
             is_kept = packet_id.is_some() && queued.delivery.qos == QoS::ExactlyOnce;
             queued.has_pubrec = true;

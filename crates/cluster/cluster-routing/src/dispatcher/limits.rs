@@ -8,7 +8,7 @@ use sluice_cluster_queues::Recipient;
 use sluice_cluster_services::RecordNumber;
 use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
-use sluice_storage::{MessageKind, MessageRef};
+use sluice_storage::{MessageKind, MessageRef, without_part};
 use sluice_telemetry::fail_point;
 
 use super::context::Context;
@@ -48,7 +48,7 @@ fn needs_token(node: &Context, recipient: &Recipient) -> bool {
         Recipient::Device(_) => true,
         Recipient::Group(copy) => {
             copy.delivery.qos.is_acknowledged()
-                && node.tables.read().newest().has_device_member(&copy.filter)
+                && node.tables.read().newest().has_device_member(without_part(&copy.filter))
         }
         Recipient::Application(_) | Recipient::RateLimited(_) => false,
     }

@@ -116,7 +116,8 @@ impl Round {
         fan_out: &mut FanOut,
     ) {
         let view = subject.message.view();
-        let sessions = tables.sessions(&subject.message.batch().publisher().client_id, &view);
+        let publisher = &subject.message.batch().publisher().client_id;
+        let sessions = tables.sessions(publisher, &view);
         let groups = tables.groups(view.topic);
         let copies = sessions.len() + groups.len();
         self.cost += cost(copies.max(1), view.bytes());
@@ -138,9 +139,10 @@ impl Round {
             }
         }
         for group in groups {
-            let log = node.control.layout().queue_log(&QueueKey::DeviceGroup(group.to_arc_str()));
+            let filter = node.control.spreads().target(&group, publisher, subject.control);
+            let log = node.control.layout().queue_log_of_name(&filter);
             queued.entry(log.partition).or_default().push(Recipient::Group(GroupCopy {
-                filter: group.to_arc_str(),
+                filter,
                 policy: node.subscriptions.shared().policy(&group),
                 delivery: Delivery { qos: view.qos, retain: view.retain },
             }));

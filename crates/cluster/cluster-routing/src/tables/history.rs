@@ -19,7 +19,7 @@ pub(crate) struct History {
     floor: LogOffset,
     clients: Clients,
     subscriptions: Subscriptions,
-    /// The rows that have replaced a version, in order. A session's row has no filter.
+    /// The rows that have replaced a version, nearly in order. A session's row has no filter.
     replaced: VecDeque<(LogOffset, ClientId, Option<TopicFilter>)>,
     /// For each publish partition, in order.
     wills: Vec<VecDeque<(LogOffset, Arc<Batch>)>>,
@@ -61,7 +61,8 @@ impl History {
 
     pub(super) fn add_will(&mut self, position: LogOffset, will: Arc<Batch>) {
         let log = self.layout.publish_log(will.publisher().client_id.as_str());
-        self.wills[log.partition as usize].push_back((position, will));
+        let wills = &mut self.wills[log.partition as usize];
+        wills.insert(wills.partition_point(|(due, _)| *due <= position), (position, will));
     }
 
     pub(super) fn set_session(

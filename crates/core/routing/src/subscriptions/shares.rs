@@ -27,7 +27,7 @@ pub struct SharedSubscription {
     /// With `$share/…`, the share applies to one group. Otherwise, it applies to all groups with
     /// this filter, as in TBMQ.
     pub filter: TopicFilter,
-    /// Stored for compatibility with TBMQ, without any effect.
+    /// A cluster spreads each group over this many queue partitions, as far as it has them.
     pub partitions: u32,
     /// How a group chooses the member that gets a message. `None` selects the default policy.
     pub policy: Option<Policy>,

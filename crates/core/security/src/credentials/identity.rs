@@ -2,7 +2,7 @@
 //! its authentication.
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
@@ -217,6 +217,8 @@ pub struct Grant {
 const PUBLISH: u8 = 1;
 const SUBSCRIBE: u8 = 2;
 
+static REVOCATIONS: AtomicU64 = AtomicU64::new(0);
+
 impl Grant {
     pub(crate) fn new(
         provider: &'static str,
@@ -338,6 +340,7 @@ impl Grant {
 
     pub(crate) fn revoke(&self) {
         self.revoked.store(true, Ordering::Release);
+        REVOCATIONS.fetch_add(1, Ordering::Release);
     }
 
     pub(crate) fn revoke_as_deleted(&self) {
@@ -353,6 +356,11 @@ impl Grant {
 
     pub(crate) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::Relaxed)
+    }
+
+    /// Changes whenever any grant is revoked.
+    pub fn revocations() -> u64 {
+        REVOCATIONS.load(Ordering::Acquire)
     }
 
     /// Whether the connection has to end, because its authentication has expired or its grant was

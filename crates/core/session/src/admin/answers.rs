@@ -161,7 +161,7 @@ impl Answers {
             let username = conn.unverified_username.as_deref();
             matcher.matches(conn.client_id.as_str(), username, address, conn.grant.as_deref())
         };
-        self.connections().into_iter().filter(is_selected).count()
+        self.registry.connections().filter(is_selected).count()
     }
 
     fn backlogs_in_memory(&self) -> Vec<(String, u64)> {
@@ -169,17 +169,10 @@ impl Answers {
             let messages = conn.messages_in_memory().filter(|messages| *messages > 0)?;
             Some((conn.client_id.to_string(), messages))
         };
-        let mut backlogs: Vec<_> = self.connections().into_iter().filter_map(backlog).collect();
+        let mut backlogs: Vec<_> = self.registry.connections().filter_map(backlog).collect();
         backlogs.sort_unstable_by_key(|(_, messages)| Reverse(*messages));
         backlogs.truncate(MAX_BACKLOGS);
         backlogs
-    }
-
-    /// A copy, so that slow checks hold no lock that new connections need.
-    fn connections(&self) -> Vec<Arc<Conn>> {
-        let mut all = Vec::with_capacity(self.registry.connected());
-        self.registry.each_connection(|conn| all.push(Arc::clone(conn)));
-        all
     }
 }
 

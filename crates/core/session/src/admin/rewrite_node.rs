@@ -12,6 +12,7 @@ use sluice_rules::{Kind, RewriteChange, RuleStore};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::client::conn::Conn;
 use crate::dependencies::Dependencies;
 use crate::state::registry::Registry;
 use crate::subscribe::change::Subscribing;
@@ -136,9 +137,9 @@ impl RewriteNode {
         let rules = Arc::clone(&self.rules);
         spawn_blocking(move || rules.wait_for_publishers()).await.ok()?;
         let mut connections = Vec::new();
-        self.registry.each_connection(|conn| {
-            connections.push((Arc::clone(conn), conn.activity.open_batch()));
-        });
+        let note =
+            |conn: &Arc<Conn>| connections.push((Arc::clone(conn), conn.activity.open_batch()));
+        self.registry.each_connection(note).await;
         for (conn, batch) in connections.iter().filter(|(_, batch)| batch.is_some()) {
             while conn.activity.open_batch() == *batch
                 && self.registry.connection(conn.epoch).is_some()

@@ -19,8 +19,7 @@ use crate::state::tables::TableWriter;
 
 /// Maximum length of a share's name in bytes.
 const MAX_NAME_BYTES: usize = 255;
-/// The maximum value of `partitions`. The REST API accepts and stores this field, but it has no
-/// effect.
+/// The maximum value of `partitions`.
 const MAX_PARTITIONS: u64 = 1000;
 
 /// A request to create or change a share.

@@ -1,7 +1,5 @@
 //! The connections of this node that owe acknowledgements.
 
-use std::sync::Arc;
-
 use sluice_mqtt::ClientId;
 use sluice_storage::{Epoch, Incarnation, QueueInspector, QueueKey};
 use sluice_telemetry::metrics;
@@ -26,12 +24,12 @@ pub(crate) fn find(registry: &Registry, queues: &dyn QueueInspector) -> Vec<Unac
         return Vec::new();
     }
     let mut busy = Vec::new();
-    registry.each_connection(|conn| {
+    for conn in registry.connections() {
         let status = conn.outbox.status();
         if status.in_flight > 0 || status.paused {
-            busy.push((Arc::clone(conn), status));
+            busy.push((conn, status));
         }
-    });
+    }
     let found = busy.into_iter().map(|(conn, status)| {
         let queue = QueueKey::of(&conn.client_id, conn.application.is_some());
         let queued = if conn.persistent { queues.depth(&queue) } else { 0 };

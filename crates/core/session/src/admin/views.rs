@@ -9,7 +9,7 @@ use sluice_limits::RateWindows;
 use sluice_mqtt::{ClientId, RequestedFilter, SubscriptionOptions, TopicFilter};
 use sluice_routing::Subscriptions;
 use sluice_security::{ClientType, Grant};
-use sluice_storage::{NodeId, QueueInspector, QueueKey, is_integration};
+use sluice_storage::{INTEGRATION_PREFIX, NodeId, QueueInspector, QueueKey, is_integration};
 use sluice_telemetry::clock;
 
 use super::unacknowledged::{self, Unacknowledged};
@@ -106,20 +106,36 @@ impl SessionViews {
         self.engine.clients_after(after, max)
     }
 
-    /// Visits the cluster's sessions whose client IDs start with `prefix`, except those of
-    /// integrations, in order. Needs a thread that may block, like [`Self::view_blocking`].
+    /// The cluster's sessions whose client IDs start with `prefix`, except those of integrations, in
+    /// natural order. Needs a thread that may block, like [`Self::view_blocking`].
     ///
     /// In these views, `subscriptions` is 0 and `lag` is `None`, because looking them up for every
     /// session is slow.
-    pub fn each_summary(&self, prefix: &str, visit: &mut dyn FnMut(SessionView)) {
+    pub fn summaries(&self, prefix: &str) -> impl Iterator<Item = SessionView> {
         let summary = |client_id: ClientId| {
             let read = |session: &Session| self.summary_of(&client_id, session);
             let local = self.registry.read_blocking(&client_id, read);
             local.or_else(|| self.remote_summary(&client_id))
         };
-        let clients = all_clients(|after, max| self.clients_after(after.max(prefix), max))
-            .take_while(|id| id.as_str().starts_with(prefix));
-        clients.filter(|id| !is_integration(id.as_str())).filter_map(summary).for_each(visit);
+        self.listed(prefix).filter(|id| !is_integration(id.as_str())).filter_map(summary)
+    }
+
+    fn listed(&self, prefix: &str) -> impl Iterator<Item = ClientId> {
+        let page = move |after: &str, max| {
+            self.session_handles.listed_after(if after.is_empty() { prefix } else { after }, max)
+        };
+        all_clients(page).take_while(move |id| id.as_str().starts_with(prefix))
+    }
+
+    /// The number of sessions of a tenant or of all, except those of integrations.
+    pub fn count(&self, tenant: Option<&str>) -> usize {
+        match tenant {
+            Some(tenant) => self.registry.quotas().sessions_of(tenant) as usize,
+            None => {
+                let integrations = self.listed(INTEGRATION_PREFIX).count();
+                (self.engine.count() as usize).saturating_sub(integrations)
+            }
+        }
     }
 
     /// Like [`Self::view`], for a thread that may block. See also [`Self::add_remote_lags`].
@@ -292,6 +308,24 @@ impl SessionViews {
                 visit(handle.client_id().clone(), filter);
             }
         });
+    }
+
+    /// Like [`Self::each_subscription`], for the clients that follow `after`, until about `max`
+    /// clients and subscriptions are visited. Returns where to continue, or `None` at the end.
+    pub fn some_subscriptions(
+        &self,
+        after: &str,
+        max: usize,
+        visit: &mut dyn FnMut(&ClientId, TopicFilter),
+    ) -> Option<ClientId> {
+        let mut visited = 0;
+        self.session_handles.listed_after(after, max).into_iter().find(|client_id| {
+            let handle = self.session_handles.by_client(client_id.as_str());
+            let filters = handle.map_or(Vec::new(), |it| self.subscriptions.filters(it.id()));
+            visited += 1 + filters.len();
+            filters.into_iter().for_each(|filter| visit(client_id, filter));
+            visited >= max
+        })
     }
 
     /// Returns the number of subscriptions that match a topic, and up to `limit` of them.

@@ -32,6 +32,8 @@ use crate::row::format::SessionRow;
 
 /// An active connection becomes idle when its client has sent nothing for this long.
 const IDLE_AFTER_MS: u64 = 10_000;
+/// See [`Conn::prevent_polling`].
+const UNPOLLED_MS: u64 = 250;
 
 /// How long the end of a connection waits for the checks of appends that are already stored.
 const CHECK_WAIT: Duration = Duration::from_millis(500);
@@ -166,8 +168,8 @@ pub(crate) struct Conn {
     /// intervals. An active connection *hibernates* (waits for its socket without a session task)
     /// only while the log thread polls the sockets for new packets (docs/decisions/031).
     is_active: AtomicBool,
-    /// Set by [`Self::prevent_polling`].
-    is_polling_prevented: AtomicBool,
+    /// Set by [`Self::prevent_polling`], in milliseconds since `started`.
+    unpolled_until_ms: AtomicU64,
     /// When the oldest unconfirmed append began, in milliseconds since `started`, plus one. 0 means
     /// that there is none.
     oldest_append_ms: AtomicU64,
@@ -254,7 +256,7 @@ impl Conn {
             last_packet_ms: AtomicU64::new(0),
             read_paused: AtomicBool::new(false),
             is_active: AtomicBool::new(false),
-            is_polling_prevented: AtomicBool::new(false),
+            unpolled_until_ms: AtomicU64::new(0),
             oldest_append_ms: AtomicU64::new(0),
             has_appends: AtomicBool::new(false),
             are_appends_awaited: AtomicBool::new(false),
@@ -502,17 +504,16 @@ impl Conn {
         self.is_active.store(true, Ordering::Relaxed);
     }
 
-    /// Makes an active connection keep its session task until the next keep-alive check, so that
-    /// the log thread does not poll its socket.
+    /// Makes an active connection keep its session task for a moment, so that the log thread does
+    /// not poll its socket.
     #[inline]
     pub(crate) fn prevent_polling(&self) {
-        self.is_polling_prevented.store(true, Ordering::Relaxed);
+        let until_ms = self.last_packet_ms.load(Ordering::Relaxed) + UNPOLLED_MS;
+        self.unpolled_until_ms.store(until_ms, Ordering::Relaxed);
     }
 
-    /// Undoes [`Self::prevent_polling`], and makes the connection idle if its client has been
-    /// silent for long enough.
+    /// Makes the connection idle if its client has been silent for long enough.
     pub(crate) fn update_activity(&self) {
-        self.is_polling_prevented.store(false, Ordering::Relaxed);
         if self.is_active.load(Ordering::Relaxed) && self.silence_ms() >= IDLE_AFTER_MS {
             self.is_active.store(false, Ordering::Relaxed);
             self.wake_reader();
@@ -522,7 +523,9 @@ impl Conn {
     /// Whether neither the client nor another task needs the session task.
     #[inline]
     pub(crate) fn can_hibernate(&self, log_is_polling: bool) -> bool {
-        let can_be_polled = log_is_polling && !self.is_polling_prevented.load(Ordering::Relaxed);
+        let can_be_polled = log_is_polling
+            && self.last_packet_ms.load(Ordering::Relaxed)
+                >= self.unpolled_until_ms.load(Ordering::Relaxed);
         (can_be_polled || !self.is_active.load(Ordering::Relaxed))
             && !self.is_ended()
             && !self.has_pending_read_request()
@@ -602,6 +605,21 @@ impl Conn {
         let since_ms = self.oldest_append_ms.load(Ordering::Relaxed);
         let now_ms = self.started.elapsed().as_millis() as u64 + 1;
         since_ms > 0 && u128::from(now_ms.saturating_sub(since_ms)) >= timeout.as_millis()
+    }
+
+    /// For this long, the keep alive cannot expire, no append can become overdue, and the connection
+    /// cannot become idle.
+    pub(crate) fn time_without_timeouts(&self, append_timeout: Duration) -> Duration {
+        let silence_ms = if self.is_read_paused() { 0 } else { self.silence_ms() };
+        let keep_alive_ms = Some(self.keep_alive_s() * 1500).filter(|ms| *ms > 0);
+        let keep_alive_ms = keep_alive_ms.map_or(u64::MAX, |ms| ms.saturating_sub(silence_ms));
+        let active_ms = if self.is_active.load(Ordering::Relaxed) { self.silence_ms() } else { 0 };
+        let waited = match self.oldest_append_ms.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since_ms => self.started.elapsed().saturating_sub(Duration::from_millis(since_ms - 1)),
+        };
+        Duration::from_millis(keep_alive_ms.min(IDLE_AFTER_MS.saturating_sub(active_ms)))
+            .min(append_timeout.saturating_sub(waited))
     }
 
     /// Whether the client has been silent for more than 1.5 times its keep alive (MQTT-3.1.2-22).

@@ -1,15 +1,19 @@
-//! Checks all connections of this node: periodically, and when permissions change.
+//! Checks the connections of this node: each when a timeout can be due, and all when permissions
+//! change.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_routing::RateLimits;
-use sluice_security::Security;
+use sluice_security::{EnabledProviders, Grant, Security};
+use sluice_storage::Epoch;
 use sluice_telemetry::{clock, metrics};
+use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
-use crate::client::conn::EndReason;
+use crate::client::conn::{Conn, EndReason};
 use crate::client::permissions::{end_as_unauthorized, end_if_not_permitted, has_lost_permissions};
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
@@ -18,8 +22,7 @@ use crate::publish::flow::FlowControl;
 use crate::state::counter::SessionLimit;
 use crate::state::registry::Registry;
 
-/// How often connections are checked. The interval is short enough to enforce a keep alive of one
-/// second.
+/// The length of a round of checks. It is short enough to enforce a keep alive of one second.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ends the connections that may not stay open.
@@ -54,6 +57,11 @@ impl ConnectionChecks {
     /// as idle, so that they can wait without a session task. Also updates gauges, and cleans up
     /// the rate limiters.
     pub(crate) async fn run(self: Arc<Self>) {
+        let (began, mut revocations) = (Instant::now(), Grant::revocations());
+        let round_in =
+            |time: Duration| (began.elapsed() + time).div_duration_f64(CONNECTION_CHECK_INTERVAL);
+        // A timer wheel: the connections to check in each round.
+        let mut rounds = BTreeMap::<u64, Vec<Epoch>>::new();
         loop {
             let started = Instant::now();
             tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
@@ -62,30 +70,49 @@ impl ConnectionChecks {
                 // the packets that have arrived meanwhile.
                 continue;
             }
-            let now_ms = clock::wall_ms();
             let providers = self.security.providers.enabled();
-            let is_isolated = self.drain.is_isolated();
-            self.registry.each_connection(|conn| {
-                if is_isolated {
-                    let end = EndReason::Server(ReasonCode::UseAnotherServer);
-                    conn.end_because(end, "the node cannot reach Kafka");
-                } else if conn.is_keep_alive_expired() {
-                    conn.end(EndReason::KeepAlive);
-                } else if conn.is_append_overdue(self.append_timeout) {
-                    conn.end(EndReason::StorageFailed);
-                } else if has_lost_permissions(conn, &providers, now_ms) {
-                    // `apply_permission_changes` is not notified when a token expires, so check
-                    // here.
-                    end_as_unauthorized(conn);
-                } else {
-                    conn.update_activity();
+            let has_revocations =
+                std::mem::replace(&mut revocations, Grant::revocations()) != revocations;
+            if has_revocations || self.drain.is_isolated() {
+                self.registry.each_connection(|conn| self.check(conn, &providers)).await;
+            }
+            let later = rounds.split_off(&(round_in(Duration::ZERO) as u64 + 1));
+            let due = std::mem::replace(&mut rounds, later).into_values();
+            for epoch in due.chain([self.registry.take_unchecked()]).flatten() {
+                if let Some(conn) = self.registry.connection(epoch) {
+                    self.check(&conn, &providers);
+                    let round = round_in(self.time_to_next_check(&conn)) as u64;
+                    rounds.entry(round).or_default().push(epoch);
                 }
-            });
+                consume_budget().await;
+            }
             metrics::ALL_CLIENT_SESSIONS
                 .set(self.registry.counter(SessionLimit::Sessions).count() as i64);
             self.flow.budget().update_metric();
             self.limits.sweep();
         }
+    }
+
+    fn check(&self, conn: &Conn, providers: &EnabledProviders) {
+        if self.drain.is_isolated() {
+            let end = EndReason::Server(ReasonCode::UseAnotherServer);
+            conn.end_because(end, "the node cannot reach Kafka");
+        } else if conn.is_keep_alive_expired() {
+            conn.end(EndReason::KeepAlive);
+        } else if conn.is_append_overdue(self.append_timeout) {
+            conn.end(EndReason::StorageFailed);
+        } else if has_lost_permissions(conn, providers, clock::wall_ms()) {
+            end_as_unauthorized(conn);
+        } else {
+            conn.update_activity();
+        }
+    }
+
+    fn time_to_next_check(&self, conn: &Conn) -> Duration {
+        let time = conn.time_without_timeouts(self.append_timeout);
+        let then_ms = clock::wall_ms() + time.as_millis() as u64;
+        let expires = conn.grant.as_ref().is_some_and(|grant| grant.has_ended(then_ms));
+        if expires { Duration::ZERO } else { time }
     }
 
     /// Checks the Wills of clients whose permissions have changed, whether connected or not.
@@ -104,8 +131,8 @@ impl ConnectionChecks {
         let mut changes = self.security.permission_changes();
         while changes.changed().await.is_ok() {
             let providers = self.security.providers.enabled();
-            self.registry
-                .each_connection(|conn| end_if_not_permitted(&self.security, conn, &providers));
+            let check = |conn: &Arc<Conn>| end_if_not_permitted(&self.security, conn, &providers);
+            self.registry.each_connection(check).await;
         }
     }
 }

@@ -9,7 +9,7 @@
 //! count. Such a session shows itself by staying, or by resuming with subscriptions, and is counted
 //! then.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,11 +71,13 @@ impl LimitedCount {
     }
 }
 
-/// The sessions of the cluster, sorted by client ID. There is one entry for each session, and for
+/// The sessions of the cluster. There is one entry for each session, and for
 /// each new session whose claim is in progress.
 #[derive(Debug, Default)]
 pub(super) struct SessionIndex {
-    entries: BTreeSet<ByClientId<Box<IndexEntry>>>,
+    entries: HashSet<ByClientId<Box<IndexEntry>>, ahash::RandomState>,
+    /// The same clients. Only a session's beginning and end change this.
+    sorted: BTreeSet<ClientId>,
     sessions: LimitedCount,
     applications: LimitedCount,
     /// The claims that have exceeded a limit within [`WITHDRAWAL_TIME`], the oldest first.
@@ -125,8 +127,12 @@ impl SessionIndex {
 
     /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
     pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
-        let range = self.entries.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        range.take(max).map(|entry| entry.0.client_id.clone()).collect()
+        let range = self.sorted.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        range.take(max).cloned().collect()
+    }
+
+    pub(super) fn has_limit(&self) -> bool {
+        self.sessions.limit.get().or(self.applications.limit.get()).is_some()
     }
 
     pub(super) fn is_full(&self, limit: SessionLimit) -> bool {
@@ -145,7 +151,7 @@ impl SessionIndex {
         row: Bytes,
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
         self.count_survivors();
-        let before = self.take(client_id);
+        let (client_id, before) = &self.take_to_replace(client_id);
         let counted = before.as_ref().filter(|before| before.is_counted);
         let application = session.is_application();
         let exceeded_limit = if counted.is_none() && self.sessions.is_full() {
@@ -162,7 +168,7 @@ impl SessionIndex {
         if exceeded_limit.is_some() {
             self.uncounted.push_back((Instant::now(), client_id.clone(), session.epoch));
         }
-        (before.and_then(|before| before.decode()), exceeded_limit)
+        (before.as_ref().and_then(IndexEntry::decode), exceeded_limit)
     }
 
     /// Counts the sessions that another node has accepted under a higher limit.
@@ -181,15 +187,15 @@ impl SessionIndex {
     /// Adds a stored session. It is counted even if it exceeds a limit, which may have been lowered
     /// since the session was created.
     pub(super) fn load(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes) {
-        self.take(client_id);
-        self.put(client_id, session, row, true);
+        let (client_id, _) = self.take_to_replace(client_id);
+        self.put(&client_id, session, row, true);
     }
 
     /// Applies an update to a session's row that is not a new claim.
     pub(super) fn update(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes) {
-        let before = self.take(client_id);
+        let (client_id, before) = &self.take_to_replace(client_id);
         self.put(client_id, session, row, before.as_ref().is_none_or(|before| before.is_counted));
-        if let Some(before) = before.filter(|before| before.is_ending) {
+        if let Some(before) = before.as_ref().filter(|before| before.is_ending) {
             self.set_ending(client_id, before.epoch);
         }
     }
@@ -207,7 +213,17 @@ impl SessionIndex {
     }
 
     pub(super) fn remove(&mut self, client_id: &ClientId) -> Option<SessionRow> {
+        self.sorted.remove(client_id);
         self.take(client_id)?.decode()
+    }
+
+    /// Also returns the client's ID, in the copy that is already stored.
+    fn take_to_replace(&mut self, client_id: &ClientId) -> (ClientId, Option<IndexEntry>) {
+        let before = self.take(client_id);
+        if before.is_none() {
+            self.sorted.insert(client_id.clone());
+        }
+        (before.as_ref().map_or(client_id, |before| &before.client_id).clone(), before)
     }
 
     fn take(&mut self, client_id: &ClientId) -> Option<IndexEntry> {

@@ -166,6 +166,10 @@ impl Directory {
         self.index.lock().is_full(limit)
     }
 
+    pub(crate) fn has_limit(&self) -> bool {
+        self.index.lock().has_limit()
+    }
+
     /// Returns the memory used by all sessions.
     pub(crate) fn bytes(&self) -> u64 {
         self.index.lock().bytes()

@@ -1,6 +1,6 @@
 //! In a cluster, applies session rows to the [`Directory`] (this node's view of all sessions) and
-//! to the session handles. The task that reads the log calls the observer in log
-//! order.
+//! to the session handles. The task that reads the log calls the observer for the rows
+//! of each client in log order.
 
 use std::sync::{Arc, Weak};
 
@@ -25,6 +25,11 @@ impl TableObserver for WeakObserver {
         if let Some(observer) = self.0.upgrade() {
             observer.apply(row);
         }
+    }
+
+    /// All nodes must agree on which claims exceed a limit.
+    fn needs_one_order(&self) -> bool {
+        self.0.upgrade().is_some_and(|observer| observer.directory.has_limit())
     }
 }
 

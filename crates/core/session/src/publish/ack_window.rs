@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_delivery::OutgoingAck;
+use sluice_delivery::{Outbox, OutgoingAck};
 use sluice_limits::quota::{Charge, Quota};
 use sluice_mqtt::ReasonCode;
 use sluice_mqtt::codec::AckKind;
@@ -161,7 +161,7 @@ impl AckWindow {
         });
         self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
         if is_complete && inner.pending.len() == 1 {
-            self.send_completed(&mut inner);
+            self.send_completed(&mut inner, Outbox::send_acks);
         }
         append_id
     }
@@ -183,7 +183,7 @@ impl AckWindow {
 
     /// Sends the acknowledgements of all completed appends at the front, in order and under one
     /// lock of the outbox.
-    fn send_completed(&self, inner: &mut Inner) {
+    fn send_completed(&self, inner: &mut Inner, send: SendAcks) {
         let mut ready = Acks::new();
         while inner.pending.front().is_some_and(|pending| pending.append.pending_outcomes == 0) {
             let Some(UnackedAppend { append, failed, .. }) = inner.pending.pop_front() else {
@@ -214,7 +214,7 @@ impl AckWindow {
             inner.pending = VecDeque::new();
         }
         if !ready.is_empty() && !self.conn.is_ended() {
-            self.conn.outbox.send_acks(&ready);
+            send(&self.conn.outbox, &ready);
         }
         self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
         self.progress.notify_one();
@@ -284,6 +284,27 @@ impl AppendCallback for AckWindow {
     }
 
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
+        self.complete(append_id, outcome, Outbox::send_acks);
+    }
+
+    fn on_complete_unflushed(
+        self: Arc<Self>,
+        append_id: u64,
+        outcome: AppendOutcome,
+    ) -> Option<Arc<dyn AppendCallback>> {
+        self.complete(append_id, outcome, Outbox::buffer_acks);
+        Some(self)
+    }
+
+    fn flush(&self) {
+        self.conn.outbox.send_buffered();
+    }
+}
+
+type SendAcks = fn(&Outbox, &[OutgoingAck]);
+
+impl AckWindow {
+    fn complete(&self, append_id: u64, outcome: AppendOutcome, send: SendAcks) {
         if self.log_can_reorder && outcome == AppendOutcome::InDoubt {
             // No later message of this connection may overtake the batch, even at QoS 0. The log
             // never reports this outcome inside an append, so this thread does not hold the lock.
@@ -337,7 +358,7 @@ impl AppendCallback for AckWindow {
             sluice_telemetry::record_dropped(reason, Direction::Inbound, client, "", lost);
         }
         if append_id == first {
-            self.send_completed(&mut inner);
+            self.send_completed(&mut inner, send);
         } else {
             self.conn.set_appends(inner.oldest_unconfirmed(), !inner.pending.is_empty());
         }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_storage::Epoch;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::task::coop::consume_budget;
 use tokio::time::timeout_at;
 
 use super::counter::{SessionCounter, SessionLimit};
@@ -25,6 +26,7 @@ const SHARDS: usize = 16;
 
 /// How many clients [`all_clients`] reads at a time.
 const CLIENTS_PER_PAGE: usize = 1024;
+const CONNECTIONS_PER_LOCK: usize = 256;
 
 /// The session of one client ID, with its lock.
 type SessionEntry = AsyncMutex<LockedState>;
@@ -54,6 +56,8 @@ pub(crate) struct Registry {
     entries: [Mutex<BTreeMap<ClientId, Arc<SessionEntry>>>; SHARDS],
     /// All connections, by their epochs.
     connections: [Mutex<BTreeMap<Epoch, Arc<Conn>>>; SHARDS],
+    /// The connections that the periodic checks have not seen yet.
+    unchecked: Mutex<Vec<Epoch>>,
     hasher: ahash::RandomState,
     /// The number of `connections`, which can be read without locking them.
     connected: AtomicUsize,
@@ -72,6 +76,7 @@ impl Registry {
         Self {
             entries: Default::default(),
             connections: Default::default(),
+            unchecked: Mutex::default(),
             hasher: ahash::RandomState::new(),
             connected: AtomicUsize::new(0),
             session_counter: counter(&quotas.shares.sessions),
@@ -219,6 +224,12 @@ impl Registry {
         self.quotas.connected(conn);
         self.connection_shard(conn.epoch).lock().insert(conn.epoch, Arc::clone(conn));
         self.connected.fetch_add(1, Ordering::Relaxed);
+        self.unchecked.lock().push(conn.epoch);
+    }
+
+    /// The connections that were added since the last call.
+    pub(crate) fn take_unchecked(&self) -> Vec<Epoch> {
+        std::mem::take(&mut self.unchecked.lock())
     }
 
     pub(crate) fn remove_connection(&self, conn: &Arc<Conn>) {
@@ -233,12 +244,24 @@ impl Registry {
         self.connection_shard(epoch).lock().get(&epoch).cloned()
     }
 
-    /// Visits every connection.
-    pub(crate) fn each_connection(&self, mut visit: impl FnMut(&Arc<Conn>)) {
-        for shard in &self.connections {
-            for conn in shard.lock().values() {
-                visit(conn);
-            }
+    /// Includes at least those that are open during the whole iteration. No lock is held in between.
+    pub(crate) fn connections(&self) -> impl Iterator<Item = Arc<Conn>> {
+        self.connections.iter().flat_map(|shard| {
+            let page = |from: Bound<Epoch>| {
+                let shard = shard.lock();
+                let rest = shard.range((from, Bound::Unbounded)).map(|(_, conn)| Arc::clone(conn));
+                Vec::from_iter(rest.take(CONNECTIONS_PER_LOCK))
+            };
+            let next = move |last: &Vec<Arc<Conn>>| Some(page(Bound::Excluded(last.last()?.epoch)));
+            std::iter::successors(Some(page(Bound::Unbounded)), next).flatten()
+        })
+    }
+
+    /// Visits every connection, and lets other tasks run in between.
+    pub(crate) async fn each_connection(&self, mut visit: impl FnMut(&Arc<Conn>)) {
+        for conn in self.connections() {
+            visit(&conn);
+            consume_budget().await;
         }
     }
 }

@@ -19,8 +19,8 @@ use utoipa_axum::routes;
 use super::access::{Administrator, QueryParams, Scoped};
 use super::filters::{AnyOf, Comparison, TimeRange};
 use super::page::{
-    PageData, PageParams, Pager, ScanPage, ScanParams, SortKey, TextSearch, contains, entry_name,
-    is_listed,
+    PageData, PageParams, Pager, ScanPage, ScanParams, SortKey, Sortable, TextSearch, contains,
+    entry_name, is_listed,
 };
 use super::scope::Scope;
 use super::state::Api;
@@ -116,6 +116,20 @@ impl SessionFilters {
     fn mount(&self, api: &Api, scope: &Scope) -> Result<Mount, ApiError> {
         let tenant = scope.select(api, self.tenant.as_deref())?;
         Ok(tenant.map(|tenant| tenant.mount().clone()).unwrap_or_default())
+    }
+
+    /// Whether all sessions of the mount match.
+    fn is_empty(&self) -> bool {
+        let texts = [
+            &self.client_id,
+            &self.connected_status_list,
+            &self.client_type_list,
+            &self.client_ip_address,
+            &self.node_id_list,
+        ];
+        texts.iter().all(|text| text.is_none())
+            && self.subscriptions.is_none()
+            && [true, false].iter().all(|value| self.clean_start_list.allows(value))
     }
 
     fn matches(&self, api: &Api, scope: &Scope, view: &SessionView) -> bool {
@@ -249,8 +263,7 @@ async fn list_or_show(
             Json(SessionReply::One(Box::new(body)))
         }
         None => {
-            let all =
-                session_page(api, &scope, scope.mount().clone(), paging, dialect, |_, _, _| true);
+            let all = session_page(api, &scope, scope.mount().clone(), paging, dialect, None);
             Json(SessionReply::Page(all.await?))
         }
     })
@@ -271,15 +284,17 @@ async fn list_v2(
     QueryParams(period): QueryParams<TimeRange>,
 ) -> Result<Json<PageData<SessionBody>>, ApiError> {
     let mount = filters.mount(&api, &scope)?;
+    let has_filter = !filters.is_empty() || !period.contains(0) || !period.contains(u64::MAX);
     let matches = move |api: &Api, scope: &Scope, view: &SessionView| {
         period.contains(view.connected_ms.or(view.disconnected_ms).unwrap_or(0))
             && filters.matches(api, scope, view)
     };
-    Ok(Json(session_page(api, &scope, mount, paging, dialect, matches).await?))
+    let filter = has_filter.then(|| Box::new(matches) as Filter);
+    Ok(Json(session_page(api, &scope, mount, paging, dialect, filter).await?))
 }
 
 /// Lists all sessions that match, in the order of the client IDs. Use it in scripts that need more
-/// than a few pages, because `/api/v2/client-session` sorts all sessions for each page.
+/// than a few pages, because `/api/v2/client-session` visits all earlier sessions for each page.
 #[utoipa::path(get, path = "/api/client-session/scan", tag = "sessions",
     params(ScanParams, SessionFilters, SearchParams),
     responses((status = 200, body = ScanPage<SessionBody>), (status = 400, body = ErrorBody)))]
@@ -322,6 +337,22 @@ fn searched_texts<'a>(view: &'a SessionView, scope: &Scope) -> [&'a str; 4] {
     [scope.shown_client_id(view.client_id.as_str()), username, address, &view.node]
 }
 
+type Filter = Box<dyn Fn(&Api, &Scope, &SessionView) -> bool + Send>;
+
+const SORTABLE: &Sortable<SessionView> = &[
+    ("clientId", |view| SortKey::text(view.client_id.as_str())),
+    ("connectedAt", |view| SortKey::Number(view.connected_ms.unwrap_or(0))),
+    ("disconnectedAt", |view| SortKey::Number(view.disconnected_ms.unwrap_or(0))),
+    ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
+    ("id", |view| SortKey::text(view.client_id.as_str())),
+    ("connectionState", |view| SortKey::text(connection_state(view.connected))),
+    ("clientType", |view| SortKey::text(view.client_type.name())),
+    ("nodeId", |view| SortKey::text(&view.node)),
+    ("clientIpAdr", |view| SortKey::text(view.address.as_deref().unwrap_or_default())),
+    ("cleanStart", |view| SortKey::Number(u64::from(!view.persistent))),
+    ("lag", |view| SortKey::Number(view.lag.unwrap_or(0))),
+];
+
 /// Lists the clients of `mount`.
 async fn session_page(
     api: Arc<Api>,
@@ -329,24 +360,10 @@ async fn session_page(
     mount: Mount,
     paging: PageParams,
     dialect: Dialect,
-    matches: impl Fn(&Api, &Scope, &SessionView) -> bool + Send + 'static,
+    filter: Option<Filter>,
 ) -> Result<PageData<SessionBody>, ApiError> {
-    let mut pager = Pager::<SessionView>::new(
-        &paging,
-        &[
-            ("clientId", |view| SortKey::text(view.client_id.as_str())),
-            ("connectedAt", |view| SortKey::Number(view.connected_ms.unwrap_or(0))),
-            ("disconnectedAt", |view| SortKey::Number(view.disconnected_ms.unwrap_or(0))),
-            ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
-            ("id", |view| SortKey::text(view.client_id.as_str())),
-            ("connectionState", |view| SortKey::text(connection_state(view.connected))),
-            ("clientType", |view| SortKey::text(view.client_type.name())),
-            ("nodeId", |view| SortKey::text(&view.node)),
-            ("clientIpAdr", |view| SortKey::text(view.address.as_deref().unwrap_or_default())),
-            ("cleanStart", |view| SortKey::Number(u64::from(!view.persistent))),
-            ("lag", |view| SortKey::Number(view.lag.unwrap_or(0))),
-        ],
-    )?;
+    let mut pager = Pager::new(&paging, SORTABLE)?;
+    let is_plain = filter.is_none() && Pager::is_plain(&paging, SORTABLE);
     // Summaries omit the number of subscriptions and the lag, which are slow to look up. Look them
     // up only for the sessions on the page. Sorting by `subscriptionsCount` needs all the counts.
     let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
@@ -355,8 +372,15 @@ async fn session_page(
         false => None,
     };
     let page = scope.blocking(Arc::clone(&api), move |api, scope| {
-        api.sessions.views().each_summary(mount.client_prefix(), &mut |mut view| {
-            if pager.matches_search(&searched_texts(&view, scope)) && matches(api, scope, &view) {
+        for mut view in api.sessions.views().summaries(mount.client_prefix()) {
+            if is_plain && pager.has_more() {
+                let tenant = tenant_of_client(mount.client_prefix());
+                pager.raise_total(api.sessions.views().count(tenant));
+                break;
+            }
+            if pager.matches_search(&searched_texts(&view, scope))
+                && filter.as_ref().is_none_or(|matches| matches(api, scope, &view))
+            {
                 if needs_count {
                     view.subscriptions = api.sessions.views().subscriptions_count(&view.client_id);
                 }
@@ -364,7 +388,7 @@ async fn session_page(
                     lags.as_ref().map(|lags| lags.get(&view.client_id).copied().unwrap_or(0));
                 pager.push(entry_name(&[view.client_id.as_str()]), view);
             }
-        });
+        }
         pager.finish().map(|mut view| {
             if let Some(complete) = api.sessions.views().view_blocking(&view.client_id) {
                 (view.subscriptions, view.lag) =
@@ -386,11 +410,8 @@ async fn all_lags(api: &Arc<Api>, scope: &Scope) -> Result<HashMap<ClientId, u64
     let mut lags = api.sessions.inspector().backlogs().await.map_err(|_| ApiError::storage())?;
     if api.peers.is_some() {
         let applications = scope.blocking(Arc::clone(api), |api, scope| {
-            let mut found = Vec::new();
-            api.sessions.views().each_summary(scope.mount().client_prefix(), &mut |view| {
-                found.extend((view.client_type == ClientType::Application).then_some(view));
-            });
-            found
+            let views = api.sessions.views().summaries(scope.mount().client_prefix());
+            Vec::from_iter(views.filter(|view| view.client_type == ClientType::Application))
         });
         let mut views = applications.await?;
         api.sessions.views().add_remote_lags(&mut views).await;
@@ -409,10 +430,10 @@ async fn totals(
     let counted = scope.blocking(api, move |api, scope| {
         let mut connected = 0;
         let mut total = 0;
-        api.sessions.views().each_summary(scope.mount().client_prefix(), &mut |view| {
+        for view in api.sessions.views().summaries(scope.mount().client_prefix()) {
             connected += usize::from(view.connected);
             total += 1;
-        });
+        }
         (connected, total)
     });
     let (connected_count, total_count) = counted.await?;

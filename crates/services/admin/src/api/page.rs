@@ -181,6 +181,24 @@ impl<T> Pager<T> {
         }
     }
 
+    /// Whether the list is neither searched nor sorted, other than upwards by its first property.
+    pub(super) fn is_plain(paging: &PageParams, sortable: &Sortable<T>) -> bool {
+        let property = paging.sort_property.as_deref().unwrap_or_default();
+        paging.text_search.as_deref().unwrap_or_default().is_empty()
+            && paging.is_descending().is_ok_and(|is_descending| !is_descending)
+            && (property.is_empty() || sortable.first().is_some_and(|(name, _)| *name == property))
+    }
+
+    /// Whether an entry behind the requested page has been added.
+    pub(super) fn has_more(&self) -> bool {
+        self.total > (self.page + 1) * self.size
+    }
+
+    /// Counts the entries that were not added, because they sort behind all others.
+    pub(super) fn raise_total(&mut self, total: usize) {
+        self.total = self.total.max(total);
+    }
+
     pub(super) fn finish(mut self) -> PageData<T> {
         let indexes = self.ranking.finish().into_iter().skip(self.page * self.size);
         let data = indexes.filter_map(|index| self.kept[index].take()).collect();

@@ -45,8 +45,8 @@ struct ShareBody {
     /// applies to all groups with this filter, whatever their share name. The filter cannot be
     /// changed.
     topic_filter: String,
-    /// 1 to 1000. Default: 1. It cannot be changed. The value has no effect, because any number of
-    /// members can share the backlog of a group. It exists for compatibility.
+    /// 1 to 1000. Default: 1. It cannot be changed. A cluster spreads each group over this many of
+    /// its queue partitions, by publisher. It does not limit the number of members.
     partitions: Option<u64>,
     /// `ROUND_ROBIN`, `STICKY`, `HASH_CLIENT`, `HASH_TOPIC` or `LEAST_INFLIGHT`. Default: the value
     /// of `mqtt.shared-subscriptions.processing-type`.

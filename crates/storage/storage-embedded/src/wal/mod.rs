@@ -113,7 +113,7 @@ impl Wal {
         replay: ReplayCallback<'_>,
     ) -> Result<Wal, StorageError> {
         let segment_bytes = segment_size::first(config.segment_bytes);
-        let at_start = WalConfig { segment_bytes, ..config };
+        let at_start = WalConfig { segment_bytes, ..config.clone() };
         let recovered = recover::recover(log, &at_start, replay)?;
         let disk = Arc::clone(recovered.segments.disk());
         let problem = Arc::new(Mutex::new(None));

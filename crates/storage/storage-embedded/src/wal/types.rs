@@ -142,6 +142,8 @@ pub struct WalConfig {
     pub incarnation: Option<LogIncarnation>,
     /// How long to wait after an error before the next attempt to write.
     pub retry_after: Duration,
+    /// Workers that send the acknowledgements of large groups (docs/decisions/033).
+    pub workers: Option<tokio::runtime::Handle>,
 }
 
 impl Default for WalConfig {
@@ -153,6 +155,7 @@ impl Default for WalConfig {
             group_commit: Duration::from_millis(1),
             incarnation: None,
             retry_after: Duration::from_secs(1),
+            workers: None,
         }
     }
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_storage::{AppendCallback, AppendOutcome, Durability, LogOffset, Position};
 use sluice_storage_io::{Disk, DiskFile};
-use sluice_telemetry::metrics;
+use sluice_telemetry::{metrics, task};
 use tokio::time::Instant;
 
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
@@ -39,6 +39,8 @@ const WRITE_BYTES_MAX: u64 = 8 << 20;
 /// After a sync, frames are completed in parts of this size. Each acknowledgement is a write to a
 /// socket, and the dispatcher should not wait for thousands of them.
 const COMPLETED_TOGETHER: usize = 128;
+/// A worker sends the acknowledgements of this many frames. For fewer, waking it is not worth it.
+const FLUSHED_TOGETHER: usize = 32;
 /// Space reserved at the end of a segment for the frame that ends it.
 const SEAL_BYTES: u64 = FRAME_HEADER as u64;
 /// How long the writer waits for disk space before it rejects messages. Fast publishers can fill a
@@ -95,6 +97,11 @@ impl AppendReply {
         if let Some(callback) = self.callback.take() {
             callback.on_complete(self.append_id, outcome);
         }
+    }
+
+    /// Returns a callback that must be flushed.
+    fn complete_unflushed(&mut self, outcome: AppendOutcome) -> Option<Arc<dyn AppendCallback>> {
+        self.callback.take()?.on_complete_unflushed(self.append_id, outcome)
     }
 }
 
@@ -260,16 +267,36 @@ impl Writer {
                 applier.apply(offset, &submission.frame);
             }
             applier.frames_applied(end);
-            // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
-            for (offset, submission) in with_offsets(start, frames) {
-                let outcome = AppendOutcome::Stored(Position { partition: 0, offset });
-                // If one callback panics, the others still get their outcomes. The panic hook has
-                // already reported the panic.
-                drop(catch_unwind(AssertUnwindSafe(|| submission.reply.complete(outcome))));
+            let mut offset = start;
+            for frames in frames.chunks_mut(FLUSHED_TOGETHER) {
+                self.report_stored(offset, frames);
+                offset += frames.iter().map(Submission::frame_len).sum::<u64>();
             }
             // Only now can the dispatcher read the messages.
             applier.appends_completed(end);
             start = end;
+        }
+    }
+
+    /// Reports the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
+    fn report_stored(&self, start: LogOffset, frames: &mut [Submission]) {
+        let workers = self.config.workers.as_ref().filter(|_| frames.len() == FLUSHED_TOGETHER);
+        let mut unflushed = Vec::with_capacity(workers.map_or(0, |_| FLUSHED_TOGETHER));
+        for (offset, Submission { reply, .. }) in with_offsets(start, frames) {
+            let outcome = AppendOutcome::Stored(Position { partition: 0, offset });
+            // If one callback panics, the others still get their outcomes. The panic hook has
+            // already reported the panic.
+            drop(catch_unwind(AssertUnwindSafe(|| match workers {
+                Some(_) => unflushed.extend(reply.complete_unflushed(outcome)),
+                None => reply.complete(outcome),
+            })));
+        }
+        if let Some(workers) = workers.filter(|_| !unflushed.is_empty()) {
+            task::spawn_on(workers, "acknowledgements", async move {
+                for callback in unflushed {
+                    drop(catch_unwind(AssertUnwindSafe(|| callback.flush())));
+                }
+            });
         }
     }
 

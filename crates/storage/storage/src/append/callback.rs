@@ -1,5 +1,7 @@
 //! The durability that an append requests, and the callback that receives its outcome.
 
+use std::sync::Arc;
+
 use crate::ids::Position;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,19 @@ pub enum AppendOutcome {
 /// passes with each. This avoids an allocation per append.
 pub trait AppendCallback: Send + Sync {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome);
+
+    /// Like `on_complete`, but may leave system calls to a callback that it returns. The engine then
+    /// soon [flushes](Self::flush) that one on another thread.
+    fn on_complete_unflushed(
+        self: Arc<Self>,
+        append_id: u64,
+        outcome: AppendOutcome,
+    ) -> Option<Arc<dyn AppendCallback>> {
+        self.on_complete(append_id, outcome);
+        None
+    }
+
+    fn flush(&self) {}
 
     /// Called before `on_complete` if a cluster has stored and checked an append, which now waits
     /// only for its retained messages to reach this node's table. That wait has no time limit.

@@ -242,10 +242,10 @@ number! {
 }
 
 impl GroupId {
-    /// `filter` includes `$share/` and the group's name.
+    /// `filter` includes `$share/` and the group's name. A part has the ID of its group.
     #[inline]
     pub fn of(filter: &str) -> Self {
-        Self(xxh3_64(filter.as_bytes()))
+        Self(xxh3_64(super::group_part::without_part(filter).as_bytes()))
     }
 }
 

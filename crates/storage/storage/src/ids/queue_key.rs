@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
 
+use super::group_part::{split_part, without_part};
+
 /// The prefix of every integration's client ID. Clients cannot use such an ID.
 pub const INTEGRATION_PREFIX: &str = "$integration/";
 
@@ -53,6 +55,15 @@ impl QueueKey {
         matches!(self, QueueKey::Application(id) if is_integration(id.as_str()))
     }
 
+    /// The backlog of the whole group, if this is that of one of its parts.
+    pub fn whole_group(&self) -> Option<Self> {
+        let (group, _) = split_part(self.group_filter()?)?;
+        Some(match self.is_application() {
+            true => QueueKey::ApplicationGroup(group.into()),
+            false => QueueKey::DeviceGroup(group.into()),
+        })
+    }
+
     /// The client ID or the group's filter.
     pub fn name(&self) -> &str {
         match self {
@@ -79,9 +90,11 @@ impl fmt::Display for QueueKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             QueueKey::Device(id) => write!(f, "client {id}"),
-            QueueKey::DeviceGroup(name) => write!(f, "group {name}"),
+            QueueKey::DeviceGroup(name) => write!(f, "group {}", without_part(name)),
             QueueKey::Application(id) => write!(f, "application {id}"),
-            QueueKey::ApplicationGroup(name) => write!(f, "application group {name}"),
+            QueueKey::ApplicationGroup(name) => {
+                write!(f, "application group {}", without_part(name))
+            }
         }
     }
 }

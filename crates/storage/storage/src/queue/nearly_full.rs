@@ -1,5 +1,7 @@
 //! Collects the queues that are close to their limits.
 
+use crate::ids::without_part;
+
 const MIN_PERCENT: u64 = 80;
 /// Further queues are only counted.
 const MAX_NAMES: usize = 10;
@@ -67,7 +69,7 @@ impl NearlyFull {
     fn rank(&mut self, name: &str, percent: u64) {
         let rank = self.fullest.partition_point(|(_, other)| *other >= percent);
         if rank < MAX_NAMES {
-            self.fullest.insert(rank, (name.to_owned(), percent));
+            self.fullest.insert(rank, (without_part(name).to_owned(), percent));
             self.fullest.truncate(MAX_NAMES);
         }
     }

@@ -31,6 +31,12 @@ pub trait TableObserver: Send + Sync {
         true
     }
 
+    /// Otherwise, a cluster may apply the sessions and subscriptions of different clients at the same
+    /// time, and in any order.
+    fn needs_one_order(&self) -> bool {
+        false
+    }
+
     /// The current rows that were stored as `Unsynced`, with their offsets. Only the observer has
     /// them, and a single node needs them when its history is turned on.
     fn unsynced_rows(&self) -> Vec<(LogOffset, Row)> {
@@ -42,6 +48,10 @@ pub trait TableObserver: Send + Sync {
 impl TableObserver for Vec<Arc<dyn TableObserver>> {
     fn apply(&self, position: Position, row: &Row) {
         self.iter().for_each(|observer| observer.apply(position, row));
+    }
+
+    fn needs_one_order(&self) -> bool {
+        self.iter().any(|observer| observer.needs_one_order())
     }
 }
 

@@ -6,7 +6,7 @@ mod shedding;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use sluice_storage::{Epoch, LogOffset, MemberId, Membership, Policy};
+use sluice_storage::{Epoch, LogOffset, MemberId, Membership, Policy, split_part};
 use sluice_telemetry::DropReason;
 
 use super::entry::{Entries, Flags, GroupEntry, Holder};
@@ -51,6 +51,13 @@ impl Group {
 
     pub(super) fn knows(&self, member: &MemberId) -> bool {
         self.slots.contains_key(member)
+    }
+
+    /// The end of a member's leases, unless further messages wait that it could get.
+    pub(super) fn last_leases_end(&self, member: &MemberId) -> Option<u64> {
+        let member = self.slots.get(member).and_then(|slot| self.members.get(slot));
+        let is_last = self.waiting.is_empty() && member.is_none_or(|it| it.assigned.is_empty());
+        is_last.then(|| member.map_or(0, Member::end))
     }
 
     pub(super) fn waiting(&self) -> Size {
@@ -217,7 +224,10 @@ impl Group {
     }
 
     fn try_assign(&mut self, seq: u64, entry: GroupEntry, context: &mut Context<'_, '_>) -> bool {
-        let Some(slot) = self.picker.pick(seq, &entry, &self.members) else { return false };
+        let is_part = || split_part(context.group).is_some();
+        let Some(slot) = self.picker.pick(seq, &entry, &self.members, is_part) else {
+            return false;
+        };
         let Some(member) = self.members.get_mut(&slot) else { return false };
         self.unannounced.entry(slot).or_insert(member.end());
         member.assign(seq, entry, context.next_number);

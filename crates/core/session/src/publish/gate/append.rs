@@ -36,12 +36,11 @@ impl GatedAppend {
         let state = AppendState { publisher: Some(publisher), ticket: Some(ticket) };
         Self { unrouted, durability, state: Mutex::new(state) }
     }
-}
 
-impl AppendCallback for GatedAppend {
-    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
+    /// Returns the publisher's callback, which must get the outcome next.
+    fn complete(&self, outcome: AppendOutcome) -> Option<Arc<dyn AppendCallback>> {
         let mut state = self.state.lock();
-        let Some(publisher) = state.publisher.take() else { return };
+        let publisher = state.publisher.take()?;
         if let (Some(ticket), Durability::Durable) = (&mut state.ticket, self.durability) {
             ticket.synced();
         }
@@ -50,7 +49,23 @@ impl AppendCallback for GatedAppend {
         if let (Some((unrouted, ticket)), AppendOutcome::Stored(position)) = (local, outcome) {
             unrouted.add(position.offset, ticket);
         }
-        publisher.on_complete(append_id, outcome);
+        Some(publisher)
+    }
+}
+
+impl AppendCallback for GatedAppend {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
+        if let Some(publisher) = self.complete(outcome) {
+            publisher.on_complete(append_id, outcome);
+        }
+    }
+
+    fn on_complete_unflushed(
+        self: Arc<Self>,
+        append_id: u64,
+        outcome: AppendOutcome,
+    ) -> Option<Arc<dyn AppendCallback>> {
+        self.complete(outcome)?.on_complete_unflushed(append_id, outcome)
     }
 
     fn on_awaiting_read_back(&self, append_id: u64) {

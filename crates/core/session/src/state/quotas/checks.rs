@@ -240,6 +240,10 @@ impl TenantQuotas {
         }
     }
 
+    pub(crate) fn sessions_of(&self, tenant: &str) -> u64 {
+        self.sessions.of(tenant)
+    }
+
     pub fn current(&self, tenant: &Tenant) -> CurrentUsage {
         let name = tenant.name().as_str();
         let [messages_per_second, bytes_per_second] = tenant.usage().rates();

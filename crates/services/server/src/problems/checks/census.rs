@@ -2,45 +2,52 @@
 //! while a cluster has their rows in Kafka.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_session::SessionViews;
 use sluice_storage::is_integration;
-use sluice_telemetry::{clock, metrics};
+use sluice_telemetry::metrics;
 
 use super::gone_subscribers::{MAX_SAVED, Vacancies, Vacancy, fixed_levels};
 use crate::problems::problem::MAX_NAME_BYTES;
+
+/// The clients and subscriptions that one update visits.
+const VISITS_PER_UPDATE: usize = 2000;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(in crate::problems) struct Census {
     pub(super) connected: u64,
     /// The widest filters.
     pub(super) subscribers: Vacancies,
+    /// The widest filters of the clients up to `cursor`.
     #[serde(skip)]
-    next_scan_ms: u64,
+    widest: BTreeMap<(usize, Arc<str>), (ClientId, TopicFilter)>,
+    #[serde(skip)]
+    cursor: Option<ClientId>,
 }
 
 impl Census {
-    /// Visits the subscriptions so rarely that it averages a thousand a second.
+    /// A large fleet takes many updates to change `subscribers`.
     pub(super) fn update(&mut self, sessions: &SessionViews) {
         self.connected = metrics::CONNECTED_SESSIONS.get().max(0) as u64;
-        if clock::steady_ms() < self.next_scan_ms {
+        let (after, widest) = (self.cursor.as_ref().map_or("", ClientId::as_str), &mut self.widest);
+        self.cursor =
+            sessions.some_subscriptions(after, VISITS_PER_UPDATE, &mut |client_id, filter| {
+                let is_short = client_id.as_str().len().max(filter.plain().len()) <= MAX_NAME_BYTES;
+                if is_short && !is_integration(client_id.as_str()) {
+                    let rank = (fixed_levels(filter.plain()), filter.to_arc_str());
+                    widest.entry(rank).or_insert((client_id.clone(), filter));
+                }
+                if widest.len() > MAX_SAVED {
+                    widest.pop_last();
+                }
+            });
+        if self.cursor.is_some() {
             return;
         }
-        let visits = metrics::ALL_CLIENT_SESSIONS.get() + metrics::SUBSCRIPTIONS.get();
-        self.next_scan_ms = clock::steady_ms() + visits.max(0) as u64;
-        let mut widest = BTreeMap::new();
-        sessions.each_subscription(&mut |client_id, filter| {
-            let is_short = client_id.as_str().len().max(filter.plain().len()) <= MAX_NAME_BYTES;
-            if is_short && !is_integration(client_id.as_str()) {
-                let rank = (fixed_levels(filter.plain()), filter.to_arc_str());
-                widest.entry(rank).or_insert((client_id, filter));
-            }
-            if widest.len() > MAX_SAVED {
-                widest.pop_last();
-            }
-        });
-        let subscribers = widest.into_values().filter_map(|(client_id, filter)| {
+        let subscribers = std::mem::take(widest).into_values().filter_map(|(client_id, filter)| {
             let qos = sessions.subscription(&client_id, &filter)?.options.qos;
             Some((filter.plain().to_owned(), Vacancy::new(&client_id, qos, 0)))
         });
