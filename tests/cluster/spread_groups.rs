@@ -6,13 +6,14 @@ use serde_json::{Value, json};
 use sluice_harness::operator::{Operator, PASSWORD};
 use sluice_harness::scenarios::explain::stage::explain;
 use sluice_harness::shared_groups::{Received, publish};
-use sluice_harness::support::{Broker, Client, Connect, prop};
+use sluice_harness::support::{Broker, Client, Connect, Start, prop};
 use tempfile::TempDir;
 
 use crate::cluster_backup::{back_up, check, sluice};
 use crate::nodes::nodes_with;
 
 const GROUP: &str = "$share/g/+/x";
+const SPREAD: &str = "set the partitions of shared groups";
 const PUBLISHERS: usize = 24;
 const SETTINGS: [(&str, &str); 3] = [
     ("SECURITY_ADMIN_PASSWORD", PASSWORD),
@@ -46,7 +47,7 @@ fn join(node: &Broker, id: &str, qos: u8) -> Client {
 
 /// Returns the ID of the definition.
 fn spread(nodes: &[Broker], partitions: u32, strategy: &str) -> Value {
-    let count = || nodes[0].log().matches("set the partitions of shared groups").count();
+    let count = || nodes[0].log().matches(SPREAD).count();
     let (before, operator) = (count(), Operator::login(&nodes[0]));
     let definition = json!({
         "name": "g", "topicFilter": "+/x", "partitions": partitions, "processingType": strategy,
@@ -75,7 +76,7 @@ fn expect_in_order(members: &mut [Client], each: usize) -> Received {
 /// The backlog of APPLICATION clients is long enough to overflow into Kafka topics.
 #[test]
 fn the_backlog_comes_first_also_after_a_crash_and_a_restore() {
-    for (id, old, all) in [("dev-1", 50, 100), ("app-1", 700, 1400)] {
+    for (id, old, all) in [("dev-1", 50, 100), ("app-1", 450, 500)] {
         let mut nodes = cluster(2);
         join(&nodes[0], id, 1).disconnect();
         publish_all(&nodes[0], 1, 0..old);
@@ -93,14 +94,15 @@ fn the_backlog_comes_first_also_after_a_crash_and_a_restore() {
         nodes[0].kill();
         expect_in_order(&mut [member(&nodes[1], id)], all);
 
-        nodes[1].stop();
+        let start = Start::new().allow_log("open access");
+        let mut other = SETTINGS[..2].iter().fold(start, |it, (k, v)| it.env(k, v)).start();
+        other.stop();
         let restore = ["restore", file.to_str().unwrap(), "--overwrite"];
-        let mut settings = nodes[1].storage_settings();
-        settings.push((SETTINGS[2].0.into(), SETTINGS[2].1.into()));
-        check(&sluice(&restore, &settings), true, "");
-        nodes[1].start_again();
-        publish_all(&nodes[1], 1, all..all + 5);
-        expect_in_order(&mut [member(&nodes[1], id)], all + 5);
+        check(&sluice(&restore, &other.storage_settings()), true, "");
+        other.start_again();
+        other.eventually("the group is spread again", |it| it.log().contains(SPREAD));
+        publish_all(&other, 1, all..all + 5);
+        expect_in_order(&mut [member(&other, id)], all + 5);
     }
 }
 

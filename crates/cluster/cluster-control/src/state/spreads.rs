@@ -36,7 +36,7 @@ impl Entry {
 
     /// A node tends to own neighbouring partitions, so the parts lie as far apart as possible.
     fn name(&self, group: &TopicFilter, part: u32) -> Arc<str> {
-        part_name(group.as_str(), part * self.partitions / self.parts(), self.since)
+        part_name(group.as_str(), part * self.partitions / self.parts(), self.since.get())
     }
 
     fn bytes(&self) -> usize {

@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use super::numbers::LogOffset;
-
 /// No topic filter contains this character.
 const SEPARATOR: char = '\0';
 
 /// The name of the part that lies `offset` queue partitions behind its group, which was spread at
 /// the control position `since`.
-pub fn part_name(group: &str, offset: u32, since: LogOffset) -> Arc<str> {
+pub fn part_name(group: &str, offset: u32, since: u64) -> Arc<str> {
     format!("{group}{SEPARATOR}{offset}@{since}").into()
 }
 
