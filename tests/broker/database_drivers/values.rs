@@ -77,7 +77,8 @@ pub(super) fn postgresql_types(site: &Site, pgbouncer: u16) {
             ("id", ID, "bob"),
             ("number", "7", "7x"),
             ("raw", r"a\b", r"\x72"),
-            ("name", "VALVE", "ü"),
+            ("name", "Valve", "ü"),
+            ("name", "Valve", "VALVE"),
         ] {
             let query = format!(
                 "SELECT * FROM typed WHERE {column} = ${{username}} AND ${{peerhost}} <<= network"

@@ -15,6 +15,11 @@ pub(super) fn queries() -> Value {
     })
 }
 
+/// Sluice does not make this comparison exact.
+pub(super) fn any_spelling() -> Value {
+    json!({ "loginQuery": "SELECT * FROM mqtt_user WHERE LOWER(username) = LOWER(${username})" })
+}
+
 pub(super) fn create_tables(site: &Site) {
     let users = ["pump", "sloppy", "locked", "bare"]
         .map(|name| format!("('{name}', '{BCRYPT}', NULL, NULL),"));
@@ -173,7 +178,7 @@ pub(super) fn denials_and_blocks_cover_spellings_of_a_name(site: &Site) {
         { "permission": "deny", "action": "all", "topic": "near", "username": "pump" },
         { "permission": "allow", "action": "all", "topic": "log", "username": "pump" },
     ] });
-    site.configure(&[&queries(), &fixed]);
+    site.configure(&[&queries(), &any_spelling(), &fixed]);
     let mut client = site.connect("PUMP ", "loud");
     check_access(&mut client, &["publish 1 state"], &["publish 1 near", "publish 1 log"]);
     let ctl = |command| sluice_harness::scenarios::browse::ctl(&site.operator, command);

@@ -16,7 +16,7 @@ fn hashes_for_login(site: &Site, user: &str, password: &str) -> f64 {
 
 pub(super) fn spellings_of_a_name_share_a_keyed_hash(site: &Site) {
     site.database.run(&format!("INSERT INTO mqtt_user VALUES ('fan', '{OTHER}', '', false)"));
-    site.configure(&[&emqx::queries()]);
+    site.configure(&[&emqx::any_spelling()]);
     assert_eq!(["fan", "FAN"].map(|user| hashes_for_login(site, user, "other")), [1.0, 0.0]);
 }
 

@@ -6,6 +6,7 @@ mod emqx;
 mod fast_logins;
 mod go_auth;
 mod hashes;
+mod spellings;
 mod tenants;
 mod vernemq;
 
@@ -109,6 +110,7 @@ impl Site {
         emqx::version_4_works(self);
         go_auth::with_sql(self);
         vernemq::with_sql(self);
+        spellings::only_the_exact_name_logs_in(self);
     }
 }
 

@@ -7,7 +7,7 @@ use super::{DENIED, REFUSED, SECRET, Site};
 
 /// MySQL ignores case, but the names of tenants do not. Needs VerneMQ's table.
 pub(super) fn rows_name_the_tenant(mut site: Site) {
-    ["m", "M", "n"].into_iter().for_each(|name| site.operator.tenant(name));
+    ["m", "M", "n"].into_iter().for_each(|name| site.operator.adopting_tenant(name));
     site.database.run(&format!(
         "CREATE TABLE members (name text, tenant text, password_hash text);
          INSERT INTO members VALUES ('ida', 'm', '{BCRYPT}'), ('ida', 'n', '{OTHER}'),

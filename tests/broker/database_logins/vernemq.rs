@@ -48,6 +48,9 @@ pub(super) fn with_sql(site: &Site) {
         rows.join(",")
     ));
     check(site);
+    // The rules are those of the row whose password the client has.
+    site.check_access("valve", "v2", &["publish 1 any"], &["publish 1 x", "subscribe 1 any"]);
+    a_delayed_message_is_not_judged_by_another_row(site);
     (0..functions.len()).for_each(|number| site.check_password(&format!("user-{number}")));
 }
 
@@ -58,12 +61,16 @@ pub(super) fn with_redis(site: &Site) {
     });
     site.database.run(&commands.join("\n"));
     check(site);
-    a_delayed_message_is_not_judged_by_another_row(site);
+    // The key for `*` applies only to a client without its own.
+    let logins = [login("valve", "v2"), login("valve", "v7")];
+    assert_eq!(logins.map(|login| answer(&site.broker, &login)), [REFUSED, 0]);
 }
 
 /// The sender has the password of the row for `*`. The row for its ID allows nothing.
 fn a_delayed_message_is_not_judged_by_another_row(site: &Site) {
-    site.database.run(&format!(r#"SET '["m","v7","valve"]' '{{"passhash":"{OTHER}"}}'"#));
+    site.database.run(&format!(
+        "INSERT INTO vmq_auth_acl VALUES ('m', 'v7', 'valve', '{OTHER}', NULL, NULL)"
+    ));
     let mut reader = site.connect("bound", "v4");
     assert_eq!(reader.subscribe("any", 1), 1);
     assert_eq!(site.connect("valve", "v7").publish("$delayed/1/any", "later", 1), 0);
@@ -93,8 +100,6 @@ fn check(site: &Site) {
     let mut valve = site.connect("valve", "v1");
     assert!(valve.publish("small", "1234", 1) < 0x80);
     assert_eq!(valve.publish("small", "12345", 1), DENIED);
-    // The rules are those of the row whose password the client has.
-    site.check_access("valve", "v2", &["publish 1 any"], &["publish 1 x", "subscribe 1 any"]);
     site.check_access("valve", "v3", &[], &["publish 1 any", "subscribe 1 any"]);
     let logins = [login("bound", "v4"), login("bound", "v5"), login("outside", "v6")];
     assert_eq!(logins.map(|login| answer(&site.broker, &login)), [0, REFUSED, REFUSED]);

@@ -11,6 +11,12 @@ impl Operator {
         self.post("/api/tenants", &json!({ "name": name })).ok();
     }
 
+    /// Like [`Self::tenant`], even if its topics are in use.
+    #[track_caller]
+    pub fn adopting_tenant(&self, name: &str) {
+        self.post("/api/tenants", &json!({ "name": name, "adoptRetained": true })).ok();
+    }
+
     /// Replaces all quotas of a tenant.
     #[track_caller]
     pub fn set_quotas(&self, tenant: &str, quotas: &Value) {

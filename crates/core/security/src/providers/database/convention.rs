@@ -32,6 +32,7 @@ pub(super) trait Convention: Send + Sync {
 
 #[derive(Default)]
 pub(super) struct Queries {
+    /// The first one that finds an account decides.
     pub(super) login: Vec<Query>,
     pub(super) superuser: Option<Query>,
     pub(super) rules: Vec<Query>,

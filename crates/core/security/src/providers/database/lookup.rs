@@ -74,13 +74,15 @@ impl Database {
         login: &Login,
         password: &[u8],
     ) -> Result<Vec<Account>, QueryError> {
-        let mut accounts = Vec::new();
         for query in &self.queries.login {
             let arguments = query.arguments(login, password);
             let rows = self.ask(login, &query.statement, &arguments).await?;
-            accounts.extend(self.convention.accounts(&rows, login).map_err(QueryError::Failed)?);
+            let accounts = self.convention.accounts(&rows, login).map_err(QueryError::Failed)?;
+            if !accounts.is_empty() {
+                return Ok(accounts);
+            }
         }
-        Ok(accounts)
+        Ok(Vec::new())
     }
 
     /// Returns whether the account is a superuser, and its rules.

@@ -6,6 +6,7 @@ mod config;
 mod convention;
 mod emqx;
 mod emqx_rule;
+mod exact_names;
 mod go_auth;
 mod login;
 mod lookup;
@@ -129,7 +130,7 @@ fn convention_of(
     if config.tenant_column.is_some() && config.convention != ConventionName::Emqx {
         return Err("tenantColumn: it needs the convention emqx".into());
     }
-    let (convention, queries) = match config.convention {
+    let (convention, mut queries) = match config.convention {
         ConventionName::Emqx => emqx::Emqx::create(config, driver)?,
         ConventionName::GoAuth => go_auth::GoAuth::create(config, driver)?,
         ConventionName::Vernemq => vernemq::Vernemq::create(config, driver)?,
@@ -139,6 +140,7 @@ fn convention_of(
     if !fields.into_iter().any(|field| queries.login_uses(field)) {
         return Err("loginQuery: expected a query with a placeholder for the client".into());
     }
+    queries.login.iter_mut().try_for_each(|query| exact_names::compare_exactly(query, driver))?;
     Ok((convention, queries))
 }
 

@@ -57,7 +57,7 @@ pub(super) struct Query {
     /// SQL, or the name of a Redis command.
     pub(super) statement: String,
     /// Only the keys of Redis have more than one piece.
-    parameters: Vec<Vec<Piece>>,
+    pub(super) parameters: Vec<Vec<Piece>>,
 }
 
 impl Query {
@@ -179,7 +179,7 @@ fn placeholder(text: &str) -> Option<(Field, &str)> {
 }
 
 /// The number of the parameter that `token` is, if `earlier` parameters precede it.
-fn position(token: &str, driver: Driver, earlier: usize) -> Option<usize> {
+pub(super) fn position(token: &str, driver: Driver, earlier: usize) -> Option<usize> {
     match driver {
         Driver::Postgresql => token.strip_prefix('$')?.parse().ok(),
         Driver::Mysql | Driver::Redis => (token == "?").then_some(earlier + 1),
@@ -187,7 +187,7 @@ fn position(token: &str, driver: Driver, earlier: usize) -> Option<usize> {
 }
 
 /// Splits SQL into quoted texts, comments, placeholders, parameters and single characters.
-fn tokens(mut sql: &str, driver: Driver) -> Result<Vec<&str>, String> {
+pub(super) fn tokens(mut sql: &str, driver: Driver) -> Result<Vec<&str>, String> {
     let is_mysql = driver == Driver::Mysql;
     let mut tokens = Vec::new();
     while let Some(first) = sql.chars().next() {

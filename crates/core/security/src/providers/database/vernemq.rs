@@ -33,7 +33,8 @@ struct Entry {
 }
 
 impl Vernemq {
-    /// The row for the client's own ID is tried first, and then the row for `*`.
+    /// The row for the client's own ID is tried first, and then the row for `*`. As in VerneMQ, the
+    /// Redis key for `*` applies only to clients without a key of their own.
     pub(super) fn create(
         config: &Config,
         driver: Driver,
