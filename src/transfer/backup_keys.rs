@@ -25,6 +25,12 @@ pub(crate) struct EncryptionArgs {
 }
 
 impl EncryptionArgs {
+    pub(super) fn is_given(&self) -> bool {
+        !self.recipient.is_empty()
+            || self.recipients_file.is_some()
+            || self.passphrase_file.is_some()
+    }
+
     pub(crate) fn load(&self) -> Result<Encryption> {
         if let Some(file) = &self.passphrase_file {
             in_file(file, Encryption::with_passphrase(&read_passphrase(file)?))

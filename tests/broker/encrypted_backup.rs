@@ -140,7 +140,14 @@ mod embedded {
             let error = text(&output);
             assert!(error.contains(reason) && !error.contains("SECRET-KEY"), "{error}");
         }
-        succeeds(&stage.run("backup clear"));
+        for (line, protection) in [
+            ("backup clear", "(not encrypted)"),
+            ("backup clear --verify", "(not encrypted)"),
+            ("backup safe --recipients-file both.pub", "(encrypted)"),
+            ("backup safe --verify --identity first.key", "(encrypted)"),
+        ] {
+            assert!(text(&stage.run(line)).contains(protection), "{line}");
+        }
         fails(&stage.run("backup clear --verify --identity first.key"), "not an encrypted backup");
         let operator = Operator::login(&stage.broker);
         for (field, status) in [("passphrase", 400), ("recipients", 400), ("password", 422)] {

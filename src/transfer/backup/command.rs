@@ -37,7 +37,12 @@ pub fn create_or_verify(args: &BackupArgs) -> ExitCode {
     let outcome = if args.verify { verify(args) } else { create(args) };
     report(outcome.map(|(info, contents)| {
         let created = local_time(info.created_at_ms);
-        format!("the backup created at {created} is complete: {}", describe(&contents))
+        let is_encrypted = args.identity.is_some() || args.encryption.is_given();
+        let protection = if is_encrypted { "encrypted" } else { "not encrypted" };
+        format!(
+            "the backup created at {created} is complete: {} ({protection})",
+            describe(&contents)
+        )
     }))
 }
 
