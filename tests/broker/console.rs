@@ -1,9 +1,11 @@
 //! The web console in Chromium. `tests/third_party/console.js` uses it like an administrator.
 
 use serde_json::json;
+use sluice_harness::certificate_authority::Authority;
 use sluice_harness::operator::{self, Operator, PASSWORD};
 use sluice_harness::programs::Console;
-use sluice_harness::support::{Client, Connect, Will, prop};
+use sluice_harness::support::{Client, Connect, Will, free_port, prop};
+use sluice_harness::tokens::answer;
 
 use crate::authentication::refused;
 
@@ -93,4 +95,22 @@ fn a_device_is_connected_and_changes_say_whom_they_disconnect() {
     console.run(&broker, "devices", id);
     assert_eq!(broker.dropped("Queue emptied"), 12);
     assert_eq!(sender.recv_and_ack().topic(), "devices/Bob's meter/hello");
+}
+
+#[test]
+#[ignore = "needs Chromium: use `tests/run`"]
+fn a_new_device_gets_the_tls_listener_and_repeated_refusals_get_one_row() {
+    let (console, ca) = (Console::find(), Authority::new());
+    let server = ca.server();
+    let broker = operator::setup_basic()
+        .env("LISTENER_SSL_ENABLED", true)
+        .env("LISTENER_SSL_BIND_ADDRESS", "127.0.0.1")
+        .env("LISTENER_SSL_BIND_PORT", free_port())
+        .env("LISTENER_SSL_PEM_CERT", ca.write("any.pem", &server.pem).display())
+        .env("LISTENER_SSL_PEM_KEY", ca.write("any.key", &server.key.serialize_pem()).display())
+        .start();
+    for _ in 0..3 {
+        assert_eq!(answer(&broker, &Connect::v5("retrying")), 0x87);
+    }
+    console.run(&broker, "tls", "");
 }

@@ -45,7 +45,7 @@ function sentence(event) {
   const filter = subscription && h('span.id', subscription.topicFilter, subscription.truncated && '…');
   switch (type) {
     case 'CONNECTED': return [from, ` to ${nodeId}`, sessionStart(event)];
-    case 'REFUSED': return [reason, ',', from];
+    case 'REFUSED': return [reason, ',', from, event.repeats > 1 && ` (${event.repeats} times)`];
     case 'TLS_FAILED': return ['for a client', from, ': ', reason];
     case 'SUBSCRIBED': return ['to ', filter, ` with QoS ${subscription.qos}`, subscription.noLocal && ' and No Local',
       reason && [', but ', h('strong', reason)]];
@@ -89,6 +89,15 @@ async function tlsFailures(clientId) {
   return data.filter(({ time: at }) => at >= left.time && at < until);
 }
 
+/**
+ * A device that keeps retrying gets one row on each page, with its latest attempt.
+ * @param {{ clientId?: string, address?: string, username?: string, reason?: string }[]} events
+ */
+function withoutRepeats(events) {
+  const groups = Map.groupBy(events, (it) => JSON.stringify([it.clientId, it.address, it.username, it.reason]));
+  return [...groups.values()].map((group) => ({ ...group[0], repeats: group.length }));
+}
+
 /** Loads one page of the events that precede the event `before`. `until` is the time of that event. */
 async function load({ clientId, type }, before, until) {
   const onlyDropped = type === 'MESSAGES_DROPPED';
@@ -98,7 +107,8 @@ async function load({ clientId, type }, before, until) {
     clientId && (type === 'TLS_FAILED' || !type) ? tlsFailures(clientId) : [],
   ]);
   const since = events.next ? events.data.at(-1).time : 0;
-  const data = [...events.data, ...others.flat().filter(({ time: at }) => at >= since && at < until)];
+  const rows = type === 'REFUSED' && !clientId ? withoutRepeats(events.data) : events.data;
+  const data = [...rows, ...others.flat().filter(({ time: at }) => at >= since && at < until)];
   return { data: data.sort((a, b) => b.time - a.time), next: events.next, since };
 }
 

@@ -2,10 +2,10 @@ import { canChange, request } from '../api.js';
 import { h } from '../dom.js';
 import { timeline } from '../events.js';
 import { ask, panel } from '../forms.js';
-import { choose } from '../router.js';
+import { address, choose } from '../router.js';
 import { table } from '../table.js';
 import {
-  action, ago, announce, badge, button, empty, field, heading, input, link, moment, select, tabs,
+  action, ago, announce, badge, button, empty, field, heading, input, link, lookup, moment, select, tabs,
 } from '../ui.js';
 import { credentials } from './credentials.js';
 import { accessDecision } from './database-test.js';
@@ -95,9 +95,14 @@ export const block = (type, value, onDone) => ask({
   },
 });
 
-const refused = () => timeline({ type: 'REFUSED' }, () => empty('No connection was refused',
-  h('p', 'Clients that fail to connect appear here with the reason. To allow a client to connect, ',
-    link(['access'], {}, 'create credentials'), '.')));
+/** @param {{ clientId?: string }} query */
+const refused = ({ clientId }) => [
+  lookup('Refusals of one client', { value: clientId, placeholder: 'Client ID' }, 'Search',
+    (id) => { location.hash = address(['access', 'refused'], { clientId: id }); }),
+  timeline({ type: 'REFUSED', clientId }, () => empty('No connection was refused',
+    h('p', 'Clients that fail to connect appear here with the reason. To allow a client to connect, ',
+      link(['access'], {}, 'create credentials'), '.'))),
+];
 
 const tls = () => timeline({ type: 'TLS_FAILED' }, () => empty('No TLS handshake has failed',
   h('p', 'A device whose handshake fails cannot send its client ID. It appears here with its address and the reason.')));

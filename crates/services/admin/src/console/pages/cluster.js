@@ -20,7 +20,6 @@ export function cluster() {
     const { nodes, storage } = state;
     const isCluster = storage === 'cluster';
     return [
-      problemList(problemsOf(state)),
       state.status === 'UP'
         && notice('ok', isCluster ? 'All nodes, Kafka and Redis are healthy.' : 'The node and its storage are healthy.'),
       nodes.filter(({ draining }) => draining).map((node) => notice('info', drainProgress(node),
@@ -31,6 +30,7 @@ export function cluster() {
       h('p.muted', isCluster
         ? 'Every node accepts clients. The table writer also saves the tables in Kafka; if it fails, another node takes over.'
         : prose('This broker runs on a single node. With `STORAGE_TYPE=cluster`, several nodes share Kafka and Redis.')),
+      problemList(problemsOf(state)),
       h('section', h('h2', 'Storage'), h('div.columns', stores(state, storageUse(use)))),
       isCluster && partitionSection(partitions),
     ];

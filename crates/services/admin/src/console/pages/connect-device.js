@@ -8,10 +8,10 @@ import { live } from '../live.js';
 import { action, clientLink, command, facts, field, input, notice, prose, select } from '../ui.js';
 
 const ACCESS = { own: 'Only its own: devices/NAME/#', all: 'All topics' };
-const TRANSPORTS = new Map([['tcp', 'MQTT'], ['ssl', 'MQTT over TLS'], ['ws', 'WebSocket'], ['wss', 'WebSocket over TLS']]);
+const TRANSPORTS = new Map([['ssl', 'MQTT over TLS'], ['tcp', 'MQTT'], ['wss', 'WebSocket over TLS'], ['ws', 'WebSocket']]);
 
 /**
- * @typedef {{ type: string, host: string, port: string }} Listener
+ * @typedef {{ type: string, host: string, port: string, needsCertificate: boolean }} Listener
  * @typedef {{ name: string, user: string, password: string, createdTime: number }} Device
  * @typedef {{ type: string, time: number, clientId: string, username?: string, address?: string, reason?: string }} Event
  */
@@ -56,7 +56,7 @@ async function begin(onDone) {
 }
 
 /**
- * The simplest listener that accepts the new credential.
+ * The best listener that accepts the new credential: one with TLS, unless it requires a client certificate.
  * @param {{ key: string, value: string }[]} settings
  * @returns {Listener | undefined}
  */
@@ -69,9 +69,11 @@ function findListener(settings) {
     const takesPassword = !limits.some(setting) && /^$|basic/i.test(setting('auth_providers'));
     if (!name || setting('enabled') === 'false' || !takesPassword) return [];
     const host = /^(0\.0\.0\.0|\[?::]?|)$/.test(setting('bind_address')) ? location.hostname : setting('bind_address');
-    return [{ type: setting('type') || name, host: host.replace(/[[\]]/g, ''), port }];
+    const needsCertificate = /required/i.test(setting('client_auth'));
+    return [{ type: setting('type') || name, host: host.replace(/[[\]]/g, ''), port, needsCertificate }];
   });
-  return [...TRANSPORTS.keys()].flatMap((wanted) => listeners.filter(({ type }) => type === wanted))[0];
+  const ranked = [...TRANSPORTS.keys()].flatMap((wanted) => listeners.filter(({ type }) => type === wanted));
+  return ranked.find(({ needsCertificate }) => !needsCertificate) ?? ranked[0];
 }
 
 /**
@@ -90,6 +92,9 @@ function showInstructions(device, listener) {
       ['Host', listener?.host], ['Port', listener?.port], ['Protocol', listener && TRANSPORTS.get(listener.type)],
       ['Client ID', h('code', name)], ['User name', h('code', user)],
       ['Password', h('code', password)], ['Topic', h('code', topic)]),
+    listener && /^(localhost|127\..*|::1)$/.test(listener.host) && h('p',
+      'This host works only on the broker’s machine. Another device needs the broker’s name in the network',
+      isTls ? ', which must be in the broker’s certificate.' : '.'),
     (isTls || listener?.type === 'tcp') && [
       h('p', 'Or try it in a terminal.', isTls && prose(' `ca.pem` is the certificate of the broker’s CA.')),
       command(`mosquitto_pub ${words.join(' ')}${isTls ? ' --cafile ca.pem' : ''}`),
