@@ -18,7 +18,7 @@ const JWT_SECRET: &str = "0123456789abcdef0123456789abcdef";
 pub(crate) const COMBINATIONS: usize = 30;
 
 /// The JSON pointers of all values below `pointer`.
-fn pointers(root: &Value, pointer: &str) -> Vec<String> {
+pub(crate) fn pointers(root: &Value, pointer: &str) -> Vec<String> {
     let keys: Vec<String> = match root.pointer(pointer).unwrap() {
         Value::Object(fields) => fields.keys().cloned().collect(),
         Value::Array(items) => (0..items.len()).map(|index| index.to_string()).collect(),

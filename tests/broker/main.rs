@@ -124,6 +124,7 @@ mod third_party_clients;
 mod tls;
 mod topics;
 mod trace;
+mod unknown_restrictions;
 mod user_files;
 mod verify_command;
 #[cfg(target_os = "linux")]

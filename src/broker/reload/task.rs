@@ -72,8 +72,9 @@ impl Reloader {
         }
         report.errors.extend(refused);
 
-        let error =
-            self.security.credentials_file.load().await.err().map(|error| error.to_string());
+        let loaded = self.security.credentials_file.load().await;
+        let error = loaded.as_ref().err().map(ToString::to_string);
+        report.notes.extend(loaded.unwrap_or_default());
         report_failure("credentials file", error.as_slice());
         report.errors.extend(error);
 

@@ -130,6 +130,7 @@ fn a_credential_from_any_source_is_enough_with_the_default_settings() {
     )
     .unwrap();
     let start = operator::setup().allow_log("only for clients that name its tenant");
+    let start = start.allow_log("does not exist");
     let site = Site::start(start.env("SECURITY_CREDENTIALS_FILE", file.display()));
     assert_eq!(["filed", "bolt:filed"].map(|it| site.login(it, "p")), [ACME, BOLT]);
 

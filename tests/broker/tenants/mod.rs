@@ -1,6 +1,8 @@
 //! Tenants (docs/tenants.md).
 
 mod administrators;
+mod adoption;
+mod deletions;
 mod life;
 mod membership;
 mod mount_point;

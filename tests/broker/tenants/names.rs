@@ -29,7 +29,7 @@ fn add_tenants(broker: &Broker) {
         rules.map(|(action, filter)| json!({ "action": action, "filter": filter })).collect();
     let operator = Operator::login(broker);
     for name in ["acme", "globex"] {
-        operator.tenant(name);
+        operator.adopting_tenant(name);
         let value = json!({ "userName": name, "password": "p", "authRules": { "rules": rules } });
         operator.tenant_credential(name, name, &value);
     }

@@ -52,7 +52,6 @@ fn add_outsiders(broker: &Broker, operator: &Operator) -> Client {
     operator.request("PUT", "/api/history", Some(&excluded.to_string())).ok();
     let mut backend = Client::connect(broker, &Connect::v5("secret-backend"));
     backend.subscribe("#", 0);
-    backend.subscribe("$share/secret/acme/#", 0);
     backend
 }
 
@@ -103,6 +102,7 @@ fn no_operation_shows_or_changes_anything_of_others() {
     operator.post("/api/rules/rewrite", &rewrite("old/#", "^old/(.+)", "new/$1")).ok();
     let mut backend = add_outsiders(&broker, &operator);
     let _own_pump = populate(&broker, &operator, "acme", "21");
+    backend.subscribe("$share/secret/acme/#", 0);
     let mut foreign_pump = populate(&broker, &operator, "globex", "secret");
     backend.publish("acme/plant/news", "hello", 1);
     for topic in ["acme", "acme/", "acme/$secret", "acme2/secret", "plant/7"] {

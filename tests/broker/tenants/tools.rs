@@ -16,7 +16,7 @@ fn start() -> (Broker, Operator) {
 
 /// Returns the new tenant's client `k`, which is subscribed to `out/#`.
 fn add_tenant(broker: &Broker, operator: &Operator, name: &str) -> Client {
-    operator.tenant(name);
+    operator.adopting_tenant(name);
     operator.tenant_credential(name, "k", &json!({ "userName": name }));
     let mut client = Client::connect(broker, &Connect::v5("k").user(name));
     client.subscribe("out/#", 1);

@@ -6,7 +6,7 @@ use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, s
 
 use crate::config::Config;
 use crate::credentials::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
-use crate::credentials::identity::PeerIdentity;
+use crate::credentials::identity::{ConnectAttempt, PeerIdentity};
 use crate::credentials::store::CredentialStore;
 use crate::listeners::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
 use crate::login_database::trial::{DatabaseAnswer, Verdict};
@@ -18,6 +18,7 @@ use crate::rules::permissions::{
 };
 use crate::rules::requests::Requests;
 use crate::tenants::Memberships;
+use crate::tenants::fallback::Admitted;
 
 /// Client events are the connect and disconnect events that the broker publishes under `$SYS`.
 const NEEDS_SYS_RULE: &str =
@@ -133,8 +134,17 @@ impl AccessExplainer {
         {
             return answer.explain(query);
         }
+        let (peer, AccessQuery { client_id, username, .. }) = (&PeerIdentity::default(), *query);
+        let attempt = ConnectAttempt { client_id, username, password: None, peer, tenant };
+        let refusal = |credential: Option<&Credential>, is_anonymous| {
+            let admitted = Admitted { tenant, credential, is_anonymous };
+            let error = self.memberships.check_fallback(listener, &attempt, &admitted).err()?;
+            Some(decide(false, &format!("The client cannot connect: {}.", error.detail)))
+        };
         if let Some(credential) = credential {
-            return credential.explain(query);
+            let is_basic = matches!(credential.value, CredentialValue::Basic(_));
+            let refusal = refusal(Some(&credential), false).filter(|_| is_basic);
+            return refusal.unwrap_or_else(|| credential.explain(query));
         }
         let anonymous = listener.anonymous.unwrap_or(self.config.anonymous);
         let has_providers = listener.uses_any(&self.providers.enabled());
@@ -158,7 +168,11 @@ impl AccessExplainer {
             );
         }
         let name = listener.credential_for_anonymous(query.username);
-        match name.map(|name| self.credentials.find_by_name(None, name)) {
+        let credential = name.map(|name| self.credentials.find_by_name(None, name));
+        if let Some(refusal) = refusal(credential.as_ref().and_then(Option::as_deref), true) {
+            return refusal;
+        }
+        match credential {
             Some(Some(credential)) => credential.explain(query),
             Some(None) => decide(false, "The credential for anonymous clients does not exist."),
             None if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),

@@ -28,8 +28,8 @@ use super::providers::editor::ProviderEditor;
 use super::providers::jwt::signatures;
 use super::providers::selection::ProviderSelection;
 use super::providers::{BASIC, database};
-use super::provisioning::CredentialEditor;
 use super::provisioning::file_sync::{CredentialsFile, Fingerprint};
+use super::provisioning::{CredentialEditor, DELETIONS_PER_WRITE};
 use super::tenants::Memberships;
 use super::writes::Writes;
 
@@ -295,6 +295,11 @@ impl Security {
         if !rows.is_empty() {
             let callback = Arc::new(WarnOnFailure("the deletion of expired blocks"));
             self.tables.put(rows, Durability::Durable, callback, 0);
+        }
+        for rows in self.credentials.deletions().tombstones_for_excess().chunks(DELETIONS_PER_WRITE)
+        {
+            let callback = Arc::new(WarnOnFailure("the removal of old deleted credentials"));
+            self.tables.put(rows.to_vec(), Durability::Durable, callback, 0);
         }
     }
 

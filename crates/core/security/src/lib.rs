@@ -24,7 +24,7 @@
 //! | `provisioning/` | [`CredentialEditor`], [`CredentialsFile`] | validates and stores credentials |
 //! | `login_database/` | [`DatabaseTrials`] | looks clients up again, or for an administrator |
 //! | `blocks/` | [`Blocks`] | bans clients |
-//! | `tenants/` | [`Memberships`] | finds a client's tenant |
+//! | `tenants/` | [`Memberships`] | finds a client's tenant, and keeps it there if its credential is deleted |
 //! | `listeners/` | [`ListenerAccess`] | the settings of one listener |
 //! | `providers/` | [`ProviderSelection`], [`ProviderEditor`] | the ways to authenticate |
 //! | `passwords/` | [`Passwords`] | hashes and verifies passwords |
@@ -35,7 +35,7 @@
 //!
 //! | name | number | job |
 //! |---|---|---|
-//! | security | 1 | applies changes to credentials and blocked clients, and removes expired entries |
+//! | security | 1 | applies changes to credentials and blocked clients, and removes expired or excess entries |
 //! | the provider's name | 1 per provider | does background work, such as refreshing the keys for JSON Web Tokens |
 //! | login rechecks | 1 | applies changes in the login database to connected clients |
 //! | login database | 1 | reports a problem while that database fails |
@@ -61,6 +61,7 @@ mod passwords;
 mod providers;
 mod provisioning;
 pub mod raw_value_key;
+mod restriction;
 mod rules;
 mod template;
 mod tenants;
@@ -112,6 +113,7 @@ pub use provisioning::import::{
 };
 pub use provisioning::open_access::OpenAccess;
 pub use provisioning::{CredentialDraft, CredentialEditor, check_password_length};
+pub use restriction::{Restriction, is_misspelling};
 pub use rules::definition;
 pub use rules::filter_expression::expressions_for;
 pub use rules::permissions::{

@@ -21,6 +21,9 @@ pub struct View {
 }
 
 impl View {
+    /// The publisher of all messages that come from outside.
+    pub const OUTSIDE: &str = OUTSIDE;
+
     pub fn new(mount: Mount, since_ms: u64) -> Self {
         Self { mount, since_ms }
     }

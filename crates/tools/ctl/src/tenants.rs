@@ -39,7 +39,8 @@ pub(crate) enum TenantsCommand {
     Create {
         /// Up to 64 letters, digits, dots, dashes and underscores.
         name: String,
-        /// Give the tenant the retained and delayed messages that already exist under NAME/.
+        /// Give the tenant the topics under NAME/ even if they are in use, with their retained and
+        /// delayed messages.
         #[arg(long)]
         adopt_retained: bool,
         #[command(flatten)]

@@ -58,12 +58,16 @@ pub fn a_name_is_given_once_and_takes_nothing_unasked(first: &Broker, second: &B
         assert_eq!(backend.retain(topic, "outside"), 0);
     }
     assert_eq!(backend.publish("$delayed/900/later/on", "m", 1), 0);
+    assert_eq!(backend.subscribe("heard/#", 1), 1);
+    backend.publish("used/state", "m", 1);
     backend.disconnect();
     waiting(second, 1);
     for name in ["", "a/b", "$SYS", "+", "..", "café", &"x".repeat(65)] {
         create(name).refused(400);
     }
-    for (name, status_if_adopted) in [("taken", 409), ("old", 200), ("later", 200)] {
+    for (name, status_if_adopted) in
+        [("taken", 409), ("old", 200), ("later", 200), ("heard", 200), ("used", 200)]
+    {
         create(name).refused(409);
         let adopt = json!({ "name": name, "adoptRetained": true });
         assert_eq!(operators[1].post("/api/tenants", &adopt).status, status_if_adopted, "{name}");

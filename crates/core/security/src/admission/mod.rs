@@ -25,6 +25,7 @@ use super::passwords::hashing::{Busy, Lane};
 use super::providers::selection::{EnabledProviders, ProviderSelection};
 use super::providers::{ANONYMOUS, AuthOutcome, BASIC, X509, basic, database};
 use super::tenants::Memberships;
+use super::tenants::fallback::Admitted;
 use unauthorized::UnauthorizedClients;
 
 static REJECTION_LOG: Throttle = Throttle::per_minute();
@@ -98,20 +99,41 @@ impl Admission {
         &self,
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Option<Arc<Grant>>, AuthError> {
-        let attempt = &self.memberships.with_named_tenant(attempt);
+        let named = &self.memberships.with_named_tenant(attempt);
         let deciding = self
             .memberships
-            .deciding_credential(attempt)
-            .map_err(|error| self.reject(attempt, error))?;
-        let tenant = attempt.tenant.or_else(|| deciding.as_ref()?.tenant());
-        let attempt = &ConnectAttempt { tenant, ..*attempt };
+            .deciding_credential(named)
+            .map_err(|error| self.reject(named, error))?;
+        let tenant = named.tenant.or_else(|| deciding.as_ref()?.tenant());
+        let attempt = &ConnectAttempt { tenant, ..*named };
         let admitted = async {
             self.check_before_login(attempt)?;
             let result = self.authenticate(attempt).await;
             self.check_after_login(attempt, result.as_ref().ok().and_then(Option::as_deref))?;
-            result
+            result.and_then(|grant| self.check_fallback(named, grant.as_deref()).map(|()| grant))
         };
         admitted.await.map_err(|error| self.reject(attempt, error))
+    }
+
+    fn check_fallback(
+        &self,
+        named: &ConnectAttempt<'_>,
+        grant: Option<&Grant>,
+    ) -> Result<(), AuthError> {
+        let credential = grant.and_then(|grant| grant.credential.lock().clone());
+        let admitted = Admitted {
+            tenant: grant.and_then(Grant::tenant_name),
+            credential: credential.as_deref(),
+            is_anonymous: grant.is_none_or(|grant| grant.provider() == ANONYMOUS),
+        };
+        if !admitted.is_anonymous && credential.is_none() {
+            return Ok(());
+        }
+        self.memberships.check_fallback(
+            self.config.listener(&named.peer.listener),
+            named,
+            &admitted,
+        )
     }
 
     fn check_before_login(&self, attempt: &ConnectAttempt<'_>) -> Result<(), AuthError> {

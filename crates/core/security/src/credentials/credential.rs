@@ -163,8 +163,8 @@ impl Scram {
     }
 }
 
-/// The key by which a credential is found within its realm.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+/// The key by which a credential is found within its realm. Digests of its JSON are stored.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 pub enum CredentialKey {
     ClientId(String),
     Username(String),

@@ -3,6 +3,7 @@
 pub(crate) mod changed_clients;
 pub(crate) mod credential;
 pub(crate) mod database_login;
+pub(crate) mod deletions;
 pub(crate) mod identity;
 pub(crate) mod self_service;
 pub(crate) mod store;

@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use super::changed_clients::ChangedClients;
 use super::credential::{Credential, CredentialKey, TENANT_ROW_PREFIX, anchored_regex};
+use super::deletions::Deletions;
 use super::identity::Grant;
 
 /// All credentials. The operator can add any number, and `self_service.rs` limits tenants.
@@ -32,6 +33,7 @@ pub struct CredentialStore {
     changes_added: Notify,
     /// Also has the clients whose credentials are in the login database.
     changed_clients: ChangedClients,
+    deletions: Deletions,
 }
 
 #[derive(Debug, Default)]
@@ -171,7 +173,7 @@ impl CredentialStore {
         match (key.strip_prefix(TENANT_ROW_PREFIX.as_bytes()), value) {
             (Some(_), Some(value)) => self.load(value)?,
             (Some(id), None) => self.remove(&String::from_utf8_lossy(id)),
-            (None, _) => {}
+            (None, _) => self.deletions.set(key, value)?,
         }
         Ok(())
     }
@@ -355,6 +357,10 @@ impl CredentialStore {
     /// Waits until there is work for [`Self::apply_changes`]. Cancel safe: yes.
     pub(crate) async fn changes_added(&self) {
         self.changes_added.notified().await;
+    }
+
+    pub(crate) fn deletions(&self) -> &Deletions {
+        &self.deletions
     }
 
     pub fn changed_clients(&self) -> &ChangedClients {

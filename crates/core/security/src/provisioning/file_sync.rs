@@ -7,7 +7,7 @@
 //! If it matches, neither have changed. It needs no login key, and to crack it, one has to guess
 //! all passwords at once.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +30,8 @@ use crate::passwords::keyed_hashes::Lookup;
 use crate::writes::Writes;
 
 const FINGERPRINT_KEY: &[u8] = b"credentials-file";
+/// Further tenants that do not exist are not named.
+const MISSING_TENANTS: usize = 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The stored fingerprint.
@@ -96,9 +98,9 @@ impl CredentialsFile {
         &self.fingerprint
     }
 
-    /// Reads the file. If it has an error, nothing changes.
-    pub async fn load(&self) -> Result<(), SecurityError> {
-        let Some(path) = &self.path else { return Ok(()) };
+    /// Reads the file. If it has an error, nothing changes. Returns the warnings that it has logged.
+    pub async fn load(&self) -> Result<Vec<String>, SecurityError> {
+        let Some(path) = &self.path else { return Ok(Vec::new()) };
         let file_error = |error: String| SecurityError(format!("{}: {error}", path.display()));
         let manage_error = |error: ManageError| file_error(error.to_string());
         let file = path.clone();
@@ -137,7 +139,19 @@ impl CredentialsFile {
             deleted = removed.len(),
             "loaded the credentials file"
         );
-        Ok(())
+        Ok(self.warn_about_missing_tenants(&entries))
+    }
+
+    /// This is no error, because a new broker reads the file before anybody can create a tenant.
+    fn warn_about_missing_tenants(&self, entries: &[Entry]) -> Vec<String> {
+        let names = BTreeSet::from_iter(entries.iter().filter_map(|entry| entry.draft.tenant()));
+        let missing = names.into_iter().filter_map(|name| self.editor.missing_tenant(name));
+        let describe = |text| format!("credentials file: {text}, so its clients are refused");
+        let warnings = Vec::from_iter(missing.take(MISSING_TENANTS).map(describe));
+        for warning in &warnings {
+            tracing::warn!("{warning}");
+        }
+        warnings
     }
 
     fn stored_for(&self, Entry { draft, .. }: &Entry) -> Option<Arc<Credential>> {

@@ -18,6 +18,7 @@ use super::config::Config;
 use super::credentials::credential::{
     ClientType, Credential, CredentialKey, CredentialValue, Scram, Tenancy, new_id,
 };
+use super::credentials::deletions::Deletion;
 use super::credentials::self_service::{self, TENANT_CN_EXPRESSIONS};
 use super::credentials::store::CredentialStore;
 use super::errors::ManageError;
@@ -25,6 +26,7 @@ use super::passwords::hashing::{Lane, PASSWORD_BYTES};
 use super::passwords::{Passwords, keyed_hashes};
 use super::providers::BASIC;
 use super::providers::selection::ProviderSelection;
+use super::restriction::is_misspelling;
 use super::tenants::logins::claim_name;
 use super::writes::Writes;
 use open_access::OpenAccess;
@@ -33,7 +35,7 @@ use open_access::OpenAccess;
 /// connects. Further ones are refused.
 pub(crate) const CN_EXPRESSIONS: usize = 1024;
 /// This many deletions fit into any record of the log.
-const DELETIONS_PER_WRITE: usize = 500;
+pub(crate) const DELETIONS_PER_WRITE: usize = 200;
 
 /// A request to create or change a credential.
 #[derive(Clone)]
@@ -270,10 +272,11 @@ impl CredentialEditor {
 
     async fn delete_credentials(&self, credentials: &[Arc<Credential>]) -> Result<(), ManageError> {
         for part in credentials.chunks(DELETIONS_PER_WRITE) {
-            let rows: Vec<Row> = part
-                .iter()
-                .flat_map(|it| [it.tombstone(), keyed_hashes::tombstone(&it.id)])
-                .collect();
+            // The record comes first, so that no client connects between the two.
+            let mut rows: Vec<Row> = part.iter().filter_map(|it| Deletion::row(it)).collect();
+            rows.extend(
+                part.iter().flat_map(|it| [it.tombstone(), keyed_hashes::tombstone(&it.id)]),
+            );
             self.writes.store(rows).await?;
         }
         self.apply_credential_changes().await;
@@ -307,6 +310,16 @@ impl CredentialEditor {
         basic.password = Some(self.hash(address, new).await?);
         let saved = self.put_credential(changed, Some(new)).await?;
         self.undo_if_orphaned(&saved).await.map(|()| saved)
+    }
+
+    /// Describes a tenant that does not exist, and names one with a similar name.
+    fn missing_tenant(&self, name: &str) -> Option<String> {
+        self.tenants.get(name).is_none().then(|| {
+            let all = self.tenants.list();
+            let similar = all.iter().find(|it| is_misspelling(name, it.name().as_str()));
+            let hint = similar.map(|it| format!(" (did you mean {:?}?)", it.name().as_str()));
+            format!("the tenant {name:?} does not exist{}", hint.unwrap_or_default())
+        })
     }
 
     fn check_tenant(&self, tenant: Option<&str>) -> Result<(), ManageError> {

@@ -7,6 +7,7 @@
 //!
 //! A tenant's administrators see why its clients were refused, so no reason names a tenant.
 
+pub(crate) mod fallback;
 pub(crate) mod logins;
 
 use std::sync::Arc;

@@ -11,7 +11,8 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody, QueryParams, Scoped};
+use super::access::{Administrator, QueryParams, Scoped};
+use super::grant_body::GrantBody;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
 use super::scope::Scope;
@@ -125,7 +126,7 @@ async fn list(
 async fn create(
     State(api): State<Arc<Api>>,
     Scoped(administrator, scope): Scoped<Administrator>,
-    JsonBody(body): JsonBody<ApiKeyBody>,
+    GrantBody(body, _): GrantBody<ApiKeyBody>,
 ) -> Result<Json<ApiKeyView>, ApiError> {
     let ApiKeyBody { name, role, read_history, expiration_time, tenant } = body;
     // An unset variable in a script must not yield a key for the whole broker.

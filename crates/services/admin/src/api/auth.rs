@@ -19,6 +19,7 @@ use utoipa_axum::routes;
 use super::access::{
     Administrator, ClientAddress, JsonBody, QueryParams, Scoped, UNKNOWN_USER, Viewer, log_login,
 };
+use super::grant_body::GrantBody;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
 use super::scope::existing_tenant;
@@ -87,6 +88,8 @@ struct AccountBody {
     create_only: bool,
     /// Confines a new account to this tenant. An existing account keeps its tenant.
     tenant: Option<String>,
+    /// As in a response: `SYS_ADMIN` or `VIEWER`. `role` takes precedence.
+    authority: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -235,7 +238,7 @@ async fn change_password(
     State(api): State<Arc<Api>>,
     Scoped(Viewer(caller), _scope): Scoped<Viewer>,
     ClientAddress(address): ClientAddress,
-    JsonBody(body): JsonBody<PasswordBody>,
+    GrantBody(body, _): GrantBody<PasswordBody>,
 ) -> Result<Json<TokenBody>, ApiError> {
     let PasswordBody { current_password, new_password } = body;
     let account =
@@ -283,10 +286,14 @@ async fn save_account(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
     ClientAddress(address): ClientAddress,
-    JsonBody(body): JsonBody<Value>,
+    GrantBody(body, _): GrantBody<Value, AccountBody>,
 ) -> Result<Json<AccountView>, ApiError> {
-    let AccountBody { username, password, role, read_history, create_only, tenant } =
+    let AccountBody { username, password, role, read_history, create_only, tenant, authority } =
         tbmq::account(body)?;
+    let authorities = [Role::Administrator, Role::Viewer].map(tbmq::authority);
+    if authority.is_some_and(|name| !authorities.contains(&name.as_str())) {
+        return Err(ApiError::invalid("this `authority` does not exist; use `role` and `tenant`"));
+    }
     let tenant = tenant.map(|name| existing_tenant(&api, &name)).transpose()?;
     let privileges = Privileges::new(role, read_history);
     let change = if create_only {
@@ -313,7 +320,7 @@ async fn change_role(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
     Path(username): Path<String>,
-    JsonBody(RoleBody { role, read_history }): JsonBody<RoleBody>,
+    GrantBody(RoleBody { role, read_history }, _): GrantBody<RoleBody>,
 ) -> Result<Json<AccountView>, ApiError> {
     let privileges = Privileges::new(role, read_history);
     let account = api

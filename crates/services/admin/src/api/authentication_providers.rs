@@ -12,7 +12,8 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::access::{Administrator, QueryParams, Viewer};
+use super::grant_body::GrantBody;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
 use crate::config::Dialect;
@@ -105,7 +106,7 @@ async fn list(
 async fn select(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
-    JsonBody(body): JsonBody<SelectionBody>,
+    GrantBody(body, _): GrantBody<SelectionBody>,
 ) -> Result<StatusCode, ApiError> {
     api.security.provider_editor.select(&body.enabled).await?;
     administrator.log_change("authentication providers selected", &body.enabled.join(", "));

@@ -5,6 +5,8 @@
 //! ignoring it could grant access.
 
 use serde::Serialize;
+use sluice_security::Restriction;
+use sluice_tenants::Tenants;
 use sluice_user_files::csv::{detect_fields, split_fields};
 use utoipa::ToSchema;
 
@@ -137,6 +139,25 @@ pub(super) fn recognize(names: &[String]) -> Result<Vec<Column>, String> {
 pub(super) fn check_ignored(name: &str, field: &str) -> Result<(), String> {
     if name.is_empty() && !field.is_empty() {
         return Err("a column without a name has a value".into());
+    }
+    Ok(())
+}
+
+/// For an ignored column in a line without a tenant, whose client would see all tenants.
+pub(super) fn check_names_no_tenant(
+    name: &str,
+    field: &str,
+    tenants: &Tenants,
+) -> Result<(), String> {
+    let is_tenant = |name: &str| tenants.get(name).is_some();
+    if Restriction::of_name(name) == Some(Restriction::Tenant)
+        || is_tenant(field)
+        || is_tenant(&field.to_lowercase())
+    {
+        return Err(format!(
+            "the column {name:?} seems to name a tenant; rename it to tenant, or to description to \
+             ignore it"
+        ));
     }
     Ok(())
 }

@@ -9,15 +9,17 @@ use sluice_security::{
     CheckedCredential, ClientType, ImportedCredential, ImportedPassword, OpenAccess, Tenancy,
     expressions_for,
 };
+use sluice_tenants::Tenants;
 use sluice_user_files::csv::{detect_fields, split_fields};
 use sluice_user_files::normalize_text;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, ClientAddress, JsonBody, Scoped};
+use super::access::{Administrator, ClientAddress, Scoped};
 use super::credential_columns::{self, Column, ColumnType, Header};
 use super::credentials::{credentials_id, tenancy};
+use super::grant_body::GrantBody;
 use super::state::Api;
 use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};
@@ -129,7 +131,7 @@ async fn import(
     Extension(dialect): Extension<Dialect>,
     Scoped(administrator, scope): Scoped<Administrator>,
     ClientAddress(address): ClientAddress,
-    JsonBody(body): JsonBody<ImportBody>,
+    GrantBody(body, _): GrantBody<ImportBody>,
 ) -> Result<Json<ImportResult>, ApiError> {
     let tenancy = tenancy(&scope, body.tenant.as_deref())?;
     let file = normalize_text(&body.file);
@@ -144,7 +146,7 @@ async fn import(
     let mut errors = Vec::new();
     for (index, line) in lines.filter(|(_, line)| !mapping.is_empty_row(line)) {
         let number = body.first_line.saturating_add(index);
-        match mapping.parse_line(&columns, line, tenancy.as_ref()) {
+        match mapping.parse_line(&columns, line, tenancy.as_ref(), api.security.tenants()) {
             Ok(credential) => {
                 line_numbers.push(number);
                 credentials.push(ImportedCredential {
@@ -237,6 +239,7 @@ impl Mapping {
         columns: &[Column],
         line: &str,
         tenancy: Option<&Tenancy>,
+        tenants: &Tenants,
     ) -> Result<ImportedCredential, String> {
         let fields = split_fields(line, self.delimiter).ok_or(
             "the quotation marks are invalid, or a field contains a line break; remove it",
@@ -249,12 +252,17 @@ impl Mapping {
             return Err("this line names the columns; remove it".into());
         }
         let mut credential = ImportedCredential { tenancy: tenancy.cloned(), ..Default::default() };
+        let has_tenant = tenancy.is_some()
+            || columns.iter().any(|column| matches!(column, Column::Known(ColumnType::Tenant)));
         for (column, field) in columns.iter().zip(fields) {
             let non_empty = |field: String| Some(field).filter(|field| !field.is_empty());
             let kind = match column {
                 Column::Known(kind) => kind,
                 Column::Ignored(name) => {
                     credential_columns::check_ignored(name, &field)?;
+                    if !has_tenant {
+                        credential_columns::check_names_no_tenant(name, &field, tenants)?;
+                    }
                     continue;
                 }
             };

@@ -15,8 +15,9 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Scoped};
+use super::access::{Administrator, ClientAddress, QueryParams, Scoped};
 use super::credential_body::CredentialBody;
+use super::grant_body::GrantBody;
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
 use super::scope::{Scope, existing_tenant};
 use super::state::Api;
@@ -219,7 +220,7 @@ async fn save(
     Extension(dialect): Extension<Dialect>,
     Scoped(administrator, scope): Scoped<Administrator>,
     ClientAddress(address): ClientAddress,
-    JsonBody(mut body): JsonBody<Value>,
+    GrantBody(mut body, _): GrantBody<Value, CredentialBody>,
 ) -> Result<Json<CredentialView>, ApiError> {
     if dialect == Dialect::Tbmq {
         tbmq::read_credential(&mut body).map_err(ApiError::invalid)?;
@@ -395,7 +396,7 @@ async fn change_password(
     Scoped(administrator, scope): Scoped<Administrator>,
     ClientAddress(address): ClientAddress,
     Path(id): Path<String>,
-    JsonBody(body): JsonBody<CredentialPasswordBody>,
+    GrantBody(body, _): GrantBody<CredentialPasswordBody>,
 ) -> Result<Json<CredentialView>, ApiError> {
     let current = body.current_password.as_deref();
     let (new, author) = (&body.new_password, tenancy(&scope, None)?);

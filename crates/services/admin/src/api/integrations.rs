@@ -22,6 +22,7 @@ use utoipa_axum::routes;
 
 use super::access::{Administrator, HistoryViewer, JsonBody, QueryParams, Viewer};
 use super::decoding::DecodedPayload;
+use super::grant_body::GrantBody;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
 use super::tbmq;
@@ -325,7 +326,7 @@ async fn save(
     by: Administrator,
     Extension(dialect): Extension<Dialect>,
     QueryParams(options): QueryParams<SaveOptions>,
-    JsonBody(body): JsonBody<IntegrationBody>,
+    GrantBody(body, _): GrantBody<IntegrationBody>,
 ) -> Result<Json<IntegrationView>, ApiError> {
     let name = body.name.clone();
     let checks = options.check.unwrap_or(dialect == Dialect::Sluice);

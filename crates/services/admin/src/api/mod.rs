@@ -4,6 +4,7 @@
 //! `filters` narrows lists, `page` divides them, and `tbmq` serves scripts that were written for
 //! TBMQ. The other modules contain the handlers of one resource each, and `router` combines them.
 //! `scope` confines a tenant's administrators to their part, and `allowance` limits their load.
+//! `grant_body` reads the requests that grant access.
 //! The doc comments of handlers and of their bodies are part of the OpenAPI document.
 
 mod access;
@@ -32,6 +33,7 @@ mod delayed_messages;
 mod dropped_messages;
 mod explain;
 mod filters;
+mod grant_body;
 mod history;
 mod history_setting;
 mod integrations;

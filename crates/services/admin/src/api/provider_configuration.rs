@@ -16,6 +16,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, Viewer};
+use super::grant_body::GrantBody;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
@@ -62,7 +63,9 @@ impl ProviderChange {
         let mut change: Self =
             parse_json(body.to_string().as_bytes()).map_err(ApiError::invalid)?;
         let mut fields = change.configuration.take().unwrap_or_default();
-        if fields.remove("type").is_some_and(|kind| kind != change.r#type) {
+        change.r#type.make_ascii_uppercase();
+        let is_same = |kind: &str| kind.eq_ignore_ascii_case(&change.r#type);
+        if fields.remove("type").is_some_and(|kind| !kind.as_str().is_some_and(is_same)) {
             return Err(ApiError::invalid("configuration: type differs from the provider's type"));
         }
         Ok((change, fields))
@@ -145,9 +148,16 @@ fn view(api: &Api, name: &str, role: Role) -> Result<Json<ProviderView>, ApiErro
 async fn save(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    JsonBody(body): JsonBody<Value>,
+    GrantBody(body, _): GrantBody<Value, ProviderChange>,
 ) -> Result<Json<ProviderView>, ApiError> {
     let (ProviderChange { r#type: name, enabled, .. }, fields) = ProviderChange::parse(&body)?;
+    let mut types = Vec::from_iter(api.security.providers.states().iter().map(|known| known.name));
+    types.extend(Configurable::ALL.map(Configurable::name));
+    types.sort_unstable();
+    types.dedup();
+    if !types.contains(&name.as_str()) {
+        return Err(ApiError::invalid(format!("type must be one of {}", types.join(", "))));
+    }
     if let Some(kind) = Configurable::named(&name).filter(|_| !fields.is_empty()) {
         api.security.provider_editor.configure(kind, fields.into(), enabled).await?;
         by.log_change("authentication provider configured", &name);

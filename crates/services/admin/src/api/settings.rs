@@ -94,7 +94,7 @@ struct ReloadReply {
     applied: Vec<String>,
     /// The keys of the changed settings that take effect only after a restart.
     needs_restart: Vec<String>,
-    /// What these settings need besides a restart.
+    /// What these settings need besides a restart, and warnings about the credentials file.
     notes: Vec<String>,
 }
 

@@ -78,7 +78,7 @@ pub struct ReloadReport {
     pub applied: Vec<String>,
     /// The keys of the other changed settings.
     pub needs_restart: Vec<String>,
-    /// What these settings need besides a restart.
+    /// What these settings need besides a restart, and warnings about the credentials file.
     pub notes: Vec<String>,
     pub errors: Vec<String>,
 }

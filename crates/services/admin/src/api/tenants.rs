@@ -6,17 +6,25 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
+use sluice_history::View;
+use sluice_history::browse::{self, Order, Query};
 use sluice_mqtt::mount::{Mount, TenantName};
+use sluice_storage::HistoryError;
+use sluice_telemetry::clock;
 use sluice_tenants::{Quotas, Tenant, TenantError, TenantState};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::grant_body::GrantBody;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::{TenantQuotas, TenantStateName};
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};
+
+/// A message shows for this long that its topic is in use.
+const RECENT_MS: u64 = 24 * 3600 * 1000;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -36,7 +44,7 @@ struct NewTenant {
     #[serde(default)]
     #[schema(value_type = TenantQuotas, required = false)]
     quotas: Quotas,
-    /// Gives the tenant the retained and delayed messages that its topics already have.
+    /// Gives the tenant its topics even if they are in use, with their retained and delayed messages.
     #[serde(default)]
     adopt_retained: bool,
 }
@@ -182,13 +190,13 @@ async fn list(
     .await?
 }
 
-/// Creates a tenant.
+/// Creates a tenant. If its topics have subscriptions or recent messages, this needs `adoptRetained`.
 #[utoipa::path(post, path = "/api/tenants", tag = "tenants", request_body = NewTenant,
     responses((status = 200, body = TenantView), (status = 409, body = ErrorBody)))]
 async fn create(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
-    JsonBody(NewTenant { name, quotas, adopt_retained }): JsonBody<NewTenant>,
+    GrantBody(NewTenant { name, quotas, adopt_retained }, _): GrantBody<NewTenant>,
 ) -> Result<Json<TenantView>, ApiError> {
     let name = TenantName::new(&name).map_err(|error| ApiError::invalid(error.to_string()))?;
     api.security.tenants().check_new(&name)?;
@@ -203,11 +211,17 @@ async fn create(
         )));
     }
     let has_messages = retained_messages + delayed_messages > 0;
-    if has_messages && !adopt_retained {
+    let in_use = match (adopt_retained, has_messages) {
+        (true, _) => None,
+        (false, true) => Some(format!(
+            "they have {retained_messages} retained and {delayed_messages} delayed messages"
+        )),
+        (false, false) => outside_use(&api, &mount).await?,
+    };
+    if let Some(reason) = in_use {
         return Err(conflict(format!(
-            "the tenant would get {retained_messages} retained and {delayed_messages} delayed \
-             messages under {}: choose another name, or adopt them (adoptRetained, \
-             --adopt-retained)",
+            "the tenant could read and write the topics under {}, but {reason}: choose another \
+             name, or adopt them (adoptRetained, --adopt-retained)",
             mount.topic_prefix()
         )));
     }
@@ -216,6 +230,33 @@ async fn create(
         if has_messages { "tenant created with existing messages" } else { "tenant created" };
     administrator.log_change(action, &with_quotas(tenant.name().as_str(), quotas));
     Ok(Json(TenantView::of(&api, &tenant)))
+}
+
+/// Describes a client or integration that uses the topics of a future tenant. A filter that begins
+/// with a wildcard does not count, because a backend for all tenants has one.
+async fn outside_use(api: &Arc<Api>, mount: &Mount) -> Result<Option<String>, ApiError> {
+    let view = View::new(mount.clone(), clock::wall_ms().saturating_sub(RECENT_MS));
+    let query = Query::new(&view).publishers(vec![View::OUTSIDE.into()]);
+    let subscription = blocking(Arc::clone(api), move |api| {
+        let mut found = None;
+        api.sessions.views().each_subscription(&mut |client_id, filter| {
+            if found.is_none() && view.own_topic(filter.plain()).is_some() {
+                found = Some(format!("{client_id} subscribes to {filter}"));
+            }
+        });
+        found
+    });
+    if let Some(subscription) = subscription.await? {
+        return Ok(Some(subscription));
+    }
+    match browse::search(&*api.message_history, &query, Order::NewestFirst, None, 1).await {
+        Ok(page) => Ok(page.messages.first().map(|(past, _)| {
+            let topic = mount.topic(past.message.view().topic).unwrap_or_default();
+            format!("{topic} has had a message in the last 24 hours")
+        })),
+        Err(HistoryError::Off | HistoryError::Gone) => Ok(None),
+        Err(HistoryError::Storage(_)) => Err(ApiError::storage()),
+    }
 }
 
 /// Returns a tenant.

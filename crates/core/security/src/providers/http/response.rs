@@ -11,6 +11,7 @@ use crate::providers::jwt::claims;
 use crate::providers::nested_fields::nested_fields;
 use crate::providers::tenant_field::tenant_in;
 use crate::raw_value_key;
+use crate::restriction::Restriction;
 use crate::rules::definition::{Field, RulesDefinition, parse_json};
 use crate::rules::permissions::{AuthRules, Operation};
 
@@ -120,12 +121,16 @@ impl ResponseBody {
             return Err(format!("invalid rules: {reason}"));
         }
         let rules = rules.unwrap_or_else(|| defaults.rules.clone());
-        let is_lifetime = |key: &&String| {
-            self.expires_in_seconds.is_none() && normalize(key) == "expiresinseconds"
+        let is_lifetime = |(key, value): &(&String, &Value)| {
+            normalize(key) == "expiresinseconds"
+                || (value.is_number() && Restriction::of_name(key) == Some(Restriction::Expiry))
         };
-        let misspelled_lifetime = self.others.keys().find(is_lifetime);
-        if let Some(key) = misplaced_rules(&self.others, &rules).or(misspelled_lifetime) {
-            return Err(format!("{} is misspelled or misplaced", leading_name(key)));
+        let lifetime = self.others.iter().find(is_lifetime);
+        if let Some((key, _)) = lifetime.filter(|_| self.expires_in_seconds.is_none()) {
+            return Err(format!("{} would be ignored; use expiresInSeconds", leading_name(key)));
+        }
+        if let Some(key) = misplaced_rules(&self.others, &rules) {
+            return Err(format!("{} is misspelled or misplaced; use authRules", leading_name(key)));
         }
         let client_type = match self.client_type.map(|text| text.to_ascii_uppercase()).as_deref() {
             Some("APPLICATION") => ClientType::Application,
@@ -150,7 +155,9 @@ fn misplaced_rules<'a>(others: &'a Map<String, Value>, rules: &AuthRules) -> Opt
         let is_certain = name.contains("authrule")
             || items.iter().any(is_rule)
             || (name == "operation" && (value == "publish" || value == "subscribe"));
-        let is_possible = name.contains("rule") && (value.is_array() || value.is_object());
+        let has_rule_name = name.contains("rule")
+            || (others.contains_key(key) && Restriction::of_name(key) == Some(Restriction::Rules));
+        let is_possible = has_rule_name && (value.is_array() || value.is_object());
         (is_certain || (is_possible && is_open)).then_some(key)
     })
 }

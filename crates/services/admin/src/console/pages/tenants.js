@@ -98,7 +98,7 @@ const create = () => ask({
       'Letters, digits, dots, dashes and underscores. It cannot be changed later.'),
     quotaFields({}),
     h('label.check', h('input', { type: 'checkbox', name: 'adopt' }),
-      'Adopt the retained and delayed messages that already exist under this prefix'),
+      'Adopt the topics under this name even if they are in use, with their retained and delayed messages'),
   ],
   submit: 'Create',
   /** @param {FormData} form */
