@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sluice_accounts::Accounts;
+use sluice_events::history::Restores;
 use sluice_listener::{CertificateInfo, Certificates, Listeners};
 use sluice_server::problems::{Certificate, Checks, DataDisk, Probe, Sources};
 use sluice_storage::{EventLog, NearlyFull};
@@ -16,6 +17,8 @@ use crate::config::{Config, EngineKind};
 
 /// A key is reported for this long before it expires, or for the last quarter of a shorter life.
 const KEY_NOTICE_MS: u64 = 7 * 24 * 3600 * 1000;
+/// A restore is reported for this long after the first start.
+const RESTORE_NOTICE_MS: u64 = 3600 * 1000;
 
 pub(super) fn checks(
     config: &Config,
@@ -31,6 +34,7 @@ pub(super) fn checks(
     let (health, accounts) = (health.clone(), Arc::clone(node.accounts()));
     let import = node.lacks_imported_data().then(incomplete_import);
     let (quotas, window) = (Arc::clone(node.sessions().quotas()), config.problems.window);
+    let restores = Arc::clone(&node.sessions().history().restores);
     let sources = Sources {
         history: Arc::clone(node.sessions().history()),
         run_log,
@@ -45,7 +49,8 @@ pub(super) fn checks(
         disk: (config.storage.engine == EngineKind::Embedded).then_some(disk),
         others: Box::new(move || {
             let found = [import.clone(), weak_passwords(&accounts), expiring_keys(&accounts)];
-            found.into_iter().flatten().chain(quotas.findings(window)).collect()
+            let found = found.into_iter().flatten().chain(recent_restore(&restores));
+            found.chain(quotas.findings(window)).collect()
         }),
     };
     Checks::new(&config.problems, sources)
@@ -62,9 +67,23 @@ fn incomplete_import() -> Finding {
         ProblemKind::ImportIncomplete,
         MISSING_IMPORTED_DATA,
         "the clients whose data was not imported",
-        "Stop Sluice, and repeat `sluice import` with `--overwrite`. To do without the rest, \
-         silence this problem.",
+        "Stop Sluice, and repeat `sluice import` with `--overwrite`, unless imported clients have \
+         connected since: they would receive their messages twice. To do without the rest, silence \
+         this problem.",
     )
+}
+
+fn recent_restore(restores: &Restores) -> Option<Finding> {
+    let restore = restores.all().pop()?;
+    (clock::wall_ms() < restore.started_ms? + RESTORE_NOTICE_MS).then(|| {
+        Finding::new(
+            ProblemKind::DataRestored,
+            format!("{restore}, which discarded all later messages and changes"),
+            "the clients that sent or awaited messages between these times",
+            "Redo the changes that the backup lacks, especially revoked credentials and blocks. \
+             This problem clears after an hour.",
+        )
+    })
 }
 
 /// Names no account, because viewers can read problems.

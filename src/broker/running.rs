@@ -116,6 +116,8 @@ impl Broker {
         }
         let node = engine.unless_fenced(loaded.start()).await??;
         let services = engine.services(&config);
+        let events = Arc::clone(node.sessions().history());
+        events.restores.announce(&events.audit, &*tables);
 
         let mut background =
             start_housekeeping(&config, &node, services.application_topics.clone(), plan.clone());

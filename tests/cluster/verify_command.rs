@@ -17,10 +17,10 @@ mod long {
         nodes[0].kill();
         for mut verify in checks {
             verify.await_line(&nodes[0].address().to_string());
-            verify.await_line("18 of 18 connected");
+            verify.await_line("17 of 17 connected");
             verify.await_deliveries();
             let report = verify.finish("passed");
-            assert!(report["connections_lost"].as_u64() >= Some(6), "{report}");
+            assert!(report["connections_lost"].as_u64() >= Some(4), "{report}");
             assert!(report["ok"] == report["sent"] && report["sessions_lost"] == 0, "{report}");
         }
     }

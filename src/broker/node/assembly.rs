@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sluice_accounts::Accounts;
 use sluice_delivery::SessionHandles;
+use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::WILL_GRACE_MS;
 use sluice_payloads::{Births, Payloads, Schemas};
@@ -115,11 +116,13 @@ impl Node {
         let schemas = Schemas::new(&stores.tables);
         let births = Births::new(&stores.history, &routing.retained, &router, security.tenants());
         let payloads = Payloads::new(Arc::clone(&schemas), births);
+        let history = Arc::<History>::default();
         let last_observers: Vec<Arc<dyn TableObserver>> = vec![
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
             Arc::clone(&history_setting) as _,
             Arc::clone(&webhook) as _,
+            Arc::clone(&history.restores) as _,
             schemas,
         ];
         let silences = Silences::new(Arc::new(last_observers));
@@ -127,8 +130,9 @@ impl Node {
         let incomplete_marker = IncompleteMarker::new(Arc::clone(&rules) as _);
         security.load(accounts.settings_reader(), Arc::clone(&incomplete_marker) as _)?;
         history_setting.activate();
-        let sessions =
-            Sessions::new(session_dependencies(config, stores, &routing, router, &security, rules));
+        let sessions = Sessions::new(session_dependencies(
+            config, stores, &routing, router, &security, rules, history,
+        ));
         let integrations = Integrations::load(
             &sessions,
             config.integrations.clone(),
@@ -328,6 +332,7 @@ fn session_dependencies(
     router: Router,
     security: &Arc<Security>,
     rules: Arc<RuleStore>,
+    history: Arc<History>,
 ) -> Dependencies {
     let storage = &config.storage;
     let application_ttls = [storage.application.ttl, storage.application_shared.ttl];
@@ -345,7 +350,7 @@ fn session_dependencies(
         retained: Arc::clone(&routing.retained),
         router,
         live_messages: Arc::clone(&routing.live_messages),
-        history: Arc::default(),
+        history,
         journal: stores.facts.journal().clone(),
         delayed: Arc::clone(&routing.delayed),
         message_history: Arc::clone(&stores.history),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_cluster::Cluster;
 use sluice_encryption::Decryption;
+use sluice_events::history::Restore;
 use sluice_mqtt::ClientId;
 use sluice_routing::{Note, SubscriptionRow};
 use sluice_session::OfflineSession;
@@ -150,6 +151,7 @@ fn restore_cluster(
 ) -> Result<Contents, BoxError> {
     let backup = file.read()?;
     let has_sessions = backup.has_cluster_sessions();
+    let backup_ms = backup.info().created_at_ms;
     let mut loaded = BackupTables::default();
     let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
     if let Some((queue, length)) = loaded.queue_lengths.iter().max_by_key(|(_, length)| **length) {
@@ -167,6 +169,7 @@ fn restore_cluster(
             ensure_empty(&stores)?;
         }
         let mut writer = ImportWriter::new(config, stores.clone());
+        loaded.rows.push(Restore::of_backup(backup_ms).row());
         // Cluster backups of earlier builds contain no sessions and no queues.
         if !has_sessions {
             return replace_tables(&mut writer, &stores, &NON_SESSION_TABLES, loaded.rows).await;

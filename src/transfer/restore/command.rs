@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use sluice_encryption::Decryption;
+use sluice_events::history::Restore;
 use sluice_storage_embedded::{BackupReader, Contents};
 
 use crate::config::{Config, EngineKind};
@@ -58,8 +59,10 @@ fn restore_into_folder(
     let backup = BackupReader::open(source).map_err(other_error)?;
     let mut progress = ProgressIndicator::new(backup.info().expected_bytes);
     let folder = &config.storage.embedded.path;
-    let restore =
-        |path: &Path| Ok(backup.restore(path, args.overwrite, &mut |bytes| progress.show(bytes))?);
+    let record = [Restore::of_backup(backup.info().created_at_ms).row()];
+    let restore = |path: &Path| {
+        Ok(backup.restore(path, args.overwrite, &record, &mut |bytes| progress.show(bytes))?)
+    };
     let contents = as_folder_owner(folder, restore);
     progress.end();
     Ok((folder.display().to_string(), contents.map_err(other_error)?))

@@ -2,6 +2,7 @@
 
 mod causes;
 mod deliveries;
+mod omissions;
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator, PASSWORD};

@@ -1,5 +1,6 @@
 //! Rewrite rules, sender properties and Sparkplug B.
 
+mod holders;
 mod management;
 mod moves;
 

@@ -1,5 +1,6 @@
 //! Protobuf and Sparkplug B payloads become JSON.
 
+mod charts;
 mod expressions;
 mod limits;
 

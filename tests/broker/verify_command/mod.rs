@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use sluice_harness::mosquitto::Mosquitto;
 use sluice_harness::operator::{Operator, setup_basic};
 use sluice_harness::programs;
-use sluice_harness::support::{Broker, Connect, Transport, free_port, server_certificate};
+use sluice_harness::support::{Broker, Connect, Start, Transport, free_port, server_certificate};
 use sluice_harness::verify::Verify;
 use tempfile::TempDir;
 
@@ -141,14 +141,79 @@ fn a_killed_node_passes_with_tls_and_passwords() {
     assert_eq!(refused.status.code(), Some(2));
 
     let mut checks = [1, 2].map(|qos| Verify::start(&format!("{login} right --qos {qos}")));
-    checks.iter_mut().for_each(Verify::await_deliveries);
+    checks.iter_mut().for_each(Verify::await_absence);
     broker.kill_and_restart();
     for verify in checks {
         let report = verify.finish("passed");
-        assert!(has(&report, "connections_lost", 4) && report["sessions_lost"] == 0, "{report}");
+        assert!(has(&report, "connections_lost", 2) && report["sessions_lost"] == 0, "{report}");
         assert_eq!(report["ok"], report["sent"]);
+        assert!(has(&report, "queued_in_outages", 1) && report["caveat"].is_null(), "{report}");
     }
     broker.await_metric("allClientSessions", 0.0);
+}
+
+#[test]
+fn a_pass_says_if_it_proved_nothing_about_crashes() {
+    let broker = &Broker::start();
+    let mut command = Command::new(programs::sluice());
+    let hosts = broker.address().to_string();
+    let output = command.args(["verify", "--secs", "2", "--hosts", &hosts]).output().unwrap();
+    let text = programs::text(&output);
+    let verdict = "PASSED: no violation of QoS 1, but this run proved nothing about crashes";
+    assert!(output.status.success() && text.contains(verdict), "{text}");
+
+    let report = through_proxy(broker, Fault::CutAfter(3), "--timeout 60").finish("passed");
+    assert!(report["caveat"].to_string().contains("--clients 1"), "{report}");
+}
+
+#[test]
+fn offline_subscribers_fit_into_small_queues_at_any_rate() {
+    let limit = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
+    let broker = Start::new().env(limit, 1000).start();
+    let arguments = "--clients 3 --rate 0 --window 1 --qos 2 --timeout 60";
+    let mut verify = Verify::start(&format!("--hosts {} {arguments}", broker.address()));
+    while verify.await_line("kept offline") < 1000 {}
+    let report = verify.finish("passed");
+    assert_eq!([&report["ok"], &report["connections_lost"]], [&report["sent"], &json!(0)]);
+}
+
+#[test]
+fn a_run_whose_messages_are_mostly_refused_does_not_pass() {
+    let broker = setup_basic().start();
+    let operator = Operator::login(&broker);
+    let id = operator.credential("judge", &json!({ "userName": "judge" }));
+    let arguments = "--clients 2 --rate 200 --mqtt-version 5 --drain 5 --username judge";
+    let mut verify = Verify::start(&format!("--hosts {} {arguments}", broker.address()));
+    verify.await_deliveries();
+    let rules =
+        json!({ "rules": [{ "action": "allow", "operation": "subscribe", "filter": "#" }] });
+    operator.change_credential(&id, "judge", &json!({ "userName": "judge", "authRules": rules }));
+    // The messages for an offline subscriber are not received yet.
+    while 2 * (verify.await_line("publishing") + 200) > verify.sent() {}
+    let report = verify.finish("inconclusive");
+    assert!(report["reasons"].to_string().contains("the broker refused"), "{report}");
+}
+
+/// The subscribers that are online keep up, and the sessions are saved.
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn a_mosquitto_that_loses_only_its_queues_fails() {
+    let folder = TempDir::new().unwrap();
+    let location = format!("persistence_location {}/", folder.path().display());
+    let database = folder.path().join("mosquitto.db");
+    let settings = format!("allow_anonymous true\npersistence true\n{location}");
+    let mut mosquitto = Mosquitto::start(folder, &settings);
+    drop(mosquitto.connect(&Connect::v5("waits for the start")));
+    let mut verify = Verify::start(&format!("--port {} --timeout 60 --drain 1", mosquitto.port()));
+    verify.await_absence();
+    mosquitto.save();
+    while !database.exists() {
+        verify.await_line("publishing");
+    }
+    verify.await_deliveries();
+    mosquitto.kill_and_restart();
+    let report = verify.finish("failed");
+    assert!(has(&report, "lost", 1) && report["sessions_lost"] == 0, "{report}");
 }
 
 /// The subscriber is behind when Mosquitto is killed, so acknowledged messages are only in memory.

@@ -44,6 +44,17 @@ impl Verify {
         while self.await_line("publishing") <= sent {}
     }
 
+    /// Waits until a subscriber is offline, and messages have arrived since.
+    #[track_caller]
+    pub fn await_absence(&mut self) {
+        self.await_line("kept offline");
+        self.await_deliveries();
+    }
+
+    pub fn sent(&self) -> u64 {
+        self.sent
+    }
+
     /// Acts like Ctrl-C.
     pub fn interrupt(&self) {
         kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();

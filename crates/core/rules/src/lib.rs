@@ -41,7 +41,7 @@ pub use auto_subscribe::AutoSubscription;
 pub use list::RuleError;
 pub use past::{PastRewrites, RewrittenTopics};
 pub use rewrite::Rewrites;
-pub use rewrite_change::RewriteChange;
+pub use rewrite_change::{Renaming, RewriteChange};
 pub use snapshot::{Kind, Rules};
 pub use store::{Edit, RuleStore, SaveError, checked_row};
 pub use streams::Stream;

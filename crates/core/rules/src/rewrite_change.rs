@@ -14,6 +14,17 @@ use crate::template::Client;
 /// Stands for any publisher. Its values are not likely to occur in a filter.
 const ANY_CLIENT: Client<'static> = Client { id: "\u{1}", username: Some("\u{1}"), address: None };
 
+/// Topics that a new rule may replace. Both filters may be wider than the real topics.
+#[derive(Debug)]
+pub struct Renaming {
+    /// The name of the rule.
+    pub rule: String,
+    pub from: String,
+    pub to: String,
+    /// The rule applies to messages, and not only to subscriptions.
+    pub is_for_topics: bool,
+}
+
 #[derive(Debug)]
 pub struct RewriteChange {
     old: Arc<Rules>,
@@ -22,13 +33,18 @@ pub struct RewriteChange {
     losing: Vec<(usize, String)>,
     /// The same for the new rules that gain messages.
     gaining: Vec<(usize, String)>,
+    /// The new rules that apply only to subscriptions.
+    for_filters: Vec<usize>,
 }
 
 impl RewriteChange {
     /// This compares all pairs of rules, so it needs a thread that may block.
     pub fn new(old: Arc<Rules>, new: Rules) -> Self {
         let (before, after) = (old.rewrites().rules(), new.rewrites().rules());
-        Self { losing: only_in(before, after), gaining: only_in(after, before), old, new }
+        let is_new = |at: &usize| !after[*at].is_for_topics() && !before.contains(&after[*at]);
+        let for_filters = (0..after.len()).filter(is_new).collect();
+        let (losing, gaining) = (only_in(before, after), only_in(after, before));
+        Self { old, new, losing, gaining, for_filters }
     }
 
     pub fn before(&self) -> &Rewrites {
@@ -79,6 +95,41 @@ impl RewriteChange {
                 format!("it may no longer get the messages of {}", self.before().name(*index))
             })
         })
+    }
+
+    /// What the new rules may make of the topics of a filter.
+    pub fn renamings(&self, filter: &str, client: Option<&Client<'_>>) -> Vec<Renaming> {
+        let rules = self.after().rules();
+        let renaming = |&index: &usize| {
+            let (rule, is_for_topics) = (&rules[index], rules[index].is_for_topics());
+            let (from, to) = image(rule, filter, client)?;
+            let is_shadowed =
+                is_for_topics && rules[..index].iter().any(|it| it.covers_topics(&from));
+            let rule = self.after().name(index);
+            (!is_shadowed).then_some(Renaming { rule, from, to, is_for_topics })
+        };
+        let gaining = self.gaining.iter().map(|(index, _)| index);
+        gaining.chain(&self.for_filters).filter_map(renaming).collect()
+    }
+
+    /// For a filter that gives its messages a property, as `peers` do too: the topics without that
+    /// property to which the change may send these messages, each with the cause in words.
+    pub fn escapes(
+        &self,
+        filter: &str,
+        peers: &[&str],
+        client: Option<&Client<'_>>,
+    ) -> Vec<(String, String)> {
+        let renamed = self.renamings(filter, client).into_iter().filter(|it| it.is_for_topics);
+        let renamed = renamed.map(|it| (format!("{} may send its messages", it.rule), it.to));
+        let returned = self.losing.iter().filter_map(|(index, results)| {
+            let (rule, lost) = (&self.before().rules()[*index], intersection(filter, results)?);
+            let mut images = peers.iter().filter_map(|peer| image(rule, peer, client));
+            let cause = format!("without {}, its messages may return", self.before().name(*index));
+            (!images.any(|(_, to)| covers(&to, &lost))).then(|| (cause, rule.source().to_owned()))
+        });
+        let is_outside = |(_, to): &(String, String)| !peers.iter().any(|peer| covers(peer, to));
+        renamed.chain(returned).filter(is_outside).collect()
     }
 
     /// If the change affects the retained message of a topic, returns how.
@@ -137,6 +188,36 @@ impl RewriteChange {
             |index| ["a", "a/b", "1", "1/2"].into_iter().find_map(|value| warning(index, value));
         (0..rules.len()).filter(|at| rules[*at].is_for_topics()).filter_map(first_warning).collect()
     }
+}
+
+/// The topics of a filter that a rule applies to, and their new ones. Without a client, a
+/// placeholder stands for any level.
+fn image(rule: &Rule, filter: &str, client: Option<&Client<'_>>) -> Option<(String, String)> {
+    let from = intersection(filter, rule.source())?;
+    let new = rule.result(&from, client.unwrap_or(&ANY_CLIENT));
+    let to = match new.map(|new| Some(new?.replace(ANY_CLIENT.id, "+"))) {
+        Ok(Some(new)) if TopicFilter::new(&new).is_ok() => new,
+        Ok(None) if !from.contains(['+', '#']) => return None,
+        Ok(_) | Err(_) => rule.results(),
+    };
+    Some((from, to))
+}
+
+/// The filter for the topics that both filters match.
+fn intersection(a: &str, b: &str) -> Option<String> {
+    if !overlap(a, b) {
+        return None;
+    }
+    let (mut a, mut b, mut levels) = (a.split('/'), b.split('/'), Vec::new());
+    loop {
+        match (a.next(), b.next()) {
+            (Some("#"), next) => break levels.extend(next.into_iter().chain(b)),
+            (next, Some("#")) => break levels.extend(next.into_iter().chain(a)),
+            (Some("+"), Some(level)) | (Some(level), Some(_)) => levels.push(level),
+            (None, _) | (_, None) => break,
+        }
+    }
+    Some(levels.join("/"))
 }
 
 /// The rules that decide about some messages in `list`, but not in `other`: they are missing there,

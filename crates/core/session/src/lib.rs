@@ -138,6 +138,7 @@ pub use admin::answers::{ClientState, ConnectionState};
 pub use admin::commands::{SessionCommands, SessionError};
 pub use admin::empty_queue::Emptied;
 pub use admin::inspector::{ClientCount, ClientInspector, DeliverySnapshot};
+pub use admin::rewrite_holders::Bindings;
 pub use admin::rewrites::{RewriteEditor, RewriteError, RewriteReport};
 pub use admin::shares::{GroupView, MemberView, ShareDraft, ShareError, Shares};
 pub use admin::tenant_data::TenantData;

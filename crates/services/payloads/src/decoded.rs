@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::protobuf::{DecodeError, Integers, to_json, write_json};
+use crate::protobuf::{DecodeError, Integers, has_only_unknown, to_json, write_json};
 use crate::schemas::Schema;
 use crate::sparkplug::{Completion, Definitions, payload_type};
 
@@ -19,6 +19,8 @@ pub struct Decoded {
     pub values: Option<String>,
     /// What `json` leaves out.
     pub note: Option<String>,
+    /// The payload has only fields that its type lacks, so `json` has nothing but defaults.
+    pub is_other_type: bool,
 }
 
 impl Decoded {
@@ -32,6 +34,7 @@ impl Decoded {
             numeric_json: None,
             values: None,
             note: None,
+            is_other_type: false,
         }
     }
 
@@ -44,6 +47,7 @@ impl Decoded {
             numeric_json: None,
             values: None,
             note,
+            is_other_type: false,
         }
     }
 
@@ -61,8 +65,9 @@ impl Decoded {
         // Proto3 does not encode a reading of 0, but charts and conditions need it.
         let options = integers.options().skip_default_fields(false);
         let descriptor = schema.message_type(message_type).map_err(DecodeError::Other);
+        let is_other_type = descriptor.as_ref().is_ok_and(|it| has_only_unknown(it, payload));
         match descriptor.and_then(|descriptor| to_json(&descriptor, payload, &options)) {
-            Ok((json, unknown_fields)) => Self::new(message_type, json, unknown_fields),
+            Ok((json, unknown)) => Self { is_other_type, ..Self::new(message_type, json, unknown) },
             Err(error) => Self::failed(message_type, error),
         }
     }

@@ -185,6 +185,19 @@ impl Size {
     }
 }
 
+/// Whether the payload has fields, and the type has none of them.
+pub(crate) fn has_only_unknown(descriptor: &MessageDescriptor, mut payload: &[u8]) -> bool {
+    let (is_empty, mut depth) = (payload.is_empty(), 0_usize);
+    while let Some((number, field)) = take_field(&mut payload) {
+        if depth == 0 && kind_of(descriptor, number).is_some() {
+            return false;
+        }
+        depth += usize::from(matches!(field, Field::StartGroup));
+        depth = depth.saturating_sub(usize::from(matches!(field, Field::EndGroup)));
+    }
+    !is_empty
+}
+
 fn kind_of(message: &MessageDescriptor, number: u32) -> Option<Kind> {
     let extension = || Some(message.get_extension(number)?.kind());
     message.get_field(number).map(|field| field.kind()).or_else(extension)

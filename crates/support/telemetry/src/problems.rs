@@ -39,6 +39,7 @@ named_values! {
         StorageFailing = "storage-failing",
         SessionsFailing = "sessions-failing",
         DataDamaged = "data-damaged",
+        DataRestored = "data-restored",
         ImportIncomplete = "import-incomplete",
         CannotStart = "cannot-start",
         NodeDown = "node-down",

@@ -70,6 +70,8 @@ pub(super) struct LoadConnection {
     pub(super) moves: usize,
     /// Whether the broker has confirmed the client's session, including any subscription.
     pub(super) has_session: bool,
+    /// The client is offline on purpose, so it does not reconnect.
+    pub(super) is_away: bool,
     /// The socket with its TLS and WebSocket layers. `None` while the connection is closed.
     wire: Option<Wire>,
     /// The start of a packet that has not arrived completely.
@@ -96,6 +98,7 @@ impl LoadConnection {
             is_probed: false,
             moves: 0,
             has_session: false,
+            is_away: false,
             wire: None,
             partial: Vec::new(),
             write_buffer: Vec::new(),

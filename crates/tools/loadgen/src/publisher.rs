@@ -135,6 +135,9 @@ impl LoadPublisher {
                     schedule.due_ns(round_start + u64::from(self.number))
                 }
             };
+            if self.pair.as_ref().is_some_and(|pair| pair.borrow().is_full()) {
+                break;
+            }
             if !out.is_empty() && out.len() + self.template.len() > MAX_WRITE_BYTES {
                 fill = FillResult::More;
                 break;
@@ -177,9 +180,11 @@ impl LoadPublisher {
         // At QoS 2, the broker is responsible for a message from PUBREC on.
         if let (Some(pair), IdState::Published(stamp)) = (&self.pair, *state)
             && packet.kind() != PUBCOMP
-            && !packet.is_rejection()
         {
-            pair.borrow_mut().oracle.ack(stamp.sequence);
+            match packet.is_rejection() {
+                true => pair.borrow_mut().refused.push_back(stamp.sequence),
+                false => pair.borrow_mut().oracle.ack(stamp.sequence),
+            }
         }
         let (Stamp { sent_ns, .. }, is_rejected) = match (packet.kind(), *state) {
             (PUBACK, IdState::Published(stamp)) => (stamp, packet.is_rejection()),

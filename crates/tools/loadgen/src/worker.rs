@@ -141,7 +141,8 @@ impl<'a> LoadWorker<'a> {
     }
 
     /// Moves each client whose node is gone or silent on to the next node. Returns the time since
-    /// which every client has received a packet, or 0 if one is not connected.
+    /// which every client has received a packet, or 0 if one is not connected. Skips those that are
+    /// offline on purpose.
     pub(super) fn keep_connected(
         &mut self,
         ping_after_ns: u64,
@@ -150,6 +151,9 @@ impl<'a> LoadWorker<'a> {
         let (now_ns, mut heard_ns) = (self.run.now_ns(), u64::MAX);
         for id in 0..self.next_open as u32 {
             let conn = &mut self.conns[id as usize];
+            if conn.is_away {
+                continue;
+            }
             let (is_ready, silent_ns) =
                 (conn.stage == ConnStage::Ready, now_ns - conn.last_read_ns);
             heard_ns = heard_ns.min(if is_ready { conn.last_read_ns } else { 0 });
@@ -166,6 +170,29 @@ impl<'a> LoadWorker<'a> {
             }
         }
         Ok(heard_ns)
+    }
+
+    /// How many clients are connected, and how many should be.
+    pub(super) fn connected(&self) -> (usize, usize) {
+        let wanted = self.conns.iter().filter(|conn| !conn.is_away);
+        (wanted.clone().filter(|conn| conn.stage == ConnStage::Ready).count(), wanted.count())
+    }
+
+    /// Disconnects a connected subscriber until [`Self::bring_back`]. With one thread, its number
+    /// is that of its connection.
+    pub(super) fn send_away(&mut self, subscriber: usize) {
+        let conn = &mut self.conns[subscriber];
+        // An error does not matter, because the connection is closed anyway.
+        conn.write(&packet::DISCONNECT, self.run.now_ns()).ok();
+        conn.close();
+        conn.is_away = true;
+    }
+
+    pub(super) fn bring_back(&mut self, subscriber: usize) -> io::Result<()> {
+        self.conns[subscriber].is_away = false;
+        // Its publisher may have paused.
+        enqueue(&mut self.conns, &mut self.queue, self.publishers[subscriber]);
+        self.open(subscriber as u32, self.run.now_ns())
     }
 
     pub(super) fn turn(&mut self) -> io::Result<()> {

@@ -73,6 +73,10 @@ impl Oracle {
         Some(observation)
     }
 
+    pub fn sent(&self) -> u64 {
+        self.sent
+    }
+
     /// The number after the highest that was received.
     pub fn expected(&self) -> u64 {
         self.received.expected()

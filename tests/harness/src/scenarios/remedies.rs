@@ -157,9 +157,7 @@ impl Nodes {
     fn change_every_advised_setting(&self, watcher: &Watcher) {
         // These are named at run time.
         let mut names = BTreeSet::from(["max_connections", "burst-bytes"].map(str::to_owned));
-        for folder in ["crates", "src"] {
-            collect_names(&repository().join(folder), &mut names);
-        }
+        names.extend(quoted_in_advice().into_iter().filter(|text| text.contains(['.', '_', '-'])));
         assert!(names.contains(QUEUE_LIMIT), "the advice was not found: {names:?}");
         let mut changes = serde_json::Map::new();
         for setting in self.operators[0].get("/api/settings").ok()["data"].as_array().unwrap() {
@@ -180,7 +178,15 @@ impl Nodes {
     }
 }
 
-/// Collects what stands between backticks, outside comments, in each file that deals with findings.
+/// What stands between backticks, outside comments, in each file that deals with findings.
+pub fn quoted_in_advice() -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for folder in ["crates", "src"] {
+        collect_names(&repository().join(folder), &mut names);
+    }
+    names
+}
+
 fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
     if let Ok(entries) = std::fs::read_dir(path) {
         entries.for_each(|entry| collect_names(&entry.unwrap().path(), names));
@@ -190,7 +196,7 @@ fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
     {
         let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
         let quoted = code.flat_map(|line| line.split('`').skip(1));
-        names.extend(quoted.filter(|text| text.contains(['.', '_', '-'])).map(str::to_owned));
+        names.extend(quoted.map(str::to_owned));
     }
 }
 

@@ -194,7 +194,7 @@ fn the_preview_names_what_stays(a: &Broker, b: &Broker, admin: &Operator) {
     clients[0].publish("$delayed/9000/barn/1/door", "", 1);
     let edit = json!({ "add": rename("barn", "farm") });
     let preview = |edit: &Value| admin.post("/api/rewrite-preview", edit).ok();
-    b.eventually("all are known", |_| preview(&edit)["stayingCount"].as_u64() >= Some(8));
+    b.eventually("all are known", |_| preview(&edit)["stayingCount"].as_u64() >= Some(9));
     assert_eq!(admin.get("/api/rules/rewrite").ok(), json!([]));
     await_filters(b, admin, "plain", &["barn/#", "barn/1/door"]);
     for report in [preview(&edit), change(admin, &edit)] {
@@ -204,9 +204,10 @@ fn the_preview_names_what_stays(a: &Broker, b: &Broker, admin: &Operator) {
         assert_stays(&report, "SUBSCRIPTION", "both", "collides");
         assert_stays(&report, "SUBSCRIPTION", "denied", "topic rules");
         assert_stays(&report, "PUBLISHER", "denied", "topic rules");
+        assert_stays(&report, "CREDENTIAL", "denied", "farm/#");
         assert_stays(&report, "WILL", "dying", "keeps this topic");
         assert_stays(&report, "DELAYED_MESSAGE", "dying", "keeps this topic");
-        assert!(report["movedCount"] == 2 && report["stayingCount"] == 8, "{report:#}");
+        assert!(report["movedCount"] == 2 && report["stayingCount"] == 9, "{report:#}");
     }
     await_filters(b, admin, "plain", &["farm/#", "farm/1/door"]);
     await_filters(b, admin, "both", &["barn/+/door", "farm/1/#"]);

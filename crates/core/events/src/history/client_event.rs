@@ -118,6 +118,9 @@ impl ClientEvent {
     /// The beginning of the reason if the client has ended its connection with a DISCONNECT.
     pub const CLIENT_DISCONNECT: &str = "client sent DISCONNECT";
 
+    /// The reason for the end of a connection that was open when a restored backup was made.
+    pub const RESTORED: &str = "connection lost: a backup was restored";
+
     /// Creates an event without any details.
     pub fn new(time: u64, kind: ClientEventKind, client_id: &str, node_id: &str) -> Self {
         Self {

@@ -8,6 +8,7 @@ mod audit;
 mod audit_shares;
 mod client_event;
 mod event_list;
+mod restores;
 
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ pub use audit::{AuditCursor, AuditEntry, AuditKind, AuditList, AuditLog, AuditSt
 pub use audit_shares::EVENT_BYTES;
 pub use client_event::{ClientEvent, ClientEventKind, EventConnection, EventSubscription, Traffic};
 pub use event_list::{Event, EventList};
+pub use restores::{Restore, Restores};
 
 /// How many events are kept, and for how long. Applies to the event history and to the audit log
 /// separately.
@@ -31,6 +33,7 @@ pub struct Config {
 pub struct History {
     pub clients: EventList<ClientEvent>,
     pub audit: AuditLog,
+    pub restores: Arc<Restores>,
 }
 
 /// Where the events are stored.

@@ -197,7 +197,7 @@ impl CredentialKey {
 
 impl CredentialValue {
     /// All its topic rules. A certificate credential has one set for each keyword.
-    pub(crate) fn rule_sets(&self) -> Vec<&AuthRules> {
+    pub fn rule_sets(&self) -> Vec<&AuthRules> {
         match self {
             Self::Basic(Basic { rules, .. }) | Self::Scram(Scram { rules, .. }) => vec![rules],
             Self::Certificate(Certificate { rules, .. }) => {

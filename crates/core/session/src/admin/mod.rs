@@ -10,6 +10,8 @@
 //! * `inspector`: connections and queues, on any node
 //! * `shares`: shared groups and their settings
 //! * `drained_groups`: the groups that their members can leave
+//! * `rewrite_access`: what such a change means for stored topic rules
+//! * `rewrite_holders`: what it means for everything else that stores a filter
 //! * `rewrites`: changes the rewrite rules, and moves subscriptions on all nodes
 //! * `tenant_data`: finds and removes the sessions and messages of a tenant
 
@@ -19,6 +21,8 @@ mod drained_groups;
 pub(crate) mod empty_queue;
 pub(crate) mod inspector;
 pub(crate) mod nodes;
+mod rewrite_access;
+pub(crate) mod rewrite_holders;
 pub(crate) mod rewrite_node;
 pub(crate) mod rewrites;
 pub(crate) mod shares;

@@ -15,24 +15,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use sluice_mqtt::mount::Mount;
-use sluice_mqtt::{ClientId, TopicFilter};
-use sluice_routing::{DelayedMessages, RetainedTable, Subscriptions};
+use sluice_mqtt::ClientId;
 use sluice_rules::{Edit, Kind, RewriteChange, RuleStore, SaveError, checked_row};
 use sluice_storage::{NodeId, is_integration};
 use sluice_telemetry::{clock, fail_point};
 use tokio::sync::Mutex;
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::answers::Question;
 use super::drained_groups::DrainedGroups;
 use super::nodes::Nodes;
+use super::rewrite_holders::{Bindings, Findings, Holders};
 use super::rewrite_node::{Done, Order, Refusal, change_to};
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::subscribe::change::Subscribing;
-use crate::subscribe::moves::impact::{AffectedKind, AffectedList, Impact};
+use crate::subscribe::moves::impact::{AffectedList, Impact};
 use crate::subscribe::moves::steps::Step;
 use crate::subscribe::transition::TransitionId;
 
@@ -72,9 +71,7 @@ pub struct RewriteEditor {
     engine: Arc<dyn Engine>,
     nodes: Arc<Nodes>,
     subscribing: Arc<Subscribing>,
-    subscriptions: Arc<Subscriptions>,
-    delayed: Arc<DelayedMessages>,
-    retained: Arc<RetainedTable>,
+    holders: Arc<Holders>,
     drained: DrainedGroups,
     /// Previews take turns too, because each visits all sessions.
     turn: Mutex<()>,
@@ -93,30 +90,38 @@ impl RewriteEditor {
             engine: Arc::clone(engine),
             nodes: Arc::clone(nodes),
             subscribing: Arc::clone(subscribing),
-            subscriptions: Arc::clone(&dependencies.subscriptions),
-            delayed: Arc::clone(&dependencies.delayed),
-            retained: Arc::clone(&dependencies.retained),
+            holders: Arc::new(Holders::new(dependencies, subscribing)),
             drained: DrainedGroups::new(dependencies),
             turn: Mutex::default(),
         }
     }
 
-    pub async fn preview(&self, edit: Edit) -> Result<RewriteReport, RewriteError> {
+    pub async fn preview(
+        &self,
+        edit: Edit,
+        bindings: Bindings,
+    ) -> Result<RewriteReport, RewriteError> {
         let _turn = timeout(PATIENCE, self.turn.lock()).await.or(Err(RewriteError::OtherChange))?;
         let old = self.rules.current().list(Kind::Rewrite).to_vec();
         let (report, change) = self.prepare(old, edit).await?;
         let order = |clients| Order::Preview { new: report.rules.clone(), clients };
         let (impact, integrations) = self.visit_all(order).await?;
         let drained = self.drained.among(impact.groups.keys().collect()).await;
-        Ok(self.complete(report, &change, impact, &integrations, &drained).await)
+        Ok(self
+            .complete(report, Findings { change, impact, integrations, drained, bindings })
+            .await)
     }
 
     /// After an error other than [`SaveError::NotConfirmed`], the rules are unchanged.
     /// Cancel safe: no.
-    pub async fn save(&self, edit: Edit) -> Result<RewriteReport, RewriteError> {
+    pub async fn save(
+        &self,
+        edit: Edit,
+        bindings: Bindings,
+    ) -> Result<RewriteReport, RewriteError> {
         let _turn = timeout(PATIENCE, self.turn.lock()).await.or(Err(RewriteError::OtherChange))?;
         let id = TransitionId { coordinator: self.node.0.to_string(), began_ms: clock::wall_ms() };
-        let result = self.run_steps(&id, edit).await;
+        let result = self.run_steps(&id, edit, bindings).await;
         drop(self.order(Order::End { id }).await);
         result
     }
@@ -125,6 +130,7 @@ impl RewriteEditor {
         &self,
         id: &TransitionId,
         edit: Edit,
+        bindings: Bindings,
     ) -> Result<RewriteReport, RewriteError> {
         let old = self.rules.current().list(Kind::Rewrite).to_vec();
         let (mut report, change) = self.prepare(old.clone(), edit).await?;
@@ -146,7 +152,9 @@ impl RewriteEditor {
             ));
             BTreeSet::new()
         });
-        let report = self.complete(report, &change, impact, &integrations, &drained).await;
+        let report = self
+            .complete(report, Findings { change, impact, integrations, drained, bindings })
+            .await;
         if let Some(clients) = report.staying.holders().filter(|_| is_finished) {
             // Without this note, explain only considers more messages.
             drop(self.rules.note_holders(&old, clients).await);
@@ -235,83 +243,12 @@ impl RewriteEditor {
     }
 
     /// Adds the entries that belong to no client's session.
-    async fn complete(
-        &self,
-        mut report: RewriteReport,
-        change: &RewriteChange,
-        impact: Impact,
-        integrations: &[ClientId],
-        drained: &BTreeSet<String>,
-    ) -> RewriteReport {
-        let mut check = |kind, name: &str, filter: &TopicFilter| {
-            let mut forms = self.subscribing.topics_for_rules(filter.plain());
-            let cut_off = forms.find_map(|own| change.cut_off(own, own, None));
-            let in_tenants = || self.subscribing.cut_off_in_tenants(change, Mount::root(), filter);
-            if let Some(reason) = cut_off.or_else(in_tenants) {
-                report.staying.push(kind, name, filter.as_str(), &reason);
-            }
-        };
-        for id in integrations {
-            for filter in self.subscribing.filters(id) {
-                check(AffectedKind::Integration, id.as_str(), &filter);
-            }
+    async fn complete(&self, mut report: RewriteReport, found: Findings) -> RewriteReport {
+        let holders = Arc::clone(&self.holders);
+        match spawn_blocking(move || holders.check(found)).await {
+            Ok(impact) => (report.moved, report.staying) = (impact.moved, impact.staying),
+            Err(_) => report.warnings.push("Sluice could not check who is affected.".to_owned()),
         }
-        for stream in self.rules.current().streams() {
-            check(AffectedKind::Stream, stream.name(), stream.filter());
-        }
-        let policy =
-            |group| Some(self.subscriptions.shared().policy(&TopicFilter::new(group).ok()?));
-        for (old, new) in &impact.groups {
-            let name = old.split('/').nth(1).unwrap_or_default();
-            if !drained.contains(old) {
-                let reason = "it has a backlog or is new, so its members are in both groups until \
-                              you save the rules again";
-                report.staying.push(AffectedKind::Group, name, old, reason);
-            }
-            if policy(old) != policy(new) {
-                let reason = format!("its strategy does not apply to {new}");
-                report.staying.push(AffectedKind::Group, name, old, &reason);
-            }
-        }
-        report.staying.append(impact.staying);
-        report.staying.append(self.delayed_messages(change).await);
-        report.staying.append(self.retained_messages(change).await);
-        RewriteReport { moved: impact.moved, ..report }
-    }
-
-    async fn retained_messages(&self, change: &RewriteChange) -> AffectedList {
-        let (mut staying, mut cursor) = (AffectedList::default(), None);
-        loop {
-            let (page, next) = self.retained.page(None, cursor.as_ref());
-            for message in &page {
-                let (topic, from) = (message.view().topic, &message.batch().publisher().client_id);
-                let mut forms = self.subscribing.topics_for_rules(topic);
-                if let Some(reason) = forms.find_map(|own| change.retained(own)) {
-                    staying.push(AffectedKind::RetainedMessage, from.as_str(), topic, reason);
-                }
-            }
-            if next.is_none() {
-                return staying;
-            }
-            cursor = next;
-            yield_now().await;
-        }
-    }
-
-    async fn delayed_messages(&self, change: &RewriteChange) -> AffectedList {
-        let (mut staying, mut page) = (AffectedList::default(), self.delayed.page("", PAGE_LEN));
-        while let Some(last) = page.last() {
-            for message in page.iter().map(|delayed| &delayed.message) {
-                let (topic, from) = (message.view().topic, &message.batch().publisher().client_id);
-                let mut forms = self.subscribing.topics_for_rules(topic);
-                if forms.any(|own| change.cut_off(own, own, None).is_some()) {
-                    let kind = AffectedKind::DelayedMessage;
-                    staying.push(kind, from.as_str(), topic, "it keeps this topic");
-                }
-            }
-            page = self.delayed.page(&last.id, PAGE_LEN);
-            yield_now().await;
-        }
-        staying
+        report
     }
 }

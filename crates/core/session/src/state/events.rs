@@ -204,13 +204,17 @@ impl Events {
         let client = row.client.as_deref();
         let address = client.and_then(|client| client.address);
         let username = client.and_then(|client| client.username.as_deref());
+        let reason = match self.history.restores.is_fresh() {
+            true => ClientEvent::RESTORED.into(),
+            false => format!("connection lost: node {} failed", row.node).into(),
+        };
         self.record_event(ClientEvent {
             time,
             node_id: row.node.as_str().into(),
             mqtt_version: Some(row.version().level()),
             address,
             username: username.map(Into::into),
-            reason: Some(format!("connection lost: node {} failed", row.node).into()),
+            reason: Some(reason),
             connection: Some(Box::new(EventConnection {
                 epoch: row.epoch.get(),
                 connected_ms: client.map(|client| client.connected_ms),

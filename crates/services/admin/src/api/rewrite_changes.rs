@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_history::View;
 use sluice_rules::{Edit, Kind, SaveError};
-use sluice_session::{Affected, AffectedKind, RewriteError, RewriteReport};
+use sluice_session::{Affected, Bindings, RewriteError, RewriteReport};
 use sluice_telemetry::task;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -76,9 +76,10 @@ struct MovedSubscription {
 #[derive(Serialize, ToSchema)]
 struct StayingEntry {
     /// `SUBSCRIPTION`, `PUBLISHER`, `WILL`, `DELAYED_MESSAGE`, `RETAINED_MESSAGE`, `GROUP`,
-    /// `INTEGRATION` or `STREAM`.
+    /// `INTEGRATION`, `STREAM`, `CREDENTIAL`, `PROVIDER`, `HISTORY_EXCLUSION`, `SENDER_RULE`,
+    /// `SCHEMA_BINDING` or `AUTO_SUBSCRIPTION`.
     kind: &'static str,
-    /// A client ID, or the name of the group, integration or stream.
+    /// A client ID, or the name of the holder, such as a credential or a message type.
     name: String,
     /// A filter or a topic.
     filter: String,
@@ -90,16 +91,7 @@ fn impact(api: &Api, report: RewriteReport) -> Json<RewriteImpact> {
     let moved =
         |it: Affected| MovedSubscription { client_id: it.name, from: it.filter, to: it.outcome };
     let staying = |Affected { kind, name, filter, outcome }| StayingEntry {
-        kind: match kind {
-            AffectedKind::Subscription => "SUBSCRIPTION",
-            AffectedKind::Publisher => "PUBLISHER",
-            AffectedKind::Will => "WILL",
-            AffectedKind::DelayedMessage => "DELAYED_MESSAGE",
-            AffectedKind::RetainedMessage => "RETAINED_MESSAGE",
-            AffectedKind::Group => "GROUP",
-            AffectedKind::Integration => "INTEGRATION",
-            AffectedKind::Stream => "STREAM",
-        },
+        kind: kind.name(),
         name: names.get(&name).cloned().unwrap_or(name),
         filter,
         reason: outcome,
@@ -112,6 +104,11 @@ fn impact(api: &Api, report: RewriteReport) -> Json<RewriteImpact> {
         staying: report.staying.first.into_iter().map(staying).collect(),
         warnings: report.warnings,
     })
+}
+
+fn bindings(api: &Api) -> Bindings {
+    let all = api.payloads.schemas().bindings().into_iter();
+    all.map(|(filter, it)| (filter, format!("{}: {}", it.schema, it.message_type))).collect()
 }
 
 pub(super) fn api_error(error: impl Into<RewriteError>) -> ApiError {
@@ -146,9 +143,9 @@ pub(super) async fn save(
     administrator: Administrator,
     edit: Edit,
 ) -> Result<RewriteReport, ApiError> {
-    let (sessions, action) = (api.sessions.clone(), audit_action(&edit));
+    let (sessions, action, bindings) = (api.sessions.clone(), audit_action(&edit), bindings(api));
     let work = async move {
-        let report = sessions.rewrites().save(edit).await.map_err(api_error)?;
+        let report = sessions.rewrites().save(edit, bindings).await.map_err(api_error)?;
         administrator.log_change(action, &audit_target(Kind::Rewrite, report.subject.as_ref()));
         let RewriteReport { moved, staying, .. } = &report;
         if moved.total + staying.total > 0 {
@@ -171,8 +168,8 @@ async fn preview(
     _: Administrator,
     JsonBody(edit): JsonBody<RewriteEdit>,
 ) -> Result<Json<RewriteImpact>, ApiError> {
-    let report = api.sessions.rewrites().preview(edit.checked()?).await.map_err(api_error)?;
-    Ok(impact(&api, report))
+    let report = api.sessions.rewrites().preview(edit.checked()?, bindings(&api)).await;
+    Ok(impact(&api, report.map_err(api_error)?))
 }
 
 /// Changes the rewrite rules, moves the existing subscriptions, and returns who was affected. All

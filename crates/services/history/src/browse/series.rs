@@ -72,6 +72,7 @@ impl Series {
     fn add(&mut self, message: &MessageRef, decoded: Option<Decoded>) {
         // The position of a Sparkplug metric varies, so only the values by name are suggested.
         let wants_values = self.field.as_ref().is_none_or(|field| field.starts_with("values."));
+        let decoded = decoded.filter(|it| !it.is_other_type);
         let json = decoded.and_then(|it| match it.is_sparkplug() && wants_values {
             true => it.values.map(|values| format!(r#"{{"values":{values}}}"#)),
             false => it.json.ok(),

@@ -26,6 +26,8 @@ pub enum WhyAway {
     Shutdown,
     /// Its node failed or was restarted, and did not end the connection.
     NodeFailed,
+    /// It was connected when a backup was made, and that backup was restored.
+    Restored,
     PacketTooLarge,
     /// Sluice has ended the connection for this other reason.
     Closed(Box<str>),
@@ -73,6 +75,7 @@ impl Away {
             Some(ReasonCode::ServerShuttingDown) => WhyAway::Shutdown,
             Some(ReasonCode::PacketTooLarge) => WhyAway::PacketTooLarge,
             None if reason.starts_with("connection lost: node") => WhyAway::NodeFailed,
+            None if reason == ClientEvent::RESTORED => WhyAway::Restored,
             None if reason.starts_with("connection closed") => WhyAway::ConnectionLost,
             Some(_) | None => WhyAway::Closed(reason.into()),
         };

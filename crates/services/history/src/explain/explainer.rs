@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_events::history::History as Timeline;
+use sluice_events::history::{History as Timeline, Restore};
 use sluice_mqtt::ClientId;
 use sluice_routing::DecodeSession;
 use sluice_storage::facts::{Gap, Journal};
@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::answer::{Explanation, Outcome};
 use super::cases::{Scope, Sources, explain};
 use super::deliveries::Deliveries;
+use super::denials::{self, Denials};
 use super::period::{Parts, Period};
-use super::search::{Found, Wanted, newest};
+use super::search::{Found, Wanted, newest, unpublished};
 use super::tables::Subscriptions;
 use super::{missing, own_names};
 use crate::view::View;
@@ -157,6 +158,23 @@ impl Explainer {
             deliveries.is_finished = part.reached_ms.is_none();
         }
         Ok(deliveries)
+    }
+
+    /// The PUBLISH packets of a period that were refused. The result has no message.
+    pub async fn refusals(&self, Period { times, wanted }: Period) -> Result<Found, HistoryError> {
+        let Sources { view, facts, .. } = &self.0;
+        unpublished(self.history(), &**facts, view.clone(), wanted, self.narrowed(&times)).await
+    }
+
+    pub fn denials(&self, client: &ClientId, period: &RangeInclusive<u64>) -> Denials {
+        denials::find(&self.0.timeline, &self.0.view, client.as_str(), period)
+    }
+
+    /// The restores that have discarded a part of the period, oldest first.
+    pub fn restores(&self, period: &RangeInclusive<u64>) -> Vec<Restore> {
+        let (period, mut all) = (self.narrowed(period), self.0.timeline.restores.all());
+        all.retain(|it| it.backup_ms <= *period.end() && it.restored_ms >= *period.start());
+        all
     }
 
     /// Asks again about the messages whose records are not written yet.

@@ -21,6 +21,7 @@
 //! | `retained` | whether a later SUBSCRIBE may have brought the message |
 //! | `search` | finds messages, and refused PUBLISH packets |
 //! | `missing` | similar topics, and publishers that were turned away |
+//! | `denials` | the subscriptions that a client was denied |
 //! | `cases` | explains one message, or many at once |
 //! | `period`, `deliveries` | the messages of a period, and their sum for one client |
 //! | `explainer` | [`Explainer`], which connects these |
@@ -31,6 +32,7 @@ mod away;
 mod cases;
 mod copies;
 mod deliveries;
+mod denials;
 mod explainer;
 mod fate;
 mod journals;
@@ -49,6 +51,7 @@ mod tests;
 pub use answer::{Absence, Cause, Change, Doubt, Ending, Explanation, Outcome, Recipient};
 pub use away::{Away, WhyAway};
 pub use deliveries::{Counts, Deliveries, DeliveryGap, Finding, Status};
+pub use denials::{Denial, Denials};
 pub use explainer::Explainer;
 pub use near_miss::NearMiss;
 pub use period::Period;

@@ -48,6 +48,8 @@ pub struct Found {
     pub refusals: Vec<Refusal>,
     /// There were more refusals than are recorded or listed.
     pub omits_refusals: bool,
+    /// The sum of the recorded ones, without cancelled delayed messages.
+    pub refused: u64,
     /// The last note about a Will that fits, unless the message is newer.
     pub will: Option<WillNote>,
     /// A client that could not publish anything.
@@ -93,36 +95,10 @@ impl Wanted {
         let message = self.newest(history, view.clone()).await?;
         let received_ms = message.as_ref().map_or(0, |it| it.message.batch().received_at_ms());
         let since_ms = received_ms.saturating_sub(RECENT_REFUSALS_MS).max(*self.period.start());
-        let found = Arc::new(Mutex::new(Found { message, ..Found::default() }));
-        let (shared, wanted, policy) = (Arc::clone(&found), self.clone(), history.policy());
-        let visit = move |bytes: &[u8]| {
-            let Ok(page) = JournalPage::decode(bytes) else { return };
-            let mut found = shared.lock();
-            found.omits_refusals |= page.omits_refusals;
-            // Returns the own names of a note that fits.
-            let fit = |client_id: &str, topic: &str, time_ms| {
-                let client_id = view.own_client_at(client_id, time_ms)?;
-                let own = view.own_topic(topic).unwrap_or(topic);
-                (wanted.fits(client_id, own, time_ms) && !policy.excludes(topic))
-                    .then(|| (Box::<str>::from(client_id), Box::<str>::from(own)))
-            };
-            for it in page.refusals {
-                let topic = Cancellation::of(&it).map_or(&*it.topic, |(_, topic)| topic);
-                if let Some((client_id, own)) = fit(&it.client_id, topic, it.time_ms) {
-                    let cause = it.topic.strip_suffix(topic).unwrap_or_default();
-                    found.add(Refusal { client_id, topic: [cause, &own].concat().into(), ..it });
-                }
-            }
-            let wills = page.wills.into_iter().filter(|it| it.time_ms >= received_ms);
-            let wills = wills.filter_map(|it| {
-                let (client_id, topic) = fit(&it.client_id, &it.topic, it.time_ms)?;
-                Some(WillNote { client_id, topic, ..it })
-            });
-            found.will = found.will.take().into_iter().chain(wills).max_by_key(|it| it.time_ms);
-        };
-        let until_ms = clock::wall_ms().min(*self.period.end()) + DISORDER_MS;
-        facts.pages(since_ms..=until_ms, Arc::new(visit)).await?;
-        Ok(std::mem::take(&mut *found.lock()))
+        let (wanted, period) = (vec![self.clone()], since_ms..=*self.period.end());
+        let mut found = unpublished(history, facts, view, wanted, period).await?;
+        found.will.take_if(|it| it.time_ms < received_ms);
+        Ok(Found { message, ..found })
     }
 
     async fn newest(
@@ -135,6 +111,46 @@ impl Wanted {
             Arc::new(move |batch, message| wanted.selects(&view, batch, message));
         newest(history, &self.period, &select).await
     }
+}
+
+/// Reads the journals of a period for the refusals and the last Will that fit any of `wanted`.
+pub(super) async fn unpublished(
+    history: &dyn History,
+    facts: &dyn Facts,
+    view: View,
+    wanted: Vec<Wanted>,
+    period: RangeInclusive<u64>,
+) -> Result<Found, HistoryError> {
+    let (since_ms, until_ms) = (*period.start(), clock::wall_ms().min(*period.end()));
+    let found = Arc::new(Mutex::new(Found::default()));
+    let (shared, policy) = (Arc::clone(&found), history.policy());
+    let visit = move |bytes: &[u8]| {
+        let Ok(page) = JournalPage::decode(bytes) else { return };
+        let mut found = shared.lock();
+        found.omits_refusals |=
+            page.omits_refusals && page.time_ms >= since_ms && page.since_ms <= until_ms;
+        // Returns the own names of a note that fits.
+        let fit = |client_id: &str, topic: &str, time_ms| {
+            let client_id = view.own_client_at(client_id, time_ms)?;
+            let own = view.own_topic(topic).unwrap_or(topic);
+            (wanted.iter().any(|it| it.fits(client_id, own, time_ms)) && !policy.excludes(topic))
+                .then(|| (Box::<str>::from(client_id), Box::<str>::from(own)))
+        };
+        for it in page.refusals {
+            let topic = Cancellation::of(&it).map_or(&*it.topic, |(_, topic)| topic);
+            if let Some((client_id, own)) = fit(&it.client_id, topic, it.time_ms) {
+                let cause = it.topic.strip_suffix(topic).unwrap_or_default();
+                found.add(Refusal { client_id, topic: [cause, &own].concat().into(), ..it });
+            }
+        }
+        let wills = page.wills.into_iter().filter_map(|it| {
+            let (client_id, topic) = fit(&it.client_id, &it.topic, it.time_ms)?;
+            Some(WillNote { client_id, topic, ..it })
+        });
+        found.will = found.will.take().into_iter().chain(wills).max_by_key(|it| it.time_ms);
+    };
+    facts.pages(since_ms..=until_ms + DISORDER_MS, Arc::new(visit)).await?;
+    Ok(std::mem::take(&mut *found.lock()))
 }
 
 pub(super) async fn newest(
@@ -156,6 +172,7 @@ pub(super) async fn newest(
 
 impl Found {
     fn add(&mut self, new: Refusal) {
+        self.refused += if Cancellation::of(&new).is_none() { new.count } else { 0 };
         let same = self.refusals.iter_mut().find(|old| {
             old.client_id == new.client_id && old.topic == new.topic && old.reason == new.reason
         });

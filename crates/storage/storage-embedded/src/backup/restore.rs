@@ -11,6 +11,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use sluice_storage::{LogOffset, Row};
 use sluice_storage_io::{Database, Space, WriteBatch};
 
 use super::file::BackupError;
@@ -18,6 +19,7 @@ use super::read::{BackupReader, BackupSink, Contents};
 use crate::checkpoint::BATCH_BYTES;
 use crate::fjall_database::FjallDatabase;
 use crate::format_file;
+use crate::records::row_record;
 use crate::unfinished_repair::refuse_unfinished_repair;
 use crate::wal::FolderLock;
 
@@ -30,11 +32,13 @@ const CACHE_BYTES: u64 = 1 << 20;
 
 impl<R: Read> BackupReader<R> {
     /// Writes the backup into a data folder, creating the folder if necessary. Existing data is
-    /// replaced only with `overwrite`, and only after the whole backup has been read.
+    /// replaced only with `overwrite`, and only after the whole backup has been read. The rows in
+    /// `added` are stored with it, and must have new keys.
     pub fn restore(
         self,
         folder: &Path,
         overwrite: bool,
+        added: &[Row],
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
         let format = self.info().format.clone();
@@ -51,7 +55,7 @@ impl<R: Read> BackupReader<R> {
         }
         let restoring = folder.join(RESTORING);
         remove_folder(&restoring)?;
-        let written = self.write_to(&restoring, progress);
+        let written = self.write_to(&restoring, added, progress);
         if written.is_err() {
             remove_folder(&restoring)?;
         }
@@ -67,6 +71,7 @@ impl<R: Read> BackupReader<R> {
     fn write_to(
         self,
         folder: &Path,
+        added: &[Row],
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
         for part in ["log", "events"] {
@@ -84,6 +89,10 @@ impl<R: Read> BackupReader<R> {
             return Err(BackupError::new(
                 "this is the backup of a cluster: restore it with storage.type=cluster",
             ));
+        }
+        for Row { table, key, value } in added {
+            let record = row_record(LogOffset::ZERO, value.as_deref().unwrap_or_default());
+            target.row(Space::Table(*table), key, &record)?;
         }
         target.finish()?;
         Ok(contents)

@@ -44,7 +44,7 @@ fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
 async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
     let folder = TempDir::new().expect("a folder");
     let backup = BackupReader::open(bytes).expect("is a backup");
-    backup.restore(folder.path(), false, &mut |_| {}).expect("restores");
+    backup.restore(folder.path(), false, &[], &mut |_| {}).expect("restores");
     let (embedded, stores) = Embedded::open(folder.path(), settings()).expect("opens");
     let read = stores.queues.session.read(&device_queue("c"), FIRST, 0, 1000, 1 << 20);
     let page = read.await.expect("reads");
@@ -101,7 +101,7 @@ async fn an_event_file_that_is_deleted_during_a_backup_is_copied() {
 
     let target = TempDir::new().expect("a folder");
     let backup = BackupReader::open(out.bytes.as_slice()).expect("is a backup");
-    backup.restore(target.path(), false, &mut |_| {}).expect("restores");
+    backup.restore(target.path(), false, &[], &mut |_| {}).expect("restores");
     assert_eq!(fs::read_to_string(target.path().join(NAME)).expect("reads"), "event\n");
 }
 
@@ -124,7 +124,7 @@ async fn a_backup_copies_only_event_files() {
 
     let target = TempDir::new().expect("a folder");
     let backup = BackupReader::open(bytes.as_slice()).expect("is a backup");
-    backup.restore(target.path(), false, &mut |_| {}).expect("restores");
+    backup.restore(target.path(), false, &[], &mut |_| {}).expect("restores");
     let restored = fs::read_dir(target.path().join("events")).expect("lists");
     let names: Vec<_> = restored.map(|entry| entry.expect("lists").file_name()).collect();
     assert_eq!(names, ["clients-1.jsonl"]);

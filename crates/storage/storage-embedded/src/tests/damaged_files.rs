@@ -376,7 +376,7 @@ async fn a_backup_omits_an_old_segment_that_has_disappeared() {
     let mut bytes = Vec::new();
     backup.write(&mut bytes).expect("writes");
     let backup = BackupReader::open(bytes.as_slice()).expect("is a backup");
-    backup.restore(restored.path(), false, &mut |_| {}).expect("restores");
+    backup.restore(restored.path(), false, &[], &mut |_| {}).expect("restores");
     let mut expected = sample.contents.clone();
     expected.messages.retain(|text| positions(&sample.files[&oldest], text.as_bytes()).is_empty());
     let lost = (sample.contents.messages.len() - expected.messages.len()) as u64;

@@ -57,7 +57,7 @@ async fn long_keys_survive_a_restart_and_a_restore() {
 
     let target = TempDir::new().expect("a folder");
     let backup = BackupReader::open(bytes.as_slice()).expect("is a backup");
-    backup.restore(target.path(), false, &mut |_| {}).expect("restores");
+    backup.restore(target.path(), false, &[], &mut |_| {}).expect("restores");
     let (restored, stores) = Embedded::open(target.path(), settings()).expect("opens the copy");
     assert_eq!(subscriptions(&stores), expected);
     let key = key_bytes(&queue);

@@ -16,7 +16,8 @@ pub struct VerifyArgs {
     /// QoS of messages and subscriptions.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u8).range(0..=2))]
     pub(super) qos: u8,
-    /// Number of pairs of a publisher and a subscriber.
+    /// Number of pairs of a publisher and a subscriber. With two or more, the subscribers take turns
+    /// being offline.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..=100_000))]
     pub(super) clients: u32,
     /// Messages per second from all publishers together. With 0, they send as fast as possible.
@@ -24,7 +25,7 @@ pub struct VerifyArgs {
     rate: u64,
     /// Payload size in bytes.
     #[arg(long, default_value_t = 256, value_parser = payload_range())]
-    payload: u32,
+    pub(super) payload: u32,
     /// Maximum number of unacknowledged messages per publisher.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u16).range(1..))]
     window: u16,

@@ -4,6 +4,7 @@
 //! publisher and a subscriber an oracle. Only a broker that answers can be blamed for a missing
 //! message, because one that is down may deliver the message when it is back.
 
+mod absences;
 mod args;
 mod report;
 
@@ -12,6 +13,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use absences::Absences;
 pub use args::VerifyArgs;
 use report::Report;
 use sluice_oracle::Counts;
@@ -41,7 +43,8 @@ pub fn verify(args: &VerifyArgs) -> ExitCode {
 
 fn check(args: &VerifyArgs) -> Result<Report, String> {
     let run = RunState::new(LoadPlan::new(args.load(), crate::run_tag())?);
-    let mut check = Check::new(args, &run).map_err(|error| error.to_string())?;
+    let pairs: Vec<_> = (0..args.clients).map(|_| SharedPair::default()).collect();
+    let mut check = Check::new(args, &run, &pairs).map_err(|error| error.to_string())?;
     let report = check.run();
     check.worker.disconnect_all();
     if check.worker.tally().ready > 0 {
@@ -54,7 +57,8 @@ struct Check<'a> {
     args: &'a VerifyArgs,
     run: &'a RunState,
     worker: LoadWorker<'a>,
-    pairs: Vec<SharedPair>,
+    pairs: &'a [SharedPair],
+    absences: Absences<'a>,
     /// Set by Ctrl-C, which ends the current phase.
     interrupted: Arc<AtomicBool>,
     start_ns: u64,
@@ -62,10 +66,19 @@ struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    fn new(args: &'a VerifyArgs, run: &'a RunState) -> io::Result<Self> {
-        let pairs: Vec<_> = (0..args.clients).map(|_| SharedPair::default()).collect();
-        let (worker, interrupted) = (LoadWorker::new(run, 0, &pairs)?, catch_interrupts()?);
-        Ok(Self { args, run, worker, pairs, interrupted, start_ns: 0, next_progress_ns: 0 })
+    fn new(args: &'a VerifyArgs, run: &'a RunState, pairs: &'a [SharedPair]) -> io::Result<Self> {
+        let absences = Absences::new(args, run, pairs);
+        let (worker, interrupted) = (LoadWorker::new(run, 0, pairs)?, catch_interrupts()?);
+        Ok(Self {
+            args,
+            run,
+            worker,
+            pairs,
+            absences,
+            interrupted,
+            start_ns: 0,
+            next_progress_ns: 0,
+        })
     }
 
     fn run(&mut self) -> Result<Report, String> {
@@ -73,9 +86,11 @@ impl<'a> Check<'a> {
         let published = self.publish();
         self.worker.stop_publishing();
         let end_ns = self.run.now_ns();
+        self.absences.end(&mut self.worker).map_err(event_loop_error)?;
         let drained = self.drain(end_ns);
-        let mut report = Report::new(self.args, &self.pairs, self.worker.tally(), drained);
-        report.set_times(&self.pairs, self.start_ns, end_ns);
+        let mut report = Report::new(self.args, self.pairs, self.worker.tally(), drained);
+        report.set_times(self.pairs, self.start_ns, end_ns);
+        report.set_outages(self.args, self.absences.outages());
         Ok(report.judge(published.err()))
     }
 
@@ -108,6 +123,7 @@ impl<'a> Check<'a> {
                 return Err(format!("publishing ended early, at {MAX_UNKNOWN} unknown messages"));
             }
             self.step(self.timeout_ns() / 3)?;
+            self.absences.step(&mut self.worker).map_err(event_loop_error)?;
             self.show_progress("publishing");
         }
         Ok(())
@@ -157,12 +173,11 @@ impl<'a> Check<'a> {
 
     /// Serves the clients for a moment. Returns the result of [`LoadWorker::keep_connected`].
     fn step(&mut self, ping_after_ns: u64) -> Result<u64, String> {
-        let describe = |error: io::Error| format!("event loop: {error}");
         let until_ns = self.run.now_ns() + STEP_NS;
         while self.run.now_ns() < until_ns {
-            self.worker.turn().map_err(describe)?;
+            self.worker.turn().map_err(event_loop_error)?;
         }
-        self.worker.keep_connected(ping_after_ns, self.timeout_ns()).map_err(describe)
+        self.worker.keep_connected(ping_after_ns, self.timeout_ns()).map_err(event_loop_error)
     }
 
     /// Prints one line per second, so that the effect of each failure stays visible.
@@ -173,12 +188,16 @@ impl<'a> Check<'a> {
         }
         let seconds = elapsed_ns / SECOND_NS;
         self.next_progress_ns = (seconds + 1) * SECOND_NS;
-        let (Counts { sent, ok, lost, .. }, tally) = (self.counts(), self.worker.tally());
-        let (connected, clients) = (tally.ready - tally.closed, self.run.plan.connections());
+        let Counts { sent, ok, lost, .. } = self.counts();
+        let (connected, wanted) = self.worker.connected();
+        let away = match 2 * self.pairs.len() - wanted {
+            0 => String::new(),
+            count => format!(", {count} kept offline"),
+        };
         let error = self.run.take_error().map(|error| format!(" ({error})")).unwrap_or_default();
         let line = format!(
             "{seconds:>4} s {phase}: {sent} sent, {ok} ok, {lost} outstanding, \
-             {connected} of {clients} connected{error}\n"
+             {connected} of {wanted} connected{away}{error}\n"
         );
         io::stderr().write_all(line.as_bytes()).ok();
     }
@@ -194,6 +213,10 @@ impl<'a> Check<'a> {
     fn is_interrupted(&self) -> bool {
         self.interrupted.swap(false, Ordering::Relaxed)
     }
+}
+
+fn event_loop_error(error: impl std::fmt::Display) -> String {
+    format!("event loop: {error}")
 }
 
 /// Returns a flag that each SIGINT sets.

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use serde::Serialize;
 use sluice_oracle::Counts;
 
+use super::absences::Outages;
 use super::args::VerifyArgs;
 use crate::pair::SharedPair;
 use crate::tally::Tally;
@@ -25,6 +26,8 @@ pub(super) struct Report {
     verdict: Verdict,
     /// The violations, or else the reasons why the broker cannot be judged.
     reasons: Vec<String>,
+    /// Why a pass proves nothing about crashes.
+    caveat: Option<&'static str>,
     qos: u8,
     seconds: f64,
     sent: u64,
@@ -38,6 +41,8 @@ pub(super) struct Report {
     refused: u64,
     connections_lost: u64,
     sessions_lost: u64,
+    outages: u64,
+    queued_in_outages: u64,
     longest_pause_seconds: f64,
 }
 
@@ -64,6 +69,12 @@ impl Report {
                 "{silent} of {} subscribers received nothing (check that the clients may use {}/#, \
                  and that all addresses belong to one cluster)",
                 args.clients, args.topic_prefix
+            ));
+        }
+        if counts.ok < counts.sent.div_ceil(2) {
+            let (Counts { ok, sent, .. }, refused) = (counts, tally.refused);
+            reasons.push(format!(
+                "only {ok} of {sent} messages arrived, and the broker refused {refused}"
             ));
         }
         Self {
@@ -93,6 +104,17 @@ impl Report {
         });
         self.longest_pause_seconds = seconds(pauses.max().unwrap_or(0));
         self.seconds = seconds(end_ns - start_ns);
+    }
+
+    pub(super) fn set_outages(&mut self, args: &VerifyArgs, Outages { count, queued }: Outages) {
+        (self.outages, self.queued_in_outages) = (count, queued);
+        self.caveat = match (count, queued) {
+            (0, _) => Some("no connection was lost while messages were published"),
+            (_, 1..) => None,
+            _ if args.qos == 0 => Some("QoS 0 may lose messages"),
+            _ if args.clients == 1 => Some("with --clients 1, no subscriber is kept offline"),
+            _ => Some("no message was queued for an offline subscriber at that moment"),
+        };
     }
 
     /// A violation outweighs any doubt about the rest of the run.
@@ -138,6 +160,8 @@ impl Report {
             ("refused", self.refused, ""),
             ("connections lost", self.connections_lost, ""),
             ("sessions lost", self.sessions_lost, ""),
+            ("outages", self.outages, ""),
+            ("queued", self.queued_in_outages, "  for offline subscribers when an outage began"),
         ];
         for (name, count, note) in always.iter().chain(if_any.iter().filter(|row| row.1 > 0)) {
             writeln!(out, "{name:<16} {count:>10}{note}")?;
@@ -153,7 +177,12 @@ impl fmt::Display for Report {
         }
         let (qos, reasons) = (self.qos, self.reasons.join("; "));
         match self.verdict {
-            Verdict::Passed => writeln!(out, "PASSED: no violation of QoS {qos}"),
+            Verdict::Passed => {
+                let caveat = self
+                    .caveat
+                    .map(|why| format!(", but this run proved nothing about crashes: {why}"));
+                writeln!(out, "PASSED: no violation of QoS {qos}{}", caveat.unwrap_or_default())
+            }
             Verdict::Failed => writeln!(out, "FAILED: the broker violated QoS {qos}: {reasons}"),
             Verdict::Inconclusive => {
                 writeln!(out, "INCONCLUSIVE: the broker could not be judged: {reasons}")

@@ -8,23 +8,45 @@ use serde::{Deserialize, Serialize};
 const MAX_LISTED: usize = 200;
 const MAX_TEXT_BYTES: usize = 256;
 
-/// In the order of a list, so that the Wills of a fleet cannot displace an integration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum AffectedKind {
-    Integration,
-    Stream,
-    Group,
-    Subscription,
-    Publisher,
-    Will,
-    DelayedMessage,
-    RetainedMessage,
+macro_rules! kinds {
+    ($($kind:ident = $name:literal,)*) => {
+        /// Everything that stores a topic or a filter. A list has this order, so that the Wills of
+        /// a fleet cannot displace an integration.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum AffectedKind { $($kind,)* }
+
+        impl AffectedKind {
+            pub const ALL: &[Self] = &[$(Self::$kind,)*];
+
+            /// The name in the REST API.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$kind => $name,)* }
+            }
+        }
+    };
+}
+
+kinds! {
+    HistoryExclusion = "HISTORY_EXCLUSION",
+    Integration = "INTEGRATION",
+    Stream = "STREAM",
+    SenderRule = "SENDER_RULE",
+    SchemaBinding = "SCHEMA_BINDING",
+    AutoSubscription = "AUTO_SUBSCRIPTION",
+    Provider = "PROVIDER",
+    Group = "GROUP",
+    Subscription = "SUBSCRIPTION",
+    Publisher = "PUBLISHER",
+    Credential = "CREDENTIAL",
+    Will = "WILL",
+    DelayedMessage = "DELAYED_MESSAGE",
+    RetainedMessage = "RETAINED_MESSAGE",
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Affected {
     pub kind: AffectedKind,
-    /// A client ID, or the name of a group or a stream.
+    /// A client ID, or another name.
     pub name: String,
     pub filter: String,
     /// The new filter, or why there is none.

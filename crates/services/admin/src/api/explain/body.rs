@@ -1,7 +1,9 @@
 //! The response. Times are in milliseconds since 1970-01-01 UTC.
 
+use std::ops::RangeInclusive;
+
 use serde::Serialize;
-use sluice_history::explain::{Cause, Explanation, Found, Outcome, Recipient, Wanted};
+use sluice_history::explain::{Cause, Explainer, Explanation, Found, Outcome, Recipient, Wanted};
 use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, QoS, matches};
 use sluice_routing::DelayedMessage;
@@ -93,14 +95,26 @@ struct RefusedPublish {
 
 impl ExplanationBody {
     pub(super) fn new(lookups: Lookups<'_>, found: &Found, kept_since: u64) -> Self {
-        let note = "More PUBLISH packets were refused in this period than Sluice can list.";
         let refusals = found.refusals.iter().filter(|it| Cancellation::of(it).is_none());
         Self {
             refusals: refusals.map(|it| RefusedPublish::new(lookups, it)).collect(),
-            notes: Vec::from_iter(found.omits_refusals.then(|| note.to_owned())),
+            notes: Vec::from_iter(
+                found.omits_refusals.then(|| sentences::MORE_REFUSALS.to_owned()),
+            ),
             kept_since,
             ..Self::default()
         }
+    }
+
+    /// Adds the restores that may have discarded a newer message, or a later outcome.
+    pub(super) fn add_restores(&mut self, explainer: &Explainer, period: &RangeInclusive<u64>) {
+        let since_ms = self.message.as_ref().map_or(*period.start(), |it| it.time);
+        let restores = explainer.restores(&(since_ms..=*period.end()));
+        self.notes.extend(restores.iter().map(sentences::restore));
+    }
+
+    pub(super) fn add_notes(&mut self, notes: Vec<String>) {
+        self.notes.extend(notes);
     }
 
     /// Adds a message that is not in the history yet.

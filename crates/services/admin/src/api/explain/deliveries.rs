@@ -5,18 +5,22 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use sluice_history::explain::{Counts, Deliveries, DeliveryGap, Finding, Period, Status, Wanted};
+use sluice_history::explain::{
+    Counts, Deliveries, DeliveryGap, Finding, Found, Period, Status, Wanted,
+};
 use sluice_mqtt::{ClientId, matches, overlap};
 use sluice_storage::HistoryError;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::body::{rewrite, verdict};
 use super::lookups::Lookups;
-use super::{question, sentences};
+use super::omissions::Omission;
+use super::question;
+use super::sentences::{self, messages};
 use crate::api::access::QueryParams;
 use crate::api::browsing::excluded_topics;
 use crate::api::scope::Scope;
@@ -59,9 +63,14 @@ struct DeliveriesBody {
     /// The start of the period that the answer covers.
     since: u64,
     until: u64,
-    /// False if the answer leaves out a part of the period or of the topics. `notes` says why.
+    /// False if the counts leave out a part of the period, some topics, denied subscriptions or
+    /// refused messages. `notes` says which.
     complete: bool,
     counts: DeliveryCounts,
+    /// The messages on these topics that Sluice refused from their publishers. They are not in `counts`.
+    refused: u64,
+    /// The parts of the period between a backup and its restore.
+    discarded: Vec<DiscardedPeriod>,
     /// Newest first, and up to 50 of each status.
     gaps: Vec<ExplainedGap>,
     /// Up to 60 equal parts of the period, oldest first.
@@ -83,6 +92,12 @@ struct DeliveryCounts {
     unknown: u64,
     /// Given to another member of a group, or left out by No Local or an integration's condition.
     skipped: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DiscardedPeriod {
+    since: u64,
+    until: u64,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -122,12 +137,14 @@ async fn count_deliveries(
     let lookups = Lookups { api: &api, scope: &scope };
     let times = question::period(params.since, params.until)?;
     let topic = params.topic.as_deref().map(question::filter).transpose()?;
-    let client = lookups.client_id(Some(params.client_id)).await;
+    let mut notes = Vec::new();
+    let client = lookups.client_id(Some(params.client_id), topic.as_deref(), &mut notes).await;
     let client = ClientId::new(&client.ok_or_else(|| ApiError::invalid("clientId is required"))?);
-    let publisher = lookups.client_id(params.publisher).await;
+    let publisher = lookups.client_id(params.publisher, topic.as_deref(), &mut notes).await;
     let deadline = Instant::now() + question::PARTIAL_AFTER;
     let answer = async {
         let _turns = (scope.scan_turn().await, TURN.acquire().await);
+        let (explainer, has_topic) = (api.explainer.within(&scope), topic.is_some());
         let (filters, mut omission) = filters(lookups, &client, topic).await?;
         let mut wanted = Vec::new();
         for (topic, since_ms) in filters {
@@ -140,9 +157,33 @@ async fn count_deliveries(
             wanted.push(Wanted { topic, rewritten, publisher, period });
         }
         let period = Period { times, wanted: wanted.clone() };
-        let found = api.explainer.within(&scope).deliveries(&client, period, deadline).await?;
-        let body = DeliveriesBody::new(lookups, &client, &wanted, &found);
-        Ok(body.with_coverage(&found, params.since, omission))
+        let found = explainer.deliveries(&client, period, deadline).await?;
+        let mut body = DeliveriesBody::new(lookups, &client, &wanted, &found);
+        let mut omissions = Vec::from_iter(body.uncovered_time(&found, params.since));
+        omissions.extend(omission.map(Omission::topics));
+
+        let covered = found.since_ms..=found.until_ms;
+        for restore in explainer.restores(&(params.since.unwrap_or(found.since_ms)..=body.until)) {
+            omissions.push(Omission::restore(&restore));
+            body.discarded
+                .push(DiscardedPeriod { since: restore.backup_ms, until: restore.restored_ms });
+        }
+        // With a topic, the messages of a denied subscription count as missed.
+        if !has_topic {
+            let denials = explainer.denials(&client, &covered);
+            omissions.extend(Omission::denials(denials, &body.topic_filters));
+        }
+        let refusals = explainer.refusals(Period { times: covered, wanted });
+        let refusals = match timeout_at(deadline, refusals).await {
+            Err(_) | Ok(Err(HistoryError::Gone)) => {
+                Found { omits_refusals: true, ..Found::default() }
+            }
+            Ok(found) => found?,
+        };
+        body.refused = refusals.refused;
+        omissions.extend(Omission::refusals(lookups, &refusals));
+        body.notes.extend(notes);
+        Ok(body.with_omissions(omissions))
     };
     question::in_time(answer).await.map(Json)
 }
@@ -197,7 +238,9 @@ impl DeliveriesBody {
             topic_filters,
             since: found.since_ms,
             until: found.until_ms,
-            complete: true,
+            complete: false,
+            refused: 0,
+            discarded: Vec::new(),
             counts,
             gaps: found
                 .gaps
@@ -209,36 +252,32 @@ impl DeliveriesBody {
         }
     }
 
-    fn with_coverage(
-        mut self,
-        found: &Deliveries,
-        since: Option<u64>,
-        omission: Option<String>,
-    ) -> Self {
+    /// Replaces the summary if the answer covers no time at all.
+    fn uncovered_time(&mut self, found: &Deliveries, since: Option<u64>) -> Option<Omission> {
         let is_before_history =
             since.map_or(found.since_ms == found.until_ms, |it| it < found.since_ms);
-        if !found.is_finished || is_before_history {
-            self.complete = false;
-            match found.until_ms - found.since_ms {
-                0 if self.counts.total == 0 => {
-                    self.summary = "Sluice cannot tell what happened in this period.".to_owned();
-                }
-                covered_ms => {
-                    let covered = sentences::duration(covered_ms.max(1000));
-                    self.summary += &format!(" This covers only the last {covered} of the period.");
-                }
-            }
-            self.notes.push(String::from(match found.is_finished {
-                true => "The history does not go back to the start of the period.",
-                false => {
-                    "The period could not be read in time. Ask about a shorter or earlier one."
-                }
-            }));
+        let note = match found.is_finished {
+            true if !is_before_history => return None,
+            true => "The history does not go back to the start of the period.",
+            false => "The period could not be read in time. Ask about a shorter or earlier one.",
+        };
+        let covered_ms = found.until_ms - found.since_ms;
+        if covered_ms == 0 && self.counts.total == 0 {
+            self.summary.clear();
+            return Some(Omission::new("Sluice cannot tell what happened in this period.", note));
         }
-        if let Some(note) = omission {
-            self.complete = false;
-            self.summary += " Some topics are not counted.";
-            self.notes.push(note);
+        let covered = sentences::duration(covered_ms.max(1000));
+        Some(Omission::new(format!("This covers only the last {covered} of the period."), note))
+    }
+
+    fn with_omissions(mut self, omissions: Vec<Omission>) -> Self {
+        self.complete = omissions.is_empty();
+        for Omission { headline, notes } in omissions {
+            if !self.summary.contains(&headline) {
+                self.summary += if self.summary.is_empty() { "" } else { " " };
+                self.summary += &headline;
+            }
+            self.notes.extend(notes);
         }
         self
     }
@@ -313,8 +352,4 @@ impl ExplainedGap {
             sentence,
         }
     }
-}
-
-fn messages(count: u64) -> String {
-    format!("{count} message{}", if count == 1 { "" } else { "s" })
 }

@@ -1,11 +1,13 @@
 //! What a question and its answer need from the broker's present state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::Deserialize;
+use sluice_events::history::ClientEventKind;
 use sluice_history::explain::{Recipient, Wanted};
-use sluice_mqtt::matches;
-use sluice_mqtt::mount::Mount;
+use sluice_mqtt::mount::{Mount, tenant_of_client};
+use sluice_mqtt::{ClientId, matches};
 use sluice_routing::DelayedMessage;
 use sluice_rules::RewrittenTopics;
 use sluice_server::integrations::{IntegrationState, StatusView, public_error};
@@ -15,6 +17,8 @@ use crate::api::scope::Scope;
 use crate::api::state::Api;
 
 const DELAYED_PAGE: usize = 1000;
+/// How many tenants' clients with the same ID a note names.
+const MAX_NAMESAKES: usize = 5;
 
 /// The broker as the caller sees it. Names are those of the scope, and only the operator's has
 /// integrations.
@@ -25,14 +29,62 @@ pub(super) struct Lookups<'a> {
 }
 
 impl Lookups<'_> {
-    /// Turns the name of an integration into its client ID. A session with this ID has precedence.
-    pub(super) async fn client_id(self, given: Option<String>) -> Option<String> {
+    /// Turns the name of an integration, or the own ID of a tenant's client, into a client ID. A
+    /// client with exactly this ID has precedence. Adds a note if a tenant has such a client.
+    pub(super) async fn client_id(
+        self,
+        given: Option<String>,
+        topic: Option<&str>,
+        notes: &mut Vec<String>,
+    ) -> Option<String> {
         let given = given.filter(|id| !id.is_empty())?;
+        if !self.scope.is_whole() {
+            return Some(given);
+        }
         let name = given.strip_prefix(INTEGRATION_PREFIX).unwrap_or(&given);
         let named = self.api.integrations.all().into_iter().find(|it| it.name == name);
-        let Some(integration) = named.filter(|_| self.scope.is_whole()) else { return Some(given) };
+        let Some(integration) = named else { return Some(self.in_tenants(given, topic, notes)) };
         let is_client = self.api.sessions.views().view(&given).await.is_some();
         Some(if is_client { given } else { format!("{INTEGRATION_PREFIX}{}", integration.id) })
+    }
+
+    /// Chooses a tenant's client only if no other client can be meant.
+    fn in_tenants(self, given: String, topic: Option<&str>, notes: &mut Vec<String>) -> String {
+        let (tenants, sessions) = (self.api.security.tenants(), &self.api.sessions);
+        if tenants.is_empty() || tenant_of_client(&given).is_some() {
+            return given;
+        }
+        let tenants = match topic.and_then(|topic| tenants.of_topic(topic)) {
+            Some(only) => vec![only],
+            None => tenants.list(),
+        };
+        let mut connected = BTreeSet::new();
+        sessions.history().clients.visit_after(0, |event| {
+            if event.kind == ClientEventKind::Connected && event.client_id.ends_with(&given) {
+                connected.insert(event.client_id.clone());
+            }
+        });
+        let is_known = |id: &ClientId| {
+            connected.contains(id.as_str()) || sessions.views().subscriptions_count(id) > 0
+        };
+        let ids = tenants.iter().map(|tenant| tenant.mount().client_id(&given));
+        let ids = Vec::from_iter(ids.filter(is_known).take(MAX_NAMESAKES));
+        match &ids[..] {
+            [] => {}
+            [only] if !is_known(&ClientId::new(&given)) => {
+                let mount = Mount::of_client(only.as_str());
+                let prefix = mount.topic_prefix();
+                notes.push(format!("{given} stands for {only}, whose topics start with {prefix}."));
+                return only.to_string();
+            }
+            all => {
+                let all = Vec::from_iter(all.iter().map(ClientId::as_str)).join(" or ");
+                notes.push(format!(
+                    "This is about {given} outside the tenants. For a tenant's client, ask about {all}."
+                ));
+            }
+        }
+        given
     }
 
     /// A client ID for people: an integration has its name instead of its ID.

@@ -3,6 +3,7 @@
 mod body;
 mod deliveries;
 mod lookups;
+mod omissions;
 mod question;
 mod sentences;
 
@@ -83,11 +84,15 @@ async fn explain_message(
     QueryParams(mut params): QueryParams<ExplainParams>,
 ) -> Result<Json<ExplanationBody>, ApiError> {
     let lookups = Lookups { api: &api, scope: &scope };
-    params.publisher = lookups.client_id(params.publisher.take()).await;
-    let client = lookups.client_id(params.client_id.take()).await.map(|id| ClientId::new(&id));
+    let (topic, mut notes) = (params.topic.as_deref(), Vec::new());
+    params.publisher = lookups.client_id(params.publisher.take(), topic, &mut notes).await;
+    let client = lookups.client_id(params.client_id.take(), topic, &mut notes).await;
+    let client = client.map(|id| ClientId::new(&id));
     let answer = answer(lookups, &viewer, params.question(lookups).await?, client.as_ref());
-    let body = question::in_time(answer).await?;
-    body.map(Json).ok_or_else(|| ApiError::not_found("message"))
+    let mut body =
+        question::in_time(answer).await?.ok_or_else(|| ApiError::not_found("message"))?;
+    body.add_notes(notes);
+    Ok(Json(body))
 }
 
 async fn answer(
@@ -120,6 +125,11 @@ async fn answer(
         (None, Question::Id(_)) => return Ok(None),
     };
     body.add_decoded(lookups, found.message.as_slice()).await;
+    let period = match &question {
+        Question::Id(_) => &(0..=u64::MAX),
+        Question::Newest(wanted) => &wanted.period,
+    };
+    body.add_restores(&explainer, period);
     if let Question::Newest(wanted) = &question {
         body = body.with_search(lookups, wanted, &found);
         if let Some(delayed) = lookups.delayed(wanted).await {

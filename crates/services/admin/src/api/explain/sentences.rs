@@ -1,5 +1,6 @@
 //! Puts an explanation into words.
 
+use sluice_events::history::Restore;
 use sluice_history::explain::{
     Absence, Away, Cause, Change, Doubt, Ending, Explanation, NearMiss, Outcome, Recipient, WhyAway,
 };
@@ -166,6 +167,9 @@ pub(super) fn absence(client: &str, absence: &Absence, message: &MessageRef) -> 
     (outcome, format!("{client} did not get it{then}: {why}."))
 }
 
+pub(super) const MORE_REFUSALS: &str =
+    "More PUBLISH packets were refused in this period than Sluice can list.";
+
 pub(super) fn refusal(refusal: &Refusal, publisher: &str) -> String {
     let Refusal { topic, reason, .. } = refusal;
     if let Some((cause, topic)) = Cancellation::of(refusal) {
@@ -180,6 +184,10 @@ pub(super) fn refusal(refusal: &Refusal, publisher: &str) -> String {
         dropped(*reason)
     };
     format!("The PUBLISH of {publisher} to {topic} was refused: {why}.")
+}
+
+pub(super) fn restore(restore: &Restore) -> String {
+    format!("Sluice cannot tell what happened between a backup and its restore: {restore}.")
 }
 
 /// `None` if the Will is due by now.
@@ -226,6 +234,7 @@ fn why_away(why: &WhyAway) -> Option<String> {
         WhyAway::TakenOver => "another connection took over its client ID",
         WhyAway::Shutdown => "its node shut down",
         WhyAway::NodeFailed => "its node failed or restarted",
+        WhyAway::Restored => "a backup was restored",
         WhyAway::PacketTooLarge => "it sent a packet above the size limit",
         WhyAway::Closed(reason) => &format!("Sluice disconnected it ({reason})"),
         WhyAway::Unknown => return None,
@@ -325,4 +334,8 @@ pub(super) fn duration(ms: u64) -> String {
         seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
         seconds => format!("{} days", seconds / 86_400),
     }
+}
+
+pub(super) fn messages(count: u64) -> String {
+    format!("{count} message{}", if count == 1 { "" } else { "s" })
 }

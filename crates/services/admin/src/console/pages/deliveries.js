@@ -12,6 +12,7 @@ import { withHistory } from './history.js';
  * @typedef {{ status: string, count: number, since: number, until: number, message: string, topic: string,
  *   sentence: string }} Gap
  * @typedef {{ summary: string, topicFilters: string[], since: number, until: number, complete: boolean,
+ *   refused: number, discarded: { since: number, until: number }[],
  *   counts: Counts, gaps: Gap[], intervals: { since: number, counts: Counts }[], notes: string[] }} Deliveries
  */
 
@@ -67,8 +68,9 @@ function span(since, until) {
 }
 
 /** @param {Deliveries} answer */
-function toneOf({ counts, complete }) {
+function toneOf({ counts, complete, refused, discarded }) {
   const tones = present(counts).map((status) => STATUSES[status][0]);
+  if (refused > 0 || discarded.length > 0) tones.push('warning');
   return ['error', 'warning', complete ? 'ok' : 'info'].find((tone) => tones.includes(tone)) ?? 'info';
 }
 
@@ -94,7 +96,7 @@ function view(answer, clientId) {
 }
 
 /** @param {Deliveries} answer */
-function chart({ since, until, counts, intervals }) {
+function chart({ since, until, counts, intervals, discarded }) {
   const most = Math.max(...intervals.map((one) => one.counts.total));
   let top = 0;
   const bars = intervals.map((one, x) => {
@@ -106,9 +108,15 @@ function chart({ since, until, counts, intervals }) {
       return h(`rect.${STATUSES[status][0]}`, { x: x + 0.1, y, width: 0.8, height });
     });
   });
+  const start = intervals[0].since;
+  /** @param {number} at */
+  const xOf = (at) => intervals.length * Math.min(Math.max((at - start) / (until + 1 - start), 0), 1);
+  const shades = discarded.map((one) =>
+    h('rect.discarded', { x: xOf(one.since), y: top, width: xOf(one.until) - xOf(one.since), height: -top }));
   const viewBox = `0 ${top} ${intervals.length} ${-top}`;
   return h('figure',
-    h('svg', { viewBox, preserveAspectRatio: 'none', role: 'img', 'aria-label': 'Messages over time, by outcome' }, bars),
+    h('svg', { viewBox, preserveAspectRatio: 'none', role: 'img', 'aria-label': 'Messages over time, by outcome' }, shades, bars),
     h('figcaption', h('small', moment(since)), h('small', moment(until)),
-      h('span.actions', present(counts).map((status) => counted(status, counts[status])))));
+      h('span.actions', present(counts).map((status) => counted(status, counts[status])),
+        discarded.length > 0 && badge('warning', 'shaded: discarded by a restore'))));
 }

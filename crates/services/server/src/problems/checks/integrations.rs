@@ -66,8 +66,8 @@ impl Watch {
         }
         if rejected > 0 {
             faults.push(format!("has had {} rejected", count(rejected, "message")));
-            advice += " The dead letters say why messages were rejected, and \
-                       `sluice ctl integrations rewind` sends them again.";
+            advice += " The dead letters say why messages were rejected. Correct the cause, and \
+                       send only these with `sluice ctl integrations dead-letters NAME --send`.";
         }
         match &status.state {
             IntegrationState::Failed { error } => {
