@@ -884,6 +884,11 @@ mqtt:
     # subscriptions are refused with 0x8F (MQTT 3.x: 0x80). Filters such as `a/#` and `+/#` remain
     # allowed.
     allow-root-multi-level-wildcard: "${MQTT_SUBSCRIPTION_ROOT_MULTI_LVL_WILDCARD:true}"
+    # [a list of client IDs, which may end with *, default nodered*] If several subscriptions match
+    # a message, these clients receive one copy for each Subscription Identifier, instead of one
+    # copy with all of them. Node-RED with MQTT 5 needs this, so add its client ID if you have set
+    # one.
+    copy-per-identifier-clients: "${MQTT_SUBSCRIPTION_COPY_PER_IDENTIFIER_CLIENTS:nodered*}"
     # [subscriptions, 0 to 4294967295, default 0] Maximum number of subscriptions per client.
     # Further ones are refused with 0x97 (MQTT 3.x: 0x80). 0 means no limit.
     max-per-client: "${MQTT_SUBSCRIPTION_MAX_PER_CLIENT:0}"

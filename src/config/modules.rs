@@ -192,6 +192,11 @@ fn routing(
             256,
             usize::MAX,
         ),
+        copy_per_identifier: r.read(
+            "mqtt.subscription.copy-per-identifier-clients",
+            "a list of client IDs, which may end with *".to_owned(),
+            |text| sluice_routing::ClientPatterns::new(sluice_settings::items(text)),
+        ),
         retained_expiry_period: r
             .millis("mqtt.retain-msg.expiry-processing-period-ms", 100..=86_400_000),
         retained_max_count: limit_or_auto(

@@ -47,6 +47,7 @@ mod deployment;
 mod drain;
 mod dropped_messages;
 mod encrypted_backup;
+mod everyday_clients;
 mod explain;
 mod fast_login;
 mod fleets;

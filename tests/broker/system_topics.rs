@@ -50,7 +50,7 @@ fn subscribers_receive_the_state_of_the_broker() {
     let broker = start();
     // None of this client's filters may receive a `$SYS` message.
     let mut others = Client::connect(&broker, &Connect::v5("others"));
-    for filter in ["#", "+/broker/#", "$share/g/$SYS/#"] {
+    for filter in ["#", "+/broker/#", "$share/g/$SYS/broker/connection/#"] {
         others.subscribe(filter, 1);
     }
     others.publish("t", "m", 1);

@@ -275,3 +275,20 @@ fn the_websocket_listener_has_its_own_packet_limit() {
     let last = packets(&mut stream, 1);
     assert!(matches!(last[0], Packet::Disconnect { code: 0x95, .. }), "{last:?}");
 }
+
+/// A web page cannot read the status of a refusal, so the log must have it.
+#[test]
+fn the_cookies_of_a_browser_fit_and_the_log_names_larger_headers() {
+    let (broker, port) = broker(&[]);
+    let upgrade = |cookies: usize| {
+        let mut stream = socket(port);
+        let cookie = format!("Cookie: {}", format!("part={}; ", "x".repeat(4089)).repeat(cookies));
+        let request = request("/mqtt", &["Sec-WebSocket-Protocol: mqtt", &cookie]);
+        // Unread bytes would reset the connection.
+        stream.write_all(&request.as_bytes()[..request.len().min(64 << 10)]).unwrap();
+        head(&mut stream)
+    };
+    assert!(upgrade(15).starts_with("HTTP/1.1 101 "));
+    assert!(upgrade(16).starts_with("HTTP/1.1 431 "));
+    broker.eventually("the log names the cause", |it| it.log().contains("Fields Too Large"));
+}

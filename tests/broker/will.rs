@@ -274,7 +274,6 @@ fn a_will_is_queued_for_an_offline_session() {
 fn a_will_to_a_forbidden_topic_is_refused() {
     let broker = Start::new().allow_log("the Will topic is not allowed").start();
     let mut watcher = watcher(&broker);
-    watcher.subscribe("$SYS/x", 1);
     watcher.subscribe("#", 1);
     for level in Level::ALL {
         for topic in ["$SYS/x", "$delayed/1/x", "w/#", "w/+", ""] {

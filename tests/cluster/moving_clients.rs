@@ -298,3 +298,31 @@ fn qos2_exchanges_continue_on_another_node() {
     let rest = [subscriber.expect_publish(), subscriber.expect_publish()];
     assert_eq!(rest.map(|message| message.payload()), ["cut off", "its first copy was lost"]);
 }
+
+/// WIL-11: the services return under new client IDs before the other node notices the crash. Their
+/// messages are for several partitions, so that some wait for a dispatcher of the failed node.
+#[test]
+fn the_will_of_a_failed_node_does_not_replace_a_later_state() {
+    const SERVICES: usize = 8;
+    let mut nodes = nodes(2, &["WARN"]);
+    let with_will = |node: &Broker, id: String, topic: &str| {
+        Client::connect(node, &Connect::v5(id).will(Will::new(topic, "offline").qos(1).retain()))
+    };
+    let mut watcher = client(&nodes[1], "watcher");
+    watcher.subscribe("#", 1);
+    let topics = Vec::from_iter((0..SERVICES).map(|number| format!("back/{number}")));
+    let _old =
+        Vec::from_iter(topics.iter().map(|it| with_will(&nodes[0], format!("old-{it}"), it)));
+    let mut away = with_will(&nodes[0], "away".into(), "away");
+    away.retain("away", "online");
+    assert_eq!(watcher.recv_and_ack().payload(), "online");
+    nodes[0].kill();
+    let _new = Vec::from_iter(topics.iter().map(|topic| {
+        let mut client = with_will(&nodes[1], format!("new-{topic}"), topic);
+        client.send(&wire::publish(Level::V5, QOS_1 | RETAIN, topic, 1, &[], "online"));
+        client
+    }));
+    let received = watcher.drain_at_least(SERVICES + 1, SECOND);
+    let wills = received.iter().filter(|message| message.payload() == "offline");
+    assert_eq!(Vec::from_iter(wills.map(|will| will.topic())), ["away"]);
+}

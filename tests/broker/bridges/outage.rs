@@ -57,3 +57,21 @@ fn old_messages_at_qos_0_can_be_discarded() {
 fn a_bridge_that_keeps_nothing_still_sends_the_retained_state() {
     assert_kept("NONE", &["auto"]);
 }
+
+#[test]
+fn a_broker_that_closes_the_connection_at_mqtt_5_is_explained() {
+    let old = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = old.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for mut stream in old.incoming().map_while(Result::ok) {
+            std::io::Read::read(&mut stream, &mut [0; 1024]).ok();
+        }
+    });
+    let site = Site::start();
+    for (version, is_suggested) in [(None, true), (Some(5), true), (Some(4), false)] {
+        let topics = json!([{ "pattern": "uplinks/#", "direction": "in" }]);
+        let refusal = site.try_bridge(port, json!({ "topics": topics, "mqttVersion": version }));
+        assert_eq!(refusal.status, 400);
+        assert_eq!(refusal.text.contains("set mqttVersion to 4"), is_suggested, "{}", refusal.text);
+    }
+}

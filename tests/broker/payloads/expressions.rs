@@ -68,3 +68,98 @@ fn json_does_not_pass_for_a_decoded_payload() {
         admin.get(&format!("{}/dead-letters", hook.path)).text.contains("cannot decode the payload")
     });
 }
+
+const CLIMATE: &str = "syntax = 'proto3'; import 'google/protobuf/any.proto';
+    message Room { float air_temperature = 1; string room_name = 2 [json_name = 'label']; }
+    message House {
+        Room main_room = 1; repeated Room other_rooms = 2; map<string, Room> by_name = 3;
+        google.protobuf.Any extra_part = 4; int32 first_index = 5;
+    }";
+
+fn bind_house() -> (Broker, Operator) {
+    let broker = operator::setup().start();
+    let admin = Operator::login(&broker);
+    admin.post("/api/schemas", &json!({ "name": "h", "files": { "h.proto": CLIMATE } })).ok();
+    ctl(&admin, "schemas bind house/+ h House");
+    (broker, admin)
+}
+
+/// Each kind of field is read with each kind of syntax.
+#[test]
+fn a_field_works_under_its_name_in_the_proto_file() {
+    let (broker, admin) = bind_house();
+    let rooms = [
+        "payload.main_room",
+        "payload.mainRoom",
+        "payloadJson.main_room",
+        "payload['main_room']",
+        "payload.other_rooms[0]",
+        "payload.other_rooms[int(payload.first_index)]",
+        "payload.by_name.main_room",
+        "payload.by_name['main_room']",
+        "payload.extra_part",
+        "(qos > 5 ? payload.extra_part : payload.main_room)",
+    ];
+    let uses = [
+        ("ROOM.air_temperature", json!(21.5)),
+        ("ROOM.airTemperature", json!(21.5)),
+        ("ROOM['air_temperature'] * 2", json!(43)),
+        ("has(ROOM.air_temperature) && 'room_name' in ROOM", json!(true)),
+        ("[{'name': ROOM.room_name}]", json!([{ "name": "hall" }])),
+        ("ROOM.room_name.startsWith(ROOM.label)", json!(true)),
+    ];
+    let cases = rooms
+        .iter()
+        .flat_map(|room| uses.iter().map(|(text, value)| (text.replace("ROOM", room), value)));
+    let cases = Vec::from_iter(cases);
+    let named =
+        cases.iter().enumerate().map(|(index, (text, _))| (format!("f{index}"), text.clone()));
+    let hook =
+        Hook::new(&admin, "house/+", "payload.main_room.air_temperature > 20", named.collect());
+    hook.post(&broker, "resume");
+    let room = "0d0000ac41 120468616c6c";
+    // The key of the map is `main_room`, and the type of the `Any` is `t/Room`.
+    let house = format!(
+        "0a0b {room} 120b {room} 1a18 0a096d61696e5f726f6f6d 120b {room} 2215 0a06742f526f6f6d 120b {room}"
+    );
+    Client::connect(&broker, &Connect::v5("house")).publish("house/1", hex(&house), 1);
+    let sent = &hook.received(&broker, 1)[0];
+    for (index, (text, value)) in cases.iter().enumerate() {
+        assert_eq!(sent[format!("f{index}")], **value, "{text}");
+    }
+}
+
+#[test]
+fn saving_warns_about_a_field_that_the_bound_schema_lacks() {
+    let (broker, admin) = bind_house();
+    let configurations = |text: &str| {
+        let template = format!("${{{text}}}");
+        [
+            json!({ "condition": format!("{text} > 1"), "clientConfiguration": { "topicName": "out" } }),
+            json!({ "fields": { "t": text }, "clientConfiguration": { "topicName": "out" } }),
+            json!({ "clientConfiguration": { "topicName": format!("out/{template}"), "allowedTopics": ["out/+"] } }),
+            json!({ "clientConfiguration": { "topicName": "out", "body": template } }),
+        ]
+    };
+    let mut id = Value::Null;
+    for (filter, text, lacking) in [
+        ("house/#", "payload.main_rom.air_temperature", Some("House has no field \"main_rom\"")),
+        ("house/1", "payload.other_rooms[0].celsius", Some("Room has no field \"celsius\"")),
+        ("garden/1", "payload.celsius", None),
+        ("house/1", "payload.by_name.any_key.airTemperature", None),
+        ("house/1", "payload.main_room.air_temperature", None),
+    ] {
+        for mut configuration in configurations(text) {
+            configuration["topicFilters"] = json!([filter]);
+            let body = json!({ "id": id, "name": "r", "type": "REPUBLISH", "configuration": configuration });
+            let saved = admin.post("/api/integration?check=false", &body).ok();
+            let warning = saved["warning"].as_str().and_then(|it| it.split(',').next());
+            assert_eq!(warning, lacking, "{configuration}");
+            id = saved["id"].clone();
+        }
+    }
+    let mut client = Client::connect(&broker, &Connect::v5("house"));
+    client.subscribe("out", 1);
+    client.publish("house/1", hex("0a05 0d0000ac41"), 1);
+    assert_eq!(client.recv_and_ack().payload(), "21.5");
+}

@@ -1,5 +1,6 @@
 //! INT-9: integrations that publish the records of Kafka topics.
 
+mod accounting;
 mod long;
 mod setup;
 

@@ -45,6 +45,19 @@ impl Backend {
         tokio::runtime::Runtime::new().unwrap().block_on(created);
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", servers).set("linger.ms", "0");
+        Self::connect(topic, config)
+    }
+
+    /// New clients know the topic as it is now.
+    pub(super) fn reconnected(&self) -> Self {
+        Self::connect(self.topic.clone(), self.config.clone())
+    }
+
+    pub(super) fn has_partition(&self, partition: i32) -> bool {
+        self.offsets.fetch_watermarks(&self.topic, partition, Duration::from_secs(1)).is_ok()
+    }
+
+    fn connect(topic: String, config: ClientConfig) -> Self {
         let producer = config.clone().set("enable.idempotence", "true").create().unwrap();
         let offsets = config.clone().set("group.id", &topic).create().unwrap();
         Self { topic, config, producer, offsets }

@@ -93,7 +93,7 @@ impl Shortage {
         }
         let copies: Vec<u32> = {
             let history = tables.read();
-            let sessions = history.newest().sessions(publisher, message).into_iter();
+            let sessions = history.newest().sessions(publisher, message, |_| false).0.into_iter();
             let groups = history.newest().groups(message.topic).into_iter().map(|group| {
                 let name = control.spreads().target(&group, publisher, control.position());
                 self.layout.queue_log_of_name(&name).partition

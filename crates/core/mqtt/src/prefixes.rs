@@ -3,10 +3,14 @@
 
 use std::fmt;
 
-use crate::topic::{TopicError, TopicFilter, has_reserved_prefix};
+use crate::topic::{TopicError, TopicFilter, covers, has_reserved_prefix, overlap, without_tenant};
 
 /// The first levels of the reserved topics on which Sluice publishes.
 const SERVED_ROOTS: [&str; 2] = ["$SYS", "$sparkplug"];
+/// These messages bypass the log, and so reach no shared subscription, except for [`BRIDGE_STATES`].
+const SYSTEM_TOPICS: [&str; 2] = ["$SYS/broker/#", "$SYS/brokers/+/clients/+/+"];
+const BRIDGE_STATES: &str = "$SYS/broker/connection/#";
+const CERTIFICATES: &str = "$sparkplug/certificates/#";
 /// The first levels with which a subscriber asks EMQX for a feature that Sluice lacks.
 const EMQX_ROOTS: [&str; 3] = ["$events", "$exclusive", "$q"];
 
@@ -88,6 +92,20 @@ impl TopicFilter {
             true => Self::new(&format!("$share/{self}")),
             false => Ok(self.clone()),
         }
+    }
+
+    /// Whether a client's subscription with this [expanded](Self::expanded) filter can ever get a
+    /// message. Clients cannot publish to reserved topics, and Sluice uses only some of them.
+    pub fn can_receive(&self) -> bool {
+        let topics = without_tenant(self.plain());
+        let is_system = match self.is_shared() {
+            true => covers(BRIDGE_STATES, topics),
+            false => SYSTEM_TOPICS.iter().any(|served| overlap(served, topics)),
+        };
+        !has_reserved_prefix(topics)
+            || self.is_replay()
+            || is_system
+            || overlap(CERTIFICATES, topics)
     }
 
     /// The first level of an [expanded](Self::expanded) filter that asks for something that

@@ -67,7 +67,7 @@ pub(crate) fn split_tenant(topic: &str) -> Option<(&str, &str)> {
 
 /// The broker's topics within a tenant need the same protection as those outside.
 #[inline]
-fn without_tenant(topic: &str) -> &str {
+pub(crate) fn without_tenant(topic: &str) -> &str {
     split_tenant(topic).map_or(topic, |(_, own)| own)
 }
 

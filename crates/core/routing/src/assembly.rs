@@ -134,7 +134,9 @@ fn subscriptions(config: &Config, session_handles: &Arc<SessionHandles>) -> Subs
         config.shared_skip_non_writable,
         config.shared_skip_non_writable_apps,
     );
-    Subscriptions::new(Arc::clone(session_handles)).with_shared(Arc::new(shares))
+    Subscriptions::new(Arc::clone(session_handles))
+        .with_shared(Arc::new(shares))
+        .with_copy_per_identifier(config.copy_per_identifier.clone())
 }
 
 /// The components that several stages share. It exists only during startup: each stage gets the

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sluice_limits::{DataLimit, RateWindows};
 
+use crate::subscriptions::client_patterns::ClientPatterns;
 use crate::subscriptions::shared_group::Policy;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub struct Config {
     /// Lowers the limit on the unacknowledged messages of shared groups that each commit stores. A
     /// commit is copied several times on its way to disk, which a small machine has no room for.
     pub shared_unacknowledged_bytes: usize,
+    /// The clients that get one copy of a message for each Subscription Identifier (CLI-1).
+    pub copy_per_identifier: ClientPatterns,
     /// How often expired retained messages are removed.
     pub retained_expiry_period: Duration,
     /// Maximum number of retained messages, in total and per publisher. At either limit, a message
@@ -41,6 +44,7 @@ impl Config {
             shared_skip_non_writable_apps: false,
             shared_policy: Policy::RoundRobin,
             shared_unacknowledged_bytes: usize::MAX,
+            copy_per_identifier: ClientPatterns::default(),
             retained_expiry_period: Duration::from_secs(60),
             retained_max_count: None,
             retained_max_bytes: None,

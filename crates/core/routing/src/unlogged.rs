@@ -70,7 +70,7 @@ impl UnloggedSender {
                 if outbox.is_some_and(|outbox| outbox.may_receive(message.topic)) {
                     let options = &subscriber.entry.options;
                     let copy = MessageCopy::new((ONLY_ITEM, index), &message, options);
-                    matches.add(subscriber.key, copy);
+                    matches.add_plain(subscriber.key, &subscriber.entry, copy);
                 }
             };
             subscriptions.index().matches(message.topic, &mut add, &mut |_| {});

@@ -154,7 +154,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let nodes = Nodes::new(deps, answers);
     Components {
         config: deps.config.clone(),
-        loader: Loader::new(deps, &registry, &engine, &lifecycle),
+        loader: Loader::new(deps, &registry, &engine, &lifecycle, flow.waiting_wills()),
         readiness: Readiness::new(deps, &flow, &rejections),
         checks: ConnectionChecks::new(deps, &registry, &drain, &flow),
         log_monitor: LogMonitor::new(deps, &flow),

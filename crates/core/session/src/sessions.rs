@@ -74,6 +74,7 @@ impl Sessions {
                 "denied wills",
                 Arc::clone(&parts.checks).cancel_denied_wills(Arc::clone(&parts.lifecycle)),
             ),
+            task::spawn("waiting wills", parts.loader.end_grace_period()),
             task::spawn("tenant usage", Arc::clone(self.quotas()).run_meter()),
             task::spawn_essential("clock check", Arc::clone(&parts.clock_check).run()),
         ];

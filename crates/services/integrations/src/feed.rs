@@ -1,7 +1,9 @@
 //! A *source* is an integration in reverse: its queue is in another system, and its target is Sluice.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use sluice_mqtt::codec::{ForwardedProperty, put_forwarded_property};
 use tokio::sync::mpsc::{Receiver, Sender};
 
@@ -32,6 +34,32 @@ impl Feed {
         drop(self.completed);
         while self.batches.recv().await.is_some() {}
     }
+}
+
+/// Where each topic ended when it was added to a source. This is stored with the integration.
+pub type Starts = BTreeMap<String, Start>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Start {
+    /// The end of each partition. `None` if Kafka did not answer.
+    pub(crate) offsets: Option<BTreeMap<i32, i64>>,
+    /// Records from this time on are new, even if their topic was recreated with lower offsets.
+    /// `None` if some existing records were dated later.
+    pub(crate) since_ms: Option<u64>,
+}
+
+/// Accounts for the records that a source has not committed.
+#[derive(Debug, Default)]
+pub struct Lag {
+    pub waiting: u64,
+    /// Kafka has deleted these records, and the source has yet to move past them.
+    pub deleted: u64,
+    /// The deleted records that the source has moved past since the previous report.
+    pub lost: u64,
+    pub notices: Vec<String>,
+    /// Why the records of an existing topic can be neither read nor counted.
+    pub error: Option<String>,
 }
 
 pub fn is_source(kind: &str) -> bool {

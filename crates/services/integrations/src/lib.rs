@@ -52,13 +52,14 @@ use mqtt::MqttTarget;
 use republish::RepublishTarget;
 
 pub use credentials::{hide_private_settings, hide_secrets, keep_secrets};
-pub use feed::{Feed, FeedBatch, dead_letter_content, is_source};
+pub use expression::FieldPath;
+pub use feed::{Feed, FeedBatch, Lag, Start, Starts, dead_letter_content, is_source};
 pub use http::without_response_body;
 pub use inbox::{Inbox, LocalPublisher, Published, RetainedMessage, StoreFuture, TopicPages};
 pub use json::parse as parse_json;
-pub use message::{Message, MessageId, ReceivedMessage};
+pub use message::{JsonNames, Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
-pub use new_features::{new_feature, reads_decoded};
+pub use new_features::{field_paths, new_feature, reads_decoded};
 pub use outcome::{BoxFuture, FieldError, Outcome, TRIGGER_FAILED, TemporaryError};
 pub use target::{ExclusiveResource, IsStopped, Target, TargetRestrictions};
 

@@ -35,6 +35,19 @@ impl Serialize for MessageId {
     }
 }
 
+/// Gets the path of a field in [`Message::decoded`]. Returns the name that its last step has there,
+/// if that is another one.
+#[derive(Clone)]
+pub struct JsonNames(pub Arc<FindName>);
+
+type FindName = dyn Fn(&[Option<String>]) -> Option<String> + Send + Sync;
+
+impl fmt::Debug for JsonNames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JsonNames")
+    }
+}
+
 /// A message as its publisher sent it, or a client event, whose payload is a JSON object.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
@@ -46,6 +59,7 @@ pub struct Message {
     pub decoded: Option<Result<Bytes, String>>,
     /// `decoded` with its 64-bit integers as numbers instead of strings.
     pub numeric_json: Option<Bytes>,
+    pub json_names: Option<JsonNames>,
     pub qos: u8,
     pub retain: bool,
     /// The client ID of the publisher.

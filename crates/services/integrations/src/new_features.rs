@@ -4,7 +4,7 @@
 use serde_json::Value;
 use sluice_mqtt::{TopicFilter, has_reserved_prefix};
 
-use crate::expression::{DECODED_VARIABLES, Expression};
+use crate::expression::{DECODED_VARIABLES, Expression, FieldPath};
 use crate::template::Template;
 
 /// That release's limit for the entries of `topics`.
@@ -17,6 +17,14 @@ pub fn reads_decoded(configuration: &Value) -> bool {
     let in_expression = |text: &str| expression_uses(text, &DECODED_VARIABLES);
     ["condition", "fields"].iter().any(|name| any_text(&configuration[name], in_expression))
         || any_text(configuration, |text| template_uses(text, &DECODED_VARIABLES))
+}
+
+/// What the expressions read of a decoded payload.
+pub fn field_paths(configuration: &Value) -> Vec<FieldPath> {
+    let expressions = ["condition", "fields"].iter().flat_map(|name| texts(&configuration[name]));
+    let expressions = expressions.flat_map(Expression::parse).flat_map(|it| it.field_paths());
+    let templates = texts(configuration).into_iter().flat_map(Template::parse);
+    expressions.chain(templates.flat_map(|it| it.field_paths())).collect()
 }
 
 fn expression_uses(text: &str, variables: &[&str]) -> bool {
@@ -73,11 +81,15 @@ fn is_dollar_topic(text: &str) -> bool {
 }
 
 fn any_text(value: &Value, test: fn(&str) -> bool) -> bool {
+    texts(value).into_iter().any(test)
+}
+
+fn texts(value: &Value) -> Vec<&str> {
     match value {
-        Value::String(text) => test(text),
-        Value::Array(items) => items.iter().any(|item| any_text(item, test)),
-        Value::Object(items) => items.values().any(|item| any_text(item, test)),
-        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+        Value::String(text) => vec![text],
+        Value::Array(items) => items.iter().flat_map(texts).collect(),
+        Value::Object(items) => items.values().flat_map(texts).collect(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => Vec::new(),
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::inbox::LocalPublisher;
 use super::outcome::{BoxFuture, FieldError, Outcome, TemporaryError};
-use super::{Feed, Inbox, Message};
+use super::{Feed, Inbox, Lag, Message, Starts};
 
 /// Returns whether the caller wants to stop sending.
 pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
@@ -61,13 +61,22 @@ pub trait Target: Send + Sync {
         None
     }
 
+    /// Finds where the topics of a source end now. If its system does not answer soon, the result
+    /// has only the time.
+    fn find_starts(&self) -> BoxFuture<'_, Starts> {
+        Box::pin(async { Starts::new() })
+    }
+
+    /// Must be called before a source is read. A topic without a start begins at `created_ms`.
+    fn set_starts(&self, _starts: &Starts, _created_ms: u64) {}
+
     /// Starts to read the records of a source, in batches of this size.
     fn feed(&self, _max_records: usize, _max_bytes: usize) -> Option<Feed> {
         None
     }
 
     /// Reports again and again how many records of a source are not committed, or why that is unknown.
-    fn watch_lag(&self) -> Option<mpsc::Receiver<Result<u64, String>>> {
+    fn watch_lag(&self) -> Option<mpsc::Receiver<Result<Lag, String>>> {
         None
     }
 

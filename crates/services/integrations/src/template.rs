@@ -3,7 +3,7 @@
 use serde_json::Value;
 use sluice_outbound::percent_encode;
 
-use crate::expression::{Expression, ExpressionContext};
+use crate::expression::{Expression, ExpressionContext, FieldPath};
 use crate::output::Output;
 
 #[derive(Debug, Default)]
@@ -62,6 +62,14 @@ impl Template {
             TemplatePart::Text(_) => false,
             TemplatePart::Expression(expression) => expression.uses_variable(name),
         })
+    }
+
+    pub(crate) fn field_paths(&self) -> Vec<FieldPath> {
+        let paths = self.0.iter().flat_map(|part| match part {
+            TemplatePart::Text(_) => Vec::new(),
+            TemplatePart::Expression(expression) => expression.field_paths(),
+        });
+        paths.collect()
     }
 
     /// Whether the message lacks a value that the template needs.

@@ -1,8 +1,10 @@
 //! One payload as JSON.
 
+use prost_reflect::MessageDescriptor;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::fields::FieldNames;
 use crate::protobuf::{DecodeError, Integers, has_only_unknown, to_json, write_json};
 use crate::schemas::Schema;
 use crate::sparkplug::{Completion, Definitions, payload_type};
@@ -15,6 +17,8 @@ pub struct Decoded {
     pub json: Result<String, String>,
     /// For integrations, `json` with [`Integers::Numbers`].
     pub numeric_json: Option<String>,
+    /// The type of `json`.
+    pub fields: Option<FieldNames>,
     /// For Sparkplug, the field `values` of `json`, unless it is empty.
     pub values: Option<String>,
     /// What `json` leaves out.
@@ -32,19 +36,26 @@ impl Decoded {
             message_type: message_type.to_owned(),
             json,
             numeric_json: None,
+            fields: None,
             values: None,
             note: None,
             is_other_type: false,
         }
     }
 
-    fn new(message_type: &str, json: String, unknown_fields: usize) -> Self {
+    fn new(
+        message_type: &str,
+        descriptor: MessageDescriptor,
+        json: String,
+        unknown_fields: usize,
+    ) -> Self {
         let note = (unknown_fields > 0)
             .then(|| format!("fields that are not in the schema: {unknown_fields}"));
         Self {
             message_type: message_type.to_owned(),
             json: Ok(json),
             numeric_json: None,
+            fields: Some(FieldNames(descriptor)),
             values: None,
             note,
             is_other_type: false,
@@ -65,11 +76,12 @@ impl Decoded {
         // Proto3 does not encode a reading of 0, but charts and conditions need it.
         let options = integers.options().skip_default_fields(false);
         let descriptor = schema.message_type(message_type).map_err(DecodeError::Other);
-        let is_other_type = descriptor.as_ref().is_ok_and(|it| has_only_unknown(it, payload));
-        match descriptor.and_then(|descriptor| to_json(&descriptor, payload, &options)) {
-            Ok((json, unknown)) => Self { is_other_type, ..Self::new(message_type, json, unknown) },
-            Err(error) => Self::failed(message_type, error),
-        }
+        let decoded = descriptor.and_then(|descriptor| {
+            let (json, unknown_fields) = to_json(&descriptor, payload, &options)?;
+            let is_other_type = has_only_unknown(&descriptor, payload);
+            Ok(Self { is_other_type, ..Self::new(message_type, descriptor, json, unknown_fields) })
+        });
+        decoded.unwrap_or_else(|error| Self::failed(message_type, error))
     }
 
     /// Blocks.
@@ -90,7 +102,7 @@ impl Decoded {
         let mut completion = Completion::new(integers);
         message["values"] = completion.complete(&mut message, birth)?;
         let json = write_json(|json| message.serialize(json))?;
-        let mut decoded = Self::new(Self::SPARKPLUG, json, unknown_fields);
+        let mut decoded = Self::new(Self::SPARKPLUG, descriptor, json, unknown_fields);
         decoded.values = Some(message["values"].to_string()).filter(|values| values != "{}");
         if completion.unresolved > 0 {
             let which =

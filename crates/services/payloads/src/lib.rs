@@ -6,7 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `cache`, `wire` | a map of limited size; the fields of an encoded message |
-//! | `protobuf` | Protobuf's JSON mapping, within limits |
+//! | `protobuf`, `fields` | Protobuf's JSON mapping, within limits; the two names of a field |
 //! | `schemas` | compiles and stores `.proto` files, and binds their types to topics |
 //! | `sparkplug` | its topics, what a birth defines, and the values of metrics |
 //! | `births` | finds the birth that preceded a message |
@@ -16,6 +16,7 @@ mod births;
 mod cache;
 mod decoded;
 mod example;
+mod fields;
 mod payloads;
 mod protobuf;
 mod schemas;
@@ -24,6 +25,7 @@ mod wire;
 
 pub use births::{Births, QueuedBirths, Subject};
 pub use decoded::Decoded;
+pub use fields::FieldNames;
 pub use payloads::Payloads;
 pub use protobuf::Integers;
 pub use schemas::{Binding, ProtoFiles, Schema, SchemaError, Schemas};

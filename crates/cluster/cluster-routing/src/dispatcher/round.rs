@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sluice_cluster_control::{Address, Checkpoint};
 use sluice_cluster_queues::{Copies, GroupCopy, Recipient, SessionCopy, Source, StoredMessage};
 use sluice_cluster_services::{NewRecord, RecordNumber};
-use sluice_mqtt::Delivery;
+use sluice_mqtt::{Delivery, TopicFilter};
 use sluice_routing::FEW_RECIPIENTS;
 use sluice_storage::{LogOffset, MessageRef, QueueKey};
 
@@ -25,6 +25,9 @@ const MAX_COST: usize = 2048;
 const RECORD_BYTES: usize = 256;
 const PART_BYTES: usize = 96;
 const RECIPIENT_BYTES: usize = 20;
+/// The [further copies](Snapshot::sessions) of a message are numbered from here. They depend on a
+/// setting, which must not move other recipients to another part.
+const FIRST_FURTHER_PART: u32 = 1 << 30;
 /// The drops of a message are numbered from here, after its copies.
 const FIRST_DROP_PART: u32 = 1 << 31;
 
@@ -116,11 +119,42 @@ impl Round {
         fan_out: &mut FanOut,
     ) {
         let view = subject.message.view();
-        let publisher = &subject.message.batch().publisher().client_id;
-        let sessions = tables.sessions(publisher, &view);
+        let (sessions, further) =
+            tables.sessions(&subject.message.batch().publisher().client_id, &view, |client| {
+                node.subscriptions.wants_copy_per_identifier(client)
+            });
         let groups = tables.groups(view.topic);
-        let copies = sessions.len() + groups.len();
+        let copies = sessions.len() + further.len() + groups.len();
         self.cost += cost(copies.max(1), view.bytes());
+        let (mut ended, mut too_large) = self.add_copies(node, subject, sessions, groups, fan_out);
+        if !further.is_empty() {
+            let source = Source { part: FIRST_FURTHER_PART, ..subject.source };
+            let subject = Subject { message: subject.message.clone(), source, ..*subject };
+            let dropped = self.add_copies(node, &subject, further, Vec::new(), fan_out);
+            (ended, too_large) = (ended + dropped.0, too_large + dropped.1);
+        }
+        // A retained message is not lost: it is stored for later subscribers.
+        self.add_drops(
+            node,
+            subject,
+            Cause::NoSubscribers,
+            usize::from(copies == 0 && !view.retain),
+        );
+        self.add_drops(node, subject, Cause::SessionEnded, ended);
+        self.add_drops(node, subject, Cause::TooLarge, too_large);
+        fan_out.copies += copies as u64;
+    }
+
+    /// Returns the numbers of copies whose session has ended, and of those that fit into no record.
+    fn add_copies(
+        &mut self,
+        node: &Context,
+        subject: &Subject,
+        sessions: Vec<Match<'_>>,
+        groups: Vec<TopicFilter>,
+        fan_out: &mut FanOut,
+    ) -> (usize, usize) {
+        let (view, copies) = (subject.message.view(), sessions.len() + groups.len());
         let mut queued = BTreeMap::<u32, Vec<Recipient>>::new();
         let mut direct = BTreeMap::<&str, Vec<SessionCopy>>::new();
         let (mut ended, mut too_large) = (0, 0);
@@ -138,6 +172,7 @@ impl Round {
                 node.subscriptions.samples().offline.note([view.topic]);
             }
         }
+        let publisher = &subject.message.batch().publisher().client_id;
         for group in groups {
             let filter = node.control.spreads().target(&group, publisher, subject.control);
             let log = node.control.layout().queue_log_of_name(&filter);
@@ -162,16 +197,7 @@ impl Round {
                 None => ended += recipients.len(),
             }
         }
-        // A retained message is not lost: it is stored for later subscribers.
-        self.add_drops(
-            node,
-            subject,
-            Cause::NoSubscribers,
-            usize::from(copies == 0 && !view.retain),
-        );
-        self.add_drops(node, subject, Cause::SessionEnded, ended);
-        self.add_drops(node, subject, Cause::TooLarge, too_large);
-        fan_out.copies += copies as u64;
+        (ended, too_large)
     }
 
     /// Adds a retained message for a new subscription.
@@ -218,7 +244,12 @@ impl Round {
         is_live: bool,
     ) -> usize {
         let parts = self.queued.entry(partition).or_default();
-        add_parts(node, subject, recipients, recipient_bytes, |source, message, recipients| {
+        add_parts(node, subject, recipients, recipient_bytes, |source, message, mut recipients| {
+            for recipient in &mut recipients {
+                if let Recipient::Device(copy) | Recipient::Application(copy) = recipient {
+                    copy.subscription_ids.dedup();
+                }
+            }
             parts.push(Copies { source, message, is_live, recipients });
         })
     }
@@ -232,7 +263,8 @@ impl Round {
         recipients: Vec<SessionCopy>,
     ) -> usize {
         let items = self.direct.entry(address).or_default();
-        add_parts(node, subject, recipients, copy_bytes, |source, message, recipients| {
+        add_parts(node, subject, recipients, copy_bytes, |source, message, mut recipients| {
+            recipients.iter_mut().for_each(|copy| copy.subscription_ids.dedup());
             let copies = DirectCopies { control: subject.control, message, recipients };
             items.push((source, Item::Copies(copies)));
         })
@@ -250,7 +282,7 @@ fn add_parts<T>(
 ) -> usize {
     let max_bytes = node.control.services().logs.max_record_bytes() - RECORD_BYTES;
     let mut too_large = 0;
-    for (part, recipients) in (0..).zip(split(recipients, bytes_of)) {
+    for (part, recipients) in (subject.source.part..).zip(split(recipients, bytes_of)) {
         if part_bytes(&subject.message, &recipients, bytes_of) > max_bytes {
             too_large += recipients.len();
             continue;

@@ -1,6 +1,7 @@
 //! Matches messages against the tables at one control position.
 
 use sluice_mqtt::{ClientId, Delivery, QoS, SubscriptionOptions, TopicFilter};
+use sluice_routing::can_share_copy;
 use sluice_storage::{LogOffset, MessageView, Publisher, is_integration};
 use sluice_topic_index::Subscriber;
 
@@ -16,7 +17,7 @@ pub(crate) struct Snapshot<'a> {
 }
 
 /// A session's copy of a message.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Match<'a> {
     pub(crate) client: &'a ClientId,
     pub(crate) session: &'a Session,
@@ -44,6 +45,21 @@ impl Match<'_> {
     }
 }
 
+/// Leaves one copy for each client, as [`Snapshot::sessions`] describes.
+fn take_further_copies<'a>(matches: &mut Vec<Match<'a>>) -> Vec<Match<'a>> {
+    let mut further = Vec::new();
+    let all = std::mem::take(matches);
+    for copies in all.chunk_by(|a, b| std::ptr::eq(a.client, b.client)) {
+        let mut copies = copies.to_vec();
+        copies.sort_by_key(|copy| copy.delivery.qos);
+        let Some(first) = copies.pop() else { continue };
+        let subscription_ids = first.subscription_ids.repeat(copies.len() + 1);
+        matches.push(Match { subscription_ids, ..first });
+        further.append(&mut copies);
+    }
+    further
+}
+
 impl<'a> Snapshot<'a> {
     pub(super) fn new(
         clients: &'a Clients,
@@ -63,12 +79,16 @@ impl<'a> Snapshot<'a> {
             .is_some_and(|session| session.epoch == publisher.epoch && session.node.is_some())
     }
 
-    /// The sessions with a matching subscription that is not shared.
+    /// The sessions with a matching subscription that is not shared. The second list has the further
+    /// copies of the clients that want one for each Subscription Identifier. Such a client's first
+    /// copy has the highest QoS, and repeats its identifier for each further copy. So its
+    /// destination and its size are the same on a node with other settings.
     pub(crate) fn sessions(
         self,
         publisher: &ClientId,
         message: &MessageView<'_>,
-    ) -> Vec<Match<'a>> {
+        wants_copy_per_identifier: impl Fn(&ClientId) -> bool,
+    ) -> (Vec<Match<'a>>, Vec<Match<'a>>) {
         let mut matches = Vec::new();
         self.subscriptions.plain().matches(message.topic, &mut |subscriber| {
             let Some((client, session, options)) = self.resolve(subscriber) else { return };
@@ -89,14 +109,21 @@ impl<'a> Snapshot<'a> {
             });
         });
         matches.sort_unstable_by(|a, b| a.order().cmp(&b.order()));
+        let mut has_further = false;
         matches.dedup_by(|next, kept| {
-            let is_same = std::ptr::eq(next.client, kept.client);
-            if is_same {
+            if !std::ptr::eq(next.client, kept.client) {
+                return false;
+            }
+            let is_further = !can_share_copy(&kept.subscription_ids, &next.subscription_ids)
+                && wants_copy_per_identifier(kept.client);
+            has_further |= is_further;
+            if !is_further {
                 kept.merge(next);
             }
-            is_same
+            !is_further
         });
-        matches
+        let further = if has_further { take_further_copies(&mut matches) } else { Vec::new() };
+        (matches, further)
     }
 
     /// The matching shared groups that have a member.

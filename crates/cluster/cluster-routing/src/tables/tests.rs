@@ -107,8 +107,8 @@ proptest! {
         for position in start..=rows.len() {
             early.raise_floor(at(position - position % 7));
             let [early, late] = [&early, &late].map(|history| history.at(at(position)).unwrap());
-            let (sessions, groups) = (early.sessions(&publisher, &MESSAGE), early.groups("t/1"));
-            assert_eq!(sessions, late.sessions(&publisher, &MESSAGE));
+            let (sessions, groups) = (early.sessions(&publisher, &MESSAGE, |_| false).0, early.groups("t/1"));
+            assert_eq!(sessions, late.sessions(&publisher, &MESSAGE, |_| false).0);
             assert_eq!(groups, late.groups("t/1"));
 
             let sessions = sessions.iter().map(|to| (to.client.as_str(), to.delivery.qos.bits()));

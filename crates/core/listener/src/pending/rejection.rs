@@ -55,8 +55,12 @@ impl Rejected {
         let error = error.as_ref().map(tracing::field::display);
         tracing::debug!(%peer, reason, error, "connection rejected before CONNECT");
         // These usually mean that the configuration of the broker, a proxy or a client is wrong.
-        let is_setup_error = cause.is_some() || self.reason == RejectReason::Proxy;
-        if is_setup_error && let Some(suppressed) = may_log(cause.unwrap_or_default()) {
+        // A web page cannot read the status of a refused upgrade, so only the log can tell.
+        let is_too_large =
+            self.error.as_ref().is_some_and(|error| error.kind() == io::ErrorKind::FileTooLarge);
+        let is_setup_error = cause.is_some() || is_too_large || self.reason == RejectReason::Proxy;
+        if is_setup_error && let Some(suppressed) = may_log(cause.unwrap_or_else(|| reason.into()))
+        {
             tracing::info!(%peer, reason, error, suppressed, "connection rejected before CONNECT");
         }
     }

@@ -14,9 +14,10 @@ use crate::WsConfig;
 use crate::networks::Networks;
 
 /// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
-const UPGRADE_HEAD_BYTES: usize = 8 * KB;
+/// A browser sends all cookies of the site, and those of single sign-on are large.
+const UPGRADE_HEAD_BYTES: usize = 64 * KB;
 /// Header fields in a WebSocket upgrade request. A request with more gets status 431.
-const UPGRADE_HEADERS: usize = 64;
+const UPGRADE_HEADERS: usize = 128;
 
 /// The path that clients must request, unless `any_path` is set. The TBMQ broker uses the same
 /// path.
@@ -48,11 +49,11 @@ const ORIGIN_NOT_ALLOWED: ErrorResponse = ErrorResponse(
     "",
     "Web pages from this origin are not allowed to connect (allowed_origins).\n",
 );
-const _: () = assert!(UPGRADE_HEAD_BYTES == 8192 && UPGRADE_HEADERS == 64, "update TOO_LARGE");
+const _: () = assert!(UPGRADE_HEAD_BYTES == 65536 && UPGRADE_HEADERS == 128, "update TOO_LARGE");
 const TOO_LARGE: ErrorResponse = ErrorResponse(
     "431 Request Header Fields Too Large",
     "",
-    "The request headers exceed the limit of 8192 bytes or 64 fields.\n",
+    "The request headers exceed the limit of 65536 bytes or 128 fields.\n",
 );
 
 /// A valid upgrade request.
@@ -150,6 +151,11 @@ async fn read_head(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(Vec<
 /// Sends `response`, and always returns an error.
 async fn refuse<T>(io: &mut (impl AsyncWrite + Unpin), response: ErrorResponse) -> io::Result<T> {
     let ErrorResponse(status, headers, text) = response;
+    let kind = if response == TOO_LARGE {
+        io::ErrorKind::FileTooLarge
+    } else {
+        io::ErrorKind::InvalidInput
+    };
     let length = text.len();
     let response = format!(
         "HTTP/1.1 {status}\r\n{headers}Content-Type: text/plain\r\nContent-Length: {length}\r\n\
@@ -157,7 +163,7 @@ async fn refuse<T>(io: &mut (impl AsyncWrite + Unpin), response: ErrorResponse) 
     );
     io.write_all(response.as_bytes()).await?;
     io.shutdown().await?;
-    Err(io::Error::new(io::ErrorKind::InvalidInput, status))
+    Err(io::Error::new(kind, status))
 }
 
 fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse> {
@@ -415,7 +421,7 @@ mod tests {
 
     /// Sends `bytes` from `client_address`, and returns the result and the response.
     async fn run(bytes: &[u8], client_address: &str) -> (io::Result<Upgraded>, String) {
-        let (mut client, mut server) = tokio::io::duplex(1 << 16);
+        let (mut client, mut server) = tokio::io::duplex(2 * UPGRADE_HEAD_BYTES);
         client.write_all(bytes).await.unwrap();
         let trusted = Networks::parse("10.0.0.0/8").unwrap();
         let address = Some(client_address.parse().unwrap());

@@ -247,6 +247,31 @@ impl MatchedCopies {
         &mut self.recipients[self.by_handle[number] as usize - 1]
     }
 
+    /// Adds the copy for a subscription that is not shared.
+    #[inline]
+    pub(crate) fn add_plain(
+        &mut self,
+        handle_id: HandleId,
+        entry: &SubscriptionEntry,
+        copy: MessageCopy,
+    ) {
+        if !entry.copy_per_identifier {
+            return self.add(handle_id, copy);
+        }
+        self.copy_count += 1;
+        let copies = &mut self.entry(handle_id).copies;
+        let of_message =
+            |other: &&mut MessageCopy| (other.item, other.index) == (copy.item, copy.index);
+        // The search is limited, so a client with very many matches can get an identifier twice.
+        let mut earlier = copies.iter_mut().rev().take(FEW_IDS).take_while(of_message);
+        match earlier
+            .find(|other| can_share_copy(other.subscription_ids(), copy.subscription_ids()))
+        {
+            Some(other) => other.merge(&copy),
+            None => copies.push(copy),
+        }
+    }
+
     /// Adds a copy, or merges it into the recipient's previous copy if both are for the same
     /// message and neither is for a shared group. So add all copies of a message consecutively, and
     /// add those for groups last.
@@ -263,6 +288,11 @@ impl MatchedCopies {
         }
         recipient.copies.push(copy);
     }
+}
+
+/// Whether two copies with at most one Subscription Identifier each have at most one together.
+pub fn can_share_copy(first: &[u32], second: &[u32]) -> bool {
+    first.is_empty() || second.is_empty() || first == second
 }
 
 /// The log position and the batch of publishes that a copy belongs to.

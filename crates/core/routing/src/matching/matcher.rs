@@ -203,7 +203,11 @@ impl Matcher {
             }
             let mut copy = MessageCopy::new(at, &view, &entry.options);
             copy.is_sampled = is_sampled;
-            matches.add(handle_id, if entry.queues_qos_0 { copy.queued() } else { copy });
+            matches.add_plain(
+                handle_id,
+                &entry,
+                if entry.queues_qos_0 { copy.queued() } else { copy },
+            );
         }
         for (handle_id, entry, group) in picked.drain(..) {
             matches.add(handle_id, MessageCopy::new(at, &view, &entry.options).for_group(group));

@@ -9,6 +9,7 @@
 //! * `index`: finds the subscriptions and groups that match a topic.
 //! * `table`: keeps the index in step with the log.
 
+pub(crate) mod client_patterns;
 pub(crate) mod ended;
 pub(crate) mod index;
 pub(crate) mod notes;

@@ -21,6 +21,7 @@ use sluice_storage::{
 use sluice_telemetry::metrics;
 use sluice_topic_index::{Subscriber, Subscribers};
 
+use super::client_patterns::ClientPatterns;
 use super::ended::{Ended, EndedSubscription};
 use super::index::{Recipients, SubscriptionIndex, group_bytes};
 use super::notes::{Note, Notes};
@@ -37,6 +38,8 @@ pub struct SubscriptionEntry {
     pub options: SubscriptionOptions,
     /// Whether QoS 0 messages are stored in the queue, too. This is set for integrations.
     pub queues_qos_0: bool,
+    /// See [`Subscriptions::wants_copy_per_identifier`].
+    pub copy_per_identifier: bool,
 }
 
 /// Estimated memory of a subscription. The session and storage each keep a copy of the filter. The
@@ -49,6 +52,7 @@ pub fn subscription_bytes(filter: &TopicFilter) -> u64 {
 pub struct Subscriptions {
     session_handles: Arc<SessionHandles>,
     shared: Arc<SharedSubscriptions>,
+    copy_per_identifier: ClientPatterns,
     state: RwLock<SubscriptionState>,
     ended: Mutex<Ended>,
     samples: Samples,
@@ -140,6 +144,7 @@ impl Subscriptions {
         Self {
             session_handles,
             shared: Arc::default(),
+            copy_per_identifier: ClientPatterns::default(),
             state: RwLock::default(),
             ended: Mutex::default(),
             samples: Samples::default(),
@@ -153,6 +158,17 @@ impl Subscriptions {
     #[must_use]
     pub fn with_shared(self, shared: Arc<SharedSubscriptions>) -> Self {
         Self { shared, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_copy_per_identifier(self, copy_per_identifier: ClientPatterns) -> Self {
+        Self { copy_per_identifier, ..self }
+    }
+
+    /// Whether the client gets one copy of a message for each Subscription Identifier. Node-RED
+    /// needs this, because it drops a message with several.
+    pub fn wants_copy_per_identifier(&self, client_id: &ClientId) -> bool {
+        self.copy_per_identifier.contains(client_id)
     }
 
     /// Makes every change take effect at once.
@@ -405,7 +421,9 @@ impl Subscriptions {
         if sluice_mqtt::is_integration_topic(filter.plain()) && !queues_qos_0 {
             return false;
         }
-        let entry = SubscriptionEntry { since, options: row.options, queues_qos_0 };
+        let copy_per_identifier = self.wants_copy_per_identifier(client_id);
+        let entry =
+            SubscriptionEntry { since, options: row.options, queues_qos_0, copy_per_identifier };
         let mut state = self.state.write();
         let before = state.sizes();
         if state.newest(handle.id(), &filter).is_none() {

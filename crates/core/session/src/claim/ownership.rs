@@ -7,14 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sluice_delivery::SessionHandles;
 use sluice_limits::WILL_GRACE_MS;
 use sluice_mqtt::ClientId;
+use sluice_routing::Router;
 use sluice_storage::Epoch;
 use sluice_storage::cluster::Members;
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::protocol::Claims;
 use crate::config::Config;
@@ -23,6 +25,7 @@ use crate::directory::{Directory, PendingWork};
 use crate::engine::Engine;
 use crate::lifecycle::transitions::Lifecycle;
 use crate::row::format::{SessionCommand, SessionRow};
+use crate::state::crash::Crash;
 use crate::state::deadlines::Deadlines;
 use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
@@ -87,6 +90,9 @@ pub(crate) struct Ownership {
     events: Arc<Events>,
     tables: TableWriter,
     session_handles: Arc<SessionHandles>,
+    router: Router,
+    /// The sessions for the next call of [`Self::release_wills`].
+    held_wills: Mutex<Vec<(ClientId, Epoch)>>,
 }
 
 impl Ownership {
@@ -109,6 +115,8 @@ impl Ownership {
             events: Arc::clone(events),
             tables: TableWriter::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
+            router: dependencies.router.clone(),
+            held_wills: Mutex::default(),
         })
     }
 
@@ -172,6 +180,10 @@ impl Ownership {
                     self.reconcile(&client_id, &mut postponed).await;
                 }
             }
+            let held = std::mem::take(&mut *self.held_wills.lock());
+            if !held.is_empty() {
+                task::spawn("held wills", Arc::clone(&self).release_wills(held));
+            }
             if is_retry_due {
                 retry_at = Instant::now() + RETRY_PAUSE;
             }
@@ -218,6 +230,8 @@ impl Ownership {
     /// client was still connected to that node, marks it as offline.
     fn take_over(&self, client_id: &ClientId, mut row: SessionRow, locked: &mut Locked<'_>) {
         let was_connected = row.offline_since_ms.is_none();
+        let members = self.directory.peers().members();
+        let is_retained = row.will.as_ref().is_some_and(|will| will.retain);
         if was_connected {
             self.events.record_lost_connection(client_id, &row, clock::wall_ms());
             // The row's own events are already being routed.
@@ -225,17 +239,48 @@ impl Ownership {
             self.events.reporter().connection_lost(&mut row);
             // If the previous owner has been restarted, its clients may reconnect soon. An offline
             // time in the future delays their Wills by the grace period.
-            let has_restarted = self.directory.peers().members().is_alive(&row.node);
-            let grace_ms = if has_restarted { WILL_GRACE_MS } else { 0 };
-            row.offline_since_ms = Some(clock::wall_ms() + grace_ms);
-            row = row.with_grace_period(has_restarted);
+            let has_restarted = members.is_alive(&row.node);
+            let waits = has_restarted || is_retained;
+            row.offline_since_ms = Some(clock::wall_ms() + if waits { WILL_GRACE_MS } else { 0 });
+            row = row.with_grace_period(waits);
+            if waits && !has_restarted {
+                self.held_wills.lock().push((client_id.clone(), row.epoch));
+            }
         }
+        let crash = (is_retained && row.has_grace_period())
+            .then(|| Crash::noticed_now(members.last_seen(&row.node, row.epoch.claim_offset())));
         // Cap the offline time, because the clock of the previous owner may have been ahead.
         let latest_ms = clock::wall_ms() + WILL_GRACE_MS;
         row.offline_since_ms = row.offline_since_ms.map(|since_ms| since_ms.min(latest_ms));
         row.apply_pending_removal();
-        *locked.session() = Some(self.lifecycle.session_of_other_node(client_id, row));
+        let session = self.lifecycle.session_of_other_node(client_id, row);
+        locked.session().insert(session).crash = crash;
         self.lifecycle.handle_offline_session(client_id, locked, was_connected);
+    }
+
+    /// Ends the grace period of retained Wills once this node has all earlier retained messages.
+    /// Some of those may have waited for a dispatcher of the failed node.
+    async fn release_wills(self: Arc<Self>, held: Vec<(ClientId, Epoch)>) {
+        let Router::Cluster(routing) = &self.router else { return };
+        let caught_up = async {
+            while routing.route_all().await.is_err() || routing.sync_retained().await.is_err() {
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        if timeout(Duration::from_millis(WILL_GRACE_MS), caught_up).await.is_err() {
+            return;
+        }
+        for (client_id, epoch) in held {
+            let mut locked = self.registry.lock(&client_id).await;
+            if let Some(session) = locked.session()
+                && session.epoch == epoch
+                && !self.engine.is_superseded(&client_id, epoch)
+            {
+                session.has_grace_period = false;
+                session.offline_since_ms = session.offline_since_ms.min(Some(clock::steady_ms()));
+                self.lifecycle.handle_offline_session(&client_id, &mut locked, true);
+            }
+        }
     }
 
     /// Finishes a claim that was stored after its caller stopped waiting. If the session is locked,

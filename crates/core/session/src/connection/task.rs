@@ -264,6 +264,8 @@ enum DecodeStop {
     Flush,
     /// Wait until the throughput quota has tokens, then decode the same packet again.
     WaitForQuota,
+    /// Wait until the Wills on this topic are appended, then decode the same packet again.
+    WaitForWills(Box<str>),
     /// Wait until the rates of the client's tenant allow the next packet.
     WaitForTurn,
     /// Let other tasks run, then continue to decode.
@@ -451,6 +453,9 @@ impl SessionTask {
             }
             DecodeStop::ReadMore | DecodeStop::Flush => Ok(()),
             DecodeStop::WaitForQuota => self.inbound().wait_for_quota().await,
+            DecodeStop::WaitForWills(topic) => {
+                Box::pin(self.inbound().wait_for_wills(&topic)).await
+            }
             DecodeStop::WaitForTurn => self.wait_for_turn(read).await,
             DecodeStop::Yield => {
                 tokio::task::yield_now().await;
@@ -543,7 +548,10 @@ impl SessionTask {
                 &self.conn,
                 packet,
             )?;
-            if !matches!(stop, Some(DecodeStop::WaitForQuota | DecodeStop::Yield)) {
+            if !matches!(
+                stop,
+                Some(DecodeStop::WaitForQuota | DecodeStop::WaitForWills(_) | DecodeStop::Yield)
+            ) {
                 handled.count(payload_bytes);
                 self.buffer.consume(self.packet_len);
                 self.has_turn = false;
@@ -574,6 +582,7 @@ impl SessionTask {
                 return Ok(match inbound().publish(&publish)? {
                     PublishResult::Done => None,
                     PublishResult::WaitForQuota => Some(DecodeStop::WaitForQuota),
+                    PublishResult::WaitForWills(topic) => Some(DecodeStop::WaitForWills(topic)),
                     PublishResult::Yield => Some(DecodeStop::Yield),
                 });
             }

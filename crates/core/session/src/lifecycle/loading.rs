@@ -1,13 +1,14 @@
 //! Loads stored sessions, subscriptions and retained messages at startup.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_routing::{Deduplicator, RetainedTable, Router, SubscriptionRow, Subscriptions};
 use sluice_storage::{Position, Row, StorageError, Table, TableStore};
+use tokio::time::{Instant, sleep_until};
 
 use super::transitions::Lifecycle;
 use crate::client::inbound_state::ExchangeState;
@@ -15,6 +16,7 @@ use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::state::registry::{Registry, all_clients};
 use crate::state::tables::TableWriter;
+use crate::state::waiting_wills::WaitingWills;
 
 /// The maximum number of rows per [`RowPage`].
 const ROWS_PER_PAGE: usize = 1024;
@@ -31,6 +33,8 @@ pub(crate) struct Loader {
     subscriptions: Arc<Subscriptions>,
     retained: Arc<RetainedTable>,
     router: Router,
+    waiting: Arc<WaitingWills>,
+    grace_ends_at: OnceLock<Instant>,
 }
 
 impl Loader {
@@ -39,7 +43,18 @@ impl Loader {
         registry: &Arc<Registry>,
         engine: &Arc<dyn Engine>,
         lifecycle: &Arc<Lifecycle>,
+        waiting: &Arc<WaitingWills>,
     ) -> Self {
+        // The lifecycle owns the publishers that call this.
+        let owner = Arc::downgrade(lifecycle);
+        waiting.publish_with(Box::new(move |client_id| {
+            let lifecycle = owner.upgrade();
+            Box::pin(async move {
+                if let Some(lifecycle) = lifecycle {
+                    lifecycle.publish_waiting_will(&client_id).await;
+                }
+            })
+        }));
         Self {
             registry: Arc::clone(registry),
             engine: Arc::clone(engine),
@@ -49,6 +64,8 @@ impl Loader {
             subscriptions: Arc::clone(&dependencies.subscriptions),
             retained: Arc::clone(&dependencies.retained),
             router: dependencies.router.clone(),
+            waiting: Arc::clone(waiting),
+            grace_ends_at: OnceLock::new(),
         }
     }
 
@@ -66,8 +83,9 @@ impl Loader {
         };
         self.tables.load(Table::Sessions, &mut |_, key, value| {
             let client_id = ClientId::new(&String::from_utf8_lossy(key));
-            collect(self.lifecycle.load_session(&client_id, value, will_grace));
+            collect(self.lifecycle.load_session(&client_id, value, will_grace, &self.waiting));
         })?;
+        self.grace_ends_at.get_or_init(|| Instant::now() + will_grace);
         self.engine.finish_loading(&*self.tables);
         self.load_table(Table::Subscriptions, |position, key, value| {
             collect(self.load_subscription(position, key, value));
@@ -88,6 +106,18 @@ impl Loader {
             self.tables.observe(Table::Retained, Arc::clone(&self.retained) as _);
         }
         Ok(())
+    }
+
+    /// Empties the list of waiting Wills after the grace period, so that publishers stop checking it.
+    pub(crate) fn end_grace_period(&self) -> impl Future<Output = ()> + use<> {
+        let waiting = Arc::clone(&self.waiting);
+        let end = self.grace_ends_at.get().copied().filter(|_| !waiting.is_empty());
+        async move {
+            if let Some(end) = end {
+                sleep_until(end).await;
+                waiting.publish_all().await;
+            }
+        }
     }
 
     fn load_table(

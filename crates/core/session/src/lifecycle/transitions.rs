@@ -15,8 +15,9 @@ use sluice_delivery::SessionHandles;
 use sluice_events::history::ClientEventKind;
 use sluice_mqtt::codec::{Disconnect, Packet};
 use sluice_mqtt::{ClientId, ReasonCode};
+use sluice_routing::RetainedTable;
 use sluice_storage::facts::{Journal, WillFate};
-use sluice_storage::{Epoch, NodeId, Row, StorageError, is_integration};
+use sluice_storage::{Epoch, LogOffset, NodeId, Row, StorageError, is_integration};
 use sluice_telemetry::{clock, metrics, task};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::groups::GroupMembers;
 use super::timers::Timers;
-use super::wills::{Wills, drop_denied_will, make_will_pending};
+use super::wills::{Wills, drop_denied_will, drop_outdated_will, make_will_pending};
 use crate::client::conn::{Conn, EndReason};
 use crate::config::Config;
 use crate::dependencies::Dependencies;
@@ -32,10 +33,12 @@ use crate::drain::Drain;
 use crate::engine::Engine;
 use crate::publish::inbound::Inbound;
 use crate::row::format::SessionRow;
+use crate::state::crash::Crash;
 use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};
 use crate::state::reporter::Reporter;
 use crate::state::session::Session;
+use crate::state::waiting_wills::WaitingWills;
 
 /// How long a shutdown waits for the last messages of a connection, which are not acknowledged.
 const SHUTDOWN_APPEND_WAIT: Duration = Duration::from_millis(500);
@@ -55,6 +58,7 @@ pub(crate) struct Lifecycle {
     events: Arc<Events>,
     drain: Arc<Drain>,
     session_handles: Arc<SessionHandles>,
+    retained: Arc<RetainedTable>,
     journal: Journal,
     timers: Timers,
 }
@@ -79,6 +83,7 @@ impl Lifecycle {
             events: Arc::clone(events),
             drain: Arc::clone(drain),
             session_handles: Arc::clone(&dependencies.session_handles),
+            retained: Arc::clone(&dependencies.retained),
             journal: dependencies.journal.clone(),
             timers: Timers::default(),
         })
@@ -96,6 +101,7 @@ impl Lifecycle {
         client_id: &ClientId,
         value: &[u8],
         will_grace: Duration,
+        waiting: &WaitingWills,
     ) -> Result<Option<Row>, StorageError> {
         let mut row = SessionRow::decode(value)?;
         if !self.engine.load(client_id, &row, value) {
@@ -124,6 +130,15 @@ impl Lifecycle {
         session.update_memory_use(client_id);
         if was_connected {
             self.note_waiting_will(client_id, &session);
+        }
+        if session.has_grace_period && session.will.as_ref().is_some_and(|will| will.retain) {
+            session.crash = Some(Crash::noticed_now(LogOffset::MAX));
+        }
+        let is_due = session.will_awaits_only_grace()
+            || session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms());
+        let pending = session.pending_wills.iter().map(|pending| &pending.will);
+        for will in pending.chain(session.will.as_ref().filter(|_| is_due)) {
+            waiting.add(will.topic(), client_id);
         }
         let due_ms = session.due_ms();
         self.timers.set(&mut session.timer_ms, due_ms, client_id);
@@ -212,6 +227,17 @@ impl Lifecycle {
         self.handle_offline_session(client_id, &mut locked, false);
     }
 
+    /// Appends the Wills of a loaded session that are due, or wait only for the grace period.
+    pub(crate) async fn publish_waiting_will(self: &Arc<Self>, client_id: &ClientId) {
+        let mut locked = self.registry.lock(client_id).await;
+        let Some(session) = locked.session() else { return };
+        let is_early = session.will_awaits_only_grace();
+        if is_early {
+            make_will_pending(client_id, session, &self.journal);
+        }
+        self.handle_offline_session(client_id, &mut locked, is_early);
+    }
+
     /// Removes a Will that has become denied from the session's row. This cannot wait until the
     /// Will is due, because a session that is rebuilt from its row has no permissions to check.
     pub(crate) fn cancel_denied_will(self: &Arc<Self>, id: &ClientId, locked: &mut Locked<'_>) {
@@ -249,6 +275,7 @@ impl Lifecycle {
             self.engine.store(client_id, session);
         }
         if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
+            drop_outdated_will(client_id, session, &self.retained);
             make_will_pending(client_id, session, &self.journal);
             row_changed = true;
         }

@@ -43,6 +43,17 @@ pub(crate) fn make_will_pending(client_id: &ClientId, session: &mut Session, jou
     session.pending_wills.push(PendingWill { incarnation, epoch, will });
 }
 
+/// Drops the Will of a crashed connection if it would replace a later retained message (WIL-11).
+pub(super) fn drop_outdated_will(id: &ClientId, session: &mut Session, retained: &RetainedTable) {
+    if let (Some(crash), Some(will)) = (session.crash.take(), &session.will)
+        && retained.get(will.topic()).is_some_and(|message| crash.precedes(&message, id))
+    {
+        tracing::debug!(client_id = %id, topic = will.topic(), "discarding an outdated Will");
+        metrics::LAST_WILL_CLIENTS.dec();
+        session.will = None;
+    }
+}
+
 fn count_for_tenant(session: &Session, will: &WillRow) {
     if let Some(tenant) = session.grant.as_deref().and_then(Grant::tenant) {
         tenant.usage().count_will(&tenant.quotas(), will.bytes());

@@ -203,6 +203,9 @@ impl DelayedScheduler {
                 None => allowed.push(next),
             }
         }
+        for next in &allowed {
+            publisher.flow().waiting_wills().publish_on(next.message.view().topic).await;
+        }
         let ticket = admission.admit(load, std::future::pending()).await;
         let removing = self.removing.read().await;
         allowed.retain(|next| self.messages.get(&next.id).is_some());

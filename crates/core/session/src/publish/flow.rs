@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::budget::Budget;
 use super::gate::{Admission, Brake, Gate, GatedAppend, Pace, SlowedPublisher, Ticket, Unrouted};
 use crate::dependencies::Dependencies;
+use crate::state::waiting_wills::WaitingWills;
 
 /// How long [`FlowControl::hold_until_routed`] keeps a ticket if a dispatcher of a cluster is away.
 const MAX_HOLD: Duration = Duration::from_secs(5);
@@ -51,6 +52,7 @@ pub(crate) struct FlowControl {
     gate: Arc<Gate>,
     /// `None` in a cluster.
     unrouted: Option<Arc<Unrouted>>,
+    waiting_wills: Arc<WaitingWills>,
     pause: AtomicU8,
     pause_changed: Notify,
 }
@@ -73,9 +75,15 @@ impl FlowControl {
             router: dependencies.router.clone(),
             gate: Gate::new(&dependencies.config, pace, brake),
             unrouted,
+            waiting_wills: Arc::default(),
             pause: AtomicU8::new(Pause::Nobody as u8),
             pause_changed: Notify::new(),
         })
+    }
+
+    #[inline]
+    pub(crate) fn waiting_wills(&self) -> &Arc<WaitingWills> {
+        &self.waiting_wills
     }
 
     /// The memory for messages that are not in the log yet.

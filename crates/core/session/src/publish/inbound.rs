@@ -152,12 +152,14 @@ pub(crate) struct Inbound {
 }
 
 /// The result of a PUBLISH.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PublishResult {
     /// The message was added to the batch, rejected, or acknowledged as a duplicate.
     Done,
     /// Call [`Inbound::wait_for_quota`], then pass in the same packet again.
     WaitForQuota,
+    /// Call [`Inbound::wait_for_wills`] with this topic, then pass in the same packet again.
+    WaitForWills(Box<str>),
     /// Append the batch, let other tasks run, then pass in the same packet again.
     Yield,
 }
@@ -345,14 +347,14 @@ impl Inbound {
         if self.is_invalid_topic(own_topic) {
             return self.reject(topic, publish, Refusal::InvalidTopic);
         }
+        if delay.is_none() && self.shared.flow.waiting_wills().contains(topic) {
+            return Ok(self.postpone(publish, exchange, PublishResult::WaitForWills(topic.into())));
+        }
         let charge = match self.check_limits(topic, publish, exchange.is_some()) {
             LimitDecision::Allowed(charge) => charge,
             LimitDecision::Rejected => return self.reject_over_limit(topic, publish),
             LimitDecision::Wait => {
-                // The packet is counted again when it is passed in after the wait.
-                let counted = publish.packet_id.is_some() && exchange.is_none();
-                self.current().exchanges -= usize::from(counted);
-                return Ok(PublishResult::WaitForQuota);
+                return Ok(self.postpone(publish, exchange, PublishResult::WaitForQuota));
             }
         };
         let added = match delay {
@@ -366,6 +368,17 @@ impl Inbound {
         self.current().charge = self.current().charge.and(charge);
         self.accept(topic, publish, exchange.is_some());
         Ok(PublishResult::Done)
+    }
+
+    /// The packet is counted again when it is passed in after the wait.
+    fn postpone(
+        &mut self,
+        publish: &Publish<'_>,
+        exchange: Option<ExchangeState>,
+        wait: PublishResult,
+    ) -> PublishResult {
+        self.current().exchanges -= usize::from(publish.packet_id.is_some() && exchange.is_none());
+        wait
     }
 
     /// Acknowledges a repeated QoS 2 message that is already waiting for its time. Unlike other
@@ -468,6 +481,16 @@ impl Inbound {
             biased;
             end = self.conn.ended() => Err(end),
             () = self.limiter.wait_for_quota(&self.shared.limits) => Ok(()),
+        }
+    }
+
+    /// Lets the Wills on this topic enter the log first. Cancel safe: yes.
+    pub(crate) async fn wait_for_wills(&self, topic: &str) -> Result<(), EndReason> {
+        let _pause = self.conn.mark_paused();
+        tokio::select! {
+            biased;
+            end = self.conn.ended() => Err(end),
+            () = self.shared.flow.waiting_wills().publish_on(topic) => Ok(()),
         }
     }
 

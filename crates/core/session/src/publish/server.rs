@@ -204,6 +204,9 @@ impl ServerPublisher {
         let client_id = tenant.client_id(ADMINISTRATION_CLIENT_ID);
         let publisher = Publisher { client_id, incarnation: Incarnation::NONE, epoch: Epoch::NONE };
         let admission = self.admission(&publisher.client_id);
+        if let Some(topic) = self.topic_with_waiting_wills(&publisher.client_id, &message) {
+            self.flow.waiting_wills().publish_on(&topic).await;
+        }
         let (destination, stored) = {
             let _turn = self.wait_for_turn(&admission).await;
             let _publishing = self.rules.publishing();
@@ -216,6 +219,17 @@ impl ServerPublisher {
         let (matching, _) = self.subscriptions.matching(destination.topic(), usize::MAX);
         let mut subscribers = matching.into_iter().filter_map(|id| self.session_handles.by_id(id));
         Ok(subscribers.any(|it| tenant.own_client_id(it.client_id().as_str()).is_some()))
+    }
+
+    /// Returns the message's global topic, if Wills must enter the log before it.
+    fn topic_with_waiting_wills(
+        &self,
+        publisher: &ClientId,
+        message: &ServerMessage,
+    ) -> Option<String> {
+        let waiting = Some(self.flow.waiting_wills()).filter(|waiting| !waiting.is_empty())?;
+        let (to, _) = self.apply_rules(publisher, message).ok()?;
+        (to.due_ms().is_none() && waiting.contains(to.topic())).then(|| to.topic().to_owned())
     }
 
     /// Returns the destination and the properties with which a message is published.
@@ -292,8 +306,10 @@ impl ServerPublisher {
         let mut round = Round::new(publisher, self.admission(&publisher.client_id));
         let mut progress = Progress::default();
         round.is_retried = at_limit == AtLimit::Reject;
+        let mut will_topic = None;
         for message in messages.iter().take(BATCH_MESSAGES) {
-            if progress.error.is_some() || !self.has_room(&round, message) {
+            will_topic = self.topic_with_waiting_wills(&publisher.client_id, message);
+            if progress.error.is_some() || will_topic.is_some() || !self.has_room(&round, message) {
                 break;
             }
             match self.admit_or_reject(&mut round, message, at_limit) {
@@ -306,6 +322,9 @@ impl ServerPublisher {
         async move {
             if let Err(error) = stored.await {
                 return Progress { outcomes: Vec::new(), error: Some(error) };
+            }
+            if let Some(topic) = will_topic {
+                this.flow.waiting_wills().publish_on(&topic).await;
             }
             if !progress.outcomes.is_empty() {
                 this.flow.admit_in_shortage(shortage_cost).await;

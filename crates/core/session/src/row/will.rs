@@ -25,7 +25,7 @@ pub(crate) struct WillRow {
     pub(super) topic: String,
     pub(super) payload: Vec<u8>,
     pub(super) qos: u8,
-    pub(super) retain: bool,
+    pub(crate) retain: bool,
     pub(super) expiry_s: Option<u32>,
     pub(super) properties: Vec<u8>,
 }

@@ -11,6 +11,7 @@ use thin_vec::ThinVec;
 use tokio::task::JoinHandle;
 
 use super::counter::{SessionPermit, session_bytes};
+use super::crash::Crash;
 use super::will_in_progress::WillInProgress;
 use crate::client::conn::{Conn, EndReason};
 use crate::client::inbound_state::InboundState;
@@ -41,6 +42,8 @@ pub(crate) struct Session {
     /// grace period for reconnecting.
     pub(crate) has_grace_period: bool,
     pub(crate) will: Option<Box<WillRow>>,
+    /// Set if a crash has ended the connection, and its Will is to be retained.
+    pub(crate) crash: Option<Box<Crash>>,
     /// Wills that are to be published, but are not stored in the log yet. The session does not end
     /// until they are stored.
     pub(crate) pending_wills: ThinVec<PendingWill>,
@@ -96,6 +99,7 @@ impl Session {
             has_grace_period: row.has_grace_period(),
             has_left_group: row.has_left_group(),
             will: row.will,
+            crash: None,
             pending_wills: row.pending_wills.into(),
             wills_in_progress: ThinVec::new(),
             report: row.report,
@@ -171,6 +175,11 @@ impl Session {
         let will = self.will.as_ref()?;
         let due_ms = since_ms.saturating_add(u64::from(will.delay_s) * 1000);
         Some(self.expires_at_ms().map_or(due_ms, |end_ms| end_ms.min(due_ms)))
+    }
+
+    /// Whether only the grace period keeps the Will from being due.
+    pub(crate) fn will_awaits_only_grace(&self) -> bool {
+        self.has_grace_period && self.will.is_some() && self.will_due_ms() == self.offline_since_ms
     }
 
     /// Whether a task of this node is publishing the Will of the connection with this epoch.

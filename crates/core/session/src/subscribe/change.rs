@@ -299,6 +299,9 @@ impl Change<'_> {
             grant = grant.filter(|it| filter.is_replay() || it.checks_rewritten(own.plain()));
         }
         checks.check_access(grant, mount, &own, qos)?;
+        if !own.can_receive() {
+            return Err(Denial::Unserved);
+        }
         if filter.is_shared() { checks.check_group(self.is_application, filter) } else { Ok(()) }
     }
 

@@ -13,6 +13,7 @@ pub(crate) enum Denial {
     TenantGroup,
     TooManyLevels,
     RootWildcard,
+    Unserved,
     SharesDisabled,
     UnregisteredGroup,
     GroupCollision,
@@ -50,6 +51,7 @@ impl Denial {
             | Self::NoStream
             | Self::TooManyLevels
             | Self::RootWildcard
+            | Self::Unserved
             | Self::UnregisteredGroup
             | Self::GroupCollision => ReasonCode::TopicFilterInvalid,
             Self::TooManyReplays
@@ -76,6 +78,10 @@ impl Denial {
             Self::TenantGroup => "group names that start with $tenant: are reserved",
             Self::TooManyLevels => "the filter has more levels than mqtt.topic.max-segments-count",
             Self::RootWildcard => "mqtt.subscription.allow-root-multi-level-wildcard is false",
+            Self::Unserved => {
+                "nothing would arrive: Sluice does not publish on these reserved topics, and \
+                 sends $SYS only to subscriptions that are not shared"
+            }
             Self::SharesDisabled => "mqtt.shared-subscriptions.enabled is false",
             Self::UnregisteredGroup => "no administrator has created this shared subscription",
             Self::GroupCollision => "another shared group has the same hash; use another name",

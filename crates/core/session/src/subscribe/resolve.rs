@@ -101,6 +101,8 @@ impl Subscribing {
             }
             topics => topics.map_err(Denial::text),
         };
-        std::iter::once(own).chain(new).map(topics).collect()
+        let can_receive = new.as_ref().unwrap_or(&own).can_receive();
+        let filters = std::iter::once(own).chain(new).map(topics).collect::<Result<_, _>>()?;
+        can_receive.then_some(filters).ok_or(Denial::Unserved.text())
     }
 }

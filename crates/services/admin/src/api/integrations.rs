@@ -124,7 +124,7 @@ struct IntegrationView {
     status: Option<StatusBody>,
     /// The number of stored messages that the target has rejected.
     dead_letters: usize,
-    /// Only after saving: why the connection test was inconclusive.
+    /// Only after saving: why the connection test was inconclusive, or which field a schema lacks.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }
@@ -158,7 +158,7 @@ struct StatusBody {
     /// Requests that were retried.
     retries: u64,
     /// Messages that were dropped before they were sent, because of the limits in
-    /// `configuration.retention`.
+    /// `configuration.retention`. For a source: records that Kafka deleted before they were read.
     lost: u64,
     /// Messages waiting to be sent, or the uncommitted records of a source.
     lag_messages: u64,
@@ -343,6 +343,7 @@ async fn save(
     }
     let (saved, warning) = saved?;
     by.log_change("integration saved", &saved.name);
+    let warning = api.integrations.with_field_warning(&saved, warning).await;
     Ok(Json(IntegrationView { warning, ..view(&api, saved) }))
 }
 

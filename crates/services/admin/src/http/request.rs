@@ -17,8 +17,19 @@ use super::error::ApiError;
 const ADMIN_BODY_BYTES: usize = 64 * KB;
 /// The same for the requests that contain the topic rules of a credential, or a schema.
 const LARGE_BODY_BYTES: usize = 1024 * KB;
-const LARGE_PATHS: [&str; 3] =
-    ["/api/schemas", "/api/mqtt/client/credentials", "/api/affected-clients"];
+/// The same for settings with certificates. A system's CA file fits, and so does the stored row
+/// into a Kafka record.
+const CERTIFICATES_BODY_BYTES: usize = 440 * KB;
+const LARGE_PATHS: [(&str, usize); 8] = [
+    ("/api/schemas", LARGE_BODY_BYTES),
+    ("/api/mqtt/client/credentials", LARGE_BODY_BYTES),
+    ("/api/affected-clients", LARGE_BODY_BYTES),
+    ("/api/integration", CERTIFICATES_BODY_BYTES),
+    ("/api/integration/check", CERTIFICATES_BODY_BYTES),
+    ("/api/mqtt/auth/provider", CERTIFICATES_BODY_BYTES),
+    ("/api/mqtt/auth/provider/http/check", CERTIFICATES_BODY_BYTES),
+    ("/api/mqtt/auth/provider/database/test", CERTIFICATES_BODY_BYTES),
+];
 /// Bodies are read before the sender is known, so only this many can be large, and one address
 /// cannot take them all. Further ones get status 503: a connection that waited here would notice
 /// neither its timeout nor its eviction.
@@ -33,8 +44,9 @@ pub(crate) async fn buffer_request(
     next: Next,
 ) -> Response {
     let bytes = request.body().size_hint().lower();
-    let is_large = bytes > ADMIN_BODY_BYTES as u64 && LARGE_PATHS.contains(&request.uri().path());
-    let limit = if is_large { LARGE_BODY_BYTES } else { ADMIN_BODY_BYTES };
+    let large = LARGE_PATHS.iter().find(|(path, _)| *path == request.uri().path());
+    let large = large.filter(|_| bytes > ADMIN_BODY_BYTES as u64);
+    let (is_large, limit) = (large.is_some(), large.map_or(ADMIN_BODY_BYTES, |(_, limit)| *limit));
     if bytes > limit as u64 {
         return refuse_large_body(&connection, limit);
     }

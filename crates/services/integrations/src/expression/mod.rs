@@ -1,5 +1,7 @@
 //! Expressions in the Common Expression Language (CEL), such as `payload.temperature > 30`.
 
+mod fields;
+
 use std::cell::OnceCell;
 use std::sync::{Arc, LazyLock};
 use std::thread;
@@ -13,6 +15,7 @@ use serde_json::{Map, Value};
 use sluice_mqtt::mount::tenant_of_client;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+pub use self::fields::FieldPath;
 use crate::output::{Fields, Output};
 use crate::{Message, arithmetic, functions, json, time};
 
@@ -94,6 +97,8 @@ const PAYLOAD_FIELDS: &str = "payload fields";
 /// The same for `payloadJson`. In a program, both have their 64-bit integers as numbers.
 const JSON_FIELDS: &str = "payloadJson fields";
 const FIELDS_OF: [(&str, &str); 2] = [(PAYLOAD_FIELDS, "payload"), (JSON_FIELDS, "payloadJson")];
+/// The variables whose fields are those of the decoded payload.
+const FIELD_ROOTS: [&str; 3] = [PAYLOAD_FIELDS, JSON_FIELDS, "payloadJson"];
 pub(crate) const DECODED_VARIABLES: [&str; 3] = [PAYLOAD_FIELDS, "payloadJson", "payloadError"];
 
 /// Provides the variables of one message. The payload is parsed on first use, and all expressions
@@ -257,6 +262,8 @@ pub(crate) enum Expression {
         program: IdedExpr,
         /// The variables that the program uses. Only these are computed for a message.
         variables: Vec<&'static str>,
+        /// See [`Self::field_paths`].
+        paths: Vec<FieldPath>,
     },
 }
 
@@ -275,7 +282,11 @@ impl Expression {
         if let Some(path) = parse_path(text) {
             return path;
         }
-        let program = compile(text)?;
+        let (mut program, mut paths) = (compile(text)?, Vec::new());
+        fields::visit(&mut program, &FIELD_ROOTS, &mut |path| {
+            paths.push(path.clone());
+            None
+        });
         let used = program.references();
         let variables: Vec<_> = VARIABLES
             .into_iter()
@@ -286,7 +297,42 @@ impl Expression {
         if let Some(unknown) = used.variables().into_iter().find(|name| !is_known(name)) {
             return Err(unknown_variable(unknown));
         }
-        Ok(Expression::Program { program, variables })
+        Ok(Expression::Program { program, variables, paths })
+    }
+
+    /// The path of each named step that the expression takes within a decoded payload.
+    pub(crate) fn field_paths(&self) -> Vec<FieldPath> {
+        match self {
+            Self::Path { variable, steps } if FIELD_ROOTS.contains(&variable.as_str()) => (1
+                ..=steps.len())
+                .map(|end| steps[..end].iter().cloned().map(Some).collect())
+                .collect(),
+            Self::Path { .. } => Vec::new(),
+            Self::Program { paths, .. } => paths.clone(),
+        }
+    }
+
+    /// Replaces the names from a `.proto` file with those in the message's JSON. Returns `None` if
+    /// there is nothing to replace.
+    fn with_json_names(&self, message: &Message) -> Option<Self> {
+        let names = message.json_names.as_ref()?;
+        let mut rename = |path: &FieldPath| (names.0)(path);
+        match self {
+            Self::Path { variable, steps } => {
+                let renamed = Vec::from_iter(self.field_paths().iter().map(rename));
+                renamed.iter().any(Option::is_some).then(|| {
+                    let steps =
+                        renamed.iter().zip(steps).map(|(new, old)| new.as_ref().unwrap_or(old));
+                    Self::Path { variable: variable.clone(), steps: steps.cloned().collect() }
+                })
+            }
+            Self::Program { program, variables, paths } => {
+                paths.iter().find_map(rename)?;
+                let mut program = program.clone();
+                fields::visit(&mut program, &FIELD_ROOTS, &mut rename);
+                Some(Self::Program { program, variables: variables.clone(), paths: Vec::new() })
+            }
+        }
     }
 
     pub(crate) fn uses_variable(&self, name: &str) -> bool {
@@ -334,7 +380,8 @@ impl Expression {
     }
 
     fn evaluate(&self, context: &ExpressionContext<'_>) -> Result<Output, EvaluationError> {
-        let (program, variables) = match self {
+        let renamed = self.with_json_names(context.message);
+        let (program, variables) = match renamed.as_ref().unwrap_or(self) {
             Expression::Path { variable, steps } => {
                 if let Some(reason) = context.decoding_error(variable) {
                     let reason = format!("cannot decode the payload: {reason}");
@@ -347,7 +394,7 @@ impl Expression {
                     if is_parsed { context.run_blocking_if_large(resolve) } else { resolve() };
                 return found.ok_or(EvaluationError::MissingField);
             }
-            Expression::Program { program, variables } => (program, variables),
+            Expression::Program { program, variables, .. } => (program, variables),
         };
         context.run_blocking_if_large(|| {
             let mut cel_context = Context::with_env(Arc::clone(&ENVIRONMENT));

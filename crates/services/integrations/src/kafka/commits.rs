@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::consumer::{BaseConsumer, ConsumerContext};
 use rdkafka::error::KafkaError;
 use tokio::sync::mpsc::Receiver;
 
-use super::offsets::{Offsets, commit, offsets_of};
+use super::offsets::{Offsets, commit};
 use crate::Message;
 
 #[derive(Default)]
@@ -26,13 +26,8 @@ impl Commits {
     }
 
     /// `batch` must contain all records that were polled and are not committed.
-    pub(super) fn begin(
-        &mut self,
-        consumer: &BaseConsumer<impl ConsumerContext>,
-        batch: Arc<Vec<Message>>,
-    ) -> Result<(), KafkaError> {
-        self.current = Some((batch, offsets_of(&consumer.position()?)?));
-        Ok(())
+    pub(super) fn begin(&mut self, batch: Arc<Vec<Message>>, ends: Offsets) {
+        self.current = Some((batch, ends));
     }
 
     /// Blocks until the current batch is committed, or the feed is closed.

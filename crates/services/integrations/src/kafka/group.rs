@@ -1,5 +1,6 @@
 //! The offsets of a source's consumer group. All functions block.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,11 +11,13 @@ use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 use sluice_outbound::kafka::Watched;
+use sluice_telemetry::clock;
 
 use super::client::{ConnectError, OTHER_PROPERTIES, SERVERS};
 use super::commits::Commits;
+use super::ledger::{Ledger, Survey, is_missing};
 use super::offsets::{Offsets, commit, offsets_of};
-use crate::FieldError;
+use crate::{FieldError, Lag, Start, Starts};
 
 pub(super) const TOPICS: &str = "clientConfiguration.kafkaTopics";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,31 +26,21 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct GroupSettings {
     pub(super) config: ClientConfig,
     pub(super) topics: Vec<String>,
-    /// Whether to skip the existing records of a topic for which the group has no offsets.
-    pub(super) starts_at_end: bool,
-    /// Describes the last time that Kafka no longer had the next record.
-    pub(super) gap: Arc<Mutex<Option<String>>>,
+    pub(super) ledger: Arc<Mutex<Ledger>>,
+    /// Held from a survey until it is used, so that the ledger never gets an outdated one.
+    pub(super) surveying: Arc<Mutex<()>>,
 }
 
 #[derive(Default)]
 pub(super) struct GroupContext {
     connect_error: ConnectError,
-    gap: Arc<Mutex<Option<String>>>,
     pub(super) has_rebalanced: AtomicBool,
     pub(super) commits: Mutex<Commits>,
 }
 
 impl ClientContext for GroupContext {
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        // librdkafka reports a reset in no other way.
-        if facility == "OFFSET" && message.contains("offset reset") {
-            let text = "Kafka no longer had the next record, so reading went on with its oldest";
-            let detail = message.trim_start_matches("[thrd:main]: ");
-            tracing::warn!(detail, "{text}");
-            *self.gap.lock() = Some(format!("{text}: {detail}"));
-        } else {
-            tracing::debug!(?level, message, "Kafka client log");
-        }
+    fn log(&self, level: RDKafkaLogLevel, _: &str, message: &str) {
+        tracing::debug!(?level, message, "Kafka client log");
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
@@ -64,67 +57,131 @@ impl ConsumerContext for GroupContext {
 
 pub(super) struct Group {
     pub(super) consumer: Watched<BaseConsumer<GroupContext>>,
-    settings: GroupSettings,
+    pub(super) settings: GroupSettings,
 }
 
 impl Group {
     /// Does not join the group.
     pub(super) fn open(settings: GroupSettings) -> Result<Self, FieldError> {
-        let context = GroupContext { gap: Arc::clone(&settings.gap), ..GroupContext::default() };
-        let consumer = Watched::with_context(&settings.config, context);
+        let consumer = Watched::with_context(&settings.config, GroupContext::default());
         Ok(Self {
             consumer: consumer.map_err(|error| error_in(OTHER_PROPERTIES, error))?,
             settings,
         })
     }
 
-    /// The start of a new topic is committed first. With `auto.offset.reset=latest`, each restart
-    /// before a partition's first commit would skip records, and so would a new partition.
+    /// A client for which a partition does not end at an open transaction.
+    pub(super) fn open_uncommitted(mut settings: GroupSettings) -> Result<Self, FieldError> {
+        settings.config.set("isolation.level", "read_uncommitted");
+        Self::open(settings)
+    }
+
+    /// Commits where each partition continues first, because the reader never resets an offset.
     pub(super) fn join(&self) -> Result<(), FieldError> {
-        let (_, new) = self.committed_and_new(&self.partitions()?)?;
+        let _surveying = self.settings.surveying.lock();
+        let lag = self.survey(&Self::open_uncommitted(self.settings.clone())?)?;
+        let new = self.settings.ledger.lock().continuation();
         self.commit_as_outsider(&new)?;
-        let topics = Vec::from_iter(self.settings.topics.iter().map(String::as_str));
-        self.consumer.subscribe(&topics).map_err(|error| self.explain(error))
+        let mut ledger = self.settings.ledger.lock();
+        ledger.pass_deleted();
+        let topics = ledger.subscribe();
+        if topics.is_empty() {
+            return Err(error_in(TOPICS, lag.error.unwrap_or_else(|| lag.notices.join("; "))));
+        }
+        let names = Vec::from_iter(topics.iter().map(String::as_str));
+        self.consumer.subscribe(&names).map_err(|error| error_in(SERVERS, error))
     }
 
-    /// The number of offsets that the group has yet to read.
-    pub(super) fn lag(&self) -> Result<u64, FieldError> {
+    pub(super) fn lag(&self, uncommitted: &Self) -> Result<Lag, FieldError> {
+        let _surveying = self.settings.surveying.lock();
         self.handle_events();
-        let partitions = self.partitions()?;
-        let (next, ends) = (self.next(&partitions)?, self.find(&partitions, Offset::End)?);
+        uncommitted.handle_events();
+        let lag = self.survey(uncommitted)?;
         self.consumer.context().connect_error.clear();
-        let lags = ends.iter().filter_map(|(key, end)| u64::try_from(end - next.get(key)?).ok());
-        Ok(lags.sum())
+        Ok(Lag { lost: self.settings.ledger.lock().take_lost(), ..lag })
     }
 
-    /// Never moves an offset forward.
+    /// Never moves an offset forward. The next reader counts the records that Kafka has deleted.
     pub(super) fn rewind(&self, since_ms: u64) -> Result<(), FieldError> {
-        let partitions = self.partitions()?;
-        let mut next = self.next(&partitions)?;
-        for (key, found) in self.find(&partitions, Offset::Offset(since_ms as i64))? {
+        self.survey(&Self::open_uncommitted(self.settings.clone())?)?;
+        let mut next = self.settings.ledger.lock().next();
+        for (key, found) in self.find(&self.partitions()?.0, Offset::Offset(since_ms as i64))? {
             next.entry(key).and_modify(|next| *next = found.min(*next));
         }
         self.commit_as_outsider(&next)
     }
 
-    /// Fails if a topic does not exist.
-    pub(super) fn partitions(&self) -> Result<TopicPartitionList, FieldError> {
-        let mut partitions = TopicPartitionList::new();
+    /// Where the topics end now.
+    pub(super) fn starts(&self) -> Result<Starts, FieldError> {
+        let (partitions, failed) = self.partitions()?;
+        let ends = self.find(&partitions, Offset::End)?;
+        let now_ms = clock::wall_ms() + 1;
+        let dated_later = self.find(&partitions, Offset::Offset(now_ms as i64))?;
+        let is_readable = |topic: &&String| failed.get(*topic).is_none_or(|code| is_missing(*code));
+        let starts = self.settings.topics.iter().filter(is_readable).map(|topic| {
+            let own = || ends.iter().filter(|((of, _), _)| of == topic);
+            let is_misdated =
+                own().any(|(key, end)| dated_later.get(key).is_some_and(|at| at < end));
+            let offsets = own().map(|((_, partition), end)| (*partition, *end)).collect();
+            (
+                topic.clone(),
+                Start { offsets: Some(offsets), since_ms: (!is_misdated).then_some(now_ms) },
+            )
+        });
+        Ok(starts.collect())
+    }
+
+    /// Fails if a topic cannot be read.
+    pub(super) fn check(&self) -> Result<(), FieldError> {
+        let first = self.partitions()?.1.pop_first();
+        first.map_or(Ok(()), |(name, code)| Err(error_in(TOPICS, format!("{name}: {code}"))))
+    }
+
+    /// Updates the ledger. The ends are read last, so that no other offset exceeds them.
+    fn survey(&self, uncommitted: &Self) -> Result<Lag, FieldError> {
+        let (partitions, failed) = self.partitions()?;
+        let mut survey = Survey { failed, ..Survey::default() };
+        if partitions.count() > 0 {
+            let committed = self.consumer.committed_offsets(partitions.clone(), REQUEST_TIMEOUT);
+            let committed = committed.and_then(|list| offsets_of(&list));
+            survey.committed = committed.map_err(|error| self.explain(error))?;
+        }
+        survey.oldest = self.find(&partitions, Offset::Beginning)?;
+        survey.stable = self.find(&partitions, Offset::End)?;
+        let starts = self.settings.ledger.lock().starts.clone();
+        for (topic, start) in starts {
+            if let Some(since_ms) = start.since_ms.filter(|_| !survey.has_committed(&topic)) {
+                let mut own = TopicPartitionList::new();
+                for partition in partitions.elements_for_topic(&topic) {
+                    own.add_partition(&topic, partition.partition());
+                }
+                survey.first_new.extend(self.find(&own, Offset::Offset(since_ms as i64))?);
+            }
+        }
+        // That client learns of new partitions only when it asks for them.
+        let ends = || uncommitted.find(&partitions, Offset::End);
+        survey.ends = ends().or_else(|_| uncommitted.partitions().and_then(|_| ends()))?;
+        Ok(self.settings.ledger.lock().update(survey))
+    }
+
+    /// The partitions of the topics that can be read, and the errors of the others.
+    fn partitions(
+        &self,
+    ) -> Result<(TopicPartitionList, BTreeMap<String, RDKafkaErrorCode>), FieldError> {
+        let (mut partitions, mut failed) = (TopicPartitionList::new(), BTreeMap::new());
         for name in &self.settings.topics {
             let metadata = self.consumer.fetch_metadata(Some(name), REQUEST_TIMEOUT);
             for topic in metadata.map_err(|error| self.explain(error))?.topics() {
                 if let Some(code) = topic.error() {
-                    return Err(error_in(
-                        TOPICS,
-                        format!("{name}: {}", RDKafkaErrorCode::from(code)),
-                    ));
+                    failed.insert(name.clone(), code.into());
+                    continue;
                 }
                 for partition in topic.partitions() {
                     partitions.add_partition(name, partition.id());
                 }
             }
         }
-        Ok(partitions)
+        Ok((partitions, failed))
     }
 
     fn commit_as_outsider(&self, offsets: &Offsets) -> Result<(), FieldError> {
@@ -137,35 +194,11 @@ impl Group {
         })
     }
 
-    /// The offsets at which reading continues.
-    fn next(&self, partitions: &TopicPartitionList) -> Result<Offsets, FieldError> {
-        let mut next = self.find(partitions, Offset::Beginning)?;
-        let (committed, new) = self.committed_and_new(partitions)?;
-        for (key, offset) in committed.into_iter().chain(new) {
-            next.entry(key).and_modify(|oldest| *oldest = offset.max(*oldest));
-        }
-        Ok(next)
-    }
-
-    /// The committed offsets, and the ends of the topics whose existing records are to be skipped.
-    fn committed_and_new(
-        &self,
-        partitions: &TopicPartitionList,
-    ) -> Result<(Offsets, Offsets), FieldError> {
-        let committed = self.consumer.committed_offsets(partitions.clone(), REQUEST_TIMEOUT);
-        let committed = committed.and_then(|list| offsets_of(&list));
-        let committed = committed.map_err(|error| self.explain(error))?;
-        let is_new = |topic: &String| committed.keys().all(|(known, _)| known != topic);
-        let mut new = Offsets::new();
-        if self.settings.starts_at_end && self.settings.topics.iter().any(is_new) {
-            new = self.find(partitions, Offset::End)?;
-            new.retain(|(topic, _), _| is_new(topic));
-        }
-        Ok((committed, new))
-    }
-
     /// The offsets at a time, or at one end of the partitions.
     fn find(&self, partitions: &TopicPartitionList, time: Offset) -> Result<Offsets, FieldError> {
+        if partitions.count() == 0 {
+            return Ok(Offsets::new());
+        }
         let mut list = partitions.clone();
         list.set_all_offsets(time)
             .and_then(|()| offsets_of(&self.consumer.offsets_for_times(list, REQUEST_TIMEOUT)?))

@@ -7,7 +7,7 @@ use std::ffi::CStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use std::{mem, ptr, slice};
+use std::{mem, ptr, slice, thread};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,7 +21,9 @@ use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
 use sluice_telemetry::clock;
 use tokio::sync::mpsc::{Receiver, Sender};
 
-use super::group::Group;
+use super::group::{Group, GroupSettings};
+use super::ledger::is_missing;
+use super::offsets::offsets_of;
 use super::turns::Round;
 use crate::message::is_disallowed;
 use crate::{FeedBatch, Message, MessageId};
@@ -45,11 +47,33 @@ struct Batch {
 }
 
 impl Reader {
-    pub(super) fn run(&self, group: &Group, completed: Receiver<usize>) -> Result<(), KafkaError> {
+    /// Reads until the feed is closed. Joins the group again whenever the partitions have changed, or
+    /// Kafka lacks the next record.
+    pub(super) fn run(
+        &self,
+        settings: &GroupSettings,
+        mut completed: Receiver<usize>,
+    ) -> Result<(), String> {
+        while !completed.is_closed() {
+            let group = Group::open(settings.clone()).map_err(|error| error.reason)?;
+            group.join().map_err(|error| error.reason)?;
+            let commits = &group.consumer.context().commits;
+            commits.lock().completed = Some(completed);
+            let read = self.read(&group);
+            completed = commits.lock().completed.take().expect("it was set above");
+            match read {
+                Err(error) if needs_new_offset(&error) => thread::sleep(POLL_TIMEOUT),
+                read => read.map_err(|error| error.to_string())?,
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&self, group: &Group) -> Result<(), KafkaError> {
         let (consumer, context) = (&group.consumer, group.consumer.context());
-        context.commits.lock().completed = Some(completed);
+        let ledger = &group.settings.ledger;
         let (mut next, mut round, mut is_member) = (Batch::default(), Round::default(), false);
-        while !context.commits.lock().is_closed() {
+        while !context.commits.lock().is_closed() && !ledger.lock().must_rejoin {
             if context.has_rebalanced.swap(false, Ordering::Relaxed) {
                 // All partitions were revoked. Their next owners read these records again.
                 (next, is_member) = (Batch::default(), true);
@@ -61,7 +85,9 @@ impl Reader {
             }
             round.add_batch(consumer, &next.records, self.is_full(&next))?;
             let records = Arc::new(mem::take(&mut next).records);
-            context.commits.lock().begin(consumer, Arc::clone(&records))?;
+            let ends = offsets_of(&consumer.position()?)?;
+            ledger.lock().reached.extend(ends.clone());
+            context.commits.lock().begin(Arc::clone(&records), ends);
             if self.batches.blocking_send(Ok(records)).is_err() {
                 break;
             }
@@ -92,6 +118,11 @@ impl Reader {
         }
         Ok(())
     }
+}
+
+/// Only a new join decides where a partition continues, and counts what was lost.
+fn needs_new_offset(error: &KafkaError) -> bool {
+    matches!(error, KafkaError::MessageConsumption(code) if *code == RDKafkaErrorCode::AutoOffsetReset || is_missing(*code))
 }
 
 /// librdkafka reconnects by itself. A lasting failure shows when the lag is measured.

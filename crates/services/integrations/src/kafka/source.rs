@@ -6,19 +6,23 @@ use std::time::Duration;
 
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use serde_json::{Value, json};
+use sluice_telemetry::clock;
 use tokio::sync::{mpsc, oneshot};
 
 use super::client::{self, OTHER_PROPERTIES, SERVERS, check_topic};
 use super::group::{Group, GroupSettings, TOPICS};
+use super::ledger::Ledger;
 use super::mapping::Mapping;
 use super::reader::Reader;
 use crate::config_reader::ConfigReader;
 use crate::{
-    BoxFuture, Feed, FieldError, IsStopped, LocalPublisher, Message, Outcome, Published, Target,
-    TargetRestrictions, TemporaryError,
+    BoxFuture, Feed, FieldError, IsStopped, Lag, LocalPublisher, Message, Outcome, Published,
+    Start, Starts, Target, TargetRestrictions, TemporaryError,
 };
 
 const MAX_TOPICS: usize = 100;
+/// Saving a source waits this long for the ends of its topics.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `otherProperties` can change these.
@@ -43,7 +47,7 @@ const FIXED: [(&str, &str); 6] = [
     ("enable.auto.commit", "false"),
     ("enable.auto.offset.store", "false"),
     ("enable.partition.eof", "false"),
-    ("auto.offset.reset", "earliest"),
+    ("auto.offset.reset", "error"),
     // With these two, a rebalance revokes all partitions.
     ("group.protocol", "classic"),
     ("partition.assignment.strategy", "range,roundrobin"),
@@ -52,6 +56,8 @@ const FIXED: [(&str, &str); 6] = [
 pub(crate) struct KafkaSource {
     group: GroupSettings,
     group_id: Option<String>,
+    /// Whether to skip the records that a topic had when it was added.
+    starts_at_end: bool,
     mapping: Mapping,
     publisher: OnceLock<LocalPublisher>,
 }
@@ -68,31 +74,46 @@ impl KafkaSource {
         let group = GroupSettings {
             config: read_config(settings, restrictions),
             topics: settings.value_or_report(TOPICS, topics),
-            starts_at_end: settings.choice("clientConfiguration.autoOffsetReset", &starts),
-            gap: Arc::default(),
+            ledger: Arc::default(),
+            surveying: Arc::default(),
         };
+        let starts_at_end = settings.choice("clientConfiguration.autoOffsetReset", &starts);
         let group_id = settings.text("clientConfiguration.groupId").map(str::to_owned);
-        Self { group, group_id, mapping: Mapping::read(settings), publisher: OnceLock::new() }
+        Self {
+            group,
+            group_id,
+            starts_at_end,
+            mapping: Mapping::read(settings),
+            publisher: OnceLock::new(),
+        }
+    }
+
+    /// Lets the topics that `known` lacks start at a time.
+    fn complete(&self, known: &Starts, since_ms: u64) -> Starts {
+        let by_time = Start { offsets: None, since_ms: Some(since_ms) };
+        let start = |topic: &String| (topic.clone(), known.get(topic).unwrap_or(&by_time).clone());
+        self.group.topics.iter().map(start).collect()
     }
 
     /// A shutdown would wait for Tokio's blocking threads, even while Kafka is unavailable.
-    fn spawn(&self, work: impl FnOnce(Result<Group, FieldError>) + Send + 'static) {
+    fn spawn(&self, work: impl FnOnce(GroupSettings) + Send + 'static) {
         let id = self.publisher.get().map_or("check", |publisher| &publisher.integration_id);
         let mut settings = self.group.clone();
         let group_id = self.group_id.clone().unwrap_or_else(|| format!("sluice-source-{id}"));
         settings.config.set("group.id", group_id);
         let thread = thread::Builder::new().name("kafka-source".into());
-        if let Err(error) = thread.spawn(move || work(Group::open(settings))) {
+        if let Err(error) = thread.spawn(move || work(settings)) {
             tracing::error!(%error, "cannot start a thread for a Kafka source");
         }
     }
 
-    async fn request(
+    async fn request<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Group) -> Result<(), FieldError> + Send + 'static,
-    ) -> Result<(), Vec<FieldError>> {
+        work: impl FnOnce(&Group) -> Result<T, FieldError> + Send + 'static,
+    ) -> Result<T, Vec<FieldError>> {
         let (sender, result) = oneshot::channel();
-        self.spawn(move |group| {
+        self.spawn(move |settings| {
+            let group = Group::open(settings);
             drop(sender.send(group.as_ref().map_err(Clone::clone).and_then(work)))
         });
         let ended = || FieldError { field: SERVERS.into(), reason: "the client has failed".into() };
@@ -172,26 +193,43 @@ impl Target for KafkaSource {
         })
     }
 
+    fn find_starts(&self) -> BoxFuture<'_, Starts> {
+        Box::pin(async {
+            if !self.starts_at_end {
+                return Starts::new();
+            }
+            let now_ms = clock::wall_ms();
+            let found = tokio::time::timeout(START_TIMEOUT, self.request(Group::starts)).await;
+            self.complete(&found.ok().and_then(Result::ok).unwrap_or_default(), now_ms)
+        })
+    }
+
+    fn set_starts(&self, starts: &Starts, created_ms: u64) {
+        let starts =
+            if self.starts_at_end { self.complete(starts, created_ms) } else { Starts::new() };
+        *self.group.ledger.lock() = Ledger::new(starts);
+    }
+
     fn feed(&self, max_records: usize, max_bytes: usize) -> Option<Feed> {
         let ((sender, batches), (completed, receiver)) = (mpsc::channel(1), mpsc::channel(1));
         let reader = Reader { batches: sender, max_records, max_bytes };
-        self.spawn(move |group| {
-            let joined = group.and_then(|group| group.join().map(|()| group));
-            let ended = match joined {
-                Ok(group) => reader.run(&group, receiver).map_err(|error| error.to_string()),
-                Err(error) => Err(error.reason),
-            };
-            if let Err(error) = ended {
+        self.spawn(move |settings| {
+            if let Err(error) = reader.run(&settings, receiver) {
+                settings.ledger.lock().subscribed = None;
                 drop(reader.batches.blocking_send(Err(error)));
             }
         });
         Some(Feed { batches, completed })
     }
 
-    fn watch_lag(&self) -> Option<mpsc::Receiver<Result<u64, String>>> {
+    fn watch_lag(&self) -> Option<mpsc::Receiver<Result<Lag, String>>> {
         let (sender, lags) = mpsc::channel(1);
-        self.spawn(move |group| {
-            let lag = || group.as_ref().map_err(Clone::clone).and_then(Group::lag);
+        self.spawn(move |settings| {
+            let clients = Group::open(settings.clone())
+                .and_then(|group| Ok((group, Group::open_uncommitted(settings)?)));
+            let lag = || {
+                clients.as_ref().map_err(Clone::clone).and_then(|(group, other)| group.lag(other))
+            };
             while !sender.is_closed() {
                 drop(sender.blocking_send(lag().map_err(|error| error.reason)));
                 thread::sleep(LAG_INTERVAL);
@@ -205,11 +243,7 @@ impl Target for KafkaSource {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
-        Box::pin(self.request(|group| group.partitions().map(drop)))
-    }
-
-    fn notices(&self) -> Vec<String> {
-        Vec::from_iter(self.group.gap.lock().clone())
+        Box::pin(self.request(Group::check))
     }
 
     fn preview(&self, message: &Message) -> Value {

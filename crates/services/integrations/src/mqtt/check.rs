@@ -105,6 +105,7 @@ fn field_error(error: &BridgeError) -> FieldError {
     let field = match refusal {
         Some(ReasonCode::UnsupportedProtocolVersion) => VERSION,
         Some(ReasonCode::ClientIdentifierNotValid) => CLIENT_ID,
+        None if matches!(error, BridgeError::ClosedAtVersion5(_)) => VERSION,
         Some(ReasonCode::ServerUnavailable) | None => HOST,
         Some(_) => credentials::CREDENTIALS,
     };

@@ -1,5 +1,6 @@
 //! The ways in which a connection to the other broker fails.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use sluice_mqtt::ReasonCode;
@@ -25,6 +26,9 @@ pub(super) enum BridgeError {
     /// down.
     #[error("no answer to CONNECT: {0}")]
     NoConnack(Box<Self>),
+    /// A broker that knows only MQTT 3.x may close the connection without a CONNACK.
+    #[error("{0}; if the broker does not support MQTT 5, set mqttVersion to 4 (MQTT 3.1.1)")]
+    ClosedAtVersion5(Box<Self>),
     #[error("the bridge closed the connection")]
     Abandoned,
     #[error("connection failed: {0}")]
@@ -62,7 +66,13 @@ impl BridgeError {
     /// Whether the broker has ended the connection without a clear reason. I/O errors count too,
     /// because a broker that closes a connection with unread data resets it.
     pub(super) fn is_unexplained_close(&self) -> bool {
-        matches!(self, Self::Io(_) | Self::ClosedAmbiguously(_))
+        matches!(self, Self::Io(_) | Self::ClosedAmbiguously(_) | Self::ClosedAtVersion5(_))
+    }
+
+    /// Like [`Self::is_unexplained_close`], but not for errors that name a cause, as those of TLS do.
+    pub(super) fn is_plain_close(&self) -> bool {
+        matches!(self, Self::ClosedAmbiguously(_))
+            || matches!(self, Self::Io(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof))
     }
 
     pub(super) fn may_concern_message(&self) -> bool {

@@ -162,6 +162,9 @@ impl RemoteBroker {
             ) if connect.is_bridge => {
                 self.connect_once(&Connect { is_bridge: false, ..connect.clone() }).await
             }
+            Err(error) if connect.version.is_v5() && error.is_plain_close() => {
+                Err(BridgeError::ClosedAtVersion5(Box::new(error)))
+            }
             result => result,
         }
     }

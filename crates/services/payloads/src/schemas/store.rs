@@ -11,13 +11,14 @@ use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sluice_mqtt::{TopicFilter, matches};
+use sluice_mqtt::{TopicFilter, matches, overlap};
 use sluice_storage::{
     AppendOutcome, Durability, Position, Row, Table, TableObserver, TableStore, pending_append,
 };
 
 use super::compile::ProtoFiles;
 use super::schema::Schema;
+use crate::fields::FieldNames;
 
 /// The number is the version of the format.
 const SCHEMA_PREFIX: &str = "payload-schema/1/";
@@ -82,6 +83,16 @@ impl Schemas {
         let best = matching
             .min_by(|(a, _), (b, _)| a.split('/').map(breadth).cmp(b.split('/').map(breadth)));
         best.map(|(_, binding)| Arc::clone(binding))
+    }
+
+    /// The types that are bound to some of these topics. Blocks.
+    pub fn bound_types(&self, filters: &[TopicFilter]) -> Vec<FieldNames> {
+        let is_wanted = |bound: &str| filters.iter().any(|filter| overlap(bound, filter.plain()));
+        let bindings = self.bindings().into_iter().filter(|(bound, _)| is_wanted(bound));
+        let types = bindings.filter_map(|(_, binding)| {
+            self.get(&binding.schema).ok()?.message_type(&binding.message_type).ok()
+        });
+        types.map(FieldNames).collect()
     }
 
     /// Adds or replaces a schema, and returns its message types.

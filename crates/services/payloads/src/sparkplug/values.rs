@@ -18,8 +18,8 @@ const INT32: u64 = 3;
 const INT64: u64 = 4;
 /// Larger integers become strings, because many readers of JSON would round them.
 const MAX_EXACT_INTEGER: u128 = 1 << 53;
-const OTHER_VALUES: [&str; 6] =
-    ["floatValue", "doubleValue", "booleanValue", "stringValue", "bytesValue", "datasetValue"];
+const OTHER_VALUES: [&str; 5] =
+    ["floatValue", "doubleValue", "booleanValue", "stringValue", "bytesValue"];
 
 pub(crate) fn payload_type() -> Result<MessageDescriptor, String> {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
@@ -93,6 +93,34 @@ fn value(metric: &Value, integers: Integers) -> Option<Value> {
     if metric["isNull"] == true {
         return Some(Value::Null);
     }
+    if let Some(table) = metric.get("datasetValue") {
+        return Some(with_signs(table.clone(), integers));
+    }
+    scalar(metric, datatype(metric), integers)
+}
+
+/// Applies the types of a DataSet's columns to its negative integers.
+fn with_signs(mut table: Value, integers: Integers) -> Value {
+    let types = Vec::from_iter(table["types"].as_array().into_iter().flatten().map(Value::as_u64));
+    for row in table.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
+        let cells = row.get_mut("elements").and_then(Value::as_array_mut).into_iter().flatten();
+        for (cell, datatype) in cells.zip(&types) {
+            let Some(signed) = scalar(cell, *datatype, integers) else { continue };
+            let Some(number) = signed.as_i64().or_else(|| signed.as_str()?.parse().ok()) else {
+                continue;
+            };
+            for name in ["intValue", "longValue"] {
+                if let Some(old) = cell.get_mut(name).filter(|_| number < 0) {
+                    *old = if old.is_string() { number.to_string().into() } else { number.into() };
+                }
+            }
+        }
+    }
+    table
+}
+
+/// The value of a metric, or of a DataSet's cell.
+fn scalar(metric: &Value, datatype: Option<u64>, integers: Integers) -> Option<Value> {
     let (bits, sign_bit) = match (unsigned(&metric["intValue"]), unsigned(&metric["longValue"])) {
         (Some(bits), _) => (bits, 31),
         (None, Some(bits)) => (bits, 63),
@@ -100,7 +128,7 @@ fn value(metric: &Value, integers: Integers) -> Option<Value> {
             return Some(OTHER_VALUES.iter().find_map(|it| metric.get(it)).cloned().into());
         }
     };
-    let number = match datatype(metric) {
+    let number = match datatype {
         Some(INT8) => i128::from(bits as i8),
         Some(INT16) => i128::from(bits as i16),
         Some(INT32) => i128::from(bits as i32),
@@ -112,4 +140,18 @@ fn value(metric: &Value, integers: Integers) -> Option<Value> {
         return Some(number.to_string().into());
     }
     Some(i64::try_from(number).map_or(bits.into(), Value::from))
+}
+
+#[test]
+fn the_cells_of_a_data_set_have_the_sign_of_their_column() {
+    use serde_json::json;
+    let table = |cells| json!({ "types": [1, 2, 3, 4, 7, 12], "rows": [{ "elements": cells }] });
+    let int = |value: i64| json!({ "intValue": value });
+    let (long, text) =
+        (|value: &str| json!({ "longValue": value }), json!({ "stringValue": "-1" }));
+    let (bits, long_bits) = (4_294_967_291, "18446744073709551611");
+    let encoded = json!([int(251), int(65_531), int(bits), long(long_bits), int(bits), text]);
+    let expected = json!([int(-5), int(-5), int(-5), long("-5"), int(bits), text]);
+    let metric = json!({ "datasetValue": table(encoded) });
+    assert_eq!(value(&metric, Integers::Strings), Some(table(expected)));
 }

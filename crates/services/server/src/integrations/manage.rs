@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use sluice_integrations::{Message, Outcome, Target, TargetRestrictions, new_feature};
-use sluice_payloads::Payloads;
+use sluice_integrations::{
+    Message, Outcome, Starts, Target, TargetRestrictions, field_paths, is_source, new_feature,
+};
+use sluice_payloads::{FieldNames, Payloads};
 use sluice_session::{IntegrationSessions, Sessions};
 use sluice_storage::{StorageError, TableStore};
 use sluice_telemetry::clock;
@@ -94,7 +96,30 @@ impl Integrations {
         let payloads = self.targets.payloads_for(&integration);
         let message = example.into_message(&settings.filters, payloads).await?;
         let warning = check_target(&*target).await?;
-        Ok((target.preview(&message), warning))
+        Ok((target.preview(&message), self.with_field_warning(&integration, warning).await))
+    }
+
+    /// Adds a warning if an expression reads a field that none of the bound schemas has. It is no
+    /// error, because the filters may include JSON, and a schema may change.
+    pub async fn with_field_warning(
+        &self,
+        integration: &Integration,
+        warning: Option<String>,
+    ) -> Option<String> {
+        let Some(payloads) = self.targets.payloads_for(integration) else { return warning };
+        let Integration { r#type, configuration, .. } = integration.clone();
+        let missing = tokio::task::spawn_blocking(move || {
+            let filters = IntegrationSettings::read(&r#type, &configuration).ok()?.filters;
+            let types = payloads.schemas().bound_types(&filters);
+            let lacks = |fields: &FieldNames, path: &[Option<String>]| {
+                (1..=path.len()).find_map(|end| fields.json_name(&path[..end]).err())
+            };
+            field_paths(&configuration).iter().find_map(|path| {
+                types.iter().map(|fields| lacks(fields, path)).collect::<Option<Vec<_>>>()?.pop()
+            })
+        });
+        let all = warning.into_iter().chain(missing.await.ok().flatten());
+        all.reduce(|first, second| format!("{first}; {second}"))
     }
 
     /// Like [`Self::check`], without an example. The test can be slow, so it does not hold the lock
@@ -141,10 +166,19 @@ impl Integrations {
         }
     }
 
-    /// Saves an integration. From then on, its queue receives all messages that match its filters.
+    /// Saves an integration. From then on, its queue receives all messages that match its filters,
+    /// and a source publishes all new records.
     pub async fn save(&self, draft: Draft) -> Result<Integration, IntegrationError> {
+        let mut starts = Starts::new();
+        if is_source(&draft.r#type) {
+            starts = self.validate(draft.clone())?.target.find_starts().await;
+        }
         let _guard = self.store.change_lock().lock().await;
-        let ValidatedDraft { integration, settings, is_new, .. } = self.validate(draft)?;
+        let ValidatedDraft { mut integration, settings, is_new, .. } = self.validate(draft)?;
+        for (topic, start) in &mut starts {
+            *start = integration.starts.remove(topic).unwrap_or_else(|| start.clone());
+        }
+        integration.starts = starts;
         if is_new {
             self.sessions.open(&integration.id).await?;
         }

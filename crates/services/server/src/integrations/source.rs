@@ -47,10 +47,13 @@ impl Source<'_> {
     async fn show_lag(&self) -> Infallible {
         if let Some(mut lags) = self.target.watch_lag() {
             while let Some(lag) = lags.recv().await {
-                let error = lag.map(|records| self.status.set_source_lag(records)).err();
+                let error = lag.map_or_else(Some, |lag| {
+                    self.status.set_source_lag(&lag, self.integration.enabled);
+                    self.status.set_notices(lag.notices);
+                    lag.error
+                });
                 let retrying = |error| IntegrationState::Retrying { error, next_ms: retry_ms() };
                 self.status.set_connect_failure(error.map(retrying));
-                self.status.set_notices(self.target.notices());
             }
         }
         std::future::pending().await

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use sluice_integrations::Lag;
 use sluice_mqtt::TopicFilter;
 use sluice_session::IntegrationQueue;
 use sluice_storage::{IntegrationProgress, IntegrationQueues, RetentionLimits};
@@ -75,6 +76,8 @@ pub(super) struct SharedStatus {
     /// When the broker received the oldest unsent message, or 0 if there is none.
     oldest_ms: AtomicU64,
     lag_messages: AtomicU64,
+    /// The records of a source that were lost, and that it has left behind.
+    passed_records: AtomicU64,
     /// The worker's position, and the number of later messages that are completed.
     completed_early: Mutex<(u64, u64)>,
     /// The state of the queue when its retention limits were last applied.
@@ -173,8 +176,13 @@ impl SharedStatus {
         has_backlog.then(|| self.oldest_ms.load(Ordering::Relaxed))
     }
 
-    pub(super) fn set_source_lag(&self, records: u64) {
-        self.lag_messages.store(records, Ordering::Relaxed);
+    /// A source that runs may have read a deleted record already, so that record still waits.
+    pub(super) fn set_source_lag(&self, lag: &Lag, is_running: bool) {
+        let (waiting, lost) = if is_running { (lag.deleted, 0) } else { (0, lag.deleted) };
+        self.lag_messages.store(lag.waiting + waiting, Ordering::Relaxed);
+        let passed = self.passed_records.fetch_add(lag.lost, Ordering::Relaxed) + lag.lost;
+        let mut progress = self.progress.lock();
+        progress.lost = progress.lost.max(passed + lost);
     }
 
     pub(super) fn set_notices(&self, notices: Vec<String>) {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_integrations::{hide_secrets, receive_filters};
+use sluice_integrations::{Starts, hide_secrets, receive_filters};
 use sluice_limits::BATCH_BYTES;
 use sluice_session::WantedEvents;
 use sluice_storage::{
@@ -69,6 +69,8 @@ pub struct Integration {
     /// keeps their subscriptions until the bridge unsubscribes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) removed_receive_filters: Vec<String>,
+    #[serde(default, skip_serializing_if = "Starts::is_empty")]
+    pub(super) starts: Starts,
 }
 
 impl Integration {
@@ -499,6 +501,7 @@ mod tests {
             configuration: Value::Null,
             additional_info: Value::Null,
             rewind_to_ms: None,
+            starts: Starts::new(),
             removed_receive_filters: Vec::new(),
         };
         store.save(&known).await.expect("it is stored");

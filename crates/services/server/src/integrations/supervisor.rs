@@ -323,6 +323,7 @@ impl Supervisor {
     ) -> Result<(), IntegrationError> {
         let (integration, store) = (&stored.integration, &*self.store);
         let target = &*self.targets.open(integration)?;
+        target.set_starts(&integration.starts, integration.created_time);
         if let Some(since_ms) = integration.rewind_to_ms {
             target.rewind_feed(since_ms).await.map_err(IntegrationError::Invalid)?;
             return self.finish_rewind(stored).await;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use sluice_integrations::{
-    ExclusiveResource, FieldError, Target, TargetRestrictions, form_loop, is_source, keep_secrets,
-    pin_partitioner,
+    ExclusiveResource, FieldError, Starts, Target, TargetRestrictions, form_loop, is_source,
+    keep_secrets, pin_partitioner,
 };
 use sluice_telemetry::clock;
 
@@ -97,12 +97,21 @@ pub(super) fn validate(
         disconnected_time: previous.map_or(0, |previous| previous.disconnected_time),
         removed_receive_filters: previous
             .map_or_else(Vec::new, |previous| previous.removed_filters_after(&configuration)),
+        starts: previous
+            .filter(|previous| has_same_reader(&previous.configuration, &configuration))
+            .map_or_else(Starts::new, |previous| previous.starts.clone()),
         configuration,
         additional_info: draft.additional_info,
         rewind_to_ms: previous.and_then(|previous| previous.rewind_to_ms),
     };
     integration.set_enabled(draft.enabled);
     Ok(ValidatedDraft { integration, settings, target, is_new: existing.is_none() })
+}
+
+/// Whether a source keeps its Kafka and its consumer group. Otherwise, it starts anew.
+fn has_same_reader(old: &Value, new: &Value) -> bool {
+    let (old, new) = (&old["clientConfiguration"], &new["clientConfiguration"]);
+    ["bootstrapServers", "groupId"].iter().all(|name| old[name] == new[name])
 }
 
 /// Returns an error if another integration uses one of the draft's resources, or loops with it.

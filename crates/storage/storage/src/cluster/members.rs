@@ -20,6 +20,9 @@ pub struct Member {
     /// The last record that the node had applied at its last heartbeat.
     #[serde(skip)]
     pub read_to: LogOffset,
+    /// The same for the node's previous run.
+    #[serde(skip)]
+    pub earlier_read_to: LogOffset,
 }
 
 /// The live nodes, and those that have left or failed in the last minutes.
@@ -39,6 +42,7 @@ impl Members {
             left_at: None,
             failed: false,
             read_to: LogOffset::ZERO,
+            earlier_read_to: self.get(node).map_or(LogOffset::ZERO, |earlier| earlier.read_to),
         };
         self.nodes.insert(node.to_owned(), member);
         self.changed = position;
@@ -108,6 +112,17 @@ impl Members {
             }
             Some(_) | None => rendezvous(client, self.alive().map(|(name, _)| name)),
         }
+    }
+
+    /// The position of the last sign of life of the run that wrote a claim. If its heartbeats are
+    /// unknown, this is a later position.
+    pub fn last_seen(&self, claimed_by: &str, claimed: LogOffset) -> LogOffset {
+        let Some(member) = self.get(claimed_by) else { return self.changed };
+        let (read_to, end) = match member.joined <= claimed {
+            true => (member.read_to, member.left_at.unwrap_or(self.changed)),
+            false => (member.earlier_read_to, member.joined),
+        };
+        if read_to == LogOffset::ZERO { end } else { read_to.max(claimed) }
     }
 
     /// The position at which a node last joined, left or failed.

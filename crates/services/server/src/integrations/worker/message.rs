@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sluice_integrations::{Message, MessageId};
+use sluice_integrations::{JsonNames, Message, MessageId};
 use sluice_payloads::Decoded;
 use sluice_rules::{RuleStore, sender};
 use sluice_storage::{Incarnation, MessageRef, QueuedMessage};
@@ -67,6 +67,9 @@ pub(in crate::integrations) fn set_decoded(message: &mut Message, decoded: Optio
     let Some(decoded) = decoded else { return };
     message.decoded = Some(decoded.json.map(Into::into));
     message.numeric_json = decoded.numeric_json.map(Into::into);
+    message.json_names = decoded
+        .fields
+        .map(|fields| JsonNames(Arc::new(move |path| fields.json_name(path).ok()?)));
 }
 
 /// Converts a stored message for a target.
@@ -84,6 +87,7 @@ pub(in crate::integrations) fn to_target_message(
         payload: batch.payload(stored.index()),
         decoded: None,
         numeric_json: None,
+        json_names: None,
         qos: view.qos.bits(),
         retain: view.retain,
         client_id: Arc::from(batch.publisher().client_id.as_str()),
