@@ -58,6 +58,7 @@ mod getting_started;
 mod hibernation;
 mod http_authentication;
 mod import_mistakes;
+mod import_outcome;
 #[cfg(feature = "databases")]
 mod import_secrets;
 mod integrations;

@@ -255,3 +255,28 @@ mod long {
         assert_refused(&emqx_arguments(emqx.port()), SECRET, "the pages do not end");
     }
 }
+
+#[test]
+fn an_import_from_tbmq_logs_in_again_when_its_token_expires() {
+    let (logins, requests) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    // Each token is good for five requests.
+    let tbmq = HttpService::start(move |request| {
+        if request.line.contains("/api/auth/login") {
+            logins.fetch_add(1, Ordering::SeqCst);
+        } else if requests.load(Ordering::SeqCst) >= 5 * logins.load(Ordering::SeqCst) {
+            return error(401, "Token has expired");
+        } else {
+            requests.fetch_add(1, Ordering::SeqCst);
+        }
+        apis::tbmq(request, &tbmq_fleet(12))
+    });
+    let report = preview(&tbmq_arguments(tbmq.port()));
+    assert!(report.contains("persistent sessions: 12"), "{report}");
+
+    let refusing = HttpService::start(|request| match request.line.contains("/api/auth/login") {
+        true => apis::tbmq(request, &[]),
+        false => error(401, "Token has expired"),
+    });
+    assert_refused(&tbmq_arguments(refusing.port()), SECRET, "Token has expired");
+    assert_eq!(refusing.requests().len(), 4);
+}

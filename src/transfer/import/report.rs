@@ -11,6 +11,7 @@ pub(super) struct Report<'a> {
     counts: Vec<String>,
     file: &'a ConfigFile,
     notes: Vec<String>,
+    defaults: Vec<String>,
 }
 
 impl<'a> Report<'a> {
@@ -40,7 +41,8 @@ impl<'a> Report<'a> {
         let counts = counts.into_iter().chain(of_emqx.into_iter().filter(|(_, count)| *count > 0));
         let counts = counts.map(|(name, count)| format!("{name}: {count}")).collect();
         let bullets = |lines: &[String]| lines.iter().map(|line| format!("* {line}")).collect();
-        Self { stops: bullets(&import.stops), counts, file, notes: bullets(&import.notes) }
+        let (notes, defaults) = (bullets(&import.notes), bullets(&import.defaults));
+        Self { stops: bullets(&import.stops), counts, file, notes, defaults }
     }
 
     /// The report for a dry run, or for an import that was rejected.
@@ -66,6 +68,7 @@ impl<'a> Report<'a> {
                 &self.file.shown_lines(),
             ),
             section("Different in Sluice, or not imported", &self.notes),
+            section("Different in Sluice by default", &self.defaults),
             section("Check these conflicts with your own settings", &self.file.conflicts),
         ];
         text.concat().trim_start().to_owned()

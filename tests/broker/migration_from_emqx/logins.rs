@@ -1,11 +1,18 @@
 //! An unchanged HTTP service or database decides about clients after an import.
 
+use std::net::{Ipv4Addr, TcpStream};
+
 use serde_json::{Value, json};
 use sluice_harness::databases::{DatabaseServer, Kind, PASSWORD, USER};
 use sluice_harness::http_service::HttpService;
-use sluice_harness::support::{Broker, Client, Connect, Level};
+use sluice_harness::support::{
+    Broker, Client, ClientStream, Connect, Level, Packet, Transport, free_port,
+};
+use sluice_migration::emqx::translate_config;
 
 use super::{Moved, dry_run, login, stops, with_rules};
+use crate::access_mistakes::token;
+use crate::import_outcome::ImportOutcome;
 
 /// Puts the service before the built-in database.
 fn with_service(service: &HttpService, options: &str) -> String {
@@ -19,7 +26,7 @@ fn with_service(service: &HttpService, options: &str) -> String {
 }
 
 #[track_caller]
-fn expect_refused(broker: &Broker, connect: &Connect, code: u8) {
+pub(super) fn expect_refused(broker: &Broker, connect: &Connect, code: u8) {
     let mut client = Client::open(broker, Level::V5);
     client.send(&connect.bytes());
     client.expect_connect_refused(&[code]);
@@ -219,4 +226,92 @@ fn a_placeholder_does_not_silently_stay_text() {
         assert_eq!(report.contains("database.enabled: true"), reason.is_none(), "{report}");
         assert!(reason.is_none_or(|reason| stops(&report).contains(reason)), "{report}");
     }
+}
+
+#[test]
+fn the_report_gives_the_reason_first_that_no_change_to_the_export_removes() {
+    let config = r#"authentication = [
+          {mechanism = password_based, backend = mongodb, precondition = "str_eq(zone, 'a')"}
+        ]
+        rule_engine.rules.r {sql = "FOREACH a FROM t", actions = ["rabbitmq:a"]}"#;
+    let report = dry_run(config, &[]);
+    for reason in ["Sluice has no such provider", "Sluice has no target for the action rabbitmq"] {
+        assert!(stops(&report).contains(reason), "{reason} is missing in: {report}");
+    }
+    assert!(!report.contains("precondition") && !report.contains("SELECT"), "{report}");
+}
+
+#[test]
+fn a_pattern_selects_the_same_users_in_the_built_in_database_and_in_a_service() {
+    let service = HttpService::start(|request| match request.header("x-user") {
+        Some("pump") => (404, String::new()),
+        _ => (204, String::new()),
+    });
+    let options = r#"method = post, url = "HOST/in", headers {X-User = "${username}"}"#;
+    let rules = r#"{deny,{username,{re,"^g"}},all,["news/a"]}.
+        {allow,{username,{re,"^p.*$"}},all,["p"]}.
+        {allow,{'or',[{user,"guest"},{user,{re,"mp"}}]},all,["or"]}.
+        {allow,{'and',[{user,{re,"^p"}},{client,"other"}]},all,["and"]}.
+        {allow,{username,{re,"^p++ump"}},all,["dialect"]}.
+        {allow,{user,"kiosk"}"#;
+    let config = with_service(&service, options).replace(r#"{allow,{user,"kiosk"}"#, rules);
+    let Moved { broker, report, .. } = &Moved::from(&config, &[]);
+    let topics = ["news/a", "p", "or", "and", "dialect"];
+    for (user, allowed) in
+        [("pump", "news/a p or"), ("press", "news/a p"), ("guest", "or"), ("lamp", "news/a or")]
+    {
+        let mut client = Client::connect(broker, &login(user));
+        let granted = topics.into_iter().filter(|topic| client.subscribe(topic, 1) == 1);
+        assert_eq!(granted.collect::<Vec<_>>().join(" "), allowed, "{user}");
+    }
+    assert!(stops(report).contains("dialect") && stops(report).contains("\"and\""), "{report}");
+}
+
+#[test]
+fn each_listener_asks_only_its_own_authenticators() {
+    let service = HttpService::start(|request| match request.line.contains("guest") {
+        true => (204, String::new()),
+        false => (404, String::new()),
+    });
+    let [inner, own, unsupported] = [(); 3].map(|()| free_port());
+    let by_token = r#"authentication = [{mechanism = jwt, secret = 0123456789abcdef0123456789abcdef
+        precondition = "str_eq(listener, 'tcp:inner')"}"#;
+    let config = with_rules("{allow,all}.")
+        .replace("authentication = [", by_token)
+        .replace("user_id_type = username", r#"precondition = "str_neq(listener, 'tcp:inner')""#)
+        + &format!(
+            r#"listeners.tcp.inner.bind = "127.0.0.1:{inner}"
+               listeners.tcp.own {{bind = "127.0.0.1:{own}", authentication = [{{
+                 mechanism = password_based, backend = http, method = get, request_timeout = 1m
+                 url = "http://127.0.0.1:{}/${{username}}"}}]}}
+               listeners.tcp.other {{bind = "127.0.0.1:{unsupported}", authentication = [{{
+                 mechanism = password_based, backend = built_in_database}}]}}"#,
+            service.port()
+        );
+    let Moved { broker, report, .. } = &Moved::from(&config, &[]);
+    assert!(stops(report).contains("built_in_database on tcp:other"), "{report}");
+    let with_token = Connect::v5("t").user("t").password(token(&json!({})));
+    let logins = [login("pump"), with_token, login("guest"), Connect::v5("anonymous")];
+    let ports = [broker.address().port(), inner, own, unsupported];
+    for (port, accepted) in ports.into_iter().zip([Some(0), Some(1), Some(2), None]) {
+        for (index, connect) in logins.iter().enumerate() {
+            let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
+            let mut client = Client::over(ClientStream::over(stream, Transport::Tcp), Level::V5);
+            client.send(&connect.bytes());
+            let is_accepted = matches!(client.recv(), Packet::Connack { code: 0, .. });
+            assert_eq!(is_accepted, accepted == Some(index), "{accepted:?} {index}");
+        }
+    }
+}
+
+#[test]
+fn a_listener_with_its_own_authenticator_stays_closed_if_the_others_are_open() {
+    let config = "listeners.tcp.own {bind = 1884, authentication = [{backend = ldap}]}";
+    let outcome = ImportOutcome::of(translate_config(config).unwrap());
+    let keys = [
+        "security.allow-anonymous",
+        "listener.tcp.allow_anonymous",
+        "listener.tcp-own.allow_anonymous",
+    ];
+    assert_eq!(keys.map(|key| outcome.value(key)), ["false", "true", ""]);
 }

@@ -1,9 +1,12 @@
 //! `sluice import emqx`, with an archive like those of `emqx ctl data export`.
 
 mod clients;
+mod defaults;
 mod logins;
 mod mount_point;
 mod sections;
+mod targets;
+mod tokens;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -389,10 +392,14 @@ fn a_user_with_too_many_rules_is_listed_and_does_not_stop_the_import() {
 }
 
 #[test]
-fn settings_with_the_value_zero_are_not_copied() {
+fn settings_with_the_value_zero_keep_their_meaning() {
     let (_, report) = import("mqtt {max_mqueue_len = 0, session_expiry_interval = 0s}", &[]);
-    let (_, notes) = settings_and_notes(&report);
-    assert!(notes.contains("max_mqueue_len, session_expiry_interval"), "{notes}");
+    let (settings, notes) = settings_and_notes(&report);
+    assert!(
+        settings.contains("limit: 100000000") && settings.contains("expiry.ttl: 1\n"),
+        "{report}"
+    );
+    assert!(notes.contains("max_mqueue_len: ") && notes.contains("expiry_interval: "), "{notes}");
 }
 
 /// An export omits authenticators that are defined in `emqx.conf`, but contains their users. If

@@ -18,8 +18,8 @@ const IMPORTED: Names = &[
     (
         "mqtt.",
         "clientid_override idle_timeout max_inflight max_mqueue_len max_packet_size \
-         max_session_expiry_interval max_subscriptions max_topic_levels message_expiry_interval \
-         peer_cert_as_clientid peer_cert_as_username response_information \
+         max_session_expiry_interval max_subscriptions max_topic_alias max_topic_levels \
+         message_expiry_interval peer_cert_as_clientid peer_cert_as_username response_information \
          session_expiry_interval shared_subscription shared_subscription_strategy \
          use_username_as_clientid",
     ),
@@ -56,7 +56,7 @@ const WITHOUT_EFFECT: Names = &[
     ),
     (
         "mqtt.",
-        "await_rel_timeout keepalive_check_interval max_awaiting_rel max_topic_alias \
+        "await_rel_timeout keepalive_check_interval max_awaiting_rel \
          mqueue_default_priority shared_subscription_initial_sticky_pick",
     ),
     (
@@ -77,7 +77,7 @@ const WITHOUT_EFFECT: Names = &[
     ),
     (
         "listeners.wss.web.websocket.",
-        "compress deflate_opts idle_timeout max_frame_size proxy_port_header validate_utf8",
+        "compress deflate_opts idle_timeout proxy_port_header validate_utf8",
     ),
 ];
 
@@ -105,7 +105,7 @@ const DIFFERENT: Names = &[
          delivery_messages_burst delivery_messages_rate limiter max_conn_burst max_conn_rate \
          messages_burst messages_rate proxy_protocol ssl_options.depth \
          ssl_options.partial_chain subscribes_burst subscribes_rate \
-         websocket.allow_origin_absence websocket.supported_subprotocols",
+         websocket.allow_origin_absence websocket.max_frame_size websocket.supported_subprotocols",
     ),
 ];
 

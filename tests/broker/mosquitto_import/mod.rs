@@ -1,5 +1,7 @@
 //! What works after an import from Mosquitto, and what the report says will stop.
 
+mod auth_plug;
+mod defaults;
 mod encodings;
 mod go_auth;
 mod mount_point;
@@ -52,7 +54,9 @@ impl Imported {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
         let mut client = Client::over(ClientStream::over(stream, Transport::Tcp), connect.level);
         client.send(&connect.bytes());
-        matches!(client.recv(), Packet::Connack { code: 0, .. }).then_some(client)
+        let Packet::Connack { code: 0, properties, .. } = client.recv() else { return None };
+        client.connack = properties;
+        Some(client)
     }
 
     fn log_in(&self, user: &str, password: &str) -> Option<Client> {

@@ -24,26 +24,35 @@ pub struct RestClient {
     agent: Agent,
     url: String,
     authorization: String,
+    /// The body of TBMQ's login request. A long import outlasts a token.
+    login: Option<Value>,
 }
 
 struct RequestFailure {
     reason: String,
     may_pass: bool,
+    needs_login: bool,
 }
 
 impl RestClient {
     /// Logs in to TBMQ. Asks for the password, or reads it from standard input.
     pub fn log_in(url: &str, ca: Option<&Path>, username: &str) -> Result<Self, String> {
-        let client = Self::anonymous(url, ca)?;
+        let mut client = Self::anonymous(url, ca)?;
         let password = read_password(&format!("Password for {username}"));
         let password = password.map_err(|error| error.to_string())?;
-        let url = format!("{}/api/auth/login", client.url);
-        let login = json!({ "username": username, "password": password });
-        let reply = read_reply(client.agent.post(&url).send_json(login));
+        client.login = Some(json!({ "username": username, "password": password }));
+        client.fetch_token()?;
+        Ok(client)
+    }
+
+    fn fetch_token(&mut self) -> Result<(), String> {
+        let url = format!("{}/api/auth/login", self.url);
+        let reply = with_retries(|| self.agent.post(&url).send_json(&self.login));
         let reply = reply.map_err(|failure| format!("{url}: {}", failure.reason))?;
         let token = reply.as_ref().and_then(|reply| reply["token"].as_str());
         let token = token.ok_or_else(|| format!("{url}: no token; is this TBMQ's web console?"))?;
-        Ok(Self { authorization: format!("Bearer {token}"), ..client })
+        self.authorization = format!("Bearer {token}");
+        Ok(())
     }
 
     /// Uses an API key of EMQX. Asks for its secret, or reads it from standard input.
@@ -65,20 +74,34 @@ impl RestClient {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_global(Some(REQUEST_TIMEOUT));
         let agent = super::https::agent(config.build(), ca)?;
-        Ok(Self { agent, url: url.trim_end_matches('/').into(), authorization: String::new() })
+        let url = url.trim_end_matches('/').into();
+        Ok(Self { agent, url, authorization: String::new(), login: None })
     }
 
     /// Returns the JSON of a resource, or `None` if it does not exist.
-    pub fn get(&self, path: &str) -> Result<Option<Value>, String> {
+    pub fn get(&mut self, path: &str) -> Result<Option<Value>, String> {
         let url = format!("{}{path}", self.url);
-        let mut pauses = RETRY_PAUSES.into_iter();
-        loop {
-            let request = self.agent.get(&url).header("Authorization", &self.authorization);
-            match (read_reply(request.call()), pauses.next()) {
-                (Ok(reply), _) => return Ok(reply),
-                (Err(failure), Some(pause)) if failure.may_pass => std::thread::sleep(pause),
-                (Err(failure), _) => return Err(format!("{url}: {}", failure.reason)),
-            }
+        let send = |client: &Self| {
+            let request = || client.agent.get(&url).header("Authorization", &client.authorization);
+            with_retries(|| request().call())
+        };
+        let mut reply = send(self);
+        if self.login.is_some() && reply.as_ref().is_err_and(|failure| failure.needs_login) {
+            self.fetch_token()?;
+            reply = send(self);
+        }
+        reply.map_err(|failure| format!("{url}: {}", failure.reason))
+    }
+}
+
+fn with_retries(
+    send: impl Fn() -> Result<Response<Body>, ureq::Error>,
+) -> Result<Option<Value>, RequestFailure> {
+    let mut pauses = RETRY_PAUSES.into_iter();
+    loop {
+        match (read_reply(send()), pauses.next()) {
+            (Err(failure), Some(pause)) if failure.may_pass => std::thread::sleep(pause),
+            (reply, _) => return reply,
         }
     }
 }
@@ -98,7 +121,11 @@ fn read_reply(sent: Result<Response<Body>, ureq::Error>) -> Result<Option<Value>
             None => format!("status {status}"),
         },
     };
-    Err(RequestFailure { reason, may_pass: status == 429 || status >= 500 })
+    Err(RequestFailure {
+        reason,
+        may_pass: status == 429 || status >= 500,
+        needs_login: status == 401,
+    })
 }
 
 impl From<ureq::Error> for RequestFailure {
@@ -111,6 +138,6 @@ impl From<ureq::Error> for RequestFailure {
             ureq::Error::Io(error) => (error.to_string(), true),
             other => (other.to_string(), true),
         };
-        Self { reason, may_pass }
+        Self { reason, may_pass, needs_login: false }
     }
 }

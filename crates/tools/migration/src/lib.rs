@@ -3,11 +3,14 @@
 //! Each reader returns a broker-independent [`Import`]. This crate writes nothing, and does not use
 //! the storage of Sluice.
 
+mod cipher_suites;
 pub mod emqx;
 pub mod live;
 pub mod mosquitto;
+mod own_limits;
 pub mod tbmq;
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -38,6 +41,16 @@ pub struct Import {
     pub stops: Vec<String>,
     /// Notes on features that Sluice lacks or handles differently.
     pub notes: Vec<String>,
+    /// Differences that arise from options that the other broker's configuration leaves out.
+    pub defaults: Vec<String>,
+}
+
+impl Import {
+    fn remove_repeated_lines(&mut self) {
+        let mut seen = HashSet::new();
+        self.notes.retain(|note| seen.insert(note.clone()));
+        self.stops.retain(|stop| seen.insert(stop.clone()));
+    }
 }
 
 /// A connection to a third broker, which becomes an MQTT integration.

@@ -343,6 +343,9 @@ fn connect_attempt<'a>(
     }
 }
 
+/// MQTT allows packets that are 5 bytes larger, but Paho refuses a CONNACK that says so.
+const MAX_ANNOUNCED_PACKET_BYTES: u32 = 268_435_455;
+
 /// Returns the CONNACK that accepts the client. It contains the session expiry and the keep alive
 /// only if they differ from the values in CONNECT.
 fn connack(
@@ -360,7 +363,7 @@ fn connack(
         properties: ConnackProperties {
             session_expiry_s: Some(request.expiry_s).filter(|s| *s != requested_expiry_s),
             receive_maximum: Some(config.receive_maximum),
-            maximum_packet_size: Some(max_packet_bytes),
+            maximum_packet_size: Some(max_packet_bytes.min(MAX_ANNOUNCED_PACKET_BYTES)),
             topic_alias_maximum: Some(config.topic_alias_max).filter(|max| *max > 0),
             server_keep_alive_s: Some(request.keep_alive_s).filter(|s| *s != connect.keep_alive_s),
             response_information: response_information(config, connect),

@@ -36,8 +36,19 @@ pub(super) fn translate(
     let is_open = looks_open && may_be_open;
     let has_rules = rules.restricts_anonymous_clients();
     let keeps_names = NameOverrides::read(&archive.config).replaced().is_empty();
-    let is_unrestricted =
-        |listener: &Listener<'_>| keeps_names && listener.restrictions().is_empty();
+    let is_unrestricted = |listener: &Listener<'_>| {
+        keeps_names
+            && listener.restrictions().is_empty()
+            && !listener.requires_username()
+            && (listener.own_authenticators().is_empty() || listener.skips_authentication())
+    };
+    for listener in listeners.iter().filter(|one| is_open && one.requires_username()) {
+        import.stops.push(format!(
+            "{}.enable_authn: Sluice cannot require a user name alone, so its clients cannot \
+             connect until you create credentials, or set allow_anonymous",
+            listener.location
+        ));
+    }
     let is_open_everywhere = is_open
         && !has_rules
         && listeners.iter().all(|one| is_unrestricted(one) && one.mount_point().is_none());

@@ -5,10 +5,12 @@ use serde_json::Value;
 use sluice_security::MAX_RULES;
 
 use super::archive::Archive;
+use super::listeners::Listener;
 use super::names::NameOverrides;
 use super::rules::Rules;
+use super::sections::report_section;
 use super::values::{Settings, entries, is_enabled, is_set, local_file, text};
-use super::{database, http_login};
+use super::{database, entry_keys, http_login, precondition, token_login};
 use crate::Import;
 
 const PROVIDERS: [&str; 5] = ["basic", "x509", "jwt", "http", "database"];
@@ -17,6 +19,8 @@ struct Provider<'a> {
     name: &'static str,
     authenticator: &'a Value,
     settings: Settings,
+    /// The ID of the listener in whose own chain it is.
+    owner: Option<String>,
 }
 
 /// The authenticators that can be imported, in order.
@@ -27,17 +31,25 @@ pub(super) struct Chain<'a> {
 }
 
 impl<'a> Chain<'a> {
-    pub(super) fn read(archive: &'a Archive, import: &mut Import) -> Self {
+    pub(super) fn read(
+        archive: &'a Archive,
+        listeners: &[Listener<'a>],
+        import: &mut Import,
+    ) -> Self {
         let names = NameOverrides::read(&archive.config);
         let mut chain = Self { providers: Vec::new(), database_source: None };
-        for config in entries(&archive.config["authentication"]).iter().filter(|it| is_enabled(it))
-        {
-            match chain.provider(config, &names) {
+        let global = entries(&archive.config["authentication"]).iter().filter(|it| is_enabled(it));
+        let own = listeners.iter().flat_map(|listener| {
+            listener.own_authenticators().into_iter().map(|config| (config, Some(listener.id())))
+        });
+        for (config, owner) in global.map(|config| (config, None)).chain(own) {
+            let place = owner.as_ref().map(|id| format!(" on {id}")).unwrap_or_default();
+            match chain.provider(config, owner, &names, import) {
                 Ok(provider) => chain.providers.push(provider),
                 Err(reason) => import.stops.push(format!(
-                    "authentication with {}: its clients cannot connect, and those that it \
+                    "authentication with {}{place}: its clients cannot connect, and those that it \
                      refuses reach the next authenticator: {reason}",
-                    config["backend"].as_str().unwrap_or(text(&config["mechanism"]))
+                    kind(config)
                 )),
             }
         }
@@ -45,40 +57,80 @@ impl<'a> Chain<'a> {
             let sources = entries(&archive.config["authorization"]["sources"]);
             chain.database_source = sources.iter().position(|source| {
                 database::can_read_rules(provider.authenticator, source)
-                    && check_condition_and_names(source, &names).is_ok()
+                    && text(&source["precondition"]).is_empty()
+                    && check_names(source, &names).is_ok()
             });
+        }
+        let sources = entries(&archive.config["authorization"]["sources"]).iter().enumerate();
+        for (index, source) in sources.filter(|(_, source)| is_enabled(source)) {
+            let kind = text(&source["type"]);
+            if chain.database_source == Some(index) || ["built_in_database", "file"].contains(&kind)
+            {
+                let prefix = format!("authorization.sources.{kind}.");
+                report_section(&prefix, source, entry_keys::SOURCE, import);
+            }
         }
         chain
     }
 
-    fn provider(&self, config: &'a Value, names: &NameOverrides) -> Result<Provider<'a>, String> {
-        check_condition_and_names(config, names)?;
-        let (name, settings) = match (text(&config["mechanism"]), text(&config["backend"])) {
-            ("password_based", "built_in_database") => ("basic", Vec::new()),
-            ("password_based", "http") => ("http", http_login::settings(config)?),
-            ("password_based", "postgresql" | "mysql" | "redis") => {
-                ("database", database::settings(config)?)
+    /// The reasons that the operator cannot remove come first.
+    fn provider(
+        &self,
+        config: &'a Value,
+        owner: Option<String>,
+        names: &NameOverrides,
+        import: &mut Import,
+    ) -> Result<Provider<'a>, String> {
+        let name = match (text(&config["mechanism"]), text(&config["backend"])) {
+            ("password_based", "built_in_database") if owner.is_some() => {
+                return Err("the users of a single listener are not imported".into());
             }
-            (mechanism @ ("jwt" | "scram"), _) => {
-                return Err(format!(
-                    "configure {mechanism} in Sluice (docs/security-credentials.md)"
-                ));
+            ("password_based", "built_in_database") => "basic",
+            ("password_based", "http") => "http",
+            ("password_based", "postgresql" | "mysql" | "redis") => "database",
+            ("jwt", _) => "jwt",
+            ("scram", "built_in_database") => {
+                return Err("configure scram in Sluice (docs/security-credentials.md)".into());
             }
             _ => return Err("Sluice has no such provider".into()),
         };
         if self.has(name) {
             return Err(format!("Sluice has only one {name} provider"));
         }
-        Ok(Provider { name, authenticator: config, settings })
+        let settings = match name {
+            "database" => database::settings(config, import)?,
+            "http" => http_login::settings(config, import)?,
+            "jwt" => token_login::settings(config, import)?,
+            _ => Vec::new(),
+        };
+        if !precondition::is_supported(config) {
+            return Err(
+                "its precondition is not str_eq(listener, …) or str_neq(listener, …)".into()
+            );
+        }
+        if name != "basic" {
+            check_names(config, names)?;
+        }
+        let prefix = format!("authentication.{}.", kind(config));
+        report_section(&prefix, config, entry_keys::AUTHENTICATOR, import);
+        Ok(Provider { name, authenticator: config, settings, owner })
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
         self.providers.iter().any(|provider| provider.name == name)
     }
 
-    pub(super) fn add_to(&self, rules: &Rules, import: &mut Import) {
+    pub(super) fn add_to(&self, rules: &Rules, listeners: &[Listener<'_>], import: &mut Import) {
+        for listener in listeners {
+            let used = self.providers.iter().filter(|provider| provider.serves(listener));
+            let names: Vec<_> = used.map(|provider| provider.name).collect();
+            if names.len() < self.providers.len() || !listener.own_authenticators().is_empty() {
+                let list = if names.is_empty() { "none".into() } else { names.join(",") };
+                listener.set("auth_providers", list, import);
+            }
+        }
         for provider in self.providers.iter().filter(|provider| provider.name != "basic") {
-            if rules.count() >= MAX_RULES {
+            if provider.name != "jwt" && rules.count() >= MAX_RULES {
                 import.stops.push(format!(
                     "authentication with {}: its clients cannot connect, because a provider takes \
                      fewer than {MAX_RULES} rules from acl.conf and the built-in database",
@@ -87,9 +139,12 @@ impl<'a> Chain<'a> {
                 continue;
             }
             let mut settings = provider.settings.clone();
-            settings.push(("enabled", "true".into()));
             settings.extend(provider.files(import));
+            let lacks_key = provider.public_key().is_some_and(|file| file.is_err());
+            settings.push(("enabled", (!lacks_key).to_string()));
+            let is_last = self.providers.last().is_some_and(|last| last.name == provider.name);
             settings.extend(match provider.name {
+                "jwt" => token_login::rule_settings(rules.restrict_anybody(), is_last, import),
                 "http" => rules.http_settings(),
                 _ => rules.database_settings(),
             });
@@ -97,6 +152,11 @@ impl<'a> Chain<'a> {
             import.settings.extend(settings.into_iter().map(|(name, value)| (key(name), value)));
         }
         if self.providers.len() > 1 {
+            import.defaults.push(
+                "authentication: while a service or a database is away, Sluice asks the next \
+                 provider, as EMQX does without the security profile hardened"
+                    .into(),
+            );
             let mut order: Vec<&str> = self.providers.iter().map(|it| it.name).collect();
             order.extend(PROVIDERS.into_iter().filter(|name| !self.has(name)));
             import.settings.push(("security.mqtt.auth-order".into(), order.join(",")));
@@ -104,12 +164,12 @@ impl<'a> Chain<'a> {
     }
 }
 
-/// Without its condition, or with a name that clients can now choose, an authenticator or a source
-/// would allow more than it did.
-fn check_condition_and_names(config: &Value, names: &NameOverrides) -> Result<(), String> {
-    if !text(&config["precondition"]).is_empty() {
-        return Err("it has a precondition; remove that, and export again".into());
-    }
+fn kind(config: &Value) -> &str {
+    config["backend"].as_str().unwrap_or(text(&config["mechanism"]))
+}
+
+/// With a name that clients can now choose, an authenticator or a source would allow more than it did.
+fn check_names(config: &Value, names: &NameOverrides) -> Result<(), String> {
     let all_text = config.to_string().replace("${.", "${");
     match names.replaced().into_iter().map(str::to_lowercase).find(|it| all_text.contains(it)) {
         Some(name) => Err(format!("clients can choose {name} in Sluice, but could not in EMQX")),
@@ -118,6 +178,16 @@ fn check_condition_and_names(config: &Value, names: &NameOverrides) -> Result<()
 }
 
 impl Provider<'_> {
+    fn serves(&self, listener: &Listener<'_>) -> bool {
+        let owner = (!listener.own_authenticators().is_empty()).then(|| listener.id());
+        self.owner == owner
+            && precondition::holds_on(self.authenticator, &listener.id()) == Some(true)
+    }
+
+    fn public_key(&self) -> Option<Result<&str, &'static str>> {
+        self.authenticator.get("public_key").filter(|_| self.name == "jwt").map(local_file)
+    }
+
     /// Returns the settings for the files that this machine has, and reports the others.
     fn files(&self, import: &mut Import) -> Settings {
         let (name, tls) = (self.name, &self.authenticator["ssl"]);
@@ -131,33 +201,41 @@ impl Provider<'_> {
             stop("password", "look it up in its file", "password");
         }
         let mut settings = Vec::new();
-        if tls["enable"] != "true" {
+        match self.public_key() {
+            Some(Ok(path)) => settings.push(("public-key-file", path.into())),
+            Some(Err(remedy)) => stop("public_key", remedy, "public-key-file and enabled"),
+            None => {}
+        }
+        let [ca_file, cert_file, key_file] = match name {
+            "jwt" => ["jwks-ca-file", "jwks-cert-file", "jwks-key-file"],
+            _ => ["ca-file", "cert-file", "key-file"],
+        };
+        if tls["enable"] != "true" && !text(&self.authenticator["endpoint"]).starts_with("https:") {
             return settings;
         }
         let verifies = tls["verify"] == "verify_peer";
         match local_file(&tls["cacertfile"]) {
-            Ok(path) if verifies => settings.push(("ca-file", path.into())),
+            Ok(path) if verifies => settings.push((ca_file, path.into())),
             Err(remedy) if verifies && is_set(&tls["cacertfile"]) => {
-                stop("ssl.cacertfile", remedy, "ca-file");
+                stop("ssl.cacertfile", remedy, ca_file);
             }
             Ok(_) | Err(_) => {}
         }
         match (local_file(&tls["certfile"]), local_file(&tls["keyfile"])) {
             (Ok(cert), Ok(key)) => {
-                settings.extend([("cert-file", cert.into()), ("key-file", key.into())])
+                settings.extend([(cert_file, cert.into()), (key_file, key.into())])
             }
             _ if !is_set(&tls["certfile"]) => {}
             (Err(remedy), _) | (_, Err(remedy)) => {
-                stop("ssl.certfile", remedy, "cert-file and key-file");
+                stop("ssl.certfile", remedy, &format!("{cert_file} and {key_file}"));
             }
         }
-        if name == "http" && !verifies {
-            import.stops.push(
-                "ssl.verify of the http authenticator: Sluice always verifies the service's \
+        if name != "database" && !verifies {
+            import.stops.push(format!(
+                "ssl.verify of the {name} authenticator: Sluice always verifies the service's \
                  certificate; unless a public CA has issued it, clients cannot connect until you \
-                 set security.mqtt.http.ca-file"
-                    .into(),
-            );
+                 set security.mqtt.{name}.{ca_file}"
+            ));
         }
         settings
     }

@@ -4,8 +4,10 @@ use serde_json::{Value, json};
 use sluice_security::check_database_configuration;
 
 use super::values::{Settings, is_enabled, is_set, millis, number, text};
+use crate::Import;
+use crate::own_limits::nearest;
 
-pub(super) fn settings(authenticator: &Value) -> Result<Settings, String> {
+pub(super) fn settings(authenticator: &Value, import: &mut Import) -> Result<Settings, String> {
     let (algorithm, tls) = (&authenticator["password_hash_algorithm"], &authenticator["ssl"]);
     let tls_mode = match (text(&tls["enable"]), text(&tls["verify"])) {
         ("true", "verify_peer") if tls["server_name_indication"] == "disable" => "verify-ca",
@@ -15,8 +17,12 @@ pub(super) fn settings(authenticator: &Value) -> Result<Settings, String> {
     };
     let server_name = tls["server_name_indication"].as_str().filter(|_| tls_mode == "verify");
     let default_user = (authenticator["backend"] == "mysql").then_some("root");
-    let pool_size = number(&authenticator["pool_size"]).map(|size| size.clamp(1, 256));
-    let timeout = millis(&authenticator["query_timeout"]).map(|ms| ms.clamp(10, 60_000));
+    let mut within = |key: &str, read: fn(&Value) -> Option<u64>, range, unit| {
+        let option = format!("authentication.{}.{key}", text(&authenticator["backend"]));
+        read(&authenticator[key]).map(|value| nearest(&option, value, range, unit, import))
+    };
+    let pool_size = within("pool_size", number, 1..=256, "connections");
+    let timeout = within("query_timeout", millis, 10..=60_000, "ms");
     let mut fields = vec![
         ("url", "url", json!(url(text(&authenticator["backend"]), authenticator)?)),
         ("username", "username", json!(authenticator["username"].as_str().or(default_user))),

@@ -1,7 +1,6 @@
 //! Replaces a deny rule that Sluice cannot apply exactly with one that denies at least as much.
 //! Skipping the rule would give clients more access than they had.
 
-use regex::Regex;
 use sluice_security::{Action, Operation, Rule};
 
 use super::rule_fields::{fields, filter, operation, translate_filter};
@@ -50,52 +49,4 @@ pub(super) fn covering_filter(text: &str, is_usable: impl Fn(&String) -> bool) -
     let shortened = text.rmatch_indices('/').map(|(slash, _)| format!("{}/#", &text[..slash]));
     let mut candidates = std::iter::once(text.to_owned()).chain(shortened).filter(is_usable);
     candidates.find_map(|text| translate_filter(&text)).unwrap_or_else(|| "#".into())
-}
-
-/// The clients that a rule applies to, as far as their credentials show it.
-#[derive(Debug)]
-pub(super) enum Condition {
-    Username(Regex),
-    ClientId(Regex),
-    And(Vec<Self>),
-    Or(Vec<Self>),
-    /// For example an IP address, or an expression with lookahead.
-    Unknown,
-}
-
-impl Condition {
-    pub(super) fn read(term: &Term) -> Self {
-        let [Term::Atom(kind), value] = term.as_tuple() else { return Self::Unknown };
-        match (&**kind, value) {
-            ("and", Term::List(parts)) => Self::And(parts.iter().map(Self::read).collect()),
-            ("or", Term::List(parts)) => Self::Or(parts.iter().map(Self::read).collect()),
-            ("user" | "username", _) => name_pattern(value).map_or(Self::Unknown, Self::Username),
-            ("client" | "clientid", _) => name_pattern(value).map_or(Self::Unknown, Self::ClientId),
-            _ => Self::Unknown,
-        }
-    }
-
-    /// A name is `None` if the credential accepts any.
-    pub(super) fn may_hold(&self, username: Option<&str>, client_id: Option<&str>) -> bool {
-        // Dialects of regular expressions differ in how they treat characters outside ASCII.
-        let may_match = |pattern: &Regex, name: Option<&str>| {
-            name.is_none_or(|name| !name.is_ascii() || pattern.is_match(name))
-        };
-        match self {
-            Self::Username(pattern) => may_match(pattern, username),
-            Self::ClientId(pattern) => may_match(pattern, client_id),
-            Self::And(parts) => parts.iter().all(|part| part.may_hold(username, client_id)),
-            Self::Or(parts) => parts.iter().any(|part| part.may_hold(username, client_id)),
-            Self::Unknown => true,
-        }
-    }
-}
-
-/// Reads `Name` or `{re, Expression}`.
-fn name_pattern(name: &Term) -> Option<Regex> {
-    let expression = match name.as_tuple() {
-        [tag, expression] if tag.is_atom("re") => expression.as_text()?,
-        _ => format!("^{}$", regex::escape(&name.as_text()?)),
-    };
-    Regex::new(&expression).ok()
 }

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::values::{Settings, fields, is_set, millis, text};
+use crate::Import;
+use crate::own_limits::nearest;
 
 const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
@@ -17,7 +19,7 @@ const DEFAULT_HEADERS: [(&str, &str); 4] = [
     ("keep-alive", "timeout=30, max=1000"),
 ];
 
-pub(super) fn settings(config: &Value) -> Result<Settings, String> {
+pub(super) fn settings(config: &Value, import: &mut Import) -> Result<Settings, String> {
     if is_set(&config["oauth2"]["enable"]) {
         return Err("Sluice cannot fetch an OAuth 2 token for the service".into());
     }
@@ -28,7 +30,9 @@ pub(super) fn settings(config: &Value) -> Result<Settings, String> {
     let content_type = headers.remove("content-type").unwrap_or(JSON);
     let is_get = config["method"] == "get";
     let body = &config["body"];
-    let timeout = millis(&config["request_timeout"]).unwrap_or(5000).clamp(10, 60_000);
+    let timeout = millis(&config["request_timeout"]).unwrap_or(5000);
+    let timeout =
+        nearest("authentication.http.request_timeout", timeout, 10..=60_000, "ms", import);
     let mut settings = vec![
         ("dialect", "emqx".to_owned()),
         ("method", if is_get { "GET" } else { "POST" }.to_owned()),

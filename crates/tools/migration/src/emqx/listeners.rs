@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::names::NameOverrides;
 use super::values::{entries, fields, is_enabled, is_set, local_file, number, text};
-use crate::{Import, is_usable_mount_point};
+use crate::own_limits::{CONNECTIONS, PACKET_BYTES, nearest};
+use crate::{Import, cipher_suites, is_usable_mount_point};
 
 /// Each with the port of EMQX's default listener.
 const TRANSPORTS: [(&str, u16); 4] = [("tcp", 1883), ("ssl", 8883), ("ws", 8083), ("wss", 8084)];
@@ -15,11 +16,13 @@ const OWN_LISTENERS: [(&str, u16); 2] = [("tcp", 1883), ("ws", 8084)];
 const CONSOLE_PORT: u16 = 8083;
 const DASHBOARD_PORT: &str = "18083";
 const DASHBOARD_ORIGINS: &str = "http://localhost:18083,http://127.0.0.1:18083";
+/// The headers that Sluice reads. The first is EMQX's default.
+const ADDRESS_HEADERS: [&str; 2] = ["x-forwarded-for", "x-real-ip"];
 const MAX_NAME_BYTES: usize = 56;
 
 pub(super) struct Listener<'a> {
     /// The key in EMQX.
-    location: String,
+    pub(super) location: String,
     /// The name in Sluice.
     name: String,
     transport: &'static str,
@@ -111,7 +114,18 @@ fn socket_address(bind: &str, default_port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(host.parse().ok()?, port))
 }
 
-impl Listener<'_> {
+impl<'a> Listener<'a> {
+    /// Its name in a precondition, such as `tcp:default`.
+    pub(super) fn id(&self) -> String {
+        self.location.trim_start_matches("listeners.").replacen('.', ":", 1)
+    }
+
+    /// If there are any, they replace the global ones.
+    pub(super) fn own_authenticators(&self) -> Vec<&'a Value> {
+        let all = entries(&self.config["authentication"]).iter();
+        all.filter(|own| is_enabled(own) && is_enabled(self.config)).collect()
+    }
+
     pub(super) fn set(&self, key: &str, value: impl ToString, import: &mut Import) {
         import.settings.push((format!("listener.{}.{key}", self.name), value.to_string()));
     }
@@ -125,12 +139,16 @@ impl Listener<'_> {
         self.config["enable_authn"] == "false"
     }
 
+    /// Even without any authenticator, EMQX then refuses clients that have no user name.
+    pub(super) fn requires_username(&self) -> bool {
+        self.config["enable_authn"] == "quick_deny_anonymous"
+    }
+
     /// The settings that restrict its clients, and that Sluice cannot apply.
     pub(super) fn restrictions(&self) -> Vec<&'static str> {
         let (config, tls) = (self.config, &self.config["ssl_options"]);
         let restrictions = [
             ("access_rules", entries(&config["access_rules"]).iter().any(|it| it != "allow all")),
-            ("authentication", entries(&config["authentication"]).iter().any(is_enabled)),
             ("bind", self.bind.is_none()),
             ("mountpoint", !self.mount_point().is_none_or(|prefix| self.can_mount(prefix))),
             ("ssl_options.enable_crl_check", is_set(&tls["enable_crl_check"])),
@@ -178,7 +196,8 @@ impl Listener<'_> {
         let size =
             [zone, self.root].into_iter().find_map(|it| number(&it["mqtt"]["max_packet_size"]));
         if let Some(bytes) = size {
-            self.set("netty.max_payload_size", bytes.clamp(128, 256 << 20), import);
+            let bytes = nearest("mqtt.max_packet_size", bytes, PACKET_BYTES, "bytes", import);
+            self.set("netty.max_payload_size", bytes, import);
         }
         if NameOverrides::read(self.root).client_id_is_username {
             self.set("use_username_as_client_id", true, import);
@@ -190,15 +209,14 @@ impl Listener<'_> {
             return self.set("enabled", false, import);
         }
         let location = &self.location;
+        let option = format!("{location}.max_connections");
+        let max_connections = number(&self.config["max_connections"])
+            .map(|max| nearest(&option, max, CONNECTIONS, "connections", import));
         let settings = [
             ("type", (self.name != self.transport).then(|| self.transport.to_owned())),
             ("bind_address", self.bind.map(|bind| bind.ip().to_string())),
             ("bind_port", Some(self.port().to_string())),
-            (
-                "max_connections",
-                number(&self.config["max_connections"])
-                    .map(|max| max.min(u32::MAX.into()).to_string()),
-            ),
+            ("max_connections", max_connections.map(|max| max.to_string())),
             ("proxy_enabled", is_set(&self.config["proxy_protocol"]).then(|| "true".into())),
         ];
         for (key, value) in settings.into_iter().filter_map(|(key, value)| Some((key, value?))) {
@@ -241,8 +259,32 @@ impl Listener<'_> {
                 options["check_origins"].as_str().unwrap_or(DASHBOARD_ORIGINS).replace(' ', "");
             self.set("allowed_origins", origins, import);
         }
-        if is_set(&options["proxy_address_header"]) {
+        let header = options["proxy_address_header"].as_str().unwrap_or(ADDRESS_HEADERS[0]);
+        if ADDRESS_HEADERS.contains(&header.to_lowercase().as_str()) {
             self.set("forwarded_enabled", true, import);
+        } else if !header.is_empty() {
+            import.stops.push(format!(
+                "{}.websocket.proxy_address_header: clients have the proxy's address until it \
+                 sends X-Forwarded-For, and you set forwarded_enabled",
+                self.location
+            ));
+        }
+    }
+
+    fn add_cipher_suites(&self, import: &mut Import) {
+        let list = entries(&self.config["ssl_options"]["ciphers"]).iter();
+        let names = list.flat_map(|it| text(it).split([',', ' '])).filter(|it| !it.is_empty());
+        let (known, missing): (Vec<_>, Vec<_>) =
+            names.partition(|name| cipher_suites::is_supported(name));
+        if !known.is_empty() {
+            self.set("config.enabled_cipher_suites", cipher_suites::setting(&known), import);
+        }
+        if !missing.is_empty() {
+            import.stops.push(format!(
+                "{}.ssl_options.ciphers: clients that offer only CBC, CCM, PSK, DHE or static RSA \
+                 suites cannot connect",
+                self.location
+            ));
         }
     }
 
@@ -265,10 +307,16 @@ impl Listener<'_> {
                 self.location
             ));
         }
-        if !text(&options["password"]).is_empty() {
-            self.set("config.credentials.pem.key_password", text(&options["password"]), import);
-        }
+        self.add_cipher_suites(import);
         let mut missing = Vec::new();
+        match text(&options["password"]) {
+            "" => {}
+            file if file.starts_with("file://") => missing.push(
+                "look up the password in its file, and set config.credentials.pem.key_password"
+                    .into(),
+            ),
+            password => self.set("config.credentials.pem.key_password", password, import),
+        }
         for (option, key) in files {
             let key = format!("config.credentials.pem.{key}");
             match local_file(&options[option]) {

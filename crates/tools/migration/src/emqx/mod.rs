@@ -5,13 +5,17 @@ mod anonymous;
 mod archive;
 mod authentication;
 mod built_in;
+mod condition;
 mod database;
+mod defaults;
 mod denial;
+mod entry_keys;
 mod hocon;
 mod http_login;
 mod listeners;
 mod message_rules;
 mod names;
+mod precondition;
 mod retained;
 mod rule_engine;
 mod rule_fields;
@@ -19,14 +23,16 @@ mod rules;
 mod sections;
 mod settings;
 mod sql;
+mod targets;
 mod term;
+mod token_login;
 mod users;
 mod values;
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
-use super::{Import, ImportError};
+use super::{Import, ImportError, own_limits};
 use archive::Archive;
 use authentication::Chain;
 use names::NameOverrides;
@@ -62,9 +68,9 @@ fn translate(archive: &Archive, now_s: u64, unexported: Unexported) -> Result<Im
     let mut import = Import::default();
     settings::translate(&archive.config, &mut import);
     let listeners = listeners::translate(&archive.config, &mut import);
-    let chain = Chain::read(archive, &mut import);
+    let chain = Chain::read(archive, &listeners, &mut import);
     let rules = Rules::read(archive, chain.database_source, allow_all_topics, &mut import)?;
-    chain.add_to(&rules, &mut import);
+    chain.add_to(&rules, &listeners, &mut import);
     users::read(archive, &rules, &mut import);
     let has_users = !import.credentials.is_empty();
     import.settings.push(("security.mqtt.basic.enabled".into(), has_users.to_string()));
@@ -86,6 +92,10 @@ fn translate(archive: &Archive, now_s: u64, unexported: Unexported) -> Result<Im
     message_rules::translate(archive, has_anonymous, &mut import);
     translate_rules(&archive.config, &mut import);
     sections::report(archive, &mut import);
+    own_limits::report(&mut import);
+    defaults::report(&archive.config, &mut import);
+    // Several listeners or rules can use the same setting.
+    import.remove_repeated_lines();
     Ok(import)
 }
 

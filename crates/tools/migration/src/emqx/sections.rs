@@ -4,13 +4,13 @@
 
 use serde_json::Value;
 
-use self::Fate::{Differs, Each, Imported, NoEffect, Section, Stops};
+use self::Fate::{Differs, Each, Imported, NoEffect, Optional, Section, Stops};
 use super::archive::Archive;
-use super::values::{fields, is_enabled, is_set, text};
+use super::values::{entries, fields, is_enabled, is_set, text};
 use crate::Import;
 
 #[derive(Clone, Copy)]
-enum Fate {
+pub(super) enum Fate {
     /// Another module translates it, and reports what it cannot translate.
     Imported,
     /// It concerns only the operation of EMQX, or tunes something that clients do not rely on.
@@ -18,13 +18,15 @@ enum Fate {
     Differs(&'static str),
     Stops(&'static str),
     Section(Keys),
+    /// A section that matters only with `enable = true`.
+    Optional(Keys),
     /// Sections with names that the operator has chosen.
     Each(Keys),
 }
 
 /// Names, separated by spaces. `NAME=VALUE` is reported if it has another value than this one, and
 /// a plain name if it turns something on. `*` stands for all other names.
-type Keys = &'static [(&'static str, Fate)];
+pub(super) type Keys = &'static [(&'static str, Fate)];
 
 const UNKNOWN: Fate =
     Stops("unknown to the import; clients that rely on it may stop or gain access");
@@ -37,7 +39,10 @@ const OTHER_SYSTEMS: Fate =
     Stops("messages no longer pass to or from these systems; see docs/integrations.md");
 
 const ROOTS: Keys = &[
-    ("actions authentication auto_subscribe connectors delayed rewrite rule_engine", Imported),
+    // The module `entry_keys` has the settings of the entries that are imported.
+    ("authentication auto_subscribe connectors delayed rewrite", Imported),
+    ("actions", Section(&[("*", Each(ANY_ACTION))])),
+    ("rule_engine", Section(RULE_ENGINE)),
     (
         "ai alarm api_key authentication_settings config_backup_interval conn_congestion crl_cache \
          dashboard durable_storage force_gc force_shutdown license log node opentelemetry \
@@ -98,6 +103,25 @@ const AUTHORIZATION: Keys = &[
     ("topic_template_allow", Stops("clients with /, + or # in a placeholder lose those topics")),
 ];
 
+const ANY_ACTION: Keys = &[
+    (
+        "local local_topic",
+        Stops("its target gets only the messages of rules, not those of this topic"),
+    ),
+    ("*", Imported),
+];
+
+const RULE_ENGINE: Keys = &[
+    ("rules", Each(&[("actions enable sql", Imported), ("description metadata name", NoEffect)])),
+    // A rule that depends on one of these is reported.
+    (
+        "ignore_sys_message jq_function_default_timeout jq_implementation_module \
+         limit_selects_in_namespace",
+        NoEffect,
+    ),
+    ("ssrf", Differs("integrations may call private addresses (docs/integrations.md)")),
+];
+
 const BROKER: Keys = &[
     ("shared_subscription_strategy", Imported),
     (
@@ -114,14 +138,15 @@ const BROKER: Keys = &[
 const MQTT: Keys = &[
     (
         "clientid_override idle_timeout max_inflight max_mqueue_len max_packet_size \
-         max_session_expiry_interval max_subscriptions max_topic_levels message_expiry_interval \
-         peer_cert_as_clientid peer_cert_as_username response_information session_expiry_interval \
-         shared_subscription shared_subscription_strategy use_username_as_clientid",
+         max_session_expiry_interval max_subscriptions max_topic_alias max_topic_levels \
+         message_expiry_interval peer_cert_as_clientid peer_cert_as_username response_information \
+         session_expiry_interval shared_subscription shared_subscription_strategy \
+         use_username_as_clientid",
         Imported,
     ),
     (
-        "await_rel_timeout keepalive_check_interval max_awaiting_rel max_topic_alias \
-         mqueue_default_priority shared_subscription_initial_sticky_pick",
+        "await_rel_timeout keepalive_check_interval max_awaiting_rel mqueue_default_priority \
+         shared_subscription_initial_sticky_pick",
         NoEffect,
     ),
     (
@@ -135,7 +160,7 @@ const MQTT: Keys = &[
     ),
     ("client_attrs_init", Differs("clients have no attributes")),
     ("limiter", RATES),
-    ("max_clientid_len=65535", Differs("mqtt.max-client-id-bytes limits client IDs")),
+    ("max_clientid_len=1024", Differs("client IDs may have 1024 bytes (mqtt.max-client-id-bytes)")),
     ("mqueue_priorities", Differs("queued messages keep their order")),
     ("mqueue_store_qos0", Differs("offline clients miss QoS 0 messages")),
     ("retry_interval", Differs("a message is sent again only after a reconnect")),
@@ -153,7 +178,7 @@ const RETAINER: Keys = &[
         NoEffect,
     ),
     (
-        "enable=true max_payload_size=1MB max_publish_rate=1000/s",
+        "enable=true max_payload_size max_publish_rate",
         Differs("messages are retained within the limits of mqtt.retain-msg"),
     ),
     (
@@ -193,7 +218,7 @@ const LISTENER: Keys = &[
 
 const TLS: Keys = &[
     (
-        "cacertfile certfile enable_crl_check fail_if_no_peer_cert keyfile password verify \
+        "cacertfile certfile ciphers enable_crl_check fail_if_no_peer_cert keyfile password verify \
          verify_peer_ext_key_usage versions",
         Imported,
     ),
@@ -204,7 +229,6 @@ const TLS: Keys = &[
         NoEffect,
     ),
     ("depth=10 partial_chain", Differs("any chain that ends at a certificate in ca_file is valid")),
-    ("ciphers", Stops("clients that offer only CBC, PSK, DHE or static RSA suites cannot connect")),
     ("managed_certs", Stops("clients cannot connect until you copy these certificates")),
     (
         "ocsp",
@@ -217,7 +241,8 @@ const TLS: Keys = &[
 
 const WEBSOCKET: Keys = &[
     ("check_origin_enable check_origins mqtt_path proxy_address_header", Imported),
-    ("compress deflate_opts idle_timeout max_frame_size proxy_port_header validate_utf8", NoEffect),
+    ("compress deflate_opts idle_timeout proxy_port_header validate_utf8", NoEffect),
+    ("max_frame_size", Differs("only the size of packets is limited")),
     ("allow_origin_absence=true", Differs("clients without an Origin header can connect")),
     ("supported_subprotocols", Differs("clients must offer mqtt or mqttv3.1")),
     ("fail_if_no_subprotocol=true", Stops("clients without a subprotocol cannot connect")),
@@ -248,18 +273,21 @@ pub(super) fn report(archive: &Archive, import: &mut Import) {
     }
 }
 
-fn report_section(prefix: &str, section: &Value, keys: Keys, import: &mut Import) {
+pub(super) fn report_section(prefix: &str, section: &Value, keys: Keys, import: &mut Import) {
     for (key, value) in fields(section) {
         let path = format!("{prefix}{key}");
         match find(keys, key) {
             None => UNKNOWN.report(&path, import),
             Some((Section(keys), _)) => report_section(&format!("{path}."), value, keys, import),
+            Some((Optional(keys), _)) if value["enable"] == "true" => {
+                report_section(&format!("{path}."), value, keys, import);
+            }
             Some((Each(keys), _)) => {
                 for (name, entry) in fields(value).filter(|(_, entry)| is_enabled(entry)) {
                     report_section(&format!("{path}.{name}."), entry, keys, import);
                 }
             }
-            Some((fate, usual)) if usual.map_or(is_set(value), |usual| text(value) != usual) => {
+            Some((fate, usual)) if usual.map_or(is_set(value), |usual| joined(value) != usual) => {
                 let parts = fields(value).filter(|(_, part)| part.is_object() && is_set(part));
                 let parts = parts.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
                 fate.report(
@@ -270,6 +298,10 @@ fn report_section(prefix: &str, section: &Value, keys: Keys, import: &mut Import
             Some(_) => {}
         }
     }
+}
+
+fn joined(value: &Value) -> String {
+    entries(value).iter().map(text).collect::<Vec<_>>().join(",")
 }
 
 /// Also returns the value that needs no report.
@@ -287,7 +319,7 @@ impl Fate {
         match self {
             Differs(effect) => import.notes.push(format!("{subject}: {effect}")),
             Stops(effect) => import.stops.push(format!("{subject}: {effect}")),
-            Imported | NoEffect | Section(_) | Each(_) => {}
+            Imported | NoEffect | Section(_) | Optional(_) | Each(_) => {}
         }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 use serde_json::Value;
-use sluice_mqtt::has_reserved_prefix;
+use sluice_mqtt::{has_reserved_prefix, matches};
 
 /// The topics of events below `$events/` (the dot is `_` or `/`), and their types in Sluice.
 const EVENTS: [(&str, &str); 4] = [
@@ -46,6 +46,18 @@ const EVENT_FIELDS: &[(&str, &str)] = &[
     ("username", "payload.username"),
 ];
 
+/// The functions for the current time. They become the time at which Sluice got the message.
+const TIMES: [(&str, &str); 8] = [
+    ("now_timestamp()", "(int(ts) / 1000)"),
+    ("now_timestamp('second')", "(int(ts) / 1000)"),
+    ("now_timestamp('millisecond')", "ts"),
+    ("now_timestamp('microsecond')", "(int(ts) * 1000)"),
+    ("now_timestamp('nanosecond')", "(int(ts) * 1000000)"),
+    ("now_rfc3339()", "timestamp(int(ts) / 1000)"),
+    ("now_rfc3339('second')", "timestamp(int(ts) / 1000)"),
+    ("now_rfc3339('millisecond')", "time"),
+];
+
 /// Its values differ from EMQX's, so a comparison with them would never hold.
 const REASON: &str = "payload.disconnectReason";
 
@@ -67,6 +79,23 @@ impl Fields {
         root.map(|root| format!("{root}.{rest}")).ok_or_else(unknown)
     }
 
+    /// Translates the placeholders of a template.
+    pub(super) fn template(&self, text: &str) -> Result<String, String> {
+        let mut pieces = text.split("${");
+        let mut translated = pieces.next().unwrap_or_default().to_owned();
+        for piece in pieces {
+            let (path, rest) = piece.split_once('}').ok_or("a placeholder has no closing brace")?;
+            translated.extend(["${", &self.placeholder(path)?, "}", rest]);
+        }
+        Ok(translated)
+    }
+
+    pub(super) fn placeholder(&self, path: &str) -> Result<String, String> {
+        let expression = self.expression(path.strip_prefix('.').unwrap_or(path))?;
+        // EMQX inserts the text as it is, so a JSON payload becomes part of a JSON body.
+        Ok(if expression == "payloadText" { "payload".into() } else { expression })
+    }
+
     /// The setting `fields` of an integration. EMQX would nest a field whose name has dots.
     pub(super) fn to_json(&self) -> Result<Value, String> {
         let fields = self.0.iter().filter(|(name, _)| *name != "flags.retain");
@@ -84,22 +113,41 @@ pub(super) struct Statement {
     pub(super) event_types: Vec<&'static str>,
     pub(super) selected: Fields,
     pub(super) condition: Option<String>,
+    /// The sources that may also stand for events that Sluice lacks.
+    pub(super) incomplete: Vec<String>,
 }
 
 impl Statement {
-    pub(super) fn parse(sql: &str) -> Result<Self, String> {
+    /// Returns a statement for messages, one for events, or both, because they have other fields.
+    /// Each comes with a suffix that tells their names apart.
+    pub(super) fn parse(sql: &str) -> Vec<(&'static str, Result<Self, String>)> {
         static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
-            Regex::new(r#"--[^\n]*|"[^"]*"|'[^']*'|-?[\w.]+|[<>=!~]+|\S"#).expect("it is valid")
+            let call = r"now_\w+\s*\(\s*(?:'\w*'\s*)?\)";
+            let others = r#"--[^\n]*|"[^"]*"|'[^']*'|-?[\w.]+|[<>=!~]+|\S"#;
+            Regex::new(&format!("{call}|{others}")).expect("it is valid")
         });
         let tokens = TOKEN.find_iter(sql).map(|token| token.as_str());
         let tokens: Vec<&str> = tokens.filter(|token| !token.starts_with("--")).collect();
         let select = split_at(&tokens, "select").filter(|(before, _)| before.is_empty());
-        let (columns, rest) = select
-            .and_then(|(_, rest)| split_at(rest, "from"))
-            .ok_or("only SELECT … FROM … is supported")?;
+        let Some((columns, rest)) = select.and_then(|(_, rest)| split_at(rest, "from")) else {
+            return vec![("", Err("only SELECT … FROM … is supported".into()))];
+        };
         let (sources, condition) = split_at(rest, "where").unzip();
+        let sources = sources.unwrap_or(rest).split(|token| *token == ",");
+        let (events, messages): (Vec<_>, Vec<_>) =
+            sources.partition(|source| topic_of(source).is_ok_and(|it| it.starts_with("$events/")));
+        let suffix = if messages.is_empty() { "" } else { "-events" };
+        let parts = [("", messages), (suffix, events)].into_iter().filter(|(_, it)| !it.is_empty());
+        parts.map(|(suffix, sources)| (suffix, Self::new(columns, &sources, condition))).collect()
+    }
+
+    fn new(
+        columns: &[&str],
+        sources: &[&[&str]],
+        condition: Option<&[&str]>,
+    ) -> Result<Self, String> {
         let mut statement = Self::default();
-        let mut known = statement.read_sources(sources.unwrap_or(rest))?;
+        let mut known = statement.read_sources(sources)?;
         for column in columns.split(|token| *token == ",") {
             let (path, name) = match *column {
                 ["*"] => {
@@ -119,28 +167,37 @@ impl Statement {
     }
 
     /// Returns the fields that these sources have.
-    fn read_sources(&mut self, tokens: &[&str]) -> Result<Fields, String> {
+    fn read_sources(&mut self, sources: &[&[&str]]) -> Result<Fields, String> {
         let mut event_name = "'message.publish'".to_owned();
-        for source in tokens.split(|token| *token == ",") {
-            let [text] = source else { return Err(unsupported(source)) };
-            let topic = unquote(text, '"').or(unquote(text, '\'')).unwrap_or(text);
-            let event = topic.strip_prefix("$events/").map(|name| name.replace(['_', '/'], "."));
-            match EVENTS.into_iter().find(|(name, _)| event.as_deref() == Some(name)) {
-                Some((name, event_type)) => {
-                    event_name = match self.event_types.is_empty() {
-                        true => format!("'{name}'"),
-                        false => format!("(eventType == '{event_type}' ? '{name}' : {event_name})"),
-                    };
-                    self.event_types.push(event_type);
+        for source in sources {
+            let topic = topic_of(source)?;
+            let Some(filter) = topic.strip_prefix("$events/") else {
+                if is_internal(topic) {
+                    return Err(unsupported(source));
                 }
-                None if is_internal(topic) => return Err(unsupported(source)),
-                None => self.filters.push(topic.to_owned()),
+                self.filters.push(topic.to_owned());
+                continue;
+            };
+            let is_selected =
+                |name: &str| ["_", "/"].iter().any(|dot| matches(filter, &name.replace('.', dot)));
+            if filter.contains(['+', '#']) || !EVENTS.iter().any(|(name, _)| is_selected(name)) {
+                self.incomplete.push(topic.to_owned());
+            }
+            for (name, event_type) in EVENTS {
+                if !is_selected(name) || self.event_types.contains(&event_type) {
+                    continue;
+                }
+                event_name = match self.event_types.is_empty() {
+                    true => format!("'{name}'"),
+                    false => format!("(eventType == '{event_type}' ? '{name}' : {event_name})"),
+                };
+                self.event_types.push(event_type);
             }
         }
         let (fields, retain) = match (self.filters.is_empty(), self.event_types.is_empty()) {
-            (_, true) => (MESSAGE_FIELDS, Some(("flags.retain", "retain"))),
+            (false, _) => (MESSAGE_FIELDS, Some(("flags.retain", "retain"))),
             (true, false) => (EVENT_FIELDS, None),
-            (false, false) => return Err("it selects both messages and events".into()),
+            (true, true) => return Err(unsupported(&sources.concat())),
         };
         let fields = fields.iter().copied().chain(retain);
         let fields = fields.map(|(name, expression)| (name.to_owned(), expression.to_owned()));
@@ -148,8 +205,13 @@ impl Statement {
     }
 }
 
+fn topic_of<'t>(source: &[&'t str]) -> Result<&'t str, String> {
+    let [text] = *source else { return Err(unsupported(source)) };
+    Ok(unquote(text, '"').or(unquote(text, '\'')).unwrap_or(text))
+}
+
 fn is_internal(topic: &str) -> bool {
-    let mut prefixes = ["$events/", "$bridges/", "$sources/"].into_iter();
+    let mut prefixes = ["$bridges/", "$sources/"].into_iter();
     has_reserved_prefix(topic) || prefixes.any(|prefix| topic.starts_with(prefix))
 }
 
@@ -175,6 +237,10 @@ fn comparisons(tokens: &[&str], fields: &Fields) -> Result<String, String> {
 fn operand(token: &str, fields: &Fields) -> Result<String, String> {
     if let Some(text) = unquote(token, '\'') {
         return Ok(Value::from(text).to_string());
+    }
+    let call: String = token.split_whitespace().collect();
+    if let Some((_, expression)) = TIMES.iter().find(|(name, _)| *name == call) {
+        return Ok((*expression).into());
     }
     match token.parse() {
         Ok(Value::Number(_) | Value::Bool(_)) => Ok(token.to_owned()),
@@ -208,7 +274,7 @@ mod tests {
     fn a_condition_can_use_aliases() {
         let sql = "select payload as p, p.t AS t -- in °C\nFROM \"a/#\", 'b'\n\
                    WHERE t >= -1.5 AND (clientid = 'a\"b' or qos <> 0)";
-        let statement = Statement::parse(sql).expect("it is supported");
+        let statement = Statement::parse(sql).remove(0).1.expect("it is supported");
         assert_eq!(statement.filters, ["a/#", "b"]);
         let expected = r#"payload.t >= -1.5 && ( clientId == "a\"b" || qos != 0 )"#;
         assert_eq!(statement.condition.as_deref(), Some(expected));
@@ -224,10 +290,10 @@ mod tests {
             ("SELECT * FROM \"t\" WHERE topic =~ 'a/#'", "=~"),
             ("SELECT * FROM \"t\" WHERE payload.a[1] = 1", "["),
             ("SELECT * FROM \"$events/message_acked\"", "message_acked"),
-            ("SELECT * FROM \"t\", \"$events/client/connected\"", "both"),
+            ("SELECT now_timestamp('day') AS t FROM \"t\"", "now_timestamp"),
             ("SELECT * FROM \"$events/client_disconnected\" WHERE reason = 'kicked'", "reasons"),
         ] {
-            let error = Statement::parse(sql).expect_err(sql);
+            let error = Statement::parse(sql).remove(0).1.expect_err(sql);
             assert!(error.contains(part), "{sql}: {error}");
         }
     }

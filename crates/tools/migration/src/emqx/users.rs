@@ -10,9 +10,9 @@ use sluice_security::{
 use super::archive::Archive;
 use super::built_in::{are_client_ids, enabled_authenticators, is_built_in};
 use super::names::NameOverrides;
+use super::precondition;
 use super::rules::Rules;
 use super::term::Term;
-use super::values::text;
 use crate::Import;
 
 /// The table that contains the users of the built-in database.
@@ -47,7 +47,7 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
         }
         return;
     };
-    if !text(&authenticator["precondition"]).is_empty() {
+    if !precondition::is_supported(authenticator) {
         return;
     }
     let passwords = PasswordSettings {

@@ -118,6 +118,9 @@ impl Plugin {
                 result => result.map_or_else(Self::Unknown, Self::GoAuth),
             };
         }
+        if library(&config.settings[index]).contains("authplug.") {
+            return GoAuth::of_auth_plug(options).map_or_else(Self::Unknown, Self::GoAuth);
+        }
         let file = |name: &str| options.get(name).map(PathBuf::from);
         let mut parts = config.settings[index].value.rsplit(['/', '\\', ' ', '.']);
         let known = parts.find_map(|part| match part {
@@ -146,8 +149,11 @@ impl Plugin {
 }
 
 fn is_go_auth(line: &ConfigLine) -> bool {
-    LOADERS.contains(&line.key.as_str())
-        && line.value.to_ascii_lowercase().replace(['-', '_'], "").contains("goauth")
+    LOADERS.contains(&line.key.as_str()) && library(line).contains("goauth")
+}
+
+fn library(loader: &ConfigLine) -> String {
+    loader.value.to_ascii_lowercase().replace(['-', '_'], "")
 }
 
 fn options_at(config: &MosquittoConfig, index: usize) -> BTreeMap<String, String> {
@@ -167,6 +173,10 @@ pub(super) fn report_plugins(config: &MosquittoConfig, import: &mut Import) {
         let mut note = |text: &str| import.notes.push(format!("{}: {text}", line.location()));
         let mut stop = |text: &str| import.stops.push(format!("{}: {text}", line.location()));
         match Plugin::loaded_at(config, index) {
+            Plugin::GoAuth(plugin) if plugin.is_auth_plug() => note(
+                "clients without a user name are refused; if the plugin was built with RAW_SALT, \
+                 its users need new passwords",
+            ),
             Plugin::PasswordFile(_) | Plugin::AclFile(_) | Plugin::GoAuth(_) => {}
             Plugin::DynamicSecurity(_) => {
                 note("each client gets a copy of the rules of its roles and groups");

@@ -23,6 +23,7 @@ const FILTERS_WITH_WILDCARDS: &str = ".*[+#].*";
 pub(super) enum Dialect {
     Mosquitto,
     GoAuth,
+    AuthPlug,
 }
 
 #[derive(Debug)]
@@ -85,7 +86,20 @@ impl Acl {
             ("topic" | "pattern", _) => &mut self.patterns,
             _ => return Err(format!("expected user, topic or pattern, but found {key:?}")),
         };
-        let (permission, filter) = parse_entry(value.trim(), self.dialect, &mut report)?;
+        let words: Vec<&str> = value.split_whitespace().collect();
+        let (permission, filter) = match (self.dialect, &words[..]) {
+            (Dialect::AuthPlug, ["read", filter, ..]) => {
+                (Permission::Allow(Operation::Subscribe), *filter)
+            }
+            (Dialect::AuthPlug, ["write", filter, ..]) => {
+                (Permission::Allow(Operation::Publish), *filter)
+            }
+            (Dialect::AuthPlug, [word, _, ..]) => {
+                report(format!("auth-plug takes {word} for the topic, and ignores the rest"));
+                (Permission::Allow(Operation::All), *word)
+            }
+            _ => parse_entry(value.trim(), self.dialect, &mut report)?,
+        };
         // The topics of messages never have this prefix.
         if !filter.starts_with("$share/") {
             let filter = usable_filter(filter, permission == Permission::Deny, report);
@@ -122,7 +136,11 @@ impl Acl {
             (Dialect::Mosquitto, Some(name)) => mosquitto_rules(own, &self.patterns, name),
             (Dialect::Mosquitto, None) => mosquitto_rules(own, &[], ""),
             (Dialect::GoAuth, Some(name)) => go_auth_rules::rules_of(own, &self.patterns, name),
-            (Dialect::GoAuth, None) => {
+            // The plugin fills in all placeholders, and denies everything to a name with a slash.
+            (Dialect::AuthPlug, Some(name)) if !name.contains('/') => {
+                mosquitto_rules(&[], &[own, &self.patterns].concat(), name)
+            }
+            (Dialect::GoAuth | Dialect::AuthPlug, _) => {
                 AuthRules { rules: Some(Vec::new()), ..AuthRules::default() }
             }
         }

@@ -6,7 +6,9 @@ use std::path::absolute;
 
 use super::access::Access;
 use super::config::ConfigLine;
-use super::tls::unusable_identity;
+use super::limits::count;
+use super::tls::{enabled_suites, unusable_identity};
+use crate::own_limits::{CONNECTIONS, nearest};
 use crate::{Import, is_usable_mount_point};
 
 const DEFAULT_PORT: &str = "1883";
@@ -54,6 +56,8 @@ pub(super) struct MosquittoListener {
     /// The value of `bind_interface`.
     interface: Option<String>,
     origins: Vec<String>,
+    /// The values of `ciphers` and `ciphers_tls1.3`.
+    ciphers: [String; 2],
     mount_point: Option<String>,
     uses_pre_shared_keys: bool,
     /// `ipv4`, `ipv6`, or empty for both.
@@ -76,6 +80,7 @@ impl MosquittoListener {
             uses_websockets: false,
             interface: None,
             origins: Vec::new(),
+            ciphers: Default::default(),
             mount_point: None,
             uses_pre_shared_keys: false,
             socket_domain: String::new(),
@@ -112,7 +117,7 @@ impl MosquittoListener {
     }
 
     /// Applies a setting to this listener. Returns `false` if Sluice has nothing like it.
-    pub(super) fn set(&mut self, setting: &ConfigLine) -> bool {
+    pub(super) fn set(&mut self, setting: &ConfigLine, import: &mut Import) -> bool {
         let value = setting.value.clone();
         match (setting.key.as_str(), &mut self.address) {
             ("port", Address::Tcp { port, .. }) => *port = value,
@@ -124,6 +129,14 @@ impl MosquittoListener {
             ("protocol", _) => self.uses_websockets = value == "websockets",
             ("socket_domain", _) => self.socket_domain = value,
             ("websockets_origin", _) => self.origins.push(value),
+            ("ciphers", _) => self.ciphers[0] = value,
+            ("ciphers_tls1.3", _) => self.ciphers[1] = value,
+            ("max_connections", _) if count(&value) == 0 => {}
+            ("max_connections", _) => {
+                let location = setting.location();
+                let max = nearest(&location, count(&value), CONNECTIONS, "connections", import);
+                self.settings.push(("max_connections", max.to_string()));
+            }
             ("psk_hint", _) => self.uses_pre_shared_keys = true,
             ("mount_point", _) => self.mount_point = Some(value),
             ("tls_keyform", _) if value == "engine" => {
@@ -151,13 +164,8 @@ impl MosquittoListener {
         let translated = match key {
             "use_username_as_clientid" => ("use_username_as_client_id", value),
             "enable_proxy_protocol" => (PROXY, "true".into()),
-            // A negative number means unlimited.
-            "max_connections" if value.starts_with('-') => return true,
-            "max_connections" => ("max_connections", value),
             "certfile" => (CERT_FILE, value),
             "keyfile" => ("config.credentials.pem.key_file", value),
-            // See `tls::report`.
-            "ciphers" | "ciphers_tls1.3" => return true,
             "capath" if self.has(CA_FILE) => return true,
             "cafile" | "capath" => (CA_FILE, value),
             "crlfile" => ("config.credentials.pem.crl_file", value),
@@ -243,6 +251,10 @@ impl MosquittoListener {
         self.has(CERT_FILE)
     }
 
+    pub(super) fn has_default_ciphers(&self) -> bool {
+        self.uses_tls() && self.ciphers[0].is_empty()
+    }
+
     /// Whether the option `name` is in effect. Mosquitto ignores client certificate options on a
     /// listener without TLS.
     fn has_tls_flag(&self, name: &str) -> bool {
@@ -290,7 +302,10 @@ impl MosquittoListener {
 
     /// Returns why Sluice cannot serve the listener, or would give its clients more access.
     pub(super) fn unsupported_reason(&self) -> Option<String> {
-        let reason = if let Some(obstacle) = self.obstacle {
+        // The reasons that no other setting can remove come first.
+        let reason = if self.uses_pre_shared_keys && !self.uses_tls() {
+            "Sluice does not support pre-shared keys"
+        } else if let Some(obstacle) = self.obstacle {
             obstacle
         } else if !self.mount_point.as_deref().is_none_or(is_usable_mount_point) {
             "its mount_point is not an ordinary topic"
@@ -298,8 +313,6 @@ impl MosquittoListener {
             "its topic rules contain its mount_point, which does not end with a slash"
         } else if self.mount_point.is_some() && self.uses_database() {
             "the rules in the database contain its mount_point, which Sluice's rules do not see"
-        } else if self.uses_pre_shared_keys && !self.uses_tls() {
-            "Sluice does not support pre-shared keys"
         } else if self.has(PROXY) && !self.uses_tls() && !self.flags.is_empty() {
             "Sluice does not check TLS or certificates in a PROXY header"
         } else if self.login() != Login::Password && !self.requires_certificate() {
@@ -350,6 +363,8 @@ impl MosquittoListener {
         if self.requires_certificate() {
             settings.push(("config.client_auth", "required".into()));
         }
+        let suites = enabled_suites(&self.ciphers).filter(|_| self.uses_tls());
+        settings.extend(suites.map(|list| ("config.enabled_cipher_suites", list)));
         settings.extend(self.mount_point.clone().map(|prefix| ("mount_point", prefix)));
         // Only TLS listeners have the section `config`.
         let exists = |key: &str| self.uses_tls() || !key.starts_with("config.");

@@ -12,6 +12,7 @@ mod database;
 mod dynamic_security;
 mod go_auth;
 mod go_auth_rules;
+mod limits;
 mod listener;
 mod listeners;
 mod mount_point;
@@ -28,11 +29,10 @@ mod text_file;
 mod tls;
 mod users;
 
-use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::{Import, ImportError};
+use super::{Import, ImportError, own_limits};
 use bridges::Bridge;
 use config::MosquittoConfig;
 pub(crate) use database::STILL_RUNNING;
@@ -83,13 +83,12 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
         database::read(&database, now_s, &users, &is_bridge, &mut import)?;
     }
     bridges.iter().for_each(|bridge| bridge.add_to(&mut import));
-    settings::set_queue_limit(&config, &mut import);
+    limits::set_queue_limit(&config, &mut import);
+    own_limits::report(&mut import);
     users::note_refused_client_ids(&mut import);
     import.notes.extend(paths.notes());
     // Several listeners can use the same file.
-    let mut seen = HashSet::new();
-    import.notes.retain(|note| seen.insert(note.clone()));
-    import.stops.retain(|stop| seen.insert(stop.clone()));
+    import.remove_repeated_lines();
     Ok(import)
 }
 

@@ -1,11 +1,13 @@
 //! The options of `mosquitto.conf` that Sluice has no setting for, and what this means for clients.
 
-use super::config::ConfigLine;
-use crate::Import;
+use super::config::{ConfigLine, MosquittoConfig};
+use super::limits;
+use super::listener::MosquittoListener;
+use crate::{Import, cipher_suites};
 
 /// Clients do not notice these options. Sluice logs to standard error, persists every change
 /// immediately, and leaves process management to systemd. The list includes those of Mosquitto 1.
-const WITHOUT_EFFECT: [&str; 21] = [
+const WITHOUT_EFFECT: [&str; 20] = [
     "autosave_interval",
     "autosave_on_changes",
     "connection_messages",
@@ -13,7 +15,6 @@ const WITHOUT_EFFECT: [&str; 21] = [
     "log_timestamp",
     "log_timestamp_format",
     "log_type",
-    "max_topic_alias_broker",
     "memory_limit",
     "pid_file",
     "retain_expiry_interval",
@@ -41,10 +42,40 @@ enum Effect {
 
 /// Adds the line to the report, unless Sluice behaves like Mosquitto without it.
 pub(super) fn report(line: &ConfigLine, import: &mut Import) {
-    match effect(&line.key, line.value.split_whitespace().next().unwrap_or_default()) {
+    // Only a list has spaces, and a comment can follow any value.
+    let list = line.value.split('#').next().unwrap_or_default().replace(", ", ",");
+    match effect(&line.key, list.split_whitespace().next().unwrap_or_default()) {
         Effect::None => {}
         Effect::Differs(text) => import.notes.push(format!("{}: {text}", line.location())),
         Effect::Stops(text) => import.stops.push(format!("{}: {text}", line.location())),
+    }
+}
+
+/// Reports the options that are left out, and whose default differs from Sluice's behaviour.
+pub(super) fn report_defaults(
+    config: &MosquittoConfig,
+    listeners: &[MosquittoListener],
+    import: &mut Import,
+) {
+    let any = |test: fn(&MosquittoListener) -> bool| listeners.iter().any(test);
+    for (key, default, matters) in [
+        ("allow_duplicate_messages", "true", true),
+        ("auto_id_prefix", "auto-", true),
+        ("check_retain_source", "true", any(|listener| listener.access.has_rules())),
+    ] {
+        if let Effect::Differs(text) = effect(key, default)
+            && matters
+            && config.last(key).is_none()
+        {
+            import.defaults.push(format!("{key} {default}: {text}"));
+        }
+    }
+    if config.last("persistence") != Some("true") {
+        let note = "persistence false: sessions and retained messages survive a restart";
+        import.defaults.push(note.into());
+    }
+    if any(MosquittoListener::has_default_ciphers) {
+        import.defaults.push(cipher_suites::WITHOUT_OLD_SUITES.into());
     }
 }
 
@@ -53,7 +84,10 @@ fn effect(key: &str, value: &str) -> Effect {
     let stops = |applies, text| if applies { Effect::Stops(text) } else { Effect::None };
     let is_on = value == "true";
     match key {
-        "accept_protocol_versions" => Effect::Differs("clients may use every version of MQTT"),
+        "accept_protocol_versions" => differs(
+            !['3', '4', '5'].iter().all(|version| value.contains(*version)),
+            "clients may use every version of MQTT",
+        ),
         "allow_duplicate_messages" => {
             differs(is_on, "clients with overlapping subscriptions get each message only once")
         }
@@ -65,7 +99,7 @@ fn effect(key: &str, value: &str) -> Effect {
             differs(is_on, "clients still get a retained message whose publisher has lost access")
         }
         "max_inflight_bytes" | "max_queued_bytes" => differs(
-            value != "0",
+            limits::count(value) > 0,
             "the number of messages is limited, so clients can get more bytes",
         ),
         "max_qos" => differs(value != "2", "clients may use every QoS"),

@@ -103,14 +103,15 @@ impl<'a> Realm<'a> {
         if listener.uses_database() {
             plugin.add_database(rights.acl(), import);
         }
+        let name = if plugin.is_auth_plug() { "auth-plug" } else { "go-auth" };
         for (key, file, lost) in [
             ("password_file", password_file, "logins"),
             ("acl_file", acl_file, "topics, and the logins from a database,"),
         ] {
             import.stops.extend(file.is_some().then(|| {
                 format!(
-                    "{key} overrides go-auth, as in Mosquitto 2.0, so clients lose the {lost} that \
-                     only go-auth grants; to keep those instead, import a copy without {key}"
+                    "{key} overrides {name}, as in Mosquitto 2.0, so clients lose the {lost} that \
+                     only {name} grants; to keep those instead, import a copy without {key}"
                 )
             }));
         }

@@ -4,34 +4,17 @@ use super::access::{Access, is_access_line, report_plugins};
 use super::bridges::is_bridge_key;
 use super::config::{ConfigLine, MosquittoConfig};
 use super::listener::MosquittoListener;
-use super::{listeners, options};
+use super::{limits, listeners, options};
 use crate::Import;
 
 /// Settings that other functions look up, because they affect several of Sluice's, or the import.
-const READ_ELSEWHERE: [&str; 10] = [
+const READ_ELSEWHERE: [&str; 5] = [
     "clientid_prefixes",
-    "max_packet_size",
-    "max_queued_messages",
-    "max_topic_alias",
-    "message_size_limit",
     "per_listener_settings",
     "persistence",
     "persistence_file",
     "persistence_location",
-    "persistent_client_expiration",
 ];
-
-/// The range of a listener's `max_payload_size`, which limits whole packets.
-const PACKET_BYTES: (u64, u64) = (128, 268_435_460);
-/// Room for the topic and the properties beside a payload of `message_size_limit`.
-const HEADER_BYTES: u64 = 1024;
-/// The default of both brokers.
-const TOPIC_ALIASES: u16 = 10;
-/// The highest value of `mqtt.persistent-session.device.persisted-messages.limit`.
-const MAX_QUEUE_LIMIT: usize = 100_000_000;
-/// Mosquitto's defaults for `max_queued_messages` and `max_inflight_messages`.
-const DEFAULT_QUEUED: usize = 1000;
-const DEFAULT_IN_FLIGHT: usize = 20;
 
 /// Adds the translated settings to `import`, and a note for the user about each Mosquitto setting
 /// that has no counterpart. Returns all listeners, including those that are not imported.
@@ -40,10 +23,10 @@ pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<Mo
     let mut listeners = read_listeners(config, import);
     // Even without topic rules, Mosquitto acknowledges and discards messages to `$SYS`.
     import.settings.push(("security.mqtt.ignore-denied-publish".into(), "true".into()));
-    set_expiry(config, import);
-    set_topic_aliases(config, import);
-    let max_packet = max_packet(config, import);
+    limits::translate(config, import);
+    let max_packet = limits::max_packet(config, import);
     listeners::translate(&mut listeners, max_packet.as_deref(), import);
+    options::report_defaults(config, &listeners, import);
     listeners
 }
 
@@ -57,12 +40,10 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
             "listener" => listeners.push(MosquittoListener::new(setting)),
             key if is_access_line(setting)
                 || is_bridge_key(key)
+                || limits::is_limit(key)
                 || READ_ELSEWHERE.contains(&key) => {}
             "port" | "bind_address" => set_on_listener(&mut listeners[0], setting, import),
-            _ => match translate_global(setting) {
-                Some(translated) => import.settings.push(translated),
-                None => set_on_listener(&mut listeners[setting.listener], setting, import),
-            },
+            _ => set_on_listener(&mut listeners[setting.listener], setting, import),
         }
     }
     for (number, listener) in listeners.iter_mut().enumerate() {
@@ -86,110 +67,10 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
     listeners
 }
 
-/// Translates a setting that does not belong to a listener.
-fn translate_global(setting: &ConfigLine) -> Option<(String, String)> {
-    const IN_FLIGHT: &str = "mqtt.flow-control.mqtt3x-receive-max";
-    let (key, value) = match (setting.key.as_str(), setting.value.as_str()) {
-        // 0 means unlimited, so use the highest Receive Maximum.
-        ("max_inflight_messages", "0") => (IN_FLIGHT, "65535"),
-        ("max_inflight_messages", value) => (IN_FLIGHT, value),
-        ("global_max_connections", "-1") => ("listener.max_connections", "0"),
-        ("global_max_connections", value) => ("listener.max_connections", value),
-        ("global_max_clients", "-1") => ("mqtt.sessions-limit", "0"),
-        ("global_max_clients", value) => ("mqtt.sessions-limit", value),
-        ("max_keepalive", value) => ("mqtt.keep-alive.max-keep-alive", value),
-        ("sys_interval", value) => {
-            let is_too_long = value.parse().is_ok_and(|seconds: u64| seconds > 3600);
-            ("mqtt.sys-topics.interval-seconds", if is_too_long { "3600" } else { value })
-        }
-        _ => return None,
-    };
-    Some((key.to_owned(), value.to_owned()))
-}
-
 fn set_on_listener(listener: &mut MosquittoListener, setting: &ConfigLine, import: &mut Import) {
-    if !listener.set(setting) {
+    if !listener.set(setting, import) {
         options::report(setting, import);
     }
-}
-
-/// Returns the lower of Mosquitto's packet and payload size limits, in which 0 means unlimited.
-fn max_packet(config: &MosquittoConfig, import: &mut Import) -> Option<String> {
-    let limit = |key| config.last(key)?.parse::<u64>().ok().filter(|bytes| *bytes > 0);
-    let for_payload = limit("message_size_limit").map(|bytes| bytes.saturating_add(HEADER_BYTES));
-    let Some(bytes) = limit("max_packet_size").into_iter().chain(for_payload).min() else {
-        let note = "clients cannot send packets above 10 MiB, unless you raise max_payload_size";
-        let key = ["max_packet_size", "message_size_limit"]
-            .into_iter()
-            .find(|key| config.last(key).is_some());
-        import.stops.extend(key.map(|key| format!("{key}: {note}")));
-        return None;
-    };
-    if for_payload == Some(bytes) {
-        import.notes.push(format!(
-            "message_size_limit: Sluice disconnects clients that send a packet above {bytes} bytes, \
-             instead of discarding the message"
-        ));
-    }
-    Some(bytes.clamp(PACKET_BYTES.0, PACKET_BYTES.1).to_string())
-}
-
-/// Sluice has one limit for all listeners, so it takes the highest.
-fn set_topic_aliases(config: &MosquittoConfig, import: &mut Import) {
-    let lines = config.settings.iter().filter(|line| line.key == "max_topic_alias");
-    let highest = lines.filter_map(|line| line.value.parse::<u16>().ok()).max();
-    let raised = highest.filter(|count| *count > TOPIC_ALIASES);
-    import.settings.extend(raised.map(|count| ("mqtt.topic.alias-max".into(), count.to_string())));
-}
-
-/// Translates `persistent_client_expiration`. Without it, Mosquitto keeps sessions forever, which
-/// Sluice does if `max-expiry-interval` and `ttl` are both 0.
-fn set_expiry(config: &MosquittoConfig, import: &mut Import) {
-    let seconds = config.last("persistent_client_expiration").map_or(0, parse_seconds).to_string();
-    for key in ["max-expiry-interval", "ttl"] {
-        import.settings.push((format!("mqtt.client-session-expiry.{key}"), seconds.clone()));
-    }
-}
-
-/// Sets a queue limit that is large enough for every queue in `import`. A Mosquitto session can
-/// hold `max_queued_messages` plus `max_inflight_messages`, so the limit is at least their sum.
-/// Keeps Sluice's default if `max_queued_messages` is not set and all queues are short.
-pub(super) fn set_queue_limit(config: &MosquittoConfig, import: &mut Import) {
-    let number = |key| config.last(key).and_then(|value| value.parse::<usize>().ok());
-    let longest = import.sessions.iter().map(|session| session.queue.len()).max().unwrap_or(0);
-    // In both settings, 0 means unlimited.
-    let in_flight = match number("max_inflight_messages") {
-        Some(0) => usize::from(u16::MAX),
-        configured => configured.unwrap_or(DEFAULT_IN_FLIGHT),
-    };
-    let queued = match number("max_queued_messages") {
-        Some(0) => MAX_QUEUE_LIMIT,
-        Some(queued) => queued,
-        // Sluice's default is higher than Mosquitto's, so no setting is needed.
-        None if longest <= DEFAULT_QUEUED + DEFAULT_IN_FLIGHT => return,
-        None => DEFAULT_QUEUED,
-    };
-    let limit = queued.saturating_add(in_flight).max(longest).min(MAX_QUEUE_LIMIT);
-    let key = "mqtt.persistent-session.device.persisted-messages.limit";
-    import.settings.push((key.into(), limit.to_string()));
-}
-
-/// Parses a duration such as `14d`. The unit `m` means months. A number with an unknown unit, or
-/// without one, is read as seconds.
-fn parse_seconds(text: &str) -> u64 {
-    const HOUR: u64 = 3600;
-    const DAY: u64 = 24 * HOUR;
-    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let unit = match &text[digits.len()..] {
-        "h" => HOUR,
-        "d" => DAY,
-        "w" => 7 * DAY,
-        "m" => 30 * DAY,
-        "y" => 365 * DAY,
-        _ => 1,
-    };
-    // In MQTT, an expiry interval of `u32::MAX` would mean that the session never expires.
-    digits.parse().unwrap_or(0_u64).saturating_mul(unit).min(u64::from(u32::MAX) - 1)
 }
 
 #[cfg(test)]
@@ -307,15 +188,5 @@ mod tests {
         let (settings, notes, _) = translated("listener 8883\npsk_hint h\nlistener 1884");
         assert!(settings.contains(&"listener.tcp.bind_port=1884".to_owned()), "{settings:?}");
         assert!(notes[0].contains("pre-shared keys"), "{notes:?}");
-    }
-
-    #[test]
-    fn durations_are_translated() {
-        assert_eq!(
-            ["2h", "14d", "1w", "1m", "1y"].map(parse_seconds),
-            [7200, 1_209_600, 604_800, 2_592_000, 31_536_000]
-        );
-        let (settings, ..) = translated("persistent_client_expiration 2h");
-        assert!(settings.contains(&"mqtt.client-session-expiry.ttl=7200".to_owned()));
     }
 }

@@ -6,20 +6,8 @@ use sluice_tls::{Certificate, Pem};
 
 use super::config::{ConfigLine, MosquittoConfig};
 use super::text_file::read_text;
-use crate::Import;
+use crate::{Import, cipher_suites};
 
-/// Sluice's cipher suites, under OpenSSL's names.
-const SUITES: [&str; 9] = [
-    "ECDHE-ECDSA-AES128-GCM-SHA256",
-    "ECDHE-ECDSA-AES256-GCM-SHA384",
-    "ECDHE-ECDSA-CHACHA20-POLY1305",
-    "ECDHE-RSA-AES128-GCM-SHA256",
-    "ECDHE-RSA-AES256-GCM-SHA384",
-    "ECDHE-RSA-CHACHA20-POLY1305",
-    "TLS_AES_128_GCM_SHA256",
-    "TLS_AES_256_GCM_SHA384",
-    "TLS_CHACHA20_POLY1305_SHA256",
-];
 const NAMES_SHOWN: usize = 20;
 
 pub(super) fn report(config: &MosquittoConfig, now_s: u64, import: &mut Import) {
@@ -84,12 +72,31 @@ fn signature_defect(certificate: &Certificate<'_>) -> Option<String> {
     checked.err().map(|error| error.to_string())
 }
 
-/// The list can also have groups such as `HIGH`, which include suites that Sluice lacks.
-fn missing_suites(list: &str) -> Option<String> {
+/// Returns the supported entries, the others, and whether none of them is a group such as `HIGH`.
+fn read_suites(list: &str) -> (Vec<&str>, Vec<&str>, bool) {
     let names = list.split([':', ',', ' ']).take_while(|name| !name.starts_with('#'));
     let enabled = names.filter(|name| name.starts_with(char::is_alphanumeric));
-    let (known, missing): (Vec<_>, Vec<_>) = enabled.partition(|name| SUITES.contains(name));
+    let (known, missing): (Vec<_>, Vec<_>) =
+        enabled.partition(|name| cipher_suites::is_supported(name));
     let are_all_named = missing.iter().all(|name| name.contains(['-', '_']));
+    (known, missing, are_all_named)
+}
+
+/// Translates `ciphers` and `ciphers_tls1.3`. `None`: they exclude none of Sluice's suites.
+pub(super) fn enabled_suites(lists: &[String; 2]) -> Option<String> {
+    let all = [&cipher_suites::TLS_1_2[..], &cipher_suites::TLS_1_3];
+    let mut enabled = Vec::new();
+    for (list, own) in lists.iter().zip(all) {
+        let (known, _, are_all_named) = read_suites(list);
+        let is_open = !are_all_named || !own.iter().any(|name| known.contains(name));
+        enabled.extend(own.iter().copied().filter(|name| is_open || known.contains(name)));
+    }
+    (enabled.len() < all.concat().len()).then(|| cipher_suites::setting(&enabled))
+}
+
+/// A group includes suites that Sluice lacks.
+fn missing_suites(list: &str) -> Option<String> {
+    let (known, missing, are_all_named) = read_suites(list);
     let extent = if known.is_empty() && are_all_named { "This can be all of them. " } else { "" };
     (!missing.is_empty()).then(|| {
         format!(

@@ -17,7 +17,7 @@ use sluice_security::{Block, BlockType, CredentialValue, MatchTarget};
 
 use crate::live::rest::RestApi;
 use crate::live::tbmq::read_sessions;
-use crate::{Import, ImportError, ImportedMessage};
+use crate::{Import, ImportError, ImportedMessage, own_limits};
 use pages::pages;
 
 /// The names of authentication providers in TBMQ and in `security.mqtt.auth-order`.
@@ -48,6 +48,7 @@ pub fn read(
             .into(),
     );
     read_sessions(api, now_s, &mut import).map_err(ImportError::Api)?;
+    own_limits::report_session_ownership(&mut import);
     Ok(import)
 }
 

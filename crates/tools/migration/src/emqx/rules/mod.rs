@@ -13,8 +13,9 @@ use sluice_security::{Action, ImportedCredential, Operation, Rule};
 
 use super::archive::Archive;
 use super::built_in::are_client_ids;
+use super::condition::Condition;
 use super::database;
-use super::denial::{Condition, covering_denial, covering_filter};
+use super::denial::{covering_denial, covering_filter};
 use super::names::NameOverrides;
 use super::rule_fields::{fields, filter, operation};
 use super::term::{self, Term};
@@ -30,7 +31,8 @@ enum Principal {
     Everybody,
     Username(String),
     ClientId(String),
-    /// Those that may meet the condition with this index in [`Rules::conditions`].
+    /// Those that meet the condition with this index in [`Rules::conditions`]. A denial also
+    /// applies to those that may meet it.
     Matching(usize),
 }
 
@@ -104,7 +106,7 @@ impl Rules {
                 translation.add_table(archive.rows("emqx_acl"));
             }
         }
-        translation.report(import);
+        translation.report(are_client_ids(archive), import);
         translation.adapt_to_name_overrides(archive, &mut import.stops);
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for (position, (principal, rule)) in translation.rules.into_iter().enumerate() {
@@ -150,7 +152,8 @@ impl Rules {
 
     pub(super) fn count(&self) -> usize {
         let later = self.database.as_ref().map_or(0, |(_, after)| after.count());
-        self.rules.values().map(Vec::len).sum::<usize>() + later
+        let copies = |principal: &Principal| self.alternatives(principal).map_or(1, |it| it.len());
+        self.rules.iter().map(|(principal, it)| it.len() * copies(principal)).sum::<usize>() + later
     }
 
     fn allows_rest(&self) -> bool {
@@ -171,30 +174,46 @@ impl Rules {
         ]
     }
 
+    /// The fields that limit a provider's rule to these clients, once for each alternative. `None`:
+    /// providers cannot check the condition, or clients could now choose a name in it.
+    fn alternatives(&self, principal: &Principal) -> Option<Vec<Value>> {
+        Some(match principal {
+            // Providers would take an empty name for no condition.
+            Principal::Username(name) | Principal::ClientId(name) if name.is_empty() => Vec::new(),
+            Principal::Username(name) => vec![json!({ "username": name })],
+            Principal::ClientId(id) => vec![json!({ "clientid": id })],
+            Principal::Everybody => vec![json!({})],
+            Principal::Matching(_) if !self.replaced_names.is_empty() => return None,
+            Principal::Matching(index) => {
+                self.conditions[*index].alternatives()?.into_iter().map(Value::from).collect()
+            }
+        })
+    }
+
     /// The rules in the form that providers apply to each client.
     fn to_json(&self) -> String {
         let mut list = BTreeMap::new();
         for (principal, rules) in &self.rules {
-            let (placeholder, condition) = match principal {
-                // Providers would take an empty name for no condition.
-                Principal::Username(name) | Principal::ClientId(name) if name.is_empty() => {
-                    continue;
-                }
-                Principal::Username(name) => ("${username}", json!({ "username": name })),
-                Principal::ClientId(id) => ("${clientId}", json!({ "clientid": id })),
-                Principal::Everybody | Principal::Matching(_) => ("", json!({})),
+            let placeholder = match principal {
+                Principal::Username(_) => "${username}",
+                Principal::ClientId(_) => "${clientId}",
+                Principal::Everybody | Principal::Matching(_) => "",
             };
+            let alternatives = self.alternatives(principal);
             for (position, Rule { action, operation, filter }) in rules {
                 let is_used = |name: &&str| *name == placeholder || filter.contains(name);
-                if *action == Action::Allow && self.replaced_names.iter().any(is_used) {
+                let is_unsafe = alternatives.is_none() || self.replaced_names.iter().any(is_used);
+                if *action == Action::Allow && is_unsafe {
                     continue;
                 }
                 let topic = filter.replace("${clientId}", "${clientid}");
-                let mut rule = condition.clone();
-                rule["permission"] = json!(action);
-                rule["action"] = json!(operation);
-                rule["topic"] = json!(topic.replace("${cn}", "${cert_common_name}"));
-                list.insert(position, rule);
+                let conditions = alternatives.clone().unwrap_or_else(|| vec![json!({})]);
+                for (number, mut rule) in conditions.into_iter().enumerate() {
+                    rule["permission"] = json!(action);
+                    rule["action"] = json!(operation);
+                    rule["topic"] = json!(topic.replace("${cn}", "${cert_common_name}"));
+                    list.insert((position, number), rule);
+                }
             }
         }
         let rest = json!({ "permission": "allow", "action": "all", "topic": "#" });
@@ -204,17 +223,16 @@ impl Rules {
     /// The rules of one client, in the order in which they are checked. `None`: it may use all
     /// topics.
     fn for_client(&self, username: Option<&str>, client_id: Option<&str>) -> Option<Vec<Rule>> {
-        let matching = (0..self.conditions.len())
-            .filter(|index| self.conditions[*index].may_hold(username, client_id))
-            .map(Principal::Matching);
+        let matching = self.conditions.iter().enumerate().flat_map(|(index, condition)| {
+            let holds = condition.holds(username, client_id);
+            let rules = self.rules.get(&Principal::Matching(index)).into_iter().flatten();
+            rules.filter(move |(_, rule)| holds.unwrap_or(rule.action == Action::Deny))
+        });
         let username = username.map(|name| Principal::Username(name.into()));
         let client_id = client_id.map(|id| Principal::ClientId(id.into()));
         let keys = [Some(Principal::Everybody), username, client_id].into_iter().flatten();
-        let mut rules: Vec<_> = keys
-            .chain(matching)
-            .filter_map(|principal| self.rules.get(&principal))
-            .flatten()
-            .collect();
+        let named = keys.filter_map(|principal| self.rules.get(&principal)).flatten();
+        let mut rules: Vec<_> = named.chain(matching).collect();
         rules.sort_by_key(|(position, _)| *position);
         let mut rules: Vec<Rule> = rules.into_iter().map(|(_, rule)| rule.clone()).collect();
         if self.default_allow {
@@ -239,6 +257,14 @@ impl Rules {
             .iter()
             .take_while(|rule| rule.action == Action::Allow || rule.filter.starts_with("$SYS/"))
             .any(|rule| rule.operation == Operation::All && rule.filter == "#")
+    }
+
+    /// Like [`Self::restricts_anonymous_clients`], for clients with any name.
+    pub(super) fn restrict_anybody(&self) -> bool {
+        let named = self.rules.iter().filter(|(principal, _)| **principal != Principal::Everybody);
+        self.restricts_anonymous_clients()
+            || named.flat_map(|(_, rules)| rules).any(|(_, rule)| rule.action == Action::Deny)
+            || self.database.is_some()
     }
 
     /// User names and client IDs that have rules, as `(username, client_id)` with one of them set.
@@ -317,6 +343,8 @@ struct Translation {
     unsupported: Vec<String>,
     /// Rules that are replaced with a [`covering_denial`].
     widened: Vec<String>,
+    /// Rules that allow topics under the condition with this index.
+    conditional: Vec<(usize, String)>,
     /// Rules and rows that cannot be read.
     malformed: Vec<String>,
     /// See [`Rules::has_skipped_restriction`].
@@ -325,12 +353,29 @@ struct Translation {
 }
 
 impl Translation {
-    fn report(&self, import: &mut Import) {
+    fn report(&self, users_are_client_ids: bool, import: &mut Import) {
+        let needs_other_name = |condition: &Condition| match condition {
+            Condition::ClientId(_) => !users_are_client_ids,
+            _ => users_are_client_ids,
+        };
+        let text = |(_, text): (usize, String)| text;
+        let (partial, complete): (Vec<_>, Vec<_>) = (self.conditional.iter().cloned())
+            .partition(|(index, _)| self.conditions[*index].has_part(&needs_other_name));
+        let [partial, complete] =
+            [partial, complete].map(|it| Vec::from_iter(it.into_iter().map(text)));
+        if !complete.is_empty() {
+            import.notes.push(format!(
+                "topic rules that apply to the imported users whose ASCII name matches, but not to \
+                 anonymous clients or new credentials: {}",
+                complete.join("; ")
+            ));
+        }
         let filters = self.rules.iter().map(|(_, rule)| &rule.filter);
         let with_cn = filters.filter(|filter| filter.contains("${cn}")).cloned().collect();
         for (rules, outcome) in [
             (&self.unsupported, "Sluice does not support, and that no longer apply to any client"),
             (&self.widened, "Sluice cannot apply exactly, and that may now deny more clients"),
+            (&partial, "allow nothing where they need a name that a credential does not check"),
             (&self.malformed, "cannot be read, and now deny all topics"),
             (&with_cn, "lock out built-in users without a certificate"),
         ] {
@@ -428,6 +473,12 @@ impl Translation {
             Principal::Username(name) | Principal::ClientId(name) => format!("{rule} for {name}"),
         };
         let is_for_everybody = *principal == Principal::Everybody;
+        if is_for_everybody && let Some((condition, allowance)) = conditional_allowance(rule) {
+            let index = self.conditions.len();
+            self.conditions.push(condition);
+            self.rules.push((Principal::Matching(index), allowance));
+            return self.conditional.push((index, text));
+        }
         self.has_skipped_restriction |= is_for_everybody && may_restrict(rule);
         let Some((condition, denial)) = covering_denial(rule) else {
             return self.unsupported.push(text);
@@ -443,6 +494,15 @@ impl Translation {
         self.rules.push((principal, denial));
         self.widened.push(text);
     }
+}
+
+/// Translates a rule with a single topic that allows it for a pattern or a combination of names.
+fn conditional_allowance(rule: &Term) -> Option<(Condition, Rule)> {
+    let [permission, condition, action, topic] = fields(rule)?;
+    let condition = Condition::read(condition);
+    let rule =
+        Rule { action: Action::Allow, operation: operation(action)?, filter: filter(topic)? };
+    (permission.is_atom("allow") && condition.alternatives().is_some()).then_some((condition, rule))
 }
 
 /// Whether a rule with a single topic may deny access. EMQX's default rule against subscriptions to

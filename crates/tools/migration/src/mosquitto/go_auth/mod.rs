@@ -3,6 +3,7 @@
 //! The plugin asks its *backends* in turn, and allows whatever one of them allows. So leaving out a
 //! backend never widens access.
 
+mod auth_plug;
 mod database;
 mod salts;
 
@@ -19,9 +20,9 @@ use crate::{Import, ImportError};
 const FILES: &str = "files";
 const DATABASES: [&str; 3] = ["postgres", "mysql", "redis"];
 
-/// The options, without `auth_opt_`.
+/// The options, without `auth_opt_`, and whether they are those of go-auth or of auth-plug.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct GoAuth(BTreeMap<String, String>);
+pub(super) struct GoAuth(BTreeMap<String, String>, Dialect);
 
 /// The options contain passwords.
 impl std::fmt::Debug for GoAuth {
@@ -33,7 +34,7 @@ impl std::fmt::Debug for GoAuth {
 impl GoAuth {
     /// Fails with the reason if Sluice would look up other users than the plugin.
     pub(super) fn new(options: BTreeMap<String, String>) -> Result<Self, &'static str> {
-        let plugin = Self(options);
+        let plugin = Self(options, Dialect::GoAuth);
         let backends = plugin.backends().count();
         if backends == 0 {
             Err("auth_opt_backends is missing")
@@ -47,6 +48,14 @@ impl GoAuth {
         } else {
             Ok(plugin)
         }
+    }
+
+    pub(super) fn of_auth_plug(options: BTreeMap<String, String>) -> Result<Self, &'static str> {
+        Ok(Self(auth_plug::options(options)?, Dialect::AuthPlug))
+    }
+
+    pub(super) fn is_auth_plug(&self) -> bool {
+        self.1 == Dialect::AuthPlug
     }
 
     fn get(&self, name: &str) -> Option<&str> {
@@ -115,6 +124,8 @@ impl GoAuth {
             true => salts::read_as_base64(path).map_err(failed)?,
             false => read_text(path)?,
         };
+        let text =
+            if self.is_auth_plug() { auth_plug::without_repeated_users(&text) } else { text };
         Ok(passwords::parse(path, &text, |hash| self.hash(hash), import))
     }
 
@@ -143,13 +154,17 @@ impl GoAuth {
             return Ok(None);
         }
         let Some(file) = self.file("acl_path").filter(|_| self.checks(FILES, "acl")) else {
-            return Ok(Some(Acl::new(Dialect::GoAuth)));
+            return Ok(Some(Acl::new(self.1)));
         };
-        let mut acl = Acl::read(file, Dialect::GoAuth, stops)?;
+        let mut acl = Acl::read(file, self.1, stops)?;
         if let Some(file) = self.file("password_path") {
-            // The plugin skips the sections of other users, even if another backend knows them.
             let users = self.read_passwords(file, &mut Import::default())?;
-            acl.users.retain(|name, _| users.contains_key(name));
+            if !self.is_auth_plug() {
+                // go-auth skips the sections of other users, even if another backend knows them.
+                acl.users.retain(|name, _| users.contains_key(name));
+            } else if let Some(glob) = self.get("superusers") {
+                auth_plug::add_superusers(glob, users.keys(), &mut acl, stops);
+            }
         }
         Ok(Some(acl))
     }
