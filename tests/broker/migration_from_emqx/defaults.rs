@@ -22,7 +22,8 @@ const MQTT: &str = "
     response_information \"\"; retain_available true; retry_interval infinity 1ms;
     server_keepalive disabled 1 65535; session_expiry_interval 2h 0s 99999d;
     shared_subscription true; shared_subscription_initial_sticky_pick random;
-    shared_subscription_strategy round_robin; strict_mode false; subscription_message_filter disable;
+    shared_subscription_strategy round_robin; strict_mode false;
+    subscription_message_filter disable;
     upgrade_qos false; use_username_as_clientid false; wildcard_subscription true";
 
 const OTHER_ROOTS: &str = "
@@ -54,7 +55,8 @@ const LISTENER: &str = "
     ssl_options.versions [tlsv1.3,tlsv1.2]; websocket.allow_origin_absence true;
     websocket.check_origin_enable false; websocket.check_origins http://localhost:18083;
     websocket.compress false; websocket.fail_if_no_subprotocol true; websocket.idle_timeout 7200s;
-    websocket.max_frame_size infinity 1; websocket.mqtt_path /mqtt; websocket.mqtt_piggyback multiple;
+    websocket.max_frame_size infinity 1; websocket.mqtt_path /mqtt;
+    websocket.mqtt_piggyback multiple;
     websocket.proxy_address_header x-forwarded-for; websocket.proxy_port_header x-forwarded-port;
     websocket.supported_subprotocols mqtt-v3; websocket.validate_utf8 true";
 
@@ -112,7 +114,8 @@ const KAFKA_CONNECTOR: &str = "
     min_metadata_refresh_interval 3s; request_timeout 30s; socket_opts.nodelay true";
 
 const KAFKA: &str = r#"
-    buffer.mode memory; compression no_compression gzip="gzip" snappy="snappy"; kafka_ext_headers [];
+    buffer.mode memory; compression no_compression gzip="gzip" snappy="snappy";
+    kafka_ext_headers [];
     kafka_header_value_encode_mode none; kafka_headers ?a; max_batch_age infinity;
     max_batch_bytes 896KB; max_inflight 10; max_linger_bytes 10MB; max_linger_time 0ms;
     max_retries infinity; message.key "${.clientid}"; message.timestamp "${.timestamp}";

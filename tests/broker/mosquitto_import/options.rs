@@ -18,12 +18,14 @@ const IMPORTED: &str = "
     password_file passwd & acl_file acl; allow_anonymous true; bind_address 127.0.0.1;
     bind_interface lo; cafile pem; capath cas; certfile cas/00000000.0; clientid_prefixes a;
     ciphers ECDHE-RSA-AES128-GCM-SHA256:!aNULL; ciphers_tls1.3 TLS_AES_128_GCM_SHA256;
-    max_topic_alias_broker 0; crlfile pem; enable_proxy_protocol 2; global_max_clients 5; global_max_connections 5;
+    max_topic_alias_broker 0; crlfile pem; enable_proxy_protocol 2; global_max_clients 5;
+    global_max_connections 5;
     include_dir more; keyfile pem; listener 3; listener_allow_anonymous true; max_connections 5;
     max_inflight_messages 5; max_keepalive 5; max_packet_size 500; max_queued_messages 5;
     max_topic_alias 50; message_size_limit 500; mount_point a/; password_file passwd;
     allow_anonymous true & per_listener_settings true; persistence true; retained_persistence true;
-    persistence true & persistence_file none; persistence_file other.db & persistence true & persistence_location more;
+    persistence true & persistence_file none;
+    persistence_file other.db & persistence true & persistence_location more;
     persistent_client_expiration 1d; port 3; protocol websockets; require_certificate true;
     socket_domain ipv6; sys_interval 5; tls_version tlsv1.3; use_username_as_clientid true;
     require_certificate true & use_identity_as_username true;
@@ -56,11 +58,10 @@ const STOPPING: &str = "
     bind_interface eth0; require_certificate true & cafile pem & capath cas; ciphers AES128-SHA;
     ciphers HIGH; ciphers_tls1.3 TLS_AES_128_CCM_SHA256; dhparamfile d;
     disable_client_cert_date_checks true; enable_control_api true; http_dir d; log_dest topic;
-    message_size_limit 0; mount_point $a/; packet_buffer_size 9000; plugin other.so;
+    message_size_limit 0; mount_point $a/; plugin other.so;
     plugin mosquitto_persist_sqlite.so; plugin mosquitto_message_timestamp.so; protocol http_api;
     listener 3 & enable_proxy_protocol 2 & proxy_protocol_v2_require_tls true; psk_hint h;
-    queue_qos0_messages true; tls_keyform engine; tls_version tlsv1.1; upgrade_outgoing_qos true;
-    websockets_headers_size 9000";
+    queue_qos0_messages true; tls_keyform engine; tls_version tlsv1.1; upgrade_outgoing_qos true";
 
 const IMPORTED_FOR_BRIDGES: &str = "
     address i; addresses i; bridge_alpn a; bridge_cafile cas/00000000.0; bridge_capath cas;
@@ -139,13 +140,15 @@ const EXTREMES: &str = "
     max_queued_bytes 9 0=none 1 2147483647; max_queued_messages 9 -1 0 1 2147483647;
     max_topic_alias 9 0 65535; max_topic_alias_broker 9 0=65535 65535;
     memory_limit 9 0 9223372036854775807; message_size_limit 999 0 1 268435455;
-    packet_buffer_size 9 0=none 65535; persistent_client_expiration 9h 0s=0 1s=1 2147483647y;
+    packet_buffer_size 9 0 65535; persistent_client_expiration 9h 0s=0 1s=1 2147483647y;
     port 9 65535; retain_expiry_interval 9 0 10000000; retry_interval 9 0 3600;
-    sys_interval 9 0 1 65535; websockets_headers_size 9 0=none 65535; websockets_log_level 9 0 65535";
+    sys_interval 9 0 1 65535; websockets_headers_size 9 0 65535;
+    websockets_log_level 9 0 65535";
 
 const EXTREMES_OF_BRIDGES: &str = "
     bridge_max_packet_size 999 0=none 1 2147483647; bridge_max_topic_alias 9 0 65535;
-    bridge_receive_maximum 9 1 65535; bridge_session_expiry_interval 9 0=none 1 0xFFFFFFFF=4294967295;
+    bridge_receive_maximum 9 1 65535;
+    bridge_session_expiry_interval 9 0=none 1 0xFFFFFFFF=4294967295;
     bridge_tcp_user_timeout 9 0 2147483647; idle_timeout 9 1 2147483647;
     keepalive_interval 9 0=5 5 65535; restart_timeout 9 1 3600; threshold 9 1 2147483647";
 

@@ -168,7 +168,7 @@ fn kind(config: &Value) -> &str {
     config["backend"].as_str().unwrap_or(text(&config["mechanism"]))
 }
 
-/// With a name that clients can now choose, an authenticator or a source would allow more than it did.
+/// With a name that clients can now choose, an authenticator or a source would allow too much.
 fn check_names(config: &Value, names: &NameOverrides) -> Result<(), String> {
     let all_text = config.to_string().replace("${.", "${");
     match names.replaced().into_iter().map(str::to_lowercase).find(|it| all_text.contains(it)) {

@@ -325,7 +325,10 @@ fn bridge(
 /// expressions. PostgreSQL converts each value to its column's type, so casts are left out.
 fn insert(sql: &str, selected: &Fields) -> Result<(String, Value), String> {
     static PATTERNS: LazyLock<[Regex; 3]> = LazyLock::new(|| {
-        let statement = r#"(?is)^\s*insert\s+into\s+([\w."]+)\s*\(([\w\s,"]+)\)\s*values\s*\((.*)\)(?:\s*on\s+conflict\s+do\s+nothing)?[\s;]*$"#;
+        let statement = concat!(
+            r#"(?is)^\s*insert\s+into\s+([\w."]+)\s*\(([\w\s,"]+)\)\s*values\s*\((.*)\)"#,
+            r"(?:\s*on\s+conflict\s+do\s+nothing)?[\s;]*$"
+        );
         let plain = r"^\$\{([\w.]+)\}(?:::\w+)?$";
         let time = r"(?i)^to_timestamp\(\(?\$\{([\w.]+)\}(?:::\w+)?\)?(?:/1000(?:\.0)?)?\)$";
         [statement, plain, time].map(|pattern| Regex::new(pattern).expect("it is valid"))

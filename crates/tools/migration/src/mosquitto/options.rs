@@ -7,7 +7,7 @@ use crate::{Import, cipher_suites};
 
 /// Clients do not notice these options. Sluice logs to standard error, persists every change
 /// immediately, and leaves process management to systemd. The list includes those of Mosquitto 1.
-const WITHOUT_EFFECT: [&str; 20] = [
+const WITHOUT_EFFECT: [&str; 22] = [
     "autosave_interval",
     "autosave_on_changes",
     "connection_messages",
@@ -25,14 +25,15 @@ const WITHOUT_EFFECT: [&str; 20] = [
     "websockets_log_level",
     // Sluice never lets a name act as a wildcard.
     "auth_plugin_deny_special_chars",
+    // Their largest value is below Sluice's limit for the request that opens a WebSocket.
+    "packet_buffer_size",
+    "websockets_headers_size",
     // These matter only together with an option that is reported.
     "psk_file",
     "tls_engine",
     "tls_engine_kpass_sha1",
     "tls_keyform",
 ];
-/// Sluice's limit for the HTTP request that opens a WebSocket.
-const UPGRADE_BYTES: u64 = 8192;
 
 enum Effect {
     None,
@@ -119,10 +120,6 @@ fn effect(key: &str, value: &str) -> Effect {
             value == "topic",
             "clients that subscribe to $SYS/broker/log/# get nothing; use client events \
              (docs/sys-topics.md)",
-        ),
-        "packet_buffer_size" | "websockets_headers_size" => stops(
-            value.parse().is_ok_and(|bytes: u64| bytes > UPGRADE_BYTES),
-            "WebSocket clients that send more than 8 KiB of headers and cookies cannot connect",
         ),
         "queue_qos0_messages" => stops(
             is_on,
