@@ -136,7 +136,9 @@ fn a_ca_file_of_a_system_fits_into_settings() {
     saved["name"] = "edited".into();
     admin.post("/api/integration?check=false", &saved).ok();
     let mut http = json!({ "type": "HTTP", "enabled": false, "configuration": client });
-    http["configuration"]["requestBody"] = "{}".into();
+    http["configuration"]["requestBody"] = r#"{"name": "${username}"}"#.into();
+    http["configuration"]["authRules"] =
+        json!({ "pubAuthRulePatterns": [".*"], "subAuthRulePatterns": [".*"] });
     admin.post("/api/mqtt/auth/provider", &http).ok();
 
     // These routes connect, so they name the closed port.

@@ -149,7 +149,7 @@ impl Scenario {
         // The in-memory engine has no history.
         self.keeps_all_messages = enabled && !is_tiny && self.storage_kind != StorageKind::Memory;
         self.has_rewrites_and_rejections = self.keeps_all_messages && seed % 4 == 1;
-        let is_spread = self.storage_kind == StorageKind::Cluster && seed % 3 != 0;
+        let is_spread = self.storage_kind == StorageKind::Cluster && !seed.is_multiple_of(3);
         self.spread_after = is_spread.then(|| Duration::from_millis(seed % 7 * seed % 11 * 500));
         self
     }

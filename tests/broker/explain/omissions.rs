@@ -46,7 +46,7 @@ fn each_omission_is_named_and_ends_the_tick() {
         ),
         (
             "restless",
-            |_, _, client| (0..60).for_each(|n| _ = client.subscribe(&format!("restless/{n}"), 1)),
+            |_, _, client| (0..60).for_each(|n| _ = client.subscribe(format!("restless/{n}"), 1)),
             "",
             "Denied subscriptions may be missing.",
             "too often",
@@ -88,7 +88,7 @@ fn each_omission_is_named_and_ends_the_tick() {
         restricted_user(&operator, name, &["alarms/#"]);
         let (mut client, query) =
             (Client::connect(&broker, &user(name)), format!("clientId={name}"));
-        client.subscribe(&format!("{name}/#"), 1);
+        client.subscribe(format!("{name}/#"), 1);
         deliver(&mut sender, &mut client, &format!("{name}/yes"), 3);
         assert_eq!(await_answer(&broker, &operator, &query, "got 3 of 3")["complete"], true);
         provoke(&operator, &mut sender, &mut client);

@@ -47,7 +47,7 @@ impl Restriction {
 
     /// Also recognizes a switch that is turned off, such as `"active": false`.
     pub fn of_field(name: &str, value: &Value) -> Option<Self> {
-        let is = |state: bool| *value == state || *value == state.to_string();
+        let is = |state: bool| *value == state || *value == if state { "true" } else { "false" };
         let is_off = (is(false) && mentions(name, "enabled active"))
             || (is(true) && mentions(name, "disabled locked suspended"));
         is_off.then_some(Self::Disabled).or_else(|| Self::of_name(name))

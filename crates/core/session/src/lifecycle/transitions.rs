@@ -275,7 +275,7 @@ impl Lifecycle {
             self.engine.store(client_id, session);
         }
         if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
-            drop_outdated_will(client_id, session, &self.retained);
+            drop_outdated_will(client_id, session, &self.retained, &*self.engine);
             make_will_pending(client_id, session, &self.journal);
             row_changed = true;
         }

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
 use sluice_security::Grant;
-use sluice_storage::PendingAppend;
 use sluice_storage::facts::{Journal, WillFate};
+use sluice_storage::{PendingAppend, Publisher};
 use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use crate::client::conn::mount_of;
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
+use crate::engine::Engine;
 use crate::publish::server::{ServerPublisher, all_stored};
 use crate::row::will::{PendingWill, WillRow};
 use crate::state::session::Session;
@@ -44,9 +45,23 @@ pub(crate) fn make_will_pending(client_id: &ClientId, session: &mut Session, jou
 }
 
 /// Drops the Will of a crashed connection if it would replace a later retained message (WIL-11).
-pub(super) fn drop_outdated_will(id: &ClientId, session: &mut Session, retained: &RetainedTable) {
+pub(super) fn drop_outdated_will(
+    id: &ClientId,
+    session: &mut Session,
+    retained: &RetainedTable,
+    engine: &dyn Engine,
+) {
+    let is_connected = |Publisher { client_id, epoch, .. }: &Publisher| {
+        engine.shared_row(client_id).is_some_and(|row| {
+            let is_here =
+                || row.offline_since_ms.is_none() && engine.holds_claim(client_id, *epoch);
+            row.epoch == *epoch && (is_here() || engine.is_connected_elsewhere(&row))
+        })
+    };
     if let (Some(crash), Some(will)) = (session.crash.take(), &session.will)
-        && retained.get(will.topic()).is_some_and(|message| crash.precedes(&message, id))
+        && retained
+            .get(will.topic())
+            .is_some_and(|message| crash.precedes(&message, id, is_connected))
     {
         tracing::debug!(client_id = %id, topic = will.topic(), "discarding an outdated Will");
         metrics::LAST_WILL_CLIENTS.dec();

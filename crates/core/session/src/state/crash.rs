@@ -1,12 +1,8 @@
 //! Decides whether a message was published after the crash that has ended a connection.
 
 use sluice_mqtt::ClientId;
-use sluice_storage::{LogOffset, MessageKind, MessageRef};
+use sluice_storage::{LogOffset, MessageKind, MessageRef, Publisher};
 use sluice_telemetry::clock;
-
-/// Other nodes notice a crash within this time. A restored message is older, and its epoch comes
-/// from another log.
-const MAX_UNNOTICED_MS: u64 = 60_000;
 
 #[derive(Debug)]
 pub(crate) struct Crash {
@@ -21,13 +17,18 @@ impl Crash {
     }
 
     /// Whether another client has published this message since the crash. Wills do not count,
-    /// because those of one crash must not cancel each other.
-    pub(crate) fn precedes(&self, message: &MessageRef, lost_client: &ClientId) -> bool {
+    /// because those of one crash must not cancel each other. Before the crash was noticed, only a
+    /// new connection counts, and only if it is still open: the crashed node may have served it.
+    pub(crate) fn precedes(
+        &self,
+        message: &MessageRef,
+        lost_client: &ClientId,
+        is_connected: impl FnOnce(&Publisher) -> bool,
+    ) -> bool {
         let (publisher, received_ms) =
             (message.batch().publisher(), message.batch().received_at_ms());
-        let has_connected_since = publisher.epoch.claim_offset() > self.last_seen
-            && received_ms + MAX_UNNOTICED_MS > self.noticed_ms;
-        (received_ms > self.noticed_ms || has_connected_since)
+        let is_new = publisher.epoch.claim_offset() > self.last_seen;
+        (received_ms > self.noticed_ms || (is_new && is_connected(publisher)))
             && publisher.client_id != *lost_client
             && message.view().kind != MessageKind::Will
     }

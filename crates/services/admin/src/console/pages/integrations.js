@@ -158,7 +158,7 @@ function details(id) {
         ['Sent per second', number(rates(integration))],
         ['Excluded by the settings', status?.skipped],
         ['Retried requests', status?.retries],
-        ['Lost because of the limit since startup', status?.lost],
+        ['Lost since startup', status?.lost],
         ['Rejected', deadLetters]),
     ];
   });
