@@ -99,6 +99,23 @@ fn each_omission_is_named_and_ends_the_tick() {
 }
 
 #[test]
+fn a_denial_that_the_timeline_has_forgotten_still_ends_the_tick() {
+    let broker = operator::setup_basic().env("HISTORY_MAX_EVENTS", 100).start();
+    let operator = Operator::login(&broker);
+    restricted_user(&operator, "pump", &["alarms/#"]);
+    let mut pump = Client::connect(&broker, &user("pump"));
+    pump.subscribe("t", 1);
+    let mut sender = Client::connect(&broker, &Connect::v5("sender").user("pump"));
+    deliver(&mut sender, &mut pump, "t", 1);
+    assert_eq!(pump.subscribe("alarms/#", 1), 0x87);
+    for number in 0..60 {
+        Client::connect(&broker, &Connect::v5(number.to_string()).user("pump")).disconnect();
+    }
+    let answer = await_answer(&broker, &operator, "clientId=pump", "may be missing");
+    assert_eq!(answer["complete"], false, "{answer:#}");
+}
+
+#[test]
 fn a_denial_ends_with_its_session() {
     let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);

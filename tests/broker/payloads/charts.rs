@@ -21,7 +21,7 @@ fn a_payload_of_another_type_adds_no_default_to_a_chart() {
     ];
     let broker = operator::setup().start();
     let admin = Operator::login(&broker);
-    let fields = TYPES.iter().zip(1..).map(|(kind, number)| format!("{kind} a{kind} = {number};"));
+    let fields = TYPES.iter().zip(1..).map(|(kind, number)| format!("{kind} a_{kind} = {number};"));
     let text = format!("syntax = \"proto3\"; message Reading {{ {} }}", String::from_iter(fields));
     admin.post("/api/schemas", &json!({ "name": "s", "files": { "a.proto": text } })).ok();
     let binding = json!({ "topicFilter": "t", "schema": "s", "messageType": "Reading" });
@@ -31,8 +31,9 @@ fn a_payload_of_another_type_adds_no_default_to_a_chart() {
     for payload in others.into_iter().chain([&[0x18, 7, 0x78, 7][..]]) {
         sensor.publish("t", payload, 1);
     }
+    // In JSON, the fields have other names, such as `aDouble`.
     for kind in TYPES {
-        let series = admin.get(&format!("/api/messages/series?topic=t&field=a{kind}")).ok();
+        let series = admin.get(&format!("/api/messages/series?topic=t&field=a_{kind}")).ok();
         assert_eq!(series["skipped"], others.len(), "{series}");
         assert_eq!(
             json!(column(&series, "mean")),

@@ -41,6 +41,14 @@ impl FieldNames {
         }
         Ok(None)
     }
+
+    /// Spells a path with dots as in JSON. Unknown steps stay as they are.
+    pub fn json_path(&self, path: &str) -> String {
+        let steps = Vec::from_iter(path.split('.').map(|step| Some(step.to_owned())));
+        let spelled = |end: usize| self.json_name(&steps[..=end]).ok().flatten();
+        let names = path.split('.').enumerate();
+        Vec::from_iter(names.map(|(at, name)| spelled(at).unwrap_or_else(|| name.into()))).join(".")
+    }
 }
 
 fn field(message: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {

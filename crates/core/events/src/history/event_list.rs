@@ -40,12 +40,13 @@ pub struct EventList<E> {
     /// The stored events of all nodes with their positions in the event log, the oldest first.
     stored: RwLock<VecDeque<(u64, E)>>,
     read_error: Mutex<Option<StorageError>>,
+    complete_since_ms: Mutex<u64>,
 }
 
 impl<E> Default for EventList<E> {
     fn default() -> Self {
-        let (pending, batch_ready, stored, read_error) = Default::default();
-        Self { pending, batch_ready, stored, read_error }
+        let (pending, batch_ready, stored, read_error, complete_since_ms) = Default::default();
+        Self { pending, batch_ready, stored, read_error, complete_since_ms }
     }
 }
 
@@ -81,6 +82,11 @@ impl<E: Event> EventList<E> {
         });
         let found = stored.range(..end).rev().filter(|(_, event)| matches(event));
         found.take(limit).cloned().collect()
+    }
+
+    /// Events before this time may have given way to newer ones.
+    pub fn complete_since_ms(&self) -> u64 {
+        *self.complete_since_ms.lock()
     }
 
     /// Why the last attempt to load events has failed. Until one succeeds, events may be missing.
@@ -180,6 +186,9 @@ impl<E: Event> EventList<E> {
         {
             stored.pop_front();
         }
+        let oldest = stored.front().filter(|_| stored.len() == config.max_events);
+        let mut since_ms = self.complete_since_ms.lock();
+        *since_ms = oldest.map_or(0, |(_, event)| event.time_ms()).max(*since_ms);
     }
 }
 

@@ -73,17 +73,21 @@ impl Series {
         // The position of a Sparkplug metric varies, so only the values by name are suggested.
         let wants_values = self.field.as_ref().is_none_or(|field| field.starts_with("values."));
         let decoded = decoded.filter(|it| !it.is_other_type);
+        let names = decoded.as_ref().and_then(|it| it.fields.as_ref());
+        let field = self.field.as_deref().filter(|field| field.len() <= MAX_FIELD_BYTES);
+        let in_json = names.zip(field).map(|(names, field)| names.json_path(field));
         let json = decoded.and_then(|it| match it.is_sparkplug() && wants_values {
             true => it.values.map(|values| format!(r#"{{"values":{values}}}"#)),
             false => it.json.ok(),
         });
-        match self.read(json.as_ref().map_or(message.view().payload, String::as_bytes)) {
+        match self.read(json.as_ref().map_or(message.view().payload, String::as_bytes), in_json) {
             Some(value) => self.add_value(message.batch().received_at_ms(), value),
             None => self.skipped += 1,
         }
     }
 
-    fn read(&mut self, payload: &[u8]) -> Option<f64> {
+    /// `in_json` is the JSON name of the wanted field, if the payload has a Protobuf type.
+    fn read(&mut self, payload: &[u8], in_json: Option<String>) -> Option<f64> {
         let known = self.fields.len();
         let mut value = None;
         let is_valid = each_number(payload, &mut |name, number| {
@@ -91,7 +95,8 @@ impl Series {
             if fits && !self.fields.iter().any(|field| field == name) {
                 self.fields.push(name.to_owned());
             }
-            if self.field.as_ref().or(self.fields.first()).is_some_and(|field| field == name) {
+            let wanted = in_json.as_ref().or(self.field.as_ref()).or(self.fields.first());
+            if wanted.is_some_and(|field| field == name) {
                 value = Some(number);
             }
         });

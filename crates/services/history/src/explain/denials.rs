@@ -40,11 +40,13 @@ pub(super) fn find(
     let is_start =
         |it: &ClientEvent| it.session_present == Some(false) && it.time <= *period.start();
     let start = timeline.clients.find(None, 1, |it| is_own(it) && is_start(it)).pop();
+    let is_forgotten = start.is_none() && timeline.clients.complete_since_ms() > *period.start();
     let since_ms = start.map_or(0, |(_, event)| event.time);
     let kinds = [ClientEventKind::SubscribeDenied, ClientEventKind::EventsOmitted];
     let is_wanted = |it: &ClientEvent| kinds.contains(&it.kind) && it.time >= since_ms;
     let events = timeline.clients.find(None, EVENTS, |it| is_wanted(it) && is_own(it));
-    let mut denials = Denials { all: Vec::new(), is_partial: events.len() == EVENTS };
+    let mut denials =
+        Denials { all: Vec::new(), is_partial: is_forgotten || events.len() == EVENTS };
     let mut seen = BTreeSet::new();
     for (_, event) in events {
         let filter = event.subscription.map(|it| view.shown_filter_text(&it.topic_filter));

@@ -55,8 +55,8 @@ impl Omission {
         let denied =
             headline.map(|headline| Self { headline, notes: notes.chain([advice]).collect() });
         let partial = is_partial.then(|| {
-            let note = "It has subscribed too often to record each attempt, so some may have been \
-                        denied. Ask about a topic.";
+            let note = "It has subscribed too often to record each attempt, or newer events have \
+                        replaced its own, so some may have been denied. Ask about a topic.";
             Self::new("Denied subscriptions may be missing.", note)
         });
         denied.into_iter().chain(partial).collect()
