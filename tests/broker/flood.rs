@@ -169,9 +169,9 @@ mod embedded {
     fn the_delayed_messages_of_one_tenant_do_not_wait_for_those_of_another() {
         let clock = WallClock::new();
         let nodes = [clock.add_to(operator::setup()).start()];
+        let [noisy, quiet] = ["noisy", "quiet"].map(|name| Site::create(&nodes, name, &json!({})));
         let mut witness = Client::connect(&nodes[0], &Connect::v5("witness"));
         witness.subscribe_with(&[(b"noisy/flood", 0), (b"quiet/light", 0)], &[]);
-        let [noisy, quiet] = ["noisy", "quiet"].map(|name| Site::create(&nodes, name, &json!({})));
         Recipients::Groups.subscribe(|connect| Client::connect(&nodes[0], &connect.user("noisy")));
         let mut publisher = noisy.connect(0, "publisher");
         send_flood(&mut publisher, "$delayed/600/flood", QOS_1, 0..MESSAGES);

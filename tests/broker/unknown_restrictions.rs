@@ -174,10 +174,13 @@ fn a_mistake_never_creates_an_administrator_of_the_whole_broker() {
         ("tenantId", "acme", "`tenant`"),
         ("roel", "VIEWER", "`role`"),
         ("authority", "TENANT_ADMIN", "`role`"),
+        ("additionalInfo", "", "`tenant`"),
     ] {
         let mut body = json!({ "email": "kim", "password": PASSWORD, field: value });
         if field == "authority" {
             body["role"] = "ADMINISTRATOR".into();
+        } else if field == "additionalInfo" {
+            body[field] = json!({ "tenant": "acme" });
         }
         let response = operator.post("/api/admin", &body);
         assert!(response.text.contains(right), "{}", response.text);
@@ -217,7 +220,10 @@ fn a_csv_file_cannot_have_an_unknown_restriction() {
         assert!(printed.contains(&format!("{column:?} seems to name a tenant")), "{printed}");
     }
     assert_eq!(operator.get(CREDENTIALS).ok()["totalElements"], 0);
-    assert!(import("Location", "North", &[]).contains("1 created"));
+    assert!(
+        import("Location,Serial Number,created_at,email", "North,S1,2026,a@b.c", &[])
+            .contains("1 created")
+    );
     assert!(import("Customer", "Acme Ltd", &["--tenant", "acme"]).contains("1 created"));
 }
 

@@ -316,6 +316,11 @@ impl Control {
         self.addresses().into_iter().map(Address::run).all(knows)
     }
 
+    /// Whether a live node is known to be unable to read a [`Spread`].
+    pub fn has_node_without_spreads(&self) -> bool {
+        self.run.levels.lock().values().any(|level| *level == 0)
+    }
+
     /// Also fails if the state has no room for another spread.
     pub async fn spread(&self, spread: Spread) -> Result<(), StorageError> {
         self.run.appender.submit(Body::Spread(spread)).await

@@ -185,5 +185,6 @@ async fn no_group_is_spread_beside_a_node_that_cannot_read_it() {
         write(&*a.services().logs.writer(LogId::CONTROL), NewRecord::new(record)).await.unwrap();
         a.read_back().await.unwrap();
         assert_eq!(a.can_spread(), can_spread);
+        assert_eq!(a.has_node_without_spreads(), sequence == 2);
     }
 }

@@ -42,9 +42,10 @@ const NAMES: [(&str, ColumnType); 11] = [
 ];
 
 /// A column is ignored if its name consists of these words.
-const DESCRIPTIVE_WORDS: &str = "building city comment comments contact country created customer \
-    date department firmware floor installed latitude location longitude manufacturer model note \
-    notes owner remark remarks room site vendor version";
+const DESCRIPTIVE_WORDS: &str = "at building city comment comments contact country created \
+    customer date department email firmware floor installed latitude location longitude \
+    manufacturer model note notes number owner phone remark remarks room serial site updated \
+    vendor version";
 
 /// This error quotes nothing: without a header, the first line has a user and its password.
 const NO_HEADER: &str = "the first line must name the columns, for example username,password";

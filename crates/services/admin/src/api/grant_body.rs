@@ -78,6 +78,12 @@ impl KnownFields {
         for (name, value) in parameters {
             self.check_unknown("query parameter", &name, &value.into(), body)?;
         }
+        // Free content can mention a customer or a role, but a tenant there is surely misplaced.
+        let is_tenant = |name| ["tenant", "tenantId"].iter().any(|it| is_misspelling(name, it));
+        let free = body.get("additionalInfo").and_then(Value::as_object).into_iter().flatten();
+        for (name, value) in free.filter(|(name, _)| is_tenant(name)) {
+            self.check_unknown("field", name, value, body)?;
+        }
         let mut unvisited = Vec::new();
         if !self.is_strict {
             unvisited.extend(body.iter().map(|field| (field, &self.outermost)));
