@@ -6,6 +6,7 @@ use sluice_harness::operator::{self, Operator};
 use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Start, free_port};
 use sluice_harness::tokens::answer;
 
+use super::membership::with_certificates;
 use crate::access_mistakes::CREDENTIALS;
 
 /// What the device sends, and what its credential contains.
@@ -146,15 +147,7 @@ fn a_later_credential_or_one_with_the_same_rules_admits_the_device_again() {
 #[test]
 fn a_certificate_does_not_fall_back_to_a_wider_credential() {
     let (ca, port) = (Authority::new(), free_port());
-    let server = ca.issue("server", "host", "mqtt.test");
-    let broker = operator::setup()
-        .env("SECURITY_MQTT_SSL_ENABLED", true)
-        .env("LISTENER_SSL_ENABLED", true)
-        .env("LISTENER_SSL_BIND_ADDRESS", "127.0.0.1")
-        .env("LISTENER_SSL_BIND_PORT", port)
-        .env("LISTENER_SSL_PEM_CERT", ca.write("any.pem", &server.pem).display())
-        .env("LISTENER_SSL_PEM_KEY", ca.write("any.key", &server.key.serialize_pem()).display())
-        .env("LISTENER_SSL_PEM_CA", ca.path("ca.pem").display())
+    let broker = with_certificates(&ca, port, "mqtt.test")
         .env("LISTENER_SSL_CLIENT_AUTH", "required")
         .start();
     let operator = Operator::login(&broker);

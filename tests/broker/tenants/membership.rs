@@ -346,11 +346,10 @@ fn tokens_and_the_http_service_name_a_tenant_only_if_configured() {
     twins.iter_mut().for_each(Client::ping);
 }
 
-#[test]
-fn a_certificate_proves_a_tenant_and_a_host_name_only_claims_one() {
-    let (ca, port) = (Authority::new(), free_port());
-    let server = ca.issue("server", "host", "*.mqtt.test");
-    let start = operator::setup()
+/// A TLS listener for `host`, on which clients log in with certificates.
+pub(super) fn with_certificates(ca: &Authority, port: u16, host: &str) -> Start {
+    let server = ca.issue("server", "host", host);
+    operator::setup()
         .env("SECURITY_MQTT_SSL_ENABLED", true)
         .env("LISTENER_SSL_ENABLED", true)
         .env("LISTENER_SSL_BIND_ADDRESS", "127.0.0.1")
@@ -358,6 +357,12 @@ fn a_certificate_proves_a_tenant_and_a_host_name_only_claims_one() {
         .env("LISTENER_SSL_PEM_CERT", ca.write("any.pem", &server.pem).display())
         .env("LISTENER_SSL_PEM_KEY", ca.write("any.key", &server.key.serialize_pem()).display())
         .env("LISTENER_SSL_PEM_CA", ca.path("ca.pem").display())
+}
+
+#[test]
+fn a_certificate_proves_a_tenant_and_a_host_name_only_claims_one() {
+    let (ca, port) = (Authority::new(), free_port());
+    let start = with_certificates(&ca, port, "*.mqtt.test")
         .env("LISTENER_SSL_CLIENT_AUTH", "requested")
         .env("LISTENER_SSL_ALLOW_ANONYMOUS", true);
     let mut site = Site::start(start.allow_log("anonymous access"));
