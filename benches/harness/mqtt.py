@@ -65,8 +65,8 @@ def open_socket(port: int, timeout: float | None = None, source: str | None = No
 
 
 def expect_connack(client: socket.socket) -> None:
-    if receive(client, CONNACK)[1] != 0:
-        raise ConnectionError("the broker has refused a client")
+    if code := receive(client, CONNACK)[1]:
+        raise ConnectionError(f"the broker has refused a client with the code {code}")
 
 
 def expect_suback(client: socket.socket, qos: int = 1) -> None:
