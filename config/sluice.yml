@@ -1138,6 +1138,16 @@ security:
       # [true or false, default false] Deny publishing or subscribing if the token has no rules for
       # it. Otherwise, all topics are allowed.
       require-rules: "${SECURITY_MQTT_JWT_REQUIRE_RULES:false}"
+      # [text, default empty] Claim with topic rules in EMQX's format, usually `acl`. If this is
+      # set, the claim `is_superuser` allows all topics, and `rules-after` and `no-match` replace
+      # the three settings above.
+      acl-claim: "${SECURITY_MQTT_JWT_ACL_CLAIM:}"
+      # [a JSON list of rules, default empty] Topic rules that follow those in `acl-claim`, in the
+      # same format.
+      rules-after: "${SECURITY_MQTT_JWT_RULES_AFTER:}"
+      # [deny or allow, default deny] With `acl-claim`, the decision for a topic that no rule
+      # matches.
+      no-match: "${SECURITY_MQTT_JWT_NO_MATCH:deny}"
     http:
       # [true or false, default false] Ask an HTTP service whether a client can connect. Requires
       # `url`.
@@ -1147,7 +1157,8 @@ security:
       # single `$`, they would be environment variables. Sluice skips the service for a client if a
       # value inserted into the path is empty, is only slashes, or contains the segment `.` or `..`.
       url: "${SECURITY_MQTT_HTTP_URL:}"
-      # [POST or GET, default POST] HTTP method. `GET` requests have no body.
+      # [POST, GET or PUT, default POST] HTTP method. `GET` requests have no body, except in the
+      # dialects of go-auth.
       method: "${SECURITY_MQTT_HTTP_METHOD:POST}"
       # [text, default empty] Request body, with the same placeholders as `url`. If empty, Sluice
       # sends a JSON object with all five values.
@@ -1188,19 +1199,68 @@ security:
       # `client_attrs.tns`. If this is set, every response needs the field. In a request,
       # `$${tenant}` is the tenant that the client names.
       tenant-field: "${SECURITY_MQTT_HTTP_TENANT_FIELD:}"
-      # [sluice or emqx, default sluice] With `emqx`, Sluice reads responses as EMQX does, and
-      # `headers` can contain placeholders (docs/migration-emqx.md). `rules-after` and `no-match`
-      # then replace `require-rules`.
+      # [sluice, emqx, go-auth-status, go-auth-text or go-auth-json, default sluice] With `emqx`,
+      # Sluice reads responses as EMQX does, and `headers` can contain placeholders
+      # (docs/migration-emqx.md). The last three are the response modes of mosquitto-go-auth. In all
+      # four, `rules-after` and `no-match` replace `require-rules`.
       dialect: "${SECURITY_MQTT_HTTP_DIALECT:sluice}"
-      # [a JSON list of rules, default empty] In the dialect `emqx`, topic rules that follow the
-      # `acl` of a response, in the same format.
+      # [a JSON list of rules, default empty] In the dialects of other brokers, topic rules in
+      # EMQX's format that follow any `acl` of a response.
       rules-after: "${SECURITY_MQTT_HTTP_RULES_AFTER:}"
-      # [deny or allow, default deny] In the dialect `emqx`, the decision for a topic that no rule
-      # matches.
+      # [deny or allow, default deny] In the dialects of other brokers, the decision for a topic
+      # that no rule matches.
       no-match: "${SECURITY_MQTT_HTTP_NO_MATCH:deny}"
       # [ms, 0 to 86400000, default 30000] How long a decision is reused for the same client ID,
       # credentials and IP address. The cache holds 10,000 clients. 0 disables the cache.
       cache-ttl-ms: "${SECURITY_MQTT_HTTP_CACHE_TTL_MS:30000}"
+    topic-service:
+      # [text, default empty] HTTP or HTTPS URL of a service that decides about the topics that none
+      # of a client's own rules matches (docs/security-credentials.md). The part after the host can
+      # contain `$${clientId}`, `$${username}`, `$${commonName}`, `$${ipAddress}`, `$${tenant}`,
+      # `$${topic}`, `$${qos}`, `$${retain}`, `$${action}` (`publish` or `subscribe`) and
+      # `$${access}` (the dialect's number for the action).
+      url: "${SECURITY_MQTT_TOPIC_SERVICE_URL:}"
+      # [names of listeners, default empty] The listeners for whose clients Sluice asks the service.
+      # If empty, all.
+      listeners: "${SECURITY_MQTT_TOPIC_SERVICE_LISTENERS:}"
+      # [emqx, go-auth-status, go-auth-text or go-auth-json, default emqx] The broker or plugin for
+      # which the service was written. The last three are the response modes of mosquitto-go-auth.
+      dialect: "${SECURITY_MQTT_TOPIC_SERVICE_DIALECT:emqx}"
+      # [POST, GET or PUT, default POST] HTTP method. `GET` requests have no body, except in the
+      # dialects of go-auth.
+      method: "${SECURITY_MQTT_TOPIC_SERVICE_METHOD:POST}"
+      # [text, default empty] Request body, with the same placeholders as `url`. If empty, Sluice
+      # sends a JSON object with all values except `access`.
+      body: "${SECURITY_MQTT_TOPIC_SERVICE_BODY:}"
+      # [text, default application/json] Content type of the body. Sluice escapes the values for
+      # JSON and for forms, but not for other types.
+      content-type: "${SECURITY_MQTT_TOPIC_SERVICE_CONTENT_TYPE:application/json}"
+      # [name:value;name:value;…, default empty] Additional headers for each request. In the dialect
+      # `emqx`, they can contain placeholders.
+      headers: "${SECURITY_MQTT_TOPIC_SERVICE_HEADERS:}"
+      # [text, default empty] In the dialects of go-auth, the path at which the service says whether
+      # a user may use all topics. Sluice asks there after a denial.
+      superuser-path: "${SECURITY_MQTT_TOPIC_SERVICE_SUPERUSER_PATH:}"
+      # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
+      # Sluice uses the system trust store.
+      ca-file: "${SECURITY_MQTT_TOPIC_SERVICE_CA_FILE:}"
+      # [text, default empty] PEM file with the client certificate that Sluice presents to the
+      # server, followed by its chain.
+      cert-file: "${SECURITY_MQTT_TOPIC_SERVICE_CERT_FILE:}"
+      # [text, default empty] PEM file with the private key of the client certificate.
+      key-file: "${SECURITY_MQTT_TOPIC_SERVICE_KEY_FILE:}"
+      # [ms, 10 to 60000, default 5000] Time limit for a request, and for the wait before it. A node
+      # has up to 128 requests in flight, and 32 for one tenant.
+      read-timeout-ms: "${SECURITY_MQTT_TOPIC_SERVICE_READ_TIMEOUT_MS:5000}"
+      # [ms, 0 to 86400000, default 60000] How long a node reuses the answer to an equal request.
+      # The cache holds up to 100,000 answers. 0 disables it.
+      cache-ttl-ms: "${SECURITY_MQTT_TOPIC_SERVICE_CACHE_TTL_MS:60000}"
+      # [a JSON list of rules, default empty] Rules in EMQX's format for the topics that the service
+      # ignores.
+      rules-after: "${SECURITY_MQTT_TOPIC_SERVICE_RULES_AFTER:}"
+      # [deny or allow, default deny] The decision for an ignored topic that none of these rules
+      # matches.
+      no-match: "${SECURITY_MQTT_TOPIC_SERVICE_NO_MATCH:deny}"
     database:
       # [true or false, default false] Read passwords and topic rules from PostgreSQL, MySQL or
       # Redis (docs/database-logins.md). Requires `url`.

@@ -59,6 +59,7 @@ const GROUPS: [(&str, &[Section]); 6] = [
             ("Client authentication", &["security"]),
             ("JSON Web Tokens", &["security.mqtt.jwt"]),
             ("HTTP authentication service", &["security.mqtt.http"]),
+            ("Topic service", &["security.mqtt.topic-service"]),
             ("Login database", &["security.mqtt.database"]),
             ("Administrators", &["security.admin", "security.jwt"]),
             ("Single sign-on", &["security.oidc"]),

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sluice_accounts::{AccountsConfig, OidcConfig};
 use sluice_security::{
-    Anonymous, FastLogin, HashingConfig, ListenerAccess, LoginKey, read_providers,
+    Anonymous, FastLogin, HashingConfig, ListenerAccess, LoginKey, TopicService, read_providers,
 };
 use sluice_settings::Reader;
 
@@ -23,7 +23,9 @@ const YEAR_S: u64 = 365 * 24 * 3600;
 const MIN_SIGNING_KEY_BYTES: usize = 64;
 
 pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_security::Config {
-    let listeners = super::listeners::ids(r).into_iter().filter_map(|id| {
+    let ids = super::listeners::ids(r);
+    let topic_service = TopicService::read(r, &Vec::from_iter(ids.iter().map(|id| id.name())));
+    let listeners = ids.into_iter().filter_map(|id| {
         // The settings of a disabled listener are checked too.
         let access = ListenerAccess::read(r, &id);
         r.flag(&id.key("enabled")).then(|| (id.name().to_owned(), access))
@@ -36,6 +38,7 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_secu
         ignore_denied_will: r.flag("security.mqtt.ignore-denied-will"),
         ignore_denied_publish: r.flag("security.mqtt.ignore-denied-publish"),
         check_rewritten_topics: r.flag("security.mqtt.check-rewritten-topics"),
+        topic_service,
         providers: read_providers(r),
         only_public_addresses: !r.flag("integrations.allow-local-network-hosts"),
         scram: r.flag("security.mqtt.scram.enabled"),

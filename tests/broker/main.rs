@@ -124,6 +124,7 @@ mod tbmq_api;
 mod tenants;
 mod third_party_clients;
 mod tls;
+mod topic_service;
 mod topics;
 mod trace;
 mod unknown_restrictions;

@@ -1,9 +1,14 @@
 //! Logins, logouts and API keys apply to all nodes.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use serde_json::{Value, json};
 use sluice_harness::databases::{DatabaseServer, Kind};
+use sluice_harness::http_service::HttpService;
 use sluice_harness::operator::{Operator, PASSWORD};
 use sluice_harness::scenarios::{database_changes, revocation as cases};
+use sluice_harness::support::{Client, Connect};
 
 use crate::nodes::nodes_with;
 
@@ -24,6 +29,26 @@ fn access_ends_on_all_nodes() {
 fn changes_of_the_login_database_apply_on_all_nodes() {
     let nodes = nodes_with(2, &database_changes::SETTINGS, &database_changes::EXPECTED_LOG);
     database_changes::changed_rows_apply(&nodes[0], &nodes[1], &DatabaseServer::start(Kind::Redis));
+}
+
+#[test]
+fn another_node_asks_the_topic_service_about_a_resumed_session() {
+    let is_revoked = Arc::new(AtomicBool::new(false));
+    let denies = Arc::clone(&is_revoked);
+    let service = HttpService::start(move |request| {
+        let is_denied = denies.load(Ordering::SeqCst) && request.body.contains("a/#");
+        (if is_denied { 403 } else { 204 }, String::new())
+    });
+    let url = format!("http://127.0.0.1:{}", service.port());
+    let nodes = nodes_with(2, &[("SECURITY_MQTT_TOPIC_SERVICE_URL", &url)], &[]);
+    let session = Connect::v5("session").persistent();
+    let mut client = Client::connect(&nodes[0], &session);
+    assert_eq!(["a/#", "b/#"].map(|filter| client.subscribe(filter, 1)), [1, 1]);
+    client.disconnect();
+    let mut publisher = Client::connect(&nodes[1], &Connect::v5("publisher"));
+    assert_eq!(["a/1", "b/1"].map(|topic| publisher.publish(topic, "m", 1)), [0, 0]);
+    is_revoked.store(true, Ordering::SeqCst);
+    assert_eq!(Client::connect(&nodes[1], &session).recv_and_ack().topic(), "b/1");
 }
 
 mod long {

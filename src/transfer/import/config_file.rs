@@ -322,9 +322,12 @@ fn breaks_access_control(key: &str, existing: &str, imported: &str) -> bool {
         "convention" | "dialect" | "hash" | "login-query" | "no-match" | "pbkdf2-iterations"
         | "pbkdf2-mac" | "rules-after" | "rules-before" | "rules-query" | "salt-encoding"
         | "salt-position" | "superuser-query" | "superusers" => key.starts_with("security.mqtt."),
+        "listeners" | "superuser-path" | "url" => key.starts_with("security.mqtt.topic-service."),
         // Which tokens are valid, and for which topics.
-        "audience" | "client-id-claim" | "issuer" | "pub-rules-claim" | "require-rules"
-        | "sub-rules-claim" | "username-claim" => key.starts_with("security.mqtt.jwt."),
+        "acl-claim" | "audience" | "client-id-claim" | "issuer" | "pub-rules-claim"
+        | "require-rules" | "sub-rules-claim" | "username-claim" => {
+            key.starts_with("security.mqtt.jwt.")
+        }
         "client_auth" => imported == "required",
         // Compare contents: the operator may have copied the file to a folder that Sluice can read.
         "ca_file" | "crl_file" => {

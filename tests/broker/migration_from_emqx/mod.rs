@@ -7,6 +7,7 @@ mod mount_point;
 mod sections;
 mod targets;
 mod tokens;
+mod topic_service;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

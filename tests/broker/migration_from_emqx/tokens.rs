@@ -22,7 +22,7 @@ fn login(claims: &Value) -> Connect {
 }
 
 #[test]
-fn a_token_is_accepted_only_with_its_claims_and_without_rules_for_emqx() {
+fn a_token_is_accepted_only_with_its_claims() {
     let options = r#"secret = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
         secret_base64_encoded = true
         verify_claims {iss = us, aud = mqtt, device = "${clientid}", name = "${username}"}"#;
@@ -32,9 +32,9 @@ fn a_token_is_accepted_only_with_its_claims_and_without_rules_for_emqx() {
     let mut client = Client::connect(broker, &login(&good));
     assert_eq!(client.subscribe("any", 1), 1);
     client.disconnect();
-    let rule = json!({ "permission": "deny", "action": "all", "topic": "any" });
     let changes = ["iss", "aud", "device", "name"].map(|name| (name, json!("other")));
-    let rules = [("acl", json!([rule])), ("acl", json!({ "pub": ["a"] }))];
+    let rules =
+        [json!([{ "topic": "any" }]), json!({ "pub": "a" }), json!("a")].map(|it| ("acl", it));
     for (name, value) in changes.into_iter().chain(rules) {
         let mut bad = good.clone();
         bad[name] = value;
@@ -43,11 +43,22 @@ fn a_token_is_accepted_only_with_its_claims_and_without_rules_for_emqx() {
 }
 
 #[test]
-fn a_token_does_not_evade_topic_rules() {
-    for rules in [r#"{deny, all, all, ["a"]}."#, r#"{deny, {user, "ann"}, all, ["a"]}."#] {
-        let Moved { broker, report, .. } = &Moved::from(&config("", rules), &[]);
-        assert!(stops(report).contains("get no topics"), "{report}");
-        assert_eq!(Client::connect(broker, &login(&json!({}))).subscribe("a", 1), 0x87);
+fn the_imported_rules_follow_those_of_a_token() {
+    let rules = r#"{deny, all, all, ["a"]}. {deny, {user, "ann"}, all, ["b"]}."#;
+    let Moved { broker, report, .. } = &Moved::from(&config("acl_claim_name = may", rules), &[]);
+    assert!(!stops(report).contains("jwt"), "{report}");
+    let rule =
+        |permission, topic| json!({ "permission": permission, "action": "sub", "topic": topic });
+    for (claims, allowed) in [
+        (json!({}), "c d $e"),
+        (json!({ "may": [rule("allow", "a"), rule("deny", "${clientid}")] }), "a d $e"),
+        (json!({ "may": { "pub": ["d"], "sub": ["b"], "all": ["${clientid}"] } }), "b c"),
+        (json!({ "may": {}, "is_superuser": true }), "a b c d $e"),
+    ] {
+        let mut client = Client::connect(broker, &login(&claims));
+        let mut topics = vec!["a", "b", "c", "d", "$e"];
+        topics.retain(|topic| client.subscribe(topic, 1) == 1);
+        assert_eq!(topics.join(" "), allowed, "{claims}");
     }
 }
 

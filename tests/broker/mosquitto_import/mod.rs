@@ -4,6 +4,7 @@ mod auth_plug;
 mod defaults;
 mod encodings;
 mod go_auth;
+mod go_auth_http;
 mod mount_point;
 mod options;
 mod rules;

@@ -1,11 +1,13 @@
 //! Explains to administrators whether a client may use a topic, and which rule applies.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
+use sluice_mqtt::{QoS, TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
 
 use crate::config::Config;
 use crate::credentials::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
+use crate::credentials::database_login::Login;
 use crate::credentials::identity::{ConnectAttempt, PeerIdentity};
 use crate::credentials::store::CredentialStore;
 use crate::listeners::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
@@ -16,6 +18,7 @@ use crate::providers::{BASIC, SCRAM};
 use crate::rules::permissions::{
     Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule,
 };
+use crate::rules::question::Question;
 use crate::rules::requests::Requests;
 use crate::tenants::Memberships;
 use crate::tenants::fallback::Admitted;
@@ -49,6 +52,8 @@ pub struct AccessDecision {
     pub is_from_database: bool,
     /// The row of the login database that `rule` comes from.
     pub row: Option<ShownRow>,
+    /// No rule matches, so [`AccessExplainer::ask_topic_service`] has the last word.
+    pub is_left_to_service: bool,
 }
 
 /// Answers an [`AccessQuery`].
@@ -94,11 +99,16 @@ impl AccessExplainer {
         let mut decisions = Vec::new();
         for (name, listener) in &self.config.listeners {
             if listener.tenant_sources.admit(tenant) {
-                decisions.push((name.as_str(), self.explain_on(listener, tenant, query)?));
+                let mut decision = self.explain_on(listener, tenant, query)?;
+                decision.is_left_to_service &= self.config.has_topic_service(name)
+                    && (query.operation == Operation::Publish || !is_client_event(query.topic));
+                decision.allowed &= !decision.is_left_to_service;
+                decisions.push((name.as_str(), decision));
             }
         }
         let best = decisions.iter().min_by_key(|(_, one)| {
-            (!one.allowed, one.credential.is_none() && !one.is_from_database)
+            let is_unknown = one.credential.is_none() && !one.is_from_database;
+            (!one.allowed, !one.is_left_to_service, is_unknown)
         });
         let Some((_, mut best)) = best.cloned() else {
             if !self.config.listeners.is_empty() {
@@ -114,6 +124,34 @@ impl AccessExplainer {
             best.explanation += &format!(" Only these listeners allow it: {names}.");
         }
         Ok(best)
+    }
+
+    /// Completes a decision that the rules leave to the topic service. The question is about QoS 1
+    /// without the retain flag, and bypasses the cache.
+    pub async fn ask_topic_service(
+        &self,
+        decision: AccessDecision,
+        query: &AccessQuery<'_>,
+        address: Option<IpAddr>,
+    ) -> AccessDecision {
+        let service = self.config.topic_service.as_ref().filter(|_| decision.is_left_to_service);
+        let (Some(service), Ok(filter)) = (service, TopicFilter::new(query.topic)) else {
+            return decision;
+        };
+        let mount = self.memberships.mount_of(query.client_id);
+        let client_id = mount.own_client_id(query.client_id).unwrap_or(query.client_id);
+        let login = Login {
+            tenant: mount.tenant_name().map(Box::from),
+            ..Login::unverified(client_id, query.username, query.common_name, address)
+        };
+        let (topic, is_publish) = (filter.plain().into(), query.operation == Operation::Publish);
+        let question = Question { topic, is_publish, qos: QoS::AtLeastOnce, retain: false };
+        let (allowed, answer) = service.explain(login, &question).await;
+        let explanation = match decision.credential.is_some() || decision.is_from_database {
+            true => format!("No rule matches. {answer}"),
+            false => format!("{answer} Rules from the client's login, if any, come first."),
+        };
+        AccessDecision { allowed, explanation, ..decision }
     }
 
     fn explain_on(
@@ -158,14 +196,19 @@ impl AccessExplainer {
         let is_anonymous = query.username.is_none() || listener.accepts_unverified(query.username);
         let accepts_anonymous = !has_providers || (is_anonymous && anonymous == Anonymous::Allowed);
         if !shares_logins || !accepts_anonymous {
-            if let Some(unknown) = answer {
-                return unknown.explain(query);
-            }
-            return decide(
-                false,
-                "No stored credential of an enabled provider matches this client. Tokens, \
-                 certificates and the HTTP service have their own rules.",
-            );
+            let decision = match answer {
+                Some(unknown) => unknown.explain(query),
+                None => decide(
+                    false,
+                    "No stored credential of an enabled provider matches this client. Tokens, \
+                     certificates and the HTTP service have their own rules.",
+                ),
+            };
+            let has_other_logins =
+                self.providers.enabled().names().into_iter().any(|name| {
+                    listener.uses(name) && ![BASIC, SCRAM, database::NAME].contains(&name)
+                });
+            return if has_other_logins { decision.map(unmatched) } else { decision };
         }
         let name = listener.credential_for_anonymous(query.username);
         let credential = name.map(|name| self.credentials.find_by_name(None, name));
@@ -177,9 +220,10 @@ impl AccessExplainer {
             Some(None) => decide(false, "The credential for anonymous clients does not exist."),
             None if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),
             None if has_providers => {
-                decide(true, "Clients without credentials can use all topics.")
+                decide(true, "Clients without credentials can use all topics.").map(unmatched)
             }
-            None => decide(true, "No authentication provider is enabled, so there are no rules."),
+            None => decide(true, "No authentication provider is enabled, so there are no rules.")
+                .map(unmatched),
         }
     }
 
@@ -219,6 +263,10 @@ impl AccessExplainer {
 /// A decision that no credential has caused.
 fn decide(allowed: bool, explanation: &str) -> Result<AccessDecision, String> {
     Ok(AccessDecision { allowed, explanation: explanation.into(), ..AccessDecision::default() })
+}
+
+fn unmatched(decision: AccessDecision) -> AccessDecision {
+    AccessDecision { is_left_to_service: true, ..decision }
 }
 
 impl Credential {
@@ -278,6 +326,7 @@ impl DatabaseAnswer {
                 break;
             }
         }
+        decision.is_left_to_service = rules.is_unmatched(query)?;
         if allowed && is_partial {
             decision.explanation += " The result can depend on the QoS and the retain flag.";
         }
@@ -344,7 +393,18 @@ impl AuthRules {
             false if is_client_event(query.topic) => NEEDS_SYS_RULE,
             false => "No rule matches, so access is denied.",
         };
-        decide(allowed, None, explanation.into())
+        let decision = decide(allowed, None, explanation.into())?;
+        Ok(AccessDecision { is_left_to_service: self.is_unmatched(query)?, ..decision })
+    }
+
+    fn is_unmatched(&self, query: &AccessQuery<'_>) -> Result<bool, String> {
+        let AccessQuery { client_id, username, common_name: cn, operation, topic, .. } = *query;
+        let permissions =
+            Permissions::compile(self, &PlaceholderValues { client_id, username, cn })?;
+        let is_publish = operation == Operation::Publish;
+        let asked =
+            if is_publish { Requests::PUBLISH.with_payload(0) } else { Requests::SUBSCRIBE };
+        Ok(permissions.matching(asked, topic).is_none())
     }
 
     fn allows(&self, query: &AccessQuery<'_>) -> Result<bool, String> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_telemetry::ListenerId;
@@ -10,6 +11,7 @@ use super::listeners::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
 use super::passwords::hashing::HashingConfig;
 use super::passwords::login_key::LoginKey;
 use super::providers::ConfiguredProvider;
+use super::topic_service::TopicService;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -33,6 +35,8 @@ pub struct Config {
     pub ignore_denied_publish: bool,
     /// Whether a client also needs permission for the result of a rewrite.
     pub check_rewritten_topics: bool,
+    /// Decides about the topics that none of a client's own rules matches.
+    pub topic_service: Option<Arc<TopicService>>,
     /// A file with credentials that Sluice imports at each start.
     pub credentials_file: Option<PathBuf>,
     pub hashing: HashingConfig,
@@ -46,6 +50,10 @@ pub struct Config {
 impl Config {
     pub(super) fn listener(&self, id: &ListenerId) -> &ListenerAccess {
         self.listeners.get(id.name()).unwrap_or(&DEFAULT_ACCESS)
+    }
+
+    pub(super) fn has_topic_service(&self, listener: &str) -> bool {
+        self.topic_service.as_ref().is_some_and(|service| service.serves(listener))
     }
 
     /// Returns who may connect to the listener with this name without authentication.
@@ -79,6 +87,7 @@ impl Default for Config {
             ignore_denied_will: false,
             ignore_denied_publish: false,
             check_rewritten_topics: true,
+            topic_service: None,
             credentials_file: None,
             hashing: HashingConfig { threads: 1, memory_kib: 64, iterations: 1 },
             fast_login: FastLogin::DefaultKeyFile,

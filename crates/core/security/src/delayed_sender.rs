@@ -1,7 +1,7 @@
 //! Checks the sender of a delayed message again when the message is due.
 //!
 //! Only stored credentials, blocks and successful answers of the login database decide, so neither
-//! an expired token nor an outage can cancel a message.
+//! an expired token nor an outage can cancel a message. The topic service is not asked again.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,6 +20,7 @@ use super::credentials::identity::Grant;
 use super::json_row::{decode, encode};
 use super::providers::database::{self, Login, Standing};
 use super::rules::permissions::{Permissions, PlaceholderValues};
+use super::rules::requests::Requests;
 
 /// What is stored about the sender of a delayed message, in addition to its client ID.
 #[derive(Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -29,6 +30,9 @@ pub struct DelayedSender {
     credential: Option<Arc<str>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_from_database: bool,
+    /// The topic service has allowed the topics that no rule matches.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_topic_service: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     username: Option<String>,
     /// The user name in CONNECT, if that is another one. Only blocks apply to it.
@@ -57,6 +61,7 @@ impl DelayedSender {
         encode(&Self {
             credential: credential.map(|credential| Arc::clone(&credential.id)),
             is_from_database: grant.is_some_and(|grant| grant.provider() == database::NAME),
+            has_topic_service: grant.is_some_and(Grant::has_topic_service),
             username: grant.and_then(Grant::username).map(str::to_owned),
             unverified_username: unverified_username.map(str::to_owned),
             cn: grant.and_then(Grant::cn).map(str::to_owned),
@@ -159,6 +164,7 @@ impl<'a> SenderCheck<'a> {
         let prefix = sender.mount_point.as_deref().and_then(|text| Mount::prefix(text).ok());
         let mount = prefix.unwrap_or_else(|| self.security.memberships.mount_of(client_id));
         let topic = mount.own_topic(topic).unwrap_or(topic);
+        let has_service = sender.has_topic_service;
         let known = self.known.entry((client_id.to_owned(), sender));
         let (security, started) = (self.security, self.started);
         match known.or_insert_with_key(|(_, it)| it.permissions(security, client_id, started)) {
@@ -167,7 +173,12 @@ impl<'a> SenderCheck<'a> {
             Ok(Some(rules)) => {
                 let is_checked = replaced.is_none() || security.config().check_rewritten_topics;
                 let mut topics = replaced.as_deref().into_iter().chain(is_checked.then_some(topic));
-                topics.any(|topic| !rules.may_publish(topic)).then_some(Cancellation::TopicDenied)
+                let message = Requests::PUBLISH.with_payload(0);
+                let is_denied = |topic| {
+                    !rules.may_publish(topic)
+                        && (!has_service || rules.matching(message, topic).is_some())
+                };
+                topics.any(is_denied).then_some(Cancellation::TopicDenied)
             }
         }
     }

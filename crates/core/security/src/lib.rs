@@ -26,6 +26,7 @@
 //! | `blocks/` | [`Blocks`] | bans clients |
 //! | `tenants/` | [`Memberships`] | finds a client's tenant, and keeps it there if its credential is deleted |
 //! | `listeners/` | [`ListenerAccess`] | the settings of one listener |
+//! | `topic_service/` | [`TopicService`] | asks an HTTP service about topics |
 //! | `providers/` | [`ProviderSelection`], [`ProviderEditor`] | the ways to authenticate |
 //! | `passwords/` | [`Passwords`] | hashes and verifies passwords |
 //! | `credentials/` | [`CredentialStore`] | holds the credentials, and updates their grants |
@@ -65,6 +66,7 @@ mod restriction;
 mod rules;
 mod template;
 mod tenants;
+mod topic_service;
 mod writes;
 
 pub use access_explanation::{AccessDecision, AccessExplainer, AccessQuery};
@@ -119,6 +121,8 @@ pub use rules::filter_expression::expressions_for;
 pub use rules::permissions::{
     Action, AuthRules, MAX_RULES, Operation, Permissions, PlaceholderValues, Rule, as_filter,
 };
+pub use rules::question::Question;
 pub use rules::requests::Requests;
 pub use tenants::Memberships;
+pub use topic_service::{Decisions, TopicService};
 pub use writes::Writes;

@@ -141,9 +141,9 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let claims = Claims::new(deps, &store, &engine, &registry, &lifecycle, &members);
     let connector =
         Connector::new(deps, &claims, &engine, &registry, &lifecycle, &members, &rejections);
-    let handshakes = Handshakes::new(deps, &drain, &events, connector);
     let publishing = Publishing::new(deps, &flow, &events, registry.quotas());
     let subscribing = Subscribing::new(deps, &registry, &engine, &members, &events, &flow);
+    let handshakes = Handshakes::new(deps, &drain, &events, &subscribing, connector);
     let connections =
         Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
     let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);

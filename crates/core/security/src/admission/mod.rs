@@ -15,6 +15,7 @@ use sluice_telemetry::{Throttle, clock, metrics};
 use super::blocks::Blocks;
 use super::config::Config;
 use super::credentials::credential::Credential;
+use super::credentials::database_login::Login;
 use super::credentials::identity::{AuthError, ConnectAttempt, Grant, Identity, PeerIdentity};
 use super::credentials::store::CredentialStore;
 use super::installation_key::InstallationKey;
@@ -329,9 +330,11 @@ impl Admission {
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Option<Arc<Grant>>, AuthError> {
         let Some(name) = listener.credential_for_anonymous(attempt.username) else {
-            let is_mounted = attempt.tenant.is_some() || listener.mount_point.is_some();
+            let needs_grant = attempt.tenant.is_some()
+                || listener.mount_point.is_some()
+                || self.config.has_topic_service(attempt.peer.listener.name());
             let grant = || self.grant(ANONYMOUS, Identity::from_attempt(attempt), attempt, None);
-            return is_mounted.then(grant).transpose();
+            return needs_grant.then(grant).transpose();
         };
         let credential = self.credentials.find_by_name(None, name).ok_or_else(|| {
             let detail = format!("the credential {name:?} for anonymous clients does not exist");
@@ -384,10 +387,18 @@ impl Admission {
         }
         let (tenant, checks_rewritten) =
             (identity.tenant.clone(), self.config.check_rewritten_topics);
+        let has_service = self.config.has_topic_service(attempt.peer.listener.name());
         let grant = self
             .memberships
             .membership(attempt, &identity)
-            .and_then(|it| Grant::new(provider, identity, attempt.client_id, it, checks_rewritten))
+            .and_then(|it| {
+                let (id, address) = (attempt.client_id, attempt.peer.address);
+                let login = has_service.then(|| Login {
+                    tenant: it.mount.tenant_name().map(Box::from),
+                    ..Login::unverified(id, identity.username.as_deref(), attempt.cn(), address)
+                });
+                Grant::new(provider, identity, id, it, checks_rewritten, login)
+            })
             .map_err(|error| self.memberships.attribute(error, tenant.as_deref()))?;
         if let Some(login) = database_login {
             self.database_clients.push(&grant, login);

@@ -14,7 +14,9 @@ use sluice_tls::Certificate;
 
 use super::credential::{ClientType, Credential};
 use super::database_login::Login;
-use crate::rules::permissions::{AuthRules, Permissions, PlaceholderValues};
+use super::service_client::ServiceClient;
+use crate::rules::permissions::{Action, AuthRules, Permissions, PlaceholderValues};
+use crate::rules::question::Question;
 use crate::rules::requests::Requests;
 
 /// What is known about a connection before its first packet.
@@ -186,6 +188,9 @@ pub(crate) struct Membership {
 /// The result of a successful authentication: the identity and permissions of a client. The
 /// permissions are updated when the client's credential changes. The session checks the permissions
 /// for each published message, and the outbox for each delivered one.
+///
+/// If the client has a topic service, the methods for publishing and subscribing only say whether its
+/// own rules object. The session must also ask the [`Question`] that remains.
 #[derive(Debug)]
 pub struct Grant {
     provider: &'static str,
@@ -212,6 +217,7 @@ pub struct Grant {
     checks_rewritten_topics: bool,
     /// The topic of the Will after and before any rewrite, if the rules apply only to the latter.
     rewritten_will: OnceLock<Box<(String, String)>>,
+    service_client: Option<Box<ServiceClient>>,
 }
 
 const PUBLISH: u8 = 1;
@@ -226,9 +232,10 @@ impl Grant {
         client_id: &str,
         membership: Membership,
         checks_rewritten_topics: bool,
+        service_login: Option<Login>,
     ) -> Result<Arc<Self>, AuthError> {
         let global = |own: &str| Arc::<str>::from(membership.mount.client_id(own).as_str());
-        let grant = Self {
+        let mut grant = Self {
             provider,
             client_type: identity.client_type,
             credential: Mutex::new(None),
@@ -246,9 +253,11 @@ impl Grant {
             retired: AtomicBool::new(false),
             checks_rewritten_topics,
             rewritten_will: OnceLock::new(),
+            service_client: None,
         };
         let rejected = |error| AuthError::new(ReasonCode::NotAuthorized, error);
         grant.set_rules(&identity.rules).map_err(rejected)?;
+        grant.service_client = service_login.map(|login| Box::new(ServiceClient::new(login)));
         Ok(Arc::new(grant))
     }
 
@@ -257,6 +266,10 @@ impl Grant {
         let permissions = self.compile(rules)?;
         let publish = if permissions.restricts_publish() { PUBLISH } else { 0 };
         let subscribe = if permissions.restricts_subscribe() { SUBSCRIBE } else { 0 };
+        if let Some(client) = &self.service_client {
+            // The rule that has allowed a subscription may be gone.
+            client.require_approval();
+        }
         let mut current = self.permissions.write();
         *current = Arc::new(permissions);
         self.restricted.store(publish | subscribe, Ordering::Release);
@@ -296,12 +309,68 @@ impl Grant {
     }
 
     pub fn may_publish_with(&self, topic: &str, message: Requests) -> bool {
-        !self.restricts(PUBLISH) || self.permissions().may_publish_with(topic, message)
+        !self.restricts(PUBLISH)
+            || match self.service_client {
+                None => self.permissions().may_publish_with(topic, message),
+                Some(_) => self.permissions().matching(message, topic) != Some(Action::Deny),
+            }
+    }
+
+    pub fn has_topic_service(&self) -> bool {
+        self.service_client.is_some()
+    }
+
+    pub(crate) fn service_client(&self) -> Option<&ServiceClient> {
+        self.service_client.as_deref()
+    }
+
+    fn is_left_to_service(&self, checked: Requests, topic_or_filter: &str) -> bool {
+        self.has_topic_service() && self.permissions().matching(checked, topic_or_filter).is_none()
+    }
+
+    /// `None`: the topic service has no say about this message.
+    pub fn publish_question(
+        &self,
+        topic: &str,
+        qos: QoS,
+        retain: bool,
+        payload_bytes: usize,
+    ) -> Option<Question> {
+        self.is_left_to_service(Requests::publish(qos, retain, payload_bytes), topic)
+            .then(|| Question { topic: topic.into(), is_publish: true, qos, retain })
+    }
+
+    /// Whether the topic service decides about this subscription. `None` stands for any QoS.
+    pub fn leaves_filter_to_service(&self, filter: &str, qos: Option<QoS>) -> bool {
+        self.is_left_to_service(qos.map_or(Requests::SUBSCRIBE, Requests::subscribe), filter)
+    }
+
+    /// Returns the question about a subscription. If a rule decides about it, but not about all its
+    /// messages, these need an approved filter from now on.
+    pub(crate) fn prepare_subscription(&self, filter: &str, qos: QoS) -> Option<Question> {
+        if self.leaves_filter_to_service(filter, Some(qos)) {
+            return Some(Question { topic: filter.into(), is_publish: false, qos, retain: false });
+        }
+        if self.is_left_to_service(Requests::RECEIVE, filter) {
+            self.service_client()?.require_approval();
+        }
+        None
+    }
+
+    /// The number of filters that the topic service has approved for this client.
+    pub fn approvals(&self) -> usize {
+        self.service_client().map_or(0, ServiceClient::approvals)
+    }
+
+    pub fn retain_approvals(&self, keeps: impl Fn(&str) -> bool) {
+        if let Some(client) = &self.service_client {
+            client.retain_approvals(keeps);
+        }
     }
 
     /// Whether the client may publish at least some messages to this topic.
     pub fn may_publish(&self, topic: &str) -> bool {
-        !self.restricts(PUBLISH) || self.permissions().may_publish(topic)
+        self.may_publish_with(topic, Requests::PUBLISH.with_payload(0))
     }
 
     /// Deleting a credential cancels the Wills of its clients. A new password or an expired token
@@ -331,9 +400,14 @@ impl Grant {
     pub fn may_subscribe_with(&self, filter: &str, qos: Option<QoS>) -> bool {
         (!self.restricts(SUBSCRIBE) && !is_client_event(filter))
             || self.permissions().may_subscribe_with(filter, qos)
+            || self.leaves_filter_to_service(filter, qos)
     }
 
     pub fn may_receive(&self, topic: &str) -> bool {
+        if let Some(client) = &self.service_client {
+            let action = self.permissions().matching(Requests::RECEIVE, topic);
+            return action.map_or_else(|| client.may_receive(topic), |it| it == Action::Allow);
+        }
         (!self.restricts(SUBSCRIBE) && !is_client_event(topic))
             || self.permissions().may_receive(topic)
     }

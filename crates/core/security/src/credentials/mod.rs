@@ -6,4 +6,5 @@ pub(crate) mod database_login;
 pub(crate) mod deletions;
 pub(crate) mod identity;
 pub(crate) mod self_service;
+pub(crate) mod service_client;
 pub(crate) mod store;

@@ -418,7 +418,7 @@ mod tests {
             database_login: None,
             tenant: None,
         };
-        Grant::new("MQTT_BASIC", identity, "c", Membership::default(), true)
+        Grant::new("MQTT_BASIC", identity, "c", Membership::default(), true, None)
             .expect("the rules are valid")
     }
 

@@ -9,9 +9,10 @@ pub(crate) mod basic;
 pub(crate) mod context;
 pub(crate) mod database;
 pub(crate) mod editor;
+pub(crate) mod fixed_rules;
 #[cfg(test)]
 mod fixed_token;
-mod http;
+pub(crate) mod http;
 pub(crate) mod jwt;
 mod missing_rules;
 mod nested_fields;
@@ -19,7 +20,7 @@ pub(crate) mod selection;
 pub(crate) mod stored;
 mod stored_fields;
 mod tenant_field;
-mod tenant_turns;
+pub(crate) mod tenant_turns;
 #[cfg(test)]
 mod tests;
 mod x509;

@@ -17,7 +17,7 @@ use crate::passwords::hashing::Busy;
 /// The requests of one tenant, and of each of its addresses. Further ones are refused.
 const MAX_REQUESTS: usize = 4096;
 
-pub(super) struct TenantTurns {
+pub(crate) struct TenantTurns {
     parallel: usize,
     /// The queues that are in use, each with its number of requests.
     queues: Mutex<HashMap<u64, (Arc<Semaphore>, usize)>>,
@@ -25,19 +25,19 @@ pub(super) struct TenantTurns {
 }
 
 /// A request's place in one queue.
-pub(super) struct Place<'a> {
+pub(crate) struct Place<'a> {
     turns: &'a TenantTurns,
     key: u64,
     permit: Option<OwnedSemaphorePermit>,
 }
 
 impl TenantTurns {
-    pub(super) fn new(parallel: usize) -> Self {
+    pub(crate) fn new(parallel: usize) -> Self {
         Self { parallel, queues: Mutex::default(), hasher: ahash::RandomState::new() }
     }
 
     /// The turn lasts until the result is dropped. A client that names no tenant does not wait.
-    pub(super) async fn wait(
+    pub(crate) async fn wait(
         &self,
         tenant: Option<&str>,
         address: Option<IpAddr>,

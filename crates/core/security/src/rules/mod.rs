@@ -5,6 +5,7 @@ pub(crate) mod expression;
 pub(crate) mod filter_expression;
 mod filter_index;
 pub(crate) mod permissions;
+pub(crate) mod question;
 #[cfg(test)]
 mod reference_tests;
 pub(crate) mod requests;

@@ -363,6 +363,19 @@ impl Permissions {
         self.subscribe.allows(checked, filter)
     }
 
+    /// The decision of the rule that matches, if there is one. Client events are always decided.
+    pub(crate) fn matching(&self, checked: Requests, topic_or_filter: &str) -> Option<Action> {
+        let rules = if checked.overlaps(Requests::PUBLISH) {
+            &self.publish
+        } else if is_client_event(topic_or_filter) {
+            let rules = self.client_events.as_ref();
+            return rules.and_then(|it| it.action(checked, topic_or_filter)).or(Some(Action::Deny));
+        } else {
+            &self.subscribe
+        };
+        rules.0.as_ref()?.action(checked, topic_or_filter)
+    }
+
     pub fn restricts_publish(&self) -> bool {
         self.publish.0.is_some()
     }
@@ -431,13 +444,13 @@ impl OperationRules {
 
 impl RuleList {
     fn allows(&self, checked: Requests, topic_or_filter: &str) -> bool {
-        match self.first_action(checked, topic_or_filter) {
-            Some(action) => action == Action::Allow,
-            None => {
-                self.expressions.matches(topic_or_filter)
-                    && !self.wildcard_denies(checked, topic_or_filter)
-            }
-        }
+        self.action(checked, topic_or_filter) == Some(Action::Allow)
+    }
+
+    fn action(&self, checked: Requests, topic_or_filter: &str) -> Option<Action> {
+        self.first_action(checked, topic_or_filter)
+            .or_else(|| self.wildcard_denies(checked, topic_or_filter).then_some(Action::Deny))
+            .or_else(|| self.expressions.matches(topic_or_filter).then_some(Action::Allow))
     }
 
     /// `#` does not match `$aws/…`, but `.*` must not get around `deny #` for that reason.

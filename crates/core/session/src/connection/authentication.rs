@@ -45,6 +45,10 @@ impl Refusal {
     pub(super) fn because(reason: ReasonCode, cause: &str) -> Self {
         Self { detail: Some(format!("{}: {cause}", reason.text())), ..reason.into() }
     }
+
+    pub(super) fn without_topic_service() -> Self {
+        Self::because(ReasonCode::ServerUnavailable, "the topic service gives no answer")
+    }
 }
 
 impl From<ReasonCode> for Refusal {

@@ -16,7 +16,7 @@ use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security}
 use sluice_storage::is_integration;
 use sluice_telemetry::{Direction, DropReason, RejectReason, Throttle, clock, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::authentication::{Authenticated, Refusal, authenticate, peer_identity};
@@ -36,6 +36,7 @@ use crate::row::format::NEVER;
 use crate::row::will::WillRow;
 use crate::state::events::Events;
 use crate::state::reporter::RefusedConnect;
+use crate::subscribe::change::Subscribing;
 
 static LONG_CLIENT_ID_LOG: Throttle = Throttle::per_minute();
 
@@ -48,6 +49,7 @@ pub(crate) struct Handshakes {
     wills: WillChecks,
     drain: Arc<Drain>,
     events: Arc<Events>,
+    subscribing: Arc<Subscribing>,
     connector: Connector,
 }
 
@@ -56,6 +58,7 @@ impl Handshakes {
         dependencies: &Dependencies,
         drain: &Arc<Drain>,
         events: &Arc<Events>,
+        subscribing: &Arc<Subscribing>,
         connector: Connector,
     ) -> Self {
         Self {
@@ -66,6 +69,7 @@ impl Handshakes {
             wills: WillChecks::new(dependencies),
             drain: Arc::clone(drain),
             events: Arc::clone(events),
+            subscribing: Arc::clone(subscribing),
             connector,
         }
     }
@@ -175,8 +179,20 @@ impl Handshakes {
         let mount = mount_of(authenticated.grant.as_deref()).clone();
         let in_mount = |refusal| Refusal { mount: mount.clone(), ..refusal };
         let client_id = global_id(&mount, own_id.as_str()).map_err(in_mount)?;
-        let will = self.wills.admit(will, &client_id, &peer, authenticated.grant.as_deref());
-        let will = will.map_err(in_mount)?;
+        let (grant, asked_at) = (authenticated.grant.as_deref(), Instant::now());
+        let will = self.wills.admit(will, &client_id, &peer, grant).await.map_err(in_mount)?;
+        if let Some(grant) = grant.filter(|grant| grant.has_topic_service()) {
+            if !connect.clean_start
+                && !Box::pin(self.subscribing.ask_about_stored(&client_id, grant)).await
+            {
+                return Err(in_mount(Refusal::without_topic_service()));
+            }
+            // A client that has given up may have reconnected, and must not lose its session.
+            if asked_at.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned().await {
+                let cause = "the client gave up waiting for the topic service";
+                return Err(in_mount(Refusal::because(ReasonCode::ServerBusy, cause)));
+            }
+        }
 
         // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
         let request = self.connect_request(&connect, &client_id, will, peer, &authenticated);

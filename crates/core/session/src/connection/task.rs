@@ -266,6 +266,8 @@ enum DecodeStop {
     WaitForQuota,
     /// Wait until the Wills on this topic are appended, then decode the same packet again.
     WaitForWills(Box<str>),
+    /// Wait for the answer of the topic service, then decode the same packet again.
+    WaitForService,
     /// Wait until the rates of the client's tenant allow the next packet.
     WaitForTurn,
     /// Let other tasks run, then continue to decode.
@@ -456,6 +458,7 @@ impl SessionTask {
             DecodeStop::WaitForWills(topic) => {
                 Box::pin(self.inbound().wait_for_wills(&topic)).await
             }
+            DecodeStop::WaitForService => Box::pin(self.wait_for_service(read)).await,
             DecodeStop::WaitForTurn => self.wait_for_turn(read).await,
             DecodeStop::Yield => {
                 tokio::task::yield_now().await;
@@ -475,6 +478,22 @@ impl SessionTask {
             }
             DecodeStop::End(end) => Err(end),
         }
+    }
+
+    /// Handles no packet until the topic service has answered. The keep-alive timer is paused.
+    async fn wait_for_service(
+        &mut self,
+        read: &mut (impl AsyncRead + Unpin),
+    ) -> Result<(), EndReason> {
+        let Self { inbound: Some(inbound), conn, buffer, shared, .. } = self else { return Ok(()) };
+        let _pause = conn.mark_paused();
+        let waited = tokio::select! {
+            biased;
+            end = conn.ended() => Err(end),
+            () = inbound.ask_service() => Ok(()),
+            never = find_disconnect(conn, buffer, read, shared.read_ahead_bytes) => match never {},
+        };
+        waited.inspect_err(|_| count_discarded(conn, buffer))
     }
 
     /// Reads nothing until the next packet has its turn. Meanwhile the keep-alive timer is paused.
@@ -550,7 +569,12 @@ impl SessionTask {
             )?;
             if !matches!(
                 stop,
-                Some(DecodeStop::WaitForQuota | DecodeStop::WaitForWills(_) | DecodeStop::Yield)
+                Some(
+                    DecodeStop::WaitForQuota
+                        | DecodeStop::WaitForWills(_)
+                        | DecodeStop::WaitForService
+                        | DecodeStop::Yield
+                )
             ) {
                 handled.count(payload_bytes);
                 self.buffer.consume(self.packet_len);
@@ -583,6 +607,7 @@ impl SessionTask {
                     PublishResult::Done => None,
                     PublishResult::WaitForQuota => Some(DecodeStop::WaitForQuota),
                     PublishResult::WaitForWills(topic) => Some(DecodeStop::WaitForWills(topic)),
+                    PublishResult::WaitForService => Some(DecodeStop::WaitForService),
                     PublishResult::Yield => Some(DecodeStop::Yield),
                 });
             }

@@ -45,7 +45,7 @@ impl WillChecks {
     }
 
     /// Returns the Will as it is to be published, or `None` if the client connects without one.
-    pub(super) fn admit(
+    pub(super) async fn admit(
         &self,
         will: Option<Will>,
         client_id: &ClientId,
@@ -71,23 +71,23 @@ impl WillChecks {
             refuse_will(ReasonCode::TopicNameInvalid, id, &will.topic, reason)
         };
         let topic = mount.topic(&will.topic).map_err(too_long)?.into_owned();
-        let message = Requests::publish(will.qos, will.retain, will.payload.len());
-        let is_denied =
-            |topic: &&String| grant.is_some_and(|grant| !grant.may_publish_with(topic, message));
         let mut final_topic = Some(&will.topic);
         if let Some(grant) = grant.filter(|grant| !grant.checks_rewritten(&will.topic)) {
             grant.set_original_will_topic(&will.topic, original.as_ref().unwrap_or(&will.topic));
             final_topic = final_topic.filter(|_| original.is_none());
         }
-        if let Some(denied) = original.iter().chain(final_topic).find(is_denied) {
+        for checked in original.iter().chain(final_topic) {
+            if self.allows(grant, checked, &will).await? {
+                continue;
+            }
             metrics::AUTHORIZATION_PUBLISH.inc();
             // A Mosquitto bridge has a Will on its state topic by default, which few rules allow.
-            if self.security.config().ignore_denied_will || is_bridge_state(denied) {
+            if self.security.config().ignore_denied_will || is_bridge_state(checked) {
                 self.journal.note_will(id, &topic, WillFate::Denied);
                 return Ok(None);
             }
             let reason = "the client's topic rules deny it";
-            return Err(refuse_will(ReasonCode::NotAuthorized, id, denied, reason));
+            return Err(refuse_will(ReasonCode::NotAuthorized, id, checked, reason));
         }
         // A sender rule can be added before the Will is published, so the client's own sender
         // properties are removed even if there is no rule yet.
@@ -96,6 +96,24 @@ impl WillChecks {
         let stamped = rules.sender().stamp(&will.topic, mount, &own, &sender, clock::wall_ms);
         let properties = mount.properties(stamped).map_err(too_long)?.to_vec();
         Ok(Some(Will { topic, properties, ..will }))
+    }
+
+    /// Fails if the topic service has to decide, and is away. It is not asked again later.
+    async fn allows(
+        &self,
+        grant: Option<&Grant>,
+        topic: &str,
+        will: &Will,
+    ) -> Result<bool, Refusal> {
+        let Some(grant) = grant else { return Ok(true) };
+        let (qos, retain, bytes) = (will.qos, will.retain, will.payload.len());
+        let service = self.security.config().topic_service.as_ref();
+        match service.zip(grant.publish_question(topic, qos, retain, bytes)) {
+            Some((service, question)) => Box::pin(service.ask(grant, &question))
+                .await
+                .ok_or_else(Refusal::without_topic_service),
+            None => Ok(grant.may_publish_with(topic, Requests::publish(qos, retain, bytes))),
+        }
     }
 
     fn check_topic(&self, client_id: &str, topic: &str) -> Result<(), Refusal> {

@@ -14,7 +14,7 @@ use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
 use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
 use sluice_routing::{DelayedMessages, RateLimits, RetainedTable, Subscriptions};
 use sluice_rules::RuleStore;
-use sluice_security::Requests;
+use sluice_security::{Requests, TopicService};
 use sluice_storage::facts::Journal;
 use sluice_storage::{
     AppendCallback, AppendSource, BatchBuilder, Durability, MessageKind, MessageView, PublishLog,
@@ -32,6 +32,7 @@ use super::limiter::{LimitDecision, PublishLimiter};
 use super::polling::UnlessQuota;
 use super::refusal::Refusal;
 use super::rules::ConnectionRules;
+use super::service::{MustAsk, ServiceCheck};
 use super::sparkplug::admit_certificate;
 use crate::client::conn::{Conn, EndReason};
 use crate::client::inbound_state::ExchangeState;
@@ -66,6 +67,7 @@ struct Plan<'a> {
 pub(crate) struct Publishing {
     config: Config,
     ignores_denied: bool,
+    topic_service: Option<Arc<TopicService>>,
     flow: Arc<FlowControl>,
     log: Arc<dyn PublishLog>,
     tables: Arc<dyn TableStore>,
@@ -90,6 +92,7 @@ impl Publishing {
         Arc::new(Self {
             config: dependencies.config.clone(),
             ignores_denied: dependencies.security.config().ignore_denied_publish,
+            topic_service: dependencies.security.config().topic_service.clone(),
             flow: Arc::clone(flow),
             log: Arc::clone(&dependencies.log),
             tables: Arc::clone(&dependencies.tables),
@@ -135,6 +138,7 @@ pub(crate) struct Inbound {
     limiter: PublishLimiter,
     /// Allocated on first use.
     rules: Option<Box<ConnectionRules>>,
+    service: Option<Box<ServiceCheck>>,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
     admission: Arc<Admission>,
@@ -160,6 +164,8 @@ pub(crate) enum PublishResult {
     WaitForQuota,
     /// Call [`Inbound::wait_for_wills`] with this topic, then pass in the same packet again.
     WaitForWills(Box<str>),
+    /// Call [`Inbound::ask_service`], then pass in the same packet again.
+    WaitForService,
     /// Append the batch, let other tasks run, then pass in the same packet again.
     Yield,
 }
@@ -213,6 +219,7 @@ impl Inbound {
             pending: window.pending(),
             window,
             rules: None,
+            service: ServiceCheck::new(shared.topic_service.as_ref(), conn.grant.as_ref()),
             has_published: false,
             admission: shared.flow.admission(&conn.client_id),
             fan_out: FanOut::default(),
@@ -240,8 +247,13 @@ impl Inbound {
             || topic.starts_with('$')
             || publish.properties.contains(&b'$')
             || !self.conn.mount().is_root()
+            || self.service.is_some()
         {
-            return self.apply_rules(topic, publish);
+            let result = self.apply_rules(topic, publish);
+            if let (Some(service), Ok(PublishResult::Done)) = (&mut self.service, &result) {
+                service.finish_packet();
+            }
+            return result;
         }
         self.admit(topic, publish, Ok(Plan::default()))
     }
@@ -266,6 +278,16 @@ impl Inbound {
         }
         let is_allowed = destination.replaced().is_some()
             && self.conn.grant.as_ref().is_some_and(|it| !it.checks_rewritten(destination.topic()));
+        if self.service.is_some() && !self.is_invalid_topic(destination.topic()) {
+            let last = (!is_allowed).then(|| destination.topic());
+            for own in destination.replaced().into_iter().chain(last) {
+                match self.service.as_mut().map_or(Ok(None), |it| it.refusal(own, publish)) {
+                    Ok(None) => {}
+                    Ok(Some(refusal)) => return self.refuse(own, publish, refusal),
+                    Err(MustAsk) => return Ok(PublishResult::WaitForService),
+                }
+            }
+        }
         let delay = Delay::of(&destination, &self.conn);
         let Some((destination, properties)) = destination.mounted(self.conn.mount(), properties)
         else {
@@ -491,6 +513,13 @@ impl Inbound {
             biased;
             end = self.conn.ended() => Err(end),
             () = self.shared.flow.waiting_wills().publish_on(topic) => Ok(()),
+        }
+    }
+
+    /// Asks about the packet that returned [`PublishResult::WaitForService`]. Cancel safe: yes.
+    pub(crate) async fn ask_service(&mut self) {
+        if let Some(service) = &mut self.service {
+            service.ask().await;
         }
     }
 

@@ -8,6 +8,7 @@
 //! * `rules`: decides the topic, the time and the properties of a message
 //! * `sparkplug`, `delayed`: what births and delayed messages store outside their batch
 //! * `refusal`: why a message is refused
+//! * `service`: asks the topic service about a message
 //! * `current_read`: what one socket read has to store and to acknowledge
 //! * `inbound`: handles the PUBLISH and PUBREL packets of one connection
 //! * `server`: publishes Wills, and messages of administrators and integrations
@@ -28,4 +29,5 @@ mod polling;
 mod refusal;
 pub(crate) mod rules;
 pub(crate) mod server;
+mod service;
 mod sparkplug;

@@ -7,6 +7,8 @@ use sluice_telemetry::DropReason;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     Denied,
+    /// The topic service is away. The client may try again.
+    NoAnswer,
     InvalidTopic,
     /// The rewrite rule for the topic yields no valid topic for this client.
     FailedRewrite,
@@ -20,6 +22,7 @@ impl Refusal {
     pub(super) fn code(self) -> ReasonCode {
         match self {
             Self::Denied => ReasonCode::NotAuthorized,
+            Self::NoAnswer => ReasonCode::UnspecifiedError,
             Self::InvalidTopic | Self::FailedRewrite => ReasonCode::TopicNameInvalid,
             Self::TooLarge | Self::RetainedLimit | Self::DelayedLimit => ReasonCode::QuotaExceeded,
         }
@@ -28,7 +31,7 @@ impl Refusal {
     pub(super) fn drop_reason(self) -> DropReason {
         match self {
             Self::Denied => DropReason::NotAuthorized,
-            Self::InvalidTopic | Self::FailedRewrite => DropReason::DeliveryFailed,
+            Self::NoAnswer | Self::InvalidTopic | Self::FailedRewrite => DropReason::DeliveryFailed,
             Self::TooLarge => DropReason::PacketTooLarge,
             Self::RetainedLimit | Self::DelayedLimit => DropReason::QuotaExceeded,
         }
@@ -44,9 +47,11 @@ impl Refusal {
             Self::InvalidTopic => {
                 ignores_denied && is_reserved(topic) && !topic.starts_with("$delayed/")
             }
-            Self::FailedRewrite | Self::TooLarge | Self::RetainedLimit | Self::DelayedLimit => {
-                false
-            }
+            Self::NoAnswer
+            | Self::FailedRewrite
+            | Self::TooLarge
+            | Self::RetainedLimit
+            | Self::DelayedLimit => false,
         }
     }
 
@@ -54,6 +59,9 @@ impl Refusal {
     pub(super) fn v3_error(self) -> DecodeError {
         let text = match self {
             Self::Denied => "PUBLISH denied by topic rules; MQTT 3.x has no reason code for this",
+            Self::NoAnswer => {
+                "the topic service gives no answer; MQTT 3.x has no reason code for this"
+            }
             Self::InvalidTopic => {
                 "invalid or reserved topic name; MQTT 3.x has no reason code for this"
             }

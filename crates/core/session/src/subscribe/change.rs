@@ -15,7 +15,7 @@ use sluice_routing::{
     subscription_bytes,
 };
 use sluice_rules::RuleStore;
-use sluice_security::{Grant, Security};
+use sluice_security::{Decisions, Grant, Security};
 use sluice_storage::{Durability, Epoch, Incarnation, NodeId, Position, Row};
 use sluice_telemetry::metrics;
 use tokio::time::{Instant, timeout_at};
@@ -61,8 +61,8 @@ pub(crate) struct Subscribing {
     pub(super) catalog: Arc<Catalog>,
     retained: Arc<Replayer>,
     tables: TableWriter,
-    session_handles: Arc<SessionHandles>,
-    subscriptions: Arc<Subscriptions>,
+    pub(super) session_handles: Arc<SessionHandles>,
+    pub(super) subscriptions: Arc<Subscriptions>,
     group_quota: Arc<GroupQuota>,
     /// Messages and table rows have no common order, as in a cluster.
     has_separate_logs: bool,
@@ -116,11 +116,13 @@ impl Subscribing {
     }
 
     /// Locks the session. Fails unless `conn` is its connection or, for `None`, it is offline.
+    /// `decisions` are those of the topic service about the subscriptions that will be added.
     pub(super) async fn begin<'a>(
         &'a self,
         client_id: &'a ClientId,
         conn: Option<&'a Arc<Conn>>,
         changes_groups: bool,
+        decisions: Decisions,
     ) -> Result<Change<'a>, EndReason> {
         if let Some(conn) = conn.filter(|_| changes_groups) {
             conn.attached().await?;
@@ -145,6 +147,7 @@ impl Subscribing {
             incarnation: session.incarnation,
             epoch: session.epoch,
             grant: session.grant.clone(),
+            decisions,
             mount,
             is_application: session.application.is_some(),
             quota: self.subscriptions.tally().reservation(client_id, count),
@@ -206,6 +209,7 @@ pub(super) struct Change<'a> {
     epoch: Epoch,
     /// An offline session may have none. The outbox still applies the rules to each message.
     grant: Option<Arc<Grant>>,
+    decisions: Decisions,
     mount: Mount,
     is_application: bool,
     /// These three must be dropped before the lock.
@@ -295,10 +299,16 @@ impl Change<'_> {
         }
         let mut grant = self.grant();
         if let Some(requested) = requested {
-            checks.check_access(grant, mount, &self.unmounted(requested.filter()), qos)?;
+            checks.check_access(
+                grant,
+                &self.decisions,
+                mount,
+                &self.unmounted(requested.filter()),
+                qos,
+            )?;
             grant = grant.filter(|it| filter.is_replay() || it.checks_rewritten(own.plain()));
         }
-        checks.check_access(grant, mount, &own, qos)?;
+        checks.check_access(grant, &self.decisions, mount, &own, qos)?;
         if !own.can_receive() {
             return Err(Denial::Unserved);
         }
@@ -309,7 +319,7 @@ impl Change<'_> {
     pub(super) async fn add(&mut self, request: Request<'_>) -> Result<QoS, Denial> {
         let retain_handling = request.options.retain_handling;
         let result = self.insert(request, retain_handling).await;
-        if result == Err(Denial::Rules) {
+        if matches!(result, Err(Denial::Rules | Denial::Service)) {
             metrics::AUTHORIZATION_SUBSCRIBE.inc();
         }
         result

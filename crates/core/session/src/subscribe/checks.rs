@@ -6,7 +6,7 @@ use sluice_delivery::HandleId;
 use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{QoS, TopicFilter, is_client_event, is_integration_topic};
 use sluice_routing::{Subscriptions, subscription_bytes};
-use sluice_security::Grant;
+use sluice_security::{Decisions, Grant};
 
 use super::denial::Denial;
 use super::streams::catalog::Catalog;
@@ -94,6 +94,7 @@ impl Checks {
     pub(super) fn check_access(
         &self,
         grant: Option<&Grant>,
+        decisions: &Decisions,
         mount: &Mount,
         filter: &TopicFilter,
         qos: Option<QoS>,
@@ -107,6 +108,11 @@ impl Checks {
         };
         if !is_allowed || is_integration_topic(topics.plain()) {
             return Err(Denial::Rules);
+        }
+        if grant.is_some_and(|grant| grant.leaves_filter_to_service(topics.plain(), qos))
+            && !decisions.allows(topics.plain(), qos).ok_or(Denial::NoAnswer)?
+        {
+            return Err(Denial::Service);
         }
         match self.config.restriction_of(&topics) {
             Some(TopicRestriction::TooManyLevels) => Err(Denial::TooManyLevels),

@@ -8,6 +8,8 @@ pub(crate) enum Denial {
     IncompleteFilter,
     RewriteFailed,
     Rules,
+    Service,
+    NoAnswer,
     Unmountable,
     OutsideMount,
     TenantGroup,
@@ -38,10 +40,14 @@ impl Denial {
     /// The reason code for the SUBACK of a v5 client.
     pub(super) fn code(self) -> ReasonCode {
         match self {
-            Self::Rules | Self::OutsideMount | Self::TenantGroup => ReasonCode::NotAuthorized,
+            Self::Rules | Self::Service | Self::OutsideMount | Self::TenantGroup => {
+                ReasonCode::NotAuthorized
+            }
             Self::SharesDisabled => ReasonCode::SharedSubscriptionsNotSupported,
             Self::NoHistory => ReasonCode::ImplementationSpecificError,
-            Self::NotStored | Self::HistoryUnavailable => ReasonCode::UnspecifiedError,
+            Self::NoAnswer | Self::NotStored | Self::HistoryUnavailable => {
+                ReasonCode::UnspecifiedError
+            }
             Self::InvalidFilter
             | Self::IncompleteFilter
             | Self::RewriteFailed
@@ -73,6 +79,8 @@ impl Denial {
             Self::IncompleteFilter => "no valid topic filter follows the prefix",
             Self::RewriteFailed => "a rewrite rule yields no valid filter for this client",
             Self::Rules => "the client's topic rules do not allow this filter",
+            Self::Service => "the topic service does not allow this filter",
+            Self::NoAnswer => "the topic service gives no answer",
             Self::Unmountable => "the filter is invalid or too long with the client's prefix",
             Self::OutsideMount => "the filter is outside the client's tenant or mount point",
             Self::TenantGroup => "group names that start with $tenant: are reserved",

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
+use sluice_security::Decisions;
 
 use super::change::{Change, Request, Subscribing};
+use super::service::Subscription;
 
 /// A request to the node that owns the session. That node validates the filters.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -49,13 +51,17 @@ impl Subscribing {
         client_id: &ClientId,
         edit: &SubscriptionEdit,
     ) -> Result<(), EditError> {
-        let conn = match self.registry.lock(client_id).await.session() {
+        let (conn, grant) = match self.registry.lock(client_id).await.session() {
             Some(session) if session.conn.is_some() || session.is_resumable() => {
-                session.conn.clone()
+                (session.conn.clone(), session.grant.clone())
             }
             Some(_) | None => return Err(EditError::NoSession),
         };
-        let change = self.begin(client_id, conn.as_ref(), true).await;
+        let decisions = match grant.filter(|grant| grant.has_topic_service()) {
+            Some(grant) => self.ask_service(&grant, &self.edited(client_id, edit)).await,
+            None => Decisions::default(),
+        };
+        let change = self.begin(client_id, conn.as_ref(), true, decisions).await;
         let mut change = change.map_err(|_| EditError::Unavailable)?;
         let rewritten = change.rewritten();
         let mut wanted = BTreeMap::new();
@@ -85,6 +91,25 @@ impl Subscribing {
             conn.end(end);
         }
         if committed == Ok(true) { Ok(()) } else { Err(EditError::Unavailable) }
+    }
+
+    /// The subscriptions that the edit may add or change, as [`parse`] finds them.
+    fn edited(&self, client_id: &ClientId, edit: &SubscriptionEdit) -> Vec<Subscription> {
+        let stored = self.stored(client_id);
+        let by_filter: BTreeMap<_, _> =
+            stored.iter().flat_map(|it| [(it.own(), it), (&it.filter, it)]).collect();
+        let subscription = |(text, options, id): &(String, u8, Option<u32>)| {
+            let qos = SubscriptionOptions::from_byte(*options, *id)?.qos;
+            let filter = TopicFilter::new(text).and_then(|it| it.expanded()).ok()?;
+            let old = by_filter.get(&filter);
+            let requested = old.and_then(|old| old.requested.clone());
+            Some(Subscription {
+                filter: old.map_or(filter, |old| old.filter.clone()),
+                requested,
+                qos,
+            })
+        };
+        edit.subscribe.iter().filter_map(subscription).collect()
     }
 }
 

@@ -7,6 +7,7 @@ use sluice_mqtt::{
     QoS, ReasonCode, ReplayOffset, RetainHandling, SubscriptionOptions, TopicFilter,
 };
 use sluice_rules::{AutoSubscription, RewriteChange};
+use sluice_security::{Decisions, Grant};
 use tokio::task::JoinHandle;
 
 use super::change::{Change, Request, Subscribing};
@@ -33,14 +34,64 @@ pub(crate) struct SubscribeHandler<'a> {
 }
 
 impl SubscribeHandler<'_> {
-    async fn begin(&self, changes_groups: bool) -> Result<Change<'_>, EndReason> {
-        self.shared.begin(&self.conn.client_id, Some(self.conn), changes_groups).await
+    async fn begin(
+        &self,
+        changes_groups: bool,
+        decisions: Decisions,
+    ) -> Result<Change<'_>, EndReason> {
+        self.shared.begin(&self.conn.client_id, Some(self.conn), changes_groups, decisions).await
+    }
+
+    /// The client's grant, if it has a topic service.
+    fn service_grant(&self) -> Option<&Grant> {
+        self.conn.grant.as_deref().filter(|grant| grant.has_topic_service())
+    }
+
+    /// Asks about the client's own filters, while the keep-alive timer is paused. If the service is
+    /// away, and no SUBACK can tell that from a denial, the connection ends, so the client retries.
+    async fn ask_service(
+        &self,
+        grant: &Grant,
+        filters: Vec<(TopicFilter, QoS)>,
+        can_report_failure: bool,
+    ) -> Result<Decisions, EndReason> {
+        let Self { shared, conn } = *self;
+        shared.forget_old_approvals(&conn.client_id, grant);
+        let (transition, rules) = (shared.transition.unsettled(), shared.rules.current());
+        let mut lists = vec![rules.rewrites()];
+        lists.extend(transition.iter().flat_map(|rules| [rules.before(), rules.after()]));
+        let (client, mut wanted) = (conn.rule_client(), Vec::new());
+        for (filter, qos) in filters {
+            let Ok(own) = conn.mount().filter(&filter) else { continue };
+            wanted.extend(
+                lists.iter().filter_map(|it| shared.rewritten((grant, &client), it, &own, qos)),
+            );
+        }
+        let _pause = conn.mark_paused();
+        let decisions = tokio::select! {
+            biased;
+            end = conn.ended() => return Err(end),
+            decisions = shared.ask_service(grant, &wanted) => decisions,
+        };
+        if decisions.is_incomplete && !can_report_failure {
+            let end = EndReason::Server(ReasonCode::ServerBusy);
+            return Err(conn.explained(end, Denial::NoAnswer.text()));
+        }
+        Ok(decisions)
     }
 
     /// Stores the subscriptions in one write, answers each packet with a SUBACK, and starts to send
     /// retained messages. No filter may occur in two of the packets.
     pub(crate) async fn subscribe(&self, packets: &[Subscribe]) -> Result<(), EndReason> {
-        let mut change = self.begin(changes_groups(packets)).await?;
+        let mut decisions = Decisions::default();
+        if let Some(grant) = self.service_grant() {
+            let all = packets.iter().flat_map(|packet| &packet.filters);
+            let filters =
+                all.filter_map(|it| Some((it.filter.clone().ok()?, it.options.qos))).collect();
+            decisions =
+                Box::pin(self.ask_service(grant, filters, self.conn.version.is_v5())).await?;
+        }
+        let mut change = self.begin(changes_groups(packets), decisions).await?;
         let forbids_shares = self.conn.version.is_v5() && !self.shared.config.shared_subscriptions;
         let mut answers = Vec::with_capacity(packets.len());
         for packet in packets {
@@ -168,7 +219,7 @@ impl SubscribeHandler<'_> {
 
     /// Deletes the subscriptions in one write, and answers each packet with an UNSUBACK.
     pub(crate) async fn unsubscribe(&self, packets: &[Unsubscribe]) -> Result<(), EndReason> {
-        let mut change = self.begin(changes_groups(packets)).await?;
+        let mut change = self.begin(changes_groups(packets), Decisions::default()).await?;
         let mut codes = Vec::new();
         for filter in packets.iter().flat_map(Unsubscribe::filters) {
             let own = filter.and_then(|filter| self.conn.mount().filter(filter).ok());
@@ -217,7 +268,24 @@ impl SubscribeHandler<'_> {
     ) -> Result<(), EndReason> {
         let mut wanted: Vec<_> = rules.iter().filter_map(|rule| self.apply_rule(rule)).collect();
         let has_group = stored.iter().chain(wanted.iter().map(|(filter, _)| filter)).any(is_group);
-        let mut change = self.begin(has_group).await?;
+        let mut decisions = Decisions::default();
+        if let Some(grant) = self.service_grant() {
+            let mut filters: Vec<_> =
+                wanted.iter().map(|(it, options)| (it.clone(), options.qos)).collect();
+            for old in self.shared.stored(&self.conn.client_id) {
+                // See `merged_options`.
+                let own = self.conn.mount().own_filter(old.own());
+                filters
+                    .iter_mut()
+                    .filter(|it| Some(&it.0) == own.as_ref())
+                    .for_each(|it| it.1 = it.1.max(old.qos));
+                if old.filter.has_queue_prefix() {
+                    filters.push((old.filter, old.qos));
+                }
+            }
+            decisions = self.ask_service(grant, filters, false).await?;
+        }
+        let mut change = self.begin(has_group, decisions).await?;
         for filter in stored {
             if filter.is_replay() {
                 change.resume_replay(self.conn, filter);

@@ -8,6 +8,7 @@
 //! * `transition`: the change of rewrite rules that is in progress
 //! * `change`: checks, stores and starts subscriptions, whoever has asked for them
 //! * `resolve`: the filters that a client's own filter stands for
+//! * `service`: asks the topic service before a change
 //! * `handler`: SUBSCRIBE, UNSUBSCRIBE, and the subscriptions of a new connection
 //! * `edit`: the changes of administrators
 //! * `moves`: moves subscriptions to new rewrite rules
@@ -23,5 +24,6 @@ mod replay_queue;
 mod replay_store;
 mod resolve;
 mod retained_replay;
+mod service;
 mod streams;
 pub(crate) mod transition;

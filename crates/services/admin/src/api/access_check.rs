@@ -11,7 +11,7 @@ use sluice_mqtt::TopicFilter;
 use sluice_mqtt::mount::Mount;
 use sluice_rules::Client;
 use sluice_security::{AccessDecision, AccessQuery, Configurable, Operation, TrialClient};
-use sluice_session::{self as session, Destination, TopicRestriction};
+use sluice_session::{self as session, Destination, SessionView, TopicRestriction};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -48,7 +48,8 @@ struct CheckBody {
     /// that the login leads to.
     tenant: Option<String>,
     client_id: String,
-    /// By default, that of the session, if its client has logged in through the login database.
+    /// By default, that of the session, if its client has logged in through the login database, or
+    /// if there is a topic service.
     username: Option<String>,
     /// The client's IP address, which may be blocked, or needed by the login database.
     #[schema(value_type = Option<String>)]
@@ -83,7 +84,7 @@ impl From<AccessDecision> for CheckReply {
 
 /// Returns whether a client may publish or subscribe to a topic, and which rule decides this. Works
 /// for anonymous clients, and for those with a password or SCRAM credential or a row in the login
-/// database. The password is not checked.
+/// database. The password is not checked. If no rule matches, any topic service is asked.
 #[utoipa::path(post, path = "/api/access-check", tag = "credentials", request_body = CheckBody,
     responses((status = 200, body = CheckReply), (status = 400, body = ErrorBody)))]
 async fn check(
@@ -110,20 +111,23 @@ async fn check(
     let client_id = client_id.as_str();
     let session = api.sessions.views().view(client_id).await;
     let given = body.username.as_deref().filter(|name| !name.is_empty());
+    let has_service = api.security.config().topic_service.is_some();
+    let is_from_database =
+        |it: &SessionView| it.provider.as_deref() == Some(Configurable::Database.name());
     let session = session.as_ref().filter(|session| {
-        session.provider.as_deref() == Some(Configurable::Database.name())
+        (has_service || is_from_database(session))
             && (given.is_none() || given == session.username.as_deref())
     });
     let username = given.or_else(|| session?.username.as_deref());
     let address = body.address.or_else(|| session?.address.as_ref()?.parse().ok());
     let client = TrialClient { client_id, username, address, ..TrialClient::default() };
     // A tenant could otherwise look up the users of others.
-    let may_look_up = scope.tenant().is_none() || session.is_some();
+    let may_look_up = scope.tenant().is_none() || session.is_some_and(is_from_database);
     let database =
         &if may_look_up { api.security.database_trials.answers(client).await? } else { Vec::new() };
     let (operation, topic) = (body.operation.into(), body.topic.as_str());
     let query = AccessQuery { client_id, username, common_name: None, operation, topic, database };
-    let mut answer = decide(&api, &query, address).map_err(ApiError::invalid)?;
+    let mut answer = decide(&api, &query, address).await.map_err(ApiError::invalid)?;
     let mut block = api.security.blocks.block_of(client_id, username, address);
     if answer.is_from_database {
         let mount = api.security.memberships.mount_of(client_id);
@@ -159,13 +163,14 @@ fn own_topic(mount: &Mount, global: &str) -> Result<String, ApiError> {
 }
 
 /// Checks each topic that a session would check. Fails if the query's topic is invalid.
-fn decide(
+async fn decide(
     api: &Api,
     query: &AccessQuery<'_>,
     address: Option<IpAddr>,
 ) -> Result<AccessDecision, String> {
-    let mut answer = api.security.explainer.explain_access(query)?;
-    let topics = match checked_topics(api, query, address) {
+    let explainer = &api.security.explainer;
+    let mut answer = explainer.explain_access(query)?;
+    let topics = match checked_topics(api, query, address).map_err(|error| error.to_string()) {
         Ok(topics) => topics,
         Err(reason) => return Ok(refused(answer, format!("Sluice refuses this: {reason}."))),
     };
@@ -176,9 +181,11 @@ fn decide(
         }
         let step = AccessQuery { topic, ..*query };
         if query.operation == Operation::Publish && number < topics.len() {
-            answer = api.security.explainer.explain_rules(&step)?;
+            answer = explainer.explain_rules(&step)?;
+            answer = explainer.ask_topic_service(answer, &step, address).await;
         } else {
-            answer = api.security.explainer.explain_access(&step)?;
+            answer = explainer.explain_access(&step)?;
+            answer = explainer.ask_topic_service(answer, &step, address).await;
             if answer.allowed
                 && let Some(restriction) = restriction_of(api.sessions.config(), &step)
             {

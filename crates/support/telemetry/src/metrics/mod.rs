@@ -119,6 +119,10 @@ catalogue! {
         Counter RECHECKS_VALID ["result" = "valid"],
         Counter RECHECKS_REVOKED ["result" = "revoked"],
         Counter RECHECKS_FAILED ["result" = "failed"];
+    "topicServiceQuestions_total",
+    "Questions to the topic service that the cache could not answer: answered or failed." =>
+        Counter TOPIC_SERVICE_ANSWERED ["result" = "answered"],
+        Counter TOPIC_SERVICE_FAILED ["result" = "failed"];
     "passwordHashes_total",
     "Password hashes, such as Argon2id, that were computed to check or store a password. A fast \
      login needs none." =>

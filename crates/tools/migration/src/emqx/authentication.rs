@@ -58,7 +58,7 @@ impl<'a> Chain<'a> {
             chain.database_source = sources.iter().position(|source| {
                 database::can_read_rules(provider.authenticator, source)
                     && text(&source["precondition"]).is_empty()
-                    && check_names(source, &names).is_ok()
+                    && names.check_unused(source).is_ok()
             });
         }
         let sources = entries(&archive.config["authorization"]["sources"]).iter().enumerate();
@@ -109,7 +109,7 @@ impl<'a> Chain<'a> {
             );
         }
         if name != "basic" {
-            check_names(config, names)?;
+            names.check_unused(config)?;
         }
         let prefix = format!("authentication.{}.", kind(config));
         report_section(&prefix, config, entry_keys::AUTHENTICATOR, import);
@@ -130,7 +130,7 @@ impl<'a> Chain<'a> {
             }
         }
         for provider in self.providers.iter().filter(|provider| provider.name != "basic") {
-            if provider.name != "jwt" && rules.count() >= MAX_RULES {
+            if rules.count() >= MAX_RULES {
                 import.stops.push(format!(
                     "authentication with {}: its clients cannot connect, because a provider takes \
                      fewer than {MAX_RULES} rules from acl.conf and the built-in database",
@@ -144,10 +144,12 @@ impl<'a> Chain<'a> {
             settings.push(("enabled", (!lacks_key).to_string()));
             let is_last = self.providers.last().is_some_and(|last| last.name == provider.name);
             settings.extend(match provider.name {
-                "jwt" => token_login::rule_settings(rules.restrict_anybody(), is_last, import),
-                "http" => rules.http_settings(),
-                _ => rules.database_settings(),
+                "database" => rules.database_settings(),
+                _ => rules.http_settings(),
             });
+            if provider.name == "jwt" {
+                token_login::report(is_last, import);
+            }
             let key = |key| format!("security.mqtt.{}.{key}", provider.name);
             import.settings.extend(settings.into_iter().map(|(name, value)| (key(name), value)));
         }
@@ -166,15 +168,6 @@ impl<'a> Chain<'a> {
 
 fn kind(config: &Value) -> &str {
     config["backend"].as_str().unwrap_or(text(&config["mechanism"]))
-}
-
-/// With a name that clients can now choose, an authenticator or a source would allow too much.
-fn check_names(config: &Value, names: &NameOverrides) -> Result<(), String> {
-    let all_text = config.to_string().replace("${.", "${");
-    match names.replaced().into_iter().map(str::to_lowercase).find(|it| all_text.contains(it)) {
-        Some(name) => Err(format!("clients can choose {name} in Sluice, but could not in EMQX")),
-        None => Ok(()),
-    }
 }
 
 impl Provider<'_> {

@@ -67,6 +67,13 @@ pub(super) const SOURCE: Keys = &[
     ("max_rules", NoEffect),
 ];
 
+pub(super) const HTTP_SOURCE: Keys = &[
+    ("body enable headers method oauth2 precondition request_timeout type url", Imported),
+    ("ssl", Optional(CLIENT_TLS)),
+    (TUNING, NoEffect),
+    ("allowed_hosts hostname_resolution pool_size", NoEffect),
+];
+
 pub(super) const REPUBLISH: Keys = &[
     ("mqtt_properties payload qos retain topic user_properties", Imported),
     ("direct_dispatch", Differs("other integrations also get the republished messages")),

@@ -26,6 +26,7 @@ mod sql;
 mod targets;
 mod term;
 mod token_login;
+mod topic_service;
 mod users;
 mod values;
 
@@ -79,7 +80,9 @@ fn translate(archive: &Archive, now_s: u64, unexported: Unexported) -> Result<Im
     if has_users || has_anonymous {
         report_unused_rules(&rules, has_anonymous, &mut import);
     }
-    if chain.database_source.is_some() && (has_users || has_anonymous || chain.has("http")) {
+    if chain.database_source.is_some()
+        && (has_users || has_anonymous || chain.has("http") || chain.has("jwt"))
+    {
         import.stops.push(
             "topic rules in the database apply only to clients that log in with it: all others \
              may use only the topics that an earlier source allows (docs/migration-emqx.md)"

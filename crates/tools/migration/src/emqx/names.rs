@@ -56,6 +56,17 @@ impl NameOverrides {
         [false, true].into_iter().filter_map(|by_id| self.forgeable_placeholder(by_id)).collect()
     }
 
+    /// With a name that clients can now choose, an authenticator or a source would allow too much.
+    pub(super) fn check_unused(&self, config: &Value) -> Result<(), String> {
+        let all_text = config.to_string().replace("${.", "${");
+        match self.replaced().into_iter().map(str::to_lowercase).find(|it| all_text.contains(it)) {
+            Some(name) => {
+                Err(format!("clients can choose {name} in Sluice, but could not in EMQX"))
+            }
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn report(self, import: &mut Import) {
         if self.client_id_is_username {
             import.notes.push(

@@ -16,9 +16,8 @@ pub(super) fn settings(config: &Value, import: &mut Import) -> Result<Settings, 
     if config["from"] == "username" {
         return Err("Sluice reads a token only from the password".into());
     }
-    // Sluice cannot read EMQX's rules in this claim, and so refuses a token that has them.
     let acl = config["acl_claim_name"].as_str().unwrap_or("acl");
-    let mut settings = vec![("pub-rules-claim", acl.into()), ("sub-rules-claim", acl.into())];
+    let mut settings = vec![("acl-claim", acl.into())];
     add_claims(&config["verify_claims"], &mut settings)?;
     if config["use_jwks"] == "true" {
         let seconds = number(&config["refresh_interval"]).unwrap_or(300);
@@ -87,23 +86,10 @@ fn add_claims(claims: &Value, settings: &mut Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// The provider has no topic rules of its own, so its clients get all topics or none.
-pub(super) fn rule_settings(has_rules: bool, is_last: bool, import: &mut Import) -> Settings {
-    import.stops.push(if has_rules {
-        "authentication with jwt: EMQX's topic rules do not apply to tokens, so their clients get \
-         no topics until the tokens list them as Sluice expects (docs/migration-emqx.md)"
-            .into()
-    } else {
-        "authentication with jwt: clients whose token has topic rules for EMQX are refused \
-         (docs/migration-emqx.md)"
-            .to_owned()
-    });
+pub(super) fn report(is_last: bool, import: &mut Import) {
     let refusal = "; a password with exactly two dots reaches no later provider";
     import.notes.push(format!(
-        "authentication with jwt: the claims is_superuser, client_attrs and clientid_override are \
-         ignored{}{}",
-        if has_rules { "" } else { "; its clients may also read $SYS/broker/#" },
+        "authentication with jwt: the claims client_attrs and clientid_override are ignored{}",
         if is_last { "" } else { refusal }
     ));
-    vec![("require-rules", has_rules.to_string())]
 }

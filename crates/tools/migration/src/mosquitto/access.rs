@@ -111,9 +111,13 @@ impl Plugin {
             let first = config.settings.iter().position(is_go_auth).unwrap_or(index);
             return match GoAuth::new(options.clone()) {
                 Ok(plugin)
-                    if plugin.database().is_some() && options != options_at(config, first) =>
+                    if (plugin.database().is_some()
+                        || ["user", "acl"].iter().any(|it| plugin.asks_service(it)))
+                        && options != options_at(config, first) =>
                 {
-                    Self::Unknown("only the first instance of go-auth can use a database")
+                    Self::Unknown(
+                        "only the first instance of go-auth can use a database or a service",
+                    )
                 }
                 result => result.map_or_else(Self::Unknown, Self::GoAuth),
             };

@@ -206,6 +206,24 @@ impl MosquittoListener {
             && self.access.go_auth_logins().is_some_and(|plugin| plugin.database().is_some())
     }
 
+    pub(super) fn uses_http_login(&self) -> bool {
+        self.may_use_service()
+            && self.access.go_auth_logins().is_some_and(|it| it.asks_service("user"))
+    }
+
+    pub(super) fn uses_topic_service(&self) -> bool {
+        self.may_use_service()
+            && self.access.go_auth.as_ref().is_some_and(|it| it.asks_service("acl"))
+    }
+
+    /// go-auth's service would expect a certificate's name as the user, and a mount point in topics.
+    fn may_use_service(&self) -> bool {
+        self.login() == Login::Password
+            && self.access.acl_file.is_none()
+            && !self.access.has_unknown_plugin
+            && self.mount_point.is_none()
+    }
+
     /// The prefix that topics have when Mosquitto checks them against rules.
     pub(super) fn prefix_in_rules(&self) -> &str {
         self.mount_point.as_deref().filter(|_| self.access.has_rules()).unwrap_or_default()

@@ -99,7 +99,17 @@ impl<'a> Realm<'a> {
         let Access { go_auth: Some(plugin), password_file, acl_file, .. } = &listener.access else {
             return;
         };
-        plugin.report(!listener.uses_database() || plugin.password_file().is_some(), import);
+        let has_other_users = !listener.uses_database()
+            || plugin.password_file().is_some()
+            || listener.uses_http_login();
+        let uses_service = listener.uses_http_login() || listener.uses_topic_service();
+        plugin.report(has_other_users, uses_service, import);
+        if listener.uses_http_login() {
+            plugin.add_http_login(rights.acl(), import);
+        }
+        if listener.uses_topic_service() {
+            plugin.add_topic_service(import);
+        }
         if listener.uses_database() {
             plugin.add_database(rights.acl(), import);
         }

@@ -25,7 +25,7 @@ pub(super) struct Users {
     login: Option<Login>,
     /// Whether any listener of Mosquitto accepts anonymous clients.
     allows_anonymous: bool,
-    /// Whether there are more users, in a database.
+    /// Whether there are more users, in a database or an HTTP service.
     has_database: bool,
 }
 
@@ -50,7 +50,7 @@ impl Users {
         // If certificate users were imported, assume that the remaining names belong to them.
         let unknown: Vec<_> =
             names_with_rules.into_iter().filter(|name| !names.contains(name)).collect();
-        let has_database = imported.iter().any(|listener| listener.uses_database());
+        let has_database = imported.iter().any(|it| it.uses_database() || it.uses_http_login());
         if !unknown.is_empty() && !has_database && import.other_credentials.is_empty() {
             import.notes.push(format!(
                 "these users have rules, but are not imported, because they have no password or \
@@ -92,12 +92,21 @@ fn set_providers(listeners: &[&MosquittoListener], import: &mut Import) {
     import
         .settings
         .extend(has_database.then(|| ("security.mqtt.database.enabled".into(), "true".into())));
+    let served = listeners.iter().filter(|listener| listener.uses_topic_service());
+    let served: Vec<_> = served.map(|listener| listener.name.as_str()).collect();
+    if !served.is_empty() && served.len() < listeners.len() {
+        import.settings.push(("security.mqtt.topic-service.listeners".into(), served.join(",")));
+    }
+    let has_http = listeners.iter().any(|listener| listener.uses_http_login());
     for listener in listeners {
         // A client with a certificate is anonymous only on a listener that does not use `x509`.
-        if providers.len() > 1 || has_database || listener.requires_certificate() {
+        if providers.len() > 1 || has_database || has_http || listener.requires_certificate() {
             let name = listener.provider().map_or("none", |(name, _)| name);
             let database = if listener.uses_database() { ",database" } else { "" };
-            import.settings.push(listener.setting("auth_providers", &format!("{name}{database}")));
+            let http = if listener.uses_http_login() { ",http" } else { "" };
+            import
+                .settings
+                .push(listener.setting("auth_providers", &format!("{name}{http}{database}")));
         }
     }
 }

@@ -87,13 +87,8 @@ pub fn check_database_configuration(json: &Value) -> Result<(), String> {
 }
 
 /// Translates rules in EMQX's format for one client. A faulty rule never widens access.
-pub(crate) fn emqx_rules(
-    objects: &[Value],
-    attempt: &ConnectAttempt<'_>,
-    allows_unmatched: bool,
-) -> AuthRules {
-    let login = login_of(attempt);
-    let mut list = RuleList::new(&login, allows_unmatched);
+pub(crate) fn emqx_rules(objects: &[Value], login: &Login, allows_unmatched: bool) -> AuthRules {
+    let mut list = RuleList::new(login, allows_unmatched);
     for object in objects {
         let empty = ShownRow::new();
         emqx_rule::add(object.as_object().unwrap_or(&empty), Placeholders::Named, &mut list);
@@ -106,7 +101,7 @@ pub(crate) fn is_valid_emqx_rule(rule: &Value) -> bool {
     rule.as_object().is_some_and(|rule| emqx_rule::check(rule).is_ok())
 }
 
-fn login_of(attempt: &ConnectAttempt<'_>) -> Login {
+pub(crate) fn login_of(attempt: &ConnectAttempt<'_>) -> Login {
     let ConnectAttempt { client_id, username, peer, tenant, .. } = *attempt;
     Login {
         tenant: tenant.map(Box::from),

@@ -1,9 +1,10 @@
 //! Authenticates clients with an external HTTP service. A slow or unavailable service delays only
 //! the clients that reach this provider, and only for a limited time.
 
-mod emqx;
-mod request;
-mod response;
+pub(crate) mod dialect;
+pub(crate) mod emqx;
+pub(crate) mod request;
+pub(crate) mod response;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -31,16 +32,18 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 use super::context::LoginContext;
+use super::database::login_of;
+use super::fixed_rules::FixedRules;
 use super::missing_rules::MissingRules;
 use super::tenant_turns::TenantTurns;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
-use crate::credentials::credential::random;
+use crate::credentials::credential::{ClientType, random};
 use crate::credentials::identity::{
     ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_certificate, owner_of_user,
 };
 use crate::passwords::hashing::Busy;
-use emqx::EmqxDialect;
-use request::{FilledRequest, RequestTemplate};
+use dialect::Dialect;
+use request::{FilledRequest, RequestTemplate, read_method};
 use response::{Decision, Defaults, check_available, decision};
 
 pub(super) use stored::from_json;
@@ -76,7 +79,6 @@ static MISSING_RULES: MissingRules =
 #[derive(Default)]
 struct HttpConfig {
     service: HttpClientConfig,
-    /// All methods except GET have a body.
     method: Method,
     /// The request body, with placeholders such as `${clientId}`. `None`: a JSON object with one
     /// field per placeholder name.
@@ -88,7 +90,8 @@ struct HttpConfig {
     cache_ttl: Duration,
     require_rules: bool,
     defaults: Defaults,
-    emqx: Option<EmqxDialect>,
+    dialect: Dialect,
+    fixed_rules: FixedRules,
     tenant_field: Option<String>,
 }
 
@@ -116,11 +119,17 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
     let key_file = r.text("security.mqtt.http.key-file").map(file);
     let max_parallel = r.number("security.mqtt.http.max-parallel-requests", "requests", 1..=10_000);
     let response_kb: usize = r.number("security.mqtt.http.max-response-size-kb", "KB", 1..=1024);
-    let is_post = r.choice("security.mqtt.http.method", &[("POST", true), ("GET", false)]);
+    let keys = ["security.mqtt.http.dialect", "security.mqtt.http.rules-after"];
+    let dialect = r.choice(keys[0], &Dialect::CHOICES);
+    let fixed_rules = FixedRules::read(r, "security.mqtt.http");
+    if dialect == Dialect::Sluice && !fixed_rules.is_empty() {
+        r.report_error(&keys, "these rules need the dialect emqx, or one for go-auth");
+    }
     HttpConfig {
-        method: if is_post { Method::POST } else { Method::GET },
+        method: read_method(r, "security.mqtt.http.method"),
         defaults: Defaults::default(),
-        emqx: EmqxDialect::read(r),
+        dialect,
+        fixed_rules,
         tenant_field: r.text("security.mqtt.http.tenant-field").map(str::to_owned),
         body: r.text("security.mqtt.http.body").map(str::to_owned),
         content_type: text(r, "security.mqtt.http.content-type"),
@@ -150,7 +159,8 @@ struct HttpAuthenticator {
     client: HttpClient,
     template: RequestTemplate,
     defaults: Defaults,
-    emqx: Option<EmqxDialect>,
+    dialect: Dialect,
+    fixed_rules: FixedRules,
     tenant_field: Option<String>,
     require_rules: bool,
     /// One permit for each simultaneous request.
@@ -239,7 +249,8 @@ impl HttpAuthenticator {
             client: HttpClient::new(&config.service).map_err(|error| error.to_string())?,
             template,
             defaults: config.defaults.clone(),
-            emqx: config.emqx.clone(),
+            dialect: config.dialect,
+            fixed_rules: config.fixed_rules.clone(),
             tenant_field: config.tenant_field.clone(),
             require_rules: config.require_rules,
             permits: Semaphore::new(config.max_parallel),
@@ -254,6 +265,10 @@ impl HttpAuthenticator {
     }
 
     async fn check(&self, attempt: &ConnectAttempt<'_>) -> Result<AuthOutcome, Busy> {
+        let lacks_login = attempt.username.is_none() || attempt.password.is_none();
+        if lacks_login && matches!(self.dialect, Dialect::GoAuth(_)) {
+            return Ok(AuthOutcome::Skipped("go-auth needs a user name and a password".into()));
+        }
         let key = self.cache_key(attempt);
         if let Some(decision) = self.cached(&key) {
             return Ok(outcome(decision, attempt, &self.template));
@@ -274,13 +289,14 @@ impl HttpAuthenticator {
         };
         let result = self.send(request).await;
         drop((probe_permit, waiting_client));
-        Ok(match result {
-            Ok(response) => {
-                let mut decision = self.interpret(&response, attempt);
+        Ok(match result.and_then(|response| Ok((self.interpret(&response, attempt)?, response))) {
+            Ok((mut decision, response)) => {
                 if let Some(path) = &self.tenant_field {
-                    decision = decision.with_tenant(path, || match self.emqx {
-                        Some(_) => emqx::parse(&response),
-                        None => serde_json::from_slice(&response.body).ok(),
+                    decision = decision.with_tenant(path, || match self.dialect {
+                        Dialect::Emqx => emqx::parse(&response),
+                        Dialect::Sluice | Dialect::GoAuth(_) => {
+                            serde_json::from_slice(&response.body).ok()
+                        }
                     });
                 }
                 self.add_to_cache(key, &decision);
@@ -290,15 +306,30 @@ impl HttpAuthenticator {
         })
     }
 
-    fn interpret(&self, response: &HttpResponse, attempt: &ConnectAttempt<'_>) -> Decision {
-        if let Some(emqx) = &self.emqx {
-            return emqx.decision(response, attempt);
-        }
-        let mut decision = decision(response, &self.defaults);
-        if let Decision::Success { rules, .. } = &mut decision {
-            MISSING_RULES.deny_or_log(rules, self.require_rules, attempt.client_id);
-        }
-        decision
+    /// Fails if the response says nothing about the client.
+    fn interpret(
+        &self,
+        response: &HttpResponse,
+        attempt: &ConnectAttempt<'_>,
+    ) -> Result<Decision, String> {
+        Ok(match self.dialect {
+            Dialect::Sluice => {
+                let mut decision = decision(response, &self.defaults);
+                if let Decision::Success { rules, .. } = &mut decision {
+                    MISSING_RULES.deny_or_log(rules, self.require_rules, attempt.client_id);
+                }
+                decision
+            }
+            Dialect::Emqx => emqx::decision(response, &self.fixed_rules, &login_of(attempt)),
+            Dialect::GoAuth(mode) if mode.accepts(response)? => Decision::Success {
+                client_type: ClientType::Device,
+                rules: self.fixed_rules.for_client(&login_of(attempt)),
+                expires_at_ms: None,
+                tenant: None,
+            },
+            // The plugin asks its next backend.
+            Dialect::GoAuth(_) => Decision::Skipped("not accepted by the service".into()),
+        })
     }
 
     async fn send(&self, request: FilledRequest) -> Result<HttpResponse, String> {
@@ -416,7 +447,7 @@ fn outcome(
             let identity = Identity {
                 client_type,
                 rules,
-                is_username_verified: sent.sends_username(),
+                is_username_verified: sent.sends("username"),
                 owner: Some(owner.unwrap_or(OWNER_CLIENT_ID.into())),
                 expires_at_ms,
                 tenant,

@@ -1,5 +1,5 @@
-//! Inserts the values of a CONNECT into the URL and the body of a request to the HTTP
-//! authentication service. Each value is escaped, so that it cannot change the meaning of the text
+//! Inserts a client's values into the URL and the body of a request to the HTTP authentication
+//! service or the topic service. Each value is escaped, so that it cannot change the meaning of the text
 //! around it. The exception is a body that is neither JSON nor form data: its values are inserted
 //! unchanged.
 
@@ -7,15 +7,34 @@ use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use serde_json::json;
 use sluice_outbound::{percent_encode, split_url};
+use sluice_settings::Reader;
 
 use super::HttpConfig;
+use super::dialect::Dialect;
 use crate::credentials::identity::ConnectAttempt;
 use crate::template::PlaceholderTemplate;
 
+#[derive(Clone)]
+pub(crate) struct RequestConfig<'a> {
+    pub(crate) url: &'a str,
+    pub(crate) headers: &'a [(String, String)],
+    pub(crate) method: Method,
+    pub(crate) body: Option<&'a str>,
+    pub(crate) content_type: &'a str,
+    pub(crate) dialect: Dialect,
+    pub(crate) placeholders: &'static [&'static str],
+}
+
+pub(crate) fn read_method(r: &mut Reader<'_>, key: &str) -> Method {
+    r.choice(key, &[("POST", &Method::POST), ("GET", &Method::GET), ("PUT", &Method::PUT)]).clone()
+}
+
 /// The configured URL and body, split at their placeholders.
 #[derive(Debug)]
-pub(super) struct RequestTemplate {
+pub(crate) struct RequestTemplate {
     method: Method,
+    has_body: bool,
+    placeholders: &'static [&'static str],
     path: PlaceholderTemplate,
     /// Begins with `?`, or is empty.
     query: PlaceholderTemplate,
@@ -41,28 +60,43 @@ enum Escaping {
     Plain,
 }
 
-pub(super) struct FilledRequest {
-    pub(super) method: Method,
+pub(crate) struct FilledRequest {
+    pub(crate) method: Method,
     /// With the query.
-    pub(super) path: String,
-    pub(super) headers: HeaderMap,
-    pub(super) body: String,
+    pub(crate) path: String,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: String,
 }
 
 impl RequestTemplate {
     pub(super) fn new(config: &HttpConfig) -> Result<Self, String> {
-        let url = &config.service.url;
-        let (host, path) = split_url(url);
+        Self::with(&RequestConfig {
+            url: &config.service.url,
+            headers: &config.service.headers,
+            method: config.method.clone(),
+            body: config.body.as_deref(),
+            content_type: &config.content_type,
+            dialect: config.dialect,
+            placeholders: &PLACEHOLDERS,
+        })
+    }
+
+    pub(crate) fn with(config: &RequestConfig<'_>) -> Result<Self, String> {
+        let parse = |text: &str| PlaceholderTemplate::parse(text, config.placeholders);
+        let (host, path) = split_url(config.url);
         let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
-        if PlaceholderTemplate::parse(host, &PLACEHOLDERS)?.has_placeholders() {
+        if parse(host)?.has_placeholders() {
             return Err("the URL may only contain placeholders after the host".into());
         }
-        let url_escaping =
-            if config.emqx.is_some() { Escaping::Form } else { Escaping::PercentEncoded };
+        let url_escaping = if config.dialect == Dialect::Sluice {
+            Escaping::PercentEncoded
+        } else {
+            Escaping::Form
+        };
         let mut headers = Vec::new();
-        for (name, value) in config.service.headers.iter().filter(|_| config.emqx.is_some()) {
+        for (name, value) in config.headers.iter().filter(|_| config.dialect == Dialect::Emqx) {
             let name = name.parse().map_err(|_| "invalid header name")?;
-            headers.push((name, PlaceholderTemplate::parse(value, &PLACEHOLDERS)?));
+            headers.push((name, parse(value)?));
         }
         let content_type = config.content_type.to_ascii_lowercase();
         let body_escaping = match content_type.as_str() {
@@ -70,20 +104,19 @@ impl RequestTemplate {
             text if text.contains("x-www-form-urlencoded") => url_escaping,
             _ => Escaping::Plain,
         };
-        let body =
-            config.body.as_deref().map(|body| PlaceholderTemplate::parse(body, &PLACEHOLDERS));
-        let body = body.transpose()?;
+        let body = config.body.map(parse).transpose()?;
         if body.is_none() && body_escaping != Escaping::Json {
-            return Err(
-                "security.mqtt.http.body is required if the content type is not JSON".into()
-            );
+            return Err("body is required if the content type is not JSON".into());
         }
         Ok(Self {
             method: config.method.clone(),
-            path: PlaceholderTemplate::parse(path, &PLACEHOLDERS)?,
-            query: PlaceholderTemplate::parse(query, &PLACEHOLDERS)?,
+            // go-auth sends its JSON even with GET.
+            has_body: config.method != Method::GET || matches!(config.dialect, Dialect::GoAuth(_)),
+            placeholders: config.placeholders,
+            path: parse(path)?,
+            query: parse(query)?,
             body,
-            content_type: HeaderValue::from_str(&config.content_type)
+            content_type: HeaderValue::from_str(config.content_type)
                 .map_err(|_| "invalid content type")?,
             body_escaping,
             url_escaping,
@@ -91,13 +124,13 @@ impl RequestTemplate {
         })
     }
 
-    /// The service cannot verify a user name that it does not receive.
-    pub(super) fn sends_username(&self) -> bool {
-        let has_it = |part: &PlaceholderTemplate| part.uses("username");
+    /// Whether the service receives this value, without which it cannot verify it.
+    pub(crate) fn sends(&self, placeholder: &str) -> bool {
+        let has_it = |part: &PlaceholderTemplate| part.uses(placeholder);
         has_it(&self.path)
             || has_it(&self.query)
             || self.headers.iter().any(|(_, value)| has_it(value))
-            || (self.method != Method::GET && self.body.as_ref().is_none_or(has_it))
+            || (self.has_body && self.body.as_ref().is_none_or(has_it))
     }
 
     /// The path and the query for a request that concerns no client.
@@ -120,25 +153,29 @@ impl RequestTemplate {
             "tenant" => attempt.tenant,
             _ => Some(attempt.client_id),
         };
+        self.fill_with(value, || {
+            let mut body = json!({
+                "clientId": attempt.client_id,
+                "username": attempt.username,
+                "password": password,
+                "commonName": attempt.cn(),
+                "ipAddress": address,
+            });
+            if let Some(tenant) = attempt.tenant {
+                body["tenant"] = tenant.into();
+            }
+            body.to_string()
+        })
+    }
+
+    pub(crate) fn fill_with<'a>(
+        &self,
+        value: impl Fn(&str) -> Option<&'a str>,
+        default_body: impl FnOnce() -> String,
+    ) -> Result<FilledRequest, String> {
         let fill = |template: &PlaceholderTemplate, escaping: Escaping| {
             let escaped = |name: &str| Ok(escaping.escape(value(name).unwrap_or_default()));
             template.fill(escaped).unwrap_or_default()
-        };
-        let body = || match &self.body {
-            Some(template) => fill(template, self.body_escaping),
-            None => {
-                let mut body = json!({
-                    "clientId": attempt.client_id,
-                    "username": attempt.username,
-                    "password": password,
-                    "commonName": attempt.cn(),
-                    "ipAddress": address,
-                });
-                if let Some(tenant) = attempt.tenant {
-                    body["tenant"] = tenant.into();
-                }
-                body.to_string()
-            }
         };
         let mut headers = HeaderMap::new();
         for (name, template) in &self.headers {
@@ -150,15 +187,18 @@ impl RequestTemplate {
             };
             let header = HeaderValue::from_str(&text)
                 .ok()
-                .filter(|_| !PLACEHOLDERS.iter().any(has_outer_space));
+                .filter(|_| !self.placeholders.iter().any(has_outer_space));
             headers.insert(
                 name,
                 header.ok_or_else(|| format!("a value does not fit into the header {name}"))?,
             );
         }
-        let has_body = self.method != Method::GET;
-        headers.extend(has_body.then(|| (CONTENT_TYPE, self.content_type.clone())));
-        let body = if has_body { body() } else { String::new() };
+        headers.extend(self.has_body.then(|| (CONTENT_TYPE, self.content_type.clone())));
+        let body = match &self.body {
+            _ if !self.has_body => String::new(),
+            Some(template) => fill(template, self.body_escaping),
+            None => default_body(),
+        };
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
             // Without this check, a client could get accepted by selecting a path that always
             // returns 200.
@@ -305,7 +345,7 @@ mod tests {
             let (body, content_type) = (body.map(str::to_owned), "application/json".into());
             let mut config = HttpConfig { method, body, content_type, ..HttpConfig::default() };
             config.service.url = url.into();
-            assert_eq!(RequestTemplate::new(&config).unwrap().sends_username(), expected);
+            assert_eq!(RequestTemplate::new(&config).unwrap().sends("username"), expected);
         }
     }
 

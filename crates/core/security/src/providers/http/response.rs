@@ -74,7 +74,7 @@ impl Decision {
 
 /// Fails if the status reports a fault of the service or of a proxy, and so says nothing about the
 /// client. A device that is told that its password is wrong may never try again.
-pub(super) fn check_available(response: HttpResponse) -> Result<HttpResponse, String> {
+pub(crate) fn check_available(response: HttpResponse) -> Result<HttpResponse, String> {
     match response.status {
         status @ (407 | 408 | 429 | 500..) => {
             Err(format!("the service responded with status {status}"))

@@ -9,10 +9,12 @@ use serde::Deserialize;
 use sluice_limits::KB;
 use sluice_outbound::{HttpClientConfig, Redirects, percent_encode, split_url};
 
+use super::dialect::Dialect;
 use super::request::PLACEHOLDERS;
 use super::response::Defaults;
 use super::{HttpAuthenticator, HttpConfig};
 use crate::credentials::credential::ClientType;
+use crate::providers::fixed_rules::FixedRules;
 use crate::providers::stored_fields::{Credentials, DefaultRules, Headers, number};
 use crate::providers::{Built, stored_fields as fields};
 use crate::rules::definition::{Object, parse_json};
@@ -63,7 +65,8 @@ pub(crate) fn from_json(json: &str, only_public_addresses: bool) -> Built {
         // Like TBMQ, ask at each login, and deny an operation that the service's rules omit.
         cache_ttl: Duration::ZERO,
         require_rules: true,
-        emqx: None,
+        dialect: Dialect::Sluice,
+        fixed_rules: FixedRules::default(),
         tenant_field: fields::not_empty(stored.tenant_field),
         defaults: Defaults {
             client_type: stored.default_client_type.unwrap_or_default(),

@@ -23,10 +23,13 @@ use sluice_storage::BoxFuture;
 use sluice_telemetry::{Throttle, clock};
 
 use super::context::LoginContext;
+use super::database::login_of;
+use super::fixed_rules::FixedRules;
 use super::missing_rules::MissingRules;
 use super::tenant_field::tenant_in;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::credentials::credential::ClientType;
+use crate::credentials::database_login::Login;
 use crate::credentials::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
 use crate::passwords::hashing::{Busy, Lane};
 use crate::rules::permissions::AuthRules;
@@ -38,6 +41,7 @@ pub(super) use stored::from_json;
 
 pub(super) const NAME: &str = "JWT";
 pub(super) const ENABLED: &str = "security.mqtt.jwt.enabled";
+const ACL_CLAIM: &str = "security.mqtt.jwt.acl-claim";
 
 inventory::submit!(Provider {
     name: NAME,
@@ -89,10 +93,23 @@ struct JwtConfig {
     /// For an operation for which the token has no rules.
     default_rules: AuthRules,
     require_rules: bool,
+    /// The claim with rules in EMQX's format. If it is set, `fixed_rules` follow those.
+    acl_claim: Option<String>,
+    fixed_rules: FixedRules,
 }
 
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     let config = read_config(r);
+    let has_own_claims = config.publish_claim.is_some() || config.subscribe_claim.is_some();
+    match config.acl_claim {
+        Some(_) if has_own_claims => {
+            r.report_error(&[ACL_CLAIM], "remove pub-rules-claim and sub-rules-claim");
+        }
+        None if !config.fixed_rules.is_empty() => {
+            r.report_error(&["security.mqtt.jwt.rules-after"], "these rules need acl-claim");
+        }
+        Some(_) | None => {}
+    }
     if config.secret.is_none() && config.public_key_file.is_none() && config.key_set.is_none() {
         if enabled {
             let text = "security.mqtt.jwt.secret, public-key-file or jwks-url must also be set";
@@ -127,6 +144,8 @@ fn read_config(r: &mut Reader<'_>) -> JwtConfig {
         publish_claim: r.text("security.mqtt.jwt.pub-rules-claim").map(Arc::from),
         subscribe_claim: r.text("security.mqtt.jwt.sub-rules-claim").map(Arc::from),
         require_rules: r.flag(MISSING_RULES.setting),
+        acl_claim: r.text(ACL_CLAIM).map(String::from),
+        fixed_rules: FixedRules::read(r, "security.mqtt.jwt"),
         ..JwtConfig::default()
     }
 }
@@ -200,9 +219,8 @@ impl JwtAuthenticator {
         let verify = |keys: Arc<Vec<JwksKey>>| {
             let verifier = Arc::clone(&self.verifier);
             let token = token.to_owned();
-            let client_id = attempt.client_id.to_owned();
-            let username = attempt.username.map(str::to_owned);
-            move || verifier.verify(&keys, &token, &client_id, username.as_deref())
+            let login = login_of(attempt);
+            move || verifier.verify(&keys, &token, &login)
         };
         let address = attempt.peer.address;
         let lane = context.passwords.lane(attempt.tenant, Lane::Tokens);
@@ -268,13 +286,8 @@ impl TokenVerifier {
 
     /// Verifies a token, and returns the identity of the client. This verifies signatures, so it
     /// must not run on a Tokio worker that serves connections.
-    fn verify(
-        &self,
-        set: &[JwksKey],
-        token: &str,
-        client_id: &str,
-        username: Option<&str>,
-    ) -> Result<Identity, String> {
+    fn verify(&self, set: &[JwksKey], token: &str, login: &Login) -> Result<Identity, String> {
+        let (client_id, username) = (&*login.client_id, login.username.as_deref());
         let header = decode_header(token).map_err(|error| error.to_string())?;
         let claims = self.verified_claims(set, token, &header)?;
         let all_are = |names: &[String], value: Option<&str>| {
@@ -304,7 +317,7 @@ impl TokenVerifier {
             // `jsonwebtoken` has checked `exp` too, but has allowed for clock skew.
             return Err("expired".into());
         }
-        let rules = self.rules(&claims, client_id)?;
+        let rules = self.rules(&claims, login)?;
         let subject = match claims.get("sub") {
             Some(Value::String(name)) => Some(name.clone()),
             // RFC 7519 requires a string, but many issuers send a numeric user ID.
@@ -393,7 +406,12 @@ impl TokenVerifier {
         }
     }
 
-    fn rules(&self, claims: &Map<String, Value>, client_id: &str) -> Result<AuthRules, String> {
+    fn rules(&self, claims: &Map<String, Value>, login: &Login) -> Result<AuthRules, String> {
+        if let Some(name) = &self.config.acl_claim {
+            let rules =
+                self.config.fixed_rules.after_claim(claims, claims::find(claims, name), login);
+            return rules.map_err(|reason| format!("invalid rules: {reason}"));
+        }
         let list = |path: Option<&str>| path.map_or(Ok(None), |path| claims::rules(claims, path));
         let publish = list(self.config.publish_claim.as_deref())?;
         let subscribe = list(self.config.subscribe_claim.as_deref())?;
@@ -403,7 +421,7 @@ impl TokenVerifier {
         }
         rules.publish = rules.publish.or_else(|| self.config.default_rules.publish.clone());
         rules.subscribe = rules.subscribe.or_else(|| self.config.default_rules.subscribe.clone());
-        MISSING_RULES.deny_or_log(&mut rules, self.config.require_rules, client_id);
+        MISSING_RULES.deny_or_log(&mut rules, self.config.require_rules, &login.client_id);
         Ok(rules)
     }
 }
@@ -427,6 +445,10 @@ mod tests {
         encode(&Header::new(algorithm), claims, &key).expect("the token can be signed")
     }
 
+    fn login(username: Option<&str>) -> Login {
+        Login::unverified("c", username, None, None)
+    }
+
     fn in_seconds(seconds: i64) -> i64 {
         (clock::wall_ms() / 1000) as i64 + seconds
     }
@@ -439,7 +461,7 @@ mod tests {
         verifier.keys.extend(TokenVerifier::new(other).expect("the key is valid").keys);
         for secret in [SECRET, &other_secret] {
             let token = token(secret, Algorithm::HS256, &json!({"exp": in_seconds(-10)}));
-            let error = verifier.verify(&[], &token, "c", None).expect_err("it has expired");
+            let error = verifier.verify(&[], &token, &login(None)).expect_err("it has expired");
             assert!(error.to_lowercase().contains("expired"), "{error}");
         }
     }
@@ -451,7 +473,7 @@ mod tests {
             [("nbf", 25, true), ("nbf", 120, false), ("exp", -2, false)]
         {
             let token = token(SECRET, Algorithm::HS256, &json!({ claim: in_seconds(seconds) }));
-            assert_eq!(verifier.verify(&[], &token, "c", None).is_ok(), is_valid, "{claim}");
+            assert_eq!(verifier.verify(&[], &token, &login(None)).is_ok(), is_valid, "{claim}");
         }
     }
 
@@ -471,7 +493,7 @@ mod tests {
         let good = json!({"sub": "c", "name": "u", "type": "application", "pub": ["a/.*"],
             "exp": exp, "iss": "us", "aud": ["mqtt"]});
         let verify = |claims: &Value| {
-            verifier.verify(&[], &token(SECRET, Algorithm::HS512, claims), "c", Some("u"))
+            verifier.verify(&[], &token(SECRET, Algorithm::HS512, claims), &login(Some("u")))
         };
         let identity = verify(&good).expect("the token is valid");
         assert_eq!(identity.client_type, ClientType::Application);
@@ -509,7 +531,7 @@ mod tests {
         let verifier = verifier(JwtConfig::default());
         let verify = |subject: &Value| {
             let token = token(SECRET, Algorithm::HS256, &json!({ "sub": subject }));
-            verifier.verify(&[], &token, "c", None)
+            verifier.verify(&[], &token, &login(None))
         };
         for subject in [json!("42"), json!(42)] {
             assert_eq!(verify(&subject).unwrap().owner.as_deref(), Some("sub:42"));
@@ -530,7 +552,7 @@ mod tests {
             let mut header = Header::new(Algorithm::HS256);
             header.extras.insert("x", in_header);
             let token = encode(&header, &json!({ "x": in_claims }), &key).expect("it is signed");
-            verifier.verify(&[], &token, "c", None).is_ok()
+            verifier.verify(&[], &token, &login(None)).is_ok()
         };
         let (plain, raw) = (json!({ "$a": "1" }), json!({ "$serde_json::private::RawValue": "1" }));
         assert!(is_accepted(&plain, &plain));
@@ -543,19 +565,23 @@ mod tests {
         let verifier = verifier(JwtConfig::default());
         let claims = json!({"exp": in_seconds(60)});
         let good = token(SECRET, Algorithm::HS256, &claims);
-        assert!(verifier.verify(&[], &good, "c", None).is_ok());
+        assert!(verifier.verify(&[], &good, &login(None)).is_ok());
         let other = "x123456789abcdef0123456789abcdef";
-        assert!(verifier.verify(&[], &token(other, Algorithm::HS256, &claims), "c", None).is_err());
+        assert!(
+            verifier.verify(&[], &token(other, Algorithm::HS256, &claims), &login(None)).is_err()
+        );
         let body = good.split('.').nth(1).expect("three parts");
         // {"alg":"none"} and {"alg":"RS256"}, without and with the old signature.
         for head in ["eyJhbGciOiJub25lIn0", "eyJhbGciOiJSUzI1NiJ9"] {
             let signature = good.rsplit('.').next().expect("three parts");
             for end in ["", signature] {
-                assert!(verifier.verify(&[], &format!("{head}.{body}.{end}"), "c", None).is_err());
+                assert!(
+                    verifier.verify(&[], &format!("{head}.{body}.{end}"), &login(None)).is_err()
+                );
             }
         }
         for junk in ["..", "a.b.c", "\u{0}.\u{0}.\u{0}"] {
-            assert!(verifier.verify(&[], junk, "c", None).is_err());
+            assert!(verifier.verify(&[], junk, &login(None)).is_err());
         }
         let short = JwtConfig { secret: Some("short".into()), ..JwtConfig::default() };
         assert!(

@@ -9,11 +9,12 @@ use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::ClientId;
 use sluice_mqtt::mount::Mount;
 use sluice_rules::{Client, RewriteChange};
+use sluice_security::{Decisions, Grant};
 use tokio::time::timeout;
 
 use super::impact::{AffectedKind, Impact};
 use super::plan::{Move, Planner};
-use crate::client::conn::Conn;
+use crate::client::conn::{Conn, mount_of};
 use crate::subscribe::change::{Change, Request, Subscribing};
 use crate::subscribe::resolve::cause_of_move;
 
@@ -32,6 +33,7 @@ pub(crate) enum Step {
 
 struct Details {
     conn: Option<Arc<Conn>>,
+    grant: Option<Arc<Grant>>,
     username: Option<String>,
     has_owner: bool,
     will_topic: Option<String>,
@@ -49,7 +51,11 @@ impl Subscribing {
         let details = timeout(LOCK_TIMEOUT, self.details(client_id)).await.ok()??;
         let conn = details.conn.as_ref();
         let has_groups = self.filters(client_id).iter().any(|filter| filter.is_shared());
-        let change = timeout(LOCK_TIMEOUT, self.begin(client_id, conn, has_groups)).await;
+        let decisions =
+            timeout(LOCK_TIMEOUT, self.ask_about_moves(client_id, rules, &details)).await;
+        let decisions = decisions.ok().filter(|decisions| !decisions.is_incomplete)?;
+        let change =
+            timeout(LOCK_TIMEOUT, self.begin(client_id, conn, has_groups, decisions)).await;
         let mut change = change.ok()?.ok().filter(Change::owns_session)?;
         let (id, address) = (client_id.as_str(), conn.and_then(|conn| conn.peer.address));
         let own_id = change.mount().own_client_id(id)?;
@@ -85,6 +91,29 @@ impl Subscribing {
         change.commit_part().await.then_some(impact)
     }
 
+    /// Asks the topic service about the subscriptions that get another filter.
+    async fn ask_about_moves(
+        &self,
+        client_id: &ClientId,
+        rules: &RewriteChange,
+        details: &Details,
+    ) -> Decisions {
+        let Some(grant) = details.grant.as_deref().filter(|grant| grant.has_topic_service()) else {
+            return Decisions::default();
+        };
+        let id = mount_of(Some(grant)).own_client_id(client_id.as_str()).unwrap_or_default();
+        let address = details.conn.as_ref().and_then(|conn| conn.peer.address);
+        let client = Client { id, username: details.username.as_deref(), address };
+        let mut moved = Vec::new();
+        for old in self.stored(client_id) {
+            let new = self.rewritten((grant, &client), rules.after(), old.own(), old.qos);
+            moved.extend(
+                new.filter(|new| new.filter != old.filter || new.requested != old.requested),
+            );
+        }
+        self.ask_service(grant, &moved).await
+    }
+
     async fn details(&self, client_id: &ClientId) -> Option<Details> {
         let mut locked = self.registry.lock(client_id).await;
         let session = locked.session().as_ref()?;
@@ -97,6 +126,7 @@ impl Subscribing {
         };
         Some(Details {
             conn: session.conn.clone(),
+            grant: session.grant.clone(),
             username: username.map(str::to_owned),
             has_owner: session.owner.is_some(),
             will_topic: session.will.as_ref().map(|will| will.view().topic),

@@ -19,6 +19,7 @@ use super::denial::{covering_denial, covering_filter};
 use super::names::NameOverrides;
 use super::rule_fields::{fields, filter, operation};
 use super::term::{self, Term};
+use super::topic_service;
 use super::values::{Settings, entries, is_enabled, text};
 use crate::Import;
 
@@ -71,6 +72,22 @@ impl Rules {
             return Ok(Self::of_sources(archive, &sources, default_allow, import));
         }
         let sources = entries(&config["sources"]);
+        if let Some(index) = sources.iter().position(is_external)
+            && sources[index]["type"] == "http"
+        {
+            match topic_service::settings(&sources[index], &archive.config, import) {
+                Ok(settings) => {
+                    let before = Self::of_sources(archive, &sources[..index], false, import);
+                    let after =
+                        Self::of_sources(archive, &sources[index + 1..], default_allow, import);
+                    let all = settings.into_iter().chain(after.http_settings());
+                    let key = |name| format!("{}.{name}", topic_service::SECTION);
+                    import.settings.extend(all.map(|(name, value)| (key(name), value)));
+                    return Ok(before);
+                }
+                Err(reason) => import.stops.push(format!("authorization with http: {reason}")),
+            }
+        }
         let can_skip_to = |index: &usize| !sources[..*index].iter().any(is_external);
         let Some(index) = database_source.filter(can_skip_to) else {
             return Ok(Self::of_sources(archive, sources, default_allow, import));
@@ -257,14 +274,6 @@ impl Rules {
             .iter()
             .take_while(|rule| rule.action == Action::Allow || rule.filter.starts_with("$SYS/"))
             .any(|rule| rule.operation == Operation::All && rule.filter == "#")
-    }
-
-    /// Like [`Self::restricts_anonymous_clients`], for clients with any name.
-    pub(super) fn restrict_anybody(&self) -> bool {
-        let named = self.rules.iter().filter(|(principal, _)| **principal != Principal::Everybody);
-        self.restricts_anonymous_clients()
-            || named.flat_map(|(_, rules)| rules).any(|(_, rule)| rule.action == Action::Deny)
-            || self.database.is_some()
     }
 
     /// User names and client IDs that have rules, as `(username, client_id)` with one of them set.

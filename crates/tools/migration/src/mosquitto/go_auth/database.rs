@@ -104,8 +104,8 @@ impl GoAuth {
     }
 }
 
-/// The rules of the ACL file, for the users of the database.
-fn fixed_rules(acl: &Acl, import: &mut Import) -> Vec<Value> {
+/// The rules of the ACL file, for the users of the database or the HTTP service.
+pub(super) fn fixed_rules(acl: &Acl, import: &mut Import) -> Vec<Value> {
     let own = acl
         .users
         .iter()
@@ -123,8 +123,8 @@ fn fixed_rules(acl: &Acl, import: &mut Import) -> Vec<Value> {
             Permission::Allow(_) => rule("allow", "all", &topic),
             Permission::OnlySubscribe => {
                 import.stops.push(format!(
-                    "go-auth's rule `subscribe {filter}`: clients in the database lose it; add it \
-                     to the database"
+                    "go-auth's rule `subscribe {filter}`: the users of other backends lose it; \
+                     add it to those"
                 ));
                 continue;
             }

@@ -5,6 +5,7 @@
 
 mod auth_plug;
 mod database;
+mod http;
 mod salts;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use super::text_file::read_text;
 use crate::{Import, ImportError};
 
 const FILES: &str = "files";
+const HTTP: &str = "http";
 const DATABASES: [&str; 3] = ["postgres", "mysql", "redis"];
 
 /// The options, without `auth_opt_`, and whether they are those of go-auth or of auth-plug.
@@ -170,15 +172,20 @@ impl GoAuth {
     }
 
     /// Reports the backends that are left out. `has_other_users`: some clients log in without the
-    /// database.
-    pub(super) fn report(&self, has_other_users: bool, import: &mut Import) {
+    /// database. `uses_service`: whether the listener asks the HTTP service at all.
+    pub(super) fn report(&self, has_other_users: bool, uses_service: bool, import: &mut Import) {
         for name in self.backends().filter(|name| *name != FILES) {
-            let effect = if Some(name) == self.database() {
+            let effect = if name == HTTP && uses_service {
+                if self.superuser_path().is_none() || self.checks(name, "acl") {
+                    continue;
+                }
+                "its superusers get only the topics of their rules; add acl to http_register".into()
+            } else if Some(name) == self.database() {
                 let grants_topics = self.checks(name, "acl") || self.checks(name, "superuser");
                 if !has_other_users || !grants_topics || self.allows_all_topics() {
                     continue;
                 }
-                "clients that log in with a password file or a certificate get neither rules nor \
+                "clients that log in without the database get neither rules nor \
                  superuser rights from it; add these to their credentials"
                     .to_owned()
             } else {
