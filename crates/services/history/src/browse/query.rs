@@ -13,6 +13,8 @@ use crate::view::View;
 const MAX_TEXT_CHARS: usize = 256;
 /// The log is only roughly ordered by time, so a scan includes this much after its period.
 const DISORDER_MS: u64 = 60_000;
+/// Even an empty result is many times larger than a small message, so a scan takes few at a time.
+const MAX_ROUND: usize = 4096;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidQuery {
@@ -94,7 +96,7 @@ impl Query {
     pub(super) async fn decode_some(&self, messages: &[PastMessage]) -> Vec<Option<Decoded>> {
         match &self.payloads {
             Some(payloads) => payloads.decode_some(messages).await,
-            None => vec![None; messages.len()],
+            None => vec![None; messages.len().min(MAX_ROUND)],
         }
     }
 
