@@ -95,7 +95,11 @@ mod long {
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
         let answer = ask(&broker, &Operator::login(&broker), "clientId=pump");
-        assert_eq!(answer["summary"], "pump got 0 of 25005 messages on t; 25005 missed.");
+        // The timeline leaves out some of so many subscriptions.
+        assert_eq!(
+            answer["summary"],
+            "pump got 0 of 25005 messages on t; 25005 missed. Denied subscriptions may be missing."
+        );
         let counts = answer["gaps"].as_array().unwrap().iter().map(|gap| gap["count"].as_u64());
         assert_eq!(Vec::from_iter(counts), [Some(500); 50]);
         assert!(answer["notes"].to_string().contains("with 5 messages"), "{}", answer["notes"]);
