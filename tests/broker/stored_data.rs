@@ -15,8 +15,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator, PASSWORD};
-use sluice_harness::scenarios::stored_features;
-use sluice_harness::support::releases::{Recording, folder, is_preview, release_files};
+use sluice_harness::scenarios::{stored_features, stored_groups};
+use sluice_harness::support::releases::{Recording, folder, has_groups, is_preview, release_files};
 use sluice_harness::support::wire::{DUP, QOS_2};
 use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
@@ -177,6 +177,9 @@ fn check_release(broker: &Broker, archive: &Path) {
         stored_features::check_recent(broker);
         stored_features::check(slice::from_ref(broker));
     }
+    if has_groups(archive) {
+        stored_groups::check(broker);
+    }
 }
 
 fn unpack(archive: &Path) -> TempDir {
@@ -200,6 +203,9 @@ fn record(Recording { program, folder }: &Recording) {
         stored_backlogs::extend(&broker);
         if !is_preview(folder) {
             stored_features::fill(slice::from_ref(&broker));
+        }
+        if has_groups(folder) {
+            stored_groups::fill(slice::from_ref(&broker), Some(data.path()));
         }
         fill(&broker);
         (broker, data)

@@ -13,9 +13,9 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use serde_json::json;
 use sluice_harness::operator::{Operator, PASSWORD};
-use sluice_harness::scenarios::stored_features;
+use sluice_harness::scenarios::{stored_features, stored_groups};
 use sluice_harness::services::services;
-use sluice_harness::support::releases::{Recording, is_preview, release_files};
+use sluice_harness::support::releases::{Recording, has_groups, is_preview, release_files};
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 use tempfile::TempDir;
@@ -425,7 +425,11 @@ const STORED_SESSIONS: [(&str, &str); 4] =
 
 /// An integration counts as a session.
 fn stored_totals(path: &Path) -> &'static str {
-    if is_preview(path) { "4 sessions with 40 waiting" } else { "8 sessions with 45 waiting" }
+    match path {
+        _ if is_preview(path) => "4 sessions with 40 waiting",
+        _ if has_groups(path) => "10 sessions with 85 waiting",
+        _ => "8 sessions with 45 waiting",
+    }
 }
 
 /// A cluster in which nothing expires.
@@ -450,6 +454,9 @@ fn record_backup(Recording { program, folder }: &Recording) {
     let node = Cluster::with_users(start.start());
     if !is_preview(folder) {
         stored_features::fill(std::slice::from_ref(&node));
+    }
+    if has_groups(folder) {
+        stored_groups::fill(std::slice::from_ref(&node), None);
     }
     let clients = STORED_SESSIONS.map(|(id, filter)| {
         let connect = Connect::v5(id).user(&id[..3]).resume().expiry(u32::MAX);
@@ -497,6 +504,9 @@ fn check_stored_backup(file: &Path) {
             );
         }
         assert_eq!(take_numbers(&mut client, 2), 10, "{id}");
+    }
+    if has_groups(file) {
+        stored_groups::check(&node);
     }
     if !is_preview(file) {
         stored_features::check(&[node]);

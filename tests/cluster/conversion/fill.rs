@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator, PASSWORD};
-use sluice_harness::scenarios::stored_features;
-use sluice_harness::support::releases::{self, is_preview};
+use sluice_harness::scenarios::{stored_features, stored_groups};
+use sluice_harness::support::releases::{self, has_groups, is_preview};
 use sluice_harness::support::wire::{DUP, QOS_2};
 use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Start, WallClock, Will, prop, wire,
@@ -105,6 +105,9 @@ pub(super) fn record(site: &Site, release: &releases::Recording, end: End) -> Re
     });
     if !is_preview(&release.folder) {
         stored_features::fill(&nodes);
+    }
+    if has_groups(&release.folder) {
+        stored_groups::fill(&nodes, None);
     }
     let [a, b] = &nodes;
     let mut source = Client::connect(a, &Connect::v5("source"));

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use sluice_harness::scenarios::stored_features;
+use sluice_harness::scenarios::{stored_features, stored_groups};
 use sluice_harness::services::services;
 use sluice_harness::support::Broker;
-use sluice_harness::support::releases::{self, is_preview, release_files};
+use sluice_harness::support::releases::{self, has_groups, is_preview, release_files};
 
 use super::check::check;
 use super::fill::{self, End, node};
@@ -25,6 +25,9 @@ fn check_release(nodes: &[Broker], path: &Path) {
     check(nodes);
     if !is_preview(path) {
         stored_features::check(nodes);
+    }
+    if has_groups(path) {
+        stored_groups::check(&nodes[0]);
     }
 }
 

@@ -18,6 +18,7 @@ pub mod replay;
 pub mod revocation;
 pub mod rewrite_moves;
 pub mod stored_features;
+pub mod stored_groups;
 pub mod tenant_life;
 pub mod tenant_quotas;
 pub mod twin_tenants;

@@ -25,6 +25,11 @@ pub fn is_preview(path: &Path) -> bool {
     ["e96d0f33", "79f6490a", "bfd615f7"].iter().any(|name| path.starts_with(folder().join(name)))
 }
 
+/// Whether a file or folder belongs to a release after 0.2.0.
+pub fn has_groups(path: &Path) -> bool {
+    !is_preview(path) && !path.starts_with(folder().join("0.2.0"))
+}
+
 /// A build to record, and the folder for its files.
 pub struct Recording {
     pub program: PathBuf,
