@@ -1,14 +1,15 @@
 //! Decodes random bytes as packets of all versions, from clients and servers. The codec must not
 //! panic, and must reject incomplete packets. Each decoded packet must survive a round trip through
 //! the encoder and the decoder, unless it has an invalid topic filter, which cannot be encoded.
+//! Describing the bytes for a packet trace must not panic either.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use sluice_mqtt::ProtocolVersion;
 use sluice_mqtt::codec::{
-    EncodeError, MAX_PACKET_SIZE, Packet, Peer, PublishHeader, decode, encode,
-    forwarded_properties, frame_length, peek_protocol_level,
+    EncodeError, MAX_PACKET_SIZE, Packet, Peer, PublishHeader, decode, describe, encode,
+    forwarded_properties, frame_length, is_connect_of, peek_protocol_level, visible_bytes,
 };
 
 fuzz_target!(|data: &[u8]| {
@@ -21,6 +22,10 @@ fuzz_target!(|data: &[u8]| {
     };
     let from = if choice & 4 == 0 { Peer::Client } else { Peer::Server };
     let _ = peek_protocol_level(frame);
+    let with_payloads = choice & 8 != 0;
+    describe(frame, negotiated.unwrap_or(ProtocolVersion::V5), with_payloads);
+    is_connect_of(frame, "c");
+    assert!(frame.starts_with(visible_bytes(frame, "c", with_payloads)));
     let length = frame_length(frame, negotiated, from, MAX_PACKET_SIZE);
     let Ok(Some(length)) = length else {
         assert!(decode(frame, negotiated, from).is_err());

@@ -28,7 +28,7 @@ impl Ctl {
         Self { folder: TempDir::new().unwrap(), url: format!("http://{}", broker.http_address()) }
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
         command
             .env_clear()

@@ -86,6 +86,7 @@ mod open_access;
 mod openapi;
 mod operations;
 mod ordering;
+mod packet_trace;
 mod payloads;
 mod problems;
 mod properties;

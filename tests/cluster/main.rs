@@ -53,6 +53,7 @@ mod needs;
 mod network;
 mod nodes;
 mod overload;
+mod packet_trace;
 mod partition;
 mod payloads;
 mod power_cut;

@@ -15,6 +15,7 @@ pub mod http_service;
 pub mod load;
 pub mod mosquitto;
 pub mod operator;
+pub mod packet_trace;
 pub mod problem_watcher;
 pub mod programs;
 pub mod scenarios;

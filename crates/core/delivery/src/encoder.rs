@@ -101,22 +101,20 @@ impl Encoder {
         // A shared payload keeps its whole batch in memory until the client has read it.
         let pins_batch = output.socket_is_full() && pins_other_messages(copy.batch, copy.index);
         let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES && !pins_batch;
-        let (bytes, encoded) = output.buffer().push_with(|out| {
+        let encode = |out: &mut Vec<u8>| {
             let encoded = header.encode(out).is_ok();
             if encoded && !share_payload {
                 out.extend_from_slice(view.payload);
             }
             encoded
-        });
-        if !encoded {
+        };
+        if !output.push(encode, if share_payload { view.payload } else { &[] }) {
             // The only possible error: properties have made the packet larger than MQTT allows.
             return SendOutcome::TooLarge;
         }
-        output.count(bytes);
         if share_payload {
             let memory = copy.batch.payload_memory(copy.index);
-            let held = output.buffer().push_shared(copy.batch.payload(copy.index), memory);
-            output.count(held);
+            output.push_shared(copy.batch.payload(copy.index), memory);
         }
         if let (AliasLookup::First(alias), Some(aliases)) = (aliased, &mut self.aliases) {
             aliases.remember(topic, alias);

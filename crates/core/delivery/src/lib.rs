@@ -95,6 +95,7 @@ pub use config::DeliveryConfig;
 pub use delayed_memory::DelayedMemory;
 pub use group_leases::GroupSettings;
 pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
+pub use output::OutputTap;
 pub use send_limits::SendLimits;
 pub use session_handles::{
     HandleId, SessionHandle, SessionHandles, SessionSnapshot, last_session_number,

@@ -134,6 +134,12 @@ impl OutBuffer {
         (added, result)
     }
 
+    /// The `len` bytes that the last call of [`Self::push_with`] has added.
+    pub(super) fn newest(&self, len: usize) -> &[u8] {
+        let chunk = self.chunks.back().map(OutputChunk::unsent).unwrap_or_default();
+        &chunk[chunk.len().saturating_sub(len)..]
+    }
+
     /// Appends bytes without copying them. `memory` is the size of the allocation that they keep
     /// alive. Returns how many bytes count towards the high-water mark.
     pub(super) fn push_shared(&mut self, bytes: Bytes, memory: usize) -> usize {

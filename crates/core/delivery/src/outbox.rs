@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use super::client_topics::may_receive;
 use super::lease_sender::serve_groups;
 use super::lock::Lock;
+use super::output::OutputTap;
 use super::pending_pubrecs::PendingPubrecs;
 use super::queue_cursor::QueueCursor;
 use super::write_state::WriteState;
@@ -138,6 +139,11 @@ impl Outbox {
 
     pub fn settings(&self) -> OutboxSettings {
         self.state.lock().settings().clone()
+    }
+
+    /// Shows all later packets to `tap`.
+    pub fn set_tap(&self, tap: Arc<dyn OutputTap>) {
+        self.state.lock().output.set_tap(tap);
     }
 
     /// Attaches the session's queue. From now on, QoS 1 and 2 messages come from it, in order.

@@ -1,13 +1,21 @@
 //! The bytes that wait for a connection's socket, and whether more may be added.
 
 use std::io::{self, IoSlice};
+use std::sync::Arc;
 
+use bytes::Bytes;
 use sluice_telemetry::{CountGuard, metrics};
 
 use super::DeliveryConfig;
 use super::backlog_memory::BacklogShare;
 use super::out_buffer::{OutBuffer, Released};
 use super::watermark::{Crossing, Watermark};
+
+/// Sees each packet that an outbox adds to its buffer. It runs under the outbox's lock.
+pub trait OutputTap: Send + Sync {
+    /// `packets` are whole, except that a single PUBLISH can continue in `payload`.
+    fn sent(&self, packets: &[u8], payload: &[u8]);
+}
 
 pub(super) struct Output {
     /// `None` while there is nothing to write.
@@ -18,6 +26,7 @@ pub(super) struct Output {
     socket_is_full: bool,
     /// While this guard exists, the metrics count the connection as non-writable.
     non_writable: Option<CountGuard>,
+    tap: Option<Arc<dyn OutputTap>>,
 }
 
 impl Output {
@@ -31,6 +40,7 @@ impl Output {
             backlog: BacklogShare::new(&config.backlog_memory),
             socket_is_full: false,
             non_writable: None,
+            tap: None,
         }
     }
 
@@ -60,9 +70,27 @@ impl Output {
         self.socket_is_full = true;
     }
 
-    /// Call [`Self::count`] for the bytes that are added to the result.
-    pub(super) fn buffer(&mut self) -> &mut OutBuffer {
-        self.buffer.get_or_insert_with(OutBuffer::begin)
+    pub(super) fn set_tap(&mut self, tap: Arc<dyn OutputTap>) {
+        self.tap = Some(tap);
+    }
+
+    /// Adds the packets that `encode` writes. If they are one PUBLISH without its `payload`, the
+    /// caller must [add that](Self::push_shared) next.
+    #[inline]
+    pub(super) fn push<T>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> T, payload: &[u8]) -> T {
+        let buffer = self.buffer.get_or_insert_with(OutBuffer::begin);
+        let (bytes, result) = buffer.push_with(encode);
+        if let Some(tap) = &self.tap {
+            tap.sent(buffer.newest(bytes), payload);
+        }
+        self.count(bytes);
+        result
+    }
+
+    /// See [`OutBuffer::push_shared`].
+    pub(super) fn push_shared(&mut self, payload: Bytes, memory: usize) {
+        let held = self.buffer.get_or_insert_with(OutBuffer::begin).push_shared(payload, memory);
+        self.count(held);
     }
 
     pub(super) fn count(&mut self, bytes: usize) {

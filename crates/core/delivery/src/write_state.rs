@@ -310,8 +310,7 @@ impl WriteState {
         encode: impl FnOnce(&mut Vec<u8>) -> T,
     ) -> T {
         metrics::SENT_CONTROL_PACKETS.add(packets as u64);
-        let (bytes, result) = self.output.buffer().push_with(encode);
-        self.output.count(bytes);
+        let result = self.output.push(encode, &[]);
         self.pause_if_congested();
         result
     }

@@ -50,6 +50,7 @@ use crate::state::events::Events;
 use crate::state::quotas::checks::TenantQuotas;
 use crate::state::registry::Registry;
 use crate::subscribe::change::Subscribing;
+use crate::trace::traces::Traces;
 
 /// The components that `Sessions` starts or hands out. No component has access to this struct.
 pub(crate) struct Components {
@@ -141,16 +142,18 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let claims = Claims::new(deps, &store, &engine, &registry, &lifecycle, &members);
     let connector =
         Connector::new(deps, &claims, &engine, &registry, &lifecycle, &members, &rejections);
+    let traces = Traces::new(&deps.node.0);
     let publishing = Publishing::new(deps, &flow, &events, registry.quotas());
     let subscribing = Subscribing::new(deps, &registry, &engine, &members, &events, &flow);
-    let handshakes = Handshakes::new(deps, &drain, &events, &subscribing, connector);
+    let handshakes = Handshakes::new(deps, &drain, &events, &subscribing, &traces, connector);
     let connections =
         Connections::new(deps, handshakes, &publishing, &flow, &subscribing, &lifecycle, &events);
     let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);
     let emptier = QueueEmptier::new(&registry, &deps.queues.session, &events, &deps.journal);
     let rewrite_node = RewriteNode::new(deps, &registry, &subscribing);
     let tenants = deps.security.tenants();
-    let answers = Answers::new(&registry, &subscribing, emptier, rewrite_node, tenants, &flow);
+    let answers =
+        Answers::new(&registry, &subscribing, emptier, rewrite_node, tenants, &flow, traces);
     let nodes = Nodes::new(deps, answers);
     Components {
         config: deps.config.clone(),

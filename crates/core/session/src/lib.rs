@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `config`, `dependencies` | the settings, and the parts of the broker that sessions use |
 //! | `row` | the stored form of a session, and the rules of a claim |
+//! | `trace` | the packets of single clients, for administrators |
 //! | `client` | the state of one connected client |
 //! | `state` | the sessions of this node, and their locks |
 //! | `drain`, `readiness` | whether this node accepts clients |
@@ -91,6 +92,7 @@
 //! | keep-alive check | `connection::checks` | 1 | disconnects silent clients, and those whose appends are overdue or whose tokens have expired; disconnects all clients of a node that is isolated from Kafka |
 //! | permission changes | `connection::checks` | 1 | disconnects clients that are blocked, or whose authentication is no longer valid |
 //! | questions, answer | `admin` | 1, and 1 per question | answer administrators' questions about this node's clients |
+//! | trace lease, trace end | `trace::traces`, `admin::trace_reader` | 1 each per packet trace | end the trace on this node if its reader is gone, and on all nodes when it stops |
 //! | log monitor | `publish::flow` | 1 | pauses publishers while the dispatcher lags too far behind the log |
 //! | session timers | `lifecycle::transitions` | 1 | publishes delayed Wills and ends expired sessions |
 //! | will | `lifecycle::transitions` | 1 per Will, on a single node | waits until the Will is in the log, and retries if necessary |
@@ -133,6 +135,7 @@ mod row;
 mod sessions;
 mod state;
 mod subscribe;
+mod trace;
 
 pub use admin::answers::{ClientState, ConnectionState};
 pub use admin::commands::{SessionCommands, SessionError};
@@ -142,6 +145,7 @@ pub use admin::rewrite_holders::Bindings;
 pub use admin::rewrites::{RewriteEditor, RewriteError, RewriteReport};
 pub use admin::shares::{GroupView, MemberView, ShareDraft, ShareError, Shares};
 pub use admin::tenant_data::TenantData;
+pub use admin::trace_reader::TraceReader;
 pub use admin::unacknowledged::Unacknowledged;
 pub use admin::views::{SessionView, SessionViews, SubscriptionView};
 pub use client::conn::EndReason;
@@ -175,6 +179,8 @@ pub use state::quotas::checks::{CurrentUsage, TenantQuotas};
 pub use state::reporter::WantedEvents;
 pub use subscribe::edit::{EditError, SubscriptionEdit};
 pub use subscribe::moves::impact::{Affected, AffectedKind, AffectedList};
+pub use trace::record::{TraceEntry, TraceEntryKind};
+pub use trace::traces::TooManyTraces;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

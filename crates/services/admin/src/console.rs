@@ -50,6 +50,7 @@ static FILES: &[(&str, &[u8])] = files! {
     "pages/backup.js"
     "pages/client-queue.js"
     "pages/client-subscriptions.js"
+    "pages/client-trace.js"
     "pages/clients.js"
     "pages/cluster.js"
     "pages/connect-device.js"

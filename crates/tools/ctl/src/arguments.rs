@@ -17,6 +17,7 @@ use super::providers::ProvidersCommand;
 use super::rules::RulesCommand;
 use super::schemas::SchemasCommand;
 use super::tenants::TenantsCommand;
+use super::trace::TraceArgs;
 
 #[derive(Debug, Args)]
 pub struct CtlArgs {
@@ -48,6 +49,8 @@ pub(crate) enum CtlCommand {
     /// Inspect and manage clients and their sessions.
     #[command(subcommand)]
     Clients(ClientsCommand),
+    /// Show each packet that one client sends and receives.
+    Trace(TraceArgs),
     /// Inspect subscriptions and find the subscribers of a topic.
     #[command(subcommand)]
     Topics(TopicsCommand),
@@ -119,7 +122,7 @@ pub(crate) enum CtlCommand {
         /// until the node restarts.
         level: Option<String>,
     },
-    /// Show who has changed something, logged in, published, or read past payloads.
+    /// Show who has changed something, logged in, published, traced a client, or read past payloads.
     AuditLog {
         /// Only entries of this type.
         #[arg(long, value_parser = ["change", "login", "publish", "read"])]

@@ -34,6 +34,7 @@ use super::rules::rules;
 use super::schemas::{decoded_line, schemas};
 use super::security::{accounts, blocks, certificates};
 use super::tenants::{tenant_status, tenants};
+use super::trace::trace;
 
 type Result<T> = std::result::Result<T, CtlError>;
 
@@ -54,6 +55,7 @@ pub(crate) fn run(command: CtlCommand, mut client: Client, output: &Output) -> R
         }
         CtlCommand::Nodes(command) => nodes(client, command, output),
         CtlCommand::Clients(command) => clients(client, command, output),
+        CtlCommand::Trace(args) => trace(client, &args, output),
         CtlCommand::Topics(TopicsCommand::Match { topic, limit }) => {
             subscribers(client, &topic, &limit, output)
         }

@@ -37,6 +37,7 @@ mod rules;
 mod schemas;
 mod security;
 mod tenants;
+mod trace;
 
 use std::io::{Read, Write};
 use std::process::ExitCode;

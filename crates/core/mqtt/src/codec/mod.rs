@@ -11,6 +11,7 @@
 #![deny(clippy::cast_possible_truncation)]
 
 mod decode;
+mod describe;
 mod encode;
 mod error;
 mod forwarded;
@@ -21,6 +22,9 @@ mod reader;
 mod writer;
 
 pub use decode::{MAX_FILTERS, decode};
+pub use describe::{
+    Description, FieldValue, describe, hex, is_connect_of, packet_name, visible_bytes,
+};
 pub use encode::{EncodeLimits, PublishHeader, connack_v3_code, encode, encode_ack, encode_within};
 pub use error::{DecodeError, DecodeErrorKind, EncodeError};
 pub use forwarded::{ForwardedProperty, forwarded_properties, put_forwarded_property};

@@ -12,12 +12,14 @@ use sluice_tenants::{TenantState, Tenants};
 
 use super::empty_queue::QueueEmptier;
 use super::rewrite_node::{Order, RewriteNode};
+use super::trace_node::{self, TraceRead};
 use crate::client::conn::{Conn, mount_of};
 use crate::publish::flow::FlowControl;
 use crate::row::will::WillView;
 use crate::state::registry::Registry;
 use crate::subscribe::change::Subscribing;
 use crate::subscribe::edit::SubscriptionEdit;
+use crate::trace::traces::Traces;
 
 /// A node reports only this many of the backlogs in its memory: the largest.
 const MAX_BACKLOGS: usize = 500;
@@ -42,6 +44,10 @@ pub(super) enum Question {
     Rewrite(Order),
     /// Answered with whether the node knows that the tenant is being deleted.
     IsDeleting { tenant: String },
+    /// Answered with a `Result<TracePage, TooManyTraces>`.
+    ReadTrace(TraceRead),
+    /// Answered with null.
+    StopTrace { id: u64 },
 }
 
 /// The details that only the node of a session knows.
@@ -89,6 +95,7 @@ pub(crate) struct Answers {
     rewrites: RewriteNode,
     tenants: Arc<Tenants>,
     flow: Arc<FlowControl>,
+    traces: Arc<Traces>,
 }
 
 impl Answers {
@@ -99,6 +106,7 @@ impl Answers {
         rewrites: RewriteNode,
         tenants: &Arc<Tenants>,
         flow: &Arc<FlowControl>,
+        traces: Arc<Traces>,
     ) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
@@ -107,6 +115,7 @@ impl Answers {
             rewrites,
             tenants: Arc::clone(tenants),
             flow: Arc::clone(flow),
+            traces,
         })
     }
 
@@ -128,6 +137,13 @@ impl Answers {
             Question::IsDeleting { tenant } => {
                 let state = self.tenants.get(&tenant).map(|tenant| tenant.state());
                 encode(&(state == Some(TenantState::Deleting)))
+            }
+            Question::ReadTrace(read) => {
+                encode(&trace_node::read(&self.traces, &self.registry, read).await)
+            }
+            Question::StopTrace { id } => {
+                self.traces.stop(id);
+                encode(&())
             }
             Question::Count(selector) => blocking(move || self.count(*selector)).await,
             Question::BacklogsInMemory => blocking(move || self.backlogs_in_memory()).await,

@@ -17,11 +17,14 @@ use super::answers::{ClientState, Question};
 use super::commands::SessionError;
 use super::empty_queue::{Emptied, within};
 use super::nodes::Nodes;
+use super::trace_reader::TraceReader;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::publish::gate::SlowedPublisher;
 use crate::state::registry::Registry;
 use crate::subscribe::edit::{EditError, SubscriptionEdit};
+use crate::trace::record::TraceEntry;
+use crate::trace::traces::{Subject, TooManyTraces};
 
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: usize = 512 << 10;
@@ -167,6 +170,18 @@ impl ClientInspector {
     /// The publishers that wait at the gate of each node, or `None` if the node does not answer.
     pub async fn slowed_publishers(&self) -> Vec<(String, Option<Vec<SlowedPublisher>>)> {
         self.nodes.ask_all(Question::SlowedPublishers).await
+    }
+
+    /// Starts to record the packets of a client on all nodes, for a reader from `tenant`. Also
+    /// returns the first entries.
+    pub async fn trace(
+        &self,
+        client_id: &str,
+        tenant: Option<&str>,
+        with_payloads: bool,
+    ) -> Result<(TraceReader, Vec<TraceEntry>), TooManyTraces> {
+        let subject = Subject { client_id: client_id.to_owned(), tenant: tenant.map(Into::into) };
+        TraceReader::start(&self.nodes, subject, with_payloads).await
     }
 
     /// Counts the selected clients that are connected to any node.

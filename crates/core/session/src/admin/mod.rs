@@ -5,8 +5,10 @@
 //! * `commands`: disconnects clients and deletes sessions, on any node
 //! * `empty_queue`: deletes the waiting messages of a session on this node
 //! * `rewrite_node`: this node's part in a change of the rewrite rules
+//! * `trace_node`: this node's part in a packet trace
 //! * `answers`: the details that only the node of a session knows
 //! * `nodes`: asks that node
+//! * `trace_reader`: collects a packet trace from all nodes
 //! * `inspector`: connections and queues, on any node
 //! * `shares`: shared groups and their settings
 //! * `drained_groups`: the groups that their members can leave
@@ -27,5 +29,7 @@ pub(crate) mod rewrite_node;
 pub(crate) mod rewrites;
 pub(crate) mod shares;
 pub(crate) mod tenant_data;
+mod trace_node;
+pub(crate) mod trace_reader;
 pub(crate) mod unacknowledged;
 pub(crate) mod views;

@@ -1,8 +1,8 @@
 //! A connection as other tasks see it: its client, its state, and functions to end it.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use std::{fmt, io};
@@ -29,6 +29,7 @@ use super::read_buffer::ReadBuffer;
 use super::replays::Replays;
 use super::request::ConnectRequest;
 use crate::row::format::SessionRow;
+use crate::trace::tap::Tap;
 
 /// An active connection becomes idle when its client has sent nothing for this long.
 const IDLE_AFTER_MS: u64 = 10_000;
@@ -192,6 +193,8 @@ pub(crate) struct Conn {
     /// Wakes the session task while it waits for the socket. Waiting for `changed` instead would
     /// make every idle connection larger.
     reader_waker: Mutex<Option<Waker>>,
+    /// Set once the client is traced.
+    tap: OnceLock<Arc<Tap>>,
 }
 
 /// Counts a connected, persistent APPLICATION client and its shared groups in the metrics.
@@ -232,7 +235,7 @@ impl Conn {
         outbox: Arc<Outbox>,
         inbound_state: Arc<InboundState>,
     ) -> Self {
-        Self {
+        let conn = Self {
             client_id: request.client_id.clone(),
             incarnation: row.incarnation,
             epoch: row.epoch,
@@ -267,7 +270,26 @@ impl Conn {
             ending: Mutex::new(None),
             changed: Notify::new(),
             reader_waker: Mutex::new(None),
+            tap: OnceLock::new(),
+        };
+        if let Some(tap) = &request.tap {
+            conn.attach_tap(|| Arc::clone(tap));
         }
+        conn
+    }
+
+    #[inline]
+    pub(crate) fn tap(&self) -> Option<&Arc<Tap>> {
+        self.tap.get()
+    }
+
+    /// Returns the connection's tap. Calls `create` if it has none.
+    pub(crate) fn attach_tap(&self, create: impl FnOnce() -> Arc<Tap>) -> &Arc<Tap> {
+        self.tap.get_or_init(|| {
+            let tap = create();
+            self.outbox.set_tap(Arc::<Tap>::clone(&tap));
+            tap
+        })
     }
 
     #[inline]

@@ -52,6 +52,8 @@ pub(crate) struct ReadBuffer {
     bytes: Vec<u8>,
     start: usize,
     end: usize,
+    /// A trace has seen this many of the undecoded bytes.
+    traced: usize,
 }
 
 impl ReadBuffer {
@@ -65,7 +67,14 @@ impl ReadBuffer {
     #[inline]
     pub(crate) fn consume(&mut self, len: usize) {
         self.start += len;
+        self.traced = self.traced.saturating_sub(len);
         debug_assert!(self.start <= self.end, "consumed more bytes than were read");
+    }
+
+    /// Passes the bytes that no trace has seen to `record`, which returns how many it has taken.
+    /// They begin with a packet.
+    pub(crate) fn trace(&mut self, record: impl FnOnce(&[u8]) -> usize) {
+        self.traced += record(&self.unread()[self.traced..]);
     }
 
     /// Reads once, and returns 0 at the end of the stream. `packet_len` is the length of the

@@ -13,6 +13,7 @@ use super::incoming::PeerInfo;
 use crate::row::claim::Claim;
 use crate::row::format::{ClientDetails, SessionRow};
 use crate::row::will::WillRow;
+use crate::trace::tap::Tap;
 
 /// A CONNECT of an authenticated client, with the effective values for its connection.
 pub(crate) struct ConnectRequest {
@@ -34,6 +35,8 @@ pub(crate) struct ConnectRequest {
     pub(crate) application: bool,
     pub(crate) will: Option<Box<WillRow>>,
     pub(crate) settings: OutboxSettings,
+    /// Present if the client is traced.
+    pub(crate) tap: Option<Arc<Tap>>,
 }
 
 impl ConnectRequest {

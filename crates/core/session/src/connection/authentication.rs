@@ -154,6 +154,7 @@ where
     let v5 = ProtocolVersion::V5;
     let mut bytes = Vec::new();
     codec::encode(challenge, v5, &mut bytes).map_err(|_| ReasonCode::UnspecifiedError)?;
+    stream.trace_sent(&bytes);
     let write_failed = |_| ReasonCode::UnspecifiedError;
     stream.write.write_all(&bytes).await.map_err(write_failed)?;
     stream.write.flush().await.map_err(write_failed)?;

@@ -1,5 +1,6 @@
 //! The handshake of a connection, from its first byte to CONNACK.
 
+use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
@@ -37,6 +38,8 @@ use crate::row::will::WillRow;
 use crate::state::events::Events;
 use crate::state::reporter::RefusedConnect;
 use crate::subscribe::change::Subscribing;
+use crate::trace::tap::Tap;
+use crate::trace::traces::Traces;
 
 static LONG_CLIENT_ID_LOG: Throttle = Throttle::per_minute();
 
@@ -50,6 +53,7 @@ pub(crate) struct Handshakes {
     drain: Arc<Drain>,
     events: Arc<Events>,
     subscribing: Arc<Subscribing>,
+    traces: Arc<Traces>,
     connector: Connector,
 }
 
@@ -59,6 +63,7 @@ impl Handshakes {
         drain: &Arc<Drain>,
         events: &Arc<Events>,
         subscribing: &Arc<Subscribing>,
+        traces: &Arc<Traces>,
         connector: Connector,
     ) -> Self {
         Self {
@@ -70,6 +75,7 @@ impl Handshakes {
             drain: Arc::clone(drain),
             events: Arc::clone(events),
             subscribing: Arc::clone(subscribing),
+            traces: Arc::clone(traces),
             connector,
         }
     }
@@ -87,6 +93,7 @@ impl Handshakes {
         W: AsyncWrite + Unpin,
     {
         let IncomingConnection { peer, connect_by, mut evicted, .. } = incoming;
+        stream.tap = self.traces.is_active().then(|| self.traces.tap(&peer, None));
         let connect = tokio::select! {
             biased;
             // The listener has evicted this connection, because `listener.max_handshakes` is
@@ -96,7 +103,7 @@ impl Handshakes {
                 connect.unwrap_or(Err(RejectReason::Timeout.into()))
             }
         };
-        let connack = match connect {
+        let (connack, detail) = match connect {
             Ok(connect) => {
                 let version = connect.version;
                 let maximum_packet_size = connect.properties.maximum_packet_size;
@@ -104,48 +111,60 @@ impl Handshakes {
                 let own_id = Some(connect.client_id.clone()).filter(|id| !self.names_tenant(id));
                 let username = connect.username.clone();
                 let address = peer.address.map(|address| address.ip());
-                match self.answer(stream, connect, peer.clone(), evicted).await {
-                    Ok(accepted) => return Some(accepted),
-                    Err(Refusal { reason, is_unrecorded: true, .. }) => {
-                        Some(ErrorConnack { version, reason, maximum_packet_size })
-                    }
-                    Err(Refusal { reason, detail, is_authentication, mount, .. }) => {
-                        let client_id = global_id(&mount, &own_id.unwrap_or_default());
-                        let client_id = client_id.unwrap_or_else(|_| mount.client_id(""));
-                        let detail = detail.unwrap_or_else(|| reason.text().to_owned());
-                        self.events.reporter().refused(&RefusedConnect {
-                            client_id: &client_id,
-                            username: username.as_deref(),
-                            peer: &peer,
-                            version,
-                            reason,
-                            detail: &detail,
-                            is_authentication,
-                        });
-                        self.events.record_event(ClientEvent {
-                            mqtt_version: Some(version.level()),
-                            username: username.map(Into::into),
-                            address,
-                            reason: Some(detail.into()),
-                            reason_code: Some(reason.byte()),
-                            ..self.events.event(ClientEventKind::Refused, &client_id)
-                        });
-                        Some(ErrorConnack { version, reason, maximum_packet_size })
-                    }
+                let Refusal { reason, detail, is_authentication, is_unrecorded, mount } =
+                    match self.answer(stream, connect, peer.clone(), evicted).await {
+                        Ok(accepted) => return Some(accepted),
+                        Err(refusal) => refusal,
+                    };
+                let client_id = global_id(&mount, &own_id.unwrap_or_default());
+                let client_id = client_id.unwrap_or_else(|_| mount.client_id(""));
+                let detail = detail.unwrap_or_else(|| reason.text().to_owned());
+                self.identify(&mut stream.tap, |traced| traced == client_id.as_str());
+                if !is_unrecorded {
+                    self.events.reporter().refused(&RefusedConnect {
+                        client_id: &client_id,
+                        username: username.as_deref(),
+                        peer: &peer,
+                        version,
+                        reason,
+                        detail: &detail,
+                        is_authentication,
+                    });
+                    self.events.record_event(ClientEvent {
+                        mqtt_version: Some(version.level()),
+                        username: username.map(Into::into),
+                        address,
+                        reason: Some(detail.as_str().into()),
+                        reason_code: Some(reason.byte()),
+                        ..self.events.event(ClientEventKind::Refused, &client_id)
+                    });
                 }
+                (Some(ErrorConnack { version, reason, maximum_packet_size }), Cow::Owned(detail))
             }
             Err(ReadConnectError { reason, connack }) => {
                 drop(evicted);
                 peer.listener.kind().connection_rejected(reason);
                 let reason = reason.text();
                 tracing::debug!(%peer, reason, "connection rejected before CONNECT");
-                connack
+                // Without a login, the client belongs to no tenant.
+                let start = stream.buffer.unread();
+                let is_client =
+                    |id: &str| codec::is_connect_of(start, id) && !self.names_tenant(id);
+                self.identify(&mut stream.tap, is_client);
+                (connack, Cow::Borrowed(reason))
             }
         };
         metrics::CONNECTION_REFUSED.inc();
+        let version = connack.map(|connack| connack.version);
         let connack = connack.map(|connack| connack.encode(stream.max_bytes()));
+        stream.trace_refusal(version.zip(connack.as_deref()), &detail);
         stream.close(connack).await;
         None
+    }
+
+    /// Keeps the tap of a handshake only if its client is traced. The first call decides.
+    fn identify(&self, tap: &mut Option<Arc<Tap>>, is_client: impl Fn(&str) -> bool) {
+        tap.take_if(|tap| !self.traces.identify(tap, is_client));
     }
 
     /// Answers a CONNECT. The first failed step determines the reason code in CONNACK. The steps
@@ -179,6 +198,7 @@ impl Handshakes {
         let mount = mount_of(authenticated.grant.as_deref()).clone();
         let in_mount = |refusal| Refusal { mount: mount.clone(), ..refusal };
         let client_id = global_id(&mount, own_id.as_str()).map_err(in_mount)?;
+        self.identify(&mut stream.tap, |traced| traced == client_id.as_str());
         let (grant, asked_at) = (authenticated.grant.as_deref(), Instant::now());
         let will = self.wills.admit(will, &client_id, &peer, grant).await.map_err(in_mount)?;
         if let Some(grant) = grant.filter(|grant| grant.has_topic_service()) {
@@ -196,6 +216,7 @@ impl Handshakes {
 
         // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
         let request = self.connect_request(&connect, &client_id, will, peer, &authenticated);
+        let request = ConnectRequest { tap: stream.tap.clone(), ..request };
         let mut connack =
             connack(&self.config, &connect, &request, authenticated, stream.max_packet_bytes);
         connack.properties.assigned_client_id = needs_id.then(|| own_id.to_string());
@@ -311,6 +332,7 @@ impl Handshakes {
             grant: grant.clone(),
             unverified_username: username.filter(|_| username != granted_username).map(Box::from),
             method: method.clone(),
+            tap: None,
         }
     }
 }
@@ -618,6 +640,7 @@ mod tests {
             write: tokio::io::sink(),
             buffer: ReadBuffer::default(),
             max_packet_bytes: 1024,
+            tap: None,
         };
         let Ok(connect) = read_connect(&mut stream).await else { panic!("CONNECT rejected") };
         assert_eq!(connect.properties.user_properties.capacity(), 0);

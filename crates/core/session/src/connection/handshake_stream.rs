@@ -1,13 +1,16 @@
 //! The stream of a connection during its handshake, before the outbox takes over writing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_delivery::OutputTap;
 use sluice_mqtt::ProtocolVersion;
 use sluice_mqtt::codec::{self, DecodeError, Peer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::client::read_buffer::ReadBuffer;
+use crate::trace::tap::Tap;
 
 /// Size of a CONNECT, and of an AUTH before CONNACK: small, because the client is not authenticated
 /// yet. Larger ones are refused with 0x95 (v3: the connection is closed).
@@ -31,6 +34,8 @@ pub(super) struct HandshakeStream<R, W> {
     /// Bytes that were read but not decoded.
     pub(super) buffer: ReadBuffer,
     pub(super) max_packet_bytes: u32,
+    /// Present if the client is traced, or may turn out to be.
+    pub(super) tap: Option<Arc<Tap>>,
 }
 
 /// Why no packet was read.
@@ -55,6 +60,9 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
             if let Some(frame) = frame.map_err(NoPacket::Malformed)? {
                 packet_len = frame.total;
                 if unread.len() >= packet_len {
+                    if let Some(tap) = &self.tap {
+                        self.buffer.trace(|bytes| tap.received(bytes, max_bytes));
+                    }
                     return Ok(packet_len);
                 }
             }
@@ -82,6 +90,25 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
     /// The size limit for packets during the handshake.
     pub(super) fn max_bytes(&self) -> u32 {
         self.max_packet_bytes.min(CONNECT_BYTES)
+    }
+
+    /// Shows a packet that is about to be written to the client's traces.
+    pub(super) fn trace_sent(&self, packet: &[u8]) {
+        if let Some(tap) = &self.tap {
+            tap.sent(packet, &[]);
+        }
+    }
+
+    /// Ends the traces of a refused client with its last bytes, the answer, and the reason.
+    pub(super) fn trace_refusal(&mut self, answer: Option<(ProtocolVersion, &[u8])>, reason: &str) {
+        let max_bytes = self.max_bytes();
+        let Some(tap) = &self.tap else { return };
+        self.buffer.trace(|bytes| tap.received_last(bytes, max_bytes));
+        if let Some((version, packet)) = answer {
+            tap.set_version(version);
+            tap.sent(packet, &[]);
+        }
+        tap.closed(reason);
     }
 
     /// Sends the last packet, if there is one, and closes the stream, including its WebSocket or

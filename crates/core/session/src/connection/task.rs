@@ -219,7 +219,7 @@ impl Connections {
         let socket = incoming.socket.take();
         let buffer = ReadBuffer::default();
         let max_packet_bytes = incoming.max_packet_bytes;
-        let mut stream = HandshakeStream { read, write, buffer, max_packet_bytes };
+        let mut stream = HandshakeStream { read, write, buffer, max_packet_bytes, tap: None };
         let (conn, tracker_token) = self.handshakes.accept(&mut stream, *incoming).await?;
         let _end_on_panic = EndOnPanic::new(&self.lifecycle, &conn);
         metrics::CONNECTION_ACCEPTED.inc();
@@ -526,6 +526,9 @@ impl SessionTask {
         if let Some(inbound) = &mut self.inbound {
             inbound.refresh_pending();
         }
+        if let Some(tap) = self.conn.tap() {
+            self.buffer.trace(|bytes| tap.received(bytes, self.max_packet_bytes));
+        }
         let stop = loop {
             if let Some(inbound) = &self.inbound
                 && (inbound.batch_fills_read_ahead() || inbound.batch_is_full())
@@ -724,6 +727,9 @@ impl SessionTask {
         {
             log_too_large(&self.conn, self.buffer.unread(), self.max_packet_bytes);
         }
+        if let Some(tap) = self.conn.tap() {
+            self.buffer.trace(|bytes| tap.received_last(bytes, self.max_packet_bytes));
+        }
         // The peer can delay closing the connection, so free the read buffer first.
         self.buffer = ReadBuffer::default();
         self.packet_memory = None;
@@ -745,6 +751,11 @@ impl SessionTask {
         self.shared.lifecycle.disconnected(&self.conn, end).await;
         // The writer gives up if the peer does not read.
         drop(timeout(LAST_PACKET_TIMEOUT, self.conn.outbox.closed()).await);
+        if let Some(tap) = self.conn.tap() {
+            let has_unsent = self.conn.outbox.status().buffered > 0;
+            let unsent = if has_unsent { "; the last packets were not sent" } else { "" };
+            tap.closed(&format!("{}{unsent}", self.conn.describe_end(end)));
+        }
         self.tracker_token = None;
         if end.reason().is_some() {
             linger(&mut read).await;

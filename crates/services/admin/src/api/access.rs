@@ -133,6 +133,31 @@ impl HistoryViewer {
     }
 }
 
+/// A caller with any role who traces the packets of a client.
+pub(super) struct TraceViewer(HistoryViewer, StreamViewer);
+
+impl TraceViewer {
+    pub(super) fn may_continue(&self, api: &Api) -> bool {
+        self.1.may_continue(api)
+    }
+
+    /// The caller must have had the grant since the trace began.
+    pub(super) fn may_read_payloads(&self, api: &Api) -> bool {
+        let has_grant = |caller: &Caller| caller.privileges().may_read_history();
+        has_grant(&self.0.caller)
+            && api.accounts.caller(&self.1.token).is_some_and(|it| has_grant(&it))
+    }
+
+    /// Adds the trace to the audit log, even if it repeats a recent one.
+    pub(super) fn log_trace(&self, client_id: &str) {
+        let HistoryViewer { caller, address, history } = &self.0;
+        let with_payloads = caller.privileges().may_read_history();
+        let action = if with_payloads { "client traced with payloads" } else { "client traced" };
+        let entry = AuditEntry::new(&caller.full_name(), *address, action, client_id);
+        history.audit.record_for(tenant_name(caller), AuditKind::Read, entry);
+    }
+}
+
 /// Logs a login, a failed login or a logout, and adds it to the audit log.
 pub(super) fn log_login(
     api: &Api,
@@ -215,6 +240,15 @@ impl Access for Administrator {
 impl Access for HistoryViewer {
     fn of(caller: Caller, parts: &Parts, api: &Api) -> Result<Self, ApiError> {
         Ok(Self { caller, address: address(parts), history: Arc::clone(api.sessions.history()) })
+    }
+}
+
+impl Access for TraceViewer {
+    const IS_STREAM: bool = true;
+
+    fn of(caller: Caller, parts: &Parts, api: &Api) -> Result<Self, ApiError> {
+        let stream = StreamViewer { token: token(parts).to_owned() };
+        Ok(Self(HistoryViewer::of(caller, parts, api)?, stream))
     }
 }
 

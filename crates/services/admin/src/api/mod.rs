@@ -22,6 +22,7 @@ mod certificates;
 mod client_details;
 mod client_queue;
 mod client_subscriptions;
+mod client_trace;
 mod clients;
 mod credential_body;
 mod credential_columns;

@@ -14,11 +14,11 @@ use utoipa_axum::router::OpenApiRouter;
 use super::state::Api;
 use super::{
     access_check, affected_clients, api_keys, audit_log, auth, authentication_providers, backup,
-    blocked_clients, certificates, client_details, client_queue, client_subscriptions, clients,
-    credential_import, credentials, database_test, delayed_messages, dropped_messages, explain,
-    filters, history, history_setting, integrations, license, log_level, message_rules,
-    message_search, message_series, messages, nodes, oidc, openapi, overview, partitions,
-    payload_schemas, problems, provider_configuration, retained, settings, shares,
+    blocked_clients, certificates, client_details, client_queue, client_subscriptions,
+    client_trace, clients, credential_import, credentials, database_test, delayed_messages,
+    dropped_messages, explain, filters, history, history_setting, integrations, license, log_level,
+    message_rules, message_search, message_series, messages, nodes, oidc, openapi, overview,
+    partitions, payload_schemas, problems, provider_configuration, retained, settings, shares,
     slow_subscribers, slowed_publishers, storage, subscriptions, tbmq, tenant_usage, tenants,
     topic_tree, topics,
 };
@@ -103,6 +103,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(subscriptions::routes())
         .merge(client_details::routes())
         .merge(client_queue::routes())
+        .merge(client_trace::routes())
         .merge(affected_clients::routes())
         .merge(retained::routes())
         .merge(shares::routes())

@@ -75,7 +75,7 @@ export function payload(data, size = data.length, decoded = undefined) {
   const choose = (chosen) => render(area,
     h('div.choices', names.map((name) =>
       h('button', { type: 'button', 'aria-pressed': String(name === chosen), onclick: () => choose(name) }, name)),
-    h('span', bytes(size), size > SHOWN_BYTES && chosen !== 'JSON' && `, the first ${number(SHOWN_BYTES)} bytes are shown`)),
+    h('span', bytes(size), size > shown.length && chosen !== 'JSON' && `, the first ${number(shown.length)} bytes are shown`)),
     h('pre', { tabindex: 0 }, views[chosen] || 'empty'),
     decoded && decoding(decoded));
   choose(names[0]);

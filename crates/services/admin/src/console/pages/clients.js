@@ -13,6 +13,7 @@ import {
 import { block } from './access.js';
 import { emptyQueue, queue, willSection } from './client-queue.js';
 import { subscriptionSection } from './client-subscriptions.js';
+import { clientTrace } from './client-trace.js';
 import { connectDevice } from './connect-device.js';
 import { clientDeliveries } from './deliveries.js';
 import { slowSubscribers } from './slow-subscribers.js';
@@ -117,12 +118,14 @@ function client(clientId, { type }) {
     'aria-label': 'Type of event',
     onchange: ({ target }) => { location.hash = address(['clients', clientId], { type: target.value }); },
   });
+  const trace = clientTrace(clientId);
   return [
     h('p.back', link(['clients'], {}, 'Clients')),
-    heading(clientId),
+    heading(clientId, trace.toggle),
     h('p.next',
       link(['topics', 'search'], { publisher: clientId }, 'Messages that it sent'),
       link(['topics', 'explain'], { clientId }, 'Explain a missing message')),
+    trace.section,
     h('div.columns', details, h('section',
       clientDeliveries(clientId),
       h('header.section', h('h2', 'Timeline'), types),
