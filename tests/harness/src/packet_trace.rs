@@ -55,7 +55,7 @@ impl Trace {
         entries
     }
 
-    /// The [`line`]s up to the next close of a connection.
+    /// The entries up to the next close of a connection, each as a [`line()`].
     #[track_caller]
     pub fn until_closed(&mut self) -> Vec<String> {
         self.until("CLOSED").iter().map(line).collect()

@@ -57,7 +57,7 @@ export function clientTrace(clientId) {
 
   const stop = () => {
     draw();
-    running.abort();
+    running?.abort();
     running = undefined;
     toggle.textContent = 'Trace packets';
     showState();
@@ -107,7 +107,7 @@ function row(entry) {
 }
 
 /** @param {Entry} entry */
-const invalid = ({ error, bytes: digits, omittedBytes }) => [
+const invalid = ({ error, bytes: digits, omittedBytes = 0 }) => [
   h('p', `Invalid: ${error}`),
   h('code', digits, omittedBytes > 0 && h('span.muted', ` (${number(omittedBytes)} more not shown)`)),
 ];
