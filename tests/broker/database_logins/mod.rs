@@ -2,6 +2,7 @@
 //! share a server, because its start takes longer than they do.
 
 mod configuration;
+mod django;
 mod emqx;
 mod fast_logins;
 mod go_auth;
@@ -109,6 +110,7 @@ impl Site {
         emqx::fixed_rules_surround_the_rows(self);
         emqx::version_4_works(self);
         go_auth::with_sql(self);
+        django::with_sql(self);
         vernemq::with_sql(self);
         spellings::only_the_exact_name_logs_in(self);
     }
@@ -138,6 +140,7 @@ fn existing_keys_in_redis_work_unchanged() {
     let mut site = Site::start(Kind::Redis);
     emqx::with_redis(&site);
     go_auth::with_redis(&site);
+    django::with_redis(&site);
     vernemq::with_redis(&site);
     configuration::secrets_stay_with_their_server(&site);
     configuration::mistakes_are_refused(&site);

@@ -1,6 +1,7 @@
 //! `sluice import emqx`, with an archive like those of `emqx ctl data export`.
 
 mod clients;
+mod data_sources;
 mod defaults;
 mod logins;
 mod mount_point;

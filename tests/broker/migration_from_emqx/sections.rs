@@ -116,7 +116,7 @@ const STOPPING: Names = &[
         "a2a_registry authorization.include_mountpoint authorization.topic_template_allow \
          bridges cluster.links durable_queues exhook file_transfer gateway listeners.quic \
          message_transformation mq multi_tenancy plugins.states psk_authentication \
-         schema_validation sources streams sys_topics",
+         schema_validation sources.rabbitmq streams sys_topics",
     ),
     (
         "mqtt.",
@@ -246,4 +246,40 @@ fn a_webhook_whose_certificate_was_not_verified_is_reported() {
         assert!(report.contains("integrations: 1"), "{report}");
         assert_eq!(stops(&report).contains("rule doors: "), is_reported, "{report}");
     }
+}
+
+#[test]
+fn systems_without_support_come_first() {
+    let rows = table([tuple([atom("row")])]);
+    for (config, tables, name) in [
+        ("authentication = [{mechanism = password_based, backend = mongodb}]", &[][..], "MongoDB"),
+        ("listeners.tcp.a.authentication = [{backend = mongodb}]", &[], "MongoDB"),
+        ("authorization.sources = [{type = mongodb}]", &[], "MongoDB"),
+        ("actions.mongodb.a.connector = c", &[], "MongoDB"),
+        ("bridges.mongodb_single.a.server = c", &[], "MongoDB"),
+        ("sources.rabbitmq.a.connector = c", &[], "RabbitMQ"),
+        (
+            "actions.rabbitmq.a.connector = c, psk_authentication.enable = true",
+            &[],
+            "RabbitMQ or pre-shared keys",
+        ),
+        ("", &[("emqx_psk", &rows[..])], "pre-shared keys"),
+    ] {
+        let report = dry_run(&format!("listeners.ssl.default.bind = 8883\n{config}"), tables);
+        let first = format!("Will stop working:\n  * Sluice does not support {name},");
+        assert!(report.starts_with(&first), "{config}: {report}");
+    }
+    let report = dry_run("authentication = [{backend = mongodb, enable = false}]", &[]);
+    assert!(!report.contains("MongoDB"), "{report}");
+}
+
+#[test]
+fn a_listener_without_client_certificates_keeps_the_file_with_its_chain() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    let config = format!("listeners.ssl.default.ssl_options.cacertfile = {path:?}");
+    let settings = sluice_migration::emqx::translate_config(&config).unwrap().settings;
+    let key = "listener.ssl.config.credentials.pem.ca_file";
+    assert!(settings.contains(&(key.into(), path.into())), "{settings:?}");
+    assert!(!settings.iter().any(|(key, _)| key.ends_with("client_auth")), "{settings:?}");
 }

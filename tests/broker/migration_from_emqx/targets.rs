@@ -8,7 +8,7 @@ use sluice_migration::emqx::translate_config;
 
 use super::{CONFIG, Moved, login, stops};
 
-fn with_rule(sql: &str, action: &str, rest: &str) -> String {
+pub(super) fn with_rule(sql: &str, action: &str, rest: &str) -> String {
     let (users, _) = CONFIG.split_once("rule_engine {").unwrap();
     format!("{users}rule_engine.rules.r {{sql = {sql:?}, actions = [{action}]}}\n{rest}")
 }

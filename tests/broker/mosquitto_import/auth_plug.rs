@@ -52,3 +52,19 @@ fn another_backend_could_deny_what_the_files_allow() {
     assert!(import.credentials.is_empty());
     assert!(import.stops[0].contains("only auth-plug's backend files"), "{:?}", import.stops);
 }
+
+#[test]
+fn a_build_for_django_keeps_its_hashes() {
+    let user = "ann:pbkdf2_sha256$1000$Qm3xT7aLw2Zr$t74SlpyKiaL1xrOhm5h6dIjYGIoG08k/OvbdCTJHAvQ=";
+    let broker = Imported::start(&format!("{PLUGIN}auth_opt_backends files"), &[("passwd", user)]);
+    assert!(broker.log_in("ann", "s3cret").is_some() && broker.log_in("ann", "pw").is_none());
+}
+
+#[test]
+fn mongodb_and_pre_shared_keys_come_first_in_the_report() {
+    let import = read(&format!(
+        "http_dir /a\nlistener 1\n{PLUGIN}auth_opt_backends files, mongo\nlistener 2\npsk_hint h"
+    ));
+    let first = "Sluice does not support MongoDB or pre-shared keys";
+    assert!(import.stops[0].starts_with(first), "{:?}", import.stops);
+}

@@ -6,7 +6,7 @@ use sluice_harness::scenarios::browse::ctl;
 use sluice_harness::scenarios::payloads::decoded;
 use sluice_harness::support::{Client, Connect, wire};
 
-fn field(number: u8, content: &[u8]) -> Vec<u8> {
+pub(super) fn field(number: u8, content: &[u8]) -> Vec<u8> {
     [&[(number << 3) | 2], &wire::varint(content.len())[..], content].concat()
 }
 
@@ -26,7 +26,9 @@ fn a_schema_beyond_the_limits_is_refused_with_the_reason() {
         (format!("import {on_disk:?};"), "import path"),
         ("import 'disk.proto';".into(), "is missing"),
         ("package google; message protobuf { message Any {} }".into(), "already defined"),
-        (" ".repeat(300_000), "262144 bytes"),
+        ("message A {}\n".repeat(25_000), "262144 bytes"),
+        ("// A comment.\n".repeat(25_000) + "message A { /*\n*/ 1 }", "a.proto:25002:"),
+        ("// A comment.\n".repeat(25_000) + "message A {} /* open", "comment terminator"),
         (format!("// {}", "é".repeat(6000)), "line 1 is longer"),
         ("message A {\n".repeat(5000) + &"}\n".repeat(5000), "a.proto:32:"),
         (format!("package {}a;", "a.\n".repeat(5000)), "exceeds 400 bytes"),
@@ -51,6 +53,29 @@ fn a_schema_beyond_the_limits_is_refused_with_the_reason() {
     };
     upload((0..64).map(importing_all_earlier).collect()).ok();
     upload((0..65).map(importing_all_earlier).collect()).refused(400);
+}
+
+#[test]
+fn a_large_schema_is_stored_without_its_comments() {
+    let mut broker = operator::setup().start();
+    let admin = Operator::login(&broker);
+    let comments = "  // It's the next field, explained at some length, as in a public API.\r\n";
+    let text = format!(
+        "syntax = 'proto3';\nmessage/**/M {{\n{}  uint32 a = 1 [json_name = \"//  a\"]; // last\n}}",
+        comments.repeat(12_000)
+    );
+    let small = "// Stays.\nmessage  S {}";
+    for (name, text) in [("large", &*text), ("small", small)] {
+        admin.post("/api/schemas", &json!({ "name": name, "files": { "a.proto": text } })).ok();
+    }
+    ctl(&admin, "schemas bind m large M");
+    broker.restart();
+    let admin = Operator::login(&broker);
+    let stored = |name| admin.get(&format!("/api/schemas/{name}")).ok()["files"]["a.proto"].take();
+    assert_eq!(stored("small"), small);
+    assert!(stored("large").as_str().unwrap().len() < 13_000);
+    Client::connect(&broker, &Connect::v5("device")).publish("m", [8, 7], 1);
+    assert_eq!(decoded(&admin, "topicFilter=m")[0]["json"], json!({ "//  a": 7 }));
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Protobuf and Sparkplug B payloads become JSON.
 
 mod charts;
+mod compression;
 mod expressions;
+mod inner_messages;
 mod limits;
 
 use std::process::Command;

@@ -2,6 +2,7 @@
 
 mod accounting;
 mod long;
+mod reshaping;
 mod setup;
 
 use rdkafka::message::{Header, OwnedHeaders};
@@ -63,7 +64,7 @@ fn bad_records_are_set_aside(
     let expected = [("unit-id", "7"), ("trace.base64", "AP8=")].map(|(a, b)| (a.into(), b.into()));
     assert_eq!(message.properties.user()[..2], expected);
     let letters = source.await_letters(broker, keys.len());
-    assert_eq!(letters[2]["reason"], "the record has no key");
+    assert_eq!(letters[2]["reason"], r#"the value after "devices/" is missing, empty or not text"#);
     assert_eq!(letters[2]["clientId"], "partition 0, offset 103");
     backend.await_committed(broker, 310);
 
@@ -132,7 +133,7 @@ fn harmful_settings_are_refused_and_hidden_loops_end() {
         ("kafkaTopics", json!(["^own.*"]), "invalid Kafka topic"),
         ("kafkaTopics", json!(["no-commands"]), "Unknown topic"),
         ("topicName", json!("$SYS/${key}"), "reserved"),
-        ("topicName", json!("a/${clientId}"), "unknown placeholder"),
+        ("topicName", json!("a/${clientId}"), "unknown variable"),
         ("otherProperties", json!({"enable.auto.commit": "true"}), "cannot be changed"),
     ] {
         assert_refused(source.save(&with(source.get(), name, value)), reason);

@@ -154,7 +154,10 @@ impl ControlReader {
         let (run, counts) = (Arc::clone(&self.run), self.admit(position, &record));
         let (is_own, sequence) = (record.run == run.settings.run, record.sequence);
         if counts && matches!(record.body, Body::Heartbeat { .. }) {
-            run.levels.lock().insert(record.run, level);
+            let mut levels = run.levels.lock();
+            levels.insert(record.run, level);
+            let old = levels.iter().filter(|(_, level)| **level == 0);
+            run.peers.set_runs_of_release_0_2(old.map(|(run, _)| *run).collect());
         }
         let mut is_alive = true;
         match &mut record.body {

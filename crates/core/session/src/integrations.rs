@@ -115,6 +115,11 @@ impl IntegrationSessions {
         members.alive().find(|(_, member)| !member.run.knows_bursts()).map(|(name, _)| name.into())
     }
 
+    /// A live node that runs release 0.2.0, or an earlier one.
+    pub fn node_of_release_0_2(&self) -> Option<String> {
+        self.peers.as_ref()?.node_of_release_0_2()
+    }
+
     pub fn journal(&self) -> &Journal {
         &self.journal
     }

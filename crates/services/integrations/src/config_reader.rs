@@ -55,6 +55,15 @@ impl<'a> ConfigReader<'a> {
         (!is_empty).then_some(value)
     }
 
+    /// Returns the first key that has a value other than an empty list or object.
+    pub(crate) fn first_set(
+        &mut self,
+        keys: impl IntoIterator<Item = &'static str>,
+    ) -> Option<&'static str> {
+        let empty = [Value::Array(Vec::new()), Value::Object(Map::new())];
+        keys.into_iter().find(|key| self.value(key).is_some_and(|value| !empty.contains(value)))
+    }
+
     pub(crate) fn text(&mut self, key: &'static str) -> Option<&'a str> {
         let value = self.value(key)?;
         if value.as_str().is_none() {

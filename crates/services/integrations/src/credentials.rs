@@ -183,8 +183,10 @@ pub fn hide_private_settings(configuration: &mut Value) {
             private.for_each(|(_, value)| *value = Value::Null);
         }
     }
-    if let Some(body) = configuration.pointer_mut("/clientConfiguration/body") {
-        *body = Value::Null;
+    for path in ["/clientConfiguration/body", "/clientConfiguration/receiveBody"] {
+        if let Some(body) = configuration.pointer_mut(path) {
+            *body = Value::Null;
+        }
     }
     if let Some(url) = configuration.pointer_mut("/clientConfiguration/restEndpointUrl") {
         *url = url.as_str().map(redact_url).into();
@@ -238,7 +240,8 @@ pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), V
 fn destination(configuration: &Value) -> Vec<Value> {
     let client = &configuration["clientConfiguration"];
     let server = client["restEndpointUrl"].as_str().map(|url| split_url(url).0);
-    let settings = ["host", "port", "ssl", "bootstrapServers"].map(|name| &client[name]);
+    let settings =
+        ["host", "port", "otherAddresses", "ssl", "bootstrapServers"].map(|name| &client[name]);
     // These librdkafka properties override the settings above.
     let properties = ["bootstrap.servers", "metadata.broker.list", "security.protocol"];
     let properties = properties.map(|name| &client["otherProperties"][name]);

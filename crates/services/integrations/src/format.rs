@@ -10,10 +10,11 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use crate::config_reader::ConfigReader;
-use crate::expression::{Expression, ExpressionContext};
+use crate::expression::{Expression, ExpressionContext, NOT_IN_MESSAGES};
 use crate::output::Fields;
 use crate::{Message, MessageId};
 
+pub(crate) const SELECTION: [&str; 2] = ["condition", "fields"];
 /// A special name in `fields`: its expression yields an object, and all fields of that object are
 /// added to the result.
 const ALL_FIELDS: &str = "*";
@@ -93,21 +94,37 @@ impl Format {
         Self::read_with(settings, only_payload_by_default)
     }
 
-    fn read_with(settings: &mut ConfigReader<'_>, only_payload_by_default: bool) -> Self {
-        let condition = settings.text("condition").map(Expression::parse).transpose();
+    /// Only a condition and fields, under these keys, and without the variables in `lacking`.
+    pub(crate) fn read_selection(
+        settings: &mut ConfigReader<'_>,
+        [condition_key, fields_key]: [&'static str; 2],
+        lacking: &[&str],
+    ) -> Self {
+        let parse = |text| Expression::parse_without(text, lacking);
+        let condition = settings.text(condition_key).map(parse).transpose();
         let mut fields = Vec::new();
-        for (name, text) in settings.pairs("fields") {
-            match Expression::parse(text) {
+        for (name, text) in settings.pairs(fields_key) {
+            match parse(text) {
                 Ok(expression) => fields.push((name.to_owned(), expression)),
-                Err(reason) => settings.error(&format!("fields.{name}"), reason),
+                Err(reason) => settings.error(&format!("{fields_key}.{name}"), reason),
             }
         }
         // `*` comes first, so that the other fields can override the fields that it expands to.
         fields.sort_by_key(|(name, _)| name != ALL_FIELDS);
+        Self {
+            condition: settings.value_or_report(condition_key, condition),
+            fields,
+            metadata: Map::new(),
+            only_payload: true,
+            payload_type: PayloadType::Auto,
+            binary_on_error: true,
+        }
+    }
+
+    fn read_with(settings: &mut ConfigReader<'_>, only_payload_by_default: bool) -> Self {
+        let selection = Self::read_selection(settings, SELECTION, NOT_IN_MESSAGES);
         let metadata = settings.pairs("metadata").into_iter();
         Self {
-            condition: settings.value_or_report("condition", condition),
-            fields,
             metadata: metadata.map(|(name, value)| (name.to_owned(), value.into())).collect(),
             only_payload: settings
                 .flag("clientConfiguration.sendOnlyMsgPayload", only_payload_by_default),
@@ -121,6 +138,7 @@ impl Format {
                 ],
             ),
             binary_on_error: settings.flag("clientConfiguration.sendBinaryOnParseFailure", true),
+            ..selection
         }
     }
 
@@ -151,7 +169,9 @@ impl Format {
             return Ok(self.json(context)?.into());
         }
         // Only checks that the payload is of the configured type.
-        self.payload(context)?;
+        if !self.binary_on_error {
+            self.payload(context)?;
+        }
         Ok(context.message.payload.clone())
     }
 

@@ -1,8 +1,9 @@
 //! Sluice, as a target that also receives messages sees it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{BoxFuture, Message, Outcome, ReceivedMessage};
+use crate::{BoxFuture, Decoder, Message, Outcome, ReceivedMessage};
 
 /// Stores messages from another system.
 pub trait Inbox: Send + Sync {
@@ -55,6 +56,8 @@ pub struct LocalPublisher {
     pub no_longer_retained: Box<dyn Fn(Vec<Message>) -> Selection + Send + Sync>,
     /// If a message to this topic would reach a tenant, returns when that was created.
     pub tenant_created_ms: Box<TimeOfTopic>,
+    /// For the expressions that convert received messages.
+    pub decoder: Option<Arc<dyn Decoder>>,
 }
 
 type TimeOfTopic = dyn Fn(&str) -> Option<u64> + Send + Sync;

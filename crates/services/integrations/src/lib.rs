@@ -35,6 +35,7 @@ mod output;
 #[cfg(feature = "postgresql")]
 mod postgresql;
 mod republish;
+mod reshape;
 mod target;
 mod template;
 #[cfg(test)]
@@ -57,9 +58,9 @@ pub use feed::{Feed, FeedBatch, Lag, Start, Starts, dead_letter_content, is_sour
 pub use http::without_response_body;
 pub use inbox::{Inbox, LocalPublisher, Published, RetainedMessage, StoreFuture, TopicPages};
 pub use json::parse as parse_json;
-pub use message::{JsonNames, Message, MessageId, ReceivedMessage};
+pub use message::{Decoder, JsonNames, Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
-pub use new_features::{field_paths, new_feature, reads_decoded};
+pub use new_features::{decoded_paths, field_paths, new_feature, new_since_0_2, reads_decoded};
 pub use outcome::{BoxFuture, FieldError, Outcome, TRIGGER_FAILED, TemporaryError};
 pub use target::{ExclusiveResource, IsStopped, Target, TargetRestrictions};
 

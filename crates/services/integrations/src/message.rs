@@ -48,6 +48,15 @@ impl fmt::Debug for JsonNames {
     }
 }
 
+/// The operator's schemas, for the function `decode`.
+pub trait Decoder: fmt::Debug + Send + Sync {
+    /// Returns JSON whose 64-bit integers are numbers. Blocks.
+    fn decode(&self, message_type: &str, bytes: &[u8]) -> Result<String, String>;
+
+    /// Like [`JsonNames`], for a path within this type. Blocks.
+    fn json_name(&self, message_type: &str, path: &[Option<String>]) -> Option<String>;
+}
+
 /// A message as its publisher sent it, or a client event, whose payload is a JSON object.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
@@ -60,6 +69,8 @@ pub struct Message {
     /// `decoded` with its 64-bit integers as numbers instead of strings.
     pub numeric_json: Option<Bytes>,
     pub json_names: Option<JsonNames>,
+    /// The caller sets this together with `decoded`.
+    pub decoder: Option<Arc<dyn Decoder>>,
     pub qos: u8,
     pub retain: bool,
     /// The client ID of the publisher.

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use sluice_outbound::percent_encode;
 
-use crate::expression::{Expression, ExpressionContext, FieldPath};
+use crate::expression::{Expression, ExpressionContext};
 use crate::output::Output;
 
 #[derive(Debug, Default)]
@@ -19,33 +19,42 @@ enum TemplatePart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Escape {
     No,
+    /// Like `No`, but a missing or empty value is an error.
+    Required,
     Json,
     Url,
     /// `application/x-www-form-urlencoded`.
     Form,
 }
 
-/// Converts the fixed texts, and the contents of each `${…}` between them.
-pub(crate) fn split<T>(
-    text: &str,
-    fixed: fn(String) -> T,
-    variable: fn(&str) -> Result<T, String>,
-) -> Result<Vec<T>, String> {
-    let mut parts = Vec::new();
-    let mut rest = text;
-    while let Some((before, after)) = rest.split_once("${") {
-        let (inner, after) = after.split_once('}').ok_or("an expression has no closing brace")?;
-        parts.extend([fixed(before.to_owned()), variable(inner)?]);
-        rest = after;
-    }
-    parts.push(fixed(rest.to_owned()));
-    Ok(parts)
-}
-
 impl Template {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let expression = |text: &str| Expression::parse(text).map(TemplatePart::Expression);
-        split(text, TemplatePart::Text, expression).map(Self)
+        Self::parse_with(text, Expression::parse)
+    }
+
+    /// `parse` reads the contents of each `${…}`.
+    pub(crate) fn parse_with(
+        text: &str,
+        parse: impl Fn(&str) -> Result<Expression, String>,
+    ) -> Result<Self, String> {
+        let mut parts = Vec::new();
+        let mut rest = text;
+        while let Some((before, after)) = rest.split_once("${") {
+            let (inner, after) =
+                after.split_once('}').ok_or("an expression has no closing brace")?;
+            parts.push(TemplatePart::Text(before.to_owned()));
+            parts.push(TemplatePart::Expression(parse(inner)?));
+            rest = after;
+        }
+        parts.push(TemplatePart::Text(rest.to_owned()));
+        Ok(Self(parts))
+    }
+
+    pub(crate) fn into_expressions(self) -> impl Iterator<Item = Expression> {
+        self.0.into_iter().filter_map(|part| match part {
+            TemplatePart::Text(_) => None,
+            TemplatePart::Expression(expression) => Some(expression),
+        })
     }
 
     pub(crate) fn has_expressions(&self) -> bool {
@@ -62,14 +71,6 @@ impl Template {
             TemplatePart::Text(_) => false,
             TemplatePart::Expression(expression) => expression.uses_variable(name),
         })
-    }
-
-    pub(crate) fn field_paths(&self) -> Vec<FieldPath> {
-        let paths = self.0.iter().flat_map(|part| match part {
-            TemplatePart::Text(_) => Vec::new(),
-            TemplatePart::Expression(expression) => expression.field_paths(),
-        });
-        paths.collect()
     }
 
     /// Whether the message lacks a value that the template needs.
@@ -118,7 +119,7 @@ impl Template {
         is_valid(&text) || text.lines().all(is_valid)
     }
 
-    fn with_each_value(&self, value: &str) -> String {
+    pub(crate) fn with_each_value(&self, value: &str) -> String {
         let parts = self.0.iter().map(|part| match part {
             TemplatePart::Text(text) => text.as_str(),
             TemplatePart::Expression(_) => value,
@@ -182,8 +183,11 @@ impl Escape {
             Escape::Url if value.text().is_empty() && !text.contains('?') => {
                 return Err("a value in the path of the URL is empty".into());
             }
+            Escape::Required if value.is_null() || value.text().is_empty() => {
+                return Err(format!("the value after {text:?} is missing, empty or not text"));
+            }
             Escape::No | Escape::Form if value.is_null() => {}
-            Escape::No => text.push_str(&value.text()),
+            Escape::No | Escape::Required => text.push_str(&value.text()),
             Escape::Url | Escape::Form => text.push_str(&percent_encode(&value.text())),
             Escape::Json if is_quoted => {
                 let quoted = Value::from(value.text()).to_string();

@@ -5,9 +5,9 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::fields::FieldNames;
-use crate::protobuf::{DecodeError, Integers, has_only_unknown, to_json, write_json};
+use crate::protobuf::{DecodeError, Integers, MAX_BYTES, has_only_unknown, to_json, write_json};
 use crate::schemas::Schema;
-use crate::sparkplug::{Completion, Definitions, payload_type};
+use crate::sparkplug::{Completion, Definitions, expand, payload_type};
 
 #[derive(Clone, Debug)]
 pub struct Decoded {
@@ -96,6 +96,7 @@ impl Decoded {
         integers: Integers,
     ) -> Result<Self, DecodeError> {
         let descriptor = payload_type().map_err(DecodeError::Other)?;
+        let payload = &*expand(payload, MAX_BYTES)?;
         // By way of text, a float of 0.1 does not become a double of 0.10000000149011612.
         let (json, unknown_fields) = to_json(&descriptor, payload, &integers.options())?;
         let mut message: Value = serde_json::from_str(&json).map_err(DecodeError::other)?;

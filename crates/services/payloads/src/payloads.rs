@@ -14,6 +14,7 @@ use crate::births::{Births, Question, QueuedBirths, Subject};
 use crate::cache::Cache;
 use crate::decoded::Decoded;
 use crate::example;
+use crate::fields::FieldNames;
 use crate::protobuf::Integers;
 use crate::schemas::{Binding, Schemas};
 use crate::sparkplug::{Definitions, Topic};
@@ -24,6 +25,8 @@ const ROUND_JSON_BYTES: usize = 1 << 20;
 const ROUND_TIME: Duration = Duration::from_millis(100);
 /// How long an administrator waits for births. The next request continues the search for them.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+const INTERNAL_ERROR: &str = "internal error; see the broker's log";
 
 /// The rounds that a node runs at once. Further ones wait for their turn.
 static ROUNDS: Semaphore = Semaphore::const_new(2);
@@ -59,6 +62,28 @@ impl Payloads {
 
     pub fn has_schema(&self, message: &MessageView<'_>) -> bool {
         self.format(message).is_some()
+    }
+
+    /// Decodes bytes that no binding describes, into JSON with [`Integers::Numbers`]. Sparkplug B
+    /// has no birth here. Blocks.
+    pub fn decode_as(&self, message_type: &str, bytes: &[u8]) -> Result<String, String> {
+        let decode = || {
+            if message_type == Decoded::SPARKPLUG {
+                return Decoded::sparkplug(bytes, None, Integers::Numbers).json;
+            }
+            let (schema, name) = self.schemas.with_type(message_type)?;
+            Decoded::protobuf(bytes, &schema, name, Integers::Numbers).json
+        };
+        catch_sync_panic("payload decoder", decode).unwrap_or_else(|| Err(INTERNAL_ERROR.into()))
+    }
+
+    /// The fields of a type for [`Self::decode_as`]. `None` for Sparkplug B. Blocks.
+    pub fn fields_of(&self, message_type: &str) -> Result<Option<FieldNames>, String> {
+        if message_type == Decoded::SPARKPLUG {
+            return Ok(None);
+        }
+        let (schema, name) = self.schemas.with_type(message_type)?;
+        Ok(Some(FieldNames(schema.message_type(name)?)))
     }
 
     /// The result for a message that the caller cannot pass in full.
@@ -195,7 +220,7 @@ impl Payloads {
             Reader::Administrator => decode(Integers::Strings),
             Reader::Integration => Decoded::in_both_forms(decode),
         });
-        decoded.or_else(|| self.refuse(&view, "internal error; see the broker's log"))
+        decoded.or_else(|| self.refuse(&view, INTERNAL_ERROR))
     }
 
     fn definitions(&self, birth: MessageRef) -> Arc<Definitions> {

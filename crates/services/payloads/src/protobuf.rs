@@ -15,7 +15,7 @@ use crate::wire::{Field, take_field};
 
 pub(crate) const MAX_DEPTH: usize = 32;
 pub(crate) const MAX_JSON_BYTES: usize = 4 << 20;
-const MAX_BYTES: usize = 1 << 20;
+pub(crate) const MAX_BYTES: usize = 1 << 20;
 const MAX_MESSAGES: usize = 20_000;
 const MAX_VALUES: usize = 200_000;
 

@@ -53,6 +53,32 @@ impl Import {
     }
 }
 
+/// The systems without support in Sluice that a configuration uses.
+struct Lacking {
+    mongodb: bool,
+    rabbitmq: bool,
+    pre_shared_keys: bool,
+}
+
+impl Lacking {
+    /// The first entry of the report, because it can rule out the move.
+    fn summary(&self) -> Option<String> {
+        let all = [
+            (self.mongodb, "MongoDB"),
+            (self.rabbitmq, "RabbitMQ"),
+            (self.pre_shared_keys, "pre-shared keys"),
+        ];
+        let used =
+            Vec::from_iter(all.into_iter().filter_map(|(is_used, name)| is_used.then_some(name)));
+        (!used.is_empty()).then(|| {
+            format!(
+                "Sluice does not support {}, so the clients and rules that need this cannot move",
+                used.join(" or ")
+            )
+        })
+    }
+}
+
 /// A connection to a third broker, which becomes an MQTT integration.
 pub struct ImportedBridge {
     pub name: String,

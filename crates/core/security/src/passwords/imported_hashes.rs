@@ -11,18 +11,25 @@
 //!
 //! Mosquitto encodes salt and hash in Base64. EMQX stores the salt as it is, and the hash in
 //! hexadecimal. `POSITION` says where EMQX adds the salt to the password: `prefix`, `suffix` or
-//! `disable` (the salt is ignored). `pbkdf2_hash.rs` describes the hashes of mosquitto-go-auth.
+//! `disable` (the salt is ignored). `pbkdf2_hash.rs` describes the hashes of mosquitto-go-auth,
+//! and `django.rs` those of Django.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use subtle::ConstantTimeEq;
 
-use super::hash_function::{HashFunction, from_hex};
+use super::django::{self, ScryptHash};
+use super::hash_function::{HashFunction, from_hex, to_hex};
 use super::pbkdf2_hash::{MIN_HASH_BYTES, Pbkdf2Hash};
 
 /// Iterations of an imported PBKDF2 hash. Other password checks wait while one is computed, so
 /// hashes with more are refused.
 pub(crate) const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
+/// The same with SHA-256 or SHA-1, which most processors compute several times faster. Django 5.2
+/// uses 1,000,000, and each release adds about a fifth.
+const IMPORTED_FAST_HASH_ITERATIONS: u32 = 5_000_000;
+/// The product of the parameters of an imported scrypt hash, which takes 256 MiB at this limit.
+const IMPORTED_SCRYPT_COST: u32 = 1 << 21;
 /// The cost of an imported bcrypt hash; each increment doubles the time. See
 /// [`IMPORTED_HASH_ITERATIONS`].
 const IMPORTED_HASH_COST: u32 = 14;
@@ -43,7 +50,10 @@ pub(crate) enum ImportedHash {
         cost: u32,
         /// The whole hash, including its prefix and cost.
         text: String,
+        /// The input of bcrypt is the password's SHA-256, in hexadecimal.
+        is_of_sha256: bool,
     },
+    Scrypt(ScryptHash),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -60,7 +70,8 @@ impl ImportedHash {
             [Some(decoded), Some(raw)] => return Some(Self::EitherPbkdf2([decoded, raw])),
             _ => {}
         }
-        let parts = split_fields(text.strip_prefix('$')?)?;
+        let Some(fields) = text.strip_prefix('$') else { return Self::of_django(text) };
+        let parts = split_fields(fields)?;
         let positive = |text: &str| text.parse().ok().filter(|number: &u32| *number > 0);
         let sha256 = HashFunction::Sha256;
         let sha512 = HashFunction::Sha512;
@@ -93,9 +104,43 @@ impl ImportedHash {
                 pbkdf2(sha512, iterations, SaltAndHash::hexadecimal(salt, hash)?)
             }
             ["2a" | "2b" | "2y", cost, hash] if hash.len() == BCRYPT_HASH_CHARACTERS => {
-                Some(Self::Bcrypt { cost: positive(cost)?, text: text.to_owned() })
+                Some(Self::Bcrypt {
+                    cost: positive(cost)?,
+                    text: text.to_owned(),
+                    is_of_sha256: false,
+                })
             }
             _ => None,
+        }
+    }
+
+    /// Reads the hashes that [`django::in_common_form`] leaves as they are.
+    fn of_django(text: &str) -> Option<Self> {
+        let digest = |function, text: &str| {
+            let (salt, hash) = text.split_once('$')?;
+            let stored = SaltAndHash::hexadecimal(salt, hash)?;
+            Some(Self::Digest { function, salt_is_first: true, stored })
+        };
+        match text.split_once('$')? {
+            ("pbkdf2_sha1", rest) => django::pbkdf2(HashFunction::Sha, rest).map(Self::Pbkdf2),
+            ("scrypt", rest) => ScryptHash::parse(rest).map(Self::Scrypt),
+            ("md5", rest) => digest(HashFunction::Md5, rest),
+            ("sha1", rest) => digest(HashFunction::Sha, rest),
+            ("bcrypt_sha256", rest) if rest.starts_with("$2") => {
+                let Self::Bcrypt { cost, text, .. } = Self::parse(rest)? else { return None };
+                Some(Self::Bcrypt { cost, text, is_of_sha256: true })
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a check can take a tenth of a second or more.
+    pub(crate) fn is_costly(&self) -> bool {
+        match self {
+            Self::Digest { .. } => false,
+            Self::Pbkdf2(hash) | Self::EitherPbkdf2([hash, _]) => hash.iterations.get() > 200_000,
+            Self::Bcrypt { cost, .. } => *cost > 10,
+            Self::Scrypt(_) => true,
         }
     }
 
@@ -111,7 +156,12 @@ impl ImportedHash {
             }
             Self::Pbkdf2(hash) => hash.matches(password),
             Self::EitherPbkdf2(hashes) => hashes.iter().any(|hash| hash.matches(password)),
+            Self::Bcrypt { text, is_of_sha256: true, .. } => {
+                bcrypt::verify(to_hex(&HashFunction::Sha256.digest(password)), text)
+                    .unwrap_or(false)
+            }
             Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
+            Self::Scrypt(hash) => hash.matches(password),
         }
     }
 
@@ -119,10 +169,16 @@ impl ImportedHash {
     pub(crate) fn cost_error(&self) -> Option<String> {
         let (name, cost, max) = match self {
             Self::Digest { .. } => return None,
+            Self::Pbkdf2(hash)
+                if matches!(hash.function, HashFunction::Sha256 | HashFunction::Sha) =>
+            {
+                ("iterations", hash.iterations.get(), IMPORTED_FAST_HASH_ITERATIONS)
+            }
             Self::Pbkdf2(hash) | Self::EitherPbkdf2([hash, _]) => {
                 ("iterations", hash.iterations.get(), IMPORTED_HASH_ITERATIONS)
             }
             Self::Bcrypt { cost, .. } => ("cost", *cost, IMPORTED_HASH_COST),
+            Self::Scrypt(hash) => ("N*r*p", hash.cost(), IMPORTED_SCRYPT_COST),
         };
         let text =
             format!("the password hash is too expensive: {name}={cost}, the maximum is {max}");
@@ -131,10 +187,11 @@ impl ImportedHash {
 }
 
 /// Returns a hash of mosquitto-go-auth in the form in which a credential stores it, or `None` if it
-/// has none of the plugin's formats.
+/// has none of the plugin's formats. mosquitto-auth-plug can also be built for Django's PBKDF2.
 pub fn go_auth_hash(text: &str, salt_is_utf8: bool) -> Option<String> {
     match Pbkdf2Hash::of_go_auth(text.as_bytes(), salt_is_utf8) {
         Some(hash) => Some(hash.to_string()),
+        None if text.starts_with("pbkdf2_") => Some(text.into()),
         None => (text.starts_with("$2") || text.starts_with("$argon2id$")).then(|| text.into()),
     }
 }

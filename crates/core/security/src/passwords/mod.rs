@@ -1,5 +1,6 @@
 //! Checks the passwords of clients, and keeps their [keyed hashes](keyed_hashes) up to date.
 
+pub(crate) mod django;
 pub(crate) mod hash_function;
 pub(crate) mod hashing;
 pub(crate) mod imported_hashes;
@@ -110,7 +111,7 @@ impl Passwords {
         let check = credential.password_hash().and_then(|hash| self.pool.check(hash, password));
         let Some(check) = check else { return Ok(false) };
         let (keyed_hashes, tables) = (Arc::clone(&self.keyed_hashes), Arc::clone(&self.tables));
-        let lane = self.lane(credential.tenant(), Lane::Passwords);
+        let lane = check.lane(self.lane(credential.tenant(), Lane::Passwords));
         let credential = Arc::clone(credential);
         let job = move || {
             // Another client with the same credential may have been ahead in the queue.
@@ -140,7 +141,7 @@ impl Passwords {
         }
         let Some(check) = self.pool.check(hash, password) else { return Ok(false) };
         let (keyed_hashes, tables) = (Arc::clone(&self.keyed_hashes), Arc::clone(&self.tables));
-        let (user, hash) = (user.to_owned(), hash.to_owned());
+        let (user, hash, lane) = (user.to_owned(), hash.to_owned(), check.lane(lane));
         let job = move || {
             let password = check.password();
             let is_correct = keyed_hashes.knows_from_database(&hash, password) || check.run();

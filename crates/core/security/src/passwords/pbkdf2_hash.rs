@@ -21,7 +21,7 @@ pub(crate) const MIN_HASH_BYTES: usize = 16;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Pbkdf2Hash {
-    function: HashFunction,
+    pub(crate) function: HashFunction,
     pub(crate) iterations: NonZeroU32,
     salt: Vec<u8>,
     hash: Vec<u8>,

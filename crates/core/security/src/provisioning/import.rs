@@ -14,6 +14,7 @@ use crate::credentials::credential::{
 };
 use crate::credentials::self_service;
 use crate::errors::ManageError;
+use crate::passwords::django::in_common_form;
 use crate::passwords::hashing::hash_error;
 use crate::rules::permissions::{AuthRules, Rule};
 
@@ -56,7 +57,7 @@ impl ImportedCredential {
     /// storage.
     pub fn invalid_reason(&self) -> Option<String> {
         if let Some(ImportedPassword::Hash(hash)) = &self.password
-            && let Some(error) = hash_error(hash)
+            && let Some(error) = hash_error(&in_common_form(hash))
         {
             return Some(error);
         }
@@ -306,6 +307,7 @@ impl CredentialEditor {
         let mut password = None;
         match imported.password {
             Some(ImportedPassword::Hash(hash)) => {
+                let hash = in_common_form(&hash);
                 if let Some(error) = hash_error(&hash) {
                     return Err(ManageError::Invalid(error));
                 }

@@ -41,7 +41,8 @@ struct SchemaSummary {
 #[serde(deny_unknown_fields)]
 struct SchemaSource {
     name: String,
-    /// The text of each `.proto` file, by its name. Up to 64 files and 256 KiB.
+    /// The text of each `.proto` file, by its name. Up to 64 files. Above 256 KiB in all, they are
+    /// stored without comments and indentation, and must then fit that size.
     files: BTreeMap<String, String>,
 }
 

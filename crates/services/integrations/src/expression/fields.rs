@@ -3,6 +3,8 @@
 use cel::IdedExpr;
 use cel::common::ast::{EntryExpr, Expr, LiteralValue, operators};
 
+use super::decode::{self, DECODE};
+
 /// Field names, map keys and indexes, from the payload on. `None` is a computed step.
 pub type FieldPath = Vec<Option<String>>;
 
@@ -10,7 +12,8 @@ pub type FieldPath = Vec<Option<String>>;
 type Visitor<'a> = &'a mut dyn FnMut(&FieldPath) -> Option<String>;
 
 /// Visits each named step from one of the variables `roots`. Returns the paths of the values that
-/// the expression can evaluate to.
+/// the expression can evaluate to. The root [`DECODE`] stands for the results of that function, whose
+/// paths begin with their type.
 pub(super) fn visit(
     expression: &mut IdedExpr,
     roots: &[&str],
@@ -29,6 +32,11 @@ pub(super) fn visit(
         Expr::Call(call) => {
             let parts = call.args.iter_mut().chain(call.target.as_deref_mut());
             let mut found = Vec::from_iter(parts.map(visit_part));
+            if let Some(name) = decode::message_type(call).filter(|_| roots.contains(&DECODE)) {
+                let mut paths = vec![Vec::new()];
+                step(&mut paths, Some(name), visitor);
+                return paths;
+            }
             let (container, key) = match (call.func_name.as_str(), found.len()) {
                 (operators::CONDITIONAL, 3) => return found[1..].concat(),
                 (operators::INDEX, 2) => (0, 1),

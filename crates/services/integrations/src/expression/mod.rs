@@ -1,5 +1,6 @@
 //! Expressions in the Common Expression Language (CEL), such as `payload.temperature > 30`.
 
+mod decode;
 mod fields;
 
 use std::cell::OnceCell;
@@ -15,9 +16,10 @@ use serde_json::{Map, Value};
 use sluice_mqtt::mount::tenant_of_client;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use self::decode::DECODE;
 pub use self::fields::FieldPath;
 use crate::output::{Fields, Output};
-use crate::{Message, arithmetic, functions, json, time};
+use crate::{Decoder, Message, arithmetic, functions, json, time};
 
 const MAX_EXPRESSION_BYTES: usize = 1000;
 
@@ -44,10 +46,11 @@ static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
 
 /// The functions allowed in addition to operators and the `has` macro. `matches` is excluded,
 /// because it would recompile its pattern for every message.
-const FUNCTIONS: [&str; 15] = [
+const FUNCTIONS: [&str; 16] = [
     "bool",
     "bytes",
     "contains",
+    DECODE,
     "double",
     "endsWith",
     "hex",
@@ -66,7 +69,7 @@ const FUNCTIONS: [&str; 15] = [
 const TYPE_NAMES: [&str; 9] =
     ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint"];
 /// The variables available in expressions.
-pub(crate) const VARIABLES: [&str; 22] = [
+pub(crate) const VARIABLES: [&str; 23] = [
     "topic",
     "levels",
     "payload",
@@ -89,7 +92,10 @@ pub(crate) const VARIABLES: [&str; 22] = [
     "eventType",
     "tenant",
     "ownClientId",
+    "key",
 ];
+/// The variables that a message in Sluice lacks.
+pub(crate) const NOT_IN_MESSAGES: &[&str] = &["key"];
 
 /// Stands for `payload` where an expression reads a field of it, which may be decoded. A bare
 /// `payload` is never decoded, because targets may expect its bytes. No expression can spell this.
@@ -105,6 +111,7 @@ pub(crate) const DECODED_VARIABLES: [&str; 3] = [PAYLOAD_FIELDS, "payloadJson", 
 /// share the result.
 pub(crate) struct ExpressionContext<'a> {
     pub(crate) message: &'a Message,
+    decoder: Option<&'a Arc<dyn Decoder>>,
     /// The payload, or in the contexts `decoded` and `numeric` its JSON.
     bytes: &'a Bytes,
     decoded: Option<Box<Self>>,
@@ -125,9 +132,15 @@ impl<'a> ExpressionContext<'a> {
         Self { decoded, numeric, ..Self::of_bytes(message, &message.payload) }
     }
 
+    /// For a message from another system, which the caller has not prepared.
+    pub(crate) fn of_received(message: &'a Message, decoder: Option<&'a Arc<dyn Decoder>>) -> Self {
+        Self { decoder, ..Self::of_bytes(message, &message.payload) }
+    }
+
     fn of_bytes(message: &'a Message, bytes: &'a Bytes) -> Self {
         Self {
             message,
+            decoder: message.decoder.as_ref(),
             bytes,
             decoded: None,
             numeric: None,
@@ -208,20 +221,11 @@ impl<'a> ExpressionContext<'a> {
         }
     }
 
-    /// Runs `work`. If the payload is large, uses `block_in_place`, so that the other tasks of this
-    /// Tokio worker continue on another thread.
-    #[allow(clippy::disallowed_methods, reason = "nothing else runs in the task of an integration")]
     pub(crate) fn run_blocking_if_large<T>(&self, work: impl FnOnce() -> T) -> T {
-        let is_multi_threaded = || {
-            Handle::try_current()
-                .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
-        };
-        match self.bytes.len().max(self.decoded().bytes.len()) > LARGE_PAYLOAD_BYTES
-            && is_multi_threaded()
-        {
-            true => tokio::task::block_in_place(work),
-            false => work(),
-        }
+        run_blocking_if(
+            self.bytes.len().max(self.decoded().bytes.len()) > LARGE_PAYLOAD_BYTES,
+            work,
+        )
     }
 
     fn variable(&self, name: &str) -> Value {
@@ -243,6 +247,9 @@ impl<'a> ExpressionContext<'a> {
             "time" => time::rfc3339(message.received_ms).into(),
             "id" => message.id.to_string().into(),
             "props" => message.user_properties.iter().cloned().collect(),
+            "key" => {
+                message.correlation_data.as_deref().and_then(|it| str::from_utf8(it).ok()).into()
+            }
             "contentType" => message.content_type.clone().into(),
             "responseTopic" => message.response_topic.clone().into(),
             "correlationData" => {
@@ -264,6 +271,8 @@ pub(crate) enum Expression {
         variables: Vec<&'static str>,
         /// See [`Self::field_paths`].
         paths: Vec<FieldPath>,
+        /// See [`Self::decoded_paths`].
+        decoded_paths: Vec<FieldPath>,
     },
 }
 
@@ -276,28 +285,53 @@ pub(crate) enum EvaluationError {
 
 impl Expression {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        Self::parse_without(text, NOT_IN_MESSAGES)
+    }
+
+    /// Refuses the variables in `lacking`.
+    pub(crate) fn parse_without(text: &str, lacking: &[&str]) -> Result<Self, String> {
+        let known = Vec::from_iter(VARIABLES.into_iter().filter(|name| !lacking.contains(name)));
         if text.len() > MAX_EXPRESSION_BYTES {
             return Err(format!("the expression is longer than {MAX_EXPRESSION_BYTES} bytes"));
         }
-        if let Some(path) = parse_path(text) {
+        if let Some(path) = parse_path(text, &known) {
             return path;
         }
-        let (mut program, mut paths) = (compile(text)?, Vec::new());
-        fields::visit(&mut program, &FIELD_ROOTS, &mut |path| {
-            paths.push(path.clone());
-            None
+        let mut program = compile(text)?;
+        let [paths, decoded_paths] = [&FIELD_ROOTS[..], &[DECODE]].map(|roots| {
+            let mut paths = Vec::new();
+            fields::visit(&mut program, roots, &mut |path| {
+                paths.push(path.clone());
+                None
+            });
+            paths
         });
         let used = program.references();
-        let variables: Vec<_> = VARIABLES
-            .into_iter()
+        let variables: Vec<_> = known
+            .iter()
+            .copied()
             .chain([PAYLOAD_FIELDS, JSON_FIELDS])
             .filter(|name| used.has_variable(name))
             .collect();
         let is_known = |name: &&str| variables.contains(name) || TYPE_NAMES.contains(name);
         if let Some(unknown) = used.variables().into_iter().find(|name| !is_known(name)) {
-            return Err(unknown_variable(unknown));
+            return Err(unknown_variable(unknown, &known));
         }
-        Ok(Expression::Program { program, variables, paths })
+        Ok(Expression::Program { program, variables, paths, decoded_paths })
+    }
+
+    /// Reads `header.NAME` in a template of a Kafka source. The name can contain any character.
+    pub(crate) fn parse_header(text: &str) -> Option<Self> {
+        let name = text.strip_prefix("header.").filter(|name| !name.is_empty())?;
+        Some(Self::Path { variable: "props".into(), steps: vec![name.into()] })
+    }
+
+    /// Like [`Self::field_paths`], within the results of `decode`. Each begins with the message type.
+    pub(crate) fn decoded_paths(&self) -> &[FieldPath] {
+        match self {
+            Self::Path { .. } => &[],
+            Self::Program { decoded_paths, .. } => decoded_paths,
+        }
     }
 
     /// The path of each named step that the expression takes within a decoded payload.
@@ -314,9 +348,16 @@ impl Expression {
 
     /// Replaces the names from a `.proto` file with those in the message's JSON. Returns `None` if
     /// there is nothing to replace.
-    fn with_json_names(&self, message: &Message) -> Option<Self> {
-        let names = message.json_names.as_ref()?;
-        let mut rename = |path: &FieldPath| (names.0)(path);
+    fn with_json_names(&self, context: &ExpressionContext<'_>) -> Option<Self> {
+        let names = context.message.json_names.as_ref();
+        if names.is_none() && self.decoded_paths().is_empty() {
+            return None;
+        }
+        let mut rename = |path: &FieldPath| (names?.0)(path);
+        let mut rename_decoded = |path: &FieldPath| {
+            let (message_type, path) = path.split_first()?;
+            context.decoder?.json_name(message_type.as_deref()?, path)
+        };
         match self {
             Self::Path { variable, steps } => {
                 let renamed = Vec::from_iter(self.field_paths().iter().map(rename));
@@ -326,11 +367,14 @@ impl Expression {
                     Self::Path { variable: variable.clone(), steps: steps.cloned().collect() }
                 })
             }
-            Self::Program { program, variables, paths } => {
-                paths.iter().find_map(rename)?;
+            Self::Program { program, variables, paths, decoded_paths } => {
+                let first = paths.iter().find_map(rename);
+                first.or_else(|| decoded_paths.iter().find_map(rename_decoded))?;
                 let mut program = program.clone();
                 fields::visit(&mut program, &FIELD_ROOTS, &mut rename);
-                Some(Self::Program { program, variables: variables.clone(), paths: Vec::new() })
+                fields::visit(&mut program, &[DECODE], &mut rename_decoded);
+                let (variables, paths, decoded_paths) = (variables.clone(), Vec::new(), Vec::new());
+                Some(Self::Program { program, variables, paths, decoded_paths })
             }
         }
     }
@@ -345,7 +389,8 @@ impl Expression {
 
     /// Evaluates the expression. Returns `null` if it refers to a missing field.
     pub(crate) fn output(&self, context: &ExpressionContext<'_>) -> Result<Output, String> {
-        match self.evaluate(context) {
+        // The first call compiles the schemas, and a small payload can expand.
+        match run_blocking_if(!self.decoded_paths().is_empty(), || self.evaluate(context)) {
             Ok(value) => Ok(value),
             Err(EvaluationError::MissingField) => Ok(Output::NULL),
             Err(EvaluationError::Other(reason)) => Err(reason),
@@ -380,7 +425,7 @@ impl Expression {
     }
 
     fn evaluate(&self, context: &ExpressionContext<'_>) -> Result<Output, EvaluationError> {
-        let renamed = self.with_json_names(context.message);
+        let renamed = self.with_json_names(context);
         let (program, variables) = match renamed.as_ref().unwrap_or(self) {
             Expression::Path { variable, steps } => {
                 if let Some(reason) = context.decoding_error(variable) {
@@ -401,6 +446,16 @@ impl Expression {
             for variable in variables.iter().filter(|it| context.decoding_error(it).is_none()) {
                 cel_context.add_variable_from_value(*variable, context.cel_variable(variable));
             }
+            if !self.decoded_paths().is_empty() {
+                let decoder = context.decoder.cloned();
+                let decode = move |value: cel::Value, name: Arc<String>| {
+                    decode::call(decoder.as_ref(), &value, &name)
+                        .and_then(|text| json::parse(text.as_bytes()).map_err(|it| it.to_string()))
+                        .map(|decoded| to_cel(&decoded))
+                        .map_err(|reason| ExecutionError::function_error(DECODE, reason))
+                };
+                cel_context.add_function(DECODE, decode).expect("the name is unused");
+            }
             match cel_context.resolve(program) {
                 Ok(cel::Value::Bytes(bytes)) => Ok(Output::Bytes(bytes.to_vec().into())),
                 Ok(value) => from_cel(&value).map(Output::Value).map_err(EvaluationError::Other),
@@ -420,6 +475,16 @@ impl Expression {
             }
         })
     }
+}
+
+/// With `block_in_place`, the other tasks of this Tokio worker continue on another thread.
+#[allow(clippy::disallowed_methods, reason = "nothing else runs in the task of an integration")]
+fn run_blocking_if<T>(is_slow: bool, work: impl FnOnce() -> T) -> T {
+    let is_multi_threaded = || {
+        Handle::try_current()
+            .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
+    };
+    if is_slow && is_multi_threaded() { tokio::task::block_in_place(work) } else { work() }
 }
 
 /// Compiles an expression on a dedicated thread, because the parser needs a large stack.
@@ -461,6 +526,9 @@ fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
             if !is_operator && !FUNCTIONS.contains(&name) {
                 let known = FUNCTIONS.join(", ");
                 return Err(format!("unknown function {name:?}, expected one of: {known}"));
+            }
+            if name == DECODE && decode::message_type(call).is_none() {
+                return Err("expected a constant type, as in decode(payload.body, 'a.Type')".into());
             }
             arithmetic::check_division(call)?;
             call.target.as_deref().map_or(Ok(()), |target| check(target, depth + 1))?;
@@ -532,12 +600,12 @@ fn rewrite(expression: &mut IdedExpr, is_inside_has: bool) {
     }
 }
 
-fn unknown_variable(name: &str) -> String {
-    format!("unknown variable {name:?}, expected one of: {}", VARIABLES.join(", "))
+fn unknown_variable(name: &str, known: &[&str]) -> String {
+    format!("unknown variable {name:?}, expected one of: {}", known.join(", "))
 }
 
 /// Returns `None` if the text is not a simple path such as `payload.values[0]`.
-fn parse_path(text: &str) -> Option<Result<Expression, String>> {
+fn parse_path(text: &str, known: &[&str]) -> Option<Result<Expression, String>> {
     let is_name = |name: &str| {
         name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
             && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
@@ -555,8 +623,8 @@ fn parse_path(text: &str) -> Option<Result<Expression, String>> {
         }
     }
     let variable = steps.remove(0);
-    if !VARIABLES.contains(&variable.as_str()) {
-        return Some(Err(unknown_variable(&variable)));
+    if !known.contains(&variable.as_str()) {
+        return Some(Err(unknown_variable(&variable, known)));
     }
     let reads_field = variable == "payload" && !steps.is_empty();
     let variable = if reads_field { PAYLOAD_FIELDS.into() } else { variable };

@@ -19,7 +19,7 @@ pub(crate) fn forms_loop(source: &Value, target: &Value) -> bool {
     let filters = target.filters("topicFilters").unwrap_or_default();
     is_read
         && servers(&mut source).iter().any(|one| servers(&mut target).contains(one))
-        && target.value("condition").is_none()
+        && [source, target].iter_mut().all(|one| one.value("condition").is_none())
         && filters.iter().any(|filter| overlap(filter.as_str(), &published))
 }
 

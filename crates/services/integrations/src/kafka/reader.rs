@@ -146,6 +146,7 @@ fn to_message(record: &BorrowedMessage<'_>) -> Message {
         id: MessageId { incarnation, seq, received_ms },
         topic: record.topic().to_owned(),
         payload: Bytes::copy_from_slice(record.payload().unwrap_or_default()),
+        qos: 1,
         correlation_data: record.key().map(Bytes::copy_from_slice),
         user_properties: (0..).map_while(|index| header(record, index)).map(to_text).collect(),
         received_ms,

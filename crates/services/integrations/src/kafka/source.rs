@@ -15,6 +15,8 @@ use super::ledger::Ledger;
 use super::mapping::Mapping;
 use super::reader::Reader;
 use crate::config_reader::ConfigReader;
+use crate::expression::ExpressionContext;
+use crate::reshape;
 use crate::{
     BoxFuture, Feed, FieldError, IsStopped, Lag, LocalPublisher, Message, Outcome, Published,
     Start, Starts, Target, TargetRestrictions, TemporaryError,
@@ -176,16 +178,21 @@ impl Target for KafkaSource {
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
         Box::pin(async move {
             let publisher = self.publisher.get().expect("it is set before messages are sent");
-            let (mut messages, mut rejections) = (Vec::with_capacity(records.len()), Vec::new());
+            let (mut messages, mut known) = (Vec::with_capacity(records.len()), Vec::new());
             for record in records {
-                let mapped = self.mapping.apply(record, &publisher.integration_id);
-                rejections.push(mapped.map(|message| messages.push(message)).err());
+                let context = ExpressionContext::of_received(record, publisher.decoder.as_ref());
+                known.push(match self.mapping.apply(&context, &publisher.integration_id) {
+                    Ok(Some(message)) => {
+                        messages.push(message);
+                        None
+                    }
+                    Ok(None) => Some(Outcome::Skipped),
+                    Err(reason) => Some(Outcome::Rejected(reason)),
+                });
             }
             let Published { outcomes, error } = (publisher.publish)(messages).await;
             let mut published = outcomes.into_iter();
-            let outcomes = rejections
-                .into_iter()
-                .map_while(|reason| reason.map(Outcome::Rejected).or_else(|| published.next()));
+            let outcomes = known.into_iter().map_while(|known| known.or_else(|| published.next()));
             let Some(message) = error else { return Ok(outcomes.collect()) };
             let mut outcomes = Vec::from_iter(outcomes.map(Some));
             outcomes.resize(records.len(), None);
@@ -247,10 +254,11 @@ impl Target for KafkaSource {
     }
 
     fn preview(&self, message: &Message) -> Value {
-        json!({
-            "topic": self.mapping.topic_with("example"),
-            "qos": self.mapping.qos().bits(),
-            "payload": String::from_utf8_lossy(&message.payload),
-        })
+        reshape::preview(
+            self.mapping.apply_to_example(&ExpressionContext::of_received(
+                message,
+                message.decoder.as_ref(),
+            )),
+        )
     }
 }

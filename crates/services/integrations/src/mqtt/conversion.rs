@@ -12,7 +12,7 @@ use sluice_mqtt::{QoS, check_topic_name};
 use sluice_telemetry::clock;
 
 use super::remote::RemoteBroker;
-use super::topics::{Rename, Topics};
+use super::topics::Topics;
 use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::format::Format;
@@ -220,37 +220,12 @@ impl Converter {
         Some(MessageId { incarnation: next()?, seq: next()?, received_ms: next()? })
     }
 
-    pub(super) fn incoming(&self, publish: &Publish<'_>, topic: String) -> ReceivedMessage {
-        let mut properties = publish.properties.to_vec();
+    pub(super) fn mark_received(&self, mut message: ReceivedMessage) -> ReceivedMessage {
         let mark = ForwardedProperty::User(ORIGIN, &self.origin_id);
         // This fails only for strings longer than 64 KiB.
-        put_forwarded_property(&mut properties, mark).ok();
-        ReceivedMessage {
-            topic,
-            payload: publish.payload.to_vec(),
-            qos: publish.qos,
-            retain: publish.retain,
-            expiry_s: publish.expiry_s,
-            properties,
-        }
+        put_forwarded_property(&mut message.properties, mark).ok();
+        message
     }
-}
-
-/// Returns the topic that a received message gets in Sluice, if there is a valid one.
-pub(super) fn local_topic(rename: &Rename, publish: &Publish<'_>) -> Option<String> {
-    let topic = rename.apply(publish.topic).or_else(|template| {
-        let mut message = Message {
-            topic: publish.topic.to_owned(),
-            payload: publish.payload.to_vec().into(),
-            qos: publish.qos.bits(),
-            retain: publish.retain,
-            received_ms: clock::wall_ms(),
-            ..Message::default()
-        };
-        message.add_properties(&publish.properties);
-        template.fill(&ExpressionContext::new(&message), Escape::No)
-    });
-    topic.ok().filter(|topic| check_topic_name(topic).is_ok())
 }
 
 /// A retained message that the bridge itself publishes in Sluice.
@@ -262,36 +237,5 @@ pub(super) fn local_retained(topic: &str, payload: &[u8]) -> ReceivedMessage {
         retain: true,
         expiry_s: None,
         properties: Vec::new(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::template::Template;
-
-    #[test]
-    fn the_topic_template_can_use_the_properties_and_the_time() {
-        let template = Template::parse("${props.unit}/${contentType}/${ts > 0.0}/${topic}");
-        let rename = Rename::Template(Arc::new(template.expect("it is valid")));
-        let mut properties = Vec::new();
-        for property in
-            [ForwardedProperty::User("unit", "C"), ForwardedProperty::ContentType("text")]
-        {
-            put_forwarded_property(&mut properties, property).expect("it can be encoded");
-        }
-        let publish = Publish {
-            dup: false,
-            qos: QoS::AtMostOnce,
-            retain: false,
-            topic: "oven",
-            packet_id: None,
-            topic_alias: None,
-            expiry_s: None,
-            subscription_ids: Vec::new(),
-            properties: properties.into(),
-            payload: b"21.5",
-        };
-        assert_eq!(local_topic(&rename, &publish).as_deref(), Some("C/text/true/oven"));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | `remote`, `service`, `topics`, `conversion` | the settings, and their effect on one message |
+//! | `remote`, `service`, `topics`, `conversion`, `inbound` | the settings, and their effect on one message |
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials`, `malformed` | sending |
 //! | `receiver`, `subscriber` | receiving, on the sender's connection or on a second one |
@@ -14,6 +14,7 @@ mod conversion;
 mod denials;
 mod echoes;
 mod error;
+mod inbound;
 mod malformed;
 mod notices;
 mod outage;
@@ -40,11 +41,12 @@ use sluice_mqtt::QoS;
 
 use self::conversion::{Converter, Publication};
 use self::error::BridgeError;
+use self::inbound::Inbound;
 use self::notices::Notices;
 use self::outage::OutagePolicy;
 use self::receiver::Receiver;
 use self::remote::RemoteBroker;
-pub(crate) use self::remote::remote_sessions;
+pub(crate) use self::remote::{OTHER_ADDRESSES, remote_sessions};
 use self::retained::RetainedSync;
 use self::sender::Sender;
 use self::state::StateTopic;
@@ -100,9 +102,10 @@ impl MqttTarget {
             Arc::new(RetainedSync::new(&broker, &topics, &converter, &sender, may_delete))
         });
         let notices = Arc::default();
-        let receiver =
-            receives.then(|| Receiver::new(&broker, &topics, &converter, sync.clone(), &notices));
         let outage = OutagePolicy::read(settings);
+        let inbound = Inbound::read(settings, &topics, outage.local());
+        let receiver = receives
+            .then(|| Receiver::new(&broker, &topics, &converter, inbound, sync.clone(), &notices));
         let upkeep = Upkeep::new(&sender, state, sync.filter(|_| sends), &outage, &notices);
         Some(Self { broker, topics, converter, sender, outage, receiver, upkeep, notices })
     }

@@ -14,6 +14,8 @@ pub(super) enum Subject {
     /// Retained messages on topics that the bridge receives.
     ReceivedRetained,
     ReplacedRetained,
+    /// The last received message that could not be converted.
+    Conversion,
 }
 
 /// Holds at most one notice about each subject.

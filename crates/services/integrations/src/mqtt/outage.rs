@@ -4,7 +4,7 @@
 //! comes on a connection that is newer than they are.
 
 use std::collections::HashSet;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use sluice_mqtt::QoS;
 
@@ -15,7 +15,7 @@ use crate::{LocalPublisher, Message};
 pub(super) struct OutagePolicy {
     /// Messages up to this QoS are not kept.
     discarded: Option<QoS>,
-    local: OnceLock<LocalPublisher>,
+    local: Arc<OnceLock<LocalPublisher>>,
 }
 
 impl OutagePolicy {
@@ -26,7 +26,11 @@ impl OutagePolicy {
             ("NONE", Some(QoS::ExactlyOnce)),
         ];
         let discarded = settings.choice("clientConfiguration.keepWhileDisconnected", &choices);
-        Self { discarded, local: OnceLock::new() }
+        Self { discarded, local: Arc::default() }
+    }
+
+    pub(super) fn local(&self) -> &Arc<OnceLock<LocalPublisher>> {
+        &self.local
     }
 
     pub(super) fn set_local(&self, local: LocalPublisher) {

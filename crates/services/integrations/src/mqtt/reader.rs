@@ -40,6 +40,8 @@ pub(super) struct Reader {
     buffer: BytesMut,
     /// The remaining bytes of the last packet that was handled.
     to_skip: usize,
+    /// Which of the bridge's addresses it is connected to.
+    pub(super) address: usize,
 }
 
 impl Reader {
@@ -59,7 +61,7 @@ impl Reader {
         let terms = Terms::new(connect, &accepted_connack(&buffer[..frame.total], connect)?);
         let (stream, writer) = tokio::io::split(stream);
         let connection = Arc::new(Connection::new(writer, terms));
-        Ok(Self { connection, stream, buffer, to_skip: frame.total })
+        Ok(Self { connection, stream, buffer, to_skip: frame.total, address: 0 })
     }
 
     pub(super) fn connection(&self) -> &Arc<Connection> {

@@ -12,10 +12,11 @@ use sluice_mqtt::{PacketId, QoS, ReasonCode};
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::sync::Mutex;
 
-use super::conversion::{Converter, local_topic};
+use super::conversion::Converter;
 use super::echoes::Echoes;
 use super::error::BridgeError;
-use super::notices::Notices;
+use super::inbound::{Inbound, unchanged};
+use super::notices::{Notices, Subject};
 use super::reader::{Incoming, Reader};
 use super::remote::RemoteBroker;
 use super::replacements::Replacements;
@@ -29,6 +30,7 @@ pub(super) struct Receiver {
     client_id: String,
     topics: Arc<Topics>,
     converter: Arc<Converter>,
+    inbound: Inbound,
     sync: Option<Arc<RetainedSync>>,
     subscriber: Subscriber,
     notices: Arc<Notices>,
@@ -45,6 +47,8 @@ struct PreviousConnection {
     unreleased: HashSet<PacketId>,
     /// Sluice could not keep up. Another replay would add to the other broker's queue each time.
     was_overloaded: bool,
+    /// Another address may lead to another broker, whose packet IDs are unrelated.
+    address: usize,
 }
 
 /// The remaining work for a received packet: store its message, and then send the acknowledgement.
@@ -58,6 +62,7 @@ impl Receiver {
         broker: &Arc<RemoteBroker>,
         topics: &Arc<Topics>,
         converter: &Arc<Converter>,
+        inbound: Inbound,
         sync: Option<Arc<RetainedSync>>,
         notices: &Arc<Notices>,
     ) -> Self {
@@ -65,6 +70,7 @@ impl Receiver {
             client_id: broker.client_id().to_owned(),
             topics: Arc::clone(topics),
             converter: Arc::clone(converter),
+            inbound,
             subscriber: Subscriber::new(broker, topics, sync.clone(), notices),
             sync,
             notices: Arc::clone(notices),
@@ -83,8 +89,8 @@ impl Receiver {
     ) -> String {
         let connection = Arc::clone(reader.connection());
         let mut previous = self.previous.lock().await;
-        if !connection.terms().session_present {
-            *previous = PreviousConnection::default();
+        if !connection.terms().session_present || previous.address != reader.address {
+            *previous = PreviousConnection { address: reader.address, ..Default::default() };
         }
         let replay = Replay::default();
         let replacements = Replacements::new(&self.client_id, &self.notices);
@@ -201,23 +207,24 @@ impl Receiver {
     }
 
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
-    /// crossed this bridge, has no valid local topic, or matches only filters that have been
+    /// crossed this bridge, is skipped, cannot be converted, or matches only filters that have been
     /// removed from the settings.
     fn convert(&self, publish: &Publish<'_>, inbox: &dyn Inbox) -> Option<ReceivedMessage> {
         let rename = self.topics.for_receiving(publish.topic)?;
-        let topic = if self.converter.has_looped_back(publish) {
+        let converted = if self.converter.has_looped_back(publish) {
             let sync = self.sync.as_ref().filter(|_| publish.retain)?;
             let topic = rename.apply(publish.topic).ok()?;
-            sync.has_swapped(inbox, &topic, publish.payload).then_some(topic)?
-        } else if let Some(topic) = local_topic(rename, publish)
-            && self.topics.may_arrive_on(&topic)
-        {
-            topic
+            Ok(sync.has_swapped(inbox, &topic, publish.payload).then(|| unchanged(publish, topic)))
         } else {
-            self.count_dropped(DropReason::InvalidBridgeTopic, publish.topic);
-            return None;
+            self.inbound.convert(publish, rename)
         };
-        Some(self.converter.incoming(publish, topic))
+        let converted = converted.inspect_err(|reason| {
+            self.count_dropped(DropReason::InvalidBridgeTopic, publish.topic);
+            let topic = publish.topic;
+            let notice = format!("dropped a message received on {topic:.200}: {reason:.300}");
+            self.notices.set(Subject::Conversion, Some(notice));
+        });
+        Some(self.converter.mark_received(converted.ok()??))
     }
 
     /// Returns whether this is one of the bridge's own retained messages, and known to be old.

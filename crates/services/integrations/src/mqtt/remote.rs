@@ -1,8 +1,10 @@
 //! The other broker, and how the bridge connects to it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use serde_json::Value;
 use sluice_mqtt::codec::{Connect, ConnectProperties};
 use sluice_mqtt::{ProtocolVersion, QoS, ReasonCode};
 use sluice_outbound::{Endpoint, OutboundTlsConfig, Verification};
@@ -19,9 +21,11 @@ pub(super) const CLIENT_ID: &str = "clientConfiguration.clientId";
 pub(super) const HOST: &str = "clientConfiguration.host";
 pub(super) const VERSION: &str = "clientConfiguration.mqttVersion";
 pub(super) const SINGLE_CONNECTION: &str = "clientConfiguration.singleConnection";
+pub(crate) const OTHER_ADDRESSES: &str = "clientConfiguration.otherAddresses";
 const VERIFY_NAME: &str = "clientConfiguration.verifyHostName";
 const ALPN: &str = "clientConfiguration.alpn";
 
+const MAX_OTHER_ADDRESSES: usize = 15;
 /// On a connection of its own, the receiver adds this suffix to the bridge's client ID.
 const RECEIVER_SUFFIX: &str = "-receiver";
 /// How long the other broker is asked to keep messages while Sluice is down, by default.
@@ -30,7 +34,9 @@ const SESSION_EXPIRY_S: u64 = 7 * 24 * 3600;
 const RECEIVE_MAXIMUM: u16 = 1000;
 
 pub(super) struct RemoteBroker {
-    endpoint: Endpoint,
+    endpoints: Vec<Endpoint>,
+    /// The index of the endpoint to try first. All connections use it, so that they meet one broker.
+    current: AtomicUsize,
     service: Service,
     /// The CONNECT for a clean session under the bridge's client ID.
     connect: Connect,
@@ -69,6 +75,10 @@ impl RemoteBroker {
         let only_public_addresses = restrictions.only_public_addresses;
         let mut endpoint = Endpoint { host, port, tls: None, only_public_addresses };
         read_tls(settings, &credentials.tls, &mut endpoint);
+        let others = read_other_addresses(settings, port).into_iter();
+        let others =
+            others.map(|(host, port)| Endpoint { host: host.into(), port, ..endpoint.clone() });
+        let endpoints = std::iter::once(endpoint.clone()).chain(others).collect();
         let expiry_s = settings.number(
             "clientConfiguration.sessionExpirySec",
             SESSION_EXPIRY_S,
@@ -90,7 +100,8 @@ impl RemoteBroker {
             properties: ConnectProperties::default(),
         };
         Some(Self {
-            endpoint,
+            endpoints,
+            current: AtomicUsize::new(0),
             service,
             connect,
             connect_timeout: Duration::from_secs(timeout_s),
@@ -151,16 +162,40 @@ impl RemoteBroker {
         }
     }
 
-    /// Connects. Falls back to standard MQTT if the broker does not know the level of bridges.
+    /// Tries each address once. If all fail, a broker's answer is the most helpful error.
     pub(super) async fn connect(&self, connect: &Connect) -> Result<Reader, BridgeError> {
-        match self.connect_once(connect).await {
+        let (first, count) = (self.current.load(Ordering::Relaxed), self.endpoints.len());
+        let mut errors = Vec::new();
+        for address in (first..count).chain(0..first) {
+            // This comes first, because the caller may give up during the attempt.
+            self.current.store(address, Ordering::Relaxed);
+            match self.connect_to(&self.endpoints[address], connect).await {
+                Ok(mut reader) => {
+                    reader.address = address;
+                    return Ok(reader);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        self.current.store(first, Ordering::Relaxed);
+        let is_silent = |error: &_| matches!(error, BridgeError::Connect(_) | BridgeError::Timeout);
+        Err(errors.into_iter().min_by_key(is_silent).expect("there is an endpoint"))
+    }
+
+    /// Falls back to standard MQTT if the broker does not know the level of bridges.
+    async fn connect_to(
+        &self,
+        endpoint: &Endpoint,
+        connect: &Connect,
+    ) -> Result<Reader, BridgeError> {
+        match self.connect_once(endpoint, connect).await {
             Err(
                 BridgeError::Refused { reason: ReasonCode::UnsupportedProtocolVersion, .. }
                 | BridgeError::ClosedAmbiguously(_)
                 | BridgeError::Io(_)
                 | BridgeError::Invalid(_),
             ) if connect.is_bridge => {
-                self.connect_once(&Connect { is_bridge: false, ..connect.clone() }).await
+                self.connect_once(endpoint, &Connect { is_bridge: false, ..connect.clone() }).await
             }
             Err(error) if connect.version.is_v5() && error.is_plain_close() => {
                 Err(BridgeError::ClosedAtVersion5(Box::new(error)))
@@ -169,9 +204,13 @@ impl RemoteBroker {
         }
     }
 
-    async fn connect_once(&self, connect: &Connect) -> Result<Reader, BridgeError> {
+    async fn connect_once(
+        &self,
+        endpoint: &Endpoint,
+        connect: &Connect,
+    ) -> Result<Reader, BridgeError> {
         let opened = async {
-            let stream = self.endpoint.connect().await.map_err(Arc::new);
+            let stream = endpoint.connect().await.map_err(Arc::new);
             Reader::open(stream.map_err(BridgeError::Connect)?, connect).await
         };
         timeout(self.connect_timeout, opened).await.unwrap_or(Err(BridgeError::Timeout))
@@ -221,6 +260,25 @@ fn read_port(settings: &mut ConfigReader<'_>, has_tls: bool) -> u16 {
     settings.number("clientConfiguration.port", default, 1..=65_535) as u16
 }
 
+fn read_other_addresses<'a>(settings: &mut ConfigReader<'a>, port: u16) -> Vec<(&'a str, u16)> {
+    let Some(list) = settings.value(OTHER_ADDRESSES) else { return Vec::new() };
+    let address = |entry: &'a Value| {
+        let text = entry.as_str()?;
+        let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().ok().filter(|port| *port > 0)?),
+            None => (text, port),
+        };
+        let is_plain = !host.is_empty() && !host.contains([':', '/', ' ', ',']);
+        let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        Some((ipv6.or(is_plain.then_some(host))?, port))
+    };
+    let list = list.as_array().filter(|list| list.len() <= MAX_OTHER_ADDRESSES);
+    let addresses = list.and_then(|list| list.iter().map(address).collect()).ok_or_else(|| {
+        format!("expected a list of up to {MAX_OTHER_ADDRESSES} entries HOST or HOST:PORT")
+    });
+    settings.value_or_report(OTHER_ADDRESSES, addresses)
+}
+
 /// Returns the MQTT version, and whether the bridge uses a single connection. With MQTT 3.x, only
 /// that lets the other broker keep the bridge's own messages from coming back.
 fn read_protocol(settings: &mut ConfigReader<'_>, service: Service) -> (ProtocolVersion, bool) {
@@ -240,7 +298,10 @@ pub(crate) fn remote_sessions(
     };
     let has_tls = settings.flag(credentials::SSL, false);
     let port = read_port(settings, has_tls);
-    let mut names = vec![format!("{}:{port}/{client_id}", host.to_ascii_lowercase())];
+    let addresses = read_other_addresses(settings, port).into_iter().chain([(host, port)]);
+    let name =
+        |(host, port): (&str, u16)| format!("{}:{port}/{client_id}", host.to_ascii_lowercase());
+    let mut names = Vec::from_iter(addresses.map(name));
     // Sharing a receiver's session loses messages, and one broker can have many addresses. So the
     // client ID of a receiver must be unique regardless of the address.
     if receives {

@@ -10,6 +10,7 @@ use sluice_mqtt::{
 };
 
 use crate::config_reader::ConfigReader;
+use crate::reshape::receive_setting;
 use crate::template::Template;
 
 const TOPICS: &str = "clientConfiguration.topics";
@@ -136,6 +137,7 @@ pub(super) struct Topics {
     events_rename: Rename,
     /// The bridge publishes its state on each broker separately, so it never receives this topic.
     state: Option<String>,
+    reshapes_received: bool,
 }
 
 impl Topics {
@@ -144,6 +146,7 @@ impl Topics {
             default_rename: read_send_topic(settings),
             events_rename: read_events_topic(settings),
             state: read_state_topic(settings),
+            reshapes_received: receive_setting(settings).is_some(),
             ..Self::default()
         };
         match settings.value(TOPICS) {
@@ -215,6 +218,15 @@ impl Topics {
         &self.received
     }
 
+    /// Whether the bridge filters or changes received messages. Then no topic mirrors another.
+    pub(super) fn reshapes_received(&self) -> bool {
+        self.reshapes_received
+    }
+
+    fn mirrored(&self) -> impl Iterator<Item = &Route> {
+        self.received.iter().filter(|route| !self.reshapes_received && !route.filter.is_shared())
+    }
+
     /// Whether a received message may get this topic in Sluice. As everywhere, a wildcard does not
     /// stand for `$aws`: the other broker must not reach that by publishing to `PREFIX/$aws`.
     pub(super) fn may_arrive_on(&self, local: &str) -> bool {
@@ -234,7 +246,7 @@ impl Topics {
 
     /// Filters for the topics in Sluice whose [`Self::source`] is known.
     pub(super) fn mirrored_filters(&self) -> Vec<TopicFilter> {
-        self.received.iter().filter_map(Route::renamed_filter).collect()
+        self.mirrored().filter_map(Route::renamed_filter).collect()
     }
 
     /// How a message is sent, and its highest QoS.
@@ -258,7 +270,7 @@ impl Topics {
 
     /// The topic on the other broker whose messages all arrive on this local topic.
     pub(super) fn source(&self, local: &str) -> Option<String> {
-        self.received.iter().filter(|route| !route.filter.is_shared()).find_map(|route| {
+        self.mirrored().find_map(|route| {
             let remote = route.rename.reverse(local)?;
             let arrives_here = self.for_receiving(&remote)?.apply(&remote).ok()? == local;
             (arrives_here && matches(route.filter.plain(), &remote)).then_some(remote)

@@ -3,16 +3,14 @@
 //! The integration publishes on behalf of its administrator. A publisher that could choose the new
 //! topic would get around its own topic rules, so the administrator must set a limit for that.
 
+use sluice_mqtt::EventType;
 use sluice_mqtt::mount::{tenant_of_client, tenant_of_topic};
-use sluice_mqtt::{EventType, TopicFilter, check_topic_name, has_reserved_prefix, matches};
 
 use crate::Message;
 use crate::config_reader::ConfigReader;
-use crate::expression::{ExpressionContext, VARIABLES};
+use crate::expression::{Expression, ExpressionContext, VARIABLES};
+use crate::reshape::{KEYS, Reshape, fill_topic, read_topic};
 use crate::template::{Escape, Template};
-
-const TOPIC: &str = "clientConfiguration.topicName";
-const ALLOWED: &str = "clientConfiguration.allowedTopics";
 
 /// Topic rules have checked these variables, or can rely on them in the same way.
 const CHECKED_VARIABLES: [&str; 7] =
@@ -20,37 +18,35 @@ const CHECKED_VARIABLES: [&str; 7] =
 
 pub(super) struct NewTopic {
     template: Template,
-    /// May be empty if the template itself is a sufficient limit.
-    allowed: Vec<TopicFilter>,
 }
 
 impl NewTopic {
     pub(super) fn read(settings: &mut ConfigReader<'_>) -> Self {
-        let text = settings.required_text(TOPIC, "plant-1/${topic}");
-        let template = Template::parse(text).and_then(|template| {
-            let checked =
-                if text.is_empty() { Ok(()) } else { check(&template.with_dummy_values()) };
-            checked.map(|()| template).map_err(|reason| format!("the topic {reason}"))
-        });
-        let template = settings.value_or_report(TOPIC, template);
-        let allowed = settings.filters(ALLOWED).and_then(|allowed| match free_choice(&template) {
-            Some(cause) if allowed.is_empty() => Err(format!(
+        let template = read_topic(settings, "plant-1/${topic}", Expression::parse);
+        if let Some(cause) = free_choice(&template)
+            && settings.filters(KEYS.allowed_topics).is_ok_and(|allowed| allowed.is_empty())
+        {
+            let reason = format!(
                 "required, because {cause}, so publishers could reach topics that their rules \
                  deny; list the intended ones, such as [\"alerts/+\"]"
-            )),
-            Some(_) | None => Ok(allowed),
-        });
-        Self { template, allowed: settings.value_or_report(ALLOWED, allowed) }
+            );
+            settings.error(KEYS.allowed_topics, reason);
+        }
+        Self { template }
     }
 
-    pub(super) fn lacks_field(&self, context: &ExpressionContext<'_>) -> bool {
-        self.template.lacks_field(context)
+    pub(super) fn template(&self) -> &Template {
+        &self.template
     }
 
-    pub(super) fn of(&self, context: &ExpressionContext<'_>) -> Result<String, String> {
-        let topic = self.template.fill(context, Escape::No)?;
-        check(&topic).map_err(|reason| format!("the topic {topic:?} {reason}"))?;
-        if self.allowed.is_empty() {
+    pub(super) fn of(
+        &self,
+        context: &ExpressionContext<'_>,
+        reshape: &Reshape,
+    ) -> Result<String, String> {
+        let topic = fill_topic(&self.template, context, Escape::No)?;
+        reshape.check_allowed(&topic)?;
+        if !reshape.limits_topics() {
             let is_refused = matches!(
                 context.message.event_type(),
                 Some(EventType::AuthenticationFailed | EventType::ConnectionFailed)
@@ -74,8 +70,6 @@ impl NewTopic {
             if self.template.uses_variable("username") {
                 check_username(context.message.username.as_deref())?;
             }
-        } else if !self.allowed.iter().any(|filter| matches(filter.as_str(), &topic)) {
-            return Err(format!("the topic {topic:?} matches none of the allowedTopics"));
         }
         Ok(topic)
     }
@@ -105,11 +99,6 @@ impl NewTopic {
         }
         Ok(())
     }
-}
-
-fn check(topic: &str) -> Result<(), String> {
-    check_topic_name(topic).map_err(|error| error.to_string())?;
-    if has_reserved_prefix(topic) { Err("is reserved for the broker".into()) } else { Ok(()) }
 }
 
 fn check_username(name: Option<&str>) -> Result<(), &'static str> {

@@ -12,6 +12,7 @@ use super::reduce::Reducer;
 use super::text;
 
 const MAX_FILES: usize = 64;
+/// A schema is one table row. Release 0.2.0 cannot compile a larger one.
 const MAX_BYTES: usize = 256 << 10;
 const MAX_NAME_BYTES: usize = 200;
 /// Only the pages that the compiler touches consume memory.
@@ -37,11 +38,20 @@ pub(super) fn compile(files: &ProtoFiles) -> Result<DescriptorPool, String> {
     compiled.map_err(|error| format!("{error:.500}"))
 }
 
+/// Removes the comments and the indentation if the files are too large with them.
+pub(super) fn shrink_to_fit(mut files: ProtoFiles) -> ProtoFiles {
+    if files.values().map(String::len).sum::<usize>() > MAX_BYTES {
+        files.values_mut().for_each(|file| *file = text::shrink(&normalize_text(file)));
+    }
+    files
+}
+
 fn check_sizes(files: &ProtoFiles) -> Result<(), String> {
     let bytes: usize = files.values().map(String::len).sum();
     if !(1..=MAX_FILES).contains(&files.len()) || bytes > MAX_BYTES {
         return Err(format!(
-            "expected 1 to {MAX_FILES} files with at most {MAX_BYTES} bytes in all"
+            "expected 1 to {MAX_FILES} files with at most {MAX_BYTES} bytes in all, not \
+             counting comments and indentation"
         ));
     }
     if files.keys().any(|name| !(1..=MAX_NAME_BYTES).contains(&name.len())) {

@@ -16,7 +16,7 @@ use sluice_storage::{
     AppendOutcome, Durability, Position, Row, Table, TableObserver, TableStore, pending_append,
 };
 
-use super::compile::ProtoFiles;
+use super::compile::{ProtoFiles, shrink_to_fit};
 use super::schema::Schema;
 use crate::fields::FieldNames;
 
@@ -95,6 +95,21 @@ impl Schemas {
         types.map(FieldNames).collect()
     }
 
+    /// Finds the schema that defines `TYPE`, or `SCHEMA/TYPE`. Also returns `TYPE`. Blocks.
+    pub(crate) fn with_type<'a>(&self, text: &'a str) -> Result<(Arc<Schema>, &'a str), String> {
+        let (wanted, name) = text.split_once('/').map_or((None, text), |(a, b)| (Some(a), b));
+        let mut found = self.all().into_iter().filter(|(own, schema)| {
+            wanted.is_none_or(|wanted| wanted == own) && schema.message_type(name).is_ok()
+        });
+        match (found.next(), found.next()) {
+            (Some((_, only)), None) => Ok((only, name)),
+            (Some((a, _)), Some((b, _))) => {
+                Err(format!("several schemas have this type: write {a}/{name} or {b}/{name}"))
+            }
+            (None, _) => Err(format!("no schema has the type {text:?}")),
+        }
+    }
+
     /// Adds or replaces a schema, and returns its message types.
     pub async fn save(&self, name: &str, files: ProtoFiles) -> Result<Vec<String>, SchemaError> {
         let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -107,6 +122,8 @@ impl Schemas {
         }
         let _writing = self.writing.lock().await;
         check_room(&self.schemas, name, MAX_SCHEMAS, "schemas")?;
+        let files = tokio::task::spawn_blocking(|| shrink_to_fit(files)).await;
+        let files = files.map_err(|_| SchemaError::NotConfirmed)?;
         let value = json!(files);
         let types = message_types(Arc::new(Schema::new(files))).await?;
         if types.is_empty() {

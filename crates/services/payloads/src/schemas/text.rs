@@ -1,4 +1,4 @@
-//! The limits that must hold before a file is parsed.
+//! The limits that must hold before a file is parsed, and a way to meet the limit of size.
 
 /// Without optimization, the lexer can use stack space for each character of a token.
 const MAX_LINE_BYTES: usize = 10_000;
@@ -46,29 +46,51 @@ pub(super) fn check(text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Removes comments and needless spaces. Each token stays on its line, for the sake of errors.
+pub(super) fn shrink(mut rest: &str) -> String {
+    let mut shrunk = String::new();
+    while let Some(piece) = take_piece(&mut rest) {
+        if !is_gap(piece) {
+            shrunk.push_str(piece);
+        } else if piece.contains('\n') {
+            shrunk.extend(piece.matches('\n'));
+        } else if !piece.starts_with("//") && !shrunk.ends_with([' ', '\n']) {
+            shrunk.push(' ');
+        }
+    }
+    shrunk + rest
+}
+
 /// Words, strings and punctuation. This need not agree with the parser on files that it refuses.
 fn tokens(mut rest: &str) -> impl Iterator<Item = &str> {
-    let is_line_comment = |text: &str| text.starts_with("//") || text.starts_with('#');
-    let is_word = |char: char| char.is_ascii_alphanumeric() || char == '_';
-    let with_comments = std::iter::from_fn(move || {
-        rest = rest.trim_start();
-        let length = match rest.chars().next()? {
-            _ if is_line_comment(rest) => rest.find('\n')?,
-            _ if rest.starts_with("/*") => rest[2..].find("*/")? + 4,
-            quote @ ('"' | '\'') => {
-                let mut is_escaped = false;
-                2 + rest[1..].find(|char: char| {
-                    let is_end = char == quote && !is_escaped;
-                    is_escaped = char == '\\' && !is_escaped;
-                    is_end
-                })?
-            }
-            first if is_word(first) => rest.find(|char: char| !is_word(char))?,
-            other => other.len_utf8(),
-        };
-        let token;
-        (token, rest) = rest.split_at(length);
-        Some(token)
-    });
-    with_comments.filter(move |token| !is_line_comment(token) && !token.starts_with("/*"))
+    std::iter::from_fn(move || take_piece(&mut rest)).filter(|piece| !is_gap(piece))
+}
+
+fn is_gap(piece: &str) -> bool {
+    is_line_comment(piece) || piece.starts_with("/*") || piece.starts_with(char::is_whitespace)
+}
+
+fn is_line_comment(text: &str) -> bool {
+    text.starts_with("//") || text.starts_with('#')
+}
+
+/// Takes a token, a comment or one character of whitespace, unless the text ends within it.
+fn take_piece<'a>(text: &mut &'a str) -> Option<&'a str> {
+    let (rest, is_word) = (*text, |char: char| char.is_ascii_alphanumeric() || char == '_');
+    let length = match rest.chars().next()? {
+        _ if is_line_comment(rest) => rest.find('\n')?,
+        _ if rest.starts_with("/*") => rest[2..].find("*/")? + 4,
+        quote @ ('"' | '\'') => {
+            let mut is_escaped = false;
+            2 + rest[1..].find(|char: char| {
+                let is_end = char == quote && !is_escaped;
+                is_escaped = char == '\\' && !is_escaped;
+                is_end
+            })?
+        }
+        first if is_word(first) => rest.find(|char: char| !is_word(char))?,
+        other => other.len_utf8(),
+    };
+    *text = &rest[length..];
+    Some(&rest[..length])
 }

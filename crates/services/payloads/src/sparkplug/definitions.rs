@@ -4,11 +4,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::compression::{expand, is_compressed};
 use crate::protobuf::MAX_DEPTH;
 use crate::wire::{Field, fields};
 
 /// A birth with more metrics defines none.
 const MAX_METRICS: usize = 50_000;
+/// The same for a compressed birth that expands to more bytes.
+const MAX_EXPANDED_BYTES: usize = 8 << 20;
 /// The memory of a definition, without its name.
 const METRIC_BYTES: usize = 256;
 
@@ -28,8 +31,8 @@ pub(super) struct Definition {
 impl Definitions {
     /// Also estimates their memory.
     pub fn of_birth(payload: &[u8]) -> (Self, usize) {
-        let mut count = 0;
-        let definitions = Self::read(payload, 0, &mut count).unwrap_or_default();
+        let (payload, mut count) = (expand(payload, MAX_EXPANDED_BYTES).unwrap_or_default(), 0);
+        let definitions = Self::read(&payload, 0, &mut count).unwrap_or_default();
         (definitions, 2 * payload.len() + count * METRIC_BYTES)
     }
 
@@ -60,9 +63,12 @@ impl Definitions {
     }
 }
 
-/// Whether a birth could add anything to this payload.
+/// Whether a birth could add anything to this payload. Network threads call this, so it
+/// expands nothing.
 pub(crate) fn needs_birth(payload: &[u8]) -> bool {
-    metrics(payload).any(|it| it.name.is_none() || it.datatype.is_none() || !it.template.is_empty())
+    is_compressed(payload)
+        || metrics(payload)
+            .any(|it| it.name.is_none() || it.datatype.is_none() || !it.template.is_empty())
 }
 
 #[derive(Default)]

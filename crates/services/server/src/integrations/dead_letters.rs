@@ -52,7 +52,7 @@ impl DeadLetters {
             to_target_message(incarnation, letter.queue_seq(), &letter.message, rules)
         };
         let messages: Vec<Message> = letters.iter().map(convert).collect();
-        let payloads = self.targets.payloads_for(integration);
+        let payloads = self.targets.payloads_for(integration).filter(|_| !settings.is_source);
         let (mut start, mut deleted) = (0, 0);
         while start < messages.len() {
             let len = settings.batch_len(messages[start..].iter().map(worker::size));
@@ -62,7 +62,10 @@ impl DeadLetters {
                     letters[start..][..len].iter().map(|it| it.message.clone()).collect();
                 let decoded = payloads.decode_to_send(&stored).await;
                 batch.truncate(decoded.len());
-                batch.iter_mut().zip(decoded).for_each(|(message, it)| set_decoded(message, it));
+                batch
+                    .iter_mut()
+                    .zip(decoded)
+                    .for_each(|(message, it)| set_decoded(message, Some(payloads), it));
             }
             let end = start + batch.len();
             let (outcomes, error) = match target.deliver(&batch).await {

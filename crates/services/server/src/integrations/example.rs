@@ -41,7 +41,7 @@ impl Example {
         let first_filter = filters.first().map_or("example", |filter| filter.as_str());
         let topic = self.topic.unwrap_or_else(|| first_filter.replace(['+', '#'], "example"));
         let mut decoded = None;
-        if let (Some(payloads), Some(text)) = (payloads, &self.payload) {
+        if let (Some(payloads), Some(text)) = (&payloads, &self.payload) {
             let json = parse_json(text.as_bytes()).unwrap_or_else(|_| text.as_str().into());
             decoded = payloads.decode_example(&topic, json).await;
         }
@@ -59,7 +59,7 @@ impl Example {
             payload_is_text: true,
             ..Message::default()
         };
-        set_decoded(&mut message, decoded);
+        set_decoded(&mut message, payloads.as_ref(), decoded);
         Ok(message)
     }
 }

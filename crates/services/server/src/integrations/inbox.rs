@@ -116,6 +116,7 @@ impl Inbox for SessionInbox {
         message.retain = true;
         set_decoded(
             &mut message,
+            self.payloads.as_ref(),
             self.payloads.as_ref().and_then(|it| it.decode_retained(&stored)),
         );
         let is_received = *message.client_id == *self.publisher.client_id.as_str();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sluice_integrations::{
-    BoxFuture, LocalPublisher, Message, Outcome, Published, ReceivedMessage, StoreFuture,
+    BoxFuture, Decoder, LocalPublisher, Message, Outcome, Published, ReceivedMessage, StoreFuture,
 };
 use sluice_session::{
     AtLimit, Progress, RetainedMessages, ServerMessage, ServerPublisher, integration_client,
@@ -14,6 +14,7 @@ use sluice_storage::{Epoch, Incarnation, Publisher};
 pub(super) fn local_publisher(
     server: &Arc<ServerPublisher>,
     retained: &Arc<RetainedMessages>,
+    decoder: Option<Arc<dyn Decoder>>,
     id: &str,
 ) -> LocalPublisher {
     let lookup = Arc::clone(server);
@@ -27,7 +28,13 @@ pub(super) fn local_publisher(
     });
     let retained = Arc::clone(retained);
     let no_longer_retained = Box::new(move |all| no_longer_retained(Arc::clone(&retained), all));
-    LocalPublisher { integration_id: id.to_owned(), publish, no_longer_retained, tenant_created_ms }
+    LocalPublisher {
+        integration_id: id.to_owned(),
+        publish,
+        no_longer_retained,
+        tenant_created_ms,
+        decoder,
+    }
 }
 
 fn no_longer_retained(

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use sluice_integrations::{
-    Message, Outcome, Starts, Target, TargetRestrictions, field_paths, is_source, new_feature,
+    Message, Outcome, Starts, Target, TargetRestrictions, decoded_paths, field_paths, is_source,
+    new_feature, new_since_0_2,
 };
 use sluice_payloads::{FieldNames, Payloads};
 use sluice_session::{IntegrationSessions, Sessions};
@@ -114,8 +115,15 @@ impl Integrations {
             let lacks = |fields: &FieldNames, path: &[Option<String>]| {
                 (1..=path.len()).find_map(|end| fields.json_name(&path[..end]).err())
             };
-            field_paths(&configuration).iter().find_map(|path| {
+            let in_payload = field_paths(&configuration).iter().find_map(|path| {
                 types.iter().map(|fields| lacks(fields, path)).collect::<Option<Vec<_>>>()?.pop()
+            });
+            in_payload.or_else(|| {
+                decoded_paths(&configuration).iter().find_map(|path| {
+                    let (message_type, path) = path.split_first()?;
+                    let fields = payloads.fields_of(message_type.as_deref()?);
+                    fields.map_or_else(Some, |fields| lacks(&fields?, path))
+                })
             })
         });
         let all = warning.into_iter().chain(missing.await.ok().flatten());
@@ -241,9 +249,13 @@ impl Integrations {
     fn validate(&self, draft: Draft) -> Result<ValidatedDraft, IntegrationError> {
         let valid = validate(draft, &self.store, self.targets.restrictions())?;
         let Integration { r#type, configuration, .. } = &valid.integration;
-        if let Some(node) = self.sessions.node_of_earlier_release()
-            && let Some(field) = new_feature(r#type, configuration)
-        {
+        let of_preview = self.sessions.node_of_earlier_release();
+        let of_preview =
+            of_preview.and_then(|node| Some((node, new_feature(r#type, configuration)?)));
+        let of_0_2 = self.sessions.node_of_release_0_2();
+        let of_0_2 =
+            of_0_2.and_then(|node| Some((node, new_since_0_2(r#type, configuration)?.into())));
+        if let Some((node, field)) = of_preview.or(of_0_2) {
             let reason = format!("the release of node {node} does not support this; upgrade it");
             return Err(invalid(&field, reason));
         }

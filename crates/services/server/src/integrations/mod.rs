@@ -22,6 +22,7 @@
 //! | (unnamed) | 1 per request to a target | sends one batch of messages |
 
 mod dead_letters;
+mod decoder;
 mod error;
 mod example;
 mod inbox;

@@ -108,6 +108,7 @@ impl Source<'_> {
 
     async fn record_outcomes(&self, records: &[Message], outcomes: Vec<Outcome>) -> Option<()> {
         let (id, total) = (&self.integration.id, outcomes.len());
+        let skipped = outcomes.iter().filter(|outcome| **outcome == Outcome::Skipped).count();
         let mut letters: Vec<DeadLetter> = Vec::new();
         for (record, outcome) in records.iter().zip(outcomes) {
             if let Outcome::Rejected(reason) = outcome {
@@ -116,7 +117,8 @@ impl Source<'_> {
                 letters.push(DeadLetter { number, reason, failed_ms: clock::wall_ms(), message });
             }
         }
-        self.status.received.fetch_add((total - letters.len()) as u64, Ordering::Relaxed);
+        self.status.skipped.fetch_add(skipped as u64, Ordering::Relaxed);
+        self.status.received.fetch_add((total - skipped - letters.len()) as u64, Ordering::Relaxed);
         while !letters.is_empty()
             && let Err(error) = self.store.add_dead_letters(id, &letters).await
         {

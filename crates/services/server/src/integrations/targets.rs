@@ -9,6 +9,7 @@ use sluice_integrations::{Target, TargetRestrictions, reads_decoded};
 use sluice_payloads::Payloads;
 use sluice_session::{RetainedMessages, ServerPublisher};
 
+use super::decoder::decoder;
 use super::error::IntegrationError;
 use super::local_publisher::local_publisher;
 use super::settings::target_configuration;
@@ -68,7 +69,8 @@ impl Targets {
         }
         let target = sluice_integrations::open_stored(r#type, configuration, &self.restrictions);
         let target = target.map_err(IntegrationError::Invalid)?;
-        target.set_local_publisher(local_publisher(&self.publisher, &self.retained, id));
+        let decoder = self.payloads.as_ref().map(decoder);
+        target.set_local_publisher(local_publisher(&self.publisher, &self.retained, decoder, id));
         targets.retain(|_, open| open.target.strong_count() > 0);
         let open = OpenTarget {
             r#type: r#type.clone(),

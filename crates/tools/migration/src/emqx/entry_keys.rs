@@ -106,6 +106,21 @@ pub(super) const ACTION: Keys = &[
     ("parameters", Section(PARAMETERS)),
 ];
 
+pub(super) const DATA_SOURCE: Keys = &[
+    ("connector enable", Imported),
+    ("created_at description last_modified_at resource_opts tags", NoEffect),
+    ("parameters", Section(SOURCE_PARAMETERS)),
+];
+
+const SOURCE_PARAMETERS: Keys = &[
+    // MQTT.
+    ("local qos topic", Imported),
+    ("no_local", NoEffect),
+    // Kafka.
+    ("group_id key_encoding_mode offset_reset_policy topic_mapping value_encoding_mode", Imported),
+    ("max_batch_bytes max_rejoin_attempts max_wait_time offset_commit_interval_seconds", NoEffect),
+];
+
 const PARAMETERS: Keys = &[
     // HTTP, MQTT and PostgreSQL.
     ("body headers method path payload qos retain sql topic", Imported),

@@ -296,6 +296,9 @@ impl<'a> Listener<'a> {
             let is_required = options["fail_if_no_peer_cert"] == "true";
             let mode = if is_required { "required" } else { "requested" };
             self.set("config.client_auth", mode, import);
+        }
+        // Both brokers also take the intermediate certificates of their own chain from this file.
+        if options["verify"] == "verify_peer" || local_file(&options["cacertfile"]).is_ok() {
             files.push(("cacertfile", "ca_file"));
         }
         let versions = entries(&options["versions"]);

@@ -6,12 +6,14 @@ mod archive;
 mod authentication;
 mod built_in;
 mod condition;
+mod data_sources;
 mod database;
 mod defaults;
 mod denial;
 mod entry_keys;
 mod hocon;
 mod http_login;
+mod lacking;
 mod listeners;
 mod message_rules;
 mod names;
@@ -67,6 +69,7 @@ pub fn translate_config(text: &str) -> Result<Import, String> {
 fn translate(archive: &Archive, now_s: u64, unexported: Unexported) -> Result<Import, String> {
     let Unexported { allow_anonymous, allow_all_topics } = unexported;
     let mut import = Import::default();
+    import.stops.extend(lacking::find(archive).summary());
     settings::translate(&archive.config, &mut import);
     let listeners = listeners::translate(&archive.config, &mut import);
     let chain = Chain::read(archive, &listeners, &mut import);

@@ -5,26 +5,36 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use sluice_rules::{Kind, checked_row};
 
+use super::data_sources::DataSources;
 use super::sql::Statement;
-use super::targets::{Action, Content};
+use super::targets::{Action, Content, REPUBLISH};
 use super::values::{entries, fields, is_enabled, text};
 use crate::{Import, ImportedIntegration};
 
 /// Adds an integration or a note for each action.
 pub fn translate(config: &Value, import: &mut Import) {
-    for (id, rule) in fields(&config["rule_engine"]["rules"]) {
+    let mut sources = DataSources::new(config);
+    let implied = sources.implied_rules();
+    let implied = implied.iter().map(|(id, rule)| (id, rule));
+    for (id, rule) in implied.chain(fields(&config["rule_engine"]["rules"])) {
         if !is_enabled(rule) {
             import.notes.push(format!("rule {id}: not imported: it is disabled"));
             continue;
         }
         let actions = entries(&rule["actions"]);
-        for (suffix, statement) in Statement::parse(text(&rule["sql"])) {
+        for (suffix, statement) in Statement::parse(text(&rule["sql"]), config) {
             for (action, number) in actions.iter().zip(1..) {
                 let number = if actions.len() == 1 { String::new() } else { format!("-{number}") };
                 let name = format!("{id}{number}{suffix}");
                 // No change to the statement helps if Sluice lacks the target, so that comes first.
                 let added = Action::find(action, config).and_then(|action| {
-                    add(&name, statement.as_ref().map_err(String::clone)?, &action, import)
+                    add(
+                        &name,
+                        statement.as_ref().map_err(String::clone)?,
+                        &action,
+                        &mut sources,
+                        import,
+                    )
                 });
                 import.stops.extend(added.err().map(|reason| {
                     format!("rule {name}: not imported: {reason}; its target gets no messages")
@@ -32,6 +42,7 @@ pub fn translate(config: &Value, import: &mut Import) {
             }
         }
     }
+    sources.report_unused(import);
     add_sender_rules(import);
     if !import.integrations.is_empty() {
         import.notes.push(
@@ -80,9 +91,16 @@ fn add(
     name: &str,
     statement: &Statement,
     action: &Action<'_>,
+    sources: &mut DataSources<'_>,
     import: &mut Import,
 ) -> Result<(), String> {
-    let Statement { filters, event_types, selected, condition, incomplete } = statement;
+    let Statement { filters, event_types, data_source, selected, condition, incomplete } =
+        statement;
+    if data_source.is_some() && action.r#type != REPUBLISH {
+        return Err("a source only publishes in Sluice: let the rule republish to a topic, and \
+                    forward that with a second rule"
+            .into());
+    }
     let (mut settings, content) = action.translate(name, selected, import)?;
     let mut configuration = json!({ "topicFilters": filters, "lifecycleEventTypes": event_types });
     if let Some(condition) = condition {
@@ -102,6 +120,10 @@ fn add(
     if import.integrations.iter().any(|other| other.name == name) {
         return Err("another rule has this name".into());
     }
+    let r#type = match data_source {
+        Some(id) => sources.convert(id, name, &mut configuration, import)?,
+        None => action.r#type,
+    };
     action.report(name, import);
     if !incomplete.is_empty() {
         import.stops.push(format!(
@@ -110,8 +132,7 @@ fn add(
             incomplete.join(", ")
         ));
     }
-    let integration =
-        ImportedIntegration { name: name.into(), r#type: action.r#type, configuration };
+    let integration = ImportedIntegration { name: name.into(), r#type, configuration };
     import.integrations.push(integration);
     Ok(())
 }

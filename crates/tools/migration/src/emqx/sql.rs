@@ -13,6 +13,10 @@ use regex::Regex;
 use serde_json::Value;
 use sluice_mqtt::{has_reserved_prefix, matches};
 
+/// The types of data sources.
+pub(super) const MQTT: &str = "mqtt";
+pub(super) const KAFKA: &str = "kafka_consumer";
+
 /// The topics of events below `$events/` (the dot is `_` or `/`), and their types in Sluice.
 const EVENTS: [(&str, &str); 4] = [
     ("client.connected", "CLIENT_CONNECTED"),
@@ -72,10 +76,12 @@ impl Fields {
         if let Some(expression) = self.0.get(path) {
             return Ok(expression.clone());
         }
+        let has_fields =
+            |root: &str| root == "props" || (root.starts_with("payload") && root != "payloadBytes");
         let (root, rest) = path.split_once('.').ok_or_else(unknown)?;
         let root =
             self.0.get(root).map(|root| if root == "payloadText" { "payload" } else { root });
-        let root = root.filter(|root| root.starts_with("payload") && rest.split('.').all(is_name));
+        let root = root.filter(|root| has_fields(root) && rest.split('.').all(is_name));
         root.map(|root| format!("{root}.{rest}")).ok_or_else(unknown)
     }
 
@@ -111,6 +117,8 @@ impl Fields {
 pub(super) struct Statement {
     pub(super) filters: Vec<String>,
     pub(super) event_types: Vec<&'static str>,
+    /// `TYPE:NAME`, if it reads a data source instead.
+    pub(super) data_source: Option<String>,
     pub(super) selected: Fields,
     pub(super) condition: Option<String>,
     /// The sources that may also stand for events that Sluice lacks.
@@ -118,9 +126,9 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    /// Returns a statement for messages, one for events, or both, because they have other fields.
-    /// Each comes with a suffix that tells their names apart.
-    pub(super) fn parse(sql: &str) -> Vec<(&'static str, Result<Self, String>)> {
+    /// Returns a statement for messages, one for events, and one for each data source, because they
+    /// have other fields. Each comes with a suffix that tells their names apart.
+    pub(super) fn parse(sql: &str, root: &Value) -> Vec<(String, Result<Self, String>)> {
         static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
             let call = r"now_\w+\s*\(\s*(?:'\w*'\s*)?\)";
             let others = r#"--[^\n]*|"[^"]*"|'[^']*'|-?[\w.]+|[<>=!~]+|\S"#;
@@ -130,24 +138,35 @@ impl Statement {
         let tokens: Vec<&str> = tokens.filter(|token| !token.starts_with("--")).collect();
         let select = split_at(&tokens, "select").filter(|(before, _)| before.is_empty());
         let Some((columns, rest)) = select.and_then(|(_, rest)| split_at(rest, "from")) else {
-            return vec![("", Err("only SELECT … FROM … is supported".into()))];
+            return vec![(String::new(), Err("only SELECT … FROM … is supported".into()))];
         };
         let (sources, condition) = split_at(rest, "where").unzip();
         let sources = sources.unwrap_or(rest).split(|token| *token == ",");
-        let (events, messages): (Vec<_>, Vec<_>) =
-            sources.partition(|source| topic_of(source).is_ok_and(|it| it.starts_with("$events/")));
-        let suffix = if messages.is_empty() { "" } else { "-events" };
-        let parts = [("", messages), (suffix, events)].into_iter().filter(|(_, it)| !it.is_empty());
-        parts.map(|(suffix, sources)| (suffix, Self::new(columns, &sources, condition))).collect()
+        let (data, own): (Vec<_>, Vec<_>) = sources.partition(|it| data_source_of(it).is_some());
+        let (events, messages): (Vec<_>, Vec<_>) = own
+            .into_iter()
+            .partition(|source| topic_of(source).is_ok_and(|it| it.starts_with("$events/")));
+        let mut parts = vec![(String::new(), messages), ("-events".into(), events)];
+        parts.extend(
+            data.into_iter().zip(1..).map(|(it, number)| (format!("-source-{number}"), vec![it])),
+        );
+        parts.retain(|(_, sources)| !sources.is_empty());
+        parts.iter_mut().take(1).for_each(|(suffix, _)| suffix.clear());
+        let new = |sources: &[_]| Self::new(columns, sources, condition, root);
+        parts.into_iter().map(|(suffix, sources)| (suffix, new(&sources))).collect()
     }
 
     fn new(
         columns: &[&str],
         sources: &[&[&str]],
         condition: Option<&[&str]>,
+        root: &Value,
     ) -> Result<Self, String> {
         let mut statement = Self::default();
-        let mut known = statement.read_sources(sources)?;
+        let mut known = match sources.first().and_then(|it| data_source_of(it)) {
+            Some(id) => statement.read_data_source(id, root)?,
+            None => statement.read_sources(sources)?,
+        };
         for column in columns.split(|token| *token == ",") {
             let (path, name) = match *column {
                 ["*"] => {
@@ -166,13 +185,39 @@ impl Statement {
         Ok(statement)
     }
 
+    fn read_data_source(&mut self, id: &str, root: &Value) -> Result<Fields, String> {
+        self.data_source = Some(id.to_owned());
+        let (kind, name) = id.split_once(':').unwrap_or((id, ""));
+        let is_base64 = |key: &str| root["sources"][kind][name]["parameters"][key] == "base64";
+        let own = match kind {
+            MQTT => [
+                ("message_received_at", "ts"),
+                ("payload", "payloadText"),
+                ("qos", "qos"),
+                ("retain", "retain"),
+            ],
+            KAFKA => [
+                ("headers", "props"),
+                ("key", if is_base64("key_encoding_mode") { "correlationData" } else { "key" }),
+                ("ts", "ts"),
+                (
+                    "value",
+                    if is_base64("value_encoding_mode") { "payloadBytes" } else { "payloadText" },
+                ),
+            ],
+            _ => return Err(format!("Sluice has no source like {id}")),
+        };
+        let fields = own.into_iter().chain([("timestamp", "ts"), ("topic", "topic")]);
+        Ok(Fields(fields.map(|(name, expression)| (name.into(), expression.into())).collect()))
+    }
+
     /// Returns the fields that these sources have.
     fn read_sources(&mut self, sources: &[&[&str]]) -> Result<Fields, String> {
         let mut event_name = "'message.publish'".to_owned();
         for source in sources {
             let topic = topic_of(source)?;
             let Some(filter) = topic.strip_prefix("$events/") else {
-                if is_internal(topic) {
+                if has_reserved_prefix(topic) {
                     return Err(unsupported(source));
                 }
                 self.filters.push(topic.to_owned());
@@ -210,9 +255,9 @@ fn topic_of<'t>(source: &[&'t str]) -> Result<&'t str, String> {
     Ok(unquote(text, '"').or(unquote(text, '\'')).unwrap_or(text))
 }
 
-fn is_internal(topic: &str) -> bool {
-    let mut prefixes = ["$bridges/", "$sources/"].into_iter();
-    has_reserved_prefix(topic) || prefixes.any(|prefix| topic.starts_with(prefix))
+fn data_source_of<'t>(source: &[&'t str]) -> Option<&'t str> {
+    let topic = topic_of(source).ok()?;
+    topic.strip_prefix("$bridges/").or(topic.strip_prefix("$sources/"))
 }
 
 /// The operators have the same precedence in both languages. The integration checks the syntax.
@@ -274,7 +319,7 @@ mod tests {
     fn a_condition_can_use_aliases() {
         let sql = "select payload as p, p.t AS t -- in °C\nFROM \"a/#\", 'b'\n\
                    WHERE t >= -1.5 AND (clientid = 'a\"b' or qos <> 0)";
-        let statement = Statement::parse(sql).remove(0).1.expect("it is supported");
+        let statement = Statement::parse(sql, &Value::Null).remove(0).1.expect("it is supported");
         assert_eq!(statement.filters, ["a/#", "b"]);
         let expected = r#"payload.t >= -1.5 && ( clientId == "a\"b" || qos != 0 )"#;
         assert_eq!(statement.condition.as_deref(), Some(expected));
@@ -293,7 +338,7 @@ mod tests {
             ("SELECT now_timestamp('day') AS t FROM \"t\"", "now_timestamp"),
             ("SELECT * FROM \"$events/client_disconnected\" WHERE reason = 'kicked'", "reasons"),
         ] {
-            let error = Statement::parse(sql).remove(0).1.expect_err(sql);
+            let error = Statement::parse(sql, &Value::Null).remove(0).1.expect_err(sql);
             assert!(error.contains(part), "{sql}: {error}");
         }
     }

@@ -22,7 +22,7 @@ const KINDS: [(&[&str], &str, &str); 5] = [
     (&["pgsql"], "pgsql", "POSTGRESQL"),
     (&["timescale"], "timescale", "POSTGRESQL"),
 ];
-const REPUBLISH: &str = "REPUBLISH";
+pub(super) const REPUBLISH: &str = "REPUBLISH";
 
 /// The values of `user_properties` that add none.
 const NO_NEW_PROPERTIES: [&str; 4] =
@@ -45,7 +45,7 @@ pub(super) struct Action<'a> {
     path: (&'static str, &'a str),
     /// For republishing, its arguments.
     config: &'a Value,
-    connector: &'a Value,
+    connector: Connector<'a>,
 }
 
 impl<'a> Action<'a> {
@@ -53,7 +53,8 @@ impl<'a> Action<'a> {
     pub(super) fn find(entry: &'a Value, root: &'a Value) -> Result<Self, String> {
         let id = entry.as_str().unwrap_or(text(&entry["function"]));
         if id == "republish" {
-            let (config, connector) = (&entry["args"], &Value::Null);
+            let config = &entry["args"];
+            let connector = Connector { path: String::new(), config: &Value::Null };
             return Ok(Self { r#type: REPUBLISH, path: ("", ""), config, connector });
         }
         let (kind, name) = id.split_once(':').unwrap_or((id, ""));
@@ -61,13 +62,7 @@ impl<'a> Action<'a> {
             return Err(format!("Sluice has no target for the action {id}"));
         };
         let config = &root["actions"][section][name];
-        let connector = &root["connectors"][section][text(&config["connector"])];
-        if !connector.is_object() {
-            return Err(format!("the action {id} has no connector in the export"));
-        }
-        if !is_enabled(config) || !is_enabled(connector) {
-            return Err(format!("the action {id} or its connector is disabled"));
-        }
+        let connector = Connector::of(config, section, root, &format!("action {id}"))?;
         Ok(Self { r#type, path: (section, name), config, connector })
     }
 
@@ -82,7 +77,7 @@ impl<'a> Action<'a> {
         selected: &Fields,
         import: &mut Import,
     ) -> Result<(Value, Content<'a>), String> {
-        let (connector, parameters) = (self.connector, &self.config["parameters"]);
+        let (connector, parameters) = (self.connector.config, &self.config["parameters"]);
         let template = |body: &'a Value| Content::Template(text(body));
         let (mut settings, content) = match self.r#type {
             REPUBLISH => {
@@ -107,12 +102,7 @@ impl<'a> Action<'a> {
                 (settings, Content::Columns(columns))
             }
         };
-        if self.uses_tls() && self.r#type != "HTTP" {
-            settings["ssl"] = true.into();
-        }
-        if let Some(credentials) = self.credentials()? {
-            settings["credentials"] = credentials;
-        }
+        self.connector.add_login(&mut settings)?;
         Ok((settings, content))
     }
 
@@ -125,8 +115,49 @@ impl<'a> Action<'a> {
         let (section, own) = self.path;
         let prefix = format!("actions.{section}.{own}.");
         report_section(&prefix, self.config, entry_keys::ACTION, import);
-        let prefix = format!("connectors.{section}.{}.", text(&self.config["connector"]));
-        report_section(&prefix, self.connector, entry_keys::CONNECTOR, import);
+        self.connector.report(name, import);
+    }
+}
+
+pub(super) struct Connector<'a> {
+    /// Its key in the export.
+    path: String,
+    pub(super) config: &'a Value,
+}
+
+impl<'a> Connector<'a> {
+    /// Finds the connector of an action or a source, which errors call `subject`.
+    pub(super) fn of(
+        user: &Value,
+        section: &str,
+        root: &'a Value,
+        subject: &str,
+    ) -> Result<Self, String> {
+        let name = text(&user["connector"]);
+        let config = &root["connectors"][section][name];
+        if !config.is_object() {
+            return Err(format!("the {subject} has no connector in the export"));
+        }
+        if !is_enabled(user) || !is_enabled(config) {
+            return Err(format!("the {subject} or its connector is disabled"));
+        }
+        Ok(Self { path: format!("connectors.{section}.{name}."), config })
+    }
+
+    /// Adds TLS and the credentials.
+    pub(super) fn add_login(&self, settings: &mut Value) -> Result<(), String> {
+        if self.uses_tls() && self.config["url"].is_null() {
+            settings["ssl"] = true.into();
+        }
+        if let Some(credentials) = self.credentials()? {
+            settings["credentials"] = credentials;
+        }
+        Ok(())
+    }
+
+    /// Reports the settings that the integration `name` lacks.
+    pub(super) fn report(&self, name: &str, import: &mut Import) {
+        report_section(&self.path, self.config, entry_keys::CONNECTOR, import);
         if self.uses_tls() && !self.verifies() {
             import.stops.push(format!(
                 "rule {name}: Sluice always verifies the target's certificate; unless a public CA \
@@ -137,19 +168,19 @@ impl<'a> Action<'a> {
     }
 
     fn uses_tls(&self) -> bool {
-        match self.connector["url"].as_str() {
+        match self.config["url"].as_str() {
             Some(url) => url.starts_with("https:"),
-            None => self.connector["ssl"]["enable"] == "true",
+            None => self.config["ssl"]["enable"] == "true",
         }
     }
 
     fn verifies(&self) -> bool {
-        let tls = &self.connector["ssl"];
+        let tls = &self.config["ssl"];
         tls["enable"] == "true" && tls["verify"] == "verify_peer"
     }
 
     fn credentials(&self) -> Result<Option<Value>, String> {
-        let tls = &self.connector["ssl"];
+        let tls = &self.config["ssl"];
         let mut credentials = Map::new();
         let files = [("cacertfile", "caCert"), ("certfile", "cert"), ("keyfile", "privateKey")];
         for (option, key) in files {
@@ -161,7 +192,7 @@ impl<'a> Action<'a> {
                 credentials.insert(key.into(), pem.into());
             }
         }
-        let login = self.connector.get("authentication").unwrap_or(self.connector);
+        let login = self.config.get("authentication").unwrap_or(self.config);
         let (username, password) = (text(&login["username"]), text(&login["password"]));
         if password.starts_with("file://") {
             return Err("its password is in a file; enter it in the dashboard".into());
@@ -248,15 +279,22 @@ fn webhook(parameters: &Value, connector: &Value, selected: &Fields) -> Result<V
     }))
 }
 
-fn kafka(parameters: &Value, connector: &Value, selected: &Fields) -> Result<Value, String> {
+pub(super) fn kafka_connection(connector: &Value) -> Result<Value, String> {
+    let mut settings =
+        json!({ "bootstrapServers": text(&connector["bootstrap_hosts"]).replace(' ', "") });
     let login = &connector["authentication"];
-    let mechanism = match text(&login["mechanism"]) {
-        _ if !is_set(login) => None,
+    match text(&login["mechanism"]) {
+        _ if !is_set(login) => {}
         name @ ("plain" | "scram_sha_256" | "scram_sha_512") => {
-            Some(name.to_uppercase().replace('_', "-"))
+            settings["saslMechanism"] = name.to_uppercase().replace('_', "-").into();
         }
         _ => return Err("Sluice logs in to Kafka only with PLAIN, SCRAM or a certificate".into()),
-    };
+    }
+    Ok(settings)
+}
+
+fn kafka(parameters: &Value, connector: &Value, selected: &Fields) -> Result<Value, String> {
+    let mut settings = kafka_connection(connector)?;
     if is_set(&parameters["kafka_headers"]) || is_set(&parameters["kafka_header_value_encode_mode"])
     {
         return Err("it takes Kafka's headers from a field, or encodes them as JSON".into());
@@ -275,16 +313,13 @@ fn kafka(parameters: &Value, connector: &Value, selected: &Fields) -> Result<Val
         own => selected.template(own)?,
     };
     let compression = parameters["compression"].as_str().filter(|it| *it != "no_compression");
-    let mut settings = json!({
-        "bootstrapServers": text(&connector["bootstrap_hosts"]).replace(' ', ""),
+    let more = json!({
         "topic": selected.template(text(&parameters["topic"]))?,
         "key": key,
         "kafkaHeaders": headers,
         "compression": compression.unwrap_or("none"),
     });
-    if let Some(mechanism) = mechanism {
-        settings["saslMechanism"] = mechanism.into();
-    }
+    fields(&more).for_each(|(key, value)| settings[key] = value.clone());
     Ok(settings)
 }
 
@@ -295,10 +330,21 @@ fn bridge(
     selected: &Fields,
     import: &mut Import,
 ) -> Result<Value, String> {
+    let mut settings = bridge_connection(name, connector, import)?;
+    let published = publish(parameters, ["1", "false"], selected)?;
+    fields(&published).for_each(|(key, value)| settings[key] = value.clone());
+    settings["eventsTopicName"] = published["topicName"].clone();
+    Ok(settings)
+}
+
+pub(super) fn bridge_connection(
+    name: &str,
+    connector: &Value,
+    import: &mut Import,
+) -> Result<Value, String> {
     if is_set(&connector["static_clientids"]) {
         return Err("it has static_clientids; create a bridge with one (docs/bridges.md)".into());
     }
-    let mut settings = publish(parameters, ["1", "false"], selected)?;
     let (host, port) = host_and_port(text(&connector["server"]), 1883)?;
     let seconds = millis(&connector["keepalive"]).map_or(160, |millis| millis / 1000);
     let seconds =
@@ -311,14 +357,11 @@ fn bridge(
         "v5" => 5,
         _ => 4,
     };
-    let more = json!({
+    Ok(json!({
         "host": host, "port": port, "clientId": client_id, "mqttVersion": version,
         "keepAliveSec": seconds, "cleanSession": connector["clean_start"] != "false",
         "tryPrivate": connector["bridge_mode"] == "true", "syncRetained": false,
-        "eventsTopicName": settings["topicName"],
-    });
-    fields(&more).for_each(|(key, value)| settings[key] = value.clone());
-    Ok(settings)
+    }))
 }
 
 /// Reads `INSERT INTO table (column, …) VALUES (${field}, …)`, and returns the table and the

@@ -196,6 +196,10 @@ impl<'a> Bridge<'a> {
         }
         let state_line = self.lines.iter().rfind(|line| line.key == "notification_topic");
         report(state_line.unwrap_or(&self.lines[0]), self.add_state(client_id, &mut settings));
+        if settings["otherAddresses"].is_array() && self.value("round_robin") != Some("true") {
+            let text = "the bridge stays with an address until it fails, even if the first is back";
+            report(self.lines[0], Effect::Differs(text));
+        }
         // With MQTT 5, Mosquitto's session on the other broker ends with its connection by default.
         if settings["mqttVersion"] == 5 && settings["sessionExpirySec"].is_null() {
             settings["cleanSession"] = true.into();
@@ -332,7 +336,7 @@ fn queues_messages(settings: &Value) -> bool {
 fn apply(line: &ConfigLine, settings: &mut Value) -> Effect {
     let number = words(&line.value).next().and_then(|word| word.parse::<u32>().ok());
     match (line.key.as_str(), line.value.as_str()) {
-        ("address" | "addresses", text) => return set_address(text, settings),
+        ("address" | "addresses", text) => return set_addresses(text, settings),
         ("bridge_protocol_version", "mqttv31") => settings["mqttVersion"] = 3.into(),
         ("bridge_protocol_version", "mqttv311") => settings["mqttVersion"] = 4.into(),
         ("bridge_protocol_version", "mqttv50") => settings["mqttVersion"] = 5.into(),
@@ -376,19 +380,25 @@ fn apply(line: &ConfigLine, settings: &mut Value) -> Effect {
     Effect::Same
 }
 
-fn set_address(text: &str, settings: &mut Value) -> Effect {
-    let mut addresses = words(text);
-    let first = addresses.next().and_then(|address| match address.rsplit_once(':') {
-        Some((host, port)) => Some((host, port.parse().ok()?)),
+fn set_addresses(text: &str, settings: &mut Value) -> Effect {
+    let addresses = words(text).map(|address| match address.rsplit_once(':') {
+        Some((host, port)) => Some((host.trim_matches(['[', ']']), port.parse().ok()?)),
         None => Some((address, DEFAULT_PORT)),
     });
-    let Some((host, port)) = first else { return stops("expected HOST or HOST:PORT") };
-    settings["host"] = host.trim_matches(['[', ']']).into();
-    settings["port"] = port.into();
-    match addresses.next() {
-        Some(_) => stops("the bridge uses only the first address, and waits while that is down"),
-        None => Effect::Same,
+    let addresses: Vec<_> = addresses.collect::<Option<_>>().unwrap_or_default();
+    let [(host, port), others @ ..] = &addresses[..] else {
+        return stops("expected HOST or HOST:PORT");
+    };
+    settings["host"] = (*host).into();
+    settings["port"] = (*port).into();
+    if !others.is_empty() {
+        let join = |(host, port): &(&str, u16)| match host.contains(':') {
+            true => format!("[{host}]:{port}"),
+            false => format!("{host}:{port}"),
+        };
+        settings["otherAddresses"] = others.iter().map(join).collect();
     }
+    Effect::Same
 }
 
 /// Reads `topic PATTERN [DIRECTION [QOS [LOCAL_PREFIX [REMOTE_PREFIX]]]]`.

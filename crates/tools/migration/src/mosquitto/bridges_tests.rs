@@ -51,7 +51,7 @@ fn a_bridge_is_translated() {
         "topics": topics,
     });
     assert_eq!((import.bridges.len(), settings(&import)), (1, &expected));
-    assert!(import.stops[0].contains("connection south: not imported"), "{:?}", import.stops);
+    assert!(import.stops[1].contains("connection south: not imported"), "{:?}", import.stops);
 }
 
 #[test]
@@ -67,6 +67,7 @@ fn options_become_settings() {
         (EXPIRING, "cleanSession", Value::Null),
         (EXPIRING, "sessionExpirySec", json!(90)),
         ("upgrade_outgoing_qos true", "qos", json!(2)),
+        ("addresses h b ::1:9\nround_robin true", "otherAddresses", json!(["b:1883", "[::1]:9"])),
         ("keepalive_interval 1", "keepAliveSec", json!(5)),
         ("try_private false", "tryPrivate", json!(false)),
         ("bridge_outgoing_retain false", "retained", json!(false)),
@@ -85,7 +86,6 @@ fn options_become_settings() {
 #[test]
 fn an_unsupported_line_is_reported_and_costs_only_that_line() {
     let stopping = [
-        "addresses h other",
         "bridge_bind_address 192.0.2.1",
         "bridge_ciphers AES128-SHA",
         "bridge_tls_use_os_certs true",
@@ -96,7 +96,12 @@ fn an_unsupported_line_is_reported_and_costs_only_that_line() {
         "topic $SYS/# out",
         "topic $share/g/t both",
     ];
-    let differing = ["bridge_max_packet_size 9", "bridge_require_ocsp true", "start_type lazy"];
+    let differing = [
+        "addresses h other",
+        "bridge_max_packet_size 9",
+        "bridge_require_ocsp true",
+        "start_type lazy",
+    ];
     for (lines, counts) in [(&stopping[..], (1, 0)), (&differing[..], (0, 1))] {
         for line in lines {
             let import = read(&format!("bridge_cafile @\n{line}"));

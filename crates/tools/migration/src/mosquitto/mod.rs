@@ -32,7 +32,7 @@ mod users;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::{Import, ImportError, own_limits};
+use super::{Import, ImportError, Lacking, own_limits};
 use bridges::Bridge;
 use config::MosquittoConfig;
 pub(crate) use database::STILL_RUNNING;
@@ -61,6 +61,7 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let mut paths = PathFinder::new(path);
     let config = MosquittoConfig::read(path, &mut paths)?;
     let mut import = Import::default();
+    import.stops.extend(lacking(&config).summary());
     config.report_encoding(&mut import.stops);
     let listeners = settings::translate(&config, &mut import);
     tls::report(&config, now_s, &mut import);
@@ -90,6 +91,18 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     // Several listeners can use the same file.
     import.remove_repeated_lines();
     Ok(import)
+}
+
+fn lacking(config: &MosquittoConfig) -> Lacking {
+    let mut backends = config.settings.iter().filter(|line| line.key.ends_with("_opt_backends"));
+    Lacking {
+        mongodb: backends.any(|line| line.value.split(',').any(|name| name.trim() == "mongo")),
+        rabbitmq: false,
+        pre_shared_keys: config
+            .settings
+            .iter()
+            .any(|it| it.key == "psk_hint" || it.key == "bridge_psk"),
+    }
 }
 
 /// A missing file is normal. A missing folder means that the data is elsewhere.

@@ -50,6 +50,15 @@ impl PasswordCheck {
         &self.password
     }
 
+    /// Addresses take turns by the job, so costly hashes would use up the time of their lane.
+    pub(crate) fn lane(&self, usual: Lane) -> Lane {
+        let is_costly = || match ImportedHash::parse(&self.hash) {
+            Some(imported) => imported.is_costly(),
+            None => argon2_params(&self.hash).is_some_and(|it| kib(&it) > IMPORTED_HASH_KIB / 8),
+        };
+        if usual == Lane::Passwords && is_costly() { Lane::CostlyPasswords } else { usual }
+    }
+
     /// Whether the password is correct.
     pub(crate) fn run(&self) -> bool {
         let is_correct = verify_blocking(&self.hash, &self.password);
@@ -188,13 +197,14 @@ pub(crate) fn hash_error(hash: &str) -> Option<String> {
     }
     let Some(params) = argon2_params(hash) else {
         return Some(
-            "the password hash is neither Argon2 in PHC format nor a known format of another broker"
+            "the password hash is neither Argon2 in PHC format nor a known format of Django or \
+             another broker"
                 .into(),
         );
     };
     let memory = params.m_cost();
     let passes = params.t_cost();
-    let cost = u64::from(memory) * u64::from(passes);
+    let cost = kib(&params);
     let limit = IMPORTED_HASH_KIB;
     (cost > limit).then(|| {
         format!(
@@ -202,6 +212,10 @@ pub(crate) fn hash_error(hash: &str) -> Option<String> {
              KiB, and the maximum is {limit} KiB"
         )
     })
+}
+
+fn kib(params: &Params) -> u64 {
+    u64::from(params.m_cost()) * u64::from(params.t_cost())
 }
 
 fn argon2_params(hash: &str) -> Option<Params> {
@@ -243,6 +257,17 @@ mod tests {
         for (number, hash) in hashes.iter().enumerate() {
             assert!(verify_blocking(hash, number.to_string().as_bytes()));
         }
+    }
+
+    #[test]
+    fn costly_hashes_have_their_own_lane_outside_tenants() {
+        let lane = |iterations: u32, usual| {
+            let hash = format!("pbkdf2_sha1${iterations}$salt$AAAAAAAAAAAAAAAAAAAAAAAAAAA=");
+            pool().check(&hash, b"pw").expect("the password is short").lane(usual)
+        };
+        assert_eq!(lane(1000, Lane::Passwords), Lane::Passwords);
+        assert_eq!(lane(1_000_000, Lane::Passwords), Lane::CostlyPasswords);
+        assert_eq!(lane(1_000_000, Lane::Tenant(1)), Lane::Tenant(1));
     }
 
     /// One expensive hash would delay the password checks of all clients.

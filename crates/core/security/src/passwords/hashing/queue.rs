@@ -25,6 +25,8 @@ pub enum Lane {
     Tokens,
     /// The passwords of clients.
     Passwords,
+    /// The passwords of clients whose imported hashes take long to check.
+    CostlyPasswords,
     /// The passwords and tokens of one tenant's clients, by a hash of its name.
     Tenant(u64),
 }
@@ -69,7 +71,9 @@ impl<J> JobQueue<J> {
                 let busy = self.lanes.values().filter(|queue| queue.len > 0).count();
                 (TENANT_HASHING_QUEUE / (busy + 1)).clamp(1, HASHING_QUEUE)
             }
-            Lane::Administration | Lane::Tokens | Lane::Passwords => HASHING_QUEUE,
+            Lane::Administration | Lane::Tokens | Lane::Passwords | Lane::CostlyPasswords => {
+                HASHING_QUEUE
+            }
         };
         let lane = self.lanes.entry(lane).or_insert_with(LaneQueue::new);
         lane.used = lane.used.max(self.virtual_time);

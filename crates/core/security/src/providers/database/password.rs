@@ -4,8 +4,10 @@ use sluice_databases::Driver;
 use subtle::ConstantTimeEq;
 
 use super::config::{Config, ConventionName, HashName, SaltEncoding, SaltPosition};
+use crate::passwords::django::in_common_form;
 use crate::passwords::hash_function::{HashFunction, from_hex};
 use crate::passwords::hashing::hash_error;
+use crate::passwords::imported_hashes::ImportedHash;
 use crate::passwords::pbkdf2_hash::Pbkdf2Hash;
 
 const MALFORMED: &str = "the password hash is malformed, or does not fit the setting `hash`";
@@ -92,7 +94,8 @@ impl RowHash {
         }
         let text = match Pbkdf2Hash::of_go_auth(hash, config.salt_encoding == SaltEncoding::Utf8) {
             Some(hash) => hash.to_string(),
-            None => String::from_utf8(hash.into()).ok().filter(|text| text.starts_with('$'))?,
+            None => Some(in_common_form(str::from_utf8(hash).ok()?))
+                .filter(|text| text.starts_with('$') || ImportedHash::parse(text).is_some())?,
         };
         Some(Self::Slow(text))
     }

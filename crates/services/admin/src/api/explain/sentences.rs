@@ -289,7 +289,9 @@ fn dropped(reason: DropReason) -> &'static str {
         DropReason::MessageExpired => "it expired",
         DropReason::SessionEnded => "the session ended",
         DropReason::DeliveryFailed => "its destination rejected it",
-        DropReason::InvalidBridgeTopic => "the bridge had no valid topic for it",
+        DropReason::InvalidBridgeTopic => {
+            "the bridge could not convert it, or had no valid topic for it"
+        }
         DropReason::InternalError => "an internal error occurred",
         DropReason::NotAuthorized => "the client's topic rules do not allow it",
         DropReason::StorageDamaged => "it could not be read from storage",

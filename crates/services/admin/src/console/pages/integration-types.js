@@ -152,7 +152,17 @@ export const TYPES = {
           ],
         }),
       ],
+      'Filter and change received messages': [
+        client('receiveCondition', 'Condition for received messages', { placeholder: 'payload.temperature > 30' }),
+        client('receiveFields', 'Fields of received messages', pairs('received field')),
+        client('receiveBody', 'Payload of received messages', { kind: 'long', hint: 'If empty, it is unchanged.' }),
+        client('receiveQos', 'QoS of received messages', qos('as received')),
+        client('receiveRetained', 'Retain received messages', yesOrNo('as received')),
+        client('receiveUserProperties', 'Added user properties', pairs('property')),
+        client('receiveAllowedTopics', 'Allowed topics in Sluice', { kind: 'lines' }),
+      ],
       Protocol: [
+        client('otherAddresses', 'Further addresses', { kind: 'lines', placeholder: 'backup.example.com:1883', hint: 'The bridge tries them in turn.' }),
         client('service', 'Service', {
           choices: [
             [undefined, 'detect from the host'], ['AWS_IOT_CORE', 'AWS IoT Core'], ['AZURE_IOT_HUB', 'Azure IoT Hub'],
@@ -222,12 +232,20 @@ export const TYPES = {
       KAFKA_BROKERS,
       TLS,
       client('kafkaTopics', 'Kafka topics', { kind: 'lines', ...required('commands', 'One per line.') }),
-      client('topicName', 'MQTT topic', required('devices/${key}/commands', 'Can contain ${key}, ${topic} and ${header.NAME}.')),
+      client('topicName', 'MQTT topic', required('devices/${key}/commands', 'Can contain ${key}, ${topic}, ${header.NAME} and ${payload.NAME}.')),
       client('autoOffsetReset', 'At the first start, read', { choices: [['latest', 'only new records'], ['earliest', 'all records']] }),
       ...credentials(),
       SASL,
     ],
     sections: {
+      'Filter and change records': [
+        CONDITION,
+        common('fields', 'Fields', pairs('field')),
+        client('body', 'New payload', { kind: 'long', hint: 'If empty, it is unchanged.' }),
+        client('retained', 'Retain', yesOrNo('no (default)')),
+        client('userProperties', 'Added user properties', pairs('user property')),
+        client('allowedTopics', 'Allowed topics', { kind: 'lines' }),
+      ],
       'Consumer and QoS': [
         client('groupId', 'Consumer group', { hint: 'If empty, the integration has a group of its own.' }),
         client('qos', 'QoS', qos('1 (default)')),

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use sluice_integrations::{JsonNames, Message, MessageId};
-use sluice_payloads::Decoded;
+use sluice_payloads::{Decoded, Payloads};
 use sluice_rules::{RuleStore, sender};
 use sluice_storage::{Incarnation, MessageRef, QueuedMessage};
+
+use crate::integrations::decoder::decoder;
 
 pub(super) struct WaitingMessage {
     pub(super) seq: u64,
@@ -63,7 +65,12 @@ pub(super) fn detach_from_large_batches(messages: &mut [QueuedMessage]) {
     }
 }
 
-pub(in crate::integrations) fn set_decoded(message: &mut Message, decoded: Option<Decoded>) {
+pub(in crate::integrations) fn set_decoded(
+    message: &mut Message,
+    payloads: Option<&Arc<Payloads>>,
+    decoded: Option<Decoded>,
+) {
+    message.decoder = payloads.map(decoder);
     let Some(decoded) = decoded else { return };
     message.decoded = Some(decoded.json.map(Into::into));
     message.numeric_json = decoded.numeric_json.map(Into::into);
@@ -88,6 +95,7 @@ pub(in crate::integrations) fn to_target_message(
         decoded: None,
         numeric_json: None,
         json_names: None,
+        decoder: None,
         qos: view.qos.bits(),
         retain: view.retain,
         client_id: Arc::from(batch.publisher().client_id.as_str()),

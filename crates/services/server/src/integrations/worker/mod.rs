@@ -208,7 +208,7 @@ impl Worker {
             let seq = queued.seq;
             let mut message =
                 to_target_message(*incarnation, seq, &queued.message, &self.sender.rules);
-            set_decoded(&mut message, decoded.next().flatten());
+            set_decoded(&mut message, self.sender.payloads.as_ref(), decoded.next().flatten());
             self.pending.add(seq, message.received_ms, size(&message));
             let topic = message.stream_topic();
             let publisher = (self.settings.orders_by_publisher || topic.is_none())

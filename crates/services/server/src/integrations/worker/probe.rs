@@ -88,7 +88,8 @@ impl Prober {
                 to_target_message(*incarnation, queued.seq, &queued.message, &self.sender.rules);
             if let Some(payloads) = &self.sender.payloads {
                 let stored = std::slice::from_ref(&queued.message);
-                set_decoded(&mut message, payloads.decode_to_send(stored).await.pop().flatten());
+                let decoded = payloads.decode_to_send(stored).await.pop().flatten();
+                set_decoded(&mut message, Some(payloads), decoded);
             }
             found.push(message);
         }

@@ -133,7 +133,7 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
         ),
         DropReason::InvalidBridgeTopic => (
             "the subscribers of messages from a bridge",
-            "Correct the bridge's topic settings, so that every message gets a valid topic.",
+            "Correct the bridge's settings for received messages. Its status has the last error.",
         ),
         DropReason::InternalError => {
             ("the subscribers of these messages", "Check the storage, and read the node's log.")

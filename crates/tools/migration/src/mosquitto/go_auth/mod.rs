@@ -136,6 +136,7 @@ impl GoAuth {
         let prefixes: &[&str] = match self.hash_option(FILES, "hasher") {
             Some("bcrypt") => &["$2"],
             Some("argon2id") => &["$argon2id$"],
+            _ if self.is_auth_plug() => &["PBKDF2$", "$pbkdf2-sha512$", "pbkdf2_"],
             _ => &["PBKDF2$", "$pbkdf2-sha512$"],
         };
         passwords::checked_hash(&go_auth_hash(text, false)?)
