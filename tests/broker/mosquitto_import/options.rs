@@ -64,7 +64,7 @@ const STOPPING: &str = "
     queue_qos0_messages true; tls_keyform engine; tls_version tlsv1.1; upgrade_outgoing_qos true";
 
 const IMPORTED_FOR_BRIDGES: &str = "
-    address i; addresses i; bridge_alpn a; bridge_cafile cas/00000000.0; bridge_capath cas;
+    address i; addresses h i; bridge_alpn a; bridge_cafile cas/00000000.0; bridge_capath cas;
     bridge_keyfile pem & bridge_certfile pem; bridge_certfile pem & bridge_keyfile pem;
     bridge_insecure true; bridge_outgoing_retain false; bridge_protocol_version mqttv31;
     bridge_protocol_version mqttv50 & bridge_session_expiry_interval 5;
@@ -83,7 +83,7 @@ const DIFFERENT_FOR_BRIDGES: &str =
     "bridge_max_packet_size 500; bridge_require_ocsp true; start_type lazy";
 
 const STOPPING_BRIDGES: &str = "
-    addresses h i; bridge_bind_address 127.0.0.1; bridge_ciphers AES128-SHA;
+    bridge_bind_address 127.0.0.1; bridge_ciphers AES128-SHA;
     bridge_ciphers_tls1.3 TLS_AES_128_CCM_SHA256; bridge_identity a; bridge_psk 00;
     bridge_tls_version tlsv1.1";
 
