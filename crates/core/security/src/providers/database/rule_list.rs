@@ -90,7 +90,9 @@ impl<'a> RuleList<'a> {
                 self.warn(action, fault, row);
                 if action == Action::Deny {
                     self.push(action, operation, format!("{filter}#"), row);
-                    self.is_closed |= filter.is_empty();
+                    if filter.is_empty() {
+                        self.close(row);
+                    }
                 }
             }
         }
@@ -121,10 +123,21 @@ impl<'a> RuleList<'a> {
     fn push(&mut self, action: Action, operation: Operation, filter: String, row: &Arc<ShownRow>) {
         if !self.is_closed && self.rules.len() == MAX_RULES {
             self.warnings.push(format!("only the first {MAX_RULES} rules can allow a topic"));
-            self.is_closed = true;
+            self.close(row);
         }
         if !self.is_closed {
             self.rules.push(Rule { action, operation, filter });
+            self.rows.push(Arc::clone(row));
+        }
+    }
+
+    /// The rules that are left out may deny a topic, so the topic service must not decide about it.
+    fn close(&mut self, row: &Arc<ShownRow>) {
+        if std::mem::replace(&mut self.is_closed, true) {
+            return;
+        }
+        for filter in ["#", "$SYS/#"].map(str::to_owned) {
+            self.rules.push(Rule { action: Action::Deny, operation: Operation::All, filter });
             self.rows.push(Arc::clone(row));
         }
     }
@@ -197,4 +210,34 @@ impl<'a> RuleList<'a> {
 pub(super) fn without_group(filter: &str) -> &str {
     let parts = filter.strip_prefix("$share/").and_then(|rest| rest.split_once('/'));
     parts.map_or(filter, |(_, plain)| plain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::permissions::{Permissions, PlaceholderValues};
+    use crate::rules::requests::Requests;
+
+    #[test]
+    fn a_list_that_lacks_rules_leaves_no_topic_undecided() {
+        let (client_id, row) = ("pump".into(), Arc::default());
+        let login =
+            Login { client_id, username: None, cn: None, address: None, tenant: None, row: None };
+        let allowed = (0..=MAX_RULES).map(|number| (Action::Allow, format!("t/{number}")));
+        let faulty = [(Action::Allow, "t/0".to_owned()), (Action::Deny, "${unknown}".to_owned())];
+        for rules in [Vec::from_iter(allowed), faulty.into()] {
+            let mut list = RuleList::new(&login, true);
+            for (action, topic) in &rules {
+                list.add(*action, Operation::Publish, topic, Placeholders::Named, &row);
+            }
+            let values = PlaceholderValues { client_id: "pump", username: None, cn: None };
+            let permissions = Permissions::compile(&list.finish().rules, &values).unwrap();
+            assert!(permissions.may_publish("t/0"));
+            for checked in [Requests::PUBLISH, Requests::SUBSCRIBE, Requests::RECEIVE] {
+                for topic in ["other", "$aws/x", "$SYS/broker/uptime"] {
+                    assert_eq!(permissions.matching(checked, topic), Some(Action::Deny), "{topic}");
+                }
+            }
+        }
+    }
 }
